@@ -28,7 +28,7 @@ from bitfleet.machine.evidence import Bound, Figure, at_most, averaged, measured
 from bitfleet.model import load
 
 from aggregator.storage.tables import TOP_RUNG
-from bench.harness import console, finish, limited, options, scratch
+from bench.harness import console, finish, limited, options, release_in, scratch
 from bench.learning_fleet import METERED_MB
 from bench.traffic_fleet import CountedFleet
 
@@ -53,13 +53,11 @@ def main() -> None:
     parser.add_argument("--pixels", type=int, help="the top rung's input size, which changes no file's size")
     parser.add_argument("--downlink", help="the job's downlink, instead of the default")
     parser.add_argument("--metered", action="store_true", help="put the devices on metered links")
-    parser.add_argument("--release", type=Path, metavar="OLD", help="run the release that is installed in this folder")
+    parser.add_argument("--release", type=release_in, metavar="OLD", help="run the release in this folder")
     parser.add_argument("--only", nargs="+", choices=DEVICES, help="run that release only on these devices")
     parser.add_argument("--against", type=Path, metavar="FILE", help="compare with this record")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep the fleet's files in this new folder")
     arguments = parser.parse_args()
-    if arguments.release and not (arguments.release / "edge").is_dir():
-        parser.error(f"{arguments.release} holds no release: see --help")
     if not all((arguments.data / split).is_dir() for split in ("train", "test")):
         parser.error(f"{arguments.data}: expected the folders train and test, as scripts/bench/sets makes them")
     earlier = _least(arguments.against) if arguments.against else {}

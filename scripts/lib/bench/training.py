@@ -16,14 +16,13 @@ All rows have the same layers, batch norm over batches, and SGD with Nesterov mo
 
 from collections.abc import Iterator, Sequence
 from itertools import product
-from pathlib import Path
 from statistics import median
 from typing import Final
 
 from bitfleet.machine.evidence import Figure, at_most, measured
 
 from bench import training_accuracy, training_mobilenet, training_tasks, training_tuning
-from bench.harness import finish, limited, options, ratios
+from bench.harness import finish, limited, options, ratios, release_in
 from bench.training_steps import BASELINE, Row, measure
 
 PARTS: Final = ("steps", "tuning", "memory", "update", "accuracy", "mobilenet", "mobilenet-memory")
@@ -41,10 +40,8 @@ def main() -> None:
     parser = options(__doc__, quick="narrow networks and short runs, no limits")
     parser.add_argument("--part", nargs="+", choices=PARTS, default=PARTS, help="what to measure (default: all)")
     parser.add_argument("--repeats", type=int, default=REPEATS, help=f"timed steps of each (default {REPEATS})")
-    parser.add_argument("--release", type=Path, metavar="OLD", help="in `tuning`, also time the engine in this folder")
+    parser.add_argument("--release", type=release_in, metavar="OLD", help="in `tuning`, also time the engine in OLD")
     arguments = parser.parse_args()
-    if arguments.release and not (arguments.release / "edge").is_dir():
-        parser.error(f"{arguments.release} holds no release: see --help")
     parts = {
         "steps": _step_figures(WIDTHS[:1] if arguments.quick else WIDTHS, arguments.repeats),
         "tuning": iter(()) if arguments.quick else training_tuning.step_figures(arguments.repeats, arguments.release),
