@@ -152,14 +152,19 @@ def test_a_pretrained_fleet_and_its_camera_go_on_learning(
             rows = http.get("/api/v1/devices").json()
             return all(row["model_version"] > max(expected["versions"]) and not row["versions_behind"] for row in rows)
 
+        def has_layout() -> bool:
+            return service.api.context.job.architecture.startswith("resnet18-layout")
+
         assert {row["id"]: row["display_name"] for row in http.get("/api/v1/devices").json()} == expected["devices"]
         assert list(pictures_by_class(http)) == list(expected["classes"])
         label_owls(tmp_path)
         for name in expected["devices"]:
             agents.enter_context(stored_agent(tmp_path, name, service.endpoint.http))
         eventually(lambda: pictures_by_class(http) == expected["classes"] | {"owl": 6}, "the new class", within_s=300)
+        if features == "layout":  # the old network may learn the new class first
+            eventually(has_layout, "the fleet has moved to the new features", within_s=300)
         eventually(all_run_the_newest, "both devices run the new version", within_s=300)
-        assert service.api.context.job.architecture.startswith("resnet18-layout") == (features == "layout")
+        assert has_layout() == (features == "layout")
     assert answers(tmp_path / "probe", "--state", tmp_path / "door") == expected["answers"]
     choices = tmp_path / "door" / "camera" / "choices.json"
     choices.write_text(json.dumps({"region": json.loads(choices.read_text())["region"]}))  # its broker is gone
