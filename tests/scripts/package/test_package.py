@@ -23,6 +23,7 @@ from packaging.utils import canonicalize_name
 from packaging.version import Version
 from support.servers.programs import needs
 
+from edge.training.engine import _kernels
 from edge.updating.slots import FailedBundle, Launch, Role, Slots
 from protocol.wire.release import check_release
 from protocol.wire.signing import SigningKey, VerifyKey
@@ -135,7 +136,7 @@ def test_the_packages_commands_run_with_its_kernels(tmp_path: Path):
     report = " ".join(says("bitfleet", "doctor").split())
     assert "by our own kernels" in report
     if " avx2 " in Path("/proc/cpuinfo").read_text():
-        assert "the engine with avx2 kernels" in report
+        assert f"the engine with {_kernels.use()} kernels" in report
         assert "path portable" not in report
 
 
