@@ -15,6 +15,7 @@ from protocol.wire.spending import Use
 
 _TIMES: Final = slice(11, 15)
 """In /proc/PID/stat, after the program's name: user and system time, of the process and of its ended children."""
+_READINGS: Final = 3
 
 
 class _Killed:
@@ -26,9 +27,17 @@ class _Killed:
 
 def total_cpu_s() -> float:
     """Return the processor time of this process and all its descendants, whether they run or have ended."""
-    ended = resource.getrusage(resource.RUSAGE_CHILDREN)  # first: a child that ends meanwhile must not count twice
-    running_s = _descendants_cpu_s(os.getpid()) if _may_have_children() else 0.0
-    return time.process_time() + ended.ru_utime + ended.ru_stime + _Killed.cpu_s + running_s
+    for _ in range(_READINGS):
+        ended_s = _ended_cpu_s()
+        running_s = _descendants_cpu_s(os.getpid()) if _may_have_children() else 0.0
+        if _ended_cpu_s() == ended_s:  # otherwise a child has ended meanwhile, and may be in neither sum
+            break
+    return time.process_time() + ended_s + _Killed.cpu_s + running_s
+
+
+def _ended_cpu_s() -> float:
+    ended = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return ended.ru_utime + ended.ru_stime
 
 
 def _may_have_children() -> bool:

@@ -1,5 +1,6 @@
 """The time of descendants counts while they run and after they are killed, on any kernel."""
 
+import subprocess
 import sys
 import time
 from contextlib import closing
@@ -27,3 +28,19 @@ def test_a_camera_program_behind_a_shell_is_counted(hides_list, monkeypatch) -> 
         next(frames)
         assert children_s() - before_s > 0.4
     assert children_s() - before_s > 0.4
+
+
+@pytest.mark.processes
+def test_a_child_that_ends_during_a_reading_is_counted(monkeypatch) -> None:
+    descendants_cpu_s = processor_time._descendants_cpu_s
+
+    def after_its_end(pid):
+        child.kill()
+        child.wait()
+        return descendants_cpu_s(pid)
+
+    before_s = processor_time.total_cpu_s() - time.process_time()
+    with subprocess.Popen([sys.executable, "-c", WORK], stdout=subprocess.PIPE) as child:
+        child.stdout.readline()
+        monkeypatch.setattr(processor_time, "_descendants_cpu_s", after_its_end)
+        assert processor_time.total_cpu_s() - time.process_time() - before_s > 0.4
