@@ -40,4 +40,4 @@ def proxied(url: str, folder: Path, location: str = DOCUMENTED, keyring: Keyring
             assert process.poll() is None, log.read_text()
             yield f"http{'s' * bool(keyring)}://127.0.0.1:{port}"
         finally:
-            process.terminate()
+            process.kill()  # without a master process, nginx can miss SIGTERM until its next event
