@@ -1,6 +1,9 @@
 """The comparison of accuracy and time with other networks."""
 
-from bench.frontier import Kind, Point, leads
+from bench.frontier import Kind, Point, leads, recorded_accuracies
+from bench.learning_figures import by_set_in
+from bitfleet.machine.evidence import read
+from docs.benchmarks import RECORDS
 
 
 def points(kind, *rows):
@@ -12,3 +15,12 @@ def test_the_lead_is_taken_wherever_either_side_gains_a_model() -> None:
     others = points(Kind.WHOLE, (0.2, 60, 60), (4, 70, 80), (9, 100, 100))
     assert leads(ours, others, 8) == [10, 10, -5, 5]
     assert leads(ours, others, 8, without="meters") == [10, 10, -10, -10]
+
+
+def test_the_chart_has_the_accuracies_of_the_learning_benchmark() -> None:
+    (drawn,) = (each for each in read(RECORDS / "frontier.json") if each.name == "our ResNet18.W8A8.accuracy")
+    sets = list(by_set_in(drawn))
+    fleets = recorded_accuracies(sorted(RECORDS.glob("rung-*.json")), sets)
+    chart = recorded_accuracies([RECORDS / "frontier.json"], sets)
+    assert {"our ResNet18.W8A8", "our ResNet18, fine-tuned.W4A4@96"} <= fleets.keys()
+    assert {point: chart[point] for point in fleets} == fleets
