@@ -70,7 +70,7 @@ class Record:
         return self.noted(figure, f"[;,] {name} #")
 
     def without(self, option: str) -> Self:
-        """Leave an option out of the command, if the page shows none of the figures that it adds."""
+        """Leave an option out of the command, if none of the page's figures depends on it."""
         return replace(self, command=_without(self.command, option))
 
 
@@ -99,7 +99,7 @@ def shortened(command: str) -> str:
 
 
 def _without(command: str, *options: str) -> str:
-    return re.sub(rf" ({'|'.join(options)}) \S+", "", command)
+    return re.sub(rf" ({'|'.join(options)})( (?!--)\S+)+", "", command)
 
 
 def _in_braces(folders: re.Match[str]) -> str:
