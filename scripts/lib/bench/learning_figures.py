@@ -28,6 +28,8 @@ LEAST_ACCURACY: Final = {
     ("resnet18", "W4A4@96.after", FOURTEEN): at_least(77.5),
     ("resnet18", "W8A8.before", FOURTEEN): at_least(75),
     ("resnet18", "W8A8.after", FOURTEEN): at_least(80.5),
+    ("resnet18", "W1A4@96.before", SEVEN): at_least(62.5),
+    ("resnet18", "W1A4@96.after", SEVEN): at_least(69),
     ("resnet18", "W1A4@96.before", FOURTEEN): at_least(62.5),
     ("resnet18", "W1A4@96.after", FOURTEEN): at_least(69.5),
     ("resnet18", "W1A4@96.after", frozenset({"cifar-large"})): at_least(64),
