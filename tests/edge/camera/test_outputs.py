@@ -198,7 +198,8 @@ def test_each_visit_is_one_event_with_its_picture_if_that_is_turned_on(url: str,
 
     with closing(HomeAssistant(url, DOOR)) as camera:
         visit(100)
-        assert (entities(assistant)["seen"], component(assistant, "image")) == ("none", {})
+        shown = eventually(lambda: entities(assistant), "the availability, which follows the state")
+        assert (shown["seen"], component(assistant, "image")) == ("none", {})
         visit(200, is_old=True, has_pictures=True)
         visit(300, has_pictures=True)
         event = component(assistant, "event")
