@@ -26,6 +26,13 @@ def test_an_interval_covers_the_chance_of_pictures_and_of_seeds() -> None:
     assert 0.93 < np.mean([each.low < 2 < each.high for each in found]) < 0.995
 
 
+def test_an_interval_against_accuracies_covers_the_chance_of_both_sides() -> None:
+    rng = np.random.default_rng(0)
+    draws = ((100.0 * (rng.random((1, 360)) < 0.9), 100 * rng.binomial(360, 0.8) / 360) for _ in range(400))
+    found = [intervals.against_accuracies([points_SN], [[percent]]) for points_SN, percent in draws]
+    assert 0.92 < np.mean([each.low < 10 < each.high for each in found]) < 0.98
+
+
 def test_one_seed_gives_students_interval() -> None:
     found = intervals.of_differences([np.array([[100.0, 0, 0, 0]])])
     assert (found.mean, found.high) == pytest.approx((25, 25 + 3.182 * 25), abs=0.02)
@@ -57,10 +64,27 @@ def test_missing_sets_are_reported(tmp_path: Path, capsys: pytest.CaptureFixture
     assert "scripts/bench/sets" in capsys.readouterr().err
 
 
+def renews_four_bits(options: list[str], file: Path) -> None:
+    """The same fleets give the same values again, and only the intervals of their rows change."""
+    before = json.loads(file.read_text())
+    assert cli.main([*options, "--renew", "W4A8", "--systems", file.stem]) == 0
+    after = json.loads(file.read_text())
+    assert after["runs"] == before["runs"]
+    pairs = list(zip(before["figures"], after["figures"], strict=True))
+    assert [new["value"] for _, new in pairs] == pytest.approx([old["value"] for old, _ in pairs], abs=0.01)
+    changed = [new["name"] for old, new in pairs if new != old]
+    assert changed
+    assert all(re.fullmatch(r"(4|separate\.4|QAT\.\d)\.difference", name) for name in changed)
+
+
 @pytest.mark.slow
 def test_a_quick_study_fills_the_page(tmp_path: Path) -> None:
     results = shutil.copytree(RESULTS, tmp_path / "results", ignore=shutil.ignore_patterns("published"))
-    assert cli.main(["--quick", "--keep", str(tmp_path / "kept"), "--records", str(results / "published")]) == 0
+    quick = ["--quick", "--keep", str(tmp_path / "kept"), "--records", str(results / "published")]
+    assert cli.main(quick) == 0
+    renews_four_bits(quick, results / "published" / "fbq.json")
+    renews_four_bits(quick, results / "published" / "qrfl.json")
+    assert cli.main([*quick, "--renew", "W4A8", "--systems", "fedzip"]) == 2
     fleets = []
     for file in results.glob("published/*.json"):
         record = json.loads(file.read_text())

@@ -5,13 +5,14 @@ to use more. Afterwards, scripts/docs writes the page "Published systems".
 """
 
 import argparse
+import json
 import time
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from bitfleet.demo.ladder_fleet import resized_network
 from bitfleet.local.status_line import status_line
@@ -29,7 +30,7 @@ from reproduce.cli import FOLDER, INTERRUPTED, RESULTS, some_of
 from reproduce.published import quick
 from reproduce.published.fleets import TEST, TRAIN, VALIDATION
 from reproduce.published.runs import PictureSet, Runs
-from reproduce.published.systems import SYSTEMS
+from reproduce.published.systems import NARROWER, SYSTEMS
 
 NAME: Final = "reproduce/published"
 SEEDS: Final = {"meters-large": 3, "cifar-large": 1}
@@ -40,6 +41,8 @@ def main(line: Sequence[str] | None = None) -> int:
     arguments = _arguments(line)
     records = arguments.records or (arguments.keep / "quick" if arguments.quick else RESULTS / "published")
     options = "--quick" if arguments.quick else "--sets SETS"
+    if arguments.renew:
+        options += f" --renew {arguments.renew}"
     try:
         with temporary_folder() as folder, status_line(console(stderr=True), "reading the pictures") as progress:
             runs = _runs(arguments, folder, progress)
@@ -47,7 +50,7 @@ def main(line: Sequence[str] | None = None) -> int:
             while waiting:
                 system = waiting.popleft()
                 try:
-                    _record(system, replace(runs, used={}), records, options)
+                    _record(system, replace(runs, used={}, renewed=arguments.renew), records, options)
                 except Busy:
                     waiting.append(system)
                     progress("waiting for another process", None)
@@ -77,20 +80,32 @@ def _read(folder: Path, shape: Shape, seeds: int) -> PictureSet:
 
 
 def _record(system: str, runs: Runs, records: Path, options: str) -> None:
-    report = SYSTEMS[system](runs)
     file = records / f"{system}.json"
+    recorded = _fleets_in(file, runs.renewed) if runs.renewed else {}
+    report = SYSTEMS[system](replace(runs, recorded=recorded))
+    earlier = evidence.read(file) if runs.renewed else []
+    figures = {each.name: each for each in (*earlier, *report.figures)}
+    fleets = recorded | {title: {"fleet": title, **each.summary} for title, each in runs.used.items()}
     evidence.write(
         file,
         NAME,
-        report.figures,
-        wall_s=sum(each.cpu_s for each in runs.used.values()),
+        list(figures.values()),
+        wall_s=sum(each["cpu_s"] for each in fleets.values()),
         packages=("numpy", "onnxruntime"),
         command=f"scripts/{NAME} {options} --systems {system}",
-        runs=[{"fleet": title, **each.summary} for title, each in runs.used.items()],
+        runs=list(fleets.values()),
     )
     for name, drawn in report.plots.items():
         (records / f"{system}-{name}.svg").write_text(drawn, encoding="utf-8")
     say(f"written: {file}")
+
+
+def _fleets_in(file: Path, rung: str) -> dict[str, dict[str, Any]]:
+    """Read the summaries of a record's fleets by title. Some must be of this rung."""
+    fleets = json.loads(file.read_text(encoding="utf-8"))["runs"] if file.exists() else []
+    if not any(rung in each[VALIDATION] for each in fleets):
+        raise ExpectedError(f"{file} has no fleet that fine-tunes {rung}: choose others with --systems")
+    return {each["fleet"]: each for each in fleets}
 
 
 def _arguments(line: Sequence[str] | None) -> argparse.Namespace:
@@ -100,6 +115,7 @@ def _arguments(line: Sequence[str] | None) -> argparse.Namespace:
     inputs.add_argument("--quick", action="store_true", help="digits and a narrow network: does everything work?")
     names = list(SYSTEMS)
     parser.add_argument("--systems", type=partial(some_of, names), default=names, help=f"any of {','.join(names)}")
+    parser.add_argument("--renew", choices=NARROWER, default="", help="play only this rung, and keep the other rows")
     parser.add_argument("--keep", type=Path, default=FOLDER / "published", help="folder for the finished fleets")
     parser.add_argument("--records", type=Path, help="folder for records and plots (default docs/results/published)")
     return parser.parse_args(line)

@@ -15,6 +15,7 @@ from bitfleet.simulation.kept import Busy, digest_of, kept
 from bitfleet.simulation.pretrained_comparison import titled
 
 from edge.data import Dataset
+from protocol.errors import ExpectedError
 from reproduce.published.fleets import TEST, VALIDATION, Outcome, Variant, play
 
 TOLERATED_POINTS: Final = 1.0
@@ -35,8 +36,12 @@ class PictureSet:
 
 @dataclass(frozen=True)
 class Played:
-    """A variant's outcomes by set and seed, and the rung whose accuracy is of interest."""
+    """A variant's fleets by set and seed, and the rung whose accuracy is of interest.
 
+    Fleets that were read from a record have their test accuracies by rung, but no outcomes.
+    """
+
+    accuracies: Mapping[str, Sequence[Mapping[str, float]]]
     by_set: Mapping[str, Sequence[Outcome]]
     rung: str
 
@@ -48,7 +53,7 @@ class Played:
         return replace(self, rung=rung)
 
     def percents(self, name: str) -> list[float]:
-        return [each.percents(TEST)[self.rung] for each in self.by_set[name]]
+        return [each[self.rung] for each in self.accuracies[name]]
 
     def points(self, name: str) -> npt.NDArray[np.float64]:
         """Return 100 for each correct answer on a set's test pictures, [seeds, pictures]."""
@@ -57,7 +62,10 @@ class Played:
 
 @dataclass(frozen=True)
 class Runs:
-    """`job` applies to all fleets. `used` collects the fleets that were asked for, by title."""
+    """`job` applies to all fleets. `used` collects the fleets that were asked for, by title.
+
+    If `renewed` names a rung, only its fleets are played. The others come from `recorded`, the summaries by title.
+    """
 
     sets: Sequence[PictureSet]
     start: Path
@@ -66,15 +74,20 @@ class Runs:
     folder: Path
     progress: OnProgress
     used: dict[str, Outcome] = field(default_factory=dict)
+    renewed: str = ""
+    recorded: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
     def of(self, variant: Variant) -> Played:
         """Raises Busy if another process still has one of the fleets after this one has played the rest."""
+        if self.renewed not in {"", variant.rung}:
+            return Played({each.name: self._recorded(variant, each) for each in self.sets}, {}, variant.rung)
         for each in self.sets:
             for seed in range(each.seeds):
                 with suppress(Busy):
                     self._one(variant, each, seed)
         by_set = {each.name: [self._one(variant, each, seed) for seed in range(each.seeds)] for each in self.sets}
-        return Played(by_set, variant.rung)
+        accuracies = {name: [each.percents(TEST) for each in seeds] for name, seeds in by_set.items()}
+        return Played(accuracies, by_set, variant.rung)
 
     def choose(self, candidates: Mapping[float, Variant], baseline: Variant) -> float:
         """Return the first candidate that loses at most a point in every set's validation, or else the last."""
@@ -92,9 +105,19 @@ class Runs:
                 break
         return worst
 
+    def _recorded(self, variant: Variant, pictures: PictureSet) -> list[Mapping[str, float]]:
+        try:
+            return [self.recorded[_title(variant, pictures, seed)][TEST] for seed in range(pictures.seeds)]
+        except KeyError as error:
+            raise ExpectedError(f"the record has no fleet {error}: run without --renew") from error
+
     def _one(self, variant: Variant, pictures: PictureSet, seed: int) -> Outcome:
-        title = f"{variant} on {pictures.name}, seed {seed}"
+        title = _title(variant, pictures, seed)
         seeded = replace(variant, job={**self.job, **variant.job, "seed": seed})
         compute = partial(play, seeded, self.start, pictures.splits, self.devices, titled(title, self.progress))
         self.used[title] = kept(self.folder, [seeded, pictures.digest, self.devices], Outcome, compute)
         return self.used[title]
+
+
+def _title(variant: Variant, pictures: PictureSet, seed: int) -> str:
+    return f"{variant} on {pictures.name}, seed {seed}"

@@ -51,24 +51,28 @@ class Report:
 
 def fbq(runs: Runs) -> Report:
     played = {str(bits): runs.of(variant) for bits, variant in BY_BITS.items()}
-    figures = [*_rows(played, "8"), _difference("8.over_default", played["8"], runs.of(DEFAULT))]
+    figures = list(_rows(played, "8"))
+    lines = [_line(each.name, played, each.name) for each in runs.sets]
+    drawn = {"accuracy": plots.curves(lines, list(played), "bits per weight", ACCURACY)}
+    if runs.renewed:
+        return Report(figures, drawn)
+    figures.append(_difference("8.over_default", played["8"], runs.of(DEFAULT)))
     grid = dict[str, dict[str, dict[float, int]]]()
     for each in played.values():
         for layer, counts in each.outcomes[0].levels.items():
             grid.setdefault(layer, {})[each.rung] = {float(level): count for level, count in counts.items()}
-    lines = [_line(each.name, played, each.name) for each in runs.sets]
-    drawn = {
-        "accuracy": plots.curves(lines, list(played), "bits per weight", ACCURACY),
-        "weights": plots.histograms(grid, "level, in units of the largest"),
-    }
-    return Report(figures, drawn)
+    return Report(figures, drawn | {"weights": plots.histograms(grid, "level, in units of the largest")})
 
 
 def qrfl(runs: Runs) -> Report:
     trained = {method: runs.of(variant) for method, variant in ROBUST.items()}
     played = {method: {str(bits): each.at(WIDTHS[bits]) for bits in BITS} for method, each in trained.items()}
     played["separate"] = {str(bits): runs.of(variant) for bits, variant in BY_BITS.items()}
-    figures = [_mean(f"{method}.kurtosis", each, "", lambda one: one.kurtosis) for method, each in trained.items()]
+    figures = [
+        _mean(f"{method}.kurtosis", each, "", lambda one: one.kurtosis)
+        for method, each in trained.items()
+        if each.outcomes
+    ]
     for method, widths in played.items():
         for bits, each in widths.items():
             figures += _accuracies(f"{method}.{bits}", each, played["plain"][bits])
@@ -138,6 +142,8 @@ SYSTEMS: Final = {each.__name__: each for each in (fbq, qrfl, oqfl, fedaq, fedzi
 
 def _rows(played: Mapping[str, Played], baseline: str) -> Iterator[Figure]:
     for name, each in played.items():
+        if not each.outcomes:
+            continue
         yield from _accuracies(name, each, played[baseline])
         yield _mean(f"{name}.sent", each, "MB", lambda one: sum(at.up_bytes / at.devices for at in one.rounds) / 1e6)
         yield _mean(
@@ -147,6 +153,8 @@ def _rows(played: Mapping[str, Played], baseline: str) -> Iterator[Figure]:
 
 
 def _accuracies(name: str, played: Played, baseline: Played) -> Iterator[Figure]:
+    if not played.outcomes:
+        return
     for each in played.by_set:
         yield averaged(f"{name}.{each}", played.percents(each), "%")
     yield _difference(f"{name}.difference", played, baseline)
@@ -155,10 +163,14 @@ def _accuracies(name: str, played: Played, baseline: Played) -> Iterator[Figure]
 
 
 def _difference(name: str, played: Played, baseline: Played) -> Figure:
-    found = intervals.of_differences([played.points(each) - baseline.points(each) for each in played.by_set])
-    figure = measured(
-        name, found.mean, "points", note="the spread is the 95 % interval", values=[found.low, found.high]
-    )
+    sets = list(played.by_set)
+    note = "the spread is the 95 % interval"
+    if baseline.outcomes:
+        found = intervals.of_differences([played.points(each) - baseline.points(each) for each in sets])
+    else:
+        found = intervals.against_accuracies(list(map(played.points, sets)), list(map(baseline.percents, sets)))
+        note += ", without pairing the pictures"
+    figure = measured(name, found.mean, "points", note=note, values=[found.low, found.high])
     return replace(figure, of=len(played.outcomes))
 
 
