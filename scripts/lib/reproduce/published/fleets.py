@@ -77,7 +77,7 @@ class Outcome:
         return 32 / fmean(each.bits_up for each in self.rounds)
 
     @property
-    def summary(self) -> dict[str, object]:
+    def summary(self) -> dict[str, Any]:
         facts = {"commit": self.commit, "cpu_s": round(self.cpu_s), "rounds": len(self.rounds)}
         return {**facts, "why_untrained": self.why_untrained, **{split: self.percents(split) for split in self.correct}}
 
