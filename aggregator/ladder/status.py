@@ -9,7 +9,10 @@ from aggregator.ladder import few_bits, is_withdrawn
 from aggregator.models import scores, stored_accuracy
 from aggregator.models.falls import FALL_POINTS, Drop, Rating
 from aggregator.models.scores import Scores
+from aggregator.models.stored_accuracy import _results
 from aggregator.models.versions import released
+from aggregator.policy._pairing import pair_results
+from aggregator.policy.accuracy import Results
 from aggregator.policy.coverage import Pictures, covers
 from aggregator.settings.job import Job
 from aggregator.storage.store import JobSession
@@ -42,11 +45,16 @@ class _Measured(NamedTuple):
 
     row: Model
     scores: Scores
+    results: Results
+
+    @property
+    def rating(self) -> Rating | None:
+        return _rating(self.row, self.results)
 
 
 def of_rungs(session: JobSession, job: Job) -> dict[str, RungStatus]:
     """Return the status of the top rung and of each lower one, by name."""
-    rungs = {name: _Measured(row, scores.comparable(session, row.backbone)) for name, row in released(session).items()}
+    rungs = {name: _measured(session, row) for name, row in released(session).items()}
     listed = rungs.keys() & map(str, job.rungs)
     ranked = {name: rating for name in listed if (rating := _ranked(rungs[name], rungs[TOP_RUNG]))}
     best = max(ranked.values(), key=lambda rating: (rating.accuracy, rating.version), default=None)
@@ -71,16 +79,21 @@ def of_rungs(session: JobSession, job: Job) -> dict[str, RungStatus]:
     return statuses
 
 
-def _rating(rung: _Measured) -> Rating | None:
-    score = scores.total(rung.scores)
-    if not score.pictures:
+def _measured(session: JobSession, row: Model) -> _Measured:
+    comparable = scores.comparable(session, row.backbone)
+    return _Measured(row, comparable, _results(comparable, is_trained=bool(row.trained)))
+
+
+def _rating(row: Model, results: Results) -> Rating | None:
+    pictures = sum(result.pictures for result in results.values())
+    if not pictures:
         return None
-    return Rating(rung.row.version, rung.row.rung, score.right / score.pictures, score.pictures)
+    return Rating(row.version, row.rung, sum(result.right for result in results.values()) / pictures, pictures)
 
 
 def _shown(session: JobSession, rung: _Measured) -> Rating | None:
     """Return the figure that screens show, if devices have measured the rung."""
-    rating = _rating(rung)
+    rating = rung.rating
     if rating is None:
         return None
     row = stored_accuracy.last_measured(session, rung.row)
@@ -91,52 +104,32 @@ def _shown(session: JobSession, rung: _Measured) -> Rating | None:
 def _tested(rung: _Measured) -> Rating | None:
     """A rung without scores is not in use, whatever it got on the test pictures."""
     record = stored_accuracy.tested(rung.row)
-    return Rating(record.version, rung.row.rung, record.value, record.pictures) if record and _rating(rung) else None
+    return Rating(record.version, rung.row.rung, record.value, record.pictures) if record and rung.rating else None
 
 
 def _paired(one: _Measured, other: _Measured) -> Drop | None:
-    """Rate two rungs on the best pictures that they have in common."""
+    """Rate two rungs on the best pictures that they have in common, or else on their own. None if one is unmeasured."""
     before = _tested(one)
     after = _tested(other)
-    if before and after and before.pictures == after.pictures:
-        return Drop(before, after)
-    return _on_validation(one, other) or _compared(one, other)
-
-
-def _on_same_devices(one: _Measured, other: _Measured) -> list[_Measured]:
-    both = one.scores.keys() & other.scores.keys()
-    return [_Measured(rung.row, scores.only(rung.scores, both)) for rung in (one, other)]
-
-
-def _compared(one: _Measured, other: _Measured) -> Drop | None:
-    """Rate two rungs on the devices that have measured both, or else on all. None unless both are measured."""
-    for pair in (_on_same_devices(one, other), (one, other)):
-        before, after = map(_rating, pair)
-        if before and after:
-            return Drop(before, after)
-    return None
-
-
-def _on_validation(one: _Measured, other: _Measured) -> Drop | None:
-    """Rate a fine-tuned and a pretrained version on the same pictures. None for other pairs, or if that is unknown."""
-    pair = _on_same_devices(one, other)
-    if bool(one.row.trained) == bool(other.row.trained) or not all(scores.has_validation(rung.scores) for rung in pair):
-        return None
-    before, after = (Rating(row.version, row.rung, *scores.on_validation(measured)) for row, measured in pair)
-    return Drop(before, after)
+    if not (before and after and before.pictures == after.pictures):
+        own, others = pair_results(one.results, other.results)
+        before = _rating(one.row, own) or one.rating
+        after = _rating(other.row, others) or other.rating
+    return Drop(before, after) if before and after else None
 
 
 def _ranked(rung: _Measured, top: _Measured) -> Rating | None:
     drop = _paired(top, rung)
-    overall = _tested(top) or _rating(top)
+    overall = _tested(top) or top.rating
     if drop is None or overall is None:
-        return _rating(rung)
+        return rung.rating
     accuracy = drop.after.accuracy + (overall.accuracy - drop.before.accuracy)
     return replace(drop.after, accuracy=min(1.0, max(0.0, accuracy)))
 
 
 def _validation_lead(rung: _Measured, top: _Measured) -> float:
-    own, other = (scores.total(measured) for _, measured in _on_same_devices(rung, top))
+    own = scores.total(scores.only(rung.scores, top.scores))
+    other = scores.total(scores.only(top.scores, rung.scores))
     if not (own.held_back and other.held_back):
         return 0.0
     return own.validation_score - other.validation_score

@@ -2,11 +2,14 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from math import sqrt
 from typing import Any, Final, Self
+
+from protocol.classifier._difference import Difference
 
 FALL_POINTS: Final = 10.0
 """The smallest drop that is reported. In a healthy fleet, versions differ by a few points."""
+_FALL_SIGMAS: Final = 2.5
+"""The standard errors that a drop must exceed. It is measured from the best of many, which has had some luck."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +39,7 @@ class Drop:
         return round(100 * (self.before.accuracy - self.after.accuracy), 6)
 
     def exceeds(self, points: float) -> bool:
-        """Whether the drop exceeds both `points` and two standard errors, which are large with few pictures."""
-        variance = sum(each.accuracy * (1 - each.accuracy) / each.pictures for each in (self.before, self.after))
-        return self.points > max(points, 200 * sqrt(variance))
+        """Whether the drop exceeds `points`, and is beyond chance. The smaller set of pictures is taken as shared."""
+        pictures = min(self.before.pictures, self.after.pictures)
+        difference = Difference.of_accuracies(self.before.accuracy, self.after.accuracy, pictures)
+        return self.points > points and difference.is_loss(_FALL_SIGMAS)

@@ -1,18 +1,17 @@
 """Judge a candidate."""
 
 from enum import Enum, StrEnum, auto
-from math import sqrt
 from typing import Final
 
 from aggregator.policy.coverage import TOLERANCE
 from aggregator.policy.snapshot import Comparison
+from protocol.classifier._difference import SCORE_SPREAD as SCORE_SPREAD  # noqa: PLC0414 (its old place)
+from protocol.classifier._difference import Difference
 
 ENOUGH_DEVICES: Final = 50
 """A comparison on this many devices does not wait for others."""
 PATIENCE_S: Final = 7 * 86_400.0
 """How long a comparison waits for devices that connect only now and then."""
-SCORE_SPREAD: Final = 0.55
-"""The standard deviation of the change in one picture's validation score, between a rung before and after training."""
 TOLERATED_SIGMAS: Final = 1.0
 """A loss of up to this many standard errors is put down to chance."""
 SIGNIFICANT_SIGMAS: Final = 2.0
@@ -68,14 +67,15 @@ def outcome_of(comparison: Comparison) -> Outcome | None:
     after = comparison.after
     if not (before.held_back and after.held_back):
         return None
-    gain = after.validation_score - before.validation_score
-    error = SCORE_SPREAD / sqrt(after.held_back)
-    if gain < -TOLERATED_SIGMAS * error:
-        return Outcome.RUINED if -gain > max(DIVERGENCE_LOSS, SIGNIFICANT_SIGMAS * error) else Outcome.WORSE
-    required = comparison.required_sigmas
-    if required is not None and after.held_back < SMALL_FLEET and gain <= required * error + _ROUNDING:
+    difference = Difference.of_scores(before.validation_score, after.validation_score, after.held_back)
+    if difference.is_loss(SIGNIFICANT_SIGMAS) and -difference.gain > DIVERGENCE_LOSS:
+        return Outcome.RUINED
+    if difference.is_loss(TOLERATED_SIGMAS):
+        return Outcome.WORSE
+    required = comparison.required_sigmas if after.held_back < SMALL_FLEET else None
+    if required is not None and difference.gain <= required * difference.error + _ROUNDING:
         return Outcome.UNPROVEN
-    return Outcome.GAINED if gain > SIGNIFICANT_SIGMAS * error else Outcome.LEVEL
+    return Outcome.GAINED if difference.is_gain(SIGNIFICANT_SIGMAS) else Outcome.LEVEL
 
 
 def _is_complete(comparison: Comparison) -> bool:

@@ -1,15 +1,15 @@
 """Whether two accuracies on the same pictures differ by more than chance."""
 
 from enum import StrEnum
-from math import sqrt
 from typing import Final
 
+from protocol.classifier._difference import Difference
 from protocol.classifier.accuracy import _Z
 
 LARGE_GAIN: Final = 0.1
 """Pictures that cannot rule out this gain are too few to report none."""
-_MARGIN: Final = _Z * sqrt(0.25)
-"""Half of the 90 % interval for one picture, if two models disagree on a quarter of the pictures."""
+REPORTED_SIGMAS: Final = _Z
+"""Screens report a change if its 90 % interval excludes zero."""
 _LEAST_WORTH: Final = 10
 """Below this, the normal approximation does not hold."""
 
@@ -23,11 +23,14 @@ class Change(StrEnum):
     TOO_FEW = "too-few-to-tell"
 
 
-def judge_change(difference: float, worth: float) -> Change:
-    """`worth` is the effective number of pictures, as in `Claim`."""
+def judge_change(before: float, after: float, worth: float) -> Change:
+    """`worth` is the effective number of pictures, as in `Claim`, since screens speak of other days or objects."""
     if worth < _LEAST_WORTH:
         return Change.TOO_FEW
-    margin = _MARGIN / sqrt(worth)
-    if abs(difference) > margin:
-        return Change.GAIN if difference > 0 else Change.LOSS
-    return Change.TOO_FEW if difference + margin >= LARGE_GAIN else Change.NO_CLEAR_CHANGE
+    difference = Difference.of_accuracies(before, after, worth)
+    if difference.is_gain(REPORTED_SIGMAS):
+        return Change.GAIN
+    if difference.is_loss(REPORTED_SIGMAS):
+        return Change.LOSS
+    possible_gain = difference.gain + REPORTED_SIGMAS * difference.error
+    return Change.TOO_FEW if possible_gain >= LARGE_GAIN else Change.NO_CLEAR_CHANGE

@@ -96,7 +96,7 @@ class Gain:
         shared = claims.get("fine_tuned") or claims.get("fleet")
         if alone is None or shared is None:
             return Verdict.UNKNOWN
-        change = judge_change(shared.accuracy - alone.accuracy, shared.worth)
+        change = judge_change(alone.accuracy, shared.accuracy, shared.worth)
         if change is Change.TOO_FEW:
             return Verdict.TOO_FEW
         if shared.accuracy <= alone.accuracy:

@@ -209,10 +209,10 @@ def _result(session: JobSession, context: JobContext, logged: Validation) -> Tra
     """Add the figures that both versions have everywhere else. A rejected one was not run on the test pictures."""
     before, after = _accuracies(session, context, logged)
     if before and after and (before.basis, before.pictures) == (after.basis, after.pictures):
-        change = judge_change(after.value - before.value, after.claim.worth)
+        change = judge_change(before.value, after.value, after.claim.worth)
     else:
         worth = after.claim.worth if after and after.basis is not Basis.TEST else logged.pictures
-        change = judge_change(logged.after - logged.before, worth)
+        change = judge_change(logged.before, logged.after, worth)
         before = after = None
     if change is Change.NO_CLEAR_CHANGE and not (after and after.range):
         change = Change.TOO_FEW  # they may all show one day or object

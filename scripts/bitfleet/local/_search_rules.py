@@ -1,28 +1,35 @@
-"""What `learn --best` concludes from the validation accuracies of the models that it has tried."""
+"""What `learn` concludes from the validation accuracies of the models that it has tried."""
 
 from collections.abc import Sequence
-from math import sqrt
 from typing import Final
 
 from bitfleet.model import NetworkResult
+from protocol.classifier._difference import Difference
 from protocol.networks import PRETRAINED
 
+SEARCH_SIGMAS: Final = 1.0
+"""The standard errors by which a slower model must lead in `learn --best`. From L. Breiman et al., "Classification and
+Regression Trees", 1984, section 3.4.3."""
+WITHIN_LIMIT_SIGMAS: Final = 0.0
+"""The same for `learn` with a limit. All of its models are fast enough, so any lead counts."""
 OUT_OF_REACH: Final = 2 / 3
 """A frozen network with this share of the others' mistakes knows things that fine-tuning would not teach them."""
 
 
-def choose_result(results: Sequence[NetworkResult], pictures: int) -> NetworkResult:
-    """Return the fastest of those within one standard error of the most accurate.
+def choose_result(results: Sequence[NetworkResult], pictures: int, sigmas: float = SEARCH_SIGMAS) -> NetworkResult:
+    """Return the fastest of those within `sigmas` standard errors of the most accurate.
 
-    L. Breiman et al., "Classification and Regression Trees", 1984, section 3.4.3. A rung that was fine-tuned replaces
-    its pretrained form, because the fleet's release check has compared the two more finely.
+    A rung that was fine-tuned replaces its pretrained form, because the fleet's release check has compared the two
+    more finely.
     """
     tuned = {(result.network, result.rung) for result in results if result.fine_tuned}
     candidates = [result for result in results if result.fine_tuned or (result.network, result.rung) not in tuned]
-    least = min(map(_error_rate, candidates))
-    smoothed = (least * pictures + 2) / (pictures + 4)  # a perfect score on few pictures is still uncertain
-    limit = least + sqrt(smoothed * (1 - smoothed) / pictures)
-    equals = (result for result in candidates if _error_rate(result) <= limit)
+    best = max(map(_accuracy, candidates))
+    equals = (
+        result
+        for result in candidates
+        if not Difference.of_accuracies(best, _accuracy(result), pictures).is_loss(sigmas)
+    )
     return min(equals, key=lambda result: result.cost.latency_ms)
 
 
@@ -41,5 +48,9 @@ def is_frozen(network: str) -> bool:
     return network in PRETRAINED and PRETRAINED[network].is_frozen
 
 
+def _accuracy(result: NetworkResult) -> float:
+    return result.validation or 0.0
+
+
 def _error_rate(result: NetworkResult) -> float:
-    return 1 - (result.validation or 0.0)
+    return 1 - _accuracy(result)

@@ -6,8 +6,10 @@ from functools import cached_property
 from math import inf
 from pathlib import Path
 
+from aggregator.models.evaluation import Evaluation
 from aggregator.settings.job import TOP, Job
 from bitfleet.errors import Error
+from bitfleet.local._search_rules import WITHIN_LIMIT_SIGMAS, choose_result
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
 from bitfleet.local.rung_costs import PREDICTED, measured, predicted
@@ -45,10 +47,17 @@ class Attempt:
     chosen: str
 
     @cached_property
+    def _evaluation(self) -> Evaluation | None:
+        return self.maker.validate(self.chosen)
+
+    @property
     def validation(self) -> float | None:
         """The cross-validated accuracy, in which test pictures have no part. None if there are too few pictures."""
-        found = self.maker.validate(self.chosen)
-        return None if found is None else found.figure
+        return None if self._evaluation is None else self._evaluation.figure
+
+    @property
+    def validated_pictures(self) -> int:
+        return 0 if self._evaluation is None else self._evaluation.accuracy.pictures
 
     @property
     def cost(self) -> Measurement:
@@ -111,7 +120,9 @@ def best_of(attempts: Sequence[Attempt]) -> Attempt:
     """Return the most accurate, and of equals the fastest. Without validation pictures, return the first."""
     if len(attempts) == 1 or any(each.validation is None for each in attempts):
         return attempts[0]
-    return max(attempts, key=lambda each: (each.validation, -each.cost.latency_ms))
+    results = [each.result for each in attempts]
+    pictures = min(each.validated_pictures for each in attempts)
+    return attempts[results.index(choose_result(results, pictures, WITHIN_LIMIT_SIGMAS))]
 
 
 def results_of(attempts: Sequence[Attempt], chosen: Attempt) -> tuple[NetworkResult, ...]:

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from aggregator.policy._pairing import pair_results
 from aggregator.policy.accuracy import Basis, Result, best_of, estimate, on_test_pictures
 from protocol.classifier import _grouping
 from protocol.classifier._change import Change, judge_change
@@ -69,7 +70,7 @@ def test_test_pictures_that_are_too_easy_get_a_warning(value: float, warns: bool
     ],
 )
 def test_few_pictures_never_deny_a_gain(gain: float, pictures: int, groups: int, change: Change) -> None:
-    assert judge_change(gain, Claim(0, pictures, groups, "objects").worth) is change
+    assert judge_change(0.5, 0.5 + gain, Claim(0, pictures, groups, "objects").worth) is change
 
 
 @pytest.mark.parametrize("grouping", ["01", "0401000000", "0103000000", "010100000007"])
@@ -79,3 +80,13 @@ def test_an_impossible_grouping_is_rejected(grouping: str) -> None:
     assert _grouping.decode_with_score(score + bytes.fromhex("020200000003")) == (Score(2, 1), OBJECTS)
     with pytest.raises(Malformed):
         _grouping.decode_with_score(score + bytes.fromhex(grouping))
+
+
+def test_two_models_are_paired_on_the_pictures_that_both_have_classified() -> None:
+    pretrained = {"a": Result(80, 100, validation=Result(15, 25)), "b": Result(10, 40)}
+    assert pair_results(pretrained, {"a": Result(70, 100)}) == ({"a": pretrained["a"]}, {"a": Result(70, 100)})
+    fine_tuned = {"a": Result(20, 25, is_partial=True)}
+    assert pair_results(pretrained, fine_tuned) == ({"a": Result(15, 25)}, {"a": Result(20, 25)})
+    of_older_agent = {"b": Result(5, 10, is_partial=True)}
+    assert pair_results(pretrained, of_older_agent) == ({"b": pretrained["b"]}, of_older_agent)
+    assert pair_results(fine_tuned, of_older_agent) == ({}, {})
