@@ -17,7 +17,7 @@ from protocol.classifier.turn_probe import Cell
 from protocol.classifier.turns import Turn
 
 LEAST_PICTURES: Final = 8
-"""What each class needs for a decision."""
+"""What a class needs to be tested. Until then it has no flips, and the other classes keep theirs."""
 MOST_PICTURES: Final = 5000
 """Beyond this, copies hardly pay: on CIFAR-10, the mirror gains 1.5 points at this size, and 0.6 at twice as many."""
 GROWTH: Final = 2

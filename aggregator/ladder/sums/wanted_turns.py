@@ -19,7 +19,7 @@ from aggregator.models import versions
 from aggregator.policy.freshness import has_other_flips
 from aggregator.policy.turns import MOST_PICTURES
 from aggregator.storage.blobs import BlobError
-from aggregator.storage.job_state import stored_sums
+from aggregator.storage.job_state import stored_devices, stored_sums
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, Model
 from aggregator.tasks.planning import Work
@@ -47,9 +47,24 @@ def lagging(session: JobSession, context: JobContext, model: Model) -> set[str]:
     if not (plan.in_sums or plan.open_questions):
         return set()
     rows = _of_able(session, model)
-    due = {row.device for row in rows if _lacks_copies(row, plan)} - budgeted.bystanders(session, model.rung)
+    due = {row.device for row in rows if _lacks_copies(row, plan)} - _spared_copies(session, model, plan, rows)
     due |= {row.device for row in _probers(session, model, plan, rows) if not row.has_probe}
     return due - budgeted.without_energy(session)
+
+
+def _spared_copies(session: JobSession, model: Model, plan: Plan, rows: Sequence[DeviceSums]) -> set[str]:
+    """Name the bystanders whose copies a rung can do without.
+
+    They lose theirs when an upgrade empties their cache, or while a new class is tested. That must not cost a class
+    most of its copies in a model that other devices may run.
+    """
+    bystanders = budgeted.bystanders(session, model.rung)
+    lacking = [row for row in rows if row.device in bystanders and _lacks_copies(row, plan)]
+    if not lacking or stored_devices.online_members(session).keys() <= bystanders:
+        return bystanders
+    total = _pictures(session, rows)
+    depleted = {label for label, count in _pictures(session, lacking).items() if 2 * count > total[label]}
+    return bystanders - {row.device for row in lacking if not depleted.isdisjoint(_pictures(session, [row]))}
 
 
 def _of_able(session: JobSession, model: Model) -> Sequence[DeviceSums]:

@@ -35,13 +35,17 @@ class Basis(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Question:
-    """A question's turns. `pictures` counts those of each of its classes, by label."""
+    """A question's turns. `pictures` counts those of each class that they apply to, by label.
+
+    `rare_classes` counts the others, which have too few pictures to be tested, and are learned without flips.
+    """
 
     name: str
     pictures: Mapping[int, int]
     basis: Basis
     turns: Turn = Turn.NONE
     needs_probe: bool = False
+    rare_classes: int = 0
 
     def is_shown_by(self, pictures: Mapping[int, int]) -> bool:
         """Whether these pictures are enough to decide on it."""
@@ -93,15 +97,35 @@ def _question(
     if context.job.turns != AUTO:
         fixed = Turn[context.job.turns.upper()] & turns.possible(context.job.network.input_shape)
         return Question(name, pictures, Basis.SETTING, fixed)
-    can_probe = pays and rule.are_enough(list(filter(None, pictures.values())))
-    decision = next((each for each in session.once(_stored) if each.applies_to(pictures)), None)
+    decision = next((each for each in session.once(_stored) if _applies(each, pictures)), None)
     if decision is None:
-        obstacle = Basis.TOO_FEW if pays else Basis.TOO_MANY
-        return Question(name, pictures, Basis.PENDING if can_probe else obstacle, needs_probe=can_probe)
+        common = {label: count for label, count in pictures.items() if count >= rule.LEAST_PICTURES}
+        are_most = 2 * sum(common.values()) > sum(pictures.values())
+        if pays and are_most and rule.are_enough(common.values()):
+            return Question(name, common, Basis.PENDING, needs_probe=True)
+        return Question(name, pictures, Basis.TOO_FEW if pays else Basis.TOO_MANY)
     basis = Basis.INCONCLUSIVE if decision.turns is None else Basis.MEASURED
     if decision.unhelpful and not decision.turns:
         basis = Basis.UNHELPFUL
-    return Question(name, pictures, basis, decision.turns or Turn.NONE, can_probe and decision.is_outdated(pictures))
+    counted = _without_rare(decision, pictures)
+    can_probe = pays and rule.are_enough(list(filter(None, counted.values())))
+    needs_probe = can_probe and decision.is_outdated(counted)
+    rare_classes = len(pictures) - len(counted)
+    return Question(name, counted, basis, decision.turns or Turn.NONE, needs_probe, rare_classes)
+
+
+def _applies(decision: Decision, pictures: Mapping[int, int]) -> bool:
+    counted = _without_rare(decision, pictures)
+    return bool(counted) and decision.applies_to(counted)
+
+
+def _without_rare(decision: Decision, pictures: Mapping[int, int]) -> dict[int, int]:
+    """Leave out the classes that a decision has not tested, and that still have too few pictures for that."""
+    return {
+        label: count
+        for label, count in pictures.items()
+        if count >= rule.LEAST_PICTURES or decision.pictures.get(label)
+    }
 
 
 def _stored(session: JobSession) -> list[Decision]:
@@ -115,7 +139,7 @@ def decide(context: JobContext, questions: Sequence[Question], digests: Sequence
     found = (cell for digest in digests for cell in turn_probe.found_in(context.fleet.blobs.get(digest)))
     cells = turn_probe.total(replace(cell, label=same.get(cell.label, cell.label)) for cell in found)
     made = [_decision(context, each, cells) for each in questions]
-    labels = {label for each in made for label in each.pictures}
+    labels = {label for question in questions for label in question.pictures}
     with context.store.transaction() as session:
         others = [each for each in _stored(session) if labels.isdisjoint(each.pictures)]
         entries.FLIP_DECISIONS.put(session, [*others, *made])
@@ -124,7 +148,8 @@ def decide(context: JobContext, questions: Sequence[Question], digests: Sequence
 def _decision(context: JobContext, question: Question, cells: Sequence[Cell]) -> Decision:
     own = [cell for cell in cells if cell.label in question.pictures]
     keeping = rule.allowed(own, roots_of(context.job.network), question.turns)
+    pictures = {label: count for label, count in question.pictures.items() if count}
     if keeping is None:
-        return Decision(None, question.pictures)
+        return Decision(None, pictures)
     helpful = rule.helpful(own, keeping)
-    return Decision(helpful, question.pictures, unhelpful=keeping ^ helpful)
+    return Decision(helpful, pictures, unhelpful=keeping ^ helpful)

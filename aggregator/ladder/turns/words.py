@@ -46,4 +46,5 @@ def _sentence(question: Question, *, in_sums: bool) -> str:
         if question.basis is Basis.SETTING
         else "these flips were measured to keep their classes"
     )
-    return f"{subject} are also learned {_WAYS[question.turns]}{where}: {why}."
+    rare = f", except in classes with fewer than {LEAST_PICTURES}" if question.rare_classes else ""
+    return f"{subject} are also learned {_WAYS[question.turns]}{where}{rare}: {why}."

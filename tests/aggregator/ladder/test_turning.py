@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
+from shutil import rmtree
 
 import numpy as np
 import pytest
@@ -34,7 +35,7 @@ from protocol.classifier import feature_sums, turn_probe, turns
 from protocol.classifier.feature_sums import FeatureSums
 from protocol.classifier.turns import Turn
 from protocol.errors import Malformed
-from protocol.wire.messages import Status
+from protocol.wire.messages import Cost, EnergySource, Status
 from protocol.wire.tasks import KEEPS_BUDGET, is_tuning
 
 KINDS = ("flower", "pagoda", "person")
@@ -60,6 +61,7 @@ class Fleet:
         link(data, pictures)
         found = replace(birth_of(data), **birth)
         if name in self.devices:
+            self.devices[name]._birth = found  # it would announce its first one again
             self.aggregator.announce(name, found)
         else:
             (work := self.folder / name / "work").mkdir()
@@ -166,11 +168,54 @@ def test_a_new_class_that_mirrors_another_devices_is_learned_without_turns(start
     assert fleet.turned == {"a": 49}
     fleet.label("b", {"left": sides["left"], "flower": photographs("flower")[12:14]})
     fleet.round()
+    assert fleet.round()["a"].turns == b""
     assert fleet.turned == {"a": 0, "b": 0}
     fleet.rest()
     (question,) = fleet.questions
     assert question.basis is Basis.MEASURED
     assert Turn.HORIZONTAL not in question.turns
+
+
+def test_a_rare_class_leaves_the_others_their_flips_until_it_can_be_tested(start, sides) -> None:
+    fleet = start()
+    fleet.label("a", views(0, 12) | {"right": sides["right"]})
+    fleet.rest()
+    fleet.label("a", {"left": sides["left"][:1], "rare": photographs("flower")[12:13]})
+    assert len(fleet.rest()) == 1
+    assert (fleet.turned, fleet.top.pictures) == ({"a": 49}, 51)
+    assert "except in classes with fewer than 8" in fleet.model().facts[turns.IN_WORDS]
+    fleet.label("a", {"left": sides["left"][1:]})
+    fleet.rest()
+    (question,) = fleet.questions
+    assert (question.basis, question.rare_classes) == (Basis.MEASURED, 1)
+    assert Turn.HORIZONTAL not in question.turns
+
+
+def test_a_fleet_that_begins_with_a_rare_class_flips_the_others(start) -> None:
+    fleet = start()
+    fleet.label("a", views(0, 16) | {"rare": photographs("parcel")[:2]})
+    fleet.rest()
+    assert (fleet.turned, fleet.top.pictures) == ({"a": 48}, 50)
+
+
+@pytest.mark.parametrize(("own", "turned"), [(views(2, 8), 19), (views(2, 3), 0)], ids=["most pictures", "few"])
+def test_a_device_on_a_budget_restores_lost_copies_if_a_rung_depends_on_them(start, own, turned) -> None:
+    fleet = start(turns="horizontal", precisions=["W8A8", "W8A8@24"])
+    fleet.label("a", views(0, 2))
+    costs = tuple(Cost(rung, mj, mj, EnergySource.MEASURED) for rung, mj in {"W8A8": 1e5, "W8A8@24": 1.0}.items())
+    birth = {"codecs": (*birth_of(fleet.folder / "a/pictures").codecs, KEEPS_BUDGET), "inferences_per_day": 1000}
+    fleet.label("saving", own, **birth)
+    fleet.rest()
+    birth |= {"budget_j_per_day": 50_000.0, "costs": costs}
+    fleet.label("saving", {}, **birth)
+    fleet.rest()
+    assert fleet.read(lambda session: session.get_one(Device, "saving").precision) == "W8A8@24"
+    rmtree(work := fleet.folder / "saving/work")  # as good as an upgrade, which changes the key of the cache
+    work.mkdir()
+    fleet.label("saving", {"flower": photographs("flower")[8:9]}, **birth)
+    fleet.rest()
+    on_top = select(DeviceSums.turned).filter_by(device="saving", backbone=fleet.top.backbone)
+    assert fleet.read(lambda session: session.scalar(on_top)) == turned
 
 
 def add_mirror_image_while_away(fleet: Fleet, sides) -> None:
