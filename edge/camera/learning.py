@@ -26,6 +26,7 @@ from edge.inference.session import ModelRefused
 from edge.machine.memory import release_memory
 from edge.machine.processor_time import Timesheet
 from edge.storage.files import CAMERA_FOLDER, WORK_FOLDER
+from protocol.classifier._unsorted import is_left_unlabelled
 from protocol.classifier.class_names import simplified
 from protocol.wire.spending import Use
 
@@ -213,7 +214,8 @@ class Learner:
         for question in dict.fromkeys(map(simplified, [*self.asked, *self.library.questions()])):
             names = self.fleet.names_for(question, self.corrections.changed)
             known = self.of(question)
-            own = [each for each in self.library.labelled(question) if names.title(each.answer)]
+            labelled = self.library.labelled(question)
+            own = [each for each in labelled if names.title(each.answer) and not self._is_unsorted(each)]
             lessons[question] = _Lesson(model.path, held_out, names, sample(own))
             classes = tuple(sorted({*names.outputs, *(names.title(each.answer) for each in own)} - {""}))
             if known.classifier is None and model.has_logits and question not in self._learned:
@@ -225,6 +227,10 @@ class Learner:
         self._learned = {question: each for question, each in self._learned.items() if question in lessons}
         sampled = (each for lesson in lessons.values() for each in lesson.pictures)
         self._backlog = self.features.missing([*self.library.waiting(), *sampled])
+
+    def _is_unsorted(self, picture: Picture) -> bool:
+        """Whether it was copied into a folder such as `to sort`. The camera's own are labelled on purpose."""
+        return not picture.number and is_left_unlabelled(picture.label, self.fleet.known or self.fleet.titles)
 
     def _load(self, paths: Sequence[Path]) -> None:
         """Switch to the first model that works. If all are gone, as after leaving a fleet, keep the one in use."""

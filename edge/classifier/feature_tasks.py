@@ -126,7 +126,12 @@ def _model_labelled(request: dict[str, Any], model: FeatureModel, folder: Path, 
     teaching = Teaching(**request["teaching"])
     try:
         return model_labelled_sums(
-            Path(request["data"]), model, teaching, folder, lambda done: progress(Progress(done, 0, 0.0))
+            Path(request["data"]),
+            model,
+            teaching,
+            folder,
+            lambda done: progress(Progress(done, 0, 0.0)),
+            request["fleet"],
         )
     except (OSError, MemoryError, ModelRefused, RemoteProtocolError) as error:
         send({"event": "note", "message": f"unlabelled pictures are left out: {error}"})

@@ -24,16 +24,21 @@ FOLDER: Final = "unlabelled"
 
 
 def model_labelled_sums(
-    source: Path, student: FeatureModel, teaching: Teaching, folder: Path, progress: Callable[[float], None]
+    source: Path,
+    student: FeatureModel,
+    teaching: Teaching,
+    folder: Path,
+    progress: Callable[[float], None],
+    fleet: Sequence[str] = (),
 ) -> bytes:
     """Return the encoded sums, or nothing if no picture is readable. Features are cached below the work `folder`.
 
-    Pictures for which the time does not suffice are left for the next task.
+    Pictures for which the time does not suffice are left for the next task. `fleet` has the fleet's class names.
 
     Raises:
         OSError, ModelRefused, RemoteProtocolError: the disk is full, or a file of the teacher is unusable.
     """
-    pictures = StoredFiles(_some(unlabelled_files(source), teaching.pictures))
+    pictures = StoredFiles(_some(unlabelled_files(source, fleet), teaching.pictures))
     stamps = pictures.stamps()
     teacher = FeatureModel(Path(teaching.model))
     (folder / FOLDER).mkdir(exist_ok=True)

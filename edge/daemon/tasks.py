@@ -172,7 +172,7 @@ def _fetch_features(site: Site, offer: Offer) -> FeaturesRequest:
 
 def _teaching(site: Site, offer: Offer) -> Teaching | None:
     """Fetch the teacher, if there is anything for it to label. Labels do not wait for one that is missing."""
-    if not (offer.teachers and unlabelled_files(site.data)):
+    if not (offer.teachers and unlabelled_files(site.data, offer.classes)):
         return None
     (teacher,) = offer.teachers
     try:

@@ -33,7 +33,8 @@ from edge.data.dataset import DataError
 from edge.data.load import open_source
 from edge.training.process import NO_TRAINER, can_train
 from export.blas import one_thread
-from protocol.classifier.class_names import listed, sendable
+from protocol.classifier._unsorted import is_unsorted
+from protocol.classifier.class_names import listed, quoted, sendable
 from protocol.costs.boards import SHORT_NAMES
 from protocol.costs.budget import MAINS_J_PER_DAY
 from protocol.networks import PRETRAINED, pretrained_named
@@ -108,6 +109,8 @@ def learn(
         birth = replace(birth_of(data), budget_j_per_day=budget or 0.0, max_latency_ms=max_ms or 0.0)
         birth = replace(birth, training_budget_j_per_day=MAINS_J_PER_DAY)  # the budget is for the model, not this PC
         birth = replace(birth, inferences_per_day=inferences)
+        for name in filter(is_unsorted, birth.classes):
+            steps.warn(f"{quoted(name)} is taken as unlabelled. If it is a class, give it another name")
         request = Request(data, _test_split(data), birth, board, rung)
         if flips is None and turns != "auto":
             flips = turns
@@ -175,8 +178,9 @@ def birth_of(data: Path) -> Birth:
     names = tuple(source.class_names)
     if not names:
         raise Error(f"{data}: its classes are only numbers: expected a folder or a name for each class")
-    if len(found := sorted({names[label] for label in labels_N.tolist()})) < 2:
-        raise Error(f"{data}: it has readable pictures only of {listed(found)}: expected at least two classes")
+    given = {names[label] for label in labels_N.tolist()}
+    if len([name for name in given if not is_unsorted(name)]) < 2:
+        raise Error(f"{data}: it has readable pictures only of {listed(sorted(given))}: expected at least two classes")
     birth = replace(BIRTH, trains=can_train(), samples=len(labels_N), source=source.state(None), **abilities())
     return replace(birth, classes=sendable(names), class_source=ClassSource.FOLDERS)
 

@@ -51,6 +51,15 @@ def model(home: Path) -> bitfleet.Model:
     return bitfleet.learn(home / "pictures", start=home / "small")
 
 
+def test_an_unsorted_folder_is_no_class(home: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    link(tmp_path, {"flower": photographs("flower")[:4], "to sort": photographs("person")[:4]})
+    with pytest.raises(bitfleet.Error, match="at least two classes"):
+        bitfleet.learn(tmp_path, start=home / "small")
+    link(tmp_path, {"pagoda": photographs("pagoda")[:4]})
+    assert list(bitfleet.learn(tmp_path, start=home / "small").classes) == ["flower", "pagoda"]
+    assert "'to sort' is taken as unlabelled" in caplog.text
+
+
 def environment(folder: Path) -> dict[str, str]:
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("BITFLEET", "JOURNAL", "XDG"))}
     return kept | {"HOME": str(folder), "BROWSER": "true", "BITFLEET_CACHE": os.environ["BITFLEET_CACHE"]}

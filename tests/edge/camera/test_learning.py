@@ -102,6 +102,16 @@ def test_labels_give_answers_and_a_wrong_one_is_found(tmp_path: Path) -> None:
     assert (label, answer, is_mislabelled, [each.name for each in pictures]) == ("red", "blue", True, [wrong])
 
 
+def test_pictures_that_are_copied_into_an_unsorted_folder_are_not_learned(tmp_path: Path) -> None:
+    learner = learner_in(tmp_path)
+    fill(learner.library, labelled=True, red=3, blue=3)
+    (folder := learner.library.folder / "to sort").mkdir()
+    picture("red", 20).save(folder / "copied.png")
+    learner.library.scan()
+    learner.library.label([learner.library.add(jpeg(picture("green", 1)), list).name], "inbox")
+    assert caught_up(learner).of().classes == ("blue", "inbox", "red")
+
+
 def test_a_class_of_one_visit_is_not_counted_as_wrong(tmp_path: Path) -> None:
     learner = learner_in(tmp_path)
     fill(learner.library, labelled=True, red=9, blue=9)

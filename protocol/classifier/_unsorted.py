@@ -1,0 +1,34 @@
+"""The usual names for a folder of pictures that nobody has labelled yet.
+
+As a class, such a folder would take pictures from all others. But `unsorted` may also be a kind of waste, and `inbox` a
+place, so these names are classes in a fleet that has them already, or whose operator adds them.
+"""
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from protocol.classifier.class_names import same_names, simplified
+
+_VERBS: Final = "sort|label|classify|categori[sz]e|tag|review|check|annotate"
+_PARTICIPLES: Final = "sorted|labell?ed|classified|categori[sz]ed|tagged|reviewed|annotated"
+_NOUNS: Final = "pictures|pics|photos|images"
+_NAMES: Final = (
+    "inbox|todo|newfolder|untitledfolder",
+    f"(to|needs)({_VERBS})",
+    f"(un|not|notyet|tobe)({_PARTICIPLES})",
+    f"({_VERBS})(me|later)",
+    f"new({_NOUNS})",
+)
+_UNSORTED: Final = re.compile(f"({_NOUNS})?({'|'.join(_NAMES)})({_NOUNS})?")
+
+
+def is_unsorted(name: str) -> bool:
+    """Only letters count, so that `_To-Sort`, `00 inbox` and `New folder (2)` match too."""
+    letters = "".join(filter(str.isalpha, simplified(name)))
+    return _UNSORTED.fullmatch(letters) is not None
+
+
+def is_left_unlabelled(name: str, fleet: Sequence[str]) -> bool:
+    """Whether a folder's pictures count as unlabelled in a fleet with these class names."""
+    return is_unsorted(name) and not same_names((name,), tuple(fleet))
