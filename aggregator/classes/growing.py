@@ -17,6 +17,7 @@ from unicodedata import combining, normalize
 
 from aggregator.classes.lists import ClassList, Proposal, own_names
 from aggregator.storage.tables import Device
+from protocol.classifier._unsorted import is_unsorted
 from protocol.classifier.class_names import (
     MAX_BYTES,
     class_list_error,
@@ -356,6 +357,9 @@ class _NameIndex:
             return Doubt(name, why=wrong)
         if near := self.plain.get(simplified(name)):
             return Doubt(name, near)
+        if is_unsorted(name):
+            if_class = f"If it is a class: {COMMAND} --new {shlex.quote(name)}"
+            return Doubt(name, why=f"{quoted(name)} is taken as unlabelled. {if_class}. If not, name it 'unlabelled'")
         here = set(map(simplified, own))
         for spelling in _sought(name):
             for near in self._written.get(spelling, ()):
