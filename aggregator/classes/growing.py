@@ -4,7 +4,8 @@ A solved classifier can add a class at any time, at the next free output. A name
 feature sums, so it never changes. If the operator declares two names to be one class, their sums are added
 (`GrowingList.combined`). This needs no action from devices and can be undone.
 
-A class that is removed keeps its position too. Its name is replaced by a placeholder once no device has it.
+A class that is removed keeps its position too. Once no device has a class, its names are replaced by placeholders and
+set aside. If a device has one of them again, the class returns as the operator left it: renamed, merged or removed.
 """
 
 import shlex
@@ -61,6 +62,16 @@ class Doubt:
 
 
 @dataclass(frozen=True, slots=True)
+class _AbsentName:
+    """What a position held when the last pictures of its class were deleted."""
+
+    position: int
+    name: str
+    title: str
+    is_removed: bool
+
+
+@dataclass(frozen=True, slots=True)
 class GrowingList(ClassList):
     """All class names used by a job's devices, each at a fixed position.
 
@@ -69,12 +80,14 @@ class GrowingList(ClassList):
         same: for each name, the position of its class: its own, unless a person decided otherwise.
         titles: for each position, the display name of its class; empty for an alias, and for a removed class.
         removed: the positions whose pictures are not learned.
+        absent: the names that placeholders stand for. Devices are not told of them.
     """
 
     outputs: int = 0
     same: tuple[int, ...] = ()
     titles: tuple[str, ...] = ()
     removed: tuple[int, ...] = ()
+    absent: tuple[_AbsentName, ...] = ()
 
     @classmethod
     def of(cls, names: Iterable[str], outputs: int, *, confirmed: bool = False) -> Self:
@@ -134,14 +147,54 @@ class GrowingList(ClassList):
         return _new_and_doubtful(own, self.names, self.outputs)[1]
 
     def with_names(self, own: tuple[str, ...]) -> Self:
-        """Add those of a device's names that are clearly new classes."""
+        """Bring back a device's absent classes, and add those of its names that are clearly new classes."""
+        return self._with_returned(own)._with_new(own)  # noqa: SLF001
+
+    def _with_new(self, own: tuple[str, ...]) -> Self:
         return self._with(*_new_and_doubtful(own, self.names, self.outputs)[0])
 
     def _with(self, *names: str) -> Self:
+        """Add names. An absent class that had one of them can no longer return."""
         if not names:
             return self
         places = range(len(self.names), len(self.names) + len(names))
-        return replace(self, names=(*self.names, *names), same=(*self.same, *places), titles=(*self.titles, *names))
+        displaced = self._absent_classes(names)
+        return replace(
+            self,
+            names=(*self.names, *names),
+            same=(*self.same, *places),
+            titles=(*self.titles, *names),
+            absent=tuple(entry for entry in self.absent if entry not in displaced),
+        )
+
+    def _with_returned(self, own: tuple[str, ...]) -> Self:
+        returned = self._absent_classes(own)
+        if not returned:
+            return self
+        names = list(self.names)
+        titles = list(self.titles)
+        for entry in returned:
+            names[entry.position] = entry.name
+            titles[entry.position] = entry.title
+        if sum(map(packed_bytes, names)) > MAX_BYTES:
+            return self
+        learned = {entry.position for entry in returned if not entry.is_removed}
+        return replace(
+            self,
+            names=tuple(names),
+            titles=tuple(titles),
+            removed=tuple(at for at in self.removed if at not in learned),
+            absent=tuple(entry for entry in self.absent if entry not in returned),
+        )
+
+    def _absent_classes(self, names: tuple[str, ...]) -> list[_AbsentName]:
+        """List all names of the absent classes that have one of these."""
+        if not self.absent:
+            return []
+        hidden = {entry.position: entry.name for entry in self.absent}
+        all_names = tuple(hidden.get(at, name) for at, name in enumerate(self.names))
+        wanted = {self.same[at] for at in same_names(names, all_names).values()}
+        return [entry for entry in self.absent if self.same[entry.position] in wanted]
 
     # --- pictures ---
 
@@ -163,11 +216,13 @@ class GrowingList(ClassList):
         return replace(sums, labelled=labelled, pictures=dict(pictures))
 
     def without_unused(self, gone: Collection[int], in_use: Iterable[str]) -> Self:
-        """Erase the names of removed classes and of those whose pictures are `gone`, unless they are `in_use`."""
+        """Set aside the names of removed classes and of those whose pictures are `gone`, unless `in_use`."""
         used = {self.same[at] for at in same_names(tuple(in_use), self.names).values()}
         erased = [at for at, to in enumerate(self.same) if to not in used and (to in gone or at in self.removed)]
-        found = self._without(erased)
-        return replace(found, names=tuple(vacant(at) if at in erased else name for at, name in enumerate(self.names)))
+        named = [at for at in erased if self.names[at] != vacant(at)]
+        absent = (_AbsentName(at, self.names[at], self.titles[at], at in self.removed) for at in named)
+        names = tuple(vacant(at) if at in erased else name for at, name in enumerate(self.names))
+        return replace(self._without(erased), names=names, absent=(*self.absent, *absent))
 
     def _without(self, positions: Collection[int]) -> Self:
         titles = tuple("" if at in positions else title for at, title in enumerate(self.titles))

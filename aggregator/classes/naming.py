@@ -21,7 +21,7 @@ from sqlalchemy import Executable, Select, delete, exists, func, select, update
 
 from aggregator import devices
 from aggregator.classes import fold_orders
-from aggregator.classes.growing import Doubt, GrowingList, begun
+from aggregator.classes.growing import Doubt, GrowingList, begun, vacant
 from aggregator.classes.lists import ClassList, Proposal, agreed, own_names
 from aggregator.context import JobContext
 from aggregator.errors import AggregatorError, CommandRefused, Fault
@@ -140,8 +140,16 @@ def ignored(session: JobSession) -> tuple[int, ...]:
     return found.ignored if isinstance(found, GrowingList) else ()
 
 
+def _hides_classes(session: JobSession, offered: Sequence[str]) -> bool:
+    """Whether an offer's names had a placeholder for a class that is back. Sums for that offer lack the class."""
+    found = known(session)
+    if not isinstance(found, GrowingList):
+        return False
+    return any(name == vacant(at) and at not in found.removed for at, name in enumerate(offered))
+
+
 def drop_unused(context: JobContext, gone: Collection[int]) -> None:
-    """Erase the classes whose pictures are `gone`, and removed ones, unless a device or the settings name them."""
+    """Set aside the classes whose pictures are `gone`, and removed ones, unless a device or the settings name them."""
     with context.store.reading() as session:
         before = known(session)
         if not isinstance(before, GrowingList) or not (gone or before.ignored):
@@ -337,7 +345,8 @@ def send_class_names(session: JobSession, context: JobContext, device: Device) -
         _tell(session, context, device.id, Classes((), _ASKED.get(context, {}).get(device.id, "")[:400]))
         return
     if isinstance(found, GrowingList) and context.fleet.root is None and (new := found.with_names(own)) != found:
-        log.info("device %s has new classes: %s", device.id, listed(new.names[len(found.names) :]))
+        added = tuple(name for name in new.names if name not in found.names)
+        log.info("device %s has new classes: %s", device.id, listed(added))
         found = new
         _write(session, found)
         _GROWN.add(context)
@@ -363,11 +372,13 @@ def _store(context: JobContext, found: ClassList) -> None:
 
 
 def _outdate_sums(session: JobSession, before: GrowingList, after: GrowingList) -> None:
-    """After a merge, all labels are checked again. After a removal or its undoing, its devices send new sums."""
+    """After a merge, all labels are checked again. The devices of a class that is removed or back send new sums."""
     if before.same != after.same[: len(before.same)]:
         session.execute(update(DeviceSums).values(checked_at=0.0))
     positions = set(before.removed) ^ set(after.removed)  # a leaf may first hear of a class after its removal
-    if not (changed := tuple(name for at, name in enumerate(before.names) if at in positions)):
+    names = enumerate(zip(before.names, after.names, strict=False))
+    changed = tuple(new if old == vacant(at) else old for at, (old, new) in names if at in positions)
+    if not changed:
         return
     for name, stored in session.execute(_listeners(session).add_columns(columns.CLASSES)).all():
         own = json.loads(stored)

@@ -7,6 +7,7 @@ from hashlib import sha256
 
 from aggregator import classes, ladder
 from aggregator.classes.growing import GrowingList
+from aggregator.classes.naming import _hides_classes
 from aggregator.context import JobContext
 from aggregator.models import versions
 from aggregator.models.features import feature_shape
@@ -132,6 +133,7 @@ def keep(session: JobSession, context: JobContext, received: Update | LeafSum, d
     if device and has_no_labels(session, session.get_one(Device, device)):
         return  # they were deleted while the sums were on their way
     is_outdated = not {each.label for each in header.rows}.isdisjoint(classes.ignored(session))
+    is_outdated |= _hides_classes(session, names)
     row = DeviceSums(
         job=context.name,
         device=device,

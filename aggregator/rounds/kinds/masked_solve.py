@@ -11,6 +11,7 @@ from hashlib import sha256
 from typing import Final
 
 from aggregator import classes, devices
+from aggregator.classes.naming import _hides_classes
 from aggregator.context import JobContext
 from aggregator.ladder import next_network
 from aggregator.ladder.sums import collected_sums, wanted_sums
@@ -24,6 +25,7 @@ from aggregator.storage import entries
 from aggregator.storage.job_state import stored_rounds, stored_sums, stored_tasks
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MASKED, Device, DeviceSums, LeafSum, Model, Round, RoundState, Update
+from aggregator.tasks import offer_of, tasks_of
 from aggregator.tasks.planning import terms_of
 from aggregator.tasks.view import Due, FleetView, Part, Rejection, Step
 from protocol import networks
@@ -67,6 +69,8 @@ class MaskedTotal(FeatureTotal):
         fingerprint = collected_sums.fingerprint(session, (part.digest for part in self.parts))
         current.terms = current.terms | {"sums": fingerprint, "pictures": counts}
         stored_sums.invalidate_for_masks(session)
+        offers = map(offer_of, tasks_of(session, current.number)[:1])  # they all have the same classes
+        is_outdated = any(_hides_classes(session, offer.classes) for offer in offers)
         for row in devices.members(session):
             if header := self._headers.get(row.id):
                 session.merge(
@@ -76,8 +80,8 @@ class MaskedTotal(FeatureTotal):
                         leaf="",
                         is_damaged=False,
                         backbone=header.backbone.hex(),
-                        source=header.source.hex(),
-                        digest=_state(row.id, header),
+                        source="" if is_outdated else header.source.hex(),
+                        digest=MASKED if is_outdated else _state(row.id, header),
                         pictures=row.info.samples,
                         classes=header.classes,
                         received_at=self.context.fleet.clock(),

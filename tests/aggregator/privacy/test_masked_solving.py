@@ -305,3 +305,17 @@ def test_helpers_and_devices_with_older_agents_take_no_part(fleet: Fleet) -> Non
 def test_settings_that_conflict_with_helpers_are_rejected(changes: dict, why: str) -> None:
     with pytest.raises(ValueError, match=f"^job .*{why}"):
         replace(MASKED, **changes)
+
+
+def test_a_class_that_returns_during_a_round_is_learned_in_the_next(fleet: Fleet) -> None:
+    masked_round(fleet)
+    has(fleet.devices["d"], ant=range(30, 40))
+    masked_round(fleet)
+    has(fleet.devices["d"], ant=range(30, 41))
+    fleet.clock.pass_(wanted_sums.PACE_S + 1)
+    fleet.run()
+    has(fleet.devices["d"], **PICTURES["d"])
+    masked_round(fleet)
+    assert "dog" not in fleet.rows(Model)[-1].coverage
+    masked_round(fleet)
+    assert fleet.rows(Model)[-1].coverage["dog"] == 5
