@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from aggregator import rounds
 from aggregator.context import JobContext
-from aggregator.upkeep import repair, retention
+from aggregator.upkeep import _erasing, repair, retention
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,6 +19,7 @@ class Step:
 def step(context: JobContext) -> Step:
     """Replace damaged files, remove old ones, and move the round once. Call this on the thread that writes."""
     repair.mend(context)
+    _erasing.erase_expired(context)
     retention.tidy(context)
     began_s = time.thread_time()
     has_moved = rounds.advance(context)

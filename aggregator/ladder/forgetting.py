@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from aggregator import ladder
 from aggregator.context import FleetContext, JobContext
-from aggregator.ladder import candidates, few_bits, next_network, stages
+from aggregator.ladder import _kept_backbones, candidates, few_bits, next_network, stages
 from aggregator.models import scores, stored_accuracy, versions
 from aggregator.storage import entries
 from aggregator.storage.job_state import (
@@ -108,9 +108,10 @@ def reset(session: JobSession, fleet: FleetContext, rung: str | None = None) -> 
 
 
 def withdraw(session: JobSession, fleet: FleetContext, numbers: Collection[int]) -> list[str]:
-    """Withdraw training rounds, and drop the candidates that descend from them. Return the released rungs that do."""
+    """Withdraw training rounds, and drop the candidates that descend from them. Return the rungs that lose layers."""
     if not numbers:
         return []
+    kept = [row for row in _kept_backbones.kept(session) if not set(numbers).isdisjoint(row.trained_in)]
     stored_rounds.withdraw_tuning(session, numbers)
     for row in versions.candidates(session):
         if ladder.is_withdrawn(session, row):
@@ -124,7 +125,7 @@ def withdraw(session: JobSession, fleet: FleetContext, numbers: Collection[int])
         if not row.is_top and row.rung not in in_use:
             scores.store_for(session, row.backbone, {})  # so that no device moves there before it is replaced
     candidates.forget_others(session)
-    return [row.rung for row in affected]
+    return list(dict.fromkeys(row.rung for row in (*affected, *kept)))
 
 
 def follow_leaves(context: JobContext) -> None:

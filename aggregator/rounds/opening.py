@@ -15,6 +15,7 @@ from aggregator.rounds import eligibility, kinds
 from aggregator.rounds.moves import ACCEPTING, move
 from aggregator.rounds.paths import leaves, masked
 from aggregator.rounds.paths.masked import Masking
+from aggregator.rounds.restoring import _restore_kept_backbone
 from aggregator.storage import history, training_log
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, TOP_RUNG, Model, Pause, Round, RoundCode, RoundState
@@ -49,6 +50,8 @@ def plan(context: JobContext, last: Round | None, given: RootRound | None = None
     classes.settle(context)
     if work.has_ladder(context):
         work.settle(context)
+        if _restore_kept_backbone(context):
+            return True
     with context.store.reading() as session:
         view = eligibility.fleet_view(session, context, number)
         step = _given(view, given) if given and given.terms.ladder else _due(view)

@@ -4,13 +4,15 @@ A solved classifier always follows today's pictures and names, so only its backb
 devices get it as soon as it is solved again.
 """
 
+import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from aggregator import devices, ladder
 from aggregator.context import JobContext
 from aggregator.errors import CommandRefused, Fault
-from aggregator.ladder import assignment, candidates, forgetting, requests, stages
+from aggregator.ladder import _kept_backbones, assignment, candidates, forgetting, requests, stages
+from aggregator.merge.global_model import ModelError
 from aggregator.models import backbone, exports, ratings, release, scores, versions
 from aggregator.policy.reasons import Ending
 from aggregator.pretrained import credit
@@ -22,6 +24,9 @@ from aggregator.storage.job_state import stored_models
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, TOP_RUNG, Model, QuantizedBackbone, Round, RoundCode, RoundState
 from aggregator.tasks import announce_state, committed
+from export.errors import ExportError
+
+log = logging.getLogger("bitfleet.aggregator")
 
 
 def aborted_for(version: int) -> str:
@@ -72,11 +77,56 @@ def reset(context: JobContext, rung: str | None = None) -> list[str]:
         return forgetting.reset(session, context.fleet, name)
 
 
+def _begin_withdrawal(context: JobContext) -> None:
+    """Before a round ends without classes, note that the next version withdraws the model, and keep its backbones."""
+    number = _next_number(context)
+    with context.store.transaction() as session:
+        _kept_backbones.keep(session, number, context.fleet.clock())
+
+
+def _resume_withdrawal(context: JobContext, last: Round) -> bool:
+    """Withdraw the model if a crash or an error has prevented that after the `last` round. Return whether it had."""
+    if last.ending != Ending.TOO_FEW_CLASSES:
+        return False
+    with context.store.reading() as session:
+        is_due = any(withdrawal.version > last.number for withdrawal in _kept_backbones.withdrawals(session))
+        origin = backbone.origin(session).version
+    if is_due:
+        withdraw_model(context, origin, last.note)
+    return is_due
+
+
 def withdraw_model(context: JobContext, origin: int, why: str) -> None:
     """Replace all rungs with the network that has no classes, because their pictures were deleted."""
     with context.store.reading() as session:
         old = session.get_one(Model, origin)
     _release_again(context, old, old, why, Ending.RESTORED)
+
+
+def _restore_kept_backbone(context: JobContext) -> bool:
+    """If deleted pictures have returned, deal with one of the backbones that they had. Return whether there was one."""
+    with context.store.reading() as session:
+        withdrawal = _kept_backbones.with_returned_pictures(session, context.fleet.clock())
+        if withdrawal is None:
+            return False
+        kept = [row for row in _kept_backbones.kept(session) if row.version in withdrawal.kept[:1]]
+        wanted = [row for row in kept if _can_return(session, context, row)]
+    for old in wanted:
+        try:
+            _make_candidate(context, old, "its pictures have returned", Ending.RESTORED)
+        except (BlobError, ModelError, ExportError) as error:
+            log.warning("the fine-tuned layers of %s cannot be restored, and are fine-tuned again: %s", old.rung, error)
+    with context.store.transaction() as session:
+        _kept_backbones.drop_first(session, withdrawal)
+    return True
+
+
+def _can_return(session: JobSession, context: JobContext, old: Model) -> bool:
+    """Whether the job still has a version's network and rung, and no other fine-tuned layers for that."""
+    if old.version < credit.last_move(session) or old.rung not in map(str, context.job.rungs):
+        return False
+    approved = (row for row in versions.candidates(session) if row.is_approved)
+    return not any(row.rung == old.rung and row.trained_in for row in (*versions.released(session).values(), *approved))
 
 
 def _release_again(context: JobContext, asked: Model, old: Model, why: str, ending: Ending) -> int:

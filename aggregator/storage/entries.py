@@ -81,6 +81,23 @@ class NextNetwork:
     old_precisions: tuple[str, ...]
 
 
+@dataclass(frozen=True, slots=True)
+class _Withdrawal:
+    """A model that was withdrawn because its pictures were deleted (`aggregator.ladder._kept_backbones`).
+
+    Attributes:
+        version: the version without classes that has replaced it.
+        until: when its fine-tuning is erased.
+        labels: the length of the class list then. Lower labels are of classes that it may have known.
+        kept: the version of each rung that had a fine-tuned backbone.
+    """
+
+    version: int
+    until: float
+    labels: int
+    kept: tuple[int, ...]
+
+
 # --- of the fleet ---
 
 FLEET: Final = ""
@@ -113,6 +130,7 @@ REQUESTED_ONCE: Final = Entry[dict[str, bool]]("requested-once:")
 FLIP_DECISIONS: Final = _validated("turns:", TypeAdapter(list[Decision]))
 SUMS_DELETED_AT: Final = Entry[float]("sums-deleted:")
 """When all sums of one of its devices were last deleted."""
+_WITHDRAWALS: Final = _validated("withdrawals:", TypeAdapter(list[_Withdrawal]))
 REFERENCE_SCORES: Final = Entry[dict[str, JsonObject]]("reference-scores:")
 """By rung: the scores of its last pretrained version that all devices have measured."""
 LEFT_OUT: Final = Entry[dict[str, dict[str, str]]]("left-out:")

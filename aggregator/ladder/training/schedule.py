@@ -109,7 +109,11 @@ def wanted_passes(job: Job, schedule: Schedule, devices: int) -> int:
 
 def last_rounds(session: JobSession, rung: str, count: int) -> list[Round]:
     """List a rung's newest rounds of training that were merged or have diverged, newest first."""
-    return stored_rounds.decided_tuning(session, rung, backbone.first_version(session), count)
+    after = backbone.first_version(session)
+    in_use = versions.released(session).get(rung)
+    if in_use is not None and in_use.trained_in:  # it may have returned with its pictures
+        after = min(after, min(in_use.trained_in) - 1)
+    return stored_rounds.decided_tuning(session, rung, after, count)
 
 
 def has_diverged(last: Round) -> bool:

@@ -1,0 +1,76 @@
+"""Erase what was fine-tuned on pictures that were deleted, and have not returned (`ladder._kept_backbones`).
+
+Its rounds are withdrawn, as by a reset. Its files are deleted, however many old versions the settings keep.
+"""
+
+import logging
+from collections.abc import Collection
+
+from sqlalchemy import delete, select
+
+from aggregator.context import JobContext
+from aggregator.ladder import _kept_backbones, candidates
+from aggregator.models import versions
+from aggregator.storage.entries import _Withdrawal
+from aggregator.storage.job_state import stored_digests, stored_models, stored_rounds, stored_tasks
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import BaseStep, Round, Task
+from aggregator.tasks.planning import terms_of
+from aggregator.upkeep import retention
+
+log = logging.getLogger("bitfleet.aggregator")
+
+
+def erase_expired(context: JobContext) -> None:
+    """Erase the fine-tuning from before each withdrawal whose day is over."""
+    with context.store.reading() as session:
+        withdrawals = _kept_backbones.withdrawals(session)
+    for withdrawal in withdrawals:
+        if withdrawal.until <= context.fleet.clock():
+            _erase(context, withdrawal)
+
+
+def _erase(context: JobContext, withdrawal: _Withdrawal) -> None:
+    """The withdrawal ends last, so a crash or a running backup only delays this."""
+    blobs = context.fleet.blobs
+    with context.store.transaction() as session:
+        numbers = _unused_tuning(session, withdrawal)
+        stored_rounds.withdraw_tuning(session, numbers)
+        candidates.forget_others(session)
+    needed = retention.all_in_use(context.fleet)
+    with context.store.reading() as session:
+        digests = _files_of(session, numbers) - needed.keys()
+    files = [digest for digest in digests if digest and blobs.file(digest).exists()]
+    removed, _ = blobs.remove(files)
+    if removed < len(files):
+        return
+    with context.store.transaction() as session:
+        session.execute(delete(BaseStep).where(BaseStep.round.in_(numbers)))
+        _kept_backbones.end(session, withdrawal)
+    if files:
+        log.info("the deleted pictures have not returned within a day, so their fine-tuned layers are erased")
+
+
+def _unused_tuning(session: JobSession, withdrawal: _Withdrawal) -> set[int]:
+    """List the rounds of fine-tuning before a withdrawal, except those of layers that an operator has restored."""
+    kept_longer = (row for row in _kept_backbones.kept(session) if row.version not in withdrawal.kept)
+    in_use = [*versions.released(session).values(), *versions.candidates(session), *kept_longer]
+    earlier = {number for number in stored_rounds.tuning_numbers(session, None) if number < withdrawal.version}
+    return earlier.difference(*(row.trained_in for row in in_use))
+
+
+def _files_of(session: JobSession, numbers: Collection[int]) -> set[str]:
+    """List the files of these rounds of fine-tuning, and of all versions and rounds that descend from them."""
+    models = stored_models.newest_versions(session, None)
+    tuned = {row.version: row for row in models if any(number in numbers for number in row.trained_in)}
+    digests = {digest for row in tuned.values() for digest in row.files}
+    exports = stored_digests.of_exports(session, tuned.keys())
+    digests.update(digest for version in tuned for digest in exports[version])
+    for row in session.scalars(select(Round).where(Round.number.in_(numbers) | Round.base_version.in_(tuned))):
+        digests |= {row.candidate, row.memory, terms_of(row).start}
+    for step in session.scalars(select(BaseStep).where(BaseStep.round.in_(numbers))):
+        digests |= {step.digest, step.state}
+    digests.update(session.scalars(select(Task.base).where(Task.round.in_(numbers))))
+    digests.update(stored_digests.of_updates(session, numbers))
+    digests.update(total.digest for total in stored_tasks.leaf_sums(session, tuple(numbers)))
+    return digests
