@@ -26,7 +26,7 @@ from aggregator.rounds.failing import abort, end_rest, resting_until
 from aggregator.rounds.moves import ACCEPTING, MOVES, IllegalMove, newest
 from aggregator.rounds.opening import offer, outdated, plan
 from aggregator.rounds.paths.masked import unmask
-from aggregator.rounds.restoring import aborted_for, reset, roll_back
+from aggregator.rounds.restoring import _resume_withdrawal, aborted_for, reset, roll_back
 from aggregator.storage.tables import Round, RoundState, Task
 from aggregator.tasks import mark_missed
 
@@ -58,6 +58,8 @@ def advance(context: JobContext) -> bool:
             mark_missed(session, Task.round == current.number)
         abort(context, why, Ending.SUPERSEDED)
         end_rest(context)
+        return True
+    if current is not None and _resume_withdrawal(context, current):
         return True
     stopping.check(context)
     steps, begin = (_STEPS, plan) if context.fleet.root is None else (_LEAF_STEPS, leaf.plan)

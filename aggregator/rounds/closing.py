@@ -10,7 +10,7 @@ from aggregator.rounds.failing import abort, fail
 from aggregator.rounds.kinds.base import RoundKind
 from aggregator.rounds.moves import move
 from aggregator.rounds.paths import masked
-from aggregator.rounds.restoring import roll_back, withdraw_model
+from aggregator.rounds.restoring import _begin_withdrawal, roll_back, withdraw_model
 from aggregator.storage import outbox
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.tables import Model, Round, RoundState
@@ -34,6 +34,8 @@ def merge(context: JobContext, current: Round) -> bool:
         abort(context, f"{kind.failure}: {error}")
         return True
     if rejection is not None:
+        if rejection.back_to is not None and kind.keeps_sums:
+            _begin_withdrawal(context)
         abort(context, rejection.note, rejection.ending)
         if rejection.back_to is not None:  # after a crash here, the next round finds it again
             go_back = withdraw_model if kind.keeps_sums else roll_back

@@ -19,6 +19,7 @@ from enum import StrEnum
 
 from aggregator import rounds
 from aggregator.context import FleetContext, JobContext
+from aggregator.ladder import _kept_backbones
 from aggregator.ladder.training import paused_training
 from aggregator.leaves.messages import RoundTerms
 from aggregator.models import backbone, base_models, ratings, versions
@@ -149,6 +150,8 @@ def in_use(session: JobSession, context: JobContext | None) -> Files:
     released = stored_models.newest_versions(session, 2, only_released=True)  # newer ones may all be candidates
     models = [*released, *stored_models.newest_versions(session, 2), *stored_models.newest_with_files(session, 2)]
     if any(model.backbone for model in released):
+        models = [model for model in models if not _kept_backbones.is_erased(session, model)]
+        found |= {row.digest: Kind.MODEL for row in _kept_backbones.kept(session)}
         found |= {row.digest: Kind.MODEL for row in backbone.all_origins(session)}  # rungs are made from them
         models += [*versions.released(session).values(), *versions.candidates(session)]
         tried = (backbone.features_file(session, model.backbone) for model in models if model.on_trial)
