@@ -85,6 +85,8 @@ def test_messages_are_handled_during_the_check(fleet, monkeypatch):
     fleet.run()
     assert (fleet.state(), fleet.device("b").status) == ("merging", "online")
     may_end.set()
-    assert has_ended.wait(60)
-    fleet.run()
+    while not fleet.version():
+        assert has_ended.wait(60)
+        has_ended.clear()
+        fleet.run()
     assert fleet.version() == 1
