@@ -29,6 +29,8 @@ class Kind(StrEnum):
     DISK_FULL = "disk-full"
     DAMAGED = "damaged-file"
     FAILING = "rounds-failing"
+    BUSY = "aggregator-busy"
+    TEST_PICTURES = "test-pictures"
     RIVAL = "second-aggregator"
     BROKER = "broker"
     RECONNECTING = "reconnecting"
