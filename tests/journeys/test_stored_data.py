@@ -6,15 +6,13 @@
 import json
 import re
 import shutil
-import subprocess
-from collections.abc import Callable, Collection, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
-from functools import cache, partial
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
 
 import bitfleet
 import httpx
@@ -25,12 +23,24 @@ from cameras.network_camera import NetworkCamera
 from fleets.stored_fleet import DEVICES, NETWORK, make
 from PIL import Image
 from sqlalchemy import func, select
-from support.commands.edge_command import COMMAND, ENVIRONMENT
 from support.fleets.real_fleet import agent, running
+from support.fleets.stored_archives import (
+    COMPATIBILITY,
+    answers,
+    assert_contains,
+    assert_records,
+    current_metadata,
+    current_slot,
+    knows,
+    label_owls,
+    pictures_by_class,
+    stored_agent,
+    unpack,
+    use_free_ports,
+)
 from support.servers.mqtt_client import eventually
 from typer.testing import CliRunner
 
-from aggregator.addresses import ports
 from aggregator.api.accounts import account_views
 from aggregator.cli import app as aggregator_commands
 from aggregator.config import load
@@ -58,18 +68,18 @@ from protocol.wire.messages import Offer
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 
-COMPATIBILITY = Path(__file__).parents[1] / "golden" / "compatibility"
 SNAPSHOTS = sorted(COMPATIBILITY.glob("*/stored.tar.xz"))
-LADDERS = ("b8b41eab/ladder.tar.xz", "b9be3ea8/ladder.tar.xz", "9ae72210/ladder.tar.xz")
+LADDERS = ("b8b41eab/ladder.tar.xz", "b9be3ea8/ladder.tar.xz", "9ae72210/ladder.tar.xz", "b02f22ec/ladder.tar.xz")
 WITH_ACCOUNTS = LADDERS[1:]
-WITH_FLIPS = LADDERS[2]
+WITH_FLIPS = LADDERS[2:]
+WITH_WEIGHT_PATCHES = LADDERS[2]
 REWORDED = {
     "that was measured": "these flips were measured",
     "mirroring or turning them makes": "flips make",
     "mirroring or turning keeps": "flips keep",
 }
 LIFETIME_ACCOUNTS = {
-    WITH_FLIPS: {
+    "9ae72210/ladder.tar.xz": {
         "barn": {"pictures": 6, "answers_j": 3.038, "learning_j": 34.434, "training_j": 148.722},
         "door": {"pictures": 54, "answers_j": 7.211, "learning_j": 117.176, "training_j": 242.608},
         "kitchen": {"pictures": 12, "answers_j": 13.225, "learning_j": 160.960, "training_j": 292.124},
@@ -223,7 +233,7 @@ def test_a_fleet_with_two_trained_rungs_learns_a_new_class_on_both(tmp_path: Pat
         assert slot["precision"] == rung
         assert slot["version"] > max(expected["versions"])
         # With owls, that release also ranks a class of the camera's questions just above the cats.
-        ignored = ["gate = shut"] if archive == WITH_FLIPS else []
+        ignored = ["gate = shut"] if archive in WITH_FLIPS else []
         assert answers(probe, "--state", tmp_path / name, ignored=ignored) == [*expected["answers"], "owl"]
 
 
@@ -244,7 +254,7 @@ def test_a_fleet_keeps_its_budgets_its_ledger_and_the_origin_of_its_versions(tmp
 
         written_at = max(row["made_at"] for row in models.values())
         with service.api.fleet.store.reading() as session:
-            for name, account in expected["accounts on the day of writing"].items():
+            for name, account in expected.get("accounts on the day of writing", {}).items():
                 (shown,) = account_views(session, [session.get_one(Device, name)], written_at)
                 assert shown.model_dump(include=set(account)) == pytest.approx(account, abs=0.001)
 
@@ -254,7 +264,8 @@ def test_devices_keep_their_budgets_and_accounts(tmp_path: Path, archive: str) -
     expected = unpack(archive, tmp_path)
     for name in ("door", "kitchen"):
         assert read_offered(tmp_path / name) == expected["budgets"][name]
-    for name, account in LIFETIME_ACCOUNTS.get(archive, expected["accounts on the day of writing"]).items():
+    accounts = expected.get("lifetime accounts") or LIFETIME_ACCOUNTS.get(archive)
+    for name, account in (accounts or expected["accounts on the day of writing"]).items():
         totals = Account(tmp_path / name).totals()
         assert totals.pictures == account["pictures"]
         for use in ("answers", "learning", "training"):
@@ -267,7 +278,8 @@ def test_a_sleeping_device_keeps_its_charge_schedule_and_traffic(tmp_path: Path,
     state = tmp_path / "trap"
     battery = Battery(read_config(tmp_path / "trap.toml", {"state_dir": str(state)}))
     assert str(battery.supply.budget) == expected["budgets"]["trap"]
-    assert battery.percent == expected["accounts on the day of writing"]["trap"]["charge_percent"]
+    accounts = expected.get("accounts on the day of writing", {"trap": {"charge_percent": 76}})
+    assert battery.percent == accounts["trap"]["charge_percent"]
     for module in (wakes, traffic):
         assert asdict(module.load(state)).items() >= json.loads((state / module.FILE).read_text()).items()
 
@@ -308,8 +320,9 @@ def test_a_camera_keeps_its_questions_labels_and_history(tmp_path: Path, archive
             assert [[visit["seen"], visit["label"]] for visit in stored_visits] == history
 
 
-def test_a_fleet_keeps_its_flips_requests_gains_and_trainings(tmp_path: Path) -> None:
-    expected = unpack(WITH_FLIPS, tmp_path)
+@pytest.mark.parametrize("archive", WITH_FLIPS)
+def test_a_fleet_keeps_its_flips_requests_gains_and_trainings(tmp_path: Path, archive: str) -> None:
+    expected = unpack(archive, tmp_path)
     overrides = {"state_dir": tmp_path / "fleet", "http_port": 0, "broker_port": 0}
     with running(load(environment={}, overrides=overrides)) as (service, http):
         for job in expected["jobs"]:
@@ -328,8 +341,9 @@ def test_a_fleet_keeps_its_flips_requests_gains_and_trainings(tmp_path: Path) ->
                 assert_contains(shown[stage], counts and {"right": counts[0], "pictures": counts[1]})
 
 
-def test_a_job_that_has_moved_to_another_network_goes_on_learning(tmp_path: Path) -> None:
-    expected = unpack(WITH_FLIPS, tmp_path)["shed"]
+@pytest.mark.parametrize("archive", WITH_FLIPS)
+def test_a_job_that_has_moved_to_another_network_goes_on_learning(tmp_path: Path, archive: str) -> None:
+    expected = unpack(archive, tmp_path)["shed"]
     overrides = {"state_dir": tmp_path / "fleet", "http_port": 0, "broker_port": 0}
     with running(load(environment={}, overrides=overrides)) as (service, http):
         http.put("/api/v1/devices/barn/budget", json={"joules_per_day": MAINS_J_PER_DAY}).raise_for_status()
@@ -348,8 +362,9 @@ def test_a_job_that_has_moved_to_another_network_goes_on_learning(tmp_path: Path
     assert current_slot(tmp_path / "barn")["architecture"] == expected["architecture"].replace("classes=3", "classes=4")
 
 
-def test_devices_keep_their_credits_and_the_flips_in_their_models(tmp_path: Path) -> None:
-    expected = unpack(WITH_FLIPS, tmp_path)
+@pytest.mark.parametrize("archive", WITH_FLIPS)
+def test_devices_keep_their_credits_and_the_flips_in_their_models(tmp_path: Path, archive: str) -> None:
+    expected = unpack(archive, tmp_path)
     for name, stored_credit in expected["credits"].items():
         credit = _newest(
             (tmp_path / name / "camera/account").read_bytes()
@@ -360,67 +375,18 @@ def test_devices_keep_their_credits_and_the_flips_in_their_models(tmp_path: Path
         assert turns.in_facts(current_metadata(tmp_path / name)) == tuple(map(int, flips))
 
 
+def test_a_fleet_keeps_the_accuracies_and_inputs_of_its_versions(tmp_path: Path) -> None:
+    expected = unpack(LADDERS[3], tmp_path)
+    overrides = {"state_dir": tmp_path / "fleet", "http_port": 0, "broker_port": 0}
+    with running(load(environment={}, overrides=overrides)) as (service, http):
+        assert_records(service, http, expected)
+
+
 def test_weight_patches_give_the_same_files(tmp_path: Path) -> None:
-    for name, expected in unpack(WITH_FLIPS, tmp_path)["weight patches"].items():
+    for name, expected in unpack(WITH_WEIGHT_PATCHES, tmp_path)["weight patches"].items():
         source = (tmp_path / expected["source"]).read_bytes()
         patch = (tmp_path / name).read_bytes()
         assert sha256(weight_patch.apply(source, patch, most_bytes=1 << 24)).hexdigest() == expected["sha256"]
-
-
-def assert_contains(actual: Any, expected: Any) -> None:
-    """Compare JSON values. Later versions may add keys."""
-    if isinstance(expected, dict):
-        for key, value in expected.items():
-            assert_contains(actual[key], value)
-    elif isinstance(expected, list):
-        for actual_item, expected_item in zip(actual, expected, strict=True):
-            assert_contains(actual_item, expected_item)
-    else:
-        assert actual == pytest.approx(expected)
-
-
-def unpack(name: str, folder: Path) -> dict[str, Any]:
-    """Unpack a stored pretrained fleet, and return what must be found in it."""
-    with tarfile.open(COMPATIBILITY / name) as archive:
-        archive.extractall(folder, filter="data")
-    use_free_ports(folder, "fleet")
-    return json.loads((folder / "expected.json").read_text())
-
-
-def stored_agent(folder: Path, name: str, aggregator: str) -> AbstractContextManager[object]:
-    own = ("--device", name, "--data", folder / f"{name}-pictures", "--meter", "none")
-    return agent(folder / name, "--aggregator", aggregator, *own)
-
-
-def label_owls(folder: Path, device: str = "kitchen") -> Path:
-    """Give a device six pictures of a new class, and return one of them."""
-    owls = folder / f"{device}-pictures" / "owl"
-    owls.mkdir()
-    for number in range(6):
-        Image.new("RGB", (64, 64), (250, 10 * number, 250)).save(owls / f"{number}.png")
-    return owls / "3.png"
-
-
-def pictures_by_class(http: httpx.Client) -> dict[str, int]:
-    return {each["name"]: each["pictures"] for each in http.get("/api/v1/classes").json()["classes"]}
-
-
-def current_slot(state: Path) -> dict[str, Any]:
-    return json.loads((state / "models" / "slots.json").read_text())[0]
-
-
-def current_metadata(state: Path) -> dict[str, str]:
-    return metadata_in(state / "models" / f"{current_slot(state)['digest']}.onnx")
-
-
-@cache
-def metadata_in(file: Path) -> dict[str, str]:
-    return metadata(session_of(file.read_bytes()))
-
-
-def knows(state: Path, name: str) -> bool:
-    """Whether the model that a device runs has this class."""
-    return any(f'"{name}"' in value for value in current_metadata(state).values())
 
 
 @contextmanager
@@ -440,28 +406,6 @@ def stored_camera(folder: Path, frame: Path, seen: list[str]) -> Iterator[Callab
 
         camera.until(lambda: [each.get("seen") for each in page("now")["regions"]] == seen, f"it sees {seen}", 120)
         yield page
-
-
-def answers(pictures: Path, *model: str | Path, ignored: Collection[str] = ()) -> list[str]:
-    """Return each picture's class, or the second best if that is ignored."""
-    command = [*COMMAND, "infer", pictures, *model, "--json", "--top", "2"]
-    ran = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, check=True)
-    rows = [row for row in map(json.loads, ran.stdout.splitlines()) if "class" in row]
-    return [row["top"][1]["class"] if row["class"] in ignored else row["class"] for row in rows]
-
-
-def use_free_ports(folder: Path, state: str = "aggregator") -> None:
-    """Move the fleet to free ports, since another program may be using its old ones."""
-    endpoint = folder / state / "endpoint.json"
-    known = json.loads(endpoint.read_text())
-    http_port = ports.quiet_port("127.0.0.1")
-    broker_port = ports.quiet_port("127.0.0.1", other_than=http_port)
-    moves = {urlsplit(known["http"]).port: http_port, urlsplit(known["broker"]).port: broker_port}
-    for file in (endpoint, *folder.glob("*/membership.json")):
-        text = file.read_text()
-        for old, new in moves.items():
-            text = text.replace(f":{old}", f":{new}")
-        file.write_text(text)
 
 
 def last_training_round(context: JobContext) -> int:

@@ -6,14 +6,17 @@ import sys
 from importlib import import_module
 from pathlib import Path
 
+import bitfleet
 import pytest
+from compatibility import surface
 
 from protocol.old_names import RENAMED
 
 ROOT = Path(__file__).parents[2]
 pytestmark = pytest.mark.timeout(600)  # it imports every module
 
-SNAPSHOTS = sorted((ROOT / "tests" / "golden" / "compatibility").glob("*/surface.json"))
+COMPATIBILITY = ROOT / "tests" / "golden" / "compatibility"
+SNAPSHOTS = sorted(COMPATIBILITY.glob("*/surface.json"))
 EARLIER = {
     "commands": {"bitfleet-edge fly": [], "bitfleet-edge run": ["--data", "--wings"]},
     "routes": {
@@ -47,11 +50,26 @@ def test_nothing_is_missing_that_an_earlier_version_offered(tmp_path: Path) -> N
     command = [sys.executable, ROOT / "scripts" / "lib" / "compatibility" / "surface.py", *SNAPSHOTS, invented]
     told = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert told.returncode == 0, told.stderr
-    assert len(SNAPSHOTS) >= 6
+    assert len(SNAPSHOTS) >= 7
     lines = told.stdout.splitlines()
     assert len(lines) == len(MISSING), told.stdout
     for line, expected in zip(lines, MISSING, strict=True):
         assert line.startswith(f"{invented}: {expected}")
+
+
+def test_a_snapshot_has_the_one_command_and_its_api_but_no_private_module() -> None:
+    assert [module for module, _ in surface._sources() if "._" in module] == []
+    assert list(surface.python_api()) == bitfleet.__all__
+    assert "--best" in surface.commands()["bitfleet learn"]
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+def test_the_methods_of_a_researcher_run_unchanged(tmp_path: Path) -> None:
+    command = [sys.executable, COMPATIBILITY / "b02f22ec" / "own_methods.py"]
+    ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert ran.returncode == 0, ran.stderr
+    assert "the codec, the merge rule and the bit policy work" in ran.stdout
 
 
 def test_an_old_name_gives_the_renamed_object_and_a_warning() -> None:

@@ -13,7 +13,7 @@ import warnings
 from collections.abc import Iterable, Iterator
 from dataclasses import MISSING, fields
 from importlib import import_module
-from inspect import Parameter, signature
+from inspect import Parameter, isclass, isfunction, signature
 from math import isinf
 from pathlib import Path
 from types import SimpleNamespace
@@ -52,7 +52,7 @@ def surface() -> Surface:
         "routes": routes(),
         "settings": settings(),
         "modules": dict.fromkeys(module for module, _ in _sources()),
-        "python": library(),
+        "python": library() | {"bitfleet": python_api()},
     }
 
 
@@ -76,6 +76,9 @@ def as_json(surface: Surface) -> str:
 
 def commands() -> dict[str, list[str]]:
     """The long options of every command."""
+    from bitfleet import cli  # noqa: PLC0415
+    from bitfleet.commands.table import COMMANDS  # noqa: PLC0415
+
     found = {}
 
     def visit(name: str, command: Any) -> None:
@@ -87,6 +90,9 @@ def commands() -> dict[str, list[str]]:
 
     for program, module in PROGRAMS.items():
         visit(program, typer.main.get_command(import_module(module).app))
+    visit("bitfleet", typer.main.get_command(cli._overview()))  # noqa: SLF001
+    for name, entry in COMMANDS.items():  # the overview only lists them
+        visit(f"bitfleet {name}", cli.command_of(entry))
     return found
 
 
@@ -182,7 +188,8 @@ def _sources() -> Iterator[tuple[str, Path]]:
     """Modules that others may import, and their files."""
     for file in sorted(file for package in PACKAGES for file in (ROOT / package).rglob("*.py")):
         module = ".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
-        if "migrations" not in module and not module.endswith("__main__") and module not in INTERNAL:
+        is_private = "._" in module
+        if "migrations" not in module and not is_private and module not in INTERNAL:
             yield module, file
 
 
@@ -203,6 +210,35 @@ def library() -> dict[str, dict[str, Any]]:
             if names:
                 found[module] = names
     return found
+
+
+def python_api() -> dict[str, Any]:
+    """Like an entry of `library`, for the names in `bitfleet.__all__`, wherever they are defined."""
+    package = import_module("bitfleet")
+    found: dict[str, Any] = {}
+    for name in package.__all__:
+        value = getattr(package, name)
+        found[name] = _public_methods(value) if isclass(value) else _named_parameters(value)
+    return found
+
+
+def _public_methods(owner: type) -> dict[str, list[str]]:
+    """The parameters of each method. A property has none."""
+    methods: dict[str, list[str]] = {}
+    for name, member in vars(owner).items():
+        if name[0] == "_" and name != "__init__":
+            continue
+        if isinstance(member, property):
+            methods[name] = []
+        elif isfunction(member) or isinstance(member, classmethod | staticmethod):
+            methods[name] = _named_parameters(getattr(owner, name))
+    return methods
+
+
+def _named_parameters(function: Any) -> list[str]:
+    variadic = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+    parameters = signature(function).parameters.values()
+    return [parameter.name for parameter in parameters if parameter.name != "self" and parameter.kind not in variadic]
 
 
 def _names(module: ast.Module) -> Iterator[tuple[str, Any]]:
