@@ -30,14 +30,16 @@ def empty_database(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def open_fleet(tmp_path: Path, empty_database: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Opener]:
-    """Opens fleets, each in its own folder, and closes their databases."""
+    """Opens fleets, each in its own folder, and closes their databases. `state` is a folder to copy and go on from."""
     opened: list[Fleet] = []
     monkeypatch.setattr(synthetic, "ENOUGH", 2)  # fewer calibration pictures, since drawing them is the slowest step
 
-    def open_(job: Job = JOB, **surroundings: Any) -> Fleet:
+    def open_(job: Job = JOB, state: Path | None = None, **surroundings: Any) -> Fleet:
         folder = tmp_path / f"fleet{len(opened)}"
         folder.mkdir()
-        if "database" not in surroundings:
+        if state:
+            shutil.copytree(state, folder, dirs_exist_ok=True)
+        elif "database" not in surroundings:
             shutil.copy(empty_database, folder)
         opened.append(Fleet(folder, job, **surroundings))
         return opened[-1]

@@ -7,6 +7,7 @@ import pytest
 from rich.console import Console
 from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
+from support.fleets.shared_starts import built_once
 
 from aggregator.allocation.objections import UNMEASURED, Blocked, Objection
 from aggregator.api import progress, queries
@@ -31,6 +32,7 @@ RIGHT = {"W8A8": (90, 90), "W4A4": (86, 86), "W1A4": (50, 50)}
 
 
 @pytest.fixture
+@built_once
 def ladder(open_fleet: Opener) -> Ladder:
     made = Ladder.of(open_fleet, dict(RIGHT), "ab", training_share=0.0)
     made.rest()

@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
+from support.fleets.shared_starts import built_once
 
 from aggregator import health
 from aggregator.allocation import allowance
@@ -27,6 +28,7 @@ CAMERA = {"camera": "http://a.local/", "frame_mj": 60.0, "inferences_per_day": 2
 
 
 @pytest.fixture
+@built_once
 def ladder(open_fleet: Opener) -> Ladder:
     """A PC whose 1,000 answers take 100 J at W8A8, and 40 J at W4A4."""
     made = Ladder.of(open_fleet, dict(RIGHT), "a", training_share=0.0)

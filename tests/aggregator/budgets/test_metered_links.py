@@ -3,6 +3,7 @@
 import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import LADDER, Ladder
+from support.fleets.shared_starts import built_once
 
 from aggregator import health
 from aggregator.budgets.downloads import MODELS_SHARE, TRAINED_SHARE, Month, monthly_bytes
@@ -16,6 +17,7 @@ FILE_BYTES = {str(rung): backbone_bytes(LADDER.network, rung) for rung in LADDER
 
 
 @pytest.fixture
+@built_once
 def ladder(open_fleet: Opener) -> Ladder:
     """One device without our kernels, on which fewer bits are predicted to save no time."""
     made = Ladder.of(open_fleet, RIGHT, "")

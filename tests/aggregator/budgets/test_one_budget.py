@@ -6,6 +6,7 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, LADDER, Ladder
 from support.fleets.month import BOARD, OWNERS, RIGHT, Month
+from support.fleets.shared_starts import built_once
 
 from aggregator.allocation.limits import Limits
 from aggregator.allocation.options import Common, Member, options_of
@@ -27,6 +28,7 @@ def set_budget(ladder: Ladder, name: str, typed: float | str | None) -> ChangeAn
 
 
 @pytest.fixture
+@built_once
 def zero(open_fleet: Opener) -> Ladder:
     """A fleet of one board that idles at 14.4 Wh a day."""
     made = Ladder.of(open_fleet, RIGHT, "", training_share=0.0)

@@ -11,6 +11,7 @@ import pytest
 from support.fleets.api_contexts import ADMIN, api_context_of, client_of, is_problem, run_command
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import PICTURES, Ladder
+from support.fleets.shared_starts import built_once
 from support.fleets.solved_fleet import has
 from typer.testing import CliRunner
 
@@ -30,11 +31,17 @@ from protocol.model.precision import FP32
 RUNGS = ["W8A8", "W8A8@160", "W4A4@128", "W4A4@96", "W1A4@96"]
 
 
+@built_once
+def rested_fleet(open_fleet: Opener) -> Ladder:
+    made = Ladder.of(open_fleet, {"W8A8": (90,), "W4A4": (88,), "W1A4": (40,)}, "ab", training_share=0.0)
+    made.rest()
+    return made
+
+
 @pytest.fixture
 def ladder(open_fleet: Opener, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Ladder:
     """A fleet that works whenever the command waits."""
-    made = Ladder.of(open_fleet, {"W8A8": (90,), "W4A4": (88,), "W1A4": (40,)}, "ab", training_share=0.0)
-    made.rest()
+    made = rested_fleet(open_fleet)
 
     def work(seconds: float) -> None:
         made.fleet.clock.pass_(seconds)

@@ -5,6 +5,7 @@ from sqlalchemy import update
 from support.fleets.api_contexts import ADMIN, api_context_of, client_of, is_problem, run_command
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
+from support.fleets.shared_starts import built_once
 
 from aggregator.api import fleet_commands
 from aggregator.errors import CommandRefused
@@ -25,6 +26,7 @@ def requested(ladder: Ladder, rung: str, *, train: bool = False) -> Ladder:
     return ladder
 
 
+@built_once
 def with_teacher(open_fleet: Opener, names: str = "a", right=RIGHT) -> Ladder:
     """Return a fleet that has trained W4A4, and will not do so again."""
     ladder = Ladder.of(open_fleet, right, names, architecture=RESNET)

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 from support.fleets.fleet import Fleet, Opener
 from support.fleets.ladder_fleet import Ladder
+from support.fleets.shared_starts import built_once
 
 from aggregator.ladder import assignment
 from aggregator.merge.global_model import GlobalModel
@@ -27,6 +28,7 @@ def begin_move(fleet: Fleet) -> None:
 
 
 @pytest.fixture
+@built_once
 def ladder(open_fleet: Opener) -> Ladder:
     """A fleet with two rungs in use, and a device that is away."""
     ladder = Ladder.of(open_fleet, {"W8A8": (90,), "W4A4": (88,)}, "ab", training_share=0.0)

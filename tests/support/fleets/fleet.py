@@ -233,12 +233,13 @@ class Fleet:
         job: Job = JOB,
         jobs: Mapping[str, Job] | None = None,
         database: str = "",
+        clock: Clock | None = None,
         **surroundings: Any,
     ) -> None:
         self.folder, self.job, self.surroundings = folder, job, surroundings
         self.database = database
         self.jobs = {MAIN: job, **(jobs or {})}
-        self.clock = Clock()
+        self.clock = clock or Clock()
         self.devices: dict[str, ScriptedDevice] = {}
         self.transitions: list[tuple[int, str]] = []
         self.context = self._open()
