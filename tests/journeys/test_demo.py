@@ -19,6 +19,7 @@ from bitfleet.demo.ladder_fleet import Ladder, LadderFleet
 from bitfleet.demo.photo_demo import described
 from bitfleet.local.photo_fleet import need_of
 from bitfleet.samples import handwritten
+from support.inputs.foreign_networks import replace_default_network
 from support.inputs.photographs import SUBJECTS, photographs
 
 from protocol.costs.budget import MAINS_J_PER_DAY
@@ -112,6 +113,7 @@ def test_three_devices_gain_from_the_fleet_within_their_budgets(tmp_path: Path) 
 @pytest.mark.processes
 @pytest.mark.slow
 def test_a_fleet_of_one_learns_photographs_as_it_would_alone(tmp_path: Path) -> None:
+    replace_default_network(tmp_path)  # the test above has used the real one
     for kind in SUBJECTS:
         (tmp_path / "pictures" / kind).mkdir(parents=True)
         for file in photographs(kind):

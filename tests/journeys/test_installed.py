@@ -14,6 +14,7 @@ from bitfleet.local.photo_fleet import link
 from bitfleet.package import source
 from support.commands.documents import blocks
 from support.inputs.cards import PI_OS, card, listing, package
+from support.inputs.foreign_networks import replace_default_network
 from support.inputs.photographs import photographs
 from support.servers.programs import needs
 
@@ -21,7 +22,7 @@ from export.source_version import INSTALLED
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1200)]
 VERSION = "9.9.9"
-QUICKLY = {"CFLAGS": "-g0", "PIP_NO_COMPILE": "0", "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
+QUICKLY = {"PIP_NO_COMPILE": "0", "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
 """pip reads any value of PIP_NO_COMPILE as that of `compile`."""
 
 
@@ -102,7 +103,11 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_a_git_url_is_enough(clone: Path, built: Path, tmp_path: Path) -> None:
     user = User(tmp_path)
     user.types(f"pip install 'bitfleet[all] @ git+file://localhost{clone}'")
-    user.environment |= {"XDG_CACHE_HOME": str(built), "HF_HOME": os.environ.get("HF_HOME", "~/.cache/huggingface")}
+    user.environment |= {
+        "XDG_CACHE_HOME": str(built),
+        "HF_HOME": os.environ.get("HF_HOME", "~/.cache/huggingface"),
+        "ZIG_GLOBAL_CACHE_DIR": str(Path.home() / ".cache" / "zig"),
+    }
     user.does_the_whole_job()
     agent = built / "bitfleet" / f"bitfleet-edge_{VERSION}_arm64.deb"
     assert find(tmp_path / "card").read(agent.name) == agent.read_bytes()
@@ -119,6 +124,7 @@ def test_a_git_url_is_enough(clone: Path, built: Path, tmp_path: Path) -> None:
 def test_a_wheel_is_enough(built: Path, tmp_path: Path) -> None:
     """The wheel is built from the files that a Jetson's installer carries."""
     user = User(tmp_path)
+    replace_default_network(tmp_path)  # the first installation has used the real one
     if not (carried := built / "carried.tar.gz").exists():
         carried.write_bytes(source.archive())
     user.types(f"pip wheel --no-deps --wheel-dir release {carried}")

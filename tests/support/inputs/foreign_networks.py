@@ -54,14 +54,14 @@ def lively(network: nn.Module) -> nn.Module:
     return network.eval()
 
 
-def write_network(folder: Path) -> Path:
+def write_network(folder: Path, pixels: int = 32) -> Path:
     """Write a small network in the hub's format. tests/aggregator/pretrained/test_pretrained.py tests the download."""
-    folder.mkdir()
+    folder.mkdir(parents=True)
     with torch.random.fork_rng():
         torch.manual_seed(0)  # the weights decide which turns a fleet allows, and whether fine-tuning gains
         network = lively(ResNet(width=8, colours=3, classes=1000))
     save_file(network.state_dict(), folder / "model.safetensors")
-    usual = {"input_size": [3, 32, 32], "crop_pct": 0.95, "mean": IMAGENET[0], "std": IMAGENET[1]}
+    usual = {"input_size": [3, pixels, pixels], "crop_pct": 0.95, "mean": IMAGENET[0], "std": IMAGENET[1]}
     (folder / "config.json").write_text(json.dumps({"architecture": "resnet18", "pretrained_cfg": usual}))
     return folder
 
@@ -103,6 +103,11 @@ def write_dinov2(folder: Path, channels: int = 24) -> Path:
     save_file(tensors, folder / "model.safetensors")
     (folder / "config.json").write_text(json.dumps({"model_type": "dinov2"}))
     return folder
+
+
+def replace_default_network(folder: Path) -> None:
+    """Let the commands that are run in `folder` use a narrow ResNet18, at the size of the real one."""
+    write_network(folder / DEFAULT_NETWORK.source.repository, pixels=224)
 
 
 def write_all_networks(folder: Path) -> Path:
