@@ -184,7 +184,7 @@ newest_python() {
     for candidate in python3.14 python3.13 python3.12 python3.11 python3; do
         if "$candidate" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' 2>/dev/null; then
             if "$candidate" -c 'import ensurepip, venv' 2>/dev/null; then
-                echo "$candidate"
+                optimized_build "$candidate" || echo "$candidate"
                 return
             fi
             found=${found:-$("$candidate" -c 'import sys; print("python%d.%d" % sys.version_info[:2])')}
@@ -192,6 +192,23 @@ newest_python() {
     done
     [ -z "$found" ] || stop "$found lacks its venv module: on Debian and Ubuntu, sudo apt install $found-venv"
     stop "Python 3.11 to 3.14 is needed, and python3 is '$(python3 --version 2>&1 | tail -n 1)': install Python 3.13"
+}
+
+# Print the first Python of the name $1 that was built with profiles, and can compile the kernels.
+# Those of Linux distributions are, although Debian's does not say so. Those of pyenv take up to twice as long.
+optimized_build() {
+    local python check='
+import ensurepip, os, sys, sysconfig, venv
+assert (3, 11) <= sys.version_info < (3, 15)
+assert os.path.exists(os.path.join(sysconfig.get_path("include"), "Python.h"))
+assert "--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS") or sys.base_prefix == "/usr"'
+    while read -r python; do
+        if "$python" -c "$check" 2>/dev/null; then
+            echo "$python"
+            return
+        fi
+    done < <(type -ap "$1")
+    return 1
 }
 
 # Run a command and show its output only if it fails, which ends the script.
