@@ -18,7 +18,7 @@ from support.inputs import shared_results
 from support.servers import programs
 from support.servers.programs import CI
 
-pytest_plugins = ["support.plugins.costs", "support.plugins.launching", "support.plugins.tiers"]
+pytest_plugins = [f"support.plugins.{name}" for name in ("tiers", "budget", "costs", "launching")]
 
 
 def _new_home() -> str:

@@ -152,6 +152,7 @@ def test_messages_for_a_whole_fleet_are_sent_in_batches_with_commands_in_between
     assert any(0 < count < len(topics) for count in seen)
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("trouble", "words"),
     [
@@ -215,6 +216,7 @@ CALLS = (
 )
 
 
+@pytest.mark.scenario
 def test_no_failing_call_ends_the_coordinator(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every message is still acknowledged, since the broker limits the number of unacknowledged ones."""
     monkeypatch.setattr(Link, "connected", True)
@@ -273,6 +275,7 @@ def test_only_the_broken_message_of_a_batch_is_lost(
     assert len([record for record in caplog.records if "pi-2" in record.message]) == 2, "its birth and its state"
 
 
+@pytest.mark.scenario
 def test_telemetry_is_batched_and_none_is_dropped(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a forged message would hide the real one before it, and would not be counted."""
     heard: list[bytes] = []

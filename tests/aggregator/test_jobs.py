@@ -29,6 +29,7 @@ def both(open_fleet: Opener) -> Fleet:
     return fleet
 
 
+@pytest.mark.scenario
 def test_each_job_trains_its_own_model_with_its_own_devices(both: Fleet) -> None:
     for _ in range(2):
         both.complete()
@@ -86,6 +87,7 @@ def test_devices_of_a_job_that_is_gone_work_for_the_main_one_after_the_next_star
     assert both.state() == "collecting"
 
 
+@pytest.mark.scenario
 def test_a_job_continues_after_a_restart_where_it_was(both: Fleet) -> None:
     both.run()
     both.restart()
@@ -143,6 +145,7 @@ def test_rounds_of_one_job_move_while_another_waits(both: Fleet) -> None:
     assert not rounds.advance(both.shared.jobs["night"])
 
 
+@pytest.mark.scenario
 def test_commands_and_remedies_act_on_the_named_job(both: Fleet) -> None:
     both.run()
     with client_of(api_context_of(both)) as http:

@@ -308,6 +308,7 @@ def test_services_that_follow_each_other_in_a_process_show_their_own_pages(tmp_p
                 assert f"· {fleet}</title>" in http.get(path).text
 
 
+@pytest.mark.scenario
 def test_a_port_in_use_is_reported_before_anything_is_started(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as holder:
         port = holder.getsockname()[1]

@@ -50,6 +50,7 @@ def test_numbers(vector: Vector) -> None:
     source.end()
 
 
+@pytest.mark.scenario
 @every(named(CODER_FILES))
 def test_codes(file: str, vector: Vector) -> None:
     """BF-050, BF-070 to BF-072."""
@@ -109,6 +110,7 @@ def test_small_tensors(vector: Vector) -> None:
     assert values == floats_of(vector["values"]).tolist()
 
 
+@pytest.mark.scenario
 @every(vectors_of_all("3-payloads/payloads"))
 def test_payloads(vector: Vector) -> None:
     """BF-040, BF-044, BF-045, BF-055, BF-061, BF-064, BF-065."""
@@ -148,6 +150,7 @@ def test_states(vector: Vector) -> None:
         assert sha256(state).hexdigest() == digest
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_the_golden_payloads(recipe: str) -> None:
     """BF-040, BF-058."""

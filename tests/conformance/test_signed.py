@@ -25,6 +25,7 @@ def test_it_imports_nothing_but_the_standard_library_and_the_other_decoder() -> 
     assert imported <= sys.stdlib_module_names | {"independent"}
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("vector", vectors_of_all("4-messages/messages"), ids=label)
 def test_a_message_is_read_if_it_was_signed_for_its_topic(vector: Vector) -> None:
     """BF-010, BF-011, BF-083."""

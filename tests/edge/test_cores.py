@@ -52,6 +52,7 @@ def pictures(tmp_path: Path) -> Path:
     return folder.parent
 
 
+@pytest.mark.scenario
 def test_features_and_messages_are_the_same_on_any_number_of_threads(tmp_path: Path, pictures: Path) -> None:
     (tmp_path / "model.onnx").write_bytes(export(0))
     results, filters = set(), list(warnings.filters)

@@ -24,6 +24,7 @@ def job_with(classes: int, precision: Precision, seed: int = 0) -> ExportJob:
     return ExportJob(model.network, precision, model.tensors(precision), pictures_NCHW, labels_N, {"round": "1"}, names)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("name", ["W8A8", "W4A8", "W4A4", "W2A4", "W1A4"])
 def test_the_file_equals_a_full_export_as_classes_come_and_go(name: str) -> None:
     precision = Precision.parse(name)

@@ -100,6 +100,7 @@ def counted(monkeypatch: pytest.MonkeyPatch) -> list[Precision]:
     return made
 
 
+@pytest.mark.smoke
 def test_two_hundred_jobs_of_five_precisions_are_five_exports(monkeypatch: pytest.MonkeyPatch) -> None:
     made = counted(monkeypatch)
     told: list[tuple[int, int]] = []
@@ -228,6 +229,7 @@ def damages() -> list[tuple[str, Callable[[Path], object]]]:
     ]
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(("name", "damage"), damages(), ids=[name for name, _ in damages()])
 def test_a_damaged_entry_is_made_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, damage: Callable[[Path], object]

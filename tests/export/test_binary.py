@@ -56,6 +56,7 @@ def kinds(model: ModelProto) -> Counter[str]:
 class TestContract:
     """Runs for every kernel path that this processor supports."""
 
+    @pytest.mark.scenario
     @pytest.mark.parametrize("name", NETWORKS)
     def test_kernels_and_reference_agree(self, name: str, path: str, make_tensors: MakeTensors) -> None:
         network = NETWORKS[name]
@@ -65,6 +66,7 @@ class TestContract:
         model = to_onnx(network, W1A1, tensors)
         assert check(model, network, W1A1, tensors, shown).bit_equal, path
 
+    @pytest.mark.scenario
     def test_several_threads_give_the_same_bits(self, path: str, make_tensors: MakeTensors, pictures: Pictures) -> None:
         network = NETWORKS["binary18"]
         model = to_onnx(network, W1A1, make_tensors(network, W1A1))
@@ -162,6 +164,7 @@ class TestTheFile:
         assert operators.operators("1.28.0").library is None
         assert to_onnx(network, W1A1, tensors) == model
 
+    @pytest.mark.scenario
     def test_weights_take_a_bit_each(self, make_tensors: MakeTensors) -> None:
         network = resnet18()
         model = to_onnx(network, W1A1, make_tensors(network, W1A1))
@@ -175,6 +178,7 @@ class TestTheFile:
         with pytest.raises(CheckFailed, match=r"defines bitfleet\.Binary\w+ differently from the exporter"):
             check(serialize(model), network, W1A1, tensors, pictures)
 
+    @pytest.mark.scenario
     def test_a_changed_weight_is_found_in_its_block(self, make_tensors: MakeTensors, pictures: Pictures) -> None:
         network = NETWORKS["binary18"]
         tensors = make_tensors(network, W1A1)
@@ -217,6 +221,7 @@ class TestRefused:
         with pytest.raises(ExportError, match="binary convolution"):
             ort.session(serialize(model))
 
+    @pytest.mark.scenario
     @pytest.mark.parametrize(
         ("name", "values"),
         [

@@ -98,6 +98,7 @@ def test_calibration_is_mentioned(bare: bytes, moments: str, told: str) -> None:
     assert f"| calibration | {told} |" in text
 
 
+@pytest.mark.scenario
 @given(
     facts=st.dictionaries(
         st.sampled_from(["round", "fleet", "moments", "checked_on", "pictures_checked", "version", *CREDIT]),

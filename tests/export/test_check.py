@@ -188,6 +188,7 @@ def smallest() -> tuple[bytes, Tensors]:
     return to_onnx(SMALL, W8A8, tensors), tensors
 
 
+@pytest.mark.scenario
 @settings(max_examples=150, suppress_health_check=[HealthCheck.too_slow])
 @given(edits=st.lists(st.tuples(st.floats(0, 1, exclude_max=True), st.integers(0, 255)), min_size=1, max_size=3))
 def test_a_file_with_changed_bytes_passes_or_is_rejected_and_never_crashes(

@@ -56,6 +56,7 @@ def test_without_arguments_the_help_teaches(run: Run) -> None:
     assert "bitfleet model build --weights weights.bf" in " ".join((out + err).split())
 
 
+@pytest.mark.smoke
 def test_a_file_is_named_as_it_was_typed(run: Run, weights: Write, tmp_path: Path) -> None:
     out = tmp_path / "out[bold]" / "m[red]x.onnx"
     code, text, _ = run("model", "--weights", weights(), "--out", out)
@@ -70,6 +71,7 @@ def test_every_command_shows_an_example(run: Run, command: str) -> None:
     assert f"bitfleet {spelling('export', command)}" in out
 
 
+@pytest.mark.scenario
 def test_a_model_is_written_checked_and_inspected(run: Run, weights: Write, npz: Path, tmp_path: Path) -> None:
     out = tmp_path / "models" / "w8.onnx"
     code, text, _ = run("model", "--weights", weights(), "--out", out, "--pictures", npz, "--json")
@@ -88,6 +90,7 @@ def test_a_model_is_written_checked_and_inspected(run: Run, weights: Write, npz:
     assert told["metadata"]["checked_on"] == "real"
 
 
+@pytest.mark.scenario
 def test_a_terminal_gets_tables(run: Run, weights: Write, tmp_path: Path) -> None:
     code, text, _ = run("model", "--weights", weights(), "--out", tmp_path / "w8.onnx")
     assert code == 0
@@ -101,6 +104,7 @@ def test_a_terminal_gets_tables(run: Run, weights: Write, tmp_path: Path) -> Non
     assert "9 characters of data" in run("inspect", tmp_path / "w8.onnx")[1]
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("name", ["fp32", "W4A8", "W3A8", "W1A8"])
 def test_another_precision_is_quantized_after_training(run: Run, weights: Write, tmp_path: Path, name: str) -> None:
     out = tmp_path / "other.onnx"
@@ -111,6 +115,7 @@ def test_another_precision_is_quantized_after_training(run: Run, weights: Write,
     assert (code, err) == (0, "")
 
 
+@pytest.mark.scenario
 def test_a_bundle_is_signed_and_checked_with_its_key(run: Run, weights: Write, tmp_path: Path) -> None:
     key, folder = tmp_path / "key", tmp_path / "bundle"
     key.write_bytes(KEY.raw)
@@ -122,6 +127,7 @@ def test_a_bundle_is_signed_and_checked_with_its_key(run: Run, weights: Write, t
     assert "signature does not match" in err
 
 
+@pytest.mark.scenario
 def test_pictures_come_from_folders_of_classes(run: Run, weights: Write, digits: Digits, tmp_path: Path) -> None:
     for label in range(10):
         (tmp_path / "pictures" / str(label)).mkdir(parents=True)
@@ -147,6 +153,7 @@ def test_pictures_come_from_folders_of_classes(run: Run, weights: Write, digits:
     assert (code, "2 class names, 2 of them different: expected one for each of 10 classes" in err) == (1, True)
 
 
+@pytest.mark.scenario
 def test_bad_input_is_one_clear_line(run: Run, weights: Write, npz: Path, tmp_path: Path) -> None:
     good, out = weights(), tmp_path / "out.onnx"
     assert run("model", "--weights", good, "--out", tmp_path / "good.onnx")[0] == 0
@@ -238,6 +245,7 @@ def test_weights_that_are_not_finite_are_rejected(run: Run, weights: Write, tmp_
     assert err.count("\n") == 1
 
 
+@pytest.mark.scenario
 def test_a_model_of_another_network_is_rejected(
     run: Run, weights: Write, make_tensors: MakeTensors, tmp_path: Path
 ) -> None:
@@ -251,6 +259,7 @@ def test_a_model_of_another_network_is_rejected(
     assert "classes=10" in err
 
 
+@pytest.mark.scenario
 def test_one_nested_file_serves_every_precision_of_a_file_with_several(
     run: Run, make_tensors: MakeTensors, npz: Path, tmp_path: Path
 ) -> None:
@@ -290,6 +299,7 @@ def several(network: Architecture, make_tensors: MakeTensors) -> Tensors:
     }
 
 
+@pytest.mark.scenario
 def test_two_exports_are_compared_as_text_and_as_json(run: Run, weights: Write, npz: Path, tmp_path: Path) -> None:
     files = [tmp_path / f"{name}.onnx" for name in ("w8", "w4")]
     for file, precision in zip(files, ("W8A8", "W4A8"), strict=True):
@@ -314,6 +324,7 @@ def _one_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("export.batch.cores", lambda: 1)
 
 
+@pytest.mark.scenario
 @pytest.mark.usefixtures("_one_process")
 def test_several_precisions_are_a_folder_of_files(run: Run, weights: Write, npz: Path, tmp_path: Path) -> None:
     out, cache = tmp_path / "models", tmp_path / "cache"
@@ -336,6 +347,7 @@ def test_several_precisions_are_a_folder_of_files(run: Run, weights: Write, npz:
     assert len(list(cache.iterdir())) == 3
 
 
+@pytest.mark.scenario
 @pytest.mark.usefixtures("_one_process")
 def test_several_precisions_with_a_key_are_a_bundle_each(run: Run, weights: Write, tmp_path: Path) -> None:
     key, out = tmp_path / "key", tmp_path / "bundles"

@@ -32,6 +32,7 @@ def test_a_model_agrees_with_itself(small: Architecture, make_tensors: MakeTenso
     assert 0.5 < found.speed.ratio < 2.0
 
 
+@pytest.mark.scenario
 def test_flips_are_where_the_largest_logit_moved(
     small: Architecture, make_tensors: MakeTensors, digits: Digits
 ) -> None:

@@ -60,6 +60,7 @@ def are_ours(model: bytes) -> bool:
     return operators.register(onnxruntime.SessionOptions(), model, onnxruntime.__version__) != model
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("precision", PRECISIONS)
 @pytest.mark.parametrize("name", NETWORKS)
 def test_kernels_and_reference_agree(name: str, precision: str, path: str, make_tensors: MakeTensors) -> None:
@@ -81,6 +82,7 @@ def test_neighbouring_operators_are_fused_into_a_convolution(make_tensors: MakeT
     assert not found.keys() & {"QLinearConv", "Clip", "DequantizeLinear", "Gather"}
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("precision", ["W8A8", "W4A4"])
 def test_the_default_network_gives_the_same_features(precision: str, path: str, make_tensors: MakeTensors) -> None:
     """It is wide enough for tiles and lists, and its stem includes the pooling."""
@@ -183,6 +185,7 @@ def test_a_network_that_would_gain_nothing_is_left_to_onnx_runtime(
     assert are_ours(attach_metadata(model, {"architecture": spec, "precision": "W1A8"})) is expected
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("precision", ["W8A8", "W4A8", "W2A8", "W1A8", "W4A4", "W1A4", "W1A1"])
 def test_narrow_convolutions_are_left_to_onnx_runtime_and_change_no_bit(
     precision: str, make_tensors: MakeTensors

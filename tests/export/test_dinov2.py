@@ -44,6 +44,7 @@ def file(job):
     return job.make().model
 
 
+@pytest.mark.smoke
 def test_the_features_are_those_of_pytorch_in_any_batch(folder, job, file) -> None:
     extractor = Extractor(file, job.architecture, W8A8)
     original = Dinov2(load_file(folder / "model.safetensors"), 84)
@@ -54,6 +55,7 @@ def test_the_features_are_those_of_pytorch_in_any_batch(folder, job, file) -> No
             assert np.corrcoef(ours, theirs[0].numpy())[0, 1] > 0.998
 
 
+@pytest.mark.scenario
 def test_a_new_classifier_gives_the_file_of_a_full_export(job) -> None:
     first, backbone = export_backbone(job)
     weight = np.random.default_rng(0).normal(size=job.tensors["classifier.weight"].shape).astype(np.float32)

@@ -46,6 +46,7 @@ def pictures(digits: Digits) -> npt.NDArray[np.uint8]:
     return np.ascontiguousarray(digits[0][:12, :, ::2, ::2])
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(("family", "variant", "name"), CASES)
 def test_the_model_passes_its_check(
     family: str, variant: str, name: str, make_tensors: MakeTensors, pictures: npt.NDArray[np.uint8]
@@ -71,6 +72,7 @@ def test_a_pictures_zero_may_be_any_grey(
     assert (stored == stored[:, :, :1, :1]).all()
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("name", ["W8A8", "W2A2", "W1A1"])
 @pytest.mark.parametrize("family", TRAINABLE_FAMILIES)
 def test_the_pictures_reach_the_logits(

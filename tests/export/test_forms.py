@@ -27,6 +27,7 @@ NETWORKS = [
 ]
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(("spec", "precision"), NETWORKS)
 def test_quantized_forms_give_the_same_features(exported, spec, precision):
     exact, pictures = exported(spec, precision)
@@ -39,6 +40,7 @@ def test_quantized_forms_give_the_same_features(exported, spec, precision):
         assert np.abs(found_logits - logits).max() < 0.02 * np.abs(logits).max()
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(("precision", "error"), [("fp32", 1e-5), ("W8A8", 0.1)])
 @pytest.mark.parametrize("spec", dict(NETWORKS))
 def test_floats_differ_only_by_rounding(exported, spec, precision, error):

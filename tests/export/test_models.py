@@ -33,6 +33,7 @@ def network(stem: str) -> Architecture:
     return resnet18(width=0.0625, stem=stem, input_shape=(1, 32, 32))
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("stem", STEMS)
 @pytest.mark.parametrize("precision", INTEGER, ids=str)
 def test_an_integer_model_equals_the_reference_in_every_bit(
@@ -122,6 +123,7 @@ def test_a_model_uses_plain_operators_only(
     assert model.graph.input[0].type.tensor_type.elem_type == TensorProto.UINT8
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("precision", [FP32, *INTEGER], ids=str)
 def test_file_size_follows_the_width(precision: Precision, make_tensors: MakeTensors) -> None:
     """Everything except weights (nodes, names, scales, biases, tables) stays below 50 kB: 3 % of W1A8 at full width."""

@@ -41,6 +41,7 @@ def write(make_tensors: MakeTensors) -> Write:
     return lambda network, names: written(make_tensors, network, names)
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("family", "variant", "names"),
     [  # every network, with both normalisations and both lists of precisions
@@ -57,6 +58,7 @@ def test_an_extracted_model_equals_the_export(family: str, variant: str, names: 
     assert {precision: nested.cut(precision) for precision in parse_several(names)} == models
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     "network",
     [cnn4(nested=True), resnet18(width=0.25, nested=True)],
@@ -176,6 +178,7 @@ def test_streams_that_expand_use_memory_only_for_their_table(tiny: bytes) -> Non
         assert peak_bytes(read) < MULTIPLE * 4 * SMALL.parameters + SLACK_BYTES + 1_000_000
 
 
+@pytest.mark.scenario
 @settings(max_examples=60)
 @given(edits=st.lists(st.tuples(st.floats(0, 1, exclude_max=True), st.integers(0, 255)), min_size=1, max_size=4))
 def test_streams_with_changed_bytes_pass_or_are_rejected(edits: list[tuple[float, int]], data: bytes) -> None:

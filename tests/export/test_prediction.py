@@ -169,6 +169,7 @@ JSON = st.recursive(
 )
 
 
+@pytest.mark.scenario
 @given(data=st.data())
 def test_any_value_in_any_place_is_read_or_rejected(data: st.DataObject) -> None:
     whole = json.loads(written(document(metered(measured([1.0]), 2.0))))

@@ -58,6 +58,7 @@ def test_the_learned_model_is_written_for_a_target(export, pictures, target):
         assert np.array_equal(np.load(facts["calibration"]), pictures.transpose(0, 2, 3, 1))
 
 
+@pytest.mark.scenario
 def test_weights_are_written_for_a_target(run, make_tensors):
     Path("w.bf").write_bytes(weights_file(Weights(NETWORK, (W8A8,), make_tensors(NETWORK, W8A8))))
     code, shown, _ = run("model", "--weights", "w.bf", "--target", "TensorRT", "--out", "jetson.onnx")
@@ -66,6 +67,7 @@ def test_weights_are_written_for_a_target(run, make_tensors):
     assert "one unsigned model" in run("model", "--weights", "w.bf", "--target", "rknn", "--out", "folder")[2]
 
 
+@pytest.mark.scenario
 def test_a_new_classifier_fits_the_old_file(make_tensors, pictures):
     def written(name: str):
         model = export_model(NETWORK, W8A8, tensors, pictures_NCHW=pictures, metadata={}).model

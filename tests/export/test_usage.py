@@ -24,6 +24,7 @@ MakeTensors = Callable[[Architecture, Precision], Tensors]
 NAMES = ("größe", "cat", "dog", "fox", "goat")
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("channels", "crop"), [(1, 0), (3, 0), (3, 80)])
 def test_the_documented_program_names_the_class(
     channels: int,

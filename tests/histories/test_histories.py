@@ -142,6 +142,7 @@ class FleetMachine(RuleBasedStateMachine):
             self._history.close()
 
 
+@pytest.mark.scenario
 def test_random_histories_keep_the_guarantees(shop: Workshop) -> None:
     run_state_machine_as_test(lambda: FleetMachine(shop), settings=SEEDED)
 

@@ -111,6 +111,7 @@ def test_forged_replayed_and_foreign_messages_are_rejected_and_counted(tmp_path:
         assert json.loads(said)["refusals"] == expected, "the command line trusts the authority of the folder"
 
 
+@pytest.mark.smoke
 def test_the_embedded_broker_is_only_for_loopback(tmp_path: Path) -> None:
     with pytest.raises(BrokerError, match="install Mosquitto"), running(config_of(tmp_path, broker="embedded")):
         pass

@@ -74,6 +74,7 @@ def bare_commands(text: str) -> list[str]:
     return [line for line in found if line.split()[0] not in OTHER_PROGRAMS | PROSE]
 
 
+@pytest.mark.smoke
 def test_every_advised_command_exists() -> None:
     lines = [(place, line) for place, text in every_text() for line in commands(text)]
     wrong = [f"{place}: bitfleet {line}: {why}" for place, line in lines if (why := objection(line))]
@@ -81,6 +82,7 @@ def test_every_advised_command_exists() -> None:
     assert len(lines) > 300, "the pattern does not find the commands"
 
 
+@pytest.mark.scenario
 def test_every_advised_command_begins_with_bitfleet() -> None:
     stray = [f"{place}: {line}" for place, text in every_text() for line in older_commands(text) + bare_commands(text)]
     assert not stray, "\n".join(stray)
@@ -94,6 +96,7 @@ def literal_commands(source: str) -> list[str]:
     return [line for text in strings if text for line in commands(text)]
 
 
+@pytest.mark.scenario
 def test_one_function_spells_the_commands() -> None:
     assert literal_commands("""def f(): "See 'bitfleet open'."; return "Try 'bitfleet status'." """) == ["status"]
     files = (path for package in PACKAGES for path in (ROOT / package).rglob("*.py"))

@@ -62,6 +62,7 @@ def printed(program: Typer, *line: str | Path, code: int = 0, **environment: str
     return ran.output
 
 
+@pytest.mark.smoke
 @EXAMPLES
 @given(facts=st.fixed_dictionaries(dict.fromkeys(FACTS, TEXTS)), name=NAMES)
 def test_text_in_a_model_file_is_not_interpreted(
@@ -81,6 +82,7 @@ def test_text_in_a_model_file_is_not_interpreted(
     assert {part.type for part in inline} <= {"text", "code_inline"}
 
 
+@pytest.mark.scenario
 @EXAMPLES
 @given(names=st.lists(NAMES, min_size=4, max_size=4, unique=True))
 def test_names_of_pictures_and_classes_are_text(
@@ -123,6 +125,7 @@ def test_the_demo_says_what_a_folder_is_called(capsys: pytest.CaptureFixture[str
     assert capsys.readouterr().out == "[demo] pictures: :bomb:/[red]\\x1b[2J\n"
 
 
+@pytest.mark.scenario
 @settings(derandomize=True, database=None)
 @given(text=TEXTS)
 @example("~nobody-of-this-name/pictures")
@@ -136,6 +139,7 @@ def test_settings_are_read_back_as_they_were_written(text: str) -> None:
     assert BootFile.parse(file.dump()) == file
 
 
+@pytest.mark.scenario
 @settings(derandomize=True, database=None)
 @given(name=TEXTS)
 def test_a_wifi_name_is_rejected_or_written_unchanged(name: str) -> None:

@@ -61,6 +61,7 @@ def compared_sentences(source):
     return [text for operand in compared for text in literals(operand) if SENTENCE.search(text)]
 
 
+@pytest.mark.scenario
 def test_the_aggregator_compares_nothing_with_the_words_of_a_message():
     paths = [path.relative_to(ROOT).as_posix() for path in (ROOT / "aggregator").rglob("*.py")]
     own = [path for path in paths if not path.startswith(READ_OTHERS_WORDS)]

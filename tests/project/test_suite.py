@@ -11,7 +11,7 @@ import pytest
 from support.commands.documents import ROOT
 from support.plugins import costs, tiers
 
-PLUGINS = ("xdist.plugin", "support.plugins.costs", "support.plugins.launching", "support.plugins.tiers")
+PLUGINS = ("xdist.plugin", *(f"support.plugins.{name}" for name in ("tiers", "budget", "costs", "launching")))
 TESTS = """
 import subprocess, sys, pytest
 
@@ -19,6 +19,13 @@ def test_plain(): pass
 
 @pytest.mark.slow
 def test_slow(): pass
+
+@pytest.mark.scenario
+def test_scenario(): pass
+
+@pytest.mark.smoke
+@pytest.mark.parametrize("case", ["first", "second"])
+def test_smoke(case): pass
 
 @pytest.mark.processes
 @pytest.mark.journey
@@ -28,21 +35,53 @@ def test_journey(): pass
 def test_process():
     subprocess.run([sys.executable, "-c", "import time\\nwhile time.process_time() < 0.5: pass"])
 """
+SCENARIOS = ("scenario", "smoke[first]", "smoke[second]")
 UNMARKED = """
 import subprocess, sys
 
 def test_unmarked():
     subprocess.run([sys.executable, "-V"])
 """
+COSTLY = """
+import time, pytest, sqlalchemy
+from aggregator.storage.databases import sqlite
+from support.fleets import statements
+from support.plugins import budget
+
+statements.share()
+budget.MOST_STATEMENTS = 10
+budget.MOST_PROCESSOR_S = 0.2
+budget.LONG_S = 0.2
+budget.BUDGET_S = 0.2
+ENGINE = sqlite.create_engine("sqlite://")
+
+def query():
+    with ENGINE.connect() as connection:
+        for _ in range(11):
+            connection.execute(sqlalchemy.select(1))
+
+def test_queries(): query()
+
+@pytest.mark.scenario
+def test_marked_queries(): query()
+
+@pytest.mark.smoke
+def test_smoke_queries(): query()
+
+def test_busy():
+    until = time.process_time() + 0.3
+    while time.process_time() < until: pass
+"""
 
 
-def run_suite(folder: Path, *options: str) -> str:
+def run_suite(folder: Path, *options: str, tests: str = TESTS) -> str:
     (folder / "tests").mkdir()
-    (folder / "test_a.py").write_text(TESTS)
+    (folder / "test_a.py").write_text(tests)
     (folder / "test_b.py").write_text(UNMARKED)
     (folder / costs.DURATIONS).write_text('{"test_b.py": 99}')
     environment = {
         "PYTHONPATH": os.pathsep.join(map(str, (ROOT, ROOT / "tests", ROOT / "scripts/lib"))),
+        "CI": "true",
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
         "PYTEST_PLUGINS": ",".join(PLUGINS),
     }
@@ -51,33 +90,44 @@ def run_suite(folder: Path, *options: str) -> str:
 
 
 def passed(output: str) -> set[str]:
-    return set(re.findall(r"(?m)^PASSED \S+::test_(\w+)", output))
+    return set(re.findall(r"(?m)^PASSED \S+::test_(\S+)", output))
 
 
 @pytest.mark.processes
 def test_the_default_run_says_how_long_it_takes_and_what_it_left_out(tmp_path: Path) -> None:
     output = run_suite(tmp_path, "--default-tier", "-n", "1")
-    assert passed(output) == {"plain", "journey"}
+    assert passed(output) == {"plain", "journey", "smoke[first]"}
     assert tiers.DURATION in output
     assert output.count("Left out: 1 test ") == 2
+    assert "Left out: 2 tests marked as scenarios" in output
     assert "so it needs the marker `processes`" in output
 
 
 @pytest.mark.processes
-def test_a_path_includes_its_tests_with_processes(tmp_path: Path) -> None:
+def test_a_path_includes_its_scenarios_and_tests_with_processes(tmp_path: Path) -> None:
     output = run_suite(tmp_path, "--default-tier", "test_a.py")
-    assert passed(output) == {"plain", "journey", "process"}
+    assert passed(output) == {"plain", "journey", "process", *SCENARIOS}
     assert "Left out: 1 test marked as slow" in output
 
 
 @pytest.mark.processes
 def test_a_whole_run_starts_long_files_first_and_counts_children(tmp_path: Path) -> None:
     output = run_suite(tmp_path, "--save-durations", "-n", "1")
-    assert passed(output) == {"plain", "journey", "process", "slow"}
+    assert passed(output) == {"plain", "journey", "process", "slow", *SCENARIOS}
     assert output.index("test_b.py") < output.index("test_a.py")
     _, processor_s, children_s = map(float, re.search(r"(?m)^([ \d.]+) test_a.py$", output)[1].split())
     assert processor_s >= children_s >= 0.5
     assert json.loads((tmp_path / costs.DURATIONS).read_text()).get("test_b.py") != 99
+    assert "within its budget" in output
+
+
+@pytest.mark.processes
+def test_a_costly_test_fails_without_a_marker_and_the_costs_name_it(tmp_path: Path) -> None:
+    output = run_suite(tmp_path, "--costs", "test_a.py", tests=COSTLY)
+    assert passed(output) == {"marked_queries", "smoke_queries"}
+    assert "runs 11 SQL statements, so it needs the marker `scenario`" in output
+    assert "s of processor time, so it needs the marker `scenario`" in output
+    assert re.search(r"has outgrown its budget.*\n +[\d.]+  test_a.py::test_busy", output)
 
 
 def test_the_readme_gives_the_same_duration() -> None:

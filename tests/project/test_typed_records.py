@@ -38,6 +38,7 @@ def aliases(source: str) -> Iterator[int]:
                     yield node.lineno
 
 
+@pytest.mark.scenario
 def test_only_storage_reads_a_json_column_by_key() -> None:
     found = []
     for path in SOURCES:

@@ -79,6 +79,7 @@ def test_a_fine_tuned_rung_replaces_its_pretrained_form() -> None:
     assert choose_result([*tried, replace(tried[1], fine_tuned=True)], 100).fine_tuned
 
 
+@pytest.mark.smoke
 def test_the_search_fine_tunes_and_tests_only_its_choice() -> None:
     leaders = []
     steps = []
@@ -92,6 +93,7 @@ def test_the_search_fine_tunes_and_tests_only_its_choice() -> None:
     assert model.accuracy.value == model.evaluation.accuracy
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("message", ["interrupted", "the time is up"])
 def test_an_early_end_keeps_the_best_so_far(message, caplog, monkeypatch) -> None:
     def end(step, _):
@@ -106,11 +108,13 @@ def test_an_early_end_keeps_the_best_so_far(message, caplog, monkeypatch) -> Non
     assert message in caplog.text
 
 
+@pytest.mark.scenario
 def test_the_first_model_is_made_however_short_the_time(caplog) -> None:
     assert [tried.network for tried in search(minutes=0.001).networks] == ["resnet18"]
     assert "DINOv2 is left out: it needs" in caplog.text
 
 
+@pytest.mark.scenario
 def test_without_internet_it_goes_on_with_the_networks_that_are_here(home, tmp_path, monkeypatch, caplog) -> None:
     def unreachable(*_):
         raise Unreachable("the hub cannot be reached")
@@ -123,6 +127,7 @@ def test_without_internet_it_goes_on_with_the_networks_that_are_here(home, tmp_p
     assert all(f"{title} is left out: the hub" in caplog.text for title in ("ResNet18", "DINOv2"))
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -138,6 +143,7 @@ def test_what_cannot_be_done_is_rejected(options, message) -> None:
         bitfleet.learn("five", **options)
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("has_user", [False, True])
 def test_the_command_leads_to_the_search(has_user, tmp_path, monkeypatch, capsys) -> None:
     monkeypatch.setattr(_best_model, "_has_user", lambda: has_user)
@@ -149,6 +155,7 @@ def test_the_command_leads_to_the_search(has_user, tmp_path, monkeypatch, capsys
     assert bitfleet.load(tmp_path / "my model.onnx").classes == KINDS
 
 
+@pytest.mark.scenario
 def test_the_old_classes_of_a_weights_file_are_no_limit(tmp_path) -> None:
     network = parse("resnet18:width=0.0625,stem=3x3,input=3x32x32,classes=2")
     file = tmp_path / "own.bf"

@@ -36,6 +36,7 @@ def python(*arguments: str, cwd: Path = ROOT) -> subprocess.CompletedProcess[str
     return subprocess.run([sys.executable, *arguments], cwd=cwd, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_every_command_of_the_programs_is_there_with_its_options(program: str) -> None:
     for name, old in get_command(import_module(PROGRAMS[program]).app).commands.items():

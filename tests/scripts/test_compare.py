@@ -52,6 +52,7 @@ def test_precisions_replace_those_of_the_systems_that_quantize() -> None:
         setups_for(plain, ["fdq"], [])
 
 
+@pytest.mark.scenario
 def test_the_chart_names_its_chip_and_results_at_chance_get_a_note() -> None:
     poor, good = (SystemResult("fbq", "W1A8", share, (share, share), 1, 1, 1, 1, 1, 1) for share in (0.55, 0.7))
     labels_N = np.arange(100) % 2

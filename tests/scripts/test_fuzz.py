@@ -31,6 +31,7 @@ def fuzz(*arguments: str, root: Path = ROOT) -> "subprocess.CompletedProcess[str
     return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("name", TARGETS)
 def test_every_target_accepts_its_own_seeds(name: str) -> None:
     """BF-042: without atheris too."""

@@ -25,6 +25,7 @@ def _at_home(home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setenv("BITFLEET_CACHE", str(tmp_path / "cache"))
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("network", "first"), [("resnet18", "fp32"), ("mobilenetv2", "fp32"), ("dinov2", "W8A8")])
 def test_each_networks_files_run(tmp_path: Path, network: str, first: str) -> None:
     files = ladder_files(layout_spec(PRETRAINED[network].imported), tmp_path)
@@ -34,6 +35,7 @@ def test_each_networks_files_run(tmp_path: Path, network: str, first: str) -> No
             assert subject.facts.precision == rung.partition("@")[0]
 
 
+@pytest.mark.scenario
 def test_only_damaged_files_need_the_network_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def unreachable(*_: object, **__: object) -> None:
         raise StartError("the hub cannot be reached")

@@ -201,6 +201,7 @@ def test_a_link_signs_in_once_the_page_adds_a_job_and_the_line_joins(home: Path,
         assert "stands for a join token" in typed(tmp_path, "run", *line[:2], "--token", "TOKEN", code=2)
 
 
+@pytest.mark.scenario
 def test_a_file_an_image_and_an_array_get_the_same_answer(model, tmp_path: Path) -> None:
     with Image.open(photographs("flower")[0]) as stamp:
         (image := stamp.convert("RGB")).save(file := tmp_path / "a.png")
@@ -228,6 +229,7 @@ def steady(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bitfleet.Model, "measure", measure)
 
 
+@pytest.mark.scenario
 def test_timings_are_cached_unless_disturbed_or_a_limit_depends_on_them(home: Path, monkeypatch, caplog) -> None:
     monkeypatch.setattr(rung_costs, "_conditions", lambda: "the same day")
     steps = []
@@ -244,6 +246,7 @@ def test_timings_are_cached_unless_disturbed_or_a_limit_depends_on_them(home: Pa
         assert measure(lambda _: None, refresh=True) != first
 
 
+@pytest.mark.scenario
 @pytest.mark.usefixtures("steady")
 @pytest.mark.parametrize("limit", [{"max_ms": 28}, {"budget": 28, "inferences": 100}])
 def test_a_limit_picks_a_lower_rung(home: Path, limit) -> None:
@@ -252,6 +255,7 @@ def test_a_limit_picks_a_lower_rung(home: Path, limit) -> None:
     assert "Cross-validated on 78 pictures" in model.accuracy.summary
 
 
+@pytest.mark.scenario
 @pytest.mark.usefixtures("steady")
 @pytest.mark.parametrize(
     ("max_ms", "message"),
@@ -262,6 +266,7 @@ def test_a_limit_that_cannot_be_met_is_an_error(home: Path, max_ms, message) -> 
         bitfleet.learn(home / "pictures", start=home / "small", max_ms=max_ms)
 
 
+@pytest.mark.scenario
 def test_training_runs_and_is_reported(home: Path, model, tmp_path: Path, caplog) -> None:
     steps = []
     trained = bitfleet.learn(
@@ -280,6 +285,7 @@ def test_training_runs_and_is_reported(home: Path, model, tmp_path: Path, caplog
     assert "A gain is unproven" in report
 
 
+@pytest.mark.scenario
 def test_only_the_rung_that_is_asked_for_is_trained(home: Path) -> None:
     steps = []
     options = {"rung": "W4A4@16", "train": True, "progress": lambda step, _: steps.append(step)}
@@ -287,6 +293,7 @@ def test_only_the_rung_that_is_asked_for_is_trained(home: Path) -> None:
     assert {step.partition(",")[0] for step in steps if step.startswith("fine-tuning")} == {"fine-tuning at W4A4"}
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("files", "message"),
     [
@@ -307,6 +314,7 @@ def test_unusable_pictures_are_explained(home: Path, files, message, tmp_path: P
         bitfleet.learn(tmp_path, start=home / "small")
 
 
+@pytest.mark.scenario
 def test_pictures_that_arrive_meanwhile_are_learned_too(home: Path, tmp_path: Path) -> None:
     link(tmp_path, {name: photographs(name)[:6] for name in ("flower", "pagoda")})
 

@@ -57,6 +57,7 @@ def model(home: Path) -> bitfleet.Model:
     return bitfleet.learn(home / "set", start=home / "small", board="pi4")
 
 
+@pytest.mark.scenario
 def test_a_learned_file_has_a_centre_between_its_classes(home: Path, tmp_path: Path) -> None:
     link(tmp_path / "set", {name: photographs(name)[:10] for name in KINDS})
     learned = bitfleet.learn(tmp_path / "set", start=home / "small", board="pi4")
@@ -81,6 +82,7 @@ def test_the_figures_are_those_of_scikit_learn() -> None:
     assert found.range == pytest.approx(binomtest(found.right, 200).proportion_ci(0.9, "wilson"), abs=1e-4)
 
 
+@pytest.mark.scenario
 def test_learn_reports_the_test_folder_and_what_it_leaves_out(home: Path, model, tmp_path: Path) -> None:
     found = model.evaluation
     assert found == model.evaluate(home / "set")
@@ -102,6 +104,7 @@ def ladder(home: Path, model) -> bitfleet.Model:
     return bitfleet.learn(home / "set", start=home / "small", board="pi4", max_ms=max_ms, all_rungs=True)
 
 
+@pytest.mark.scenario
 def test_a_board_is_predicted_and_all_rungs_are_tested(model, ladder) -> None:
     top = ladder.rungs[0].cost
     assert top.energy_source == "predicted"
@@ -118,6 +121,7 @@ def test_a_board_is_predicted_and_all_rungs_are_tested(model, ladder) -> None:
     assert [rung.accuracy for rung in model.rungs] == [model.accuracy, None, None, None, None]
 
 
+@pytest.mark.scenario
 def test_a_rung_is_taken_and_does_not_depend_on_the_test_folder(home: Path, ladder, tmp_path: Path, caplog) -> None:
     link(tmp_path / "set/train", {name: photographs(name)[:6] for name in KINDS})
     link(tmp_path / "set/test", {name: photographs(name)[:2] for name in KINDS})
@@ -169,12 +173,14 @@ def test_the_report_shows_everything_without_requests_or_markup(home: Path, ladd
     )
 
 
+@pytest.mark.scenario
 def test_pictures_of_other_classes_cannot_be_evaluated(model, tmp_path: Path) -> None:
     link(tmp_path, {"cat": photographs("parcel")[:1], "dog": photographs("parcel")[1:2]})
     with pytest.raises(bitfleet.Error, match="are of 'cat', 'dog': expected 'flower'"):
         model.evaluate(tmp_path)
 
 
+@pytest.mark.scenario
 def test_an_archive_with_numbers_for_classes_is_evaluated(model, tmp_path: Path) -> None:
     pictures_NHWC = np.random.default_rng(0).integers(0, 256, (4, 32, 32, 3), np.uint8)
     np.savez(tmp_path / "set.npz", pictures=pictures_NHWC, labels=[0, 1, 1, 7])
@@ -188,6 +194,7 @@ def test_a_table_has_no_formulas() -> None:
     assert list(csv.reader(io.StringIO(found.as_csv())))[1] == [f"'{HOSTILE}", "'@a", "'@a", "1.0000", "1"]
 
 
+@pytest.mark.scenario
 def test_a_pickled_model_gives_the_same_answers(model) -> None:
     classify = pickle.loads(pickle.dumps(model.classify))
     files = list(photographs("flower")[:2])
@@ -210,6 +217,7 @@ def test_a_forked_child_answers_and_exits(model, tmp_path: Path) -> None:
     assert subprocess.run(command, capture_output=True, text=True, check=True).stdout == "0\n"
 
 
+@pytest.mark.scenario
 def test_threads_leave_the_warning_filters_alone(model) -> None:
     before = list(warnings.filters)
     with ThreadPoolExecutor(4) as pool:
@@ -217,6 +225,7 @@ def test_threads_leave_the_warning_filters_alone(model) -> None:
     assert warnings.filters == before
 
 
+@pytest.mark.scenario
 def test_an_image_with_odd_exif_is_turned_like_its_file(model, tmp_path: Path) -> None:
     turned_with_text_for_a_number = struct.pack("<IH HHII HHI4s I", 8, 2, 0x112, 3, 1, 6, 0x11A, 2, 3, b"72", 0)
     with Image.open(photographs("person")[0]) as image:
@@ -225,6 +234,7 @@ def test_an_image_with_odd_exif_is_turned_like_its_file(model, tmp_path: Path) -
         assert model([image, image]) == [model(tmp_path / "a.jpg")] * 2
 
 
+@pytest.mark.scenario
 def test_bad_input_raises_only_our_error(home: Path, model, tmp_path: Path) -> None:
     with Image.open(photographs("flower")[0]) as closed:
         pass

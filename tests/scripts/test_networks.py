@@ -102,6 +102,7 @@ def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
         yield pair
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("given", "message"),
     [
@@ -123,12 +124,14 @@ def test_settings_that_cannot_hold_are_rejected(tmp_path: Path, given, message) 
         settings(tmp_path, **given)
 
 
+@pytest.mark.scenario
 def test_a_name_stands_for_its_usual_weights(tmp_path: Path) -> None:
     assert settings(tmp_path, network="MobileNet-V2") == settings(tmp_path, start=MOBILENET)
     assert settings(tmp_path, network="resnet18") == settings(tmp_path)
     assert all(name in NETWORKS for name in PRETRAINED)
 
 
+@pytest.mark.scenario
 def test_a_fleet_moves_there_and_back_without_a_model_that_knows_less(pair: Pair) -> None:
     first = pair.read(versions.current)
     credited = pair.read(lambda session: card_facts.of_version(session, first, "W8A8"))["pretrained"]
@@ -148,6 +151,7 @@ def test_a_fleet_moves_there_and_back_without_a_model_that_knows_less(pair: Pair
             roll_back(pair.fleet.context, first.version, "asked")
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("network", ["mobilenetv2", "dinov2"])
 def test_an_earlier_agent_is_named_and_gets_nothing_until_it_is_updated(pair: Pair, network: str) -> None:
     """BF-154."""
@@ -170,6 +174,7 @@ def test_an_earlier_agent_is_named_and_gets_nothing_until_it_is_updated(pair: Pa
     assert pair.models == []
 
 
+@pytest.mark.scenario
 def test_a_move_can_be_taken_back_before_it_is_ready(pair: Pair) -> None:
     before = pair.read(versions.current)
     pair.move("mobilenetv2")
@@ -180,6 +185,7 @@ def test_a_move_can_be_taken_back_before_it_is_ready(pair: Pair) -> None:
     assert all(offer.held_out for _, offer in pair.models)
 
 
+@pytest.mark.scenario
 def test_energy_on_the_old_network_does_not_discredit_that_on_the_new(pair: Pair) -> None:
     pair.announce("a", costs=(Cost("W8A8", 400.0, 400.0, EnergySource.MEASURED),))
     pair.move("mobilenetv2")
@@ -188,6 +194,7 @@ def test_energy_on_the_old_network_does_not_discredit_that_on_the_new(pair: Pair
     assert pair.read(lambda session: session.get_one(Device, "a").choice.history_mj) == {"W8A8": 20.0}
 
 
+@pytest.mark.scenario
 def test_an_added_job_has_its_own_network_and_moves_by_a_setting(pair: Pair, tmp_path: Path) -> None:
     fleet = pair.fleet.context.fleet
     with pytest.raises(CommandRefused, match="expected resnet18 or mobilenetv2"):
@@ -206,6 +213,7 @@ def test_an_added_job_has_its_own_network_and_moves_by_a_setting(pair: Pair, tmp
         added_jobs.prepare(fleet, "door", [], "resnet18")
 
 
+@pytest.mark.scenario
 def test_learn_compares_the_networks_only_under_a_limit() -> None:
     model = bitfleet.learn("a", board="pi4", turns="none")
     assert [each.network for each in model.networks] == ["resnet18", "mobilenetv2"]
@@ -219,6 +227,7 @@ def test_learn_compares_the_networks_only_under_a_limit() -> None:
         bitfleet.learn("a", network="vgg")
 
 
+@pytest.mark.scenario
 def test_fine_tuning_is_off_only_while_a_job_has_the_frozen_network(pair: Pair) -> None:
     pair.move("dinov2")
     pair.rest()
@@ -235,6 +244,7 @@ def test_fine_tuning_is_off_only_while_a_job_has_the_frozen_network(pair: Pair) 
     assert pair.fleet.context.configured_job.training_share
 
 
+@pytest.mark.scenario
 def test_a_board_with_too_little_memory_for_the_frozen_network_is_named(pair: Pair) -> None:
     pair.move("dinov2")
     pair.rest()

@@ -47,11 +47,13 @@ def explained(ladder: Ladder, name: str) -> str:
     return printed.file.getvalue()
 
 
+@pytest.mark.smoke
 def test_no_rung_is_made_until_a_device_needs_it(ladder: Ladder) -> None:
     assert {row.rung for row in ladder.fleet.rows(Model)} == {"W8A8"}
     assert (ladder.runs("a"), ladder.runs("b")) == ("W8A8", "W8A8")
 
 
+@pytest.mark.scenario
 def test_a_device_moves_down_only_after_the_rung_was_measured(ladder: Ladder) -> None:
     """BF-154, BF-155."""
     ladder.budget("a", 60)
@@ -64,6 +66,7 @@ def test_a_device_moves_down_only_after_the_rung_was_measured(ladder: Ladder) ->
     assert ladder.rung("W1A4").version is None
 
 
+@pytest.mark.scenario
 def test_a_rung_far_below_the_best_is_not_offered_and_explain_names_the_precision(ladder: Ladder) -> None:
     request_rung(ladder.fleet.context, "W1A4")
     ladder.budget("a", 25)
@@ -77,6 +80,7 @@ def test_a_rung_far_below_the_best_is_not_offered_and_explain_names_the_precisio
     assert "downloads" not in told
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(("right", "winner"), [(97, "W4A4"), (93, "W4A4"), (91, "W8A8")])
 def test_a_device_on_mains_runs_the_rung_that_measures_best(ladder: Ladder, right: int, winner: str) -> None:
     ladder.right["W4A4"] = right, right
@@ -87,6 +91,7 @@ def test_a_device_on_mains_runs_the_rung_that_measures_best(ladder: Ladder, righ
     assert ("but is not clearly better" in ladder.fleet.device("b").reason) == (winner == "W8A8")
 
 
+@pytest.mark.scenario
 def test_no_device_moves_while_harder_pictures_lower_one_rung_after_another(ladder: Ladder) -> None:
     ladder.budget("a", 60)
     ladder.rest()
@@ -109,6 +114,7 @@ def test_a_small_lead_must_hold_on_the_same_pictures(validation_lead: float, ran
     assert credited({"W8A8": top, "W4A4": lower})["W4A4"] == ranked
 
 
+@pytest.mark.scenario
 def test_a_device_climbs_to_a_higher_rung_of_the_same_accuracy(ladder: Ladder) -> None:
     ladder.right["W4A4"] = 90, 90
     ladder.budget("a", 60)
@@ -118,6 +124,7 @@ def test_a_device_climbs_to_a_higher_rung_of_the_same_accuracy(ladder: Ladder) -
     assert [offer.precision for offer in ladder.models["a"]] == ["W8A8", "W4A4", "W8A8"]
 
 
+@pytest.mark.scenario
 def test_a_camera_with_almost_no_budget_looks_less_often(ladder: Ladder) -> None:
     """BF-156."""
     ladder.fleet.devices["a"].say_birth(camera="http://a.local/")
@@ -132,6 +139,7 @@ def test_a_camera_with_almost_no_budget_looks_less_often(ladder: Ladder) -> None
     assert "the smallest budget that works is" in ladder.fleet.device("b").reason
 
 
+@pytest.mark.scenario
 def test_an_accelerator_keeps_a_device_on_the_top_rung_until_it_fails(ladder: Ladder) -> None:
     """BF-180."""
     figures = ("cpu", 1, 100.0, 100.0), ("cpu", 4, 40.0, 150.0), ("tensorrt", 4, 2.0, 5.0)
@@ -151,6 +159,7 @@ def test_an_accelerator_keeps_a_device_on_the_top_rung_until_it_fails(ladder: La
     assert not ladder.fleet.device("a").decision["doubts"]
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(("top_mj", "problem", "kept"), [(5, "", "W8A8"), (0, "crashed", "W4A4")])
 def test_an_accelerator_tries_the_top_rung_once(ladder: Ladder, top_mj: float, problem: str, kept: str) -> None:
     """BF-180."""
@@ -169,6 +178,7 @@ def test_an_accelerator_tries_the_top_rung_once(ladder: Ladder, top_mj: float, p
     assert [offer.precision for offer in ladder.models["a"][offered:]] == ["W8A8", kept]
 
 
+@pytest.mark.scenario
 def test_fewer_bits_are_not_used_where_they_save_nothing(ladder: Ladder) -> None:
     ladder.join("slow", energy_mj=dict.fromkeys(RIGHT, 100.0))
     ladder.budget("a", 60)
@@ -177,6 +187,7 @@ def test_fewer_bits_are_not_used_where_they_save_nothing(ladder: Ladder) -> None
     assert (ladder.runs("a"), ladder.runs("slow")) == ("W4A4", "W8A8")
 
 
+@pytest.mark.scenario
 def test_an_agent_of_the_last_release_is_never_asked_for_a_score(ladder: Ladder) -> None:
     ladder.join("old", codecs=("fp32", "eden", feature_sums.CAPABILITY))
     for name in ("a", "old"):
@@ -186,6 +197,7 @@ def test_an_agent_of_the_last_release_is_never_asked_for_a_score(ladder: Ladder)
     assert {offer.held_out for name, offer in ladder.offers if name == "old"} == {b""}
 
 
+@pytest.mark.scenario
 def test_every_solved_version_reaches_the_devices(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, RIGHT, training_share=0.0, export_every=50, calibrate_every=4)
     ladder.rest()
@@ -194,6 +206,7 @@ def test_every_solved_version_reaches_the_devices(open_fleet: Opener) -> None:
     assert ladder.models["a"][-1].version == ladder.fleet.version() > ladder.models["a"][0].version
 
 
+@pytest.mark.scenario
 def test_a_lower_rung_learns_a_new_class(ladder: Ladder) -> None:
     ladder.budget("a", 60)
     ladder.rest()
@@ -203,6 +216,7 @@ def test_a_lower_rung_learns_a_new_class(ladder: Ladder) -> None:
     assert ladder.runs("a") == "W4A4"
 
 
+@pytest.mark.scenario
 def test_the_chart_has_each_device_on_its_rung_and_its_budget_as_a_line(ladder: Ladder) -> None:
     ladder.budget("a", 60)
     ladder.rest()
@@ -214,6 +228,7 @@ def test_the_chart_has_each_device_on_its_rung_and_its_budget_as_a_line(ladder: 
     assert budgets["markLine"]["data"] == [{"name": "budget of a", "xAxis": 60}]
 
 
+@pytest.mark.scenario
 def test_explain_and_the_page_show_savings_and_metered_downloads(ladder: Ladder) -> None:
     ladder.fleet.devices["a"].say_birth(metered_mb_per_month=100.0)
     with ladder.fleet.context.store.reading() as session:
@@ -230,6 +245,7 @@ def test_an_accuracy_axis_ends_at_100_percent() -> None:
     assert (axis["min"], axis["max"]) == (0.9, 1.0)
 
 
+@pytest.mark.scenario
 def test_the_overview_knows_the_step_of_a_training_and_the_time_left(open_fleet: Opener) -> None:
     def now() -> progress.Progress:
         with ladder.fleet.context.store.reading() as session:
@@ -259,6 +275,7 @@ def test_the_overview_knows_the_step_of_a_training_and_the_time_left(open_fleet:
     assert now() == progress.Progress("Nothing to learn", is_idle=True)
 
 
+@pytest.mark.scenario
 def test_the_ladder_shows_the_accuracy_of_a_versions_evaluation(ladder: Ladder) -> None:
     def shown(*answers: Answers) -> tuple[float | None, float | None]:
         device.say_birth(rated=bytes.fromhex(ladder.released().held_out), answers=answers)
@@ -274,6 +291,7 @@ def test_the_ladder_shows_the_accuracy_of_a_versions_evaluation(ladder: Ladder) 
     assert shown(Answers(0, 0, 50)) == (0.9, 0.9), "a report of fewer pictures changes nothing"
 
 
+@pytest.mark.scenario
 def test_export_writes_the_rung_of_each_device(ladder: Ladder) -> None:
     ladder.budget("a", 60)
     ladder.rest()
@@ -283,6 +301,7 @@ def test_export_writes_the_rung_of_each_device(ladder: Ladder) -> None:
         assert found.files[rung].digest == ladder.models[name][-1].digest.hex()
 
 
+@pytest.mark.scenario
 def test_a_rung_can_be_rolled_back_on_its_own(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, RIGHT | {"W8A8": (100, 100), "W4A4": (92, 96)}, "ab")
     ladder.budget("a", 60)

@@ -28,6 +28,7 @@ def instances(draw: st.DrawFn) -> tuple[Groups, dict[str, float], dict[str, int]
     return groups, at_most, at_least
 
 
+@pytest.mark.scenario
 @given(instances())
 def test_the_program_agrees_with_brute_force(instance: tuple[Groups, dict[str, float], dict[str, int]]) -> None:
     groups, at_most, at_least = instance

@@ -258,6 +258,7 @@ def fleets(draw: st.DrawFn) -> tuple[Common, list[Member]]:
     return replace(COMMON, **limits), devices
 
 
+@pytest.mark.scenario
 @given(fleets())
 def test_the_result_matches_exhaustive_search(fleet: tuple[Common, list[Member]]) -> None:
     common, devices = fleet
@@ -281,6 +282,7 @@ def test_the_result_matches_exhaustive_search(fleet: tuple[Common, list[Member]]
     assert used_j <= (common.j_per_day or 1e300) * (1 + 1e-12)
 
 
+@pytest.mark.scenario
 @given(fleets())
 def test_the_same_fleet_gets_the_same_choices_again(fleet: tuple[Common, list[Member]]) -> None:
     common, devices = fleet

@@ -66,6 +66,7 @@ def stored(fleet: Fleet) -> Any:
     return devices, len(fleet.rows(Audit)), len(fleet.rows(Outgoing))
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("path", "body", "words"),
     [
@@ -88,6 +89,7 @@ def test_a_preview_changes_nothing_and_predicts_the_change(
     assert entry.detail["devices"] == ["a", "b"]
 
 
+@pytest.mark.scenario
 def test_one_mistake_changes_no_device(http: httpx.Client, fleet: Fleet) -> None:
     before = stored(fleet)[0]
     for mistake, status, words in (
@@ -104,6 +106,7 @@ def test_one_mistake_changes_no_device(http: httpx.Client, fleet: Fleet) -> None
     assert stored(fleet)[0] == before
 
 
+@pytest.mark.scenario
 def test_only_admins_remove_devices(http: httpx.Client, fleet: Fleet) -> None:
     operator, lab = {"Authorization": f"Bearer {users.add_user(fleet.shared, 'ada', 'operator')}"}, {"groups": ["lab"]}
     is_problem(http.post("/api/v1/bulk/revoke", json=lab, headers=operator), 403, "requires the admin role")
@@ -112,6 +115,7 @@ def test_only_admins_remove_devices(http: httpx.Client, fleet: Fleet) -> None:
     assert not fleet.device("a").revoked
 
 
+@pytest.mark.scenario
 def test_commands_name_the_budget_that_would_work(http: httpx.Client, fleet: Fleet) -> None:
     assert "No precision fits the budget of a. The smallest budget that works is 8 J/day." in run_command(
         http, "budget", "a", "0.5"
@@ -128,6 +132,7 @@ def test_commands_name_the_budget_that_would_work(http: httpx.Client, fleet: Fle
     assert {fleet.device(name).precision for name in "ab"} == {"W8A8"}
 
 
+@pytest.mark.scenario
 def test_commands_select_and_filter_by_group(http: httpx.Client) -> None:
     run_command(http, "group", "w1a8", "w2a8", "yard")
     run_command(http, "quarantine", "a", "--group", "yard", "--reason", "wet")
@@ -153,6 +158,7 @@ def test_a_terminal_shows_the_effect_and_asks(http: httpx.Client, fleet: Fleet, 
     assert fleet.device("b").precision == precision
 
 
+@pytest.mark.smoke
 def test_devices_that_change_together_share_the_fleets_limit(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, fleet_j_per_day=96.0))
     fleet.connected("a", "b", "c")
@@ -163,6 +169,7 @@ def test_devices_that_change_together_share_the_fleets_limit(open_fleet: Opener)
     assert device_changes.apply(fleet.shared, ["a", "b"], lifted) == preview
 
 
+@pytest.mark.scenario
 def test_an_empty_list_names_the_device_that_waits_for_approval(open_fleet: Opener) -> None:
     fleet = open_fleet()
     with fleet.shared.store.transaction() as session:
@@ -171,6 +178,7 @@ def test_an_empty_list_names_the_device_that_waits_for_approval(open_fleet: Open
         assert "bitfleet device approve first" in run_command(http, "devices")
 
 
+@pytest.mark.scenario
 def test_forgetting_a_removed_device_keeps_newer_join_tokens_valid(http: httpx.Client, fleet: Fleet) -> None:
     with fleet.shared.store.transaction() as session:
         row = session.get_one(Device, "a")
@@ -179,6 +187,7 @@ def test_forgetting_a_removed_device_keeps_newer_join_tokens_valid(http: httpx.C
     assert fleet.device("a").released_at == 1.0  # only tokens created after this time can reuse the id
 
 
+@pytest.mark.scenario
 def test_a_mistyped_device_gets_a_suggestion(fleet: Fleet) -> None:
     fleet.join("cellar")
     with client_of(api_context_of(fleet)) as http:

@@ -106,6 +106,7 @@ def test_days_and_weeks_begin_at_local_midnight(fleet: Fleet) -> None:
     assert [point.start for point in weeks.points] == [MIDNIGHT - HOUR_S - 7 * DAY_S, MIDNIGHT - HOUR_S]
 
 
+@pytest.mark.scenario
 def test_an_older_database_gets_a_history_from_its_rounds(trained: Fleet) -> None:
     before = seen(trained, each=True)
     trained.context.store.close()

@@ -67,6 +67,7 @@ def pages(http: httpx.Client, path: str, limit: int) -> Iterator[list[dict[str, 
         path = following(path, answer.headers.get("link", ""))
 
 
+@pytest.mark.scenario
 def test_the_pages_add_up_to_the_whole_list(http: httpx.Client) -> None:
     for path, key in LISTS.items():
         (whole,) = pages(http, path, 1000)

@@ -80,6 +80,7 @@ def test_it_is_not_ready_without_broker_or_database(
     assert answer.json() == {"ready": False, "broker": True, "database": True} | {missing: False}
 
 
+@pytest.mark.scenario
 def test_a_device_is_shown_with_precision_reason_bytes_and_receipts(client_of: Opener, trained: Fleet) -> None:
     client = client_of(trained)
     assert [device["id"] for device in client.get("/api/v1/devices").json()] == ["pi-1", "pi-2", "pi-3"]
@@ -167,6 +168,7 @@ def test_the_ledger_is_shown_whole_by_round_and_by_device(client_of: Opener, tra
     assert client.get("/api/v1/energy", params={"round": 2}).json() == {"entries": [], "totals": [], "total_mj": 0.0}
 
 
+@pytest.mark.scenario
 def test_a_fleet_that_paused_itself_says_why(client_of: Opener, fleet: Fleet) -> None:
     client = client_of(fleet)
     with fleet.context.store.transaction() as session:
@@ -284,6 +286,7 @@ WRITES = [
 ]
 
 
+@pytest.mark.scenario
 def test_nothing_is_changed_without_the_token(client_of: Opener, fleet: Fleet) -> None:
     client = client_of(fleet)
     for header in ({}, {"Authorization": "Bearer wrong"}, {"Authorization": TOKEN}, {"Authorization": ""}):
@@ -296,6 +299,7 @@ def test_nothing_is_changed_without_the_token(client_of: Opener, fleet: Fleet) -
 READS = ["status", "devices", "devices/pi-1", "rounds", "rounds/1", "updates", "updates/t", "models", "models/0"]
 
 
+@pytest.mark.scenario
 def test_reads_need_a_token_if_the_api_is_open_to_others(client_of: Opener, fleet: Fleet) -> None:
     client = client_of(fleet, open_reads=False)
     for path in READS:
@@ -303,6 +307,7 @@ def test_reads_need_a_token_if_the_api_is_open_to_others(client_of: Opener, flee
         assert client.get(f"/api/v1/{path}", headers=ADMIN).status_code in {200, 404}
 
 
+@pytest.mark.scenario
 def test_another_sites_name_for_this_machine_does_not_allow_reading(client_of: Opener, fleet: Fleet) -> None:
     client = client_of(fleet)
     is_problem(client.get("/api/v1/status", headers={"Host": "evil.example"}), 401, "admin-token")
@@ -313,6 +318,7 @@ def test_another_sites_name_for_this_machine_does_not_allow_reading(client_of: O
 # --- commands ---
 
 
+@pytest.mark.scenario
 def test_a_budget_changes_the_precision_and_null_restores_the_devices_own(client_of: Opener, fleet: Fleet) -> None:
     fleet.connected("pi-1")
     client = client_of(fleet)
@@ -336,6 +342,7 @@ def test_an_impossible_budget_is_rejected(client_of: Opener, trained: Fleet) -> 
         is_problem(answer, 422, "joules_per_day")
 
 
+@pytest.mark.scenario
 def test_a_device_in_quarantine_is_shown_with_its_reason(client_of: Opener, trained: Fleet) -> None:
     client = client_of(trained)
     place = "/api/v1/devices/pi-2"
@@ -359,6 +366,7 @@ def test_a_revoked_device_is_shown_as_such(client_of: Opener, trained: Fleet) ->
     is_problem(client.post("/api/v1/devices/nobody/revoke", headers=ADMIN), 404, "nobody")
 
 
+@pytest.mark.scenario
 def test_pausing_holds_back_the_next_round_and_resuming_opens_it(client_of: Opener, fleet: Fleet) -> None:
     client = client_of(fleet)
     fleet.connected("pi-1")
@@ -397,6 +405,7 @@ def test_a_body_above_the_limit_is_rejected_before_it_is_read(client_of: Opener,
 # --- the description ---
 
 
+@pytest.mark.scenario
 def test_every_answer_is_described_and_no_page_loads_a_cdn(client_of: Opener, fleet: Fleet) -> None:
     client = client_of(fleet)
     assert client.get("/docs").status_code == client.get("/redoc").status_code == 404

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from support.fleets.api_contexts import api_context_of
 from support.fleets.fleet import JOB, Fleet, Opener, collecting
 from support.fleets.solved_fleet import SOLVED, joined, ready, round_of
@@ -18,6 +19,7 @@ def changes(fleet: Fleet, job: str) -> list[str]:
         return [event.text for event in timeline.events(session)]
 
 
+@pytest.mark.smoke
 def test_each_job_has_its_own_changes_newest_first(open_fleet: Opener) -> None:
     fleet = open_fleet(jobs={"night": replace(JOB, groups=("cellar",))})
     api = api_context_of(fleet).serving(LOCAL)
@@ -42,6 +44,7 @@ def test_each_job_has_its_own_changes_newest_first(open_fleet: Opener) -> None:
     assert changes(fleet, "night") == ["Paused rounds", "Quarantined owl: reason “wet”", "owl joined"]
 
 
+@pytest.mark.scenario
 def test_a_solved_fleet_charts_what_its_devices_report(open_fleet: Opener) -> None:
     fleet = ready(open_fleet(SOLVED))
     first = joined(fleet, "a", ant=range(10), bee=range(10))

@@ -73,6 +73,7 @@ def used_everywhere(ladder: Ladder) -> set[float | None]:
     return {percent and percent / 100, *(each.budget_used for each in views)}
 
 
+@pytest.mark.smoke
 def test_the_smallest_budget_covers_waiting_even_if_a_rung_fits_the_answers(ladder: Ladder) -> None:
     (warning,) = set_budget(ladder, 60).warnings
     assert warning.endswith("Waiting is predicted to take 800 J/day. The smallest budget that works is 1050 J/day.")
@@ -85,6 +86,7 @@ def test_the_smallest_budget_covers_waiting_even_if_a_rung_fits_the_answers(ladd
     assert set_budget(ladder, "240.1Wh").warnings[0].endswith("241 Wh a day.")
 
 
+@pytest.mark.scenario
 def test_measured_waiting_lowers_the_rung_and_its_noise_does_not_raise_it_again(ladder: Ladder) -> None:
     report(ladder, waiting_j=100)
     set_budget(ladder, 600)
@@ -99,6 +101,7 @@ def test_measured_waiting_lowers_the_rung_and_its_noise_does_not_raise_it_again(
     assert ladder.fleet.device("a").precision == "W8A8"
 
 
+@pytest.mark.scenario
 def test_the_forecast_counts_the_idle_agent_and_so_names_the_rung_that_comes(ladder: Ladder) -> None:
     change = SetBudget(action="set_budget", joules_per_day=860)
     (effect,) = device_changes.preview(ladder.fleet.shared, ["a"], change).effects
@@ -111,6 +114,7 @@ def test_the_forecast_counts_the_idle_agent_and_so_names_the_rung_that_comes(lad
     assert ladder.runs("a") == "W4A4"
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("birth", "waiting_j", "rung"),
     [
@@ -131,6 +135,7 @@ def test_a_device_moves_down_only_to_save_a_real_part_of_what_is_missing(
     assert (ladder.rung("W4A4").version is None) == (rung == "W8A8"), "a rung is not made for nothing"
 
 
+@pytest.mark.scenario
 def test_a_device_returns_to_its_rung_only_if_the_saving_has_become_clearly_small(ladder: Ladder) -> None:
     set_budget(ladder, 1600)
     for waiting_j, rung in [(2300, "W8A8"), (1700, "W4A4"), (2300, "W4A4"), (3000, "W8A8")]:
@@ -140,6 +145,7 @@ def test_a_device_returns_to_its_rung_only_if_the_saving_has_become_clearly_smal
     assert "a lower one would save only 60" in ladder.fleet.device("a").reason
 
 
+@pytest.mark.scenario
 def test_a_camera_needs_one_look_a_minute_and_pays_for_its_frames(ladder: Ladder) -> None:
     announce(ladder, **CAMERA)
     assert set_budget(ladder, 0).effects[0].needs_j_per_day == pytest.approx((1200 + 144) / 0.8)
@@ -153,6 +159,7 @@ def test_a_camera_needs_one_look_a_minute_and_pays_for_its_frames(ladder: Ladder
     assert ladder.fleet.device("a").precision == "W4A4", "without its frames, W8A8 would fit"
 
 
+@pytest.mark.scenario
 def test_used_is_the_devices_own_figure_while_that_is_recent_and_for_this_budget(ladder: Ladder) -> None:
     set_budget(ladder, 2000)
     report(ladder, 500, account=Spending(60, learning_mj=9e6))
@@ -168,6 +175,7 @@ def test_used_is_the_devices_own_figure_while_that_is_recent_and_for_this_budget
     assert used_everywhere(ladder) == {None}
 
 
+@pytest.mark.scenario
 def test_the_whole_account_is_compared_with_the_budget(ladder: Ladder) -> None:
     set_budget(ladder, 2000)
     report(ladder, 2200, 500)
@@ -178,6 +186,7 @@ def test_the_whole_account_is_compared_with_the_budget(ladder: Ladder) -> None:
     assert problem.remedy.endswith("a budget of 3000 J/day works.")
 
 
+@pytest.mark.scenario
 def test_waiting_is_a_problem_only_once_it_is_measured(ladder: Ladder) -> None:
     set_budget(ladder, 200)
     report(ladder)
@@ -188,6 +197,7 @@ def test_waiting_is_a_problem_only_once_it_is_measured(ladder: Ladder) -> None:
     assert problem.remedy.endswith("a budget of 500 J/day works.")
 
 
+@pytest.mark.scenario
 def test_a_budget_of_zero_is_one_problem_and_has_no_share(ladder: Ladder) -> None:
     set_budget(ladder, 0)
     report(ladder, 5)
@@ -196,6 +206,7 @@ def test_a_budget_of_zero_is_one_problem_and_has_no_share(ladder: Ladder) -> Non
     assert used_everywhere(ladder) == {None}
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(("idle_w", "stays_on"), [(10.0, True), (0.1, False)])
 def test_idle_power_is_a_problem_unless_the_board_really_sleeps(ladder: Ladder, idle_w: float, stays_on: bool) -> None:
     announce(ladder, budget="88 Wh for 30 days", budget_j_per_day=528.0)
@@ -210,6 +221,7 @@ def test_idle_power_is_a_problem_unless_the_board_really_sleeps(ladder: Ladder, 
     assert set_budget(ladder, "88Wh for 30 days").effects[0].is_below_idle == stays_on
 
 
+@pytest.mark.scenario
 def test_an_older_agent_is_a_problem_only_with_a_budget(ladder: Ladder) -> None:
     announce(ladder, codecs=tuple(each for each in ladder.fleet.device("a").info.codecs if each != KEEPS_BUDGET))
     assert not alarms(ladder)
@@ -217,6 +229,7 @@ def test_an_older_agent_is_a_problem_only_with_a_budget(ladder: Ladder) -> None:
     assert [(each.kind, each.devices) for each in alarms(ladder)] == [(Kind.OLD_AGENT, ("a",))]
 
 
+@pytest.mark.scenario
 def test_a_rung_that_is_being_prepared_is_no_alarm(ladder: Ladder) -> None:
     set_budget(ladder, 860)
     while ladder.runs("a") != "W4A4":
@@ -224,12 +237,14 @@ def test_a_rung_that_is_being_prepared_is_no_alarm(ladder: Ladder) -> None:
         ladder.step()
 
 
+@pytest.mark.scenario
 def test_a_rung_that_nobody_can_measure_is_an_alarm(ladder: Ladder) -> None:
     set_budget(ladder, 860)
     ladder.fleet.context.waits = (Wait(Why.NO_SCORER, "W4A4"),)
     assert [each.kind for each in alarms(ladder)] == [Kind.BUDGET]
 
 
+@pytest.mark.scenario
 def test_a_training_budget_that_is_used_up_is_no_alarm(ladder: Ladder) -> None:
     fleet_commands.set_training_budget(ladder.fleet.shared, "a", 1e-6)
     with ladder.fleet.context.store.transaction() as session:
@@ -237,6 +252,7 @@ def test_a_training_budget_that_is_used_up_is_no_alarm(ladder: Ladder) -> None:
     assert not alarms(ladder)
 
 
+@pytest.mark.scenario
 def test_a_device_that_lacks_energy_is_not_out_of_date(ladder: Ladder) -> None:
     def kinds_after(seconds: float) -> set[Kind]:
         ladder.fleet.clock.pass_(seconds)
@@ -251,6 +267,7 @@ def test_a_device_that_lacks_energy_is_not_out_of_date(ladder: Ladder) -> None:
     assert kinds_after(2 * GRACE_S) == {Kind.OUT_OF_DATE}
 
 
+@pytest.mark.scenario
 def test_the_fleets_ledger_is_compared_with_its_limit(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, dict(RIGHT), "a", training_share=0.0, fleet_j_per_day=1000.0)
     ladder.rest()

@@ -35,6 +35,7 @@ def leave_for_models(ladder: Ladder, monthly: float) -> None:
     ladder.rest()
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("rung", ["W4A4", "W1A4"])
 def test_a_small_limit_gets_fewer_bits_even_if_they_save_no_time(ladder: Ladder, rung: str) -> None:
     """BF-222."""
@@ -46,6 +47,7 @@ def test_a_small_limit_gets_fewer_bits_even_if_they_save_no_time(ladder: Ladder,
     assert (ladder.runs("a"), forecast(ladder, rung)) == ("W8A8", None)
 
 
+@pytest.mark.scenario
 def test_a_device_near_its_limit_does_not_move_back(ladder: Ladder) -> None:
     needed = forecast(ladder, "W8A8")
     for share in (0.99, 1.01):
@@ -53,6 +55,7 @@ def test_a_device_near_its_limit_does_not_move_back(ladder: Ladder) -> None:
         assert ladder.runs("a") == "W4A4"
 
 
+@pytest.mark.scenario
 def test_the_files_for_the_sums_of_other_devices_rungs_count(ladder: Ladder) -> None:
     assert forecast(ladder, "W1A4") == 2 * FILE_BYTES["W1A4"]
     ladder.join("b", pictures={})
@@ -61,6 +64,7 @@ def test_the_files_for_the_sums_of_other_devices_rungs_count(ladder: Ladder) -> 
     assert forecast(ladder, "W8A8") == 2 * FILE_BYTES["W8A8"]
 
 
+@pytest.mark.scenario
 def test_an_agent_with_weight_patches_needs_a_part_of_each_file_once(ladder: Ladder) -> None:
     """BF-260."""
     ladder.join("b", pictures={})
@@ -70,6 +74,7 @@ def test_an_agent_with_weight_patches_needs_a_part_of_each_file_once(ladder: Lad
     assert forecast(ladder, "W1A4") == round(TRAINED_SHARE * (FILE_BYTES["W1A4"] + FILE_BYTES["W8A8"]))
 
 
+@pytest.mark.scenario
 def test_the_forecast_follows_the_last_month(ladder: Ladder) -> None:
     quiet = forecast(ladder, "W8A8")
     ladder.label("a", ant=range(51))
@@ -88,6 +93,7 @@ def test_without_fine_tuning_a_device_keeps_the_file_that_it_has(open_fleet: Ope
     assert {row.rung for row in ladder.fleet.rows(Model)} == {"W8A8"}
 
 
+@pytest.mark.scenario
 def test_status_names_a_limit_that_no_rung_fits(ladder: Ladder) -> None:
     leave_for_models(ladder, 10)
     assert "nothing satisfies downloads of at most" in ladder.fleet.device("a").reason

@@ -37,6 +37,7 @@ def zero(open_fleet: Opener) -> Ladder:
     return made
 
 
+@pytest.mark.smoke
 def test_watt_hours_include_idle_power_and_reach_the_device(zero: Ladder) -> None:
     """BF-210."""
     answer = set_budget(zero, "a", "144.2Wh for 10 days")
@@ -52,6 +53,7 @@ def test_watt_hours_include_idle_power_and_reach_the_device(zero: Ladder) -> Non
     assert zero.models["a"][-1].budget == ""
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(("stated", "limit_j"), [("20 Wh a day", 5.6 * 3600), ("7 bananas", 60), ("", 60)])
 def test_a_device_states_its_budget_as_text_or_else_in_joules(zero: Ladder, stated: str, limit_j: float) -> None:
     """BF-210."""
@@ -59,6 +61,7 @@ def test_a_device_states_its_budget_as_text_or_else_in_joules(zero: Ladder, stat
     assert zero.fleet.device("a").choice.limits["budget"] == pytest.approx(limit_j)
 
 
+@pytest.mark.scenario
 def test_a_low_charge_lowers_the_budget(zero: Ladder) -> None:
     """BF-221."""
     zero.fleet.devices["a"].say_birth(budget="200 J a day", budget_share=0.25)
@@ -66,6 +69,7 @@ def test_a_low_charge_lowers_the_budget(zero: Ladder) -> None:
     assert zero.fleet.device("a").reason.endswith("it may spend only 25% of any budget")
 
 
+@pytest.mark.scenario
 def test_a_budget_below_idle_says_that_only_sleep_helps(zero: Ladder) -> None:
     answer = set_budget(zero, "a", "88Wh for 30 days")
     assert "The battery lasts about 6.1 days" in answer.summary[0]
@@ -75,6 +79,7 @@ def test_a_budget_below_idle_says_that_only_sleep_helps(zero: Ladder) -> None:
         fleet_commands.set_training_budget(zero.fleet.shared, "a", "5Wh")
 
 
+@pytest.mark.scenario
 def test_export_warns_until_the_rung_that_fits_is_ready(zero: Ladder) -> None:
     set_budget(zero, "a", 60)
     with zero.fleet.context.store.reading() as session:
@@ -84,6 +89,7 @@ def test_export_warns_until_the_rung_that_fits_is_ready(zero: Ladder) -> None:
         assert not _over_limits(session)
 
 
+@pytest.mark.scenario
 def test_a_small_budget_learns_labels_and_a_mains_device_trains_for_it(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, RIGHT, "")
     ladder.join("a", budget_j_per_day=50.0)
@@ -98,6 +104,7 @@ def test_a_small_budget_learns_labels_and_a_mains_device_trains_for_it(open_flee
     assert (ladder.runs("a"), ladder.rung("W4A4").trained, ladder.trainings("a")) == ("W4A4", True, [])
 
 
+@pytest.mark.scenario
 def test_no_day_exceeds_a_budget_and_counted_pictures_choose_the_rung(open_fleet: Opener) -> None:
     owners = {name: OWNERS[name] for name in ("shed", "door")}
     month = Month.begin(open_fleet, owners)
@@ -108,6 +115,7 @@ def test_no_day_exceeds_a_budget_and_counted_pictures_choose_the_rung(open_fleet
     assert max(share for name in owners for share in month.shares(name)) <= 1.1
 
 
+@pytest.mark.scenario
 def test_a_rung_that_saves_nothing_is_not_made(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, RIGHT, "")
     ladder.join("a", energy_mj={"W8A8": 100.0, "W4A4": 40.0})
@@ -133,6 +141,7 @@ def test_a_precision_that_no_agent_runs_is_rejected(tmp_path) -> None:
         job("W8A8", "W8A4@96")
 
 
+@pytest.mark.scenario
 def test_a_device_that_cannot_afford_one_bit_sends_half_a_bit_and_is_merged(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, RIGHT, "a", downlink="delta:eden:2", medium="lte", min_devices=2)
     ladder.join("b", energy_mj=dict.fromkeys(ENERGY_MJ, 1e-9))

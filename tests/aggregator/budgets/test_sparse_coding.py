@@ -39,6 +39,7 @@ def shrink(tensors: Tensors) -> None:
     tensors.update({name: values / 1000 for name, values in tensors.items()})
 
 
+@pytest.mark.smoke
 def test_only_metered_devices_send_sparse_updates(open_fleet: Opener) -> None:
     ladder = fleet_of(open_fleet, "a", "bc")
     ladder.rest()
@@ -49,6 +50,7 @@ def test_only_metered_devices_send_sparse_updates(open_fleet: Opener) -> None:
     assert ladder.released().trained
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("metered", "job"),
     [("", {}), ("a", {"recipe": "eden:2"}), ("a", {"downlink": "delta:eden:1"}), ("a", {"merge": "median"})],
@@ -60,6 +62,7 @@ def test_other_fleets_keep_their_coding(open_fleet: Opener, metered: str, job: d
     assert not downlinks(ladder)
 
 
+@pytest.mark.scenario
 def test_a_small_network_keeps_one_bit(open_fleet: Opener, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_sparse_coding, "LEAST_PARAMETERS", 1 << 20)
     ladder = fleet_of(open_fleet, "a", "")
@@ -67,12 +70,14 @@ def test_a_small_network_keeps_one_bit(open_fleet: Opener, monkeypatch: pytest.M
     assert recipes(ladder, "a") == {"eden:1"}
 
 
+@pytest.mark.scenario
 def test_the_smallest_learning_rate_still_gives_a_recipe(open_fleet: Opener) -> None:
     ladder = fleet_of(open_fleet, "a", "", learning_rate=1e-12)
     ladder.until_training()
     assert recipes(ladder, "a") == {"ef+klt:0.00000001"}
 
 
+@pytest.mark.scenario
 def test_a_dense_update_is_no_outlier_among_sparse_ones(open_fleet: Opener) -> None:
     """At the end of a run, sparse updates leave out nearly everything."""
     ladder = fleet_of(open_fleet, "abcd", "e")

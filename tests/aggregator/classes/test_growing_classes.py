@@ -282,6 +282,7 @@ def test_one_class_waits_for_another(growing: Fleet) -> None:
     assert excluded(growing) == {}
 
 
+@pytest.mark.scenario
 def test_a_person_decides_at_a_terminal(growing: Fleet, tmp_path: Path) -> None:
     joined(growing, {"a": ("Flower", "Tree"), "b": ("Flowers", "Tree")})
     sums = FeatureSums.of(np.zeros((7, 3), np.uint8), np.array([0, 0, 1, 1, 1, 2, 2]), np.zeros(7, np.int64))

@@ -138,6 +138,7 @@ def failed(*arguments: str, **environment: str) -> str:
     return line
 
 
+@pytest.mark.scenario
 def test_status_names_round_devices_and_broker(state: Path) -> None:
     text = said(state, "status")
     assert "test: round 1 of 1, finished; model 1; 2 of 2 devices online; broker mqtt://127.0.0.1:1883" in text
@@ -288,6 +289,7 @@ def test_a_device_is_moved_into_a_group(state: Path) -> None:
     assert "garden" in said(state, "devices")
 
 
+@pytest.mark.scenario
 def test_control_commands_change_what_is_shown(state: Path, fleet: Fleet) -> None:
     said(state, "budget", "pi-1", "12.5")
     assert told(state, "explain", "pi-1")["budget_j_per_day"] == 12.5
@@ -358,6 +360,7 @@ def test_a_fleet_without_devices_says_how_the_first_one_joins() -> None:
     assert "started with --lan" in " ".join(told.getvalue().split())
 
 
+@pytest.mark.scenario
 def test_a_newer_agent_is_handed_out(state: Path, fleet: Fleet, tmp_path: Path) -> None:
     bundle = tmp_path / "agent.tar.xz"
     with pytest.raises(ClientError, match=r"agent.tar.xz: no such file$"):

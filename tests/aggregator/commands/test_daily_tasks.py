@@ -36,6 +36,7 @@ def fleet(open_fleet: Opener) -> Iterator[Fleet]:
         yield fleet
 
 
+@pytest.mark.smoke
 def test_the_ten_tasks_of_a_day(fleet: Fleet, tmp_path: Path) -> None:
     def say(*command: str) -> str:
         surroundings = {"BITFLEET_STATE": str(fleet.folder), "BITFLEET_URL": "", "BITFLEET_TOKEN": "", "COLUMNS": "200"}

@@ -67,6 +67,7 @@ def from_server(http: httpx.Client, *options: str) -> dict:
     return json.loads(run_command(http, "export", "--json", *options))
 
 
+@pytest.mark.smoke
 def test_a_rung_is_made_for_an_export_and_then_rests(ladder: Ladder, http: httpx.Client) -> None:
     with pytest.raises(ExpectedError, match=r"W4A4 has not been made yet.* connect a, b,"):
         from_folder("--rung", "W4A4")
@@ -88,6 +89,7 @@ def test_a_rung_is_made_for_an_export_and_then_rests(ladder: Ladder, http: httpx
     assert from_server(http, "--rung", "W4A4")["classes"] == 3
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("away", ["b", "ab"])
 def test_absent_devices_are_named_and_the_work_goes_on_later(ladder: Ladder, http: httpx.Client, away: str) -> None:
     for name in away:
@@ -101,6 +103,7 @@ def test_absent_devices_are_named_and_the_work_goes_on_later(ladder: Ladder, htt
     assert from_folder("--rung", "W4A4")["accuracy"] == 0.88
 
 
+@pytest.mark.scenario
 def test_a_poor_rung_comes_with_a_warning_and_a_better_one_is_preferred(ladder: Ladder, http: httpx.Client) -> None:
     assert "points below W8A8 before fine-tuning" in from_server(http, "--rung", "W1A4")["warnings"][0]
     assert from_server(http, "--board", "pi4")["rung"] == "W8A8"
@@ -109,6 +112,7 @@ def test_a_poor_rung_comes_with_a_warning_and_a_better_one_is_preferred(ladder: 
     assert from_server(http, "--board", "pi4")["rung"] == "W4A4"
 
 
+@pytest.mark.scenario
 def test_bad_orders_ask_nothing_of_devices(ladder: Ladder, http: httpx.Client) -> None:
     for options, expected in {
         "--rung W4A4@7": "expected one of W8A8, W4A4, W1A4",
@@ -148,6 +152,7 @@ def test_limits_select_by_the_predicted_cost() -> None:
     assert Order(precision="w4a4").select(RUNGS, resnet) == RUNGS[2:4]
 
 
+@pytest.mark.scenario
 def test_a_devices_file_keeps_its_bytes_and_has_a_full_card(ladder: Ladder, http: httpx.Client) -> None:
     with ladder.fleet.context.store.transaction() as session:  # all that earlier releases stored
         session.merge(KeyValue(name="start:main", value=network.DEFAULT.name.encode()))
@@ -167,6 +172,7 @@ def test_a_network_in_a_folder_is_credited_without_its_path(tmp_path: Path) -> N
     assert credit.read(tmp_path, "ab") == {"pretrained": "with the SHA-256 ab", "pretrained_licence": "mit"}
 
 
+@pytest.mark.scenario
 def test_building_from_a_fleets_weights_points_to_export(ladder: Ladder) -> None:
     model = ladder.fleet.context.models.read(ladder.released().digest).with_profile(FP32)
     weights = Path("weights.bf")
@@ -181,6 +187,7 @@ def swap_folders(ladder: Ladder, name: str) -> None:
     has(device, {"ant": "bee", "bee": "ant"}, device.birth["codecs"], **PICTURES)
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("rung", ["W8A8", "W4A4"])
 def test_an_export_has_corrected_labels_although_no_class_changed_its_size(ladder: Ladder, http, rung: str) -> None:
     first = from_server(http, "--rung", rung)
@@ -192,6 +199,7 @@ def test_an_export_has_corrected_labels_although_no_class_changed_its_size(ladde
     assert second["warnings"] == []
 
 
+@pytest.mark.scenario
 def test_a_model_that_cannot_catch_up_says_so_but_its_card_names_no_device(ladder: Ladder, http) -> None:
     swap_folders(ladder, "b")
     ladder.sleep("b")
@@ -201,6 +209,7 @@ def test_a_model_that_cannot_catch_up_says_so_but_its_card_names_no_device(ladde
     assert "pictures of b" in " ".join(CliRunner().invoke(cli.app, ["export"]).stderr.split())
 
 
+@pytest.mark.scenario
 def test_an_export_ends_although_labels_never_stop(ladder: Ladder, http, monkeypatch) -> None:
     counts = iter(range(51, 60))
 
@@ -214,6 +223,7 @@ def test_an_export_ends_although_labels_never_stop(ladder: Ladder, http, monkeyp
     assert from_server(http, "--rung", "W8A8")["version"] > before
 
 
+@pytest.mark.scenario
 def test_a_version_of_an_earlier_release_is_of_unknown_age_and_stays(ladder: Ladder, http) -> None:
     version = ladder.released().version
     with ladder.fleet.context.store.transaction() as session:
@@ -224,6 +234,7 @@ def test_a_version_of_an_earlier_release_is_of_unknown_age_and_stays(ladder: Lad
     assert "of unknown age" in exported["warnings"][0]
 
 
+@pytest.mark.scenario
 def test_the_list_of_devices_follows_a_file_that_a_rung_replaces(ladder: Ladder, http) -> None:
     from_folder()
     ladder.label("a", cat=range(9))

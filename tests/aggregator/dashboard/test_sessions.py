@@ -114,6 +114,7 @@ GIVEN = {
 }
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     "name", [name for name, each in vars(questions).items() if _is_question(each) and name[0] != "_"]
 )

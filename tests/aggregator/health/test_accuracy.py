@@ -56,6 +56,7 @@ def undo(fleet: Fleet) -> None:
     undo_fall(fleet.context, incident.back_to, incident.suspects)
 
 
+@pytest.mark.smoke
 def test_one_of_40_devices_sends_random_updates_and_is_reported_before_it_does_harm(started: Started) -> None:
     fleet = started(40, gate_points=NEW_FLEET["gate_points"], calibrate_every=NEW_FLEET["calibrate_every"])
     before = accuracy(fleet)
@@ -78,6 +79,7 @@ def test_one_of_40_devices_sends_random_updates_and_is_reported_before_it_does_h
     assert not status(fleet).problems
 
 
+@pytest.mark.scenario
 def test_without_a_gate_a_fall_is_reported_and_undone_rounds_later(started: Started) -> None:
     fleet = started(3)
     before = accuracy(fleet)
@@ -106,6 +108,7 @@ def test_without_a_gate_a_fall_is_reported_and_undone_rounds_later(started: Star
         undo(fleet)
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("way", [{"calibrate_every": 2}, {"export_every": 3}, {"buffer": 2, "max_staleness": 1}])
 def test_bad_versions_are_held_back_where_no_device_stands_out(started: Started, way: dict[str, int]) -> None:
     fleet = started(2, gate_points=10.0, **way)
@@ -119,6 +122,7 @@ def test_bad_versions_are_held_back_where_no_device_stands_out(started: Started,
     assert not status(fleet).problems
 
 
+@pytest.mark.scenario
 def test_three_rejections_are_critical_until_the_fall_is_accepted(started: Started) -> None:
     fleet = started(1, gate_points=10.0)
     fleet.context.job = replace(fleet.job, learning_rate=9.0)
@@ -134,6 +138,7 @@ def test_three_rejections_are_critical_until_the_fall_is_accepted(started: Start
     assert not status(fleet).problems
 
 
+@pytest.mark.scenario
 def test_changing_the_held_out_pictures_is_not_a_fall(started: Started) -> None:
     fleet = started(1, gate_points=10.0)
     fleet.surroundings["hold_out"] = HoldOut(PICTURES[:60], LABELS[:60] * 0)
@@ -150,6 +155,7 @@ def test_small_falls_add_up_unless_they_may_be_chance(started: Started, pictures
     assert bool(gate.lost(fleet.context, [Rating(2, "W8A8", 0.75, pictures)])) == is_rejected
 
 
+@pytest.mark.scenario
 def test_without_held_out_pictures_the_device_is_reported_and_the_remedy_given_once(started: Started) -> None:
     fleet = started(3, hold_out=None, gate_points=10.0)
     play(fleet, "d2")

@@ -41,6 +41,7 @@ def stop_deciding(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(work, "next_action", lambda *_, **__: pretrained.Plan(None))
 
 
+@pytest.mark.smoke
 def test_labels_that_are_never_asked_for_are_a_problem_until_they_arrive(ladder, monkeypatch):
     stop_deciding(monkeypatch)
     ladder.label("b", cat=range(5))
@@ -54,6 +55,7 @@ def test_labels_that_are_never_asked_for_are_a_problem_until_they_arrive(ladder,
     assert problems(ladder) == []
 
 
+@pytest.mark.scenario
 def test_changes_of_mind_that_do_not_arrive_are_problems(open_fleet, monkeypatch):
     def says() -> str:
         return " ".join(each.summary for each in later(ladder) if each.kind is Kind.OUT_OF_DATE)
@@ -69,6 +71,7 @@ def test_changes_of_mind_that_do_not_arrive_are_problems(open_fleet, monkeypatch
     assert "lacks the newest pictures or class names" in says()
 
 
+@pytest.mark.scenario
 def test_a_device_that_keeps_an_old_model_is_a_problem(ladder):
     old = ladder.models["a"][-1]
     ladder.label("b", cat=range(5))
@@ -81,6 +84,7 @@ def test_a_device_that_keeps_an_old_model_is_a_problem(ladder):
     assert (problem.kind, problem.devices) == (Kind.OUT_OF_DATE, ("a",))
 
 
+@pytest.mark.scenario
 def test_steady_labels_are_no_problem_although_every_check_finds_a_difference(ladder):
     for count in range(1, 5):
         ladder.label("b", cat=range(count))
@@ -90,6 +94,7 @@ def test_steady_labels_are_no_problem_although_every_check_finds_a_difference(la
         ladder.fleet.clock.pass_(GRACE_S / 2)
 
 
+@pytest.mark.scenario
 def test_an_offline_device_is_reported_once(ladder):
     ladder.label("b", cat=range(5))
     ladder.sleep("b")

@@ -54,6 +54,7 @@ def typed(fleet: Fleet, *arguments: str) -> str:
     return str(result.exception or result.stdout)
 
 
+@pytest.mark.smoke
 def test_a_fall_that_devices_report_is_undone_by_solving_without_the_newcomer(open_fleet: Opener) -> None:
     fleet = solved(open_fleet)
     report(fleet, "abc", 38)
@@ -74,6 +75,7 @@ def test_a_fall_that_devices_report_is_undone_by_solving_without_the_newcomer(op
     assert problems(fleet).keys() == {Kind.QUARANTINED}
 
 
+@pytest.mark.scenario
 def test_a_new_class_is_reported_as_the_cause_and_can_be_accepted(open_fleet: Opener) -> None:
     fleet = solved(open_fleet)
     report(fleet, "abc", 38)
@@ -103,6 +105,7 @@ CHANGES: dict[str, Callable[[Fleet], object]] = {
 }
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("change", CHANGES)
 def test_the_gate_holds_back_a_newcomer_but_never_blocks(rated: Fleet, change: str) -> None:
     joined(rated, "d", ant=range(100, 120), bee=range(100, 120))

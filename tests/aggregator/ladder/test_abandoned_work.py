@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
 
@@ -34,6 +35,7 @@ def test_an_offer_is_repeated_until_the_device_works_on_it(open_fleet: Opener) -
     assert offers_after(30, "idle") == [lost.task]
 
 
+@pytest.mark.smoke
 def test_a_training_whose_request_is_cancelled_is_listed_as_stopped(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (100,), "W4A4": (80,)})
     context = ladder.fleet.context
@@ -48,6 +50,7 @@ def test_a_training_whose_request_is_cancelled_is_listed_as_stopped(open_fleet: 
     assert training.ended_at
 
 
+@pytest.mark.scenario
 def test_quantizing_that_fails_for_an_export_is_not_repeated(open_fleet: Opener, monkeypatch) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (100,)})
     ladder.rest()

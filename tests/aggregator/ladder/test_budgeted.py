@@ -35,6 +35,7 @@ def work(ladder: Ladder, name: str) -> set[str]:
     }
 
 
+@pytest.mark.smoke
 def test_a_training_budget_is_offered_until_the_device_repeats_it(ladder: Ladder) -> None:
     device = ladder.join_on_budget("a", AT_TOP_J)
     ladder.rest()
@@ -51,6 +52,7 @@ def test_a_training_budget_is_offered_until_the_device_repeats_it(ladder: Ladder
     assert (offer.sent_j_per_mb, offer.received_j_per_mb) == pytest.approx((2.264, 1.096))
 
 
+@pytest.mark.scenario
 def test_a_device_without_energy_reaches_its_rung_and_then_only_sends_labels(ladder: Ladder) -> None:
     device = ladder.join_on_budget("a", AT_FOUR_BITS_J, lacks_energy=True)
     assert work(ladder, "a") == {"sums W8A8", "score W8A8 setup", "sums W4A4 setup", "score W4A4 setup"}
@@ -61,6 +63,7 @@ def test_a_device_without_energy_reaches_its_rung_and_then_only_sends_labels(lad
     assert work(ladder, "a") == {"score W8A8 later", "score W4A4 later"}
 
 
+@pytest.mark.scenario
 def test_a_rung_waits_for_the_energy_of_a_device_whose_pictures_it_needs(ladder: Ladder) -> None:
     device = ladder.join_on_budget("a", AT_TOP_J, lacks_energy=True)
     ladder.join_on_budget("b", AT_FOUR_BITS_J)
@@ -73,6 +76,7 @@ def test_a_rung_waits_for_the_energy_of_a_device_whose_pictures_it_needs(ladder:
     assert ladder.runs("b") == "W4A4"
 
 
+@pytest.mark.scenario
 def test_a_decline_for_energy_is_no_failure_and_is_not_repeated(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (100,)}, "")
     device = ladder.join_on_budget("a", AT_TOP_J)
@@ -89,6 +93,7 @@ def test_a_decline_for_energy_is_no_failure_and_is_not_repeated(open_fleet: Open
     assert work(ladder, "a") == {"score W8A8 later"}
 
 
+@pytest.mark.scenario
 def test_a_few_pictures_are_not_summed_for_another_rung_until_it_needs_them(ladder: Ladder) -> None:
     few = {"ant": range(5), "bee": range(5)}
     device = ladder.join_on_budget("a", AT_TOP_J, few)
@@ -103,6 +108,7 @@ def test_a_few_pictures_are_not_summed_for_another_rung_until_it_needs_them(ladd
     assert "cat" in ladder.released("W4A4").coverage
 
 
+@pytest.mark.scenario
 def test_a_device_on_mains_measures_and_trains_the_rungs_of_others(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, RIGHT, "m")
     ladder.join_on_budget("a", AT_FOUR_BITS_J)
@@ -115,6 +121,7 @@ def test_a_device_on_mains_measures_and_trains_the_rungs_of_others(open_fleet: O
     assert set(ladder.released().scores) == {"m"}
 
 
+@pytest.mark.scenario
 def test_rungs_are_compared_on_the_devices_that_measured_both(ladder: Ladder) -> None:
     ladder.join("m")
     ladder.join_on_budget("a", AT_FOUR_BITS_J)
@@ -130,6 +137,7 @@ def test_rungs_are_compared_on_the_devices_that_measured_both(ladder: Ladder) ->
     assert credited(found) == {"W8A8": 0.9, "W4A4": 0.88}
 
 
+@pytest.mark.scenario
 def test_without_fine_tuning_nobody_waits_for_a_rung_that_needs_it(ladder: Ladder) -> None:
     ladder.join_on_budget("a", 1.0)
     ladder.rest()

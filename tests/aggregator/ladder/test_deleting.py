@@ -42,6 +42,7 @@ def lose_pictures(fleet: Fleet, name: str, source: bytes) -> None:
     round_of(fleet)
 
 
+@pytest.mark.smoke
 def test_deleting_all_pictures_deletes_their_sums_but_a_missing_share_does_not(fleet):
     (digest,) = (row.digest for row in fleet.rows(DeviceSums) if row.device == "b")
     lose_pictures(fleet, "b", b"")
@@ -51,6 +52,7 @@ def test_deleting_all_pictures_deletes_their_sums_but_a_missing_share_does_not(f
     assert exported_names(fleet) == {"ant", "bee"}
 
 
+@pytest.mark.scenario
 def test_a_device_that_has_only_a_removed_class_left_has_no_sums(fleet):
     has(fleet.devices["b"], dog=range(20), elk=range(20))
     round_of(fleet)
@@ -61,6 +63,7 @@ def test_a_device_that_has_only_a_removed_class_left_has_no_sums(fleet):
     assert exported_names(fleet) == {"ant", "bee"}
 
 
+@pytest.mark.scenario
 def test_a_fleet_without_pictures_withdraws_its_model_and_can_begin_again(fleet):
     device = fleet.devices["a"]
     device.say_birth(model_digest=device.take(ModelOffer)[-1].digest)
@@ -73,6 +76,7 @@ def test_a_fleet_without_pictures_withdraws_its_model_and_can_begin_again(fleet)
     assert exported_names(fleet) == {"dog", "elk"}
 
 
+@pytest.mark.scenario
 def test_the_class_of_a_forgotten_device_disappears(fleet):
     fleet_commands.forget(fleet.shared, "b")
     del fleet.devices["b"]
@@ -84,6 +88,7 @@ def test_the_class_of_a_forgotten_device_disappears(fleet):
     assert right(fleet, ant=range(99, 120), bee=range(99, 120)) > 0.9
 
 
+@pytest.mark.scenario
 def test_a_class_is_removed_although_a_device_has_its_folder_and_can_be_brought_back(fleet):
     typed(fleet, "classes", "--remove", "Mrs Miller")
     fleet.devices["b"].samples = 10

@@ -33,6 +33,7 @@ def with_teacher(open_fleet: Opener, names: str = "a", right=RIGHT) -> Ladder:
     return requested(requested(ladder, "W4A4", train=True), "W4A4")
 
 
+@pytest.mark.scenario
 def test_the_rung_starts_its_training_from_the_trained_four_bit_one(open_fleet: Opener) -> None:
     ladder = requested(with_teacher(open_fleet), "W1A4", train=True)
     taught = ladder.released("W4A4").trained_in
@@ -45,12 +46,14 @@ def test_the_rung_starts_its_training_from_the_trained_four_bit_one(open_fleet: 
     assert ladder.released("W1A4").trained_in == ladder.released("W4A4").trained_in == taught
 
 
+@pytest.mark.scenario
 def test_a_rung_that_was_trained_before_its_teacher_is_trained_again_from_it(open_fleet: Opener) -> None:
     ladder = requested(Ladder.of(open_fleet, RIGHT, architecture=RESNET), "W1A4", train=True)
     requested(ladder, "W4A4", train=True)
     assert ladder.released("W1A4").trained_in[:-ROUNDS] == ladder.released("W4A4").trained_in
 
 
+@pytest.mark.scenario
 def test_a_worse_result_is_tried_only_once(open_fleet: Opener) -> None:
     ladder = requested(with_teacher(open_fleet, right=RIGHT | {"W1A4": (80, 60)}), "W1A4")
     ladder.fleet.restart()
@@ -59,6 +62,7 @@ def test_a_worse_result_is_tried_only_once(open_fleet: Opener) -> None:
     assert [row.ending for row in ladder.fleet.rows(Round)].count(Ending.NO_BETTER) == 1
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("removal", ["reset", "forget"])
 def test_what_is_removed_from_the_teacher_is_removed_from_the_rung(open_fleet: Opener, removal: str) -> None:
     ladder = requested(with_teacher(open_fleet, "ab"), "W1A4")
@@ -77,6 +81,7 @@ def test_what_is_removed_from_the_teacher_is_removed_from_the_rung(open_fleet: O
         fleet_commands.go_back(ladder.fleet.context, derived.version)
 
 
+@pytest.mark.scenario
 def test_a_refit_whose_teacher_is_reset_meanwhile_is_not_used(open_fleet: Opener, monkeypatch) -> None:
     ladder = with_teacher(open_fleet)
     derive = calibrating.derive
@@ -92,6 +97,7 @@ def test_a_refit_whose_teacher_is_reset_meanwhile_is_not_used(open_fleet: Opener
     assert not any("from the fine-tuned" in row.note for row in ladder.fleet.rows(Round))
 
 
+@pytest.mark.scenario
 def test_a_refit_without_memory_is_reported_and_done_after_a_restart(open_fleet: Opener, monkeypatch) -> None:
     def exhausted(*_):
         raise MemoryError
@@ -107,6 +113,7 @@ def test_a_refit_without_memory_is_reported_and_done_after_a_restart(open_fleet:
     assert ladder.released("W1A4").trained_in[:ROUNDS] == ladder.released("W4A4").trained_in
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("is_trained", [False, True])
 def test_a_rung_of_an_earlier_release_stays_until_it_is_reset(
     open_fleet: Opener, monkeypatch, is_trained: bool

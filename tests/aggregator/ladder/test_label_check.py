@@ -41,6 +41,7 @@ def left_out(fleet: Fleet) -> list[str]:
     return [row.device for row in fleet.rows(DeviceSums) if row.doubt]
 
 
+@pytest.mark.smoke
 def test_a_catch_all_class_may_differ_between_devices(fleet):
     for at, kind in enumerate(("cat", "dog", "elk")):
         joined(fleet, kind, {kind: "other"}, ant=range(20 * at, 20 * at + 20), **{kind: range(40)})
@@ -48,6 +49,7 @@ def test_a_catch_all_class_may_differ_between_devices(fleet):
     assert (fleet.version(), left_out(fleet)) == (1, [])
 
 
+@pytest.mark.scenario
 def test_sums_that_arrive_between_two_rounds_are_checked(fleet):
     punctual = [joined(fleet, f"d{at}", **pictures(at)) for at in range(8)]
     slow = joined(fleet, "slow", SHUFFLED, **pictures(8))
@@ -61,6 +63,7 @@ def test_sums_that_arrive_between_two_rounds_are_checked(fleet):
     assert left_out(fleet) == ["slow"]
 
 
+@pytest.mark.scenario
 def test_a_verdict_holds_across_a_restart_until_the_sums_change(fleet, checked):
     first, *_ = (joined(fleet, f"d{at}", **pictures(at)) for at in range(9))
     wrong = joined(fleet, "wrong", SHUFFLED, **pictures(9))

@@ -59,12 +59,14 @@ def assert_old_network_works_until_all_are_back(ladder: Ladder) -> None:
     assert {row.backbone for row in ladder.fleet.rows(DeviceSums)} == {ladder.released().backbone}
 
 
+@pytest.mark.smoke
 def test_the_old_rungs_learn_and_forget_while_a_move_waits(ladder: Ladder) -> None:
     begin_move(ladder.fleet)
     ladder.rest()
     assert_old_network_works_until_all_are_back(ladder)
 
 
+@pytest.mark.scenario
 def test_a_move_that_an_earlier_release_has_begun_does_the_same(ladder: Ladder) -> None:
     fleet = ladder.fleet
     model = GlobalModel.fresh(OTHER, 0)
@@ -79,6 +81,7 @@ def test_a_move_that_an_earlier_release_has_begun_does_the_same(ladder: Ladder) 
     assert_old_network_works_until_all_are_back(ladder)
 
 
+@pytest.mark.scenario
 def test_the_old_settings_give_a_move_up(ladder: Ladder) -> None:
     version = ladder.released().version
     begin_move(ladder.fleet)
@@ -91,6 +94,7 @@ def test_the_old_settings_give_a_move_up(ladder: Ladder) -> None:
     assert not any(row.on_trial for row in ladder.fleet.rows(Model))
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_a_release_that_fails_leaves_the_old_network_and_is_repeated(ladder: Ladder, is_killed, monkeypatch) -> None:
     def fill_disk(*_) -> None:
@@ -109,6 +113,7 @@ def test_a_release_that_fails_leaves_the_old_network_and_is_repeated(ladder: Lad
     assert networks_in_use(ladder) == {OTHER}
 
 
+@pytest.mark.scenario
 def test_the_damaged_files_of_the_next_network_are_made_again(ladder: Ladder) -> None:
     fleet = ladder.fleet
     before = fleet.shared.blobs.sizes().keys()

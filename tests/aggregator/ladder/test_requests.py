@@ -1,5 +1,6 @@
 """A rung can be asked for, although no device needs it."""
 
+import pytest
 from support.fleets.api_contexts import ADMIN, api_context_of, client_of, is_problem, run_command
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
@@ -13,6 +14,7 @@ from aggregator.storage.tables import Audit
 RIGHT = {"W8A8": (100,), "W4A4": (92, 96)}
 
 
+@pytest.mark.smoke
 def test_a_requested_rung_is_made_kept_up_to_date_and_trained_only_if_asked(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, RIGHT)
     requests.request_rung(ladder.fleet.context, "W4A4")
@@ -39,6 +41,7 @@ def test_a_requested_rung_is_made_kept_up_to_date_and_trained_only_if_asked(open
     assert ladder.activity("W4A4").code is Why.UNUSED
 
 
+@pytest.mark.scenario
 def test_a_request_without_training_stops_the_training(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, RIGHT)
     requests.request_rung(ladder.fleet.context, "W4A4", train=True)
@@ -69,6 +72,7 @@ def test_a_job_that_trains_from_scratch_has_no_rungs(open_fleet: Opener) -> None
         assert http.get("/api/v1/status").json()["rungs"] == []
 
 
+@pytest.mark.scenario
 def test_a_rung_says_that_it_is_being_quantized_before_the_policy_runs_again(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, RIGHT)
     ladder.rest()

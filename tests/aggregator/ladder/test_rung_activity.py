@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from support.commands.documents import ROOT
 from support.fleets.api_contexts import api_context_of, client_of, run_command
 from support.fleets.fleet import TOPICS, Opener, ScriptedDevice
@@ -25,6 +26,7 @@ def test_the_manual_explains_every_code() -> None:
     assert [why for why in Why if f"`{why}`" not in page] == []
 
 
+@pytest.mark.smoke
 def test_routine_reasons_and_those_of_the_job_reach_the_api_and_the_status(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (100,)}, "")
     context = ladder.fleet.context
@@ -48,6 +50,7 @@ def test_routine_reasons_and_those_of_the_job_reach_the_api_and_the_status(open_
         assert code() == "paused"
 
 
+@pytest.mark.scenario
 def test_what_a_device_decides_is_shown_with_its_rung(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (80, 90)})
     device = ladder.fleet.devices["a"]
@@ -73,6 +76,7 @@ def test_what_a_device_decides_is_shown_with_its_rung(open_fleet: Opener) -> Non
     assert ladder.activity().text.endswith("a cannot, because it is throttled (82 °C).")
 
 
+@pytest.mark.scenario
 def test_a_device_shows_the_rung_that_it_runs_beside_the_one_that_it_moves_to(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (90,), "W4A4": (88,)}, training_share=0.0)
     device = ladder.fleet.devices["a"]

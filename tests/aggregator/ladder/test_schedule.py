@@ -34,12 +34,14 @@ def first_rates(ladder: Ladder) -> list[float]:
     return [round(row.terms["learning_rate"] / rows[0].terms["learning_rate"], 2) for row in rows]
 
 
+@pytest.mark.smoke
 def test_few_pictures_get_the_usual_length_however_much_they_gain(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (60, 80, 95)}, "abc", passes_per_picture=3.0, batch=8)
     ladder.rest()
     assert sum(passes(ladder)) == LADDER.training_passes
 
 
+@pytest.mark.scenario
 def test_many_pictures_get_more_rounds_and_one_falling_rate(open_fleet: Opener) -> None:
     ladder = fleet_of(open_fleet)
     ladder.rest()
@@ -49,6 +51,7 @@ def test_many_pictures_get_more_rounds_and_one_falling_rate(open_fleet: Opener) 
     assert ladder.released().trained == 12
 
 
+@pytest.mark.scenario
 def test_rounds_get_longer_only_if_every_device_can_afford_that(open_fleet: Opener) -> None:
     ladder = fleet_of(open_fleet, training_passes=1440)
     ladder.until_training()
@@ -58,6 +61,7 @@ def test_rounds_get_longer_only_if_every_device_can_afford_that(open_fleet: Open
     assert passes(ladder, "a")[::2] == passes(ladder, "b")[::2] == [248, 120]
 
 
+@pytest.mark.scenario
 def test_a_long_training_is_repeated_until_it_gains_no_more(open_fleet: Opener) -> None:
     ladder = fleet_of(open_fleet, {"W8A8": (70, 80, 85, 86)}, training_share=1.0)
     ladder.rest()
@@ -65,6 +69,7 @@ def test_a_long_training_is_repeated_until_it_gains_no_more(open_fleet: Opener) 
     assert ladder.rung("W8A8").accuracy == 0.86
 
 
+@pytest.mark.scenario
 def test_a_long_training_is_not_repeated_after_the_operator_has_gone_back(open_fleet: Opener) -> None:
     ladder = fleet_of(open_fleet, {"W8A8": (70, 80, 85)})
     ladder.rest()
@@ -80,6 +85,7 @@ def test_a_length_that_is_set_holds_in_a_new_fleet(tmp_path, given, expected) ->
     assert load(environment={}, overrides={"state_dir": tmp_path, "job": given}).job.passes_per_picture == expected
 
 
+@pytest.mark.scenario
 def test_a_training_that_diverges_twice_is_stopped_twice_and_then_works(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (90, 94)}, "ab", training_share=1.0)
     ladder.loss_of = lambda *_: RUINOUS if len(first_rates(ladder)) < 3 else 0.5
@@ -93,6 +99,7 @@ def test_a_training_that_diverges_twice_is_stopped_twice_and_then_works(open_fle
     assert ladder.rung("W8A8").accuracy == 0.94
 
 
+@pytest.mark.scenario
 def test_a_training_that_diverges_half_way_begins_again_from_the_version_in_use(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (90, 94)}, training_share=1.0)
     ladder.loss_of = lambda *_: RUINOUS if len(ladder.trainings()) == 3 else 0.5
@@ -101,6 +108,7 @@ def test_a_training_that_diverges_half_way_begins_again_from_the_version_in_use(
     assert (first_rates(ladder), ladder.released().trained) == ([1, 0.33], ROUNDS)
 
 
+@pytest.mark.scenario
 def test_a_ruined_result_is_tried_at_lower_rates_and_then_left_alone(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (90, 50)}, training_share=1.0)
     for _ in range(5):
@@ -109,6 +117,7 @@ def test_a_ruined_result_is_tried_at_lower_rates_and_then_left_alone(open_fleet:
     assert not ladder.released().trained
 
 
+@pytest.mark.scenario
 def test_one_device_with_a_high_loss_does_not_stop_the_others(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (90, 94)}, "abc")
     ladder.loss_of = lambda name, _: 1e4 if name == "a" else 0.5
@@ -116,6 +125,7 @@ def test_one_device_with_a_high_loss_does_not_stop_the_others(open_fleet: Opener
     assert (first_rates(ladder), ladder.released().trained) == ([1], ROUNDS)
 
 
+@pytest.mark.scenario
 def test_a_training_of_an_earlier_release_is_finished(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (90, 94)})
     while len(ladder.trainings()) < 2:

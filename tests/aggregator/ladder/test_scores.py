@@ -32,6 +32,7 @@ def score_tasks(ladder: Ladder) -> int:
     return sum(bool(offer.held_out) for _, offer in ladder.offers)
 
 
+@pytest.mark.smoke
 def test_a_version_has_no_score_until_its_device_has_evaluated_it_once(ladder: Ladder) -> None:
     """BF-242."""
     assert ladder.released().scores == {}
@@ -41,6 +42,7 @@ def test_a_version_has_no_score_until_its_device_has_evaluated_it_once(ladder: L
     assert (ladder.rung("W8A8").pictures, score_tasks(ladder)) == (101, 0)
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("score", [None, b"", b"damaged", encode_score(Score(500, 500, 0, 0.0))])
 def test_a_round_asks_for_a_score_that_is_missing_or_impossible(ladder: Ladder, score: bytes | None) -> None:
     if score is None:
@@ -51,6 +53,7 @@ def test_a_round_asks_for_a_score_that_is_missing_or_impossible(ladder: Ladder, 
     assert score_tasks(ladder) == 1
 
 
+@pytest.mark.scenario
 def test_fine_tuning_is_compared_with_the_version_in_use_on_the_same_pictures(open_fleet: Opener, monkeypatch) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (60, 70)})
     ladder.until_training()

@@ -1,5 +1,6 @@
 """With `mqat`, one training serves the top rung and the lower ones."""
 
+import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 
@@ -22,6 +23,7 @@ def sharing(open_fleet: Opener, right=BETTER, **job) -> Ladder:
     return ladder
 
 
+@pytest.mark.smoke
 def test_the_rungs_in_use_are_trained_once_together(open_fleet: Opener) -> None:
     """BF-163."""
     ladder = sharing(open_fleet)
@@ -39,6 +41,7 @@ def test_the_rungs_in_use_are_trained_once_together(open_fleet: Opener) -> None:
     }
 
 
+@pytest.mark.scenario
 def test_a_device_that_moves_to_another_rung_needs_no_training(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER, "ab", method="mqat")
     ladder.rest()
@@ -47,6 +50,7 @@ def test_a_device_that_moves_to_another_rung_needs_no_training(open_fleet: Opene
     assert (ladder.runs("a"), ladder.rung("W4A4").trained, len(ladder.trainings("a"))) == ("W4A4", True, ROUNDS)
 
 
+@pytest.mark.scenario
 def test_a_rung_with_only_fewer_weight_bits_is_trained_before_anybody_needs_it(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER, "", method="best", precisions=tuple(map(parse_rung, BETTER)))
     ladder.join("a", energy_mj=ENERGY_MJ | {"W4A8": 70.0})
@@ -54,6 +58,7 @@ def test_a_rung_with_only_fewer_weight_bits_is_trained_before_anybody_needs_it(o
     assert {(each.rungs, each.method) for each in ladder.trainings()} == {(("W8A8", "W4A8"), "mqat+kure+stored+tune")}
 
 
+@pytest.mark.scenario
 def test_a_rung_that_the_shared_layers_make_worse_tries_them_only_once(open_fleet: Opener) -> None:
     ladder = sharing(open_fleet, BETTER | {"W4A4": (90, 78)})
     ladder.rest()
@@ -63,6 +68,7 @@ def test_a_rung_that_the_shared_layers_make_worse_tries_them_only_once(open_flee
     assert [row.ending for row in ladder.fleet.rows(Round)].count(Ending.NO_BETTER) == 1
 
 
+@pytest.mark.scenario
 def test_one_bit_weights_still_train_alone(open_fleet: Opener) -> None:
     ladder = sharing(open_fleet)
     ladder.budget("a", 25)
@@ -71,6 +77,7 @@ def test_one_bit_weights_still_train_alone(open_fleet: Opener) -> None:
     assert {each.rungs for each in ladder.trainings() if "W1A4" in each.precision} == {()}
 
 
+@pytest.mark.scenario
 def test_a_rung_trains_alone_if_no_device_can_train_them_together(open_fleet: Opener) -> None:
     ladder = sharing(open_fleet)
     for device in ladder.fleet.devices.values():
@@ -80,6 +87,7 @@ def test_a_rung_trains_alone_if_no_device_can_train_them_together(open_fleet: Op
     assert "its agent is too old to fine-tune several rungs together" in ladder.says()
 
 
+@pytest.mark.scenario
 def test_a_forgotten_device_takes_the_layers_of_all_rungs_with_it(open_fleet: Opener) -> None:
     ladder = sharing(open_fleet)
     ladder.rest()

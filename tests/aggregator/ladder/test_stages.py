@@ -13,6 +13,7 @@ from aggregator.ladder.stages import Stage
 from aggregator.storage.tables import Model
 
 
+@pytest.mark.smoke
 def test_a_training_goes_through_its_stages_and_the_top_rung_is_stored_as_before(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (80, 90)})
     seen = []

@@ -82,6 +82,7 @@ def school(tmp_path: Path, network: Path) -> Iterator[School]:
         yield made
 
 
+@pytest.mark.smoke
 def test_they_change_the_lower_classifier_but_neither_its_accuracy_nor_its_pictures(school, tmp_path, network) -> None:
     """BF-162."""
     device = school.join("a", unlabelled=UNLABELLED[:10], **{NEW_PICTURES: UNLABELLED[10:]})
@@ -103,12 +104,14 @@ def test_they_change_the_lower_classifier_but_neither_its_accuracy_nor_its_pictu
     assert np.abs(of_camera - of_file).max() < 0.01 * np.abs(of_file).max()
 
 
+@pytest.mark.scenario
 def test_a_device_with_a_budget_is_spared(school: School) -> None:
     school.join("a", unlabelled=UNLABELLED)
     fleet_commands.set_training_budget(school.fleet.context.fleet, "a", 1000.0)
     assert school.model_labelled() == [0, 0]
 
 
+@pytest.mark.scenario
 def test_labels_of_a_teacher_that_lacked_a_class_are_left_out(school: School) -> None:
     school.join("a", kinds=KINDS[:2], unlabelled=UNLABELLED)
     assert school.model_labelled() == [0, len(UNLABELLED)]
@@ -116,6 +119,7 @@ def test_labels_of_a_teacher_that_lacked_a_class_are_left_out(school: School) ->
     assert school.model_labelled() == [0, 0]
 
 
+@pytest.mark.scenario
 def test_labels_of_a_teacher_that_knew_a_forgotten_device_are_left_out(school: School) -> None:
     school.join("a", unlabelled=UNLABELLED)
     school.join("b", first=LABELLED)
@@ -125,6 +129,7 @@ def test_labels_of_a_teacher_that_knew_a_forgotten_device_are_left_out(school: S
     assert school.model_labelled() == [0, 0]
 
 
+@pytest.mark.scenario
 def test_labels_do_not_wait_for_a_teacher_that_cannot_be_downloaded(school: School, monkeypatch) -> None:
     device = school.join("a", unlabelled=UNLABELLED)
     download = device._download
@@ -141,6 +146,7 @@ def test_labels_do_not_wait_for_a_teacher_that_cannot_be_downloaded(school: Scho
     assert school.rest().pictures == LABELLED * len(KINDS)
 
 
+@pytest.mark.scenario
 def test_pictures_for_which_there_is_no_time_are_left_for_later(school: School, monkeypatch) -> None:
     monkeypatch.setattr(teaching, "FIRST_WAIT_S", 0.0)
     school.join("a", unlabelled=UNLABELLED)
@@ -164,6 +170,7 @@ def test_sums_that_contradict_the_labels_are_noticed(labels: list[int], expected
     assert model_labelled.agrees(labelled, guessed, 0) is expected
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("teachers", [(), (Teacher(bytes(32), bytes(32), 1, bytes(32), 1, 39, 1.0),)])
 def test_sums_that_were_not_asked_for_are_rejected(school: School, teachers) -> None:
     school.join("a")

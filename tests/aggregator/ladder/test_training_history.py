@@ -26,6 +26,7 @@ def trainings(ladder: Ladder) -> list[TrainingView]:
         return recent(session, ladder.fleet.context)
 
 
+@pytest.mark.smoke
 def test_a_paused_training_has_one_story(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (80, 84)}, "ab")
     ladder.loss_of = lambda name, _: {"a": 0.6, "b": 0.2}[name] / len(ladder.trainings(name))
@@ -63,6 +64,7 @@ def test_a_paused_training_has_one_story(open_fleet: Opener) -> None:
     assert list(training_facts(trainings(ladder)[0].model_dump())) == ["Time", "Cost"]
 
 
+@pytest.mark.scenario
 def test_a_lower_rung_is_charted_and_compared_on_the_same_pictures(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (100,), "W4A4": (92, 96)})
     ladder.validation_accuracy = {100: 1.0, 92: 0.0, 96: 0.96}
@@ -78,6 +80,7 @@ def test_a_lower_rung_is_charted_and_compared_on_the_same_pictures(open_fleet: O
     assert applies_to == "on validation pictures"
 
 
+@pytest.mark.scenario
 def test_mains_power_keeps_a_fine_tuned_rung_that_wins_on_the_same_pictures(open_fleet: Opener) -> None:
     """BF-155. The validation pictures are the hard ones, so the top rung only seems more accurate."""
     ladder = Ladder.of(open_fleet, {"W8A8": (64,), "W4A4": (60,)}, training_share=0.0)

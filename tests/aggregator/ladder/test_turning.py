@@ -129,6 +129,7 @@ def start(tmp_path_factory: pytest.TempPathFactory, network: Path) -> Iterator:
         yield made
 
 
+@pytest.mark.smoke
 def test_the_first_model_is_plain_and_the_last_does_not_depend_on_the_division(start) -> None:
     one = start()
     one.label("a", views(0, 16))
@@ -144,6 +145,7 @@ def test_the_first_model_is_plain_and_the_last_does_not_depend_on_the_division(s
     assert two.model().facts[turns.IN_WORDS].startswith("Pictures are also learned mirrored")
 
 
+@pytest.mark.scenario
 def test_a_label_takes_one_upload_and_a_deleted_picture_takes_its_copies_along(start) -> None:
     fleet = start(turns="all")
     fleet.label("a", views(0, 4))
@@ -161,6 +163,7 @@ def test_a_label_takes_one_upload_and_a_deleted_picture_takes_its_copies_along(s
     assert len(cache_in(fleet.folder / "a/work", fleet.model()).rows) == 4 * 12
 
 
+@pytest.mark.scenario
 def test_a_new_class_that_mirrors_another_devices_is_learned_without_turns(start, sides) -> None:
     fleet = start()
     fleet.label("a", views(0, 12) | {"right": sides["right"]})
@@ -229,6 +232,7 @@ def add_mirror_image_while_away(fleet: Fleet, sides) -> None:
     fleet.rest()
 
 
+@pytest.mark.scenario
 def test_forbidden_copies_leave_the_model_while_their_device_is_away(start, sides) -> None:
     fleet = start()
     plain = start(turns="none")
@@ -239,6 +243,7 @@ def test_forbidden_copies_leave_the_model_while_their_device_is_away(start, side
     assert fleet.read(lambda session: freshness.assess_version(session, fleet.top, fleet.context)).is_current
 
 
+@pytest.mark.scenario
 def test_the_card_admits_the_copies_of_an_older_agent_that_is_away(start, sides, monkeypatch) -> None:
     monkeypatch.setattr(collected_sums, "plain_source", lambda *_: b"")  # that agent ignores the field
     fleet = start()
@@ -256,6 +261,7 @@ def test_plain_sums_of_other_pictures_are_rejected(start) -> None:
         collected_sums.check_plain(start().context, data)
 
 
+@pytest.mark.scenario
 def test_an_export_waits_for_flips_and_their_scores(start) -> None:
     fleet = start(precisions=["W8A8", "W8A8@24"])
     fleet.label("a", views(0, 16))
@@ -275,6 +281,7 @@ def test_an_export_waits_for_flips_and_their_scores(start) -> None:
     assert scores.of_version(last).keys() == {"a"}
 
 
+@pytest.mark.scenario
 def test_each_question_has_its_own_decision(start, sides) -> None:
     fleet = start()
     fleet.label("a", views(0, 16, "what = ") | {f"where = {side}": files for side, files in sides.items()})
@@ -282,6 +289,7 @@ def test_each_question_has_its_own_decision(start, sides) -> None:
     assert {each.name: Turn.HORIZONTAL in each.turns for each in fleet.questions} == {"what": True, "where": False}
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("count", "job", "basis"), [(5, {}, Basis.TOO_FEW), (9, {"turns": "none"}, Basis.SETTING), (11, {}, Basis.TOO_MANY)]
 )
@@ -293,6 +301,7 @@ def test_nothing_is_turned_without_a_reason(start, monkeypatch, count, job, basi
     assert [(each.basis, each.turns) for each in fleet.questions] == [(basis, Turn.NONE)]
 
 
+@pytest.mark.scenario
 def test_an_old_agent_stays_plain_and_a_budget_pays_only_from_what_is_left(start) -> None:
     fleet = start()
     fleet.label("a", views(0, 16))
@@ -309,6 +318,7 @@ def test_an_old_agent_stays_plain_and_a_budget_pays_only_from_what_is_left(start
     assert fleet.round()["saving"].most_turned == 0
 
 
+@pytest.mark.scenario
 def test_a_label_waits_neither_for_another_devices_turns_nor_for_its_own(start, monkeypatch) -> None:
     fleet = start()
     fleet.label("a", views(0, 16))
@@ -331,6 +341,7 @@ def test_a_label_waits_neither_for_another_devices_turns_nor_for_its_own(start, 
     assert fleet.turned == {"a": 51, "b": 3}
 
 
+@pytest.mark.scenario
 def test_training_begins_after_the_turns_and_uses_them(start) -> None:
     fleet = start(turns="horizontal", training_share=1.0, training_passes=1)
     fleet.label("a", views(0, 16) | {"other": photographs("flower")[16:]})  # so that there are mistakes
@@ -342,6 +353,7 @@ def test_training_begins_after_the_turns_and_uses_them(start) -> None:
         assert len(np.unique(shown_NCHW, axis=0)) == orientations
 
 
+@pytest.mark.scenario
 def test_devices_report_what_flips_gain_on_validation_pictures(start, sides) -> None:
     """BF-253."""
     fleet = start()

@@ -188,6 +188,7 @@ def test_a_revoked_device_learns_it_when_it_connects(fleet: Fleet) -> None:
     assert a.receipt().code is Refusal.REVOKED
 
 
+@pytest.mark.scenario
 def test_devices_take_turns_within_the_limit_of_a_rounds_bytes(open_fleet: Opener) -> None:
     _, (probe,) = collecting(open_fleet, "a")
     fleet = open_fleet(replace(JOB, rounds=2, fleet_uplink_bytes=len(probe.train(probe.offer())) * 3 // 2))

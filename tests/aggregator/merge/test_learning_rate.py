@@ -33,6 +33,7 @@ def test_once_the_loss_falls_slowly_the_rate_decays_to_a_floor(losses: list[floa
     assert share == LEAST
 
 
+@pytest.mark.scenario
 def test_an_endless_fleet_lowers_the_rate_based_on_the_reported_loss(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=0, learning_rate_schedule="settle", calibrate_every=2))
     (device,) = fleet.connected("a")

@@ -91,6 +91,7 @@ updates = st.lists(
 )
 
 
+@pytest.mark.scenario
 @settings(max_examples=25, deadline=None)
 @given(updates=updates, data=st.data())
 def test_any_grouping_in_any_order_gives_the_same_bits(updates: list[Update], data: st.DataObject) -> None:
@@ -216,6 +217,7 @@ def test_an_empty_sum_cannot_be_merged() -> None:
         PartialSum(SMALL.spec).finish(BASE)
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("recipe", ["fp32", "sign", "stosign", "eden:1"])
 def test_memory_does_not_grow_with_the_number_of_devices(recipe: str) -> None:
     sent = [encode(*update("W8A8", seed, 10, recipe=recipe)[:2], np.random.default_rng(0)) for seed in range(80)]
@@ -275,6 +277,7 @@ def test_a_calibration_beside_updates_does_not_dilute_them() -> None:
         np.testing.assert_array_equal(alone.shared[name], beside.shared[name])
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     "recipe", ["fp32", "sign", "stosign", "eden:1", "eden:2", "uniform:4", "step:0.1+rc", "stc:0.05"]
 )
@@ -288,6 +291,7 @@ def test_coded_updates_add_up_to_the_mean_of_what_they_decode_to(recipe: str, de
         np.testing.assert_allclose(merged.shared[name], expected, rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.scenario
 def test_equal_and_different_steps_add_up() -> None:
     one_header, tensors, _ = update("W8A8", 1, 10, recipe="sign")
     same = [(one_header, tensors, 10)] * 40
@@ -301,6 +305,7 @@ def test_equal_and_different_steps_add_up() -> None:
     np.testing.assert_allclose(merged.shared[name], expected, rtol=1e-6, atol=1e-9)
 
 
+@pytest.mark.scenario
 @given(st.lists(st.integers(1, GROUP), min_size=1, max_size=40), st.integers(1, 9), st.integers(0, 1 << 32), st.data())
 def test_counters_count(groups: list[int], size: int, seed: int, data: st.DataObject) -> None:
     packed = np.random.default_rng(seed).integers(0, 256, (sum(groups), size), dtype=np.uint8)
@@ -314,6 +319,7 @@ def test_counters_count(groups: list[int], size: int, seed: int, data: st.DataOb
     np.testing.assert_array_equal(counts, np.unpackbits(packed, axis=1, bitorder="little").sum(0, dtype=np.int64))
 
 
+@pytest.mark.scenario
 @pytest.mark.skipif("native" not in available(), reason="the extension module aggregator.merge._kernel is not built")
 @settings(max_examples=25, deadline=None)
 @given(updates=updates)
@@ -387,6 +393,7 @@ def test_a_vote_follows_the_sign_with_more_pictures(recipe: str, kernel: str) ->
     np.testing.assert_allclose(model.shared[gain], BASE.shared[gain] + mean, atol=1e-5)
 
 
+@pytest.mark.scenario
 def test_partial_votes_add_up_to_the_whole_vote() -> None:
     several = [update("W4A8", seed, 10, recipe="sign") for seed in range(21)]
     parts = [PartialSum(SMALL.spec, vote=True) for _ in range(3)]

@@ -67,6 +67,7 @@ def models_of(open_fleet: Opener, optimizer: str, *, restarts: bool = False) -> 
     return models
 
 
+@pytest.mark.scenario
 def test_momentum_lasts_over_rounds_and_restarts_to_the_same_bits(open_fleet: Opener) -> None:
     plain, heavy = models_of(open_fleet, "fedavg"), models_of(open_fleet, "fedavgm:0.9")
     again = models_of(open_fleet, "fedavgm:0.9", restarts=True)

@@ -72,6 +72,7 @@ def test_the_next_base_is_a_step_with_the_changes(fleet: Fleet) -> None:
     assert followed(fleet, second, {first.base: whole(fleet, first)}) == whole(fleet, second)
 
 
+@pytest.mark.scenario
 def test_a_device_that_missed_twenty_rounds_catches_up_to_the_same_bits(open_fleet: Opener) -> None:
     """BF-028, BF-029: the missed steps are kept, and are smaller than the whole model."""
     fleet = open_fleet(replace(DELTA, downlink="delta:klt:0.1", export_every=100))
@@ -85,6 +86,7 @@ def test_a_device_that_missed_twenty_rounds_catches_up_to_the_same_bits(open_fle
     assert followed(fleet, offer, held) == whole(fleet, offer)
 
 
+@pytest.mark.scenario
 def test_steps_larger_than_the_whole_model_are_not_offered(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(DELTA, downlink="delta:uniform:8"))
     fleet.connected("a")

@@ -1,5 +1,6 @@
 """BF-153: a device with a camera gets the network before it can classify."""
 
+import pytest
 from support.fleets.fleet import Fleet, Opener
 from support.fleets.solved_fleet import SOLVED, has, ready, round_of
 
@@ -14,6 +15,7 @@ def running(fleet: Fleet) -> list[int]:
         return [each.version for each in deployed.in_fleet(session, fleet.context)]
 
 
+@pytest.mark.smoke
 def test_a_camera_gets_the_first_version_whenever_it_joins(open_fleet: Opener) -> None:
     fleet = open_fleet(SOLVED)
     early, other = fleet.join("early", "other")

@@ -77,6 +77,7 @@ def typed(fleet: Fleet, folder: Path, *arguments: str) -> str:
     return result.stdout
 
 
+@pytest.mark.scenario
 def test_only_whole_days_or_objects_make_a_claim(fleet: Fleet, tmp_path: Path) -> None:
     """BF-160. A class without a result gets advice, and lowers nothing."""
     a, b = fleet.join("a", "b")
@@ -168,6 +169,7 @@ def test_copies_make_no_claim(fleet: Fleet) -> None:
     assert "remove the copies" in newest(fleet).advice
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(("scored", "figure"), [(2, 0.85), (1, 0.75)], ids=["fresh scores", "inherited scores"])
 def test_a_version_has_one_accuracy(fleet: Fleet, scored: int, figure: float) -> None:
     """Both devices have measured version 2, and only one runs it."""
@@ -263,6 +265,7 @@ def reports_gain(device: ScriptedDevice, right: Mapping[str, int], classes: int 
     device.say_birth(stages=stages, held_back=held_back)
 
 
+@pytest.mark.scenario
 def test_status_and_explain_show_what_each_device_gains(fleet: Fleet, tmp_path: Path) -> None:
     """BF-241."""
     a, b, c = fleet.join("a", "b", "c")

@@ -102,6 +102,7 @@ def offers(device: ScriptedDevice) -> list[int]:
     return [offer.version for offer in found]
 
 
+@pytest.mark.scenario
 def test_with_export_every_versions_are_skipped_but_never_the_first_and_the_last(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=5, export_every=3))
     (device,) = fleet.connected("a")
@@ -115,6 +116,7 @@ def test_with_export_every_versions_are_skipped_but_never_the_first_and_the_last
         assert [model.version for model in model_views(session, fleet.context, exported=True).rows] == [5, 4, 1]
 
 
+@pytest.mark.scenario
 def test_a_device_that_joins_between_exports_gets_the_current_or_the_first_fitting_version(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=0, export_every=9), keep=Keep(rounds=1))
     (first,) = fleet.connected("a")
@@ -133,6 +135,7 @@ def test_a_device_that_joins_between_exports_gets_the_current_or_the_first_fitti
     assert told == [[[], [], []], [[6], [6], [6]], [[], [], []]], "the first version that was trained at W4A8"
 
 
+@pytest.mark.scenario
 def test_all_members_get_the_offers_that_each_would_get_alone(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=0, precisions=(Precision(8, 8), Precision(4, 8), Precision(1, 8))))
     current, _, _, gone = fleet.connected("current", "old", "wide", "gone")

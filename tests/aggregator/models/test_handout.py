@@ -91,6 +91,7 @@ def command(fleet: Fleet, *arguments: object, code: int = 0) -> subprocess.Compl
     return ran
 
 
+@pytest.mark.scenario
 def test_two_hundred_devices_of_five_precisions_wait_for_five_exports(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -110,6 +111,7 @@ def test_the_exported_files_equal_those_that_the_fleet_would_make(fleet: Fleet) 
     assert found.files["W4A8"].digest == kept.digest
 
 
+@pytest.mark.scenario
 def test_a_solved_classifier_is_handed_out_behind_the_quantized_network(open_fleet: Opener) -> None:
     fleet = ready(open_fleet(SOLVED))
     joined(fleet, "a", ant=range(20), bee=range(20))
@@ -280,6 +282,7 @@ def test_a_file_that_is_not_our_database_is_rejected(tmp_path: Path, content: by
     assert path.read_bytes() == content
 
 
+@pytest.mark.scenario
 def test_it_reads_while_the_aggregator_writes(fleet: Fleet) -> None:
     populate(fleet, 5, "W8A8")
     stop = threading.Event()

@@ -36,6 +36,7 @@ def assert_equal_to_full_export(fleet: Fleet) -> None:
     assert exports.keep(fleet.context, model, row.version, row.rung, row).digest == stored
 
 
+@pytest.mark.smoke
 def test_a_label_loads_no_weights(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     fleet.context.models.release()
     with monkeypatch.context() as patch:
@@ -44,6 +45,7 @@ def test_a_label_loads_no_weights(fleet: Fleet, monkeypatch: pytest.MonkeyPatch)
     assert_equal_to_full_export(fleet)
 
 
+@pytest.mark.scenario
 def test_a_damaged_backbone_file_is_built_again(fleet: Fleet) -> None:
     for file in fleet.rows(Export):
         fleet.shared.blobs.file(file.digest).write_bytes(b"damaged")
@@ -51,6 +53,7 @@ def test_a_damaged_backbone_file_is_built_again(fleet: Fleet) -> None:
     assert_equal_to_full_export(fleet)
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("good_writes", range(4))
 def test_a_version_is_finished_after_a_full_disk(fleet: Fleet, good_writes: int, monkeypatch) -> None:
     device = fleet.devices["a"]

@@ -70,6 +70,7 @@ def device(open_fleet: Opener, tmp_path_factory: pytest.TempPathFactory) -> Iter
         yield Device(ladder, tmp_path_factory.mktemp("device"), url, http)
 
 
+@pytest.mark.scenario
 def test_a_base_follows_from_the_model_file_and_missed_steps_are_added(device: Device) -> None:
     first, *_, last = device.ladder.trainings()
     patch_bytes = device.cost_of(first)
@@ -79,6 +80,7 @@ def test_a_base_follows_from_the_model_file_and_missed_steps_are_added(device: D
     assert device.cost_of(last) == patch_bytes + length(last.steps[1:]), "as if it had slept until the last round"
 
 
+@pytest.mark.scenario
 def test_the_closest_file_is_used_whatever_its_classifier(device: Device) -> None:
     from_untrained = device.cost_of(device.trained)
     for_sums = [offer.base.hex() for _, offer in device.ladder.offers if offer.backbone and not offer.held_out][-1]
@@ -87,6 +89,7 @@ def test_the_closest_file_is_used_whatever_its_classifier(device: Device) -> Non
     assert device.cost_of(device.trained) < from_untrained / 2
 
 
+@pytest.mark.scenario
 def test_a_damaged_model_file_is_not_built_upon(device: Device) -> None:
     intact = device.cost_of(device.trained)
     device.file.write_bytes(device.file.read_bytes()[:-999])
@@ -99,6 +102,7 @@ def test_a_damaged_model_file_is_not_built_upon(device: Device) -> None:
     assert device.cost_of(first) <= length(first.steps)
 
 
+@pytest.mark.scenario
 def test_a_result_with_another_digest_is_replaced_by_a_download(device: Device) -> None:
     patch_bytes = device.cost_of(device.trained)
     (name,) = device.downloads.sources()
@@ -108,6 +112,7 @@ def test_a_result_with_another_digest_is_replaced_by_a_download(device: Device) 
     assert device.cost_of(device.trained) == patch_bytes + device.trained.model_bytes
 
 
+@pytest.mark.scenario
 def test_a_device_that_fell_asleep_resumes_what_it_had_begun(device: Device) -> None:
     device.file.unlink()
     name = device.trained.digest.hex()
@@ -118,6 +123,7 @@ def test_a_device_that_fell_asleep_resumes_what_it_had_begun(device: Device) -> 
     assert device.cost_of(device.trained) == 200
 
 
+@pytest.mark.scenario
 def test_only_model_files_and_first_steps_have_patches(device: Device) -> None:
     step = device.ladder.trainings()[-1].newest.digest.hex()
     for digest in (device.ladder.fleet.rows(DeviceSums)[0].digest, step, "0" * 64, "x"):
@@ -132,6 +138,7 @@ def test_an_aggregator_without_weight_patches_sends_the_whole_file(tmp_path: Pat
         assert Downloads(tmp_path, url, http).fetch_weights(sha256(b"model").digest(), 5).read_bytes() == b"model"
 
 
+@pytest.mark.smoke
 def test_a_training_has_one_chain_across_pauses_and_broadcasts_only_changes(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, RIGHT, "ab", downlink=JOB["downlink"])
     ladder.until_training()
@@ -163,6 +170,7 @@ def test_a_network_with_depthwise_layers_is_patched_from_another_rung() -> None:
     assert len(patch) < len(Source(b"").patch_for(lower)) / 2
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("name", ["W8A8", "W4A4", "W2A4", "W1A4"])
 def test_a_base_follows_from_a_file_of_any_width(name: str) -> None:
     network = networks.resnet18_layout(width=0.25, input_shape=(3, 16, 16), classes=4)

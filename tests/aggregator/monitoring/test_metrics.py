@@ -99,6 +99,7 @@ def test_metrics_need_a_token_if_reading_does(fleet: Fleet) -> None:
 # --- the board ---
 
 
+@pytest.mark.scenario
 def test_the_dashboard_matches_its_script_and_uses_existing_metrics(samples: list[Sample]) -> None:
     assert grafana.BOARD.read_text() == grafana.text(), "run scripts/grafana"
     names = {sample.name for sample in samples}

@@ -76,6 +76,7 @@ def watch(fleet: Fleet, notifier: Notifier, seconds: float = 600) -> None:
     notifier.check()
 
 
+@pytest.mark.smoke
 def test_a_problem_and_its_end_are_sent_once_across_restarts(fleet: Fleet, hook: Hook, tmp_path: Path) -> None:
     for because in ("a reason", "another reason", None, None, "again"):
         set_problem(fleet, because)
@@ -88,6 +89,7 @@ def test_a_problem_and_its_end_are_sent_once_across_restarts(fleet: Fleet, hook:
     assert SECRET not in (tmp_path / FILE).read_text()
 
 
+@pytest.mark.scenario
 def test_each_camera_that_stays_dead_is_reported(fleet: Fleet, hook: Hook, tmp_path: Path) -> None:
     notifier, (door, gate) = hook.notifier(fleet, tmp_path), fleet.connected("door", "gate")
     gate.say_birth(camera="https://gate.local:8710/")
@@ -101,6 +103,7 @@ def test_each_camera_that_stays_dead_is_reported(fleet: Fleet, hook: Hook, tmp_p
     assert cameras[0]["summary"] == "door reports an error: camera: the picture is frozen"
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("proxy", ["socks://me:s3cr3t@127.0.0.1:1", "socks5://127.0.0.1:1", "127.0.0.1:1"])
 def test_an_unusable_proxy_is_named_unless_the_host_is_exempt(
     proxy: str, hook: Hook, monkeypatch: pytest.MonkeyPatch
@@ -126,6 +129,7 @@ def test_minor_and_brief_problems_and_brief_recoveries_are_not_sent(fleet: Fleet
     assert [each["problem"]["summary"] for each in hook.accepted] == ["Rounds are paused: lasting"]
 
 
+@pytest.mark.scenario
 def test_failed_deliveries_are_retried_in_order_for_that_recipient(fleet: Fleet, hook: Hook, tmp_path: Path) -> None:
     hook.failing["a"] = 503
     for because in ("a reason", None):
@@ -161,6 +165,7 @@ def test_notifications_need_neither_disk_nor_database(fleet: Fleet, hook: Hook, 
     assert "database" in hook.accepted[2]["message"]
 
 
+@pytest.mark.scenario
 def test_apprise_delivers_without_mentions(fleet: Fleet, hook: Hook, tmp_path: Path) -> None:
     set_problem(fleet, "@everyone <!channel>")
     watch(fleet, Notifier(fleet.shared, recipients_of([hook.url.replace("http", "json")]), tmp_path))
@@ -180,6 +185,7 @@ def test_a_running_aggregator_notifies(hook: Hook, tmp_path: Path, monkeypatch: 
     assert SECRET not in repr(config)
 
 
+@pytest.mark.scenario
 def test_the_command_tries_every_recipient_and_follows_no_redirect(hook: Hook) -> None:
     hook.failing = {"b": 307, "c": 500}
     urls = f"{hook.url}/b {hook.url.replace('http', 'json')}/c {hook.url}/a"
@@ -190,6 +196,7 @@ def test_the_command_tries_every_recipient_and_follows_no_redirect(hook: Hook) -
     assert SECRET not in result.output
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     "setting",
     [

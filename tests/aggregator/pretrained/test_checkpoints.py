@@ -45,6 +45,7 @@ def test_a_resnet_with_few_classes_gives_the_whole_ladder(name, tmp_path) -> Non
     assert job.network.classes == 1000
 
 
+@pytest.mark.scenario
 def test_a_mobilenet_of_torchvision_is_found_in_a_training_checkpoint(tmp_path) -> None:
     network = torchvision_mobilenet()
     torch.save({"epoch": 3, "model": network.state_dict(prefix="module.")}, tmp_path / "last.pt")

@@ -57,6 +57,7 @@ def loaded(folder, arrays, **settings):
     return load(folder).weights
 
 
+@pytest.mark.smoke
 def test_it_computes_what_the_original_does(tmp_path, arrays, picture, monkeypatch) -> None:
     monkeypatch.setattr(frontier_peers, "_arrays", lambda _: arrays)
     monkeypatch.setattr(frontier_peers, "DEFAULT_CONFIG", SETTINGS)
@@ -70,6 +71,7 @@ def test_it_computes_what_the_original_does(tmp_path, arrays, picture, monkeypat
     np.testing.assert_allclose(found["blocks.5.0.conv_dw"].mean(axis=(2, 3), keepdims=True), means, atol=1e-3)
 
 
+@pytest.mark.scenario
 def test_a_coarse_step_still_clips_at_six(tmp_path, arrays, picture) -> None:
     weights = loaded(tmp_path, arrays)
     network = weights.architecture
@@ -80,6 +82,7 @@ def test_a_coarse_step_still_clips_at_six(tmp_path, arrays, picture) -> None:
     assert check(to_onnx(network, W8A8, tensors), network, W8A8, tensors, picture).bit_equal
 
 
+@pytest.mark.scenario
 def test_a_copy_of_its_folder_gets_the_usual_input_size(tmp_path, arrays) -> None:
     found = loaded(tmp_path, arrays, input_size=(3, 224, 224)).architecture
     assert found.spec == PRETRAINED["mobilenetv2"].imported.replace("width=1", "width=0.25")

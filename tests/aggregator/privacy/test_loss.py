@@ -29,6 +29,7 @@ def divergence(p, q, order):
     return float(np.log((p**order * q ** (1 - order)).sum()))
 
 
+@pytest.mark.scenario
 @settings(max_examples=150)
 @given(st.lists(LEANINGS, min_size=0, max_size=12), LEANINGS)
 def test_no_distribution_of_counts_exceeds_the_bound(others, own):
@@ -87,6 +88,7 @@ def test_zero_rounds_spend_nothing():
     assert epsilon(NOTHING, DELTA) == 0
 
 
+@pytest.mark.scenario
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_agrees_with_dp_accounting():
     """Gaussian noise has a known epsilon: our conversion gives nearly the same, and votes need a little more noise."""

@@ -108,6 +108,7 @@ def plain_model(open_fleet, *answering: str, **changes) -> dict[str, bytes]:
     return model_bytes(fleet)
 
 
+@pytest.mark.smoke
 def test_masked_votes_make_the_same_model_in_every_bit(open_fleet, draws):
     fleet, helpers = until_unmasking(open_fleet)
     assert fleet.state() == "unmasking"
@@ -122,6 +123,7 @@ def test_masked_votes_make_the_same_model_in_every_bit(open_fleet, draws):
     assert model_bytes(fleet) == plain_model(open_fleet, *NAMES)
 
 
+@pytest.mark.scenario
 def test_dropouts_do_not_affect_the_round(open_fleet, draws):
     fleet, helpers = until_unmasking(open_fleet, "a", "c", "d")
     assert fleet.state() == "collecting"
@@ -133,6 +135,7 @@ def test_dropouts_do_not_affect_the_round(open_fleet, draws):
     assert model_bytes(fleet) == plain_model(open_fleet, "a", "c", "d")
 
 
+@pytest.mark.scenario
 def test_an_offline_helper_is_awaited_across_restarts(open_fleet, draws):
     fleet, (hall, library) = until_unmasking(open_fleet)
     library.say_state(Status.OFFLINE)
@@ -166,6 +169,7 @@ def decline(helper: ScriptedDevice, request: MaskRequest, why: str, *devices: st
     helper.send(TOPICS.response(helper.name, request.task), message)
 
 
+@pytest.mark.scenario
 def test_a_device_that_a_helper_does_not_know_is_left_out(open_fleet, draws):
     fleet, helpers = until_unmasking(open_fleet)
     first = [request_of(helper) for helper in helpers]
@@ -183,6 +187,7 @@ def test_a_device_that_a_helper_does_not_know_is_left_out(open_fleet, draws):
     assert fleet.version() == 1
 
 
+@pytest.mark.scenario
 def test_a_round_whose_helper_rejects_it_is_aborted_and_says_why(open_fleet):
     fleet, (hall, _) = until_unmasking(open_fleet)
     decline(hall, request_of(hall), "the masks of round 1 were added up for other devices before")
@@ -194,6 +199,7 @@ def test_a_round_whose_helper_rejects_it_is_aborted_and_says_why(open_fleet):
     )
 
 
+@pytest.mark.scenario
 def test_no_sum_is_made_if_a_helper_knows_too_few_devices(open_fleet):
     fleet, (hall, _) = until_unmasking(open_fleet)
     decline(hall, request_of(hall), "not on this helper's roster: a, b", "a", "b")
@@ -201,6 +207,7 @@ def test_no_sum_is_made_if_a_helper_knows_too_few_devices(open_fleet):
     assert fleet.state() == "aborted"
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("spoil", "refusal"),
     [
@@ -219,6 +226,7 @@ def test_a_helpers_manifest_is_checked(open_fleet, spoil, refusal):
     assert fleet.version() == 0
 
 
+@pytest.mark.scenario
 def test_an_invalid_sum_produces_no_model(open_fleet):
     """A sum of the wrong length is rejected. With wrong values, the counts exceed the number of devices."""
     fleet, (hall, library) = until_unmasking(open_fleet)
@@ -239,6 +247,7 @@ def test_an_invalid_sum_produces_no_model(open_fleet):
     assert fleet.state() == "aborted"
 
 
+@pytest.mark.scenario
 def test_an_update_without_masks_or_with_other_lanes_is_rejected(open_fleet):
     fleet = open_fleet(MASKED)
     with_helpers(fleet, *HELPERS)
@@ -254,6 +263,7 @@ def test_an_update_without_masks_or_with_other_lanes_is_rejected(open_fleet):
     assert b.receipt().refusal == "malformed"
 
 
+@pytest.mark.scenario
 def test_no_round_opens_without_its_helpers(open_fleet):
     fleet = open_fleet(MASKED)
     with_helpers(fleet, "hall", least=5)
@@ -267,6 +277,7 @@ def test_no_round_opens_without_its_helpers(open_fleet):
     )
 
 
+@pytest.mark.scenario
 def test_a_device_takes_no_offer_without_the_helpers_that_it_trusts(open_fleet):
     fleet = open_fleet(MASKED)
     with_helpers(fleet, *HELPERS)
@@ -282,6 +293,7 @@ def test_a_device_takes_no_offer_without_the_helpers_that_it_trusts(open_fleet):
     assert "not signed by" in objection_to_helpers(replace(offer, helpers=(other,)), "test", [])
 
 
+@pytest.mark.scenario
 def test_a_device_that_started_from_another_model_is_detected(open_fleet):
     """Otherwise an aggregator could single out a device by giving the others a model that they learn nothing from."""
     fleet = open_fleet(MASKED)
@@ -301,6 +313,7 @@ def test_a_device_that_started_from_another_model_is_detected(open_fleet):
     assert refused.value.devices == ("d",)
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("states", [STATES[2::2], STATES[3::2]], ids="+".join)
 def test_a_restart_in_any_state_makes_the_same_model(open_fleet, draws, states):
     """Restarts skip every other state, so that stale memory from one state can still affect the next."""
@@ -345,6 +358,7 @@ def test_settings_that_conflict_with_helpers_are_rejected(changes, why):
     assert replace(MASKED, **one_model).helpers == HELPERS
 
 
+@pytest.mark.scenario
 def test_a_device_has_one_masked_update_in_a_round(open_fleet):
     """A second update with other masks is rejected, and so is one for a finished round."""
     fleet = open_fleet(MASKED)

@@ -60,6 +60,7 @@ def plain_layer(open_fleet: Opener, devices: dict[str, dict[str, range]]) -> dic
     return layer(fleet)
 
 
+@pytest.mark.smoke
 def test_the_classifier_equals_the_unmasked_one_and_no_sums_are_kept(fleet: Fleet, open_fleet: Opener) -> None:
     round_of(fleet)
     sent = [update.digest for update in fleet.rows(Update)]
@@ -80,6 +81,7 @@ def test_the_classifier_equals_the_unmasked_one_and_no_sums_are_kept(fleet: Flee
     assert fleet.states(2) == [], "there is nothing new to learn"
 
 
+@pytest.mark.scenario
 def test_a_masked_fleet_moves_to_another_network(fleet: Fleet) -> None:
     for device in map(fleet.devices.get, PICTURES):
         device.say_birth(codecs=(*device.birth["codecs"], rungs.CAPABILITY))
@@ -93,6 +95,7 @@ def test_a_masked_fleet_moves_to_another_network(fleet: Fleet) -> None:
     assert fleet.devices["a"].take(ModelOffer)[-1].architecture == other
 
 
+@pytest.mark.scenario
 def test_a_restart_in_any_state_makes_the_same_layer(fleet: Fleet, open_fleet: Opener) -> None:
     fleet.run()
     for name in PICTURES:
@@ -108,6 +111,7 @@ def test_a_restart_in_any_state_makes_the_same_layer(fleet: Fleet, open_fleet: O
     assert layer(fleet) == plain_layer(open_fleet, PICTURES)
 
 
+@pytest.mark.scenario
 def test_new_pictures_on_one_device_make_all_devices_send_again(fleet: Fleet, open_fleet: Opener) -> None:
     masked_round(fleet)
     has(fleet.devices["b"], bee=range(7, 20), fox=range(9))
@@ -119,6 +123,7 @@ def test_new_pictures_on_one_device_make_all_devices_send_again(fleet: Fleet, op
     assert layer(fleet) == plain_layer(open_fleet, changed | {"e": {"elk": range(9)}})
 
 
+@pytest.mark.scenario
 def test_the_next_version_is_made_without_a_forgotten_device(fleet: Fleet, open_fleet: Opener) -> None:
     masked_round(fleet)
     assert fleet_commands.forget(fleet.shared, "b").pictures == 13
@@ -130,6 +135,7 @@ def test_the_next_version_is_made_without_a_forgotten_device(fleet: Fleet, open_
     assert fleet.version() == 2
 
 
+@pytest.mark.scenario
 def test_a_device_removed_during_summing_stays_for_one_more_version(fleet: Fleet) -> None:
     round_of(fleet)
     fleet_commands.forget(fleet.shared, "d")
@@ -141,6 +147,7 @@ def test_a_device_removed_during_summing_stays_for_one_more_version(fleet: Fleet
     assert fleet.version() == 2
 
 
+@pytest.mark.scenario
 def test_a_device_that_leaves_blocks_nobody_and_counts_again_later(fleet: Fleet, open_fleet: Opener) -> None:
     fleet.run()
     for name in "abc":
@@ -162,6 +169,7 @@ def test_a_device_that_leaves_blocks_nobody_and_counts_again_later(fleet: Fleet,
     assert layer(fleet) == plain_layer(open_fleet, PICTURES)
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("returns", [True, False])
 def test_the_lost_class_of_an_absent_device_is_reported_until_it_returns_or_is_forgotten(fleet, returns):
     def reported():
@@ -182,6 +190,7 @@ def test_the_lost_class_of_an_absent_device_is_reported_until_it_returns_or_is_f
     assert reported() == []
 
 
+@pytest.mark.scenario
 def test_too_few_devices_make_no_version(fleet: Fleet) -> None:
     fleet.run()
     for name in "ab":
@@ -198,6 +207,7 @@ def test_too_few_devices_make_no_version(fleet: Fleet) -> None:
     assert fleet.version() == 2
 
 
+@pytest.mark.scenario
 def test_no_round_begins_while_most_devices_are_away(fleet: Fleet) -> None:
     for name in ("e", "f", "g", "h"):
         joined(fleet, name, elk=range(9))
@@ -213,6 +223,7 @@ def test_no_round_begins_while_most_devices_are_away(fleet: Fleet) -> None:
     assert right(fleet, fox=range(99, 140)) > 0.9
 
 
+@pytest.mark.scenario
 def test_a_round_without_new_pictures_makes_no_version(fleet: Fleet) -> None:
     """This happens if the only device with new pictures cannot answer."""
     masked_round(fleet)
@@ -227,6 +238,7 @@ def test_a_round_without_new_pictures_makes_no_version(fleet: Fleet) -> None:
     assert fleet.version() == 1
 
 
+@pytest.mark.scenario
 def test_masks_can_be_turned_on_and_off(fleet: Fleet) -> None:
     """Masked and unmasked sums are tracked separately."""
     masked_round(fleet)
@@ -243,6 +255,7 @@ def test_masks_can_be_turned_on_and_off(fleet: Fleet) -> None:
     assert not {feature_sums.MAGIC, masked_sums.MAGIC} & set(files)
 
 
+@pytest.mark.scenario
 def test_an_offer_from_before_masks_were_turned_on_is_not_repeated(open_fleet: Opener) -> None:
     fleet = ready(open_fleet(replace(MASKED, helpers=(), min_devices=1)))
     quick, slow = joined(fleet, "a", ant=range(20), bee=range(20)), joined(fleet, "b", cat=range(20))
@@ -267,6 +280,7 @@ def test_sums_without_masks_are_rejected(fleet: Fleet) -> None:
     assert "expected 42464d53" in refused(device, "malformed").reason
 
 
+@pytest.mark.scenario
 def test_wrong_numbers_make_no_version(fleet: Fleet) -> None:
     round_of(fleet)
     hall, library = helpers_of(fleet)

@@ -59,6 +59,7 @@ def account(fleet):
         return accountant.account(session, fleet.context.job)
 
 
+@pytest.mark.scenario
 def test_the_model_moves_by_the_counts(open_fleet):
     fleet = open_fleet(PRIVATE)
     devices = fleet.connected(*NAMES)
@@ -75,6 +76,7 @@ def test_the_model_moves_by_the_counts(open_fleet):
         assert (update.samples, update.loss, update.accuracy, update.norm) == (1, 0, 0, 0)
 
 
+@pytest.mark.scenario
 def test_the_budget_ends_the_rounds_and_the_amount_spent_is_never_forgotten(open_fleet):
     fleet = open_fleet(PRIVATE)
     devices = fleet.connected(*NAMES)
@@ -95,6 +97,7 @@ def test_the_budget_ends_the_rounds_and_the_amount_spent_is_never_forgotten(open
     assert "of 20 is spent after 2 private rounds" in pause.because
 
 
+@pytest.mark.scenario
 def test_a_restored_fleet_waits_until_the_missing_rounds_are_counted(open_fleet, tmp_path):
     fleet = open_fleet(PRIVATE)
     play(fleet, fleet.connected(*NAMES))

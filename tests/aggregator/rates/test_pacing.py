@@ -33,6 +33,7 @@ def _play(fleet: Fleet) -> list[str]:
     return told
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("rates", ["feddq:0.01", "adaquantfl:2", "dadaquant:1", f"fedaq:{JOULES}", f"best:{JOULES}+rc"])
 def test_every_policy_trains_a_fleet(open_fleet: Opener, rates: str):
     fleet = open_fleet(_paced(rates))
@@ -51,6 +52,7 @@ def test_every_policy_trains_a_fleet(open_fleet: Opener, rates: str):
     assert all(coding["reason"] and from_plain(coding["updates"]) for coding in kept)
 
 
+@pytest.mark.scenario
 def test_fedaq_keeps_its_budget_over_all_rounds(open_fleet: Opener):
     fleet = open_fleet(_paced(f"fedaq:{JOULES}"))
     fleet.connected("a", "b")

@@ -97,6 +97,7 @@ def test_fedaq_takes_bits_from_updates_and_gives_them_to_weights():
     assert downs[0] < downs[-1]
 
 
+@pytest.mark.scenario
 @given(st.floats(0.1, 0.6), st.integers(1, 12), st.lists(st.floats(0.3, 1.0), min_size=12, max_size=12))
 @settings(deadline=None, max_examples=40)
 def test_fedaq_never_spends_more_than_its_budget(round_j: float, rounds: int, nearer: list[float]):

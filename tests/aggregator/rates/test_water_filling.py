@@ -68,6 +68,7 @@ def test_moving_bits_between_two_terms_does_not_lower_the_error(terms: list[Term
     assert change >= -1e-9 * (terms[giver].weight + terms[taker].weight)
 
 
+@pytest.mark.scenario
 @given(TERMS, SHARES)
 @settings(max_examples=60, deadline=None)
 def test_whole_bits_come_within_a_hundredth_of_every_combination(terms: list[Term], share: float):

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 from support.fleets.fleet import Opener
 from support.fleets.solved_fleet import SOLVED, joined, ready
 
@@ -10,6 +11,7 @@ from aggregator.rounds.kinds.solve import WAIT_S
 from protocol.wire.messages import ModelOffer
 
 
+@pytest.mark.smoke
 def test_a_fleet_says_what_it_is_waiting_for(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(SOLVED, training_share=0.0))
 

@@ -20,6 +20,7 @@ def restart_with(fleet: Fleet, **changes: Any) -> None:
     fleet.restart()
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(("before", "after"), [(1, 0), (0, 1)])
 def test_updates_are_judged_by_their_offer(open_fleet: Opener, before: int, after: int) -> None:
     fleet, _ = collecting(open_fleet, "a", rounds=0, calibrate_every=before)

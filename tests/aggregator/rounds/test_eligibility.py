@@ -61,6 +61,7 @@ def play(fleet: Fleet, rounds: int) -> None:
 # --- energy ---
 
 
+@pytest.mark.smoke
 def test_a_budget_for_inference_keeps_no_device_out_of_rounds(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=6))
     fleet.connected("a", "b")
@@ -71,6 +72,7 @@ def test_a_budget_for_inference_keeps_no_device_out_of_rounds(open_fleet: Opener
     assert excluded(fleet) == {}
 
 
+@pytest.mark.scenario
 def test_a_device_over_its_training_budget_is_selected_again_when_a_round_fits(open_fleet: Opener) -> None:
     """BF-103."""
     fleet = open_fleet(replace(JOB, rounds=9))
@@ -89,6 +91,7 @@ def test_a_device_over_its_training_budget_is_selected_again_when_a_round_fits(o
     assert excluded(fleet) == {}
 
 
+@pytest.mark.scenario
 def test_the_remedy_is_a_command_that_helps(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=9))
     fleet.connected("a", "b")
@@ -187,6 +190,7 @@ def printed(table: Any) -> str:
     return capture.get()
 
 
+@pytest.mark.scenario
 def test_status_explain_log_and_list_say_the_same(open_fleet: Opener, caplog: pytest.LogCaptureFixture) -> None:
     fleet = open_fleet(replace(JOB, rounds=9))
     fleet.connected("a", "b")
@@ -219,6 +223,7 @@ def test_the_duration_is_given_in_words() -> None:
     assert not_asked(exclusion | {"since": 0.0, "until": 0.0}, 2000.0) == "it rests."
 
 
+@pytest.mark.scenario
 def test_a_training_device_is_not_over_budget_for_its_current_round(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=9))
     fleet.connected("a", "b")

@@ -27,6 +27,7 @@ def rated(open_fleet: Opener, gate_points: float) -> Fleet:
     return fleet
 
 
+@pytest.mark.smoke
 def test_a_round_that_loses_too_much_accuracy_is_rolled_back_with_the_reason(open_fleet: Opener) -> None:
     fleet = rated(open_fleet, gate_points=5.0)
     fleet.complete()
@@ -88,6 +89,7 @@ def voting(open_fleet: Opener, honest: float, liars: float) -> Fleet:
     return fleet
 
 
+@pytest.mark.scenario
 def test_a_version_on_which_most_devices_do_worse_is_rolled_back(open_fleet: Opener) -> None:
     fleet = voting(open_fleet, honest=0.7, liars=1.0)
     models = {model.version: model.digest for model in fleet.rows(Model)}
@@ -98,11 +100,13 @@ def test_a_version_on_which_most_devices_do_worse_is_rolled_back(open_fleet: Ope
     assert fleet.rows(Round)[3].base_version == 3, "and it goes on from there"
 
 
+@pytest.mark.scenario
 def test_a_minority_causes_no_rollback(open_fleet: Opener) -> None:
     fleet = voting(open_fleet, honest=0.79, liars=0.0)
     assert fleet.version() == 2
 
 
+@pytest.mark.scenario
 def test_devices_vote_across_a_calibration(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=0, gate="devices", gate_points=5.0, calibrate_every=1))
     devices = fleet.connected(*"abc")

@@ -106,6 +106,7 @@ def test_a_policy_that_fails_pauses_the_job_and_says_why(open_fleet) -> None:
         )
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("kind", Kind)
 def test_a_stored_fleet_opens_without_its_plugin_and_goes_on_without_the_setting(open_fleet, kind) -> None:
     with registered(kind, "mine", METHODS[kind]()):
@@ -156,6 +157,7 @@ def test_a_package_that_cannot_be_used_stops_only_the_fleets_that_name_it(
             open_fleet(job_with(Kind.CODEC))
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("key", [*SETTINGS.values(), "downlink"])
 @pytest.mark.parametrize("value", ["mine.py:Ternary", "mine:Ternary", "delta:plugin:mine"])
 def test_no_setting_of_a_fleet_names_code(tmp_path, key, value) -> None:

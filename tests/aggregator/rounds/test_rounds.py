@@ -294,6 +294,7 @@ def test_an_export_that_differs_from_its_reference_aborts_the_round(
     assert (fleet.version(), fleet.rows(Export)) == (0, [])
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     "recipe", ["eden:1", "stosign", "ef+stc:0.05+rc", "fedzip:z=0.2,k=3", "uniform:4+huffman", "step:0.002+rc"]
 )

@@ -66,6 +66,7 @@ def test_an_update_that_is_too_old_is_rejected(open_fleet: Opener) -> None:
     assert slow.receipt().refusal == "late"
 
 
+@pytest.mark.smoke
 def test_a_restart_merges_the_same_updates_to_the_same_bits(open_fleet: Opener) -> None:
     def play(*, restarts: bool) -> bytes:
         fleet, slow, offer = straggling(open_fleet, LATE)
@@ -86,6 +87,7 @@ def test_a_restart_merges_the_same_updates_to_the_same_bits(open_fleet: Opener) 
 # --- asynchronous ---
 
 
+@pytest.mark.scenario
 def test_a_round_ends_with_the_first_update_and_selects_only_free_devices(open_fleet: Opener) -> None:
     fleet = open_fleet(ASYNC)
     quick, slow = fleet.connected("quick", "slow")
@@ -103,6 +105,7 @@ def test_a_round_ends_with_the_first_update_and_selects_only_free_devices(open_f
     assert slow.take(Offer)[-1].round == 4
 
 
+@pytest.mark.scenario
 def test_a_device_that_is_silent_too_long_gets_a_new_offer(open_fleet: Opener) -> None:
     fleet = open_fleet(ASYNC)
     quick, slow = fleet.connected("quick", "slow")

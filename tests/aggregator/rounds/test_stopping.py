@@ -61,6 +61,7 @@ def has_failed(ladder: Ladder) -> bool:
     return any(row.ending == Ending.FAILED for row in ladder.fleet.rows(Round))
 
 
+@pytest.mark.smoke
 @open_or_paused
 def test_a_lower_budget_cancels_only_the_task_of_an_older_agent(open_fleet: Opener, is_paused: bool) -> None:
     ladder = Ladder.of(open_fleet, RIGHT, "a")
@@ -77,6 +78,7 @@ def test_a_lower_budget_cancels_only_the_task_of_an_older_agent(open_fleet: Open
     assert not ladder.trainings()
 
 
+@pytest.mark.scenario
 @open_or_paused
 def test_training_stops_when_nobody_needs_its_rung(open_fleet: Opener, is_paused: bool) -> None:
     ladder = Ladder.of(open_fleet, RIGHT | {"W8A8": (100,), "W4A4": (96,)}, "a")
@@ -92,6 +94,7 @@ def test_training_stops_when_nobody_needs_its_rung(open_fleet: Opener, is_paused
     assert not ladder.trainings()
 
 
+@pytest.mark.scenario
 @open_or_paused
 @pytest.mark.parametrize("has_update", [False, True])
 def test_an_abort_holds_training_but_not_labels(open_fleet: Opener, is_paused: bool, has_update: bool) -> None:
@@ -116,6 +119,7 @@ def test_an_abort_holds_training_but_not_labels(open_fleet: Opener, is_paused: b
     assert is_merged(ladder, offers["b"]) == has_update
 
 
+@pytest.mark.scenario
 def test_declines_for_energy_are_no_failures_and_a_new_budget_ends_the_pause(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, RIGHT, "")
     device = ladder.join_on_budget("a", 1e5)
@@ -127,6 +131,7 @@ def test_declines_for_energy_are_no_failures_and_a_new_budget_ends_the_pause(ope
     assert not has_failed(ladder)
 
 
+@pytest.mark.scenario
 def test_the_next_round_is_estimated_from_what_the_last_one_cost(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, RIGHT, "a")
     fleet_commands.set_training_budget(ladder.fleet.shared, "a", 1500.0)
@@ -135,6 +140,7 @@ def test_the_next_round_is_estimated_from_what_the_last_one_cost(open_fleet: Ope
     assert "about 938 J, and it has 600 J left" in ladder.says()
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("birth", "trains"),
     [
@@ -156,6 +162,7 @@ def test_who_trains_beside_a_device_on_mains(open_fleet: Opener, birth: dict, tr
         assert set(training(ladder)) == {"a"}
 
 
+@pytest.mark.scenario
 def test_the_fleets_limit_reserves_the_planned_answers(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (90,)}, "", fleet_j_per_day=130.0)
     ladder.join("a", precisions=("W8A8",))
@@ -164,6 +171,7 @@ def test_the_fleets_limit_reserves_the_planned_answers(open_fleet: Opener) -> No
     assert 0 < ladder.waits(Why.FLEET_LIMIT).left_j <= 30
 
 
+@pytest.mark.scenario
 def test_training_stops_at_the_fleets_limit_and_goes_on_the_next_day(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (90,)}, "", fleet_j_per_day=1000.0)
     ladder.join("a", precisions=("W8A8",))

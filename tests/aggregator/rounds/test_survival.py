@@ -23,6 +23,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> bytes:
     return model
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("state", STRAIGHT)
 def test_a_restart_at_any_state_finishes_with_the_same_bits(open_fleet: Opener, undisturbed: bytes, state: str) -> None:
     fleet = open_fleet(replace(JOB, quorum=1.0))
@@ -44,6 +45,7 @@ def test_a_restart_at_any_state_finishes_with_the_same_bits(open_fleet: Opener, 
     assert fleet.model().to_bytes() == undisturbed
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("state", ["none", *STRAIGHT[:-1]])
 def test_a_transition_is_atomic(open_fleet: Opener, undisturbed: bytes, state: str) -> None:
     """In each state, the transition's last write fails, which must leave no trace."""
@@ -76,6 +78,7 @@ def dump(fleet: Fleet) -> list[str]:
         return list(connection.iterdump())
 
 
+@pytest.mark.scenario
 def test_merging_the_journal_does_not_depend_on_who_came_first(open_fleet: Opener) -> None:
     models = []
     for names in (("a", "b", "c"), ("c", "a", "b")):

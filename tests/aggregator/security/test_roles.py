@@ -149,6 +149,7 @@ def test_commands_are_logged_with_user_and_action_and_without_secrets(client_of:
     assert "next" in first.headers["Link"]
 
 
+@pytest.mark.scenario
 def test_every_command_of_the_api_is_logged(client_of: Opener, fleet: Fleet) -> None:
     """No route can forget this: the entry joins the command's first transaction, or gets its own on failure."""
     client = client_of(fleet)

@@ -138,6 +138,7 @@ def test_a_wrong_variable_is_reported() -> None:
         settings(environment={"BITFLEET_HTTP_PORT": "eighty"})
 
 
+@pytest.mark.scenario
 @given(
     st.dictionaries(st.text(max_size=20), st.one_of(st.none(), st.text(), st.integers(), st.floats(), st.booleans()))
 )

@@ -37,6 +37,7 @@ def test_a_preset_changes_only_what_its_system_is_about(preset: str, changed: se
     assert {name for name, value in vars(usual_job({"preset": preset})).items() if value != usual[name]} == changed
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("job", "why"),
     [

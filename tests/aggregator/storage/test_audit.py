@@ -55,6 +55,7 @@ def test_filters(http: httpx.Client, fleet: Fleet) -> None:
         assert [row["action"] for row in json.loads(run_command(http, "audit", "--json", *options.split()))] == wanted
 
 
+@pytest.mark.scenario
 def test_more_than_a_page_of_entries_can_be_read(http: httpx.Client, fleet: Fleet) -> None:
     record(fleet, *[AuditedCommand(GRACE, "pause")] * 1003)
     assert len(json.loads(run_command(http, "audit", "--last", "1002", "--json"))) == 1002

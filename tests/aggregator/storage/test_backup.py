@@ -36,6 +36,7 @@ def archive(trained: Fleet, tmp_path: Path) -> Path:
     return target
 
 
+@pytest.mark.scenario
 def test_a_fleet_continues_from_its_backup(trained: Fleet, archive: Path, tmp_path: Path) -> None:
     before = trained.model().to_bytes()
     trained.complete()

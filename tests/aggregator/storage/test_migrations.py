@@ -30,6 +30,7 @@ def old(tmp_path: Path) -> Path:
     return released_database(tmp_path)
 
 
+@pytest.mark.scenario
 def test_migrations_make_the_tables_that_the_store_describes(old: Path, tmp_path: Path) -> None:
     for path in (old, tmp_path / "new.db"):
         store = Store(path)

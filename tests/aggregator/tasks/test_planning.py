@@ -108,6 +108,7 @@ def test_a_large_fleet_is_sampled_again_each_round(fleet: Fleet, monkeypatch: py
     assert all(list(names) == sorted(names) for names in drawn)
 
 
+@pytest.mark.scenario
 @given(number=st.integers(0, 1 << 31), name=st.text(max_size=20))
 def test_seeds_fit_the_wire(number: int, name: str) -> None:
     assert 0 <= planning.seed_of(JOB, number, name) < 1 << 63

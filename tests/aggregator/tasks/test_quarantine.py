@@ -50,6 +50,7 @@ def detail(fleet: Fleet, name: str) -> Any:
         return queries.device_detail(session, fleet.shared, name)
 
 
+@pytest.mark.smoke
 def test_one_strike_is_forgiven_and_two_of_three_are_not(open_fleet: Opener) -> None:
     fleet = lying(open_fleet)
     play(fleet, "a")
@@ -65,6 +66,7 @@ def test_one_strike_is_forgiven_and_two_of_three_are_not(open_fleet: Opener) -> 
     assert detail(fleet, "b").quarantine.causes == []
 
 
+@pytest.mark.scenario
 def test_nothing_is_quarantined_if_quarantine_is_off(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=0, recipe="fp32"))
     fleet.connected(*NAMES)
@@ -74,6 +76,7 @@ def test_nothing_is_quarantined_if_quarantine_is_off(open_fleet: Opener) -> None
     assert len(detail(fleet, "a").quarantine.causes) == 3  # it is still marked as seen
 
 
+@pytest.mark.scenario
 def test_rejected_updates_are_strikes_and_late_ones_are_not(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=0, recipe="fp32", norm_limit=5.0, quarantine="2/2", quorum=0.1))
     (a, b) = fleet.connected("a", "b")
@@ -89,6 +92,7 @@ def test_rejected_updates_are_strikes_and_late_ones_are_not(open_fleet: Opener) 
     assert "norm of the update is" in detail(fleet, "a").quarantine.reason
 
 
+@pytest.mark.scenario
 def test_after_expiry_a_device_is_on_probation_and_one_strike_is_enough(open_fleet: Opener) -> None:
     fleet = lying(open_fleet, quarantine_rest_s=1000.0)
     play(fleet, "a")
@@ -102,6 +106,7 @@ def test_after_expiry_a_device_is_on_probation_and_one_strike_is_enough(open_fle
     assert "a" not in invited(fleet)
 
 
+@pytest.mark.scenario
 def test_an_operator_quarantines_immediately_and_releases_without_strikes(open_fleet: Opener) -> None:
     fleet = lying(open_fleet)
     play(fleet, "a")
@@ -135,6 +140,7 @@ def test_a_quarantined_device_is_notified_and_keeps_its_model(open_fleet: Opener
     assert a.take(ModelOffer)
 
 
+@pytest.mark.scenario
 def test_pending_updates_of_a_quarantined_device_are_left_out(open_fleet: Opener) -> None:
     fleet, (a, b) = collecting(open_fleet, "a", "b", recipe="fp32")
     offer = a.offer()
@@ -151,6 +157,7 @@ def test_pending_updates_of_a_quarantined_device_are_left_out(open_fleet: Opener
     assert fleet.model().to_bytes() == alone.model().to_bytes()
 
 
+@pytest.mark.scenario
 def test_quarantine_survives_a_restart_and_a_kill_while_merging_counts_nothing_twice(open_fleet: Opener) -> None:
     fleet = lying(open_fleet)
     play(fleet, "a")

@@ -53,6 +53,7 @@ def test_the_deadline_follows_from_earlier_response_times() -> None:
     assert deadline_s(rows("a"), known, 0.1, 3600.0) == selection.SHORTEST_S
 
 
+@pytest.mark.scenario
 def test_a_round_ends_when_it_has_enough_updates(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=3, per_round=1))
     fleet.connected("a", "b", "c")

@@ -67,6 +67,7 @@ def totals(fleet: Fleet) -> dict[object, float]:
         return {**energy, **sizes, **update_counts(session), **last_updates(session, ["a", "b"])}
 
 
+@pytest.mark.smoke
 def test_the_database_stops_growing_and_still_knows_who_trained(open_fleet: Opener) -> None:
     ladder = rested(open_fleet, {"W8A8": (90, 94)}, keep=1)
     live(ladder, range(1, 4))
@@ -80,6 +81,7 @@ def test_the_database_stops_growing_and_still_knows_who_trained(open_fleet: Open
     assert fleet_commands.forget(ladder.fleet.shared, "b").rungs == ("W8A8",)
 
 
+@pytest.mark.scenario
 def test_a_training_that_did_not_help_displaces_no_model_and_is_not_repeated(open_fleet: Opener) -> None:
     ladder = rested(open_fleet, {"W8A8": (90, 80)}, keep=3)
     fleet = ladder.fleet
@@ -92,6 +94,7 @@ def test_a_training_that_did_not_help_displaces_no_model_and_is_not_repeated(ope
     assert ladder.waits(Why.UP_TO_DATE)
 
 
+@pytest.mark.scenario
 def test_totals_stay_the_same_and_unanswered_tasks_end(open_fleet: Opener, monkeypatch: pytest.MonkeyPatch) -> None:
     ladder = rested(open_fleet, {"W8A8": (100, 100)}, keep=0)
     fleet = ladder.fleet

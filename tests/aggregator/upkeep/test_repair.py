@@ -76,6 +76,7 @@ def test_a_fleet_replaces_a_damaged_file_and_goes_on_learning(fleet, file, how):
     assert not problems(fleet).keys() & {Kind.DAMAGED, Kind.FAILING}
 
 
+@pytest.mark.smoke
 def test_sums_that_a_round_finds_damaged_are_requested_again_twice(fleet):
     for count in (5, 10):
         damage(fleet, FILES["sums"](fleet))
@@ -88,6 +89,7 @@ def test_sums_that_a_round_finds_damaged_are_requested_again_twice(fleet):
         assert fleet.rows(Model)[-1].pictures == 60 + count
 
 
+@pytest.mark.scenario
 def test_damaged_sums_are_critical_while_their_device_is_away(fleet):
     device = fleet.devices.pop("a")
     device.say_state(Status.OFFLINE)
@@ -102,6 +104,7 @@ def test_damaged_sums_are_critical_while_their_device_is_away(fleet):
     assert list(layer(fleet)) == ["ant", "bee", "cat"]
 
 
+@pytest.mark.scenario
 def test_a_file_that_cannot_be_rebuilt_is_critical_until_it_is_copied_back(open_fleet):
     fleet = open_fleet(replace(JOB, rounds=1))
     fleet.connected("a")
@@ -117,6 +120,7 @@ def test_a_file_that_cannot_be_rebuilt_is_critical_until_it_is_copied_back(open_
     assert Kind.DAMAGED not in problems(fleet)
 
 
+@pytest.mark.scenario
 def test_damaged_weights_are_replaced_by_those_of_an_earlier_round(open_fleet):
     fleet = open_fleet(replace(JOB, rounds=2))
     fleet.connected("a")
@@ -147,6 +151,7 @@ def test_a_fleet_with_a_trained_ladder_recovers_from_the_loss_of_any_file(open_f
             assert all(fleet.shared.blobs.get(offers[-1].digest.hex()) for offers in ladder.models.values())
 
 
+@pytest.mark.scenario
 def test_rounds_that_keep_failing_are_critical(fleet):
     device = fleet.devices["b"]
     has(device, cat=range(21))
@@ -163,6 +168,7 @@ def test_rounds_that_keep_failing_are_critical(fleet):
     assert Kind.FAILING not in problems(fleet)
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("how", DAMAGES)
 def test_backup_and_restore_name_a_damaged_file(fleet, tmp_path, how):
     def typed(*arguments):
@@ -179,6 +185,7 @@ def test_backup_and_restore_name_a_damaged_file(fleet, tmp_path, how):
     assert digest in typed("restore-backup", archive, "--state", tmp_path / "restored").output
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("how", DAMAGES)
 def test_a_lost_key_is_not_replaced_but_named(fleet, tmp_path, how):
     secret_files.server_key(fleet.folder)

@@ -24,6 +24,7 @@ def versions_there(fleet: Fleet) -> list[int]:
     return [model.version for model in fleet.rows(Model) if model.digest in fleet.shared.blobs]
 
 
+@pytest.mark.smoke
 def test_recent_models_are_kept_and_temporary_files_of_rounds_are_removed(open_fleet: Opener) -> None:
     fleet = learned(open_fleet, 1, Keep(rounds=3))
     (runs,) = (row.digest for row in fleet.rows(Export))
@@ -40,12 +41,14 @@ def test_recent_models_are_kept_and_temporary_files_of_rounds_are_removed(open_f
     assert fleet_commands.go_back(fleet.context, 2) == 6
 
 
+@pytest.mark.scenario
 def test_the_version_that_devices_should_run_stays_however_old(open_fleet: Opener) -> None:
     fleet = learned(open_fleet, 5, Keep(rounds=1), export_every=9)
     assert versions_there(fleet) == [1, 4, 5]
     assert all(row.digest in fleet.shared.blobs for row in fleet.rows(Export))
 
 
+@pytest.mark.scenario
 def test_history_is_limited_in_bytes_and_nothing_is_removed_during_a_read(open_fleet: Opener) -> None:
     fleet = learned(open_fleet, 3, Keep(rounds=0))
     assert versions_there(fleet) == [0, 1, 2, 3]
@@ -68,6 +71,7 @@ def grow(fleet: Fleet, version: int) -> None:
     fleet.shared.blobs.path(model.digest).write_bytes(bytes(1_100_000))
 
 
+@pytest.mark.scenario
 def test_no_file_that_a_round_needs_is_removed_in_any_state(open_fleet: Opener) -> None:
     fleet = learned(open_fleet, 1, Keep(rounds=1), optimizer="fedavgm:0.9", max_staleness=2)
     fleet_commands.prune(fleet.shared)

@@ -249,6 +249,7 @@ def test_every_refusal_code_fits_its_column(fleet: Fleet) -> None:
     assert all(len(code.value) <= 32 for code in Refusal)
 
 
+@pytest.mark.scenario
 @settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.binary(max_size=200), leaf=st.sampled_from(["state", "birth", "tele", "rsp/x", "up", "c"]))
 def test_any_bytes_on_any_topic_are_rejected_and_change_nothing(fleet: Fleet, data: bytes, leaf: str) -> None:

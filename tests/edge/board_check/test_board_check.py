@@ -82,6 +82,7 @@ def test_a_synthetic_model_has_the_exporters_graph(rung: str) -> None:
     assert shape_of(synthetic) == shape_of(exported)
 
 
+@pytest.mark.scenario
 def test_one_wrong_activation_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     model = synthetic_model("W4A4@96", NARROW)
     model.expected["layout"][0, 0, 0] ^= np.uint8(1)

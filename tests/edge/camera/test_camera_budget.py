@@ -94,6 +94,7 @@ def test_a_failure_uses_up_the_turn(tmp_path: Path) -> None:
         assert not view.step(0.0)
 
 
+@pytest.mark.scenario
 def test_only_the_newest_picture_of_a_folder_waits_for_its_turn(tmp_path: Path) -> None:
     (share := tmp_path / "share").mkdir()
     picture("red").save(share / "0.png")
@@ -199,6 +200,7 @@ def test_the_demand_is_that_of_full_speed(tmp_path: Path, colours: list[str], pe
     assert demand.per_day == pytest.approx(per_day, rel=0.15)
 
 
+@pytest.mark.scenario
 def test_a_new_backbone_waits_for_energy_but_a_new_label_does_not(tmp_path: Path) -> None:
     learner = taught(tmp_path)
     install(tmp_path, "blue", "red", "green", "grey")

@@ -35,6 +35,7 @@ def play(budget_j: float, look_j: float, waiting_j: float) -> tuple[Pace, list[i
     return pace, looks
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(("look_j", "waiting_j"), [(0.3, 0), (0.3, 1500), (5, 500), (30, 500)])
 def test_it_spends_its_budget_at_an_even_rate(look_j: float, waiting_j: float) -> None:
     pace, looks = play(2000, look_j, waiting_j)
@@ -44,6 +45,7 @@ def test_it_spends_its_budget_at_an_even_rate(look_j: float, waiting_j: float) -
     assert pauses_s == pytest.approx([DAY_S * look_j / (2000 - waiting_j)] * 3, rel=0.1)
 
 
+@pytest.mark.scenario
 def test_an_ample_budget_changes_nothing() -> None:
     pace, looks = play(30_000, 0.3, 500)
     assert (len(looks), notes(pace, 1), pace.page_pause_s) == (SECONDS, [], 1)

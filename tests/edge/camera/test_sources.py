@@ -56,6 +56,7 @@ def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     be_impatient(monkeypatch)
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(("kind", "message"), [("snapshot", "timed out"), ("stream", "127.0.0.1")])
 def test_a_frozen_network_camera_is_reported_and_comes_back(kind: str, message: str) -> None:
     with NetworkCamera(picture("red")) as camera, reading(getattr(camera, kind)) as running:

@@ -55,6 +55,7 @@ def remuxed(packets: list[bytes], kind: str) -> bytes:
     return film.getvalue()
 
 
+@pytest.mark.smoke
 @CODECS
 @pytest.mark.parametrize("options", ["bframes=0", "bframes=2"])
 def test_only_key_frames_are_decoded_until_something_changes(codec: str, options: str) -> None:
@@ -66,6 +67,7 @@ def test_only_key_frames_are_decoded_until_something_changes(codec: str, options
     assert found[110].tobytes() == everything[110].tobytes()
 
 
+@pytest.mark.scenario
 @CODECS
 def test_the_decoder_catches_up_with_a_visit_between_two_key_frames(codec: str) -> None:
     film = encoded((scene(number, visit=range(73, 77)) for number in range(80)), codec, RATE, 10)
@@ -74,6 +76,7 @@ def test_the_decoder_catches_up_with_a_visit_between_two_key_frames(codec: str) 
     assert found[73].tobytes() == everything[73].tobytes()
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("key_every", "options", "missing"), [(60 * RATE, "bframes=0", 0), (10, "bframes=0:intra-refresh=1", 25)]
 )
@@ -94,6 +97,7 @@ def test_large_frames_are_reduced() -> None:
     assert (played(film)[0].size, played(film, decode_all=True)[0].size) == ((960, 540), (1920, 1080))
 
 
+@pytest.mark.scenario
 @CODECS
 @pytest.mark.parametrize("kind", ["raw", "matroska"])
 def test_cut_frames_and_those_that_build_on_them_are_skipped(codec: str, kind: str) -> None:
@@ -106,6 +110,7 @@ def test_cut_frames_and_those_that_build_on_them_are_skipped(codec: str, kind: s
         assert len(found) == 40 - (20 - at)
 
 
+@pytest.mark.scenario
 def test_lost_packets_yield_no_damaged_frame() -> None:
     film = remuxed(
         encoded((scene(number, pans=True) for number in range(100)), "h264", RATE, 10, "bframes=0:qp=15"), "mpegts"

@@ -59,6 +59,7 @@ def test_the_history_keeps_to_its_limits(tmp_path: Path, monkeypatch: pytest.Mon
     assert (seen(full), list(tmp_path.iterdir())) == ([*"bc"], [])
 
 
+@pytest.mark.scenario
 def test_only_a_new_picture_after_a_pause_is_a_new_visit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     learner, share, stopping, states = learner_in(tmp_path), tmp_path / "share", threading.Event(), []
     fill(learner.library, labelled=True, red=4, blue=4)

@@ -24,6 +24,7 @@ from protocol.wire.spending import Use
 GARDEN = park().resize((128, 96))
 
 
+@pytest.mark.scenario
 def test_light_and_noise_are_no_change_but_a_small_visitor_is() -> None:
     visitors = {name: photographs(name) for name in ("flower", "parcel", "person")}
     scenes = Scenes([GARDEN], 0, (0.02, 0.02), visitors)

@@ -37,6 +37,7 @@ NETWORKS = (
 PICTURES = RNG.integers(0, 256, (11, *SHAPE), dtype=np.uint8)
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("precision", ["W8A8", "W4A8", "W1A1", "fp32"])
 @pytest.mark.parametrize("network", NETWORKS, ids=lambda network: network.spec.partition(",")[0])
 def test_features_are_what_the_classifier_reads(network: Architecture, precision: str) -> None:

@@ -74,6 +74,7 @@ def expected(source: Path, model: Path) -> np.ndarray:
     return Extractor(model.read_bytes(), NETWORK, Precision.parse("W8A8")).stored(dataset.pictures_NCHW)
 
 
+@pytest.mark.scenario
 def test_photographs_of_every_kind_have_the_features_that_the_model_gives(
     pictures: Path, model: Path, compute: Callable[..., tuple[Features, list[float]]]
 ) -> None:
@@ -199,6 +200,7 @@ def test_a_source_without_a_usable_picture_is_rejected_with_its_reason(
         compute(source)
 
 
+@pytest.mark.scenario
 def test_files_of_former_precisions_are_removed(
     tmp_path: Path, pictures: Path, compute: Callable[..., tuple[Features, list[float]]]
 ) -> None:

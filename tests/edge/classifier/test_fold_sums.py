@@ -36,6 +36,7 @@ def test_new_pictures_alone_are_summed_and_nothing_is_written(features: Features
     assert sum(summed) == 5
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("has_flips", [False, True])
 def test_pictures_come_and_go_and_change_their_labels_and_flips(features: Features, has_flips: bool) -> None:
     rng = np.random.default_rng(1)
@@ -48,6 +49,7 @@ def test_pictures_come_and_go_and_change_their_labels_and_flips(features: Featur
         assert_exact(features.take(rng.permutation(COUNT)[rng.integers(3) :]))
 
 
+@pytest.mark.scenario
 def test_damaged_files_are_ignored(features: Features, tmp_path: Path) -> None:
     rng = np.random.default_rng(2)
     assert_exact(features)

@@ -3,6 +3,8 @@
 import threading
 from hashlib import sha256
 
+import pytest
+
 from edge.connection.downloads import Broadcasts
 from protocol.wire.chunks import MAX_BROADCAST_BYTES
 
@@ -22,6 +24,7 @@ def test_pieces_may_arrive_in_any_order_and_during_the_wait() -> None:
     assert taken == [BLOB]
 
 
+@pytest.mark.scenario
 def test_missing_pieces_time_out() -> None:
     broadcasts = Broadcasts()
     broadcasts.add_piece(DIGEST, 0, PIECES[0])

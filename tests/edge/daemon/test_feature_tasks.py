@@ -162,6 +162,7 @@ def test_a_device_sends_sums_over_its_pictures(folder: Path, aggregator: Scripte
     assert "5 pictures of class 'owls', which the fleet does not have" in (folder / "agent.log").read_text()
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("comes_back", [True, False])
 def test_sums_cover_all_existing_pictures(tmp_path: Path, folder: Path, *, comes_back: bool) -> None:
     """This holds even if some disappear during the computation, as on a network share."""
@@ -428,6 +429,7 @@ def stages_of(folder: Path, *, is_trained: bool = False, **changes: Any) -> dict
     return {each.stage: each for each in stages_in(read_result(folder / "result").tensors)}
 
 
+@pytest.mark.scenario
 def test_alone_is_cross_validation_on_the_own_pictures_if_energy_is_left(folder: Path) -> None:
     date_pictures(folder, 5)
     assert list(stages_of(folder, fleet_pictures=15)) == ["only-device"]
@@ -443,6 +445,7 @@ def test_alone_is_cross_validation_on_the_own_pictures_if_energy_is_left(folder:
     assert stages_of(folder, lacks_energy=True)["alone"].right == right, "a kept result costs nothing"
 
 
+@pytest.mark.scenario
 def test_after_fine_tuning_all_stages_have_the_same_pictures(folder: Path) -> None:
     date_pictures(folder, 2)
     assert list(stages_of(folder, is_trained=True)) == ["own-classifier", "fine-tuned"]

@@ -92,6 +92,7 @@ def test_a_picture_is_not_announced_while_it_is_being_copied(watcher: Watcher) -
     assert watcher.announced == [2]
 
 
+@pytest.mark.scenario
 def test_ten_thousand_pictures_at_once_are_announced_once(watcher: Watcher, monkeypatch) -> None:
     monkeypatch.setattr("edge.daemon.pictures.TRY_S", 0.1)
     content = watcher.picture.read_bytes()

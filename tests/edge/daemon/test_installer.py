@@ -67,6 +67,7 @@ def test_a_disturbed_cost_is_measured_again_and_never_rises(tmp_path: Path, monk
     assert installer.update._retiming == Retiming()
 
 
+@pytest.mark.smoke
 def test_a_cost_is_measured_once_for_each_precision_until_it_is_old(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -181,6 +181,7 @@ def test_a_device_that_starts_on_a_lower_rung_climbs_once_its_accelerator_has_tr
     assert (ladder.runs("a"), ladder.models["a"][-1].backend.partition(":")[0]) == ("W8A8", "openvino")
 
 
+@pytest.mark.scenario
 def test_a_trial_that_cannot_start_still_has_a_result(tmp_path: Path) -> None:
     runtime, (journal, _) = Runtime(tmp_path / MODELS_FOLDER), Journal.open(tmp_path / JOURNAL_FILE)
     runtime.install(export(), slot_of(export()))

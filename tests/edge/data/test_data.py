@@ -85,6 +85,7 @@ def test_a_decoder_exception_loses_only_one_picture(tmp_path: Path, monkeypatch:
     assert "0003.png: damaged picture: resolution" in dataset.skipped[0]
 
 
+@pytest.mark.scenario
 @given(cut=st.integers(0, 400), flips=st.lists(st.tuples(st.integers(0, 399), st.integers(1, 255)), max_size=4))
 def test_a_damaged_picture_never_raises_anything_but_data_error(
     tmp_path_factory: pytest.TempPathFactory, cut: int, flips: list[tuple[int, int]]

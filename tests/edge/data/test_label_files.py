@@ -44,6 +44,7 @@ def generated(rng: Random) -> Labels:
     }
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("shape", SHAPES)
 def test_the_result_is_the_files_labels_or_a_message_that_names_it(shape: str, tmp_path: Path) -> None:
     for seed in range(12):

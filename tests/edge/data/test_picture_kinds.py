@@ -120,6 +120,7 @@ def test_a_cameras_jpeg_is_reduced_without_shifting_it(tmp_path: Path, size: tup
     assert apart_CHW.max() <= 3
 
 
+@pytest.mark.scenario
 def test_a_picture_too_large_for_a_small_board_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Image.new("1", (8000, 5000)).save(tmp_path / "map.png")
     Image.new("L", (4000, 3000)).save(tmp_path / "photo.png")

@@ -52,6 +52,7 @@ def set_times(monkeypatch: pytest.MonkeyPatch) -> SetTimes:
     return dictate
 
 
+@pytest.mark.scenario
 def test_each_network_and_precision_is_timed_once(model: bytes, tmp_path: Path, caplog: pytest.LogCaptureFixture):
     with caplog.at_level(logging.INFO):
         for each in (model, model, model_of(classes=3), model_of("W4A4"), model_of("fp32")):

@@ -217,6 +217,7 @@ def test_pictures_of_another_shape_or_type_are_reported(tmp_path: Path, models: 
         runtime.infer(np.zeros((1, 1, 32, 32), np.float32))
 
 
+@pytest.mark.scenario
 def test_inferences_in_flight_get_the_answer_of_one_model_through_fifty_swaps(
     tmp_path: Path, models: list[bytes]
 ) -> None:

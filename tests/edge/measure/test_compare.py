@@ -47,6 +47,7 @@ def drawn(noise: Noise, rng: np.random.Generator, windows: int, ms: float) -> Do
     return document(measured((ms * model).tolist()), yardstick_ms=yardstick.tolist())
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("windows", [5, 10])
 @pytest.mark.parametrize("noise", [independent, drifting, slow, shifted, bursts])
 def test_two_runs_of_the_same_model_show_no_difference_19_times_of_20(noise: Noise, windows: int) -> None:
@@ -57,6 +58,7 @@ def test_two_runs_of_the_same_model_show_no_difference_19_times_of_20(noise: Noi
     assert sum(verdict is not Verdict.NO_DIFFERENCE for verdict in verdicts) <= RUNS / 20
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("noise", [independent, drifting, slow, shifted])
 def test_a_twofold_speedup_is_detected_through_any_noise(noise: Noise) -> None:
     rng = np.random.default_rng(2)

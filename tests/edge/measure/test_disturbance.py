@@ -50,6 +50,7 @@ def test_a_busy_loop_on_the_same_core_is_noticed() -> None:
     assert ("pinning to 1 of" in why) is (os.cpu_count() > 1)
 
 
+@pytest.mark.scenario
 @pytest.mark.skipif(not Path("/proc/self/schedstat").exists(), reason="the kernel does not report waiting")
 def test_threads_that_share_a_core_are_noticed() -> None:
     """Their processor time equals the elapsed time, as that of one thread without any waiting would."""

@@ -34,6 +34,7 @@ class Busy:
         pass
 
 
+@pytest.mark.scenario
 def test_net_energy_is_that_of_the_work_and_gross_that_of_the_board() -> None:
     plan = Plan(windows=2, window_s=1.0, warm_up_s=0.1, baseline_s=1.0)
     meter = BoardMeter()

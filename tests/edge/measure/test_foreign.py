@@ -81,6 +81,7 @@ def test_what_is_no_image_classifier_is_explained(shapes: list, message: str, tm
         pass
 
 
+@pytest.mark.scenario
 def test_a_file_for_an_accelerator_is_measured_and_rejected_for_a_true_reason(tmp_path: Path) -> None:
     file = bitfleet.Model(export()).export(tmp_path / "model.onnx", target="openvino").path
     subjects = subjects_of(read_config(None, {"state_dir": tmp_path}), PLAN, [file], None, "1", None, "1")

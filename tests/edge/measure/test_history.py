@@ -66,6 +66,7 @@ def test_just_below_ten_times_is_believed(tmp_path: Path) -> None:
     assert remember(tmp_path, [replace(ENTRY, latency_ms=49.0, energy_mj=0.21)])[0].flag == ""
 
 
+@pytest.mark.scenario
 def test_the_file_stays_small_and_a_damaged_one_is_set_aside(tmp_path: Path) -> None:
     for number in range(KEPT + 3):
         remember(tmp_path, [replace(ENTRY, latency_ms=5.0 + number / 1000)])

@@ -8,6 +8,7 @@ from edge.measure.compare import paired, shift, unpaired, wander
 DRAWS = 2000
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("windows", [5, 10])
 def test_an_interval_holds_the_true_ratio_19_times_of_20(windows: int) -> None:
     rng = np.random.default_rng(0)
@@ -19,6 +20,7 @@ def test_an_interval_holds_the_true_ratio_19_times_of_20(windows: int) -> None:
     assert all(0.935 <= count / DRAWS <= 0.97 for count in held), held
 
 
+@pytest.mark.scenario
 def test_a_percentile_bootstrap_of_five_windows_does_not() -> None:
     """This is why we do not use a bootstrap."""
     rng = np.random.default_rng(0)

@@ -54,6 +54,7 @@ def test_the_given_pictures_take_turns() -> None:
     assert seen == {0, 1, 2}
 
 
+@pytest.mark.scenario
 def test_pictures_and_tasks_are_measured_above_idle() -> None:
     board = BoardMeter()
     meter = AboveIdle(board)

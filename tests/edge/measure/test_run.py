@@ -70,6 +70,7 @@ def test_models_of_different_input_sizes_are_named_like_rungs() -> None:
     assert [one.label for one in found.subjects] == [f"W8A8@{NETWORK.input_shape[-1]}, batch 1", "W8A8@96, batch 1"]
 
 
+@pytest.mark.scenario
 def test_more_than_a_thousand_calls_have_a_99th_percentile() -> None:
     w8a8, pictures = Precision(8, 8), np.zeros((1, *SHALLOW.input_shape), np.uint8)
     fast = export_model(SHALLOW, w8a8, random_tensors(SHALLOW, w8a8), pictures_NCHW=pictures, metadata={}).model
@@ -81,6 +82,7 @@ def test_more_than_a_thousand_calls_have_a_99th_percentile() -> None:
     assert latency.p90_ms <= latency.p99_ms <= latency.max_ms
 
 
+@pytest.mark.scenario
 def test_the_schema_knows_every_key_and_no_other(tmp_path: Path) -> None:
     """This fails if a key is added to a dataclass but not to the schema, or vice versa."""
     schema = json.loads(SCHEMA_FILE.read_bytes())

@@ -143,6 +143,7 @@ ANY_JSON = st.recursive(
 )
 
 
+@pytest.mark.scenario
 @given(st.binary(max_size=60) | ANY_JSON.map(lambda value: json.dumps(value).encode()))
 @example(b"[" * 100_000)
 @example(b'{"apower": 1' + b"0" * 400 + b"}")

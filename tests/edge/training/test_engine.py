@@ -87,6 +87,7 @@ def test_qat_ends_each_grid_at_the_largest_weight(digits: Dataset) -> None:
     assert np.linalg.norm((moved - wanted)[inside]) < 1e-3 * np.linalg.norm(wanted[inside])
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("precision", "method", "epochs"), [("W4A4", "oqfl", 0), ("W1A1", "oqfl", 0), ("W8A8", "qat", 1)]
 )
@@ -100,6 +101,7 @@ def test_activation_steps_match_pytorch(digits: Dataset, precision: str, method:
     assert np.median(list(errors.values())) < 0.02, "deeper layers see codes that rounded the other way"
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("precision", ["W8A8", "W1A8", "W4A4"])
 def test_a_few_epochs_learn_the_digits(digits: Dataset, precision: str) -> None:
     task, base = task_for(SMALL.replace("0.3", "0.5"), precision, epochs=12, learning_rate=0.05, held_out=0.25)
@@ -159,6 +161,7 @@ def test_rungs_that_do_not_fit_the_task_are_rejected(digits: Dataset, rungs: tup
         train(*task_for(LAYOUT, "W8A8+W4A4", rungs=rungs, **TOGETHER), digits, ignore)
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("spec", "method"), [(RESNET.replace("0.125", "0.375"), "oqfl"), (MOBILENET, "oqfl+stored+tune")]
 )
@@ -168,6 +171,7 @@ def test_any_number_of_threads_gives_the_same_bits(digits: Dataset, spec: str, m
     assert all(np.array_equal(other[name], value) for other in others for name, value in first.items())
 
 
+@pytest.mark.scenario
 @pytest.mark.skipif(_kernels.use() != "avx512", reason="this processor has no AVX-512")
 @pytest.mark.parametrize("precision", ["W8A8", "W4A4"])
 @pytest.mark.parametrize(
@@ -255,6 +259,7 @@ def test_frozen_layers_store_nothing() -> None:
     assert all(a + size <= b for (a, size), (b, _) in combinations(sorted(traces), 2))
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(("precision", "method"), [("fp32", "fp32+stored+last"), ("W4A4", "oqfl+stored+last")])
 def test_layers_that_do_not_change_run_once_per_picture(
     digits: Dataset, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, precision: str, method: str

@@ -122,6 +122,7 @@ def compare(spec: str, precision_name: str, method_name: str, count: int = 5, se
         assert error(gradient, expected[each.name], scale) < TOLERANCE, each.name
 
 
+@pytest.mark.smoke
 @pytest.mark.usefixtures("rough_steps")
 @pytest.mark.parametrize(("spec", "precision", "method"), CASES)
 def test_every_kind_of_layer_has_pytorchs_gradients(spec: str, precision: str, method: str) -> None:

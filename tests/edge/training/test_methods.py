@@ -43,6 +43,7 @@ def task_for(network: Architecture, method: str, precision: str, **changes: obje
 @pytest.mark.parametrize(("method", "precision", "network"), CASES)
 @pytest.mark.usefixtures("rough_steps")
 class TestEveryMethod:
+    @pytest.mark.scenario
     def test_it_learns_the_digits(self, method: str, precision: str, network: Architecture, digits: Dataset) -> None:
         task = task_for(network, method, precision, epochs=7, held_out=0.25)
         result = train(task, base_for(network, precision), digits, lambda _: None)
@@ -62,6 +63,7 @@ class TestEveryMethod:
         assert all(np.array_equal(first[name], again[name]) for name in first)
 
 
+@pytest.mark.scenario
 def test_moments_are_left_alone_when_none_are_asked_for(digits: Dataset) -> None:
     base = base_for(NETWORK, MANY)
     result = train(task_for(NETWORK, "mqat", MANY, moment_pictures=0), base, digits, lambda _: None)
@@ -100,6 +102,7 @@ def test_kurtosis_of_known_distributions() -> None:
     assert kurtosis(torch.zeros(5)) == 0
 
 
+@pytest.mark.scenario
 def test_the_kurtosis_term_shapes_the_weights(digits: Dataset) -> None:
     def gap(method: str) -> float:
         base = base_for(NETWORK, "fp32")
@@ -144,6 +147,7 @@ def test_a_single_picture_needs_more_than_its_own_statistics(digits: Dataset) ->
     assert np.isfinite(result.report.loss)
 
 
+@pytest.mark.scenario
 def test_several_precisions_upload_their_learned_steps(digits: Dataset) -> None:
     base = base_for(NETWORK, MANY)
     result = train(task_for(NETWORK, "mqat", MANY, calibrate_steps=False), base, digits, lambda _: None)

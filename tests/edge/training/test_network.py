@@ -41,6 +41,7 @@ HALF = [(table, name) for row, table in enumerate(SMALL) for name in PRECISIONS[
 """Each network and each precision is combined with half of the others."""
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(("table", "name"), CASES)
 def test_tensors_go_in_and_come_out_bit_for_bit_under_the_wires_names(table: str, name: str) -> None:
     architecture, precision = SMALL[table], Precision.parse(name)
@@ -63,6 +64,7 @@ def test_a_missing_or_misshaped_tensor_is_reported(network: Architecture) -> Non
         Network(network, precision, tensors | {"stem.conv.gamma": gamma[:3]})
 
 
+@pytest.mark.scenario
 @pytest.mark.usefixtures("rough_steps")
 @pytest.mark.parametrize(("table", "name"), HALF)
 def test_every_trained_tensor_gets_a_gradient(table: str, name: str, digits: Dataset) -> None:
@@ -83,6 +85,7 @@ def test_every_trained_tensor_gets_a_gradient(table: str, name: str, digits: Dat
     assert moved == {spec.role for spec in model.specs} - idle
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("bits", [1, 2, 3, 4, 5, 6, 7, 8])
 @pytest.mark.parametrize("table", SMALL)
 def test_weights_are_those_of_the_shared_definition_in_every_bit(table: str, bits: int) -> None:

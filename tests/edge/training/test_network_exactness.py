@@ -74,6 +74,7 @@ def settled(architecture: Architecture, precision: Precision, pictures: torch.Te
     return network.tensors() | pool.tensors()
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("table", "name"), HALF + MOBILENET)
 def test_each_layer_computes_what_the_exported_one_does(table: str, name: str, digits: Dataset) -> None:
     architecture, precision = SMALL[table], Precision.parse(name)
@@ -100,6 +101,7 @@ def test_each_layer_computes_what_the_exported_one_does(table: str, name: str, d
     np.testing.assert_allclose(logits, stored[architecture.layers[-1].name], rtol=1e-4, atol=1e-2)
 
 
+@pytest.mark.scenario
 @pytest.mark.usefixtures("instructions")
 @pytest.mark.parametrize(("table", "name"), [case for case in HALF[::3] if "group" not in case[0]] + MOBILENET)
 def test_the_engine_evaluates_with_the_bits_of_the_exported_model(table: str, name: str, digits: Dataset) -> None:
@@ -115,6 +117,7 @@ def test_the_engine_evaluates_with_the_bits_of_the_exported_model(table: str, na
     np.testing.assert_array_equal(ExportedPass(profile, space).forward(pictures), expected)
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("name", ["W8A8", "W1A8", "W4A4", "W1A1"])
 @pytest.mark.parametrize("table", ["resnet18-nested", "binary18", "mobile", "vgg-small-nested", "fedzip-cnn"])
 def test_both_predict_the_same_class(table: str, name: str, digits: Dataset) -> None:
@@ -127,6 +130,7 @@ def test_both_predict_the_same_class(table: str, name: str, digits: Dataset) -> 
     assert (ours == theirs).mean() >= 0.99  # an untrained network has small margins
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("table", SMALL)
 def test_at_fp32_the_trained_network_is_the_exported_one(table: str, digits: Dataset) -> None:
     architecture, precision, pictures = SMALL[table], Precision.parse("fp32"), digits.pictures_NCHW[:64]

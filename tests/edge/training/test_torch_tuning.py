@@ -125,6 +125,7 @@ class LikeCuda(TorchDispatchMode):
         return operation(*args, **kwargs or {})
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("spec", "precision", "method", "rungs"),
     [(LAYOUT, "W1A4+W8A8", "mqat", ("W1A4", "W8A8@12")), (MOBILENET, "W8A8", "oqfl", ())],

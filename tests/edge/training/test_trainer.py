@@ -42,6 +42,7 @@ def applied(base: Tensors, result: TrainingResult) -> Tensors:
     return {name: value if name.endswith(moments) else base[name] + value for name, value in result.tensors.items()}
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("precision", PRECISIONS)
 def test_a_few_epochs_learn_the_digits(digits: Dataset, precision: str) -> None:
     network = cnn4(width=0.5, input_shape=(1, 16, 16))
@@ -52,6 +53,7 @@ def test_a_few_epochs_learn_the_digits(digits: Dataset, precision: str) -> None:
     assert result.report.loss < 1.0
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("precision", PRECISIONS)
 def test_the_same_task_gives_the_same_bits_and_another_seed_others(
     network: Architecture, digits: Dataset, precision: str
@@ -64,6 +66,7 @@ def test_the_same_task_gives_the_same_bits_and_another_seed_others(
     assert any(not np.array_equal(first.tensors[name], other.tensors[name]) for name in first.tensors)
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("precision", ["fp32", "W1A8"])
 def test_an_update_has_every_tensor_of_the_table_as_float32(
     network: Architecture, digits: Dataset, precision: str
@@ -74,6 +77,7 @@ def test_an_update_has_every_tensor_of_the_table_as_float32(
     assert all(value.dtype == np.float32 and np.isfinite(value).all() for value in result.tensors.values())
 
 
+@pytest.mark.scenario
 def test_moments_are_absolute_and_measured_under_the_final_weights(network: Architecture, digits: Dataset) -> None:
     trained = run(network, "W4A8", digits)
     merged = applied(base_for(network, "W4A8"), trained)
@@ -84,6 +88,7 @@ def test_moments_are_absolute_and_measured_under_the_final_weights(network: Arch
             np.testing.assert_allclose(measured.tensors[spec.name], trained.tensors[spec.name], rtol=2e-2, atol=1e-3)
 
 
+@pytest.mark.scenario
 def test_zero_epochs_measure_moments_and_change_nothing_else(network: Architecture, digits: Dataset) -> None:
     result = run(network, "W1A8", digits, epochs=0, calibrate_steps=False)
     roles = {spec.name: spec.role for spec in network.tensors(Precision.parse("W1A8"))}
@@ -92,6 +97,7 @@ def test_zero_epochs_measure_moments_and_change_nothing_else(network: Architectu
     assert result.report.loss > 0
 
 
+@pytest.mark.scenario
 def test_calibration_moves_the_activation_steps_of_a_fresh_model(network: Architecture, digits: Dataset) -> None:
     calibrated = run(network, "W8A8", digits, epochs=0)
     untouched = run(network, "W8A8", digits, epochs=0, calibrate_steps=False)
@@ -101,6 +107,7 @@ def test_calibration_moves_the_activation_steps_of_a_fresh_model(network: Archit
         assert not untouched.tensors[name].any()
 
 
+@pytest.mark.scenario
 def test_progress_rises_to_one_and_counts_epochs(network: Architecture, digits: Dataset) -> None:
     seen: list[Progress] = []
     task = task_for(network, "fp32", epochs=2, batch=64, held_out=0)
@@ -139,6 +146,7 @@ def test_pictures_that_do_not_fit_the_network_are_rejected(network: Architecture
         train(task, base, digits.take(np.arange(0)), ignore)
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("count", [1, 2, 17])
 def test_very_few_pictures_of_one_class_still_train(network: Architecture, digits: Dataset, count: int) -> None:
     few = replace(digits.take(np.arange(count)), labels_N=np.full(count, 7))
@@ -170,6 +178,7 @@ def test_a_shift_moves_a_picture_by_at_most_its_bound(digits: Dataset) -> None:
     assert set(np.unique(moved[:, 2:] - 8)) == set(range(-MAX_SHIFT, MAX_SHIFT + 1))
 
 
+@pytest.mark.scenario
 def test_crops_vary_in_size_and_position() -> None:
     ramps = np.tile(np.arange(100, dtype=np.uint8), (300, 3, 40, 1))
     crops = cropped(ramps, np.random.default_rng(0))

@@ -126,6 +126,7 @@ def test_the_walk_at_full_precision_is_the_float_reference(
     np.testing.assert_allclose(found, expected, atol=1e-4 * np.abs(expected).max())
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("network", NETWORKS, ids=lambda network: network.spec.split(":")[0])
 def test_every_network_can_be_calibrated_and_stays_near_its_float_self(
     network: Architecture, make_tensors: MakeTensors, digits: Digits
@@ -141,6 +142,7 @@ def test_every_network_can_be_calibrated_and_stays_near_its_float_self(
     assert np.square(found - expected).mean() < 0.01 * expected.var()
 
 
+@pytest.mark.scenario
 def test_calibrating_is_repeatable_and_leaves_the_weights_alone(
     small: Architecture, make_tensors: MakeTensors, digits: Digits
 ) -> None:
@@ -153,6 +155,7 @@ def test_calibrating_is_repeatable_and_leaves_the_weights_alone(
     assert all(first[name].tobytes() == before[name] for name in kept)
 
 
+@pytest.mark.scenario
 def test_moments_matter_at_few_bits(small: Architecture, make_tensors: MakeTensors, digits: Digits) -> None:
     """Without recalibrated moments, the quantized network is several times further from the float one."""
     weights = Weights(small, (FP32,), make_tensors(small, FP32))

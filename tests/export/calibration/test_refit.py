@@ -33,6 +33,7 @@ def pictures():
     return synthetic.varied(np.tile(synthetic.pictures(16, (3, 32, 32)), (8, 1, 1, 1)))
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("name", ["W1A4", "W2A4", "W1A8"])
 def test_a_refit_is_closer_to_the_float_network_than_rounding_each_layer(name: str, pictures) -> None:
     weights = weights_of(NARROW)
@@ -46,6 +47,7 @@ def test_a_refit_is_closer_to_the_float_network_than_rounding_each_layer(name: s
     assert error(refitted(weights, precision, seen)) < 0.8 * error(calibrated(weights, precision, seen))
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     "spec",
     [

@@ -83,6 +83,7 @@ def test_groups_of_channels_are_rounded_for_their_own_inputs() -> None:
     assert errors[0] < 0.5 * errors[1]
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("pixel", [0, 200])
 def test_nearly_identical_pictures_are_enough(small: Architecture, make_tensors: MakeTensors, pixel: int) -> None:
     pictures = np.full((60, *small.input_shape), pixel, np.uint8)

@@ -17,6 +17,7 @@ def stored(values: Values, step: float, codes: tuple[int, int]) -> Values:
     return np.clip(np.rint(values / step), *codes) * step
 
 
+@pytest.mark.scenario
 def test_rare_large_values_count_with_their_full_error() -> None:
     """They are one in ten thousand, so a sample would probably miss them."""
     values = np.abs(np.random.default_rng(0).normal(0, 0.1, 40 * SAMPLE)).astype(np.float32)

@@ -8,6 +8,7 @@ import pytest
 from export.calibration.synthetic import pictures
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("shape", [(3, 64, 64), (1, 28, 28), (3, 48, 96), (3, 1, 1)])
 def test_the_same_seed_gives_the_same_pictures(shape):
     made = pictures(3, shape)

@@ -62,6 +62,7 @@ def adopted(case: Case, run: Run, tmp_path: Path) -> Path:
     return out
 
 
+@pytest.mark.scenario
 def test_w8a8_loses_at_most_half_a_point(case: Case, adopted: Path, run: Run, tmp_path: Path) -> None:
     out = tmp_path / "w8.onnx"
 
@@ -83,6 +84,7 @@ def test_w8a8_loses_at_most_half_a_point(case: Case, adopted: Path, run: Run, tm
     assert "hold no steps of 8-bit activations: expected a WxA8 file, or pictures to --calibrate with" in err
 
 
+@pytest.mark.scenario
 def test_a_calibrated_file_exports_the_same_model(case: Case, adopted: Path, run: Run, tmp_path: Path) -> None:
     kept, direct, later = tmp_path / "w4.bf", tmp_path / "direct.onnx", tmp_path / "later.onnx"
     code, text, err = run(
@@ -98,6 +100,7 @@ def test_a_calibrated_file_exports_the_same_model(case: Case, adopted: Path, run
     assert (code, json.loads(text)["largest_difference"]) == (0, 0)
 
 
+@pytest.mark.scenario
 def test_the_output_says_what_was_recognised(case: Case, run: Run, tmp_path: Path) -> None:
     code, text, _ = run("adopt", case.checkpoint, "--normalize", NORMALIZE, "--classes", 4, "--out", tmp_path / "a.bf")
     assert code == 0
@@ -107,12 +110,14 @@ def test_the_output_says_what_was_recognised(case: Case, run: Run, tmp_path: Pat
     assert "fresh" in text
 
 
+@pytest.mark.scenario
 def test_the_normalisation_of_pictures_must_be_given(case: Case, run: Run, tmp_path: Path) -> None:
     code, _, err = run("adopt", case.checkpoint, "--out", tmp_path / "a.bf")
     assert code == 2
     assert "--normalize" in err
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("text", ["32", "3x32", "3x32x32x1", "ax32x32", "1x32x99999999", "1x-3x3", "1x²x3"])
 def test_a_wrong_input_is_reported(case: Case, run: Run, tmp_path: Path, text: str) -> None:
     code, _, err = run("adopt", case.checkpoint, "--normalize", "none", "--input", text, "--out", tmp_path / "a.bf")

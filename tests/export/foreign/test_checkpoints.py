@@ -80,6 +80,7 @@ def small() -> nn.Module:
     return lively(ResNet(width=4))
 
 
+@pytest.mark.scenario
 def test_logits_match_torch_in_every_format(small: nn.Module, digits: Digits, tmp_path: Path) -> None:
     pictures = digits[0][:40]
     expected = logits(small, raw(pictures))
@@ -208,6 +209,7 @@ def marked(values: torch.Tensor) -> torch.Tensor:
     return kept
 
 
+@pytest.mark.scenario
 def test_checkpoints_of_training_scripts_are_read(
     small: nn.Module, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -41,6 +41,7 @@ def model(foreign: nn.Module, tmp_path_factory: pytest.TempPathFactory) -> Model
     return onnx.load(written(foreign, tmp_path_factory.mktemp("onnx") / "a.onnx"))
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("folded", [True, False])
 def test_logits_match_torch_whether_normalisation_is_folded_or_not(
     foreign: nn.Module, digits: Digits, tmp_path: Path, folded: bool
@@ -54,6 +55,7 @@ def test_logits_match_torch_whether_normalisation_is_folded_or_not(
     np.testing.assert_allclose(found, logits(foreign, torch.from_numpy(digits[0][:40]).float() / 255), atol=1e-4)
 
 
+@pytest.mark.scenario
 def test_weights_in_a_second_file_are_read(model: ModelProto, tmp_path: Path) -> None:
     """torch's exporter since 2.9 uses its own names, ReduceMean and Reshape, and stores weights in `.onnx.data`."""
     newer, path = ModelProto(), tmp_path / "a.onnx"
@@ -95,6 +97,7 @@ def test_a_folded_weight_keeps_its_bits(model: ModelProto, tmp_path: Path) -> No
     np.testing.assert_array_equal(folded.bias_O, held[stem.input[2]])
 
 
+@pytest.mark.scenario
 def test_stem_and_picture_size_come_from_the_file(digits: Digits, tmp_path: Path) -> None:
     torch.manual_seed(1)
     network = lively(ResNet(kernel=7, width=4, colours=3, classes=5))
@@ -105,6 +108,7 @@ def test_stem_and_picture_size_come_from_the_file(digits: Digits, tmp_path: Path
     np.testing.assert_allclose(found, logits(network, torch.from_numpy(pictures).float() / 255), atol=1e-4)
 
 
+@pytest.mark.scenario
 def test_any_classifier_can_be_replaced(tmp_path: Path) -> None:
     network = lively(ResNet(width=4))
     expected = adopt(
@@ -123,12 +127,14 @@ def test_any_classifier_can_be_replaced(tmp_path: Path) -> None:
             adopt(found, NONE)
 
 
+@pytest.mark.scenario
 def test_any_batch_size_is_accepted(foreign: nn.Module, tmp_path: Path) -> None:
     axes = {"picture": {0: "batch"}}
     path = written(foreign, tmp_path / "a.onnx", input_names=["picture"], dynamic_axes=axes)
     assert read_checkpoint(path).input_shape == SHAPE
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("shape", "complaint"),
     [
@@ -207,6 +213,7 @@ def test_a_node_that_does_not_fit_is_reported(model: ModelProto, tmp_path: Path,
         adopt(read_checkpoint(tmp_path / "a.onnx"), NONE)
 
 
+@pytest.mark.scenario
 def test_another_epsilon_is_rejected(tmp_path: Path) -> None:
     network = lively(ResNet(width=4))
     network.bn1.eps = 1e-3

@@ -62,6 +62,7 @@ def test_what_word_processors_and_keyboards_do_to_toml_is_explained(tmp_path: Pa
         read_config(tmp_path / "edge.toml")
 
 
+@pytest.mark.scenario
 def test_no_text_file_is_read_or_written_in_the_encoding_of_the_locale() -> None:
     """On other machines that encoding may be ASCII or Windows-1252."""
     files = [path for package in ("aggregator", "edge", "export") for path in (ROOT / package).rglob("*.py")]

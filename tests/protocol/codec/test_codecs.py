@@ -299,6 +299,7 @@ class EdenContract(CodecContract):
         error_N = self.round_trip(values_N) - values_N
         assert (error_N**2).sum() / (values_N**2).sum() == pytest.approx(self.error, rel=0.05)
 
+    @pytest.mark.scenario
     def test_the_decoded_values_are_unbiased(self) -> None:
         """BF-058: the error of the mean over n rotations falls as 1/√n."""
         values_N, number = VALUES[:640], 300

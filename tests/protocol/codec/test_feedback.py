@@ -26,6 +26,7 @@ def rounds(recipe: str, number: int) -> tuple[list[Tensors], list[Tensors], Tens
     return updates, sent, residual
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     "recipe",
     [

@@ -71,6 +71,7 @@ CODER_BOMBS = {
 }
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("symbols", [2, 3, 16])
 @pytest.mark.parametrize("name", CODER_BOMBS)
 def test_a_coder_takes_memory_for_the_codes_that_were_asked_for(name: str, symbols: int) -> None:
@@ -85,6 +86,7 @@ CODED: list[tuple[str, Coder]] = [
 ]
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(("name", "coder"), CODED, ids=[name for name, _ in CODED])
 @given(st.integers(0, 300), st.integers(2, 17), st.randoms(use_true_random=False), st.data())
 @settings(max_examples=60)
@@ -133,6 +135,7 @@ def payload(recipe: str, content: Content) -> bytes:
     return encode(header, random_tensors(TINY, W4A8), np.random.default_rng(0))
 
 
+@pytest.mark.scenario
 @given(st.sampled_from(RECIPES), st.sampled_from(sorted(set(Content) - VOTED)), st.data())
 @settings(max_examples=250)
 def test_payloads_of_every_recipe_with_changed_bytes_are_finite_or_rejected(
@@ -153,6 +156,7 @@ def _rest(data: bytes) -> memoryview:
     return memoryview(data)[5 + length :]
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("recipe", "content"),
     [(recipe, Content.DELTA) for recipe in RECIPES]
@@ -190,6 +194,7 @@ def _read_group(codec: GroupCodec, data: bytes, sizes_S: Sizes) -> Float32:
 GROUPS: list[GroupCodec] = [Floats(), Ranges(), Halves()]
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("codec", GROUPS, ids=lambda codec: type(codec).__name__)
 @given(st.lists(st.integers(1, 40), min_size=1, max_size=8), st.data())
 @settings(max_examples=60)

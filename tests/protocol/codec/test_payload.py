@@ -27,6 +27,7 @@ RNG = np.random.default_rng(0)
 PAYLOAD = encode(HEADER, TENSORS, RNG)
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("content", sorted(set(Content) - VOTED))
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_every_recipe_restores_every_tensor_in_its_shape(recipe: str, content: Content) -> None:
@@ -127,6 +128,7 @@ def test_the_largest_of_all_weights_are_kept_wherever_they_are() -> None:
     assert not any(sent[spec.name].any() for spec in rest)
 
 
+@pytest.mark.scenario
 def test_every_strict_prefix_is_incomplete() -> None:
     """BF-042."""
     for end in range(len(PAYLOAD)):

@@ -28,6 +28,7 @@ def test_leanings_by_hand():
     assert leanings(tensors, clip=100, step=64).tolist() == [1536, -2048]  # below the clip it stays as it is
 
 
+@pytest.mark.scenario
 @settings(max_examples=200)
 @given(
     arrays(np.float32, st.integers(1, 40), elements=st.floats(-1e6, 1e6, width=32)),

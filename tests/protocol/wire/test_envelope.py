@@ -43,6 +43,7 @@ def resigned(values: object) -> bytes:
     return KEY.sign(signed) + content
 
 
+@pytest.mark.scenario
 @given(messages)
 def test_every_message_survives_a_round_trip(message: Message) -> None:
     """BF-010."""
@@ -116,6 +117,7 @@ anything = st.recursive(
 )
 
 
+@pytest.mark.scenario
 @given(number=st.integers(0, 20), body=anything)
 def test_any_body_under_a_valid_signature_raises_only_the_protocols_own_errors(number: int, body: object) -> None:
     """BF-014, BF-015."""

@@ -53,6 +53,7 @@ def test_a_signed_map_with_changed_bytes_is_a_message_or_rejected(
         assert from_map(type(envelope.message), to_map(envelope.message)) == envelope.message
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("cls", TYPES.values(), ids=lambda cls: cls.__name__)
 @given(
     values=st.dictionaries(

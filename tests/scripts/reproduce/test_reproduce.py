@@ -245,6 +245,7 @@ def test_limits_are_those_of_the_table() -> None:
     assert (bounds["f1.mobile.W4A4.gap"], bounds["f2.cnn4.W2A2.gap"]) == (">= -0.3", ">= -3.5")
 
 
+@pytest.mark.scenario
 def test_plots_are_svg_documents_with_their_text_in_them() -> None:
     lines = [plots.Series("ours", {"1": [80.0, 82.0], "2": [85.0]}), plots.Series("rival", {"2": [84.0]}, dashed=True)]
     drawn = [
@@ -426,6 +427,7 @@ def test_the_budget_is_that_of_all_rounds_together() -> None:
     assert (figure.value, figure.met) == (1.1, False)
 
 
+@pytest.mark.scenario
 def test_the_closed_form_is_as_good_as_every_combination() -> None:
     facts = [spec for spec in STUDIES["fedaq"].figures if spec.name.startswith("closed_form")]
     for spec in facts:

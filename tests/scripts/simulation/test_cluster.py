@@ -149,6 +149,7 @@ def test_shutdown_does_not_wait_for_running_tasks(cluster):
         answer.result(timeout=60)
 
 
+@pytest.mark.scenario
 def test_a_cluster_without_workers_is_reported(tmp_path):
     with (
         import_module("distributed").LocalCluster(

@@ -78,6 +78,7 @@ def builtin(key, name):
     return {"recipe": Codec, "merge": MergeRule, "rates": BitPolicy}[key].builtin(name)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("key", "name"),
     [("recipe", "ef+uniform:3+rc"), ("recipe", "ef+klt:0.02"), ("merge", "median"), ("rates", "dadaquant:4")],
@@ -88,6 +89,7 @@ def test_a_builtin_method_gives_the_same_model_by_name_as_an_object_and_wrapped(
     assert simulate(**{key: Wrapper(builtin(key, name))}).model.to_bytes() == expected
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("key", "name"), [("recipe", "eden:1"), ("merge", "mean"), ("merge", "clip:median"), ("merge", "multi-krum:1")]
 )
@@ -143,6 +145,7 @@ def fail(*_):
     raise KeyError("oops")
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("key", "method", "message"),
     [
@@ -174,6 +177,7 @@ def test_the_error_names_the_method(simulate, key, method, message):
         simulate(**{key: method})
 
 
+@pytest.mark.scenario
 def test_a_name_that_is_taken_gets_a_number_until_the_simulation_ends():
     for _ in range(2):
         with OwnMethods() as own:

@@ -125,6 +125,7 @@ def test_the_final_model_has_the_accuracy_of_the_last_round(results):
         results.model(seed=7)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("key", KINDS)
 def test_a_built_in_method_gives_the_same_model_as_an_object(key):
     name, interface = KINDS[key]
@@ -133,6 +134,7 @@ def test_a_built_in_method_gives_the_same_model_as_an_object(key):
         assert answers(bitfleet.simulate((TRAIN, TEST), **{key: method}, **SCRATCH)) == answers(by_name)
 
 
+@pytest.mark.scenario
 def test_a_pretrained_fleet_has_rows_and_the_same_model_with_objects(pretrained):
     by_name = bitfleet.simulate((TRAIN, TEST), recipe="sign", merge="median", **pretrained)
     objects = {
@@ -154,6 +156,7 @@ def test_a_pretrained_fleet_has_rows_and_the_same_model_with_objects(pretrained)
     assert measured[-1].accuracy == summary.accuracy
 
 
+@pytest.mark.scenario
 def test_the_rows_of_a_real_fleet_have_its_own_accuracy_and_downloads(pretrained):
     pictures, _ = load_both("digits", quick.SHAPE)
     pictures = replace(pictures.take(np.flatnonzero(pictures.labels_N < 3)[:60]), class_names=("0", "1", "2"))
@@ -170,6 +173,7 @@ def test_the_rows_of_a_real_fleet_have_its_own_accuracy_and_downloads(pretrained
     assert rows[number].accuracy is None
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("is_pretrained", [False, True])
 @pytest.mark.parametrize("setting", KINDS)
 def test_a_method_that_raises_is_named(setting, is_pretrained, pretrained, tmp_path):
@@ -179,6 +183,7 @@ def test_a_method_that_raises_is_named(setting, is_pretrained, pretrained, tmp_p
     assert not list(tmp_path.glob("*.json"))
 
 
+@pytest.mark.scenario
 def test_updates_that_the_aggregator_cannot_decode_end_the_simulation(pretrained):
     codec = broken()
     codec.encode = lambda *_: b"x"
@@ -191,6 +196,7 @@ def test_a_codec_that_cannot_be_pickled_is_named():
         bitfleet.simulate(TRAIN, recipe=Wrapped(threading.Lock()), **SCRATCH)
 
 
+@pytest.mark.scenario
 def test_an_edited_method_is_not_given_its_old_results(tmp_path):
     sent = []
     for dtype in ("f2", "f4"):
@@ -226,12 +232,14 @@ def test_wrong_systems_are_named(own, complaint):
         bitfleet.compare(TRAIN, own=own, rounds=1)
 
 
+@pytest.mark.scenario
 def test_compare_needs_no_pictures_and_resumes(tmp_path):
     options = {"presets": [], "size": 8, "width": 0.0625, "rounds": 1, "epochs": 1, "workers": 0, "folder": tmp_path}
     assert bitfleet.compare(**options).rounds == bitfleet.compare(**options).rounds
     assert len(list(tmp_path.glob("*.json"))) == 1
 
 
+@pytest.mark.scenario
 def test_names_stay_text_in_spreadsheets_notebooks_and_plots(tmp_path):
     name = "=1+1<b>$^$"
     found = bitfleet.compare(

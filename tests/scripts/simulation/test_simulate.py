@@ -567,6 +567,7 @@ def test_bits_per_parameter_by_hand() -> None:
     assert bits_per_parameter(TINY, [100, 300]) == 8 * 200 / 2 / networks.parse(SPEC).parameters
 
 
+@pytest.mark.scenario
 def test_a_curve_is_drawn_where_there_is_one() -> None:
     outcomes = [made_up(0, 0.5, 0.7), made_up(1, 0.8, 0.8)]
     assert b"<svg" in plot(outcomes, "x", "svg")

@@ -8,14 +8,17 @@ from protocol.cli.text import plural
 
 STAGES = ("devices", "converters")
 """Markers whose tests run only with the option of that name, and then alone."""
-DURATION = "about 8 minutes on two fast cores, and twice as long on slow ones"
+DURATION = "about 6 minutes on two slow cores"
 LEFT_OUT = {
+    "scenario": "marked as scenarios. Run `scripts/test tests`, or name a folder or file",
     "processes": "with other processes. Run `scripts/test tests`, or name a folder or file",
     "slow": "marked as slow. Run `scripts/test --slow`",
 }
 SLOW_TIMEOUT_S = 900
 """For slow tests without their own timeout. On a busy machine, some come close to the usual one."""
 _COUNTS = pytest.StashKey[dict[str, int]]()
+_IS_FIRST_CASE = pytest.StashKey[bool]()
+_FUNCTIONS = pytest.StashKey[set[str]]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -31,21 +34,42 @@ def _is_default_run(config: pytest.Config) -> bool:
     return config.getoption("default_tier") and not has_path and not has_filter
 
 
+def _is_smoke_test(item: pytest.Item) -> bool:
+    """Whether this is the scenario that stands for its feature. Of several cases, that is the first."""
+    return item.stash[_IS_FIRST_CASE] and item.get_closest_marker("smoke") is not None
+
+
+def marker_outside_default_tier(item: pytest.Item) -> str | None:
+    """Return the marker that keeps a test out of a plain `scripts/test`, or None if it runs there."""
+    if item.get_closest_marker("journey"):
+        return None
+    for marker in (*STAGES, "slow", "processes"):
+        if item.get_closest_marker(marker):
+            return marker
+    is_scenario = item.get_closest_marker("scenario") or item.get_closest_marker("smoke")
+    return "scenario" if is_scenario and not _is_smoke_test(item) else None
+
+
 def _excluding_marker(item: pytest.Item) -> str | None:
     config = item.config
-    if not config.getoption("default_tier") or config.getoption("markexpr") or item.get_closest_marker("journey"):
+    if not config.getoption("default_tier") or config.getoption("markexpr"):
         return None
-    if item.get_closest_marker("slow"):
-        return "slow"
-    if item.get_closest_marker("processes") and _is_default_run(config):
-        return "processes"
-    return None
+    if _is_default_run(config):
+        return marker_outside_default_tier(item)
+    return "slow" if item.get_closest_marker("slow") else None
 
 
 def pytest_report_header(config: pytest.Config) -> list[str]:
     if not _is_default_run(config):
         return []
-    return [f"Running the tests within one process, and four journeys. This takes {DURATION}."]
+    return [f"Running the short tests, a scenario for each feature, and four journeys. This takes {DURATION}."]
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    collected = item.config.stash.setdefault(_FUNCTIONS, set())
+    function = item.nodeid.partition("[")[0]
+    item.stash[_IS_FIRST_CASE] = function not in collected
+    collected.add(function)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

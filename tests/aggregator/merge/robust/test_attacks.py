@@ -123,6 +123,7 @@ def pull(fleet: Fleet, lesson: Lesson, attack: Attack) -> float:
 BOTH = ("clip:median+trimmed:0.3", "multi-krum:0.3")
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("text", "ways", "most"),
     [
@@ -142,6 +143,7 @@ def test_attackers_shift_the_mean_but_hardly_a_robust_rule(
         assert abs(drawn) < most, way
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("way", ["mean", "multi-krum:0.3"])
 def test_non_finite_numbers_are_rejected_on_arrival(
     way: str, lesson: Lesson, open_fleet: Opener, tmp_path: Path
@@ -152,6 +154,7 @@ def test_non_finite_numbers_are_rejected_on_arrival(
     assert all(np.isfinite(values).all() for values in fleet.model().shared.values())
 
 
+@pytest.mark.scenario
 def test_attackers_are_marked_as_outliers_and_honest_devices_are_not(
     lesson: Lesson, open_fleet: Opener, tmp_path: Path
 ) -> None:
@@ -162,6 +165,7 @@ def test_attackers_are_marked_as_outliers_and_honest_devices_are_not(
     assert all(row.norm > 0 for row in fleet.rows(Update))
 
 
+@pytest.mark.scenario
 def test_a_kill_while_merging_changes_no_bit_and_leaves_nothing(
     lesson: Lesson, open_fleet: Opener, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

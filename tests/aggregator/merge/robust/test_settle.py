@@ -164,6 +164,7 @@ def test_classifier_only_updates_are_merged_with_whole_ones(way: str, tmp_path: 
         np.testing.assert_allclose(result.model.shared[SIDE], BASE.shared[SIDE] + np.median(every, axis=0), atol=1e-7)
 
 
+@pytest.mark.scenario
 @settings(max_examples=6)
 @given(
     way=st.sampled_from(["clip:median", "median", "trimmed:0.2", "krum:2", "multi-krum:2", "clip:0.2+trimmed:0.2"]),
@@ -229,6 +230,7 @@ def test_a_spool_file_has_no_name(tmp_path: Path) -> None:
         assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("way", ["median", "clip:median+multi-krum:0.3"])
 def test_memory_does_not_grow_with_the_number_of_devices(
     way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

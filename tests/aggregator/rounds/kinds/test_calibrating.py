@@ -31,6 +31,7 @@ def test_a_device_calibrates_its_own_precision_between_rounds_and_all_at_the_end
     assert job.precisions_for(6, Precision(1, 8), trained) == job.precisions
 
 
+@pytest.mark.smoke
 def test_devices_run_versions_that_were_measured(open_fleet: Opener) -> None:
     fleet = open_fleet(ENDLESS)
     (device,) = fleet.connected("a")
@@ -45,6 +46,7 @@ def test_devices_run_versions_that_were_measured(open_fleet: Opener) -> None:
     assert [row.version for row in fleet.rows(Export)] == [1, 3, 6]  # the first, so that devices have something to run
 
 
+@pytest.mark.scenario
 def test_training_continues_from_a_calibration_without_another_download(open_fleet: Opener) -> None:
     fleet = open_fleet(ENDLESS)
     devices = fleet.connected("a", "b")
@@ -61,6 +63,7 @@ def test_training_continues_from_a_calibration_without_another_download(open_fle
     assert [step.round for step in fleet.rows(BaseStep)] == [1, 2, 3]
 
 
+@pytest.mark.scenario
 def test_the_optimizer_remembers_across_a_calibration(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(ENDLESS, optimizer="fedavgm:0.9"))
     fleet.connected("a")

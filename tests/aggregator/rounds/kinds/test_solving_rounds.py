@@ -26,6 +26,7 @@ def fleet(open_fleet: Opener) -> Fleet:
     return ready(open_fleet(SOLVED))
 
 
+@pytest.mark.smoke
 def test_every_device_has_a_model_after_the_first_round(open_fleet: Opener) -> None:
     fleet = ready(open_fleet(replace(SOLVED, precisions=JOB.precisions)))
     a, b = joined(fleet, "a", ant=range(20), bee=range(20)), joined(fleet, "b", cat=range(20))
@@ -41,6 +42,7 @@ def test_every_device_has_a_model_after_the_first_round(open_fleet: Opener) -> N
     assert fleet.states(2) == [], "there is nothing new to learn"
 
 
+@pytest.mark.scenario
 def test_the_layer_is_that_of_all_pictures_on_one_device(fleet: Fleet, open_fleet: Opener) -> None:
     joined(fleet, "a", ant=range(20), bee=range(7))
     joined(fleet, "b", bee=range(7, 20))
@@ -52,6 +54,7 @@ def test_the_layer_is_that_of_all_pictures_on_one_device(fleet: Fleet, open_flee
     assert layer(fleet) == layer(other)
 
 
+@pytest.mark.scenario
 def test_a_class_may_come_later(fleet: Fleet) -> None:
     device = joined(fleet, "a", ant=range(20), bee=range(20))
     round_of(fleet)
@@ -61,6 +64,7 @@ def test_a_class_may_come_later(fleet: Fleet) -> None:
     assert right(fleet, fox=range(99, 140)) > 0.9
 
 
+@pytest.mark.scenario
 def test_a_class_that_comes_during_a_round_is_learned_in_the_next(fleet: Fleet) -> None:
     """The device's sums already name its new pictures, but leave out the class that their offer lacked."""
     device = joined(fleet, "a", ant=range(20), bee=range(20))
@@ -76,6 +80,7 @@ def test_a_class_that_comes_during_a_round_is_learned_in_the_next(fleet: Fleet) 
     assert right(fleet, fox=range(99, 140)) > 0.9
 
 
+@pytest.mark.scenario
 def test_corrected_labels_replace_the_old_ones(fleet: Fleet) -> None:
     device = joined(fleet, "a", {"bee": "ant", "ant": "bee"}, ant=range(20), bee=range(20), cat=range(20))
     round_of(fleet)
@@ -85,6 +90,7 @@ def test_corrected_labels_replace_the_old_ones(fleet: Fleet) -> None:
     assert right(fleet, ant=range(99, 140)) > 0.9
 
 
+@pytest.mark.scenario
 def test_contradicting_labels_are_left_out_and_named(fleet: Fleet, open_fleet: Opener) -> None:
     for name in ("a", "b", "c"):
         joined(fleet, name, ant=range(20), bee=range(20), cat=range(20))
@@ -98,6 +104,7 @@ def test_contradicting_labels_are_left_out_and_named(fleet: Fleet, open_fleet: O
     assert layer(fleet) == layer(other)
 
 
+@pytest.mark.scenario
 def test_a_removed_device_leaves_no_trace_in_the_model(fleet: Fleet, open_fleet: Opener) -> None:
     joined(fleet, "a", ant=range(20), bee=range(20))
     joined(fleet, "b", ant=range(50, 80), cat=range(20))
@@ -117,6 +124,7 @@ def test_a_removed_device_leaves_no_trace_in_the_model(fleet: Fleet, open_fleet:
     assert [layer(fleet)[name] for name in names] == [layer(other)[name] for name in names]
 
 
+@pytest.mark.scenario
 def test_a_device_that_leaves_blocks_nobody(fleet: Fleet) -> None:
     joined(fleet, "a", ant=range(20), bee=range(20))
     slow = joined(fleet, "b", cat=range(20))
@@ -136,6 +144,7 @@ def test_a_device_that_leaves_blocks_nobody(fleet: Fleet) -> None:
     assert right(fleet, cat=range(99, 140)) > 0.9
 
 
+@pytest.mark.scenario
 def test_a_lone_device_that_needs_longer_makes_a_model_as_soon_as_it_has_answered(fleet: Fleet) -> None:
     device = joined(fleet, "a", ant=range(20), bee=range(20))
     fleet.run()
@@ -148,6 +157,7 @@ def test_a_lone_device_that_needs_longer_makes_a_model_as_soon_as_it_has_answere
     assert fleet.version() == 2
 
 
+@pytest.mark.scenario
 def test_sums_for_another_backbone_or_task_are_rejected(fleet: Fleet) -> None:
     device = joined(fleet, "a", ant=range(20), bee=range(20))
     fleet.run()
@@ -157,6 +167,7 @@ def test_sums_for_another_backbone_or_task_are_rejected(fleet: Fleet) -> None:
     assert "sums over the features of 000000000000" in refused(device, "malformed").reason
 
 
+@pytest.mark.scenario
 def test_nobody_can_fetch_sums(fleet: Fleet) -> None:
     """Anybody who knows a blob's digest can download it, and viewers see digests in the list of updates."""
     joined(fleet, "a", ant=range(20), bee=range(20))
@@ -167,12 +178,14 @@ def test_nobody_can_fetch_sums(fleet: Fleet) -> None:
         assert client.get(f"/api/v1/blobs/{update.digest}").status_code == 404
 
 
+@pytest.mark.scenario
 def test_one_class_makes_no_model(fleet: Fleet) -> None:
     joined(fleet, "a", ant=range(20))
     round_of(fleet)
     assert fleet.version() == 0
 
 
+@pytest.mark.scenario
 def test_two_names_of_one_class_are_learned_as_one(fleet: Fleet, open_fleet: Opener) -> None:
     joined(fleet, "a", ant=range(20), bee=range(20))
     joined(fleet, "b", {"ant": "emmet"}, ant=range(20, 30))
@@ -187,6 +200,7 @@ def test_two_names_of_one_class_are_learned_as_one(fleet: Fleet, open_fleet: Ope
     assert layer(fleet) == layer(other)
 
 
+@pytest.mark.scenario
 def test_a_round_waits_while_a_slow_device_reports_progress(fleet: Fleet) -> None:
     joined(fleet, "a", ant=range(20), bee=range(20))
     slow = joined(fleet, "slow", cat=range(20))
@@ -205,6 +219,7 @@ def test_a_round_waits_while_a_slow_device_reports_progress(fleet: Fleet) -> Non
     assert report(0.9, 0.9, 0.9) == "announced"
 
 
+@pytest.mark.scenario
 def test_many_sums_are_requested_a_few_at_a_time(fleet: Fleet, monkeypatch) -> None:
     monkeypatch.setattr(uploads, "BURST_BYTES", 1)
     devices = [joined(fleet, name, ant=range(20), bee=range(20)) for name in "abc"]
@@ -228,6 +243,7 @@ def test_many_sums_are_requested_a_few_at_a_time(fleet: Fleet, monkeypatch) -> N
     assert asked() == "c", "a device that does not send holds nobody up"
 
 
+@pytest.mark.scenario
 def test_a_version_stores_and_sends_only_what_has_changed(open_fleet: Opener) -> None:
     """BF-159."""
     fleet = ready(open_fleet(replace(SOLVED, architecture="cnn4:width=0.25,input=1x32x32,classes=12")))

@@ -37,6 +37,7 @@ def notes(ladder: Ladder) -> str:
     return "\n".join(row.note for row in ladder.fleet.rows(Round))
 
 
+@pytest.mark.scenario
 def test_training_starts_by_itself_and_ends_with_a_better_model(open_fleet: Opener) -> None:
     """BF-157."""
     ladder = Ladder.of(open_fleet, BETTER, "abc")
@@ -51,6 +52,7 @@ def test_training_starts_by_itself_and_ends_with_a_better_model(open_fleet: Open
     assert len({offer.version for offer in ladder.models["a"]}) == 2, "no device runs a version between the two"
 
 
+@pytest.mark.smoke
 def test_a_rung_that_training_makes_worse_stays_as_it_was(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (90, 80)})
     ladder.rest()
@@ -66,6 +68,7 @@ def test_a_rung_that_training_makes_worse_stays_as_it_was(open_fleet: Opener) ->
     assert released.held_out in ladder.fleet.shared.blobs
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("required", "after", "devices", "is_used"),
     [(0, 80, "a", False), (0, 88, "a", True), (2, 88, "a", False), (-1, 80, "a", True), (2, 80, "abcd", True)],
@@ -79,6 +82,7 @@ def test_a_small_fleet_requires_a_gain_at_eight_bits(open_fleet: Opener, require
         assert (recent(session, ladder.fleet.context)[0].state == "rejected") != is_used
 
 
+@pytest.mark.scenario
 def test_fewer_bits_need_no_gain(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER | {"W4A4": (86, 86)}, required_gain=2)
     ladder.budget("a", ENERGY_MJ["W4A4"] + 5)
@@ -86,6 +90,7 @@ def test_fewer_bits_need_no_gain(open_fleet: Opener) -> None:
     assert ladder.rung("W4A4").trained
 
 
+@pytest.mark.scenario
 def test_one_bit_weights_are_offered_once_mains_devices_have_trained_them(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER | {"W8A8": (90, 80)}, "ab")
     ladder.budget("a", 25)
@@ -98,6 +103,7 @@ def test_one_bit_weights_are_offered_once_mains_devices_have_trained_them(open_f
     assert {offer.version for offer in ladder.models["a"] if offer.precision == "W1A4"} <= trained
 
 
+@pytest.mark.scenario
 def test_a_budget_that_changes_in_mid_round_is_followed(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER, "ab")
     ladder.until_training()
@@ -106,6 +112,7 @@ def test_a_budget_that_changes_in_mid_round_is_followed(open_fleet: Opener) -> N
     assert (ladder.runs("a"), ladder.rung("W4A4").trained, ladder.rung("W8A8").trained) == ("W4A4", True, True)
 
 
+@pytest.mark.scenario
 def test_a_paused_round_that_nobody_needs_does_not_wait_for_its_devices(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER | {"W8A8": (100, 100), "W4A4": (96, 99)}, "a")
     fleet_commands.set_training_budget(ladder.fleet.shared, "a", MAINS_J_PER_DAY)
@@ -133,6 +140,7 @@ def test_a_restart_after_every_step_changes_nothing(open_fleet: Opener) -> None:
     assert len(ladder.trainings("a")) == 2 * ROUNDS
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("rule", ["median", "trimmed:0.25", "krum:1"])
 def test_robust_rules_merge_the_training(open_fleet: Opener, rule: str) -> None:
     ladder = Ladder.of(open_fleet, BETTER, "abcde", merge=rule, min_devices=5)
@@ -140,12 +148,14 @@ def test_robust_rules_merge_the_training(open_fleet: Opener, rule: str) -> None:
     assert ladder.rung("W8A8").trained
 
 
+@pytest.mark.scenario
 def test_a_fleet_with_only_a_low_precision_moves_there_after_training(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER, precisions=(Precision(1, 4),))
     ladder.rest()
     assert [offer.precision for offer in ladder.models["a"]] == ["W8A8", "W1A4"]
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("leave", ["offline", "revoked"])
 def test_training_goes_on_without_a_device_that_has_few_pictures(open_fleet: Opener, leave: str) -> None:
     ladder = Ladder.of(open_fleet, BETTER, "ab")
@@ -162,6 +172,7 @@ def test_training_goes_on_without_a_device_that_has_few_pictures(open_fleet: Ope
     assert problems(ladder.fleet)[Kind.MISSING_PICTURES].devices == ("c",)
 
 
+@pytest.mark.scenario
 def test_trained_layers_wait_for_the_only_device_with_a_class(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER)
     ladder.join("away", {"cat": range(30)})
@@ -177,6 +188,7 @@ def test_trained_layers_wait_for_the_only_device_with_a_class(open_fleet: Opener
     assert ladder.released().coverage == {"ant": 50, "bee": 50, "cat": 30}
 
 
+@pytest.mark.scenario
 def test_a_board_too_small_to_train_is_named(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER, "")
     ladder.join("small", memory_bytes=1 << 20)
@@ -186,6 +198,7 @@ def test_a_board_too_small_to_train_is_named(open_fleet: Opener) -> None:
     assert "memory" in ladder.says()
 
 
+@pytest.mark.scenario
 def test_too_few_pictures_are_not_trained_on(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER, "")
     ladder.join("a", {"ant": range(9), "bee": range(1)})
@@ -194,12 +207,14 @@ def test_too_few_pictures_are_not_trained_on(open_fleet: Opener) -> None:
     assert "needs about 32 pictures" in ladder.says()
 
 
+@pytest.mark.scenario
 def test_nothing_is_trained_if_all_is_correct(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (100, 100)})
     ladder.rest()
     assert not ladder.trainings()
 
 
+@pytest.mark.scenario
 def test_a_device_with_contradicting_labels_does_not_train(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER, "ab")
     wrong = joined(ladder.fleet, "wrong", {"ant": "bee", "bee": "ant"}, ant=range(80, 90), bee=range(80, 90))
@@ -209,6 +224,7 @@ def test_a_device_with_contradicting_labels_does_not_train(open_fleet: Opener) -
     assert not ladder.trainings("wrong")
 
 
+@pytest.mark.scenario
 def test_training_pauses_after_rounds_have_failed(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER)
     ladder.step()
@@ -225,6 +241,7 @@ def test_training_pauses_after_rounds_have_failed(open_fleet: Opener) -> None:
     assert "Fine-tuning pauses for a day" in ladder.says()
 
 
+@pytest.mark.scenario
 def test_labels_do_not_wait_for_training_and_no_training_is_lost(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER, "ab")
     ladder.until_training()
@@ -246,6 +263,7 @@ def test_labels_do_not_wait_for_training_and_no_training_is_lost(open_fleet: Ope
     assert all(row.merged for row in ladder.fleet.rows(Update) if row.round in tuned)
 
 
+@pytest.mark.scenario
 def test_updates_are_requested_a_few_at_a_time_and_sums_do_not_wait_for_them(open_fleet: Opener, monkeypatch) -> None:
     monkeypatch.setattr(uploads, "BURST_BYTES", 1)
     ladder = Ladder.of(open_fleet, BETTER, "abc")
@@ -270,6 +288,7 @@ def test_updates_are_requested_a_few_at_a_time_and_sums_do_not_wait_for_them(ope
     assert [device.name for device in (a, b, c) if device.take(Need)] == ["a", "c"]
 
 
+@pytest.mark.scenario
 def test_paused_training_waits_for_a_device_that_restarts(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER, "ab")
     ladder.until_training()
@@ -292,6 +311,7 @@ def test_paused_training_waits_for_a_device_that_restarts(open_fleet: Opener) ->
     assert merged_after(GRACE_S) == {"b": True}
 
 
+@pytest.mark.scenario
 def test_an_agent_of_an_earlier_release_finishes_its_round_first(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER)
     device = ladder.fleet.devices["a"]
@@ -304,6 +324,7 @@ def test_an_agent_of_an_earlier_release_finishes_its_round_first(open_fleet: Ope
     assert (ladder.fleet.rows(Round)[-1].kind, device.offer().background) == ("tune", False)
 
 
+@pytest.mark.scenario
 def test_a_killed_trainer_does_not_hold_up_labels(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER)
     ladder.until_training()
@@ -316,6 +337,7 @@ def test_a_killed_trainer_does_not_hold_up_labels(open_fleet: Opener) -> None:
     assert len(ladder.trainings()) == 1
 
 
+@pytest.mark.scenario
 def test_one_bit_training_must_not_lose_to_the_untrained_rung(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (100, 100), "W4A4": (100, 100), "W1A4": (99, 91)})
     ladder.budget("a", 25)
@@ -325,6 +347,7 @@ def test_one_bit_training_must_not_lose_to_the_untrained_rung(open_fleet: Opener
     assert ladder.runs("a") == "W1A4"
 
 
+@pytest.mark.scenario
 def test_one_bit_offers_have_the_usual_rate_since_earlier_agents_apply_it_to_all_tensors(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER, "ab")
     ladder.budget("a", 25)
@@ -333,6 +356,7 @@ def test_one_bit_offers_have_the_usual_rate_since_earlier_agents_apply_it_to_all
     assert first["W1A4"] == first["W8A8"]
 
 
+@pytest.mark.scenario
 def test_one_bit_training_that_diverges_stops_in_its_first_round(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER | {"W8A8": (100, 100), "W4A4": (100, 100)})
     ladder.loss_of = lambda _device, _offer: 7.5
@@ -349,6 +373,7 @@ def test_a_device_is_listed_between_joining_and_connecting(open_fleet: Opener) -
         assert [view.id for view in queries.device_views(session, fleet.shared).rows] == ["a", "new"]
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize("name", ["W8A8", "W4A4", "W1A4"])
 def test_preparing_a_network_for_training_does_not_change_its_answers(name: str) -> None:
     network, precision = resnet18_layout(width=0.125, input_shape=(3, 16, 16), classes=4), Precision.parse(name)
@@ -360,6 +385,7 @@ def test_preparing_a_network_for_training_does_not_change_its_answers(name: str)
     assert not np.array_equal(prepared["layer1.0.conv1.weight"], tensors["layer1.0.conv1.weight"])
 
 
+@pytest.mark.scenario
 def test_devices_take_turns_if_a_round_cannot_merge_all(open_fleet: Opener, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(training_team, "MAX_UPDATES", 1)
     ladder = Ladder.of(open_fleet, BETTER, "abc")
