@@ -81,6 +81,7 @@ class Device:
         home: the aggregator that it has joined.
         labelled: how many pictures it has ever had, which numbers the next one.
         announced: the pictures that it had when it last told the fleet.
+        elsewhere: the pictures that were moved out of its folder, and may come back.
         charge: the share of its budget that its battery allows.
         sync_s: how long it has said that it sleeps, and `left_at` since when. 0 if it leaves without a word.
         jobs: every job that it has worked for.
@@ -95,6 +96,7 @@ class Device:
     home: str
     pictures: frozenset[Picture] = frozenset()
     announced: frozenset[Picture] = frozenset()
+    elsewhere: frozenset[Picture] = frozenset()
     labelled: int = 0
     deletion: str = ""
     is_mounted: bool = True

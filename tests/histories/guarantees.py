@@ -12,6 +12,7 @@ from histories.aggregators import ENERGY_MJ
 from histories.device import Device
 from histories.model_files import ModelFile
 from histories.pictures import KINDS, Picture
+from histories.returning import Returns
 from histories.violation import Code, Violation
 from sqlalchemy import select
 
@@ -55,7 +56,7 @@ class Judge:
 
     Attributes:
         titles: by job and kind, the class name that the owner has chosen.
-        unsure: jobs and kinds whose class has been without pictures. The fleet may then forget its name.
+        moved: the pictures that have been out of their folder since the fleet last settled.
         reset_backbones: by job, the trained backbones that a reset has removed.
         checked_versions: those that `currency` has checked, with their jobs.
     """
@@ -63,7 +64,8 @@ class Judge:
     def __init__(self, world: "World") -> None:
         self._world = world
         self.titles = defaultdict[str, dict[str, str]](lambda: {kind: kind for kind in KINDS})
-        self.unsure = set[tuple[str, str]]()
+        self.moved = set[Picture]()
+        self.returns = Returns(world)
         self.reset_backbones = defaultdict[str, set[str]](set)
         self.checked_versions = set[tuple[str, int]]()
         self._trainings = set[tuple[str, str]]()
@@ -80,9 +82,15 @@ class Judge:
         is_heard = device.job == job and not device.is_revoked and device.training_budget_j != 0
         return device.is_forgotten or (is_heard and picture not in device.announced)
 
+    def _stays_away(self, picture: Picture, job: str) -> bool:
+        """Like `is_removed`, but not for a picture that has returned to a device which has yet to say so."""
+        device = self._world.devices[picture.device]
+        return self.is_removed(picture, job) and (device.is_forgotten or picture not in device.pictures)
+
     def may_be_dropped(self, picture: Picture, job: str) -> bool:
         device = self._world.devices[picture.device]
-        return device.is_forgotten or picture not in device.pictures or device.jobs != {job}
+        was_deleted = picture not in device.pictures or picture in self.moved
+        return device.is_forgotten or was_deleted or device.jobs != {job}
 
     def wanted(self, job: str) -> set[Picture]:
         """Return the pictures that a job can ask for now."""
@@ -94,17 +102,18 @@ class Judge:
 
     def note_change(self) -> None:
         self.changed_at = self._world.clock.wall()
-        for job, titles in self.titles.items():
-            devices = [each for each in self._world.members if each.job == job]
-            present = {titles[picture.kind] for device in devices for picture in device.readable & device.announced}
-            decided = {kind for kind, title in titles.items() if title != kind}
-            decided |= {kind for kind in KINDS if any(titles[other] == titles[kind] for other in decided)}
-            self.unsure |= {(job, kind) for kind in decided if titles[kind] not in present}
+        self.returns.note_change()
+
+    def note_return(self, pictures: Collection[Picture]) -> None:
+        for unlearned in self._unlearned.values():
+            unlearned.difference_update(pictures)
 
     def _barred_training(self, file: ModelFile, job: str) -> str:
         """Say why the owner has removed a file's trained layers. Empty if they may be used."""
         if file.backbone in self.reset_backbones[job]:
             return "was trained before the reset"
+        if file.backbone in self.returns.erased:
+            return "was trained on pictures that were deleted for more than a day"
         trainers = self._world.provenance.trainers.get(file.backbone, set())
         forgotten = sorted(name for name in trainers if self._world.devices[name].is_forgotten)
         return f"was trained with {forgotten[0]}, which is forgotten" if forgotten else ""
@@ -117,6 +126,7 @@ class Judge:
             self._check_nothing_lost(device, installed[-1], file)
             self._check_nothing_returns(device, installed[-1], file)
         installed.append(file)
+        self.returns.on_install(device, file)
 
     def _check_nothing_lost(self, device: Device, before: ModelFile, file: ModelFile) -> None:
         titles = self.titles[device.job]
@@ -158,7 +168,7 @@ class Judge:
     def _check_nothing_returns(self, device: Device, before: ModelFile, file: ModelFile) -> None:
         unlearned = self._unlearned[device.name, device.job]
         if file.rung == before.rung:  # another rung may never have had them
-            unlearned |= {each for each in before.pictures - file.pictures if self.is_removed(each, device.job)}
+            unlearned |= {each for each in before.pictures - file.pictures if self._stays_away(each, device.job)}
         if back := unlearned & file.pictures:
             raise Violation(Code.CAME_BACK, f"{device.name} gets {file}, which has {_described(back)} again")
         why = self._barred_training(file, device.job)
@@ -215,17 +225,14 @@ class Judge:
 
     def _name_gaps(self, device: Device, file: ModelFile) -> Iterator[Violation]:
         titles = self.titles[device.job]
-        kinds = {picture.kind for picture in file.pictures}
-        sure = {kind for kind in kinds if (device.job, kind) not in self.unsure}
-        expected = {titles[kind] for kind in sure}
-        allowed = expected if sure == kinds else self.listed_names(device.job)
-        if not expected <= file.names <= allowed:
+        expected = {titles[picture.kind] for picture in file.pictures}
+        if file.names != expected:
             detail = f"{device.name} holds {file}, with {sorted(file.names)} instead of {sorted(expected)}"
             yield Violation(Code.NO_NAME, detail)
             return
         answers = file.answers()
         for title in sorted(expected):
-            clear = [each for each in answers if each.is_clear and each.kind in sure and titles[each.kind] == title]
+            clear = [each for each in answers if each.is_clear and titles[each.kind] == title]
             if len(clear) >= LEAST_ANSWERED and all(answers[each] != title for each in clear):
                 yield Violation(Code.WRONG_ANSWERS, f"{device.name} holds {file}, which recognizes no {title}")
 

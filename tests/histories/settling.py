@@ -21,7 +21,7 @@ MOST_PERIODS = 120
 LABEL_EVERY_S = 0.6 * TRAINING_S
 MOST_TRAINING_S = 20 * TRAINING_S
 """The longest training has eight rounds."""
-MAY_WAIT = {Code.OVER_LIMIT, Code.STILL_TRAINED, Code.UNFINISHED, Code.NO_NETWORK}
+MAY_WAIT = {Code.OVER_LIMIT, Code.STILL_TRAINED, Code.LOST_TRAINING, Code.UNFINISHED, Code.NO_NETWORK}
 """What needs another backbone, and may therefore wait for an absent device that health names."""
 
 
@@ -88,6 +88,7 @@ def _come_to_rest(world: World, period: Callable[[float], None]) -> bool:
         period(pauses[0])
         is_busy = _progress(world) > before
         if not _gaps(world):
+            world.judge.moved.clear()
             return False
         if is_busy:
             saves_up = any(device.said_lacking for device in world.members)  # which takes more than minutes
@@ -104,7 +105,7 @@ def _progress(world: World) -> int:
 
 
 def _gaps(world: World) -> list[Violation]:
-    gaps = list(world.judge.gaps(world.members))
+    gaps = [*world.judge.gaps(world.members), *world.judge.returns.gaps()]
     for job, precision in world.judge.unfinished():
         gaps.append(Violation(Code.UNFINISHED, f"devices of job {job} have trained {precision} in vain"))
     context = world.root.fleet.jobs[MAIN]

@@ -36,6 +36,8 @@ OTHER_NAMES = dict(
     zip(KINDS, ("emmet", "drone", "tiger", "hound", "moose", "wildebeest", "port", "starboard"), strict=True)
 )
 SIDE_JOB = "side"
+ALL = "all"
+NOTICED_S = 10.0
 SWAPPED = 2
 EXPORT_POLLS = 12
 ADVICE = re.compile(r"(forget (?P<device>\w+)|restore (?P<version>\d+))( --job (?P<job>\w+))?")
@@ -191,6 +193,48 @@ def delete(world: World, name: str, kind: str, amount: str) -> None:
         world.judge.excuse_trainings()
 
 
+def _folders(world: World) -> Iterable[tuple[str, ...]]:
+    """List the folders that can vanish: all or one, on all devices or on one. Half of the options are for all."""
+    single = {
+        (name, picture.kind) for device in world.members for picture in device.readable for name in (device.name, ALL)
+    }
+    single |= {(name, ALL) for name, _ in single}
+    return sorted(single) + [(ALL, ALL)] * len(single)
+
+
+@step(5, _folders)
+def vanish(world: World, name: str, kind: str) -> None:
+    """Move folders elsewhere, for long enough that the fleet notices."""
+    for device in world.members:
+        pictures = {picture for picture in device.readable if kind in {picture.kind, ALL}}
+        if pictures and name in {device.name, ALL}:
+            device.pictures -= pictures
+            device.elsewhere |= pictures
+            device.deletion = "all"
+            device.announce(world)
+            world.judge.moved |= pictures
+    world.judge.excuse_trainings()
+    world.judge.note_change()
+    world.wait(NOTICED_S)
+
+
+def _with_pictures_elsewhere(world: World) -> Iterable[tuple[str]]:
+    names = [(device.name,) for device in world.members if device.elsewhere]
+    return names + [(ALL,)] * 2 * len(names)
+
+
+@step(30, _with_pictures_elsewhere)
+def come_back(world: World, name: str) -> None:
+    for device in world.members:
+        if device.elsewhere and name in {device.name, ALL}:
+            world.judge.note_return(device.elsewhere)
+            world.judge.moved |= device.elsewhere
+            device.pictures |= device.elsewhere
+            device.elsewhere = frozenset()
+            device.announce(world)
+    world.counts["returns of folders"] += 1
+
+
 def _swaps(world: World) -> Iterable[tuple[str, ...]]:
     for device in world.members:
         counts = Counter(picture.kind for picture in device.readable)
@@ -283,7 +327,7 @@ def _known_kinds(world: World, job: str) -> list[str]:
     """List the kinds that the owner can name in a command."""
     listed = world.judge.listed_names(job)
     titles = world.judge.titles[job]
-    return [kind for kind in KINDS if titles[kind] in listed and (job, kind) not in world.judge.unsure]
+    return [kind for kind in KINDS if titles[kind] in listed]
 
 
 def _retitle(world: World, job: str, old: str, new: str) -> None:
@@ -333,11 +377,13 @@ def forget(world: World, name: str) -> None:
     if forgotten.before is not None and not world.has_leaves:
         world.advice = f"restore {forgotten.before} --job {world.devices[name].job}"
     world.devices[name].is_forgotten = True
+    world.judge.returns.excuse()
     _leave(world, world.devices[name])
 
 
 def _note_reset(world: World, job: str) -> None:
     world.judge.reset_backbones[job] = set(world.provenance.trainers)
+    world.judge.returns.excuse()
     world.judge.excuse_trainings()
 
 
@@ -355,6 +401,7 @@ def restore(world: World, job: str, place: str) -> None:
 def _restore(world: World, job: str, version: int) -> None:
     fleet_commands.go_back(_job(world, job), version)
     world.counts["restores"] += 1
+    world.judge.returns.excuse()
     world.judge.excuse_trainings()
     world.judge.reset_backbones[job].clear()
 
@@ -415,6 +462,7 @@ def change_network(world: World) -> None:
         new_features.begin_move(context, GlobalModel.fresh(other, JOB.seed), "the fleet moves")
     world.start(ROOT)
     world.judge.excuse_trainings()
+    world.judge.returns.excuse()
     world.counts["changes of network"] += 1
 
 
@@ -478,6 +526,7 @@ def damage(world: World, name: str, what: str) -> None:
         fleet.blobs.file(digest).write_bytes(b"damaged")
         world.is_damaged = True
         world.judge.excuse_trainings()
+        world.judge.returns.excuse()
         world.counts["files damaged"] += 1
 
 

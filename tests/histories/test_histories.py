@@ -21,7 +21,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_sta
 from support.commands.documents import ROOT
 from support.servers.programs import needs
 
-from aggregator.ladder import freshness
+from aggregator.ladder import _kept_backbones, freshness
 from aggregator.ladder.sums import inputs
 from aggregator.models import versions
 from aggregator.policy.coverage import covers
@@ -69,6 +69,11 @@ REGRESSIONS = {
         "start two-rungs; delete fir bee all; doze fir 3600; wait 70; add-job; join teak ant dog; merge main ant dog;"
         " label fir elk 8; label teak elk 1; settle in-turns"
     ),
+    "fine-tuning and names return with their pictures": (
+        "start two-rungs; rename main cat; merge main ant bee; vanish all all; restart root; come-back all;"
+        " settle together"
+    ),
+    "fine-tuning does not return after a day": "start trained; vanish all all; days 1; come-back all; settle together",
     "a root goes on when a leaf's device has energy again": (
         "start two-rungs-with-leaves; delete fir bee one; label fir ant 1; forget oak; sleep fir; budget fir 10;"
         " delete fir bee one; wait 70; restart root; settle together"
@@ -185,6 +190,18 @@ def test_a_root_waits_for_a_leaf_that_has_lost_its_last_device(shop: Workshop) -
         moves = played.world.moves
         played.take("wait 700")
         assert played.world.moves == moves
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kept_s", "pause", "code"), [(0, "wait 70", Code.LOST_TRAINING), (1e9, "days 1", Code.CAME_BACK)]
+)
+def test_keeping_backbones_for_another_time_breaks_a_guarantee(
+    shop: Workshop, monkeypatch, kept_s: float, pause: str, code: Code
+) -> None:
+    monkeypatch.setattr(_kept_backbones, "KEPT_S", kept_s)
+    text = f"start trained; vanish all all; {pause}; come-back all; settle together"
+    assert history.replay(shop, text).code == code
 
 
 @pytest.mark.slow

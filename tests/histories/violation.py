@@ -8,6 +8,7 @@ class Code(StrEnum):
 
     LOST = "nothing-lost.pictures"
     LOST_SILENTLY = "nothing-lost.not-said"
+    LOST_TRAINING = "nothing-lost.training"
     WRONG_ANSWERS = "nothing-lost.answers"
     CAME_BACK = "stays-removed.came-back"
     STILL_USED = "stays-removed.pictures"

@@ -253,6 +253,7 @@ class World:
         if seconds >= CHECK_EVERY_S and self.judge.known_gap():
             self.problems()  # health measures how long a difference lasts
         self.clock.pass_(seconds)
+        self.judge.returns.note_time()
         for device in self.online:  # in place of their regular telemetry
             presence = self.aggregators[device.home].fleet.presence
             presence.on_heard(device.name, self.clock.steady(), sends_telemetry=False)
