@@ -63,9 +63,14 @@ def as_rows(build: Callable[P, Select[*Ts]]) -> Query[P, Sequence[Row[*Ts]]]:
 
 
 def _query(build: Callable[P, Any], read: Callable[[Any], T]) -> Query[P, T]:
-    statement: Callable[..., Any] = lru_cache(_KEPT_STATEMENTS)(build)
+    @lru_cache(_KEPT_STATEMENTS)
+    def built(*arguments: Any, **named: Any) -> tuple[Select[Any], bool]:
+        statement = build(*arguments, **named)
+        return statement, any(column["expr"] is column.get("entity") for column in statement.column_descriptions)
 
     def run(session: JobSession, /, *arguments: P.args, **named: P.kwargs) -> T:
-        return read(session.execute(statement(*arguments, **named), {OWN_JOB.key: session.job}))
+        statement, has_objects = built(*arguments, **named)
+        execute = session.execute if has_objects else session.read
+        return read(execute(statement, {OWN_JOB.key: session.job}))
 
     return once_per_reading(run)

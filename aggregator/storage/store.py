@@ -6,13 +6,13 @@ from `Store.of(job)` is restricted to that job's rows, so no query can forget th
 
 import copy
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from functools import cache
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar
 
-from sqlalchemy import Engine, Select, bindparam, event, inspect, select, text
+from sqlalchemy import Engine, Result, Select, bindparam, event, inspect, select, text
 from sqlalchemy.exc import DatabaseError
 from sqlalchemy.orm import LoaderCriteriaOption, ORMExecuteState, Session, sessionmaker, with_loader_criteria
 
@@ -59,6 +59,12 @@ class JobSession(Session):
             self.remember(row)
         return row
 
+    def read(self, columns: Select[Any], parameters: Mapping[str, Any]) -> Result[Any]:
+        """Select plain columns. If there is nothing to flush or to filter, this bypasses the ORM, which is slower."""
+        if ONLY_READS in self.info and not _needs_filter(self):
+            return self.connection().execute(columns, parameters)
+        return self.execute(columns, parameters)
+
     def once(self, question: Callable[["JobSession"], T]) -> T:
         """Run a query once per session and job, and cache the result.
 
@@ -104,12 +110,15 @@ def per_job(build: Callable[[JobSession], T]) -> Callable[[JobSession], T]:
 
 @event.listens_for(JobSession, "do_orm_execute")
 def _filter_by_job(state: ORMExecuteState) -> None:
-    job = state.session.info.get("job")
-    jobs = state.session.info.get("jobs")
-    # Most fleets have a single job, and the filter would take longer than the statement.
-    single_job = jobs is not None and len(jobs) == 1
-    if job is not None and not single_job and not state.is_column_load:
-        state.statement = state.statement.options(_job_filter(job))
+    if _needs_filter(state.session) and not state.is_column_load:
+        state.statement = state.statement.options(_job_filter(state.session.info["job"]))
+
+
+def _needs_filter(session: Session) -> bool:
+    """Most fleets have a single job, and the filter would take longer than the statement."""
+    jobs = session.info.get("jobs")
+    is_single_job = jobs is not None and len(jobs) == 1
+    return session.info.get("job") is not None and not is_single_job
 
 
 @cache

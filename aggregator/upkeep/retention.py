@@ -23,7 +23,7 @@ from aggregator.ladder import _kept_backbones
 from aggregator.ladder.training import paused_training
 from aggregator.leaves.messages import RoundTerms
 from aggregator.models import backbone, base_models, ratings, versions
-from aggregator.rounds.paths import leaves, masked
+from aggregator.rounds.paths import leaves
 from aggregator.rounds.paths.direct import may_wait
 from aggregator.storage.blobs import BlobReader
 from aggregator.storage.disk_space import MB
@@ -94,15 +94,17 @@ def remove_old(fleet: FleetContext) -> tuple[int, int]:
 def stored_files(fleet: FleetContext) -> StoredFiles:
     """Classify the files of all jobs, including jobs that are no longer configured but may come back."""
     sizes = fleet.blobs.sizes()
-    staying = _needed(fleet)
+    has_room = not fleet.keep.mb or sum(sizes.values()) <= fleet.keep.mb * MB
+    count = fleet.keep.rounds or None
     past = list[tuple[float, Files]]()
-    for job in _jobs(fleet):
-        with fleet.store.of(job).reading() as session:
-            past += _past(session, fleet.keep.rounds or None)
     with fleet.store.of(None).reading() as session:
-        staying = _with_bases(
-            fleet.blobs, dict.fromkeys(stored_digests.of_running_models(session), Kind.EXPORT) | staying
-        )
+        staying = dict.fromkeys(stored_digests.of_running_models(session), Kind.EXPORT)
+        staying |= dict.fromkeys(stored_digests.of_agents(session), Kind.AGENT)
+        for job in _each_job(session):
+            recent = stored_models.newest_versions(session, count, only_released=True)
+            past += _past(session, recent, count)
+            staying |= in_use(session, fleet.jobs.get(job), keeps_all_versions=has_room and len(recent) != count)
+    staying = _with_bases(fleet.blobs, staying)
     total = sum(sizes.get(digest, 0) for digest in staying)
     for _, files in sorted(past, key=lambda item: item[0], reverse=True):
         more = {digest: kind for digest, kind in _with_bases(fleet.blobs, files).items() if digest not in staying}
@@ -122,16 +124,17 @@ def all_in_use(fleet: FleetContext) -> Files:
         return _with_bases(fleet.blobs, files) | dict.fromkeys(intact, Kind.UPDATE)
 
 
-def _jobs(fleet: FleetContext) -> Sequence[str]:
-    with fleet.store.of(None).reading() as session:
-        return stored_models.job_names(session)
+def _each_job(session: JobSession) -> Iterator[str]:
+    """Restrict a session of the whole fleet to one job after another."""
+    for job in stored_models.job_names(session):
+        session.enter(job)
+        yield job
 
 
 def _needed(fleet: FleetContext) -> Files:
     with fleet.store.of(None).reading() as session:
         found = dict.fromkeys(stored_digests.of_agents(session), Kind.AGENT)
-    for job in _jobs(fleet):
-        with fleet.store.of(job).reading() as session:
+        for job in _each_job(session):
             found |= in_use(session, fleet.jobs.get(job))
     return found
 
@@ -142,8 +145,11 @@ def _with_bases(blobs: BlobReader, files: Files) -> Files:
     return {base: kind for digest, kind in patched.items() if (base := blobs.base_of(digest))} | files
 
 
-def in_use(session: JobSession, context: JobContext | None) -> Files:
-    """List the files that the session's job needs now."""
+def in_use(session: JobSession, context: JobContext | None, *, keeps_all_versions: bool = False) -> Files:
+    """List the files that the session's job needs now.
+
+    Looking for a fall in accuracy takes a third of the time. A caller that keeps all released versions can skip that.
+    """
     found = dict.fromkeys(base_models.awaited(session), Kind.BASE)
     found |= dict.fromkeys(stored_digests.of_sums(session), Kind.UPDATE)
     found |= dict.fromkeys(stored_digests.of_quantized(session), Kind.MODEL)
@@ -159,7 +165,12 @@ def in_use(session: JobSession, context: JobContext | None) -> Files:
         trained = (session.get(Round, model.version) for model in models if not model.backbone)
         found |= {terms_of(row).start: Kind.MODEL for row in trained if row}  # for the next round's steps
     found |= dict.fromkeys(stored_digests.of_memories(session, {model.version for model in models}), Kind.MEMORY)
-    if context is not None and (fall := ratings.released_fall(session, context)):
+    late_scores = stored_tasks.late_scores(session)
+    if (
+        context is not None
+        and (late_scores or not keeps_all_versions)
+        and (fall := ratings.released_fall(session, context))
+    ):
         models.append(session.get_one(Model, fall.before.version))
     for _, files in _with_exports(session, models):
         found |= files
@@ -170,12 +181,12 @@ def in_use(session: JobSession, context: JobContext | None) -> Files:
         of_training = stored_digests.of_updates(session, stored_rounds.with_pauses(session, training))
         found |= dict.fromkeys(of_training, Kind.UPDATE)
     backbones = {model.backbone for model in models}
-    found |= {digest: Kind.UPDATE for scored, digest in stored_tasks.late_scores(session) if scored in backbones}
+    found |= {digest: Kind.UPDATE for scored, digest in late_scores if scored in backbones}
     current = newest_round(session)
     if current is not None:
         found |= {current.candidate: Kind.MODEL, current.memory: Kind.MEMORY, current.device_set: Kind.UPDATE}
         found[RoundTerms(**current.terms).start] = Kind.MODEL
-        found |= dict.fromkeys((asked.digest for asked in masked.sums(session, current)), Kind.UPDATE)
+        found |= dict.fromkeys(stored_digests.of_masks(session, current), Kind.UPDATE)
         found |= dict.fromkeys(stored_digests.of_bases(session, current.number), Kind.BASE)
         waiting = may_wait(context.job, current) if context else None
         found |= dict.fromkeys(stored_digests.of_merge(session, current.number, waiting), Kind.UPDATE)
@@ -190,8 +201,8 @@ def _with_exports(session: JobSession, models: Sequence[Model]) -> Iterator[tupl
         yield model.made_at, dict.fromkeys(model.files, Kind.MODEL) | dict.fromkeys(exports[model.version], Kind.EXPORT)
 
 
-def _past(session: JobSession, count: int | None) -> Iterator[tuple[float, Files]]:
+def _past(session: JobSession, recent: Sequence[Model], count: int | None) -> Iterator[tuple[float, Files]]:
     """Yield the time and files of each recent version and rejected candidate."""
-    yield from _with_exports(session, stored_models.newest_versions(session, count, only_released=True))
+    yield from _with_exports(session, recent)
     for row in stored_rounds.rolled_back(session, count):
         yield row.opened_at, {row.candidate: Kind.MODEL}

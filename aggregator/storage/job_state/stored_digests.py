@@ -3,16 +3,33 @@
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from sqlalchemy import Select, select
+from sqlalchemy import Select, bindparam, select
 
 from aggregator.storage import columns
 from aggregator.storage.job_state.stored_tasks import OPEN_TASKS
 from aggregator.storage.queries import as_list, as_rows
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import MASKED, Bundle, Device, DeviceSums, Export, QuantizedBackbone, Round, Task, Update
+from aggregator.storage.tables import (
+    MASKED,
+    Bundle,
+    Device,
+    DeviceSums,
+    Export,
+    MaskSum,
+    QuantizedBackbone,
+    Round,
+    Task,
+    Update,
+)
 
 _MOST_PARAMETERS: Final = 1000
 """Databases limit them, and a fleet may keep all of its versions."""
+_EXPORTS: Final = select(Export.version, Export.digest)
+_EXPORTS_OF: Final = _EXPORTS.where(Export.version.in_(bindparam("versions", expanding=True)))
+_MEMORIES: Final = select(Round.memory).where(Round.number.in_(bindparam("rounds", expanding=True)))
+_MASKS: Final = select(MaskSum.digest).filter_by(
+    job=bindparam("job"), round=bindparam("round"), device_set=bindparam("device_set")
+)
 
 
 def of_sums(session: JobSession, *, only_intact: bool = False) -> set[str]:
@@ -43,16 +60,19 @@ def of_running_models() -> Select[str]:
 
 def of_exports(session: JobSession, versions: Collection[int]) -> dict[int, list[str]]:
     by_version = {version: list[str]() for version in versions}
-    rows = select(Export.version, Export.digest)
-    if len(versions) <= _MOST_PARAMETERS:
-        rows = rows.where(Export.version.in_(versions))
-    for version, digest in session.execute(rows):
+    rows = _EXPORTS_OF if len(versions) <= _MOST_PARAMETERS else _EXPORTS
+    for version, digest in session.read(rows, {"versions": list(versions)}):
         by_version.setdefault(version, []).append(digest)
     return by_version
 
 
 def of_memories(session: JobSession, rounds: Collection[int]) -> Sequence[str]:
-    return session.scalars(select(Round.memory).where(Round.number.in_(rounds))).all()
+    return session.read(_MEMORIES, {"rounds": list(rounds)}).scalars().all()
+
+
+def of_masks(session: JobSession, row: Round) -> Sequence[str]:
+    """List the helpers' answers to the round's latest requests."""
+    return session.read(_MASKS, {"job": row.job, "round": row.number, "device_set": row.device_set}).scalars().all()
 
 
 @as_list
