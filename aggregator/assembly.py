@@ -5,11 +5,8 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
-from pathlib import Path
 from types import MappingProxyType
 from typing import Any
-
-from sqlalchemy import select
 
 from aggregator import classes
 from aggregator.config import Config, ConfigError, SecondaryJob
@@ -27,11 +24,10 @@ from aggregator.security import secret_files
 from aggregator.settings import defaults
 from aggregator.settings._plugin_settings import missing_plugins
 from aggregator.storage import entries, state_dir
+from aggregator.storage._identity import open_own_store
 from aggregator.storage.blobs import BlobError, Blobs
 from aggregator.storage.disk_space import Keep
-from aggregator.storage.state_dir import StateDirError
-from aggregator.storage.store import Store
-from aggregator.storage.tables import MAIN, Device, Model, RoundState
+from aggregator.storage.tables import MAIN, RoundState
 from protocol import _plugins
 from protocol.cli._entry_points import load_installed
 from protocol.wire.signing import SigningKey, VerifyKey
@@ -62,15 +58,17 @@ def assemble_fleet(
         load_installed(kind)
     config.state_dir.mkdir(parents=True, exist_ok=True)
     database = state_dir.database_of(config.state_dir, config.database)
-    store = Store(database)
+    store = open_own_store(config.state_dir, database, jobs=len(jobs), needs_key=server_key is None)
     with ExitStack() as on_failure:
         on_failure.callback(store.close)
+        if isinstance(database, str):
+            store.count_start()  # an aggregator that has lost this database must notice even a start that fails
         state_dir.note_database(config.state_dir, database)
         fleet = FleetContext(
             store=store,
             blobs=Blobs(config.state_dir / state_dir.BLOBS),
             topics=Topics(config.fleet),
-            server_key=server_key or _stored_key(store, config.state_dir),
+            server_key=server_key or secret_files.server_key(config.state_dir).public,
             clock=clock,
             monotonic=monotonic,
             on_transition=on_transition,
@@ -79,7 +77,6 @@ def assemble_fleet(
             keep_free_mb=config.keep_free_mb,
             keep=Keep(config.keep_rounds, config.keep_mb),
         )
-        _require_own(store, fleet.blobs, len(jobs))
         for name, settings in jobs.items():
             context = JobContext(fleet, settings.job, name, hold_outs.get(name), settings.start)
             if not config.root:  # a leaf has no settings to correct
@@ -144,24 +141,3 @@ def _prepare(context: JobContext) -> None:
                 "job %s: %s has no effect on this kind of fleet (docs/reference/settings.md)", context.name, key
             )
     context.models.release()
-
-
-def _stored_key(store: Store, folder: Path) -> VerifyKey:
-    """Read or create the server's key. A lost one is not replaced, because the devices would ignore a new one."""
-    path = folder / secret_files.SERVER_KEY
-    with store.of(None).reading() as session:
-        is_known = session.scalar(select(Device.id).limit(1)) is not None
-    if is_known and (folder / state_dir.VERSION).exists() and not path.exists():
-        raise StateDirError(f"server key {path} is missing, and devices trust no other: restore it from a backup")
-    return secret_files.server_key(folder).public
-
-
-def _require_own(store: Store, blobs: Blobs, jobs: int) -> None:
-    """Reject an empty database next to an existing fleet's files, which would all be deleted as unused."""
-    with store.reading() as session:
-        is_new = session.scalar(select(Model.version).limit(1)) is None
-    if is_new and len(blobs.sizes()) > jobs:  # an interrupted first start may leave one model per job
-        raise StateDirError(
-            f"{blobs.folder} has files of a fleet, but database {store.database} has none of its rows:"
-            " name that fleet's database, or start a new one in another state directory"
-        )

@@ -19,6 +19,7 @@ from aggregator.storage.blobs import BlobError
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Pause, RoundState
 from aggregator.upkeep import retention
+from protocol.cli.spelling import spell
 from protocol.wire.messages import LogRequest, Status
 
 BY_OPERATOR: Final = "an operator restored it"
@@ -153,7 +154,10 @@ def reset_model(context: JobContext, rung: str | None = None) -> list[str]:
 
 def prune(fleet: FleetContext) -> tuple[int, int]:
     """Remove unneeded files, and return their number and total bytes."""
-    return retention.remove_old(fleet)
+    removed = retention.remove_old(fleet)
+    if fleet.blobs.awaited:
+        raise CommandRefused(Fault.CONFLICT, f"clean-up is suspended while files are missing: see {spell('status')}")
+    return removed
 
 
 def pause(context: JobContext) -> None:

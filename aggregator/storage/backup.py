@@ -36,6 +36,7 @@ from sqlalchemy.exc import DBAPIError
 from aggregator.errors import AggregatorError
 from aggregator.security.secret_files import OWNER_ONLY, SERVER_KEY
 from aggregator.storage import state_dir
+from aggregator.storage._identity import REPAIR_ANYWAY, assign_id
 from aggregator.storage.blobs import DIGEST_LENGTH, BlobReader
 from aggregator.storage.tables import BOOT, KeyValue, Pause, Round
 from export.files import sync_folder
@@ -48,8 +49,8 @@ UNCOUNTED: Final = (
     "the fleet was restored from a backup, which lacks the private rounds since then: add their number to earlier in"
     " the job's private, restart, and resume"
 )
-LEFT_OUT: Final = frozenset({state_dir.LOCK, state_dir.DATABASE_URL, "broker", "page"})
-"""Not backed up: files that are recreated at startup, and the database URL."""
+LEFT_OUT: Final = frozenset({state_dir.LOCK, state_dir.DATABASE_URL, REPAIR_ANYWAY, "broker", "page"})
+"""Not backed up: files that are recreated at startup, the database URL, and the answer to one loss of files."""
 
 _SCRATCH: Final = ".bitfleet-backup-"
 _ABANDONED_S: Final = 86_400.0
@@ -126,7 +127,7 @@ def _damaged(database: Path, blobs: BlobReader, on_damage: OnDamage) -> int:
     with closing(sqlite3.connect(database)) as connection:
         if (found := connection.execute("PRAGMA quick_check(1)").fetchone()[0]) != "ok":
             raise BackupError(f"the database of {blobs.folder.parent} is damaged ({found}): restore a backup")
-        digests = {path.name.partition(".")[0] for path in blobs.folder.glob("??/[!.]*")}
+        digests = blobs.digests()
         for query in _IN_USE:
             with suppress(sqlite3.OperationalError):  # an older schema lacks the table or column
                 digests |= {digest for (digest,) in connection.execute(query)}
@@ -291,10 +292,12 @@ def _prepare_restored(database: Path) -> None:
     """Account for what happened after the backup was made.
 
     Devices reject boot numbers below the last one they saw, so the boot counter jumps to the current Unix time. Private
-    jobs are paused, because their privacy accounts lack the later rounds.
+    jobs are paused, because their privacy accounts lack the later rounds. The fleet gets a new id, because its files
+    and rows no longer fit those that it has left behind.
     """
     store = Store(database)
     try:
+        assign_id(database.parent, store)
         with store.transaction() as session:
             session.merge(KeyValue(name=BOOT, value=str(int(time.time())).encode()))
             private = {job for job, votes in session.execute(select(Round.job, Round.votes)) if votes}
@@ -321,7 +324,7 @@ PORTION: Final = 1000
 def copy_all(source: StoreReader, target: Store) -> None:
     """Copy a snapshot of all rows in one transaction; raise StoreError if the target is not empty."""
     tables = Base.metadata.sorted_tables  # referenced tables come first
-    with source.engine.connect() as reading, target.engine.begin() as writing:
+    with source.engine.connect() as reading, target.database.writing() as writing:
         for table in tables:
             if writing.execute(select(table).limit(1)).first() is not None:
                 raise StoreError(f"database {target.database} already contains a fleet: expected an empty one")

@@ -37,11 +37,18 @@ class BlobReader:
 
     Attributes:
         damaged: the blobs that could not be read, until they are stored again (`aggregator.upkeep.repair`).
+        awaited: the missing blobs for which work is suspended (`aggregator.upkeep._missing_files`).
     """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.damaged = set[str]()
+        self.awaited = frozenset[str]()
+
+    def digests(self) -> set[str]:
+        """List the blobs that have a file."""
+        names = (path.name.removesuffix(PATCH_SUFFIX) for path in self.folder.glob("??/[!.]*"))
+        return {name for name in names if len(name) == DIGEST_LENGTH}
 
     def path(self, digest: str) -> Path:
         """Return the path of a whole blob, whether or not it exists; raise BlobError if the digest is malformed."""

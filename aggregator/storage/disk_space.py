@@ -31,7 +31,10 @@ class Space:
 
     @property
     def free_bytes(self) -> int:
-        return shutil.disk_usage(self._folder).free
+        try:
+            return shutil.disk_usage(self._folder).free
+        except FileNotFoundError:  # the status must still be able to report the missing files
+            return shutil.disk_usage(self._folder.parent).free
 
     @property
     def complaint(self) -> str:

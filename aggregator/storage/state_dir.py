@@ -5,6 +5,7 @@ database-url   or the URL of a server         admin-token    allows changes over
 blobs/         models and updates             endpoint.json  ports and addresses of the last run
 broker/        files of the managed broker    tls/           certificates and keys
 root-key       on a leaf, the root aggregator's public key
+fleet-id       the same as in the database
 version        the version of bitfleet in the last run
 """
 

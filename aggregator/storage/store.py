@@ -12,18 +12,20 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar
 
-from sqlalchemy import Engine, Result, Select, bindparam, event, inspect, select, text
+from sqlalchemy import Connection, Engine, Result, Select, bindparam, event, inspect, select, text
 from sqlalchemy.exc import DatabaseError
 from sqlalchemy.orm import LoaderCriteriaOption, ORMExecuteState, Session, sessionmaker, with_loader_criteria
 
 from aggregator.errors import storage_failure
 from aggregator.storage import history
 from aggregator.storage.databases import StoreError, open_database
-from aggregator.storage.tables import SCHEMA, UPGRADED, Base, Device, InJob, Model, NamedInJob
+from aggregator.storage.tables import BOOT, SCHEMA, UPGRADED, Base, Device, InJob, KeyValue, Model, NamedInJob
 
 T = TypeVar("T")
 ONLY_READS: Final = "only reads"
 """The key of a flag in `session.info`."""
+Inspection = Callable[[str, Connection | None], None]
+"""Gets a database's name, and a connection unless it has no tables yet. Raises to reject the database."""
 
 log = logging.getLogger("bitfleet.aggregator")
 
@@ -157,7 +159,7 @@ class StoreReader:
             self.close()
             advice = f"; {known}" if (known := storage_failure(error)) else self.database.advice
             raise StoreError(f"database {self.database}: {error.orig}{advice}") from error
-        except StoreError:
+        except BaseException:
             self.close()
             raise
 
@@ -200,11 +202,14 @@ class StoreReader:
 class Store(StoreReader):
     """Read and write access for the process that owns the database. Creates the database if necessary.
 
+    `before_writing` sees the database before it is created or upgraded.
+
     Raises:
         StoreError: the database is damaged, cannot be reached, is in use, or has an unknown schema version.
     """
 
-    def __init__(self, where: Path | str) -> None:
+    def __init__(self, where: Path | str, *, before_writing: Inspection = lambda *_: None) -> None:
+        self._before_writing = before_writing
         self._shared = list[JobSession]()
         """The active session of `together`, if any. All views share this list and the next two collections."""
         self._extra_writes = list[Callable[[JobSession], None]]()
@@ -229,13 +234,19 @@ class Store(StoreReader):
         self.database.check()
         found = self._schema()
         if not found:
+            self._before_writing(str(self.database), None)
             self._make()
-        elif found != SCHEMA:
-            self._upgrade(found)
+            return
+        self._require_known(found)
+        with self.engine.connect() as connection:
+            self._before_writing(str(self.database), connection)
+        if found != SCHEMA:
+            kept = self.database.upgrade(found)
+            log.warning("database %s: upgraded from schema %s to %s; %s", self.database, found, SCHEMA, kept)
 
     def _make(self) -> None:
         """Create all tables; a test compares them with those that the migrations make."""
-        with self.engine.begin() as connection:
+        with self.database.writing() as connection:
             foreign = sorted(Base.metadata.tables.keys() & set(inspect(connection).get_table_names()))
             if foreign:
                 raise StoreError(
@@ -245,16 +256,23 @@ class Store(StoreReader):
             connection.execute(text("CREATE TABLE alembic_version (version_num VARCHAR(32) NOT NULL PRIMARY KEY)"))
             connection.execute(text("INSERT INTO alembic_version VALUES (:schema)"), {"schema": SCHEMA})
 
-    def _upgrade(self, found: str) -> None:
-        if found not in UPGRADED:
+    def _require_known(self, found: str) -> None:
+        if found != SCHEMA and found not in UPGRADED:
             known = ", ".join(sorted(UPGRADED, key=int))
             newer = "; run the newer bitfleet again, or restore a backup from before the update"
             raise StoreError(
                 f"database {self.database} has schema {found}: this version reads {SCHEMA} and can upgrade from {known}"
                 + (newer if found.isdigit() and int(found) > int(SCHEMA) else "")
             )
-        kept = self.database.upgrade(found)
-        log.warning("database %s: upgraded from schema %s to %s; %s", self.database, found, SCHEMA, kept)
+
+    def count_start(self) -> int:
+        """Raise the boot counter, and return it. An aggregator that used the database before can then not resume."""
+        with self.transaction() as session:
+            last = session.get(KeyValue, BOOT)
+            boot = int(last.value) + 1 if last else 1
+            session.merge(KeyValue(name=BOOT, value=str(boot).encode()))
+        self.database.keep_for(str(boot).encode())
+        return boot
 
     @contextmanager
     def transaction(self) -> Iterator[JobSession]:
@@ -284,6 +302,7 @@ class Store(StoreReader):
     @contextmanager
     def _begin(self) -> Iterator[JobSession]:
         with self.writer(info=self._scope()) as session, session.begin():
+            self.database.require_ownership(session.connection())
             yield session
             while self._extra_writes:
                 self._extra_writes.pop()(session)

@@ -10,7 +10,8 @@
     an optimizer's memory           the next round starts without it
 
 A file is known to be damaged once reading it has failed (`BlobReader.damaged`). `Scrubber` reads the files in use from
-time to time, so that this happens before they are needed. What cannot be replaced is a critical problem.
+time to time, so that this happens before they are needed. What cannot be replaced is a critical problem. Nothing is
+replaced while most files are missing (`_missing_files`).
 """
 
 import logging
@@ -31,7 +32,7 @@ from aggregator.policy.reasons import Ending
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.job_state import stored_sums
 from aggregator.storage.tables import MASKED, DeviceSums, Export, Model
-from aggregator.upkeep import retention
+from aggregator.upkeep import _missing_files, retention
 from aggregator.upkeep.retention import Kind
 from export.errors import ExportError
 
@@ -55,6 +56,10 @@ class Scrubber:
     def run(self) -> None:
         blobs = self._fleet.blobs
         now_s = self._fleet.monotonic()
+        if not blobs.folder.is_dir():  # so it cannot be held
+            blobs.damaged.update(retention.all_in_use(self._fleet))
+            self._fleet.wake()
+            return
         left_bytes = SCRUB_BYTES
         with blobs.held():
             files = retention.all_in_use(self._fleet)
@@ -84,7 +89,15 @@ def mend(context: JobContext) -> None:
     damaged, (seen, at_s) = set(blobs.damaged), context.mended
     if not damaged:
         context.lost = {}
-    if not damaged or (damaged == seen and now_s - at_s < RETRY_S):
+    is_due = bool(damaged or blobs.awaited) and (damaged != seen or now_s - at_s >= RETRY_S)
+    is_confirmed = _missing_files.is_confirmed(blobs)
+    is_due |= is_confirmed and bool(blobs.awaited)
+    if is_due or is_confirmed:
+        _missing_files.update_suspension(blobs, retention.all_in_use(context.fleet))
+    if not is_due:
+        return
+    if blobs.awaited:
+        context.mended = damaged, now_s
         return
     _request_sums(context)
     if context.fleet.root is None:

@@ -9,7 +9,8 @@
                `keep_mb` together with the files in use
 
 All other files are removed. The folder itself is the list, so there is no state to lose, and files that a crash left
-without a row are removed too. Old rows are deleted afterwards (`pruning`).
+without a row are removed too. Old rows are deleted afterwards (`pruning`). Nothing is removed while most files in use
+are missing (`_missing_files`).
 """
 
 import logging
@@ -36,7 +37,7 @@ from aggregator.storage.tables import (
 )
 from aggregator.tasks import newest_round
 from aggregator.tasks.planning import terms_of
-from aggregator.upkeep import pruning
+from aggregator.upkeep import _missing_files, pruning
 
 log = logging.getLogger("bitfleet.aggregator")
 
@@ -58,10 +59,11 @@ Files = dict[str, Kind]
 
 @dataclass(frozen=True, slots=True)
 class StoredFiles:
-    """The sizes of all stored files by digest, and the files to keep."""
+    """The sizes of all stored files by digest, the files to keep, and those in use that are not there."""
 
     sizes: Mapping[str, int]
     staying: Files
+    missing: frozenset[str] = frozenset()
 
     @property
     def old(self) -> list[str]:
@@ -79,13 +81,18 @@ def tidy(context: JobContext) -> None:
         remove_old(context.fleet)
     if context.job.solves:
         pruning.end_overdue_tasks(context)
-        if context.fleet.keep.rounds:
+        if context.fleet.keep.rounds and not context.fleet.blobs.awaited:
             pruning.prune(context, over)
 
 
 def remove_old(fleet: FleetContext) -> tuple[int, int]:
-    """Remove old files, unless another process is reading them. Return their number and total size."""
-    files, size_bytes = fleet.blobs.remove(stored_files(fleet).old)
+    """Remove old files, unless another process is reading them or most are missing. Return their number and size."""
+    stored = stored_files(fleet)
+    if fleet.blobs.awaited or len(stored.missing) >= _missing_files.FEWEST:
+        _missing_files.update_suspension(fleet.blobs, all_in_use(fleet))
+    if fleet.blobs.awaited:
+        return 0, 0
+    files, size_bytes = fleet.blobs.remove(stored.old)
     if files:
         log.info("%d old files removed, %d MB", files, size_bytes // MB)
     return files, size_bytes
@@ -105,6 +112,7 @@ def stored_files(fleet: FleetContext) -> StoredFiles:
             past += _past(session, recent, count)
             staying |= in_use(session, fleet.jobs.get(job), keeps_all_versions=has_room and len(recent) != count)
     staying = _with_bases(fleet.blobs, staying)
+    missing = frozenset(digest for digest in staying if digest and digest not in sizes)
     total = sum(sizes.get(digest, 0) for digest in staying)
     for _, files in sorted(past, key=lambda item: item[0], reverse=True):
         more = {digest: kind for digest, kind in _with_bases(fleet.blobs, files).items() if digest not in staying}
@@ -112,7 +120,7 @@ def stored_files(fleet: FleetContext) -> StoredFiles:
         if fleet.keep.mb and total > fleet.keep.mb * MB:
             break
         staying |= more
-    return StoredFiles(sizes, staying)
+    return StoredFiles(sizes, staying, missing)
 
 
 def all_in_use(fleet: FleetContext) -> Files:

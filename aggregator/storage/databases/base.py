@@ -2,7 +2,8 @@
 
 import sqlite3
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 
 from sqlalchemy import Connection, Engine, Table
 from sqlalchemy.exc import OperationalError
@@ -38,6 +39,16 @@ class Database(ABC):
 
     def keep_for(self, boot: bytes) -> None:  # noqa: B027 (a file is locked together with its folder)
         """From now on, raise `DatabaseTaken` if another aggregator has started and changed `BOOT`."""
+
+    def require_ownership(self, connection: Connection) -> None:  # noqa: B027 (a file is locked together with its folder)
+        """Begin a transaction that cannot commit once another aggregator has taken over. Raises `DatabaseTaken`."""
+
+    @contextmanager
+    def writing(self) -> Iterator[Connection]:
+        """Yield a connection in a transaction that `require_ownership` has begun."""
+        with self.engine.begin() as connection:
+            self.require_ownership(connection)
+            yield connection
 
     def count_on(self, connection: Connection, tables: Iterable[Table]) -> None:  # noqa: B027 (SQLite does this automatically)
         """Advance the database's sequences past the ids of copied rows."""

@@ -1,9 +1,9 @@
 """A database on a PostgreSQL server, through psycopg 3 (LGPL; the extra `postgres`)."""
 
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from secrets import token_hex
+from secrets import randbits, token_hex
 from threading import Lock
 from typing import Any, Final
 
@@ -96,6 +96,26 @@ def _keep_alive(connection: Any, _: Any) -> None:
 EXAMPLE: Final = "postgresql+psycopg://user:password@host/database"
 ONE_WRITER: Final = 0x62697466
 """Key of the writer's advisory lock ("bitf"). Advisory locks are per database, not per server."""
+OWNING: Final = ONE_WRITER + 1
+"""The first key of a lock that names the holder of `ONE_WRITER`. A process id would not do: poolers reuse sessions."""
+WRITING: Final = ONE_WRITER + 2
+"""The first key of a lock that marks a transaction that writes. In both, the second key is the writer's token."""
+_LOCKS: Final = """
+    WITH locks AS (
+        SELECT pid, classid::bigint AS first, objid::bigint AS second FROM pg_locks
+        WHERE locktype = 'advisory' AND granted
+        AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+    )
+"""
+_IS_OWNER: Final = text(
+    f"{_LOCKS} SELECT count(*) > 0 FROM locks AS claim JOIN locks AS named USING (pid)"  # noqa: S608 (constants)
+    f" WHERE (claim.first, claim.second, named.first, named.second) = (0, {ONE_WRITER}, {OWNING}, :token)"
+)
+_END_OTHER_WRITES: Final = text(
+    f"{_LOCKS} SELECT pg_terminate_backend(pid) FROM locks WHERE first = {WRITING} AND second <> :token"  # noqa: S608
+)
+_MARK_OWNER: Final = text(f"SELECT pg_advisory_lock({OWNING}, CAST(:token AS integer))")
+_MARK_WRITE: Final = text(f"SELECT pg_advisory_xact_lock_shared({WRITING}, CAST(:token AS integer))")
 LOOK_EVERY_S: Final = 10.0
 LEAVING_S: Final = 5.0
 """How long the server may take to release the lock of a writer that has ended."""
@@ -103,6 +123,9 @@ LEAVING_S: Final = 5.0
 
 class Postgres(Database):
     """A database dedicated to one fleet, with one writer at a time.
+
+    A separate connection holds the writer's lock, and may be lost unnoticed. So a transaction that writes first marks
+    itself, and then checks the lock. A new writer first takes the lock, and then ends the others' marked transactions.
 
     Raises:
         StoreError: the URL is invalid, or the driver is not installed.
@@ -126,7 +149,10 @@ class Postgres(Database):
         self._checked_at = time.monotonic()
         self._claim: Connection | None = None
         self._name = f"bitfleet writer {token_hex(8)}"
+        self._token = {"token": randbits(31)}
         self._boot: bytes | None = None
+        self._taken = ""
+        """Why the lock could not be taken again. That is final, so that every thread learns it."""
         if writes:
             self._claim = self._claimed()
             event.listen(self.engine, "connect", self._keep_claim)
@@ -139,6 +165,13 @@ class Postgres(Database):
 
     def keep_for(self, boot: bytes) -> None:
         self._boot = boot
+
+    def require_ownership(self, connection: Connection) -> None:
+        if self._claim is None:
+            raise StoreError(f"database {self} is not open for writing")
+        connection.execute(_MARK_WRITE, self._token)
+        if not connection.scalar(_IS_OWNER, self._token):
+            self._keep_claim()
 
     def _claimed(self) -> Connection:
         """Return a connection that locks the database for this process until it is closed.
@@ -166,22 +199,26 @@ class Postgres(Database):
         lost = text("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = :name")
         connection.execute(lost, {"name": self._name})
         connection.execute(text("SELECT set_config('application_name', :name, false)"), {"name": self._name})
+        self._wait_until(lambda: connection.scalar(text("SELECT pg_try_advisory_lock(:key)"), {"key": ONE_WRITER}))
+        self._wait_until(lambda: not connection.execute(_END_OTHER_WRITES, self._token).all())
+        if self._boot is not None and self._boot != connection.scalar(
+            select(KeyValue.value).where(KeyValue.name == BOOT)
+        ):
+            raise DatabaseTaken(f"database {self}: another aggregator has written to it meanwhile")
+        connection.execute(_MARK_OWNER, self._token)
+
+    def _wait_until(self, has_other_left: Callable[[], object]) -> None:
         give_up_at = time.monotonic() + LEAVING_S
-        claim = text("SELECT pg_try_advisory_lock(:key)")
-        while not connection.execute(claim, {"key": ONE_WRITER}).scalar_one():
+        while not has_other_left():
             if time.monotonic() > give_up_at:
                 raise DatabaseTaken(
                     f"database {self} is in use by another aggregator: stop it, or give each its own database"
                 )
             time.sleep(0.1)
-        if self._boot is not None and self._boot != connection.scalar(
-            select(KeyValue.value).where(KeyValue.name == BOOT)
-        ):
-            raise DatabaseTaken(f"database {self}: another aggregator has written to it meanwhile")
 
     def _check_claim(self, *_: object) -> None:
         """Check the lock periodically, because a proxy or firewall may drop just the idle connection that holds it."""
-        if time.monotonic() > self._checked_at + LOOK_EVERY_S:
+        if self._taken or time.monotonic() > self._checked_at + LOOK_EVERY_S:
             self._keep_claim()
 
     def _keep_claim(self, *_: object) -> None:
@@ -193,16 +230,20 @@ class Postgres(Database):
         """
         with self._claiming:
             self._checked_at = time.monotonic()
+            if self._taken:
+                raise DatabaseTaken(self._taken)
             if self._claim is None:
                 return
             if not self._claim.invalidated:
-                try:
-                    self._claim.execute(text("SELECT 1"))
-                except DBAPIError:
-                    self._claim.invalidate()
-                else:
-                    return
-            self._claim = self._claimed()
+                with suppress(DBAPIError):
+                    if self._claim.scalar(_IS_OWNER, self._token):
+                        return
+                self._claim.invalidate()
+            try:
+                self._claim = self._claimed()
+            except DatabaseTaken as error:
+                self._taken = str(error)
+                raise
 
     def check(self) -> None:
         """The server checks its files itself."""
@@ -210,7 +251,7 @@ class Postgres(Database):
     def upgrade(self, have: str) -> str:
         from aggregator.storage.migrations import upgrade  # noqa: PLC0415 (seldom needed, and slow to load)
 
-        with self.engine.begin() as connection:
+        with self.writing() as connection:
             upgrade(connection, have)
         return "the old data was not kept; use a backup to go back"
 

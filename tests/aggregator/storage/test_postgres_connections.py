@@ -6,7 +6,7 @@ import socket
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
 from dataclasses import asdict, replace
 from hashlib import sha256
 from pathlib import Path
@@ -18,9 +18,9 @@ import psycopg
 import pytest
 from fleets import postgres
 from psycopg.types.json import Jsonb
-from sqlalchemy import event, make_url, text
+from sqlalchemy import event, make_url, select, text
 from sqlalchemy.exc import OperationalError
-from support.fleets.fleet import Opener
+from support.fleets.fleet import Fleet, Opener
 from support.servers.mqtt_client import WAIT_S, eventually
 from support.servers.programs import needs
 
@@ -32,7 +32,7 @@ from aggregator.mqtt.broker import BrokerUrl
 from aggregator.mqtt.connection import Link
 from aggregator.service import next_boot
 from aggregator.storage.databases import DatabaseTaken, StoreError
-from aggregator.storage.databases.postgres import Postgres
+from aggregator.storage.databases.postgres import ONE_WRITER, Postgres
 from aggregator.storage.store import Store
 from aggregator.storage.tables import KeyValue
 from protocol.wire.signing import SigningKey
@@ -208,6 +208,59 @@ def test_an_aggregator_ends_once_another_has_written(open_fleet: Opener, server:
     with pytest.raises(DatabaseTaken, match="another aggregator has written to it"):
         coordinator.run()
     giving_up.cancel()
+
+
+def drop_lock(where: str) -> None:
+    """Close only the idle connection that holds the writer's lock, as a firewall may."""
+    holder = "FROM pg_locks JOIN pg_database ON oid = database WHERE objid = %s AND datname = current_database()"
+    with psycopg.connect(where.replace("+psycopg", ""), autocommit=True) as connection:
+        assert connection.execute(f"SELECT pg_terminate_backend(pid, 60000) {holder}", [ONE_WRITER]).fetchall()
+
+
+def put(store: Store, name: str) -> None:
+    with store.transaction() as session:
+        session.add(KeyValue(name=name, value=b""))
+
+
+def names_in(store: Store) -> set[str]:
+    with store.reading() as session:
+        return set(session.scalars(select(KeyValue.name)))
+
+
+@pytest.mark.parametrize("is_pooled", [False, True])
+def test_a_writer_commits_nothing_once_another_has_its_lock(where: str, is_pooled: bool) -> None:
+    with pooling(where, "session") if is_pooled else nullcontext(where) as url, closing(Store(url)) as first:
+        drop_lock(where)
+        put(first, "nobody else wanted the lock")
+        drop_lock(where)
+        with closing(Store(url)) as second:
+            with pytest.raises(DatabaseTaken):
+                put(first, "too late")
+            put(second, "taken over")
+            assert names_in(second) == {"nobody else wanted the lock", "taken over"}
+        with pytest.raises(DatabaseTaken):
+            names_in(first)
+
+
+def test_a_new_writer_ends_the_open_transaction_of_the_last(where: str) -> None:
+    with closing(Store(where)) as first, ExitStack() as transaction:
+        session = transaction.enter_context(first.transaction())
+        session.add(KeyValue(name="wanted by both", value=b"first"))
+        session.flush()
+        drop_lock(where)
+        with closing(Store(where)) as second:
+            with pytest.raises(OperationalError):
+                transaction.close()
+            assert names_in(second) == set()
+            put(second, "wanted by both")
+
+
+def test_a_writer_notices_another_that_only_began_to_start(open_fleet: Opener, where: str, tmp_path: Path) -> None:
+    fleet = open_fleet(database=where)
+    drop_lock(where)
+    Fleet(shutil.copytree(fleet.folder, tmp_path / "copy"), database=where).context.store.close()
+    with pytest.raises(DatabaseTaken, match="another aggregator has written to it"):
+        put(fleet.context.store, "too late")
 
 
 # --- poolers ---
