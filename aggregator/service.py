@@ -40,7 +40,7 @@ from aggregator.monitoring.notifications import notifying
 from aggregator.mqtt.broker import BrokerUrl, Guard, open_broker
 from aggregator.mqtt.connection import Link
 from aggregator.security import secret_files
-from aggregator.storage import entries, state_dir
+from aggregator.storage import state_dir
 from aggregator.storage.feed import Feed, watch_changes
 from aggregator.storage.state_dir import Endpoint
 from aggregator.storage.store import Store
@@ -268,11 +268,7 @@ def add_page(app: FastAPI, api: ApiContext, folder: Path) -> None:
 
 
 def next_boot(store: Store) -> int:
-    with store.transaction() as session:
-        boot = (entries.BOOT_COUNT.get(session, entries.FLEET) or 0) + 1
-        entries.BOOT_COUNT.put(session, boot, entries.FLEET)
-    store.database.keep_for(entries.BOOT_COUNT.encode(boot).encode())
-    return boot
+    return store.count_start()
 
 
 def load_hold_out(path: Path, network: Architecture | None = None, *, by_name: bool = False) -> HoldOut:

@@ -21,6 +21,8 @@ def step(context: JobContext) -> Step:
     repair.mend(context)
     _erasing.erase_expired(context)
     retention.tidy(context)
+    if context.fleet.blobs.awaited:  # rounds would fail, and be counted against their rungs
+        return Step(has_moved=False, rounds_s=0.0)
     began_s = time.thread_time()
     has_moved = rounds.advance(context)
     return Step(has_moved, time.thread_time() - began_s)

@@ -16,6 +16,7 @@ from aggregator.settings.job import TOP
 from aggregator.storage import columns
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MAIN, MASKED, Bundle, Device, DeviceSums, Pause
+from aggregator.upkeep._missing_files import describe_loss, describe_remedy
 from protocol.cli.spelling import spell
 from protocol.cli.text import plural
 
@@ -33,12 +34,16 @@ def problems(session: JobSession, context: JobContext) -> Iterator[Problem]:
     yield from plugin_problems(session, context)
     if context.job.helpers:
         yield from _missing_under_masks(session, context)
-    if not (context.lost or session.get(Pause, ())):
+    if not (context.lost or context.fleet.blobs.awaited or session.get(Pause, ())):
         yield from _failing(session, context)
 
 
 def _lost_files(session: JobSession, context: JobContext) -> Iterator[Problem]:
     blobs = context.fleet.blobs
+    if blobs.awaited:
+        if context.name == MAIN:
+            yield Problem(Kind.DAMAGED, Severity.CRITICAL, describe_loss(blobs), describe_remedy(blobs))
+        return
     if lost := dict(context.lost):
         digest, what = next(iter(lost.items()))
         more = f", and {len(lost) - 1} more" if len(lost) > 1 else ""

@@ -1,4 +1,4 @@
-"""Typed access to the key-value table. Every kind of entry but the training log is listed here.
+"""Typed access to the key-value table. Every kind of entry but the training log and the fleet id is listed here.
 
 The prefixes and encodings are stored, so they must not change.
 """
@@ -9,15 +9,16 @@ from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
 from pydantic import TypeAdapter
-from sqlalchemy import Select, delete, select
+from sqlalchemy import Select, bindparam, delete, select
 
 from aggregator.policy.turns import Decision
 from aggregator.storage.queries import as_dict, once_per_reading
-from aggregator.storage.store import JobSession
+from aggregator.storage.store import ONLY_READS, JobSession
 from aggregator.storage.tables import BOOT, KeyValue
 
 T = TypeVar("T")
 JsonObject = dict[str, Any]
+_VALUE: Final = select(KeyValue.value).where(KeyValue.name == bindparam("name"))
 
 
 @dataclass(frozen=True)
@@ -49,6 +50,9 @@ class Entry(Generic[T]):
 
 @once_per_reading
 def _read_text(session: JobSession, key: str) -> str | None:
+    if ONLY_READS in session.info:
+        value = session.read(_VALUE, {"name": key}).scalar()
+        return None if value is None else str(value.decode())
     row = session.get(KeyValue, key)
     return None if row is None else row.value.decode()
 
