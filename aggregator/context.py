@@ -11,12 +11,14 @@ from dataclasses import InitVar, dataclass, field
 from functools import cached_property
 from hashlib import sha256
 from pathlib import Path
-from threading import Lock, Thread
-from typing import Any, Final, TypeVar, cast
+from threading import Lock
+from typing import Any, Final, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
+from aggregator import _background
+from aggregator._background import NotYet as NotYet  # noqa: PLC0414 (its public name)
 from aggregator.leaves.client import RootClient
 from aggregator.leaves.registry import Leaves
 from aggregator.merge.global_model import ModelFiles
@@ -31,7 +33,7 @@ from aggregator.storage.disk_space import Keep, Space
 from aggregator.storage.store import Store
 from aggregator.storage.tables import MAIN, Round, RoundState
 from aggregator.storage.uploads import Uploads
-from protocol.classifier.class_names import match
+from protocol.classifier._test_labels import select_labelled
 from protocol.classifier.feature_sums import FeatureSums
 from protocol.model.architecture import Architecture
 from protocol.wire.signing import VerifyKey
@@ -47,10 +49,6 @@ AUTO = "auto"
 MANUAL = "manual"
 SYNTHETIC_PICTURES = 2
 """Enough to catch a wrong graph, since each picture uses every weight. The reference run dominates export time."""
-
-
-class NotYet(Exception):
-    """Work in the background has not finished."""
 
 
 class LogRequests:
@@ -89,21 +87,21 @@ class HoldOut:
     labels_N: npt.NDArray[np.int64] | None = None
     names_N: npt.NDArray[np.str_] | None = None
 
-    def in_fleet(self, classes: tuple[str, ...] | None) -> "HoldOut":
-        """Relabel with positions in the fleet's class list. Pictures of unknown classes are dropped, unless all are."""
+    def in_fleet(self, classes: tuple[str, ...] | None, labels: Mapping[str, int] | None = None) -> "HoldOut":
+        """Relabel with positions in the fleet's class list. Pictures of unknown classes are dropped, unless all are.
+
+        `labels` has the position for every name that devices may use. By default, these are just the `classes`.
+        """
         if self.names_N is None or not classes:
             return self
-        found, which_N = np.unique(self.names_N, return_inverse=True)
-        index = match(tuple(found.tolist()), classes).index
-        labels_N = np.array([index.get(name, -1) for name in found.tolist()], np.int64)[which_N]
-        known_N = labels_N >= 0
-        return HoldOut(self.pictures_NCHW[known_N], labels_N[known_N]) if index else HoldOut(self.pictures_NCHW)
+        positions_K, labels_K = select_labelled(self.names_N, classes, labels)
+        return HoldOut(self.pictures_NCHW[positions_K], labels_K) if len(labels_K) else HoldOut(self.pictures_NCHW)
 
     @cached_property
     def fingerprint(self) -> str:
         digest = sha256()
         for values in (self.pictures_NCHW, self.labels_N, self.names_N):
-            digest.update(b"" if values is None else values.tobytes())
+            digest.update(b"" if values is None else np.ascontiguousarray(values).view(np.uint8).data)
         return f"{len(self.pictures_NCHW)} pictures ({digest.hexdigest()[:8]})"
 
 
@@ -292,8 +290,6 @@ class JobContext:
         self.mended = (set[str](), 0.0)
         self.chosen_for: object = None
         self.failure: tuple[str, float] | None = None
-        self._work: tuple[int, Future[Any]] | None = None
-        self._working = Lock()
         self.has_exports = False
         self.tidied_after = -1
         self.pruned_s = -math.inf
@@ -325,26 +321,9 @@ class JobContext:
         Raises:
             NotYet: it is still running. The coordinator is woken when it ends.
         """
-        if not self.fleet.has_background:
-            return work()
-        if self._work is None or self._work[0] != number:
-            self._work = number, Future[Any]()
-            # A daemon thread, so that shutdown does not wait for it.
-            Thread(target=self._run, args=(work, self._work[1]), name="merge", daemon=True).start()
-        if not (result := self._work[1]).done():
-            raise NotYet
-        self._work = None
-        return cast("T", result.result())
+        return _background.result_of(self, _background.Lane.SUMS, number, work)
 
-    def _run(self, work: Callable[[], Any], result: Future[Any]) -> None:
-        with self._working:  # the work of an aborted round may still be running
-            try:
-                result.set_result(work())
-            except Exception as error:  # noqa: BLE001 (raised again in the coordinator)
-                result.set_exception(error)
-        self.fleet.wake()
-
-    @cached_property
+    @property
     def check_set(self) -> HoldOut:
         """The held-out pictures, or noise if there are none."""
         return self.hold_out or noise(self.job.network)

@@ -2,12 +2,14 @@
 
 A later file is an earlier one with three other constants, and has the same bytes as a full export. ONNX Runtime still
 runs each file, and must match the reference's classifier on the features that the reference has computed before.
+A few pictures are enough for that. The accuracy on any number of others comes from their features alone.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from hashlib import sha256
-from typing import Any
+from itertools import islice
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -30,10 +32,23 @@ from export.check import (
 from export.errors import CheckFailed
 from export.graph import After, Bias, FoldedInteger, Graph, fold_integer, integer_numbers, quantize_weights
 from export.passes import integer_model
+from export.pictures import resized
 from export.reference import IntegerNetwork
 from export.writer import LOGITS, parse, serialize
+from protocol import networks
 from protocol.model.architecture import Role
-from protocol.model.precision import Float32
+from protocol.model.precision import Float32, Precision
+from protocol.operators import onnx_file
+
+FEATURES_BATCH: Final = 8
+"""Larger batches are no faster on one core, and need more memory."""
+
+
+class LabelledFeatures(NamedTuple):
+    """The classifier's inputs for some pictures, and their classes."""
+
+    features_NI: UInt8
+    labels_N: npt.NDArray[np.int64]
 
 
 @dataclass(frozen=True)
@@ -89,8 +104,26 @@ def export_backbone(job: ExportJob) -> tuple[Export, CheckedBackbone]:
     return export, CheckedBackbone(export.digest, len(bare), replace(graph, nodes={}, frozen={}), reference.features)
 
 
-def replace_classifier(backbone: CheckedBackbone, file: bytes, job: ExportJob) -> tuple[Export, CheckedBackbone]:
-    """Export a job from its backbone's `file`. Only the classifier's tensors are read. Raises ExportError."""
+def compute_features(file: bytes, pictures: Iterable[UInt8]) -> Iterator[UInt8]:
+    """Yield the features that an exported file computes, in batches. Pictures are resized. Raises ExportError."""
+    facts = onnx_file.metadata(file)
+    precision = Precision.parse(facts["bitfleet.precision"])
+    network = networks.parse(facts["bitfleet.architecture"]).at(precision)
+    (name,) = network.layers[-1].inputs
+    session = ort.session(onnx_file.with_activations(file, name, precision))
+    remaining = iter(pictures)
+    while batch := list(islice(remaining, FEATURES_BATCH)):
+        pictures_BCHW = resized(np.stack(batch), network.input_shape)
+        yield ort.run(session, pictures_BCHW, [name])[0].reshape(len(batch), -1)
+
+
+def replace_classifier(
+    backbone: CheckedBackbone, file: bytes, job: ExportJob, tested: LabelledFeatures | None = None
+) -> tuple[Export, CheckedBackbone]:
+    """Export a job from its backbone's `file`. Only the classifier's tensors are read. Raises ExportError.
+
+    With `tested`, the accuracy is measured on these features, and the job's pictures only check the file.
+    """
     graph = _classifier_graph(backbone, job)
     constants = _classifier_constants(graph)
     model = parse(file[: backbone.graph_bytes])
@@ -101,7 +134,12 @@ def replace_classifier(backbone: CheckedBackbone, file: bytes, job: ExportJob) -
     bare = serialize(model)
     reference = IntegerNetwork(graph)
     features_NI = np.stack([backbone.features[key] for key in _picture_keys(job.pictures_NCHW)])
-    export = _finish(job, bare, reference, _run_and_compare(job, bare, reference.classify(features_NI)))
+    report = _run_and_compare(job, bare, reference.classify(features_NI))
+    if tested is not None:
+        logits_NL = reference.classify(tested.features_NI)
+        report = replace(report, predictions_N=logits_NL.argmax(axis=1), logits_NL=logits_NL)
+        job = replace(job, labels_N=tested.labels_N)
+    export = _finish(job, bare, reference, report)
     return export, replace(backbone, digest=export.digest, graph_bytes=len(bare))
 
 
@@ -136,6 +174,7 @@ def _run_and_compare(job: ExportJob, model: bytes, expected_NL: Float32) -> Repo
         bit_equal=not job.architecture.is_frozen,
         largest_difference=0.0,
         predictions_N=logits_NL.argmax(axis=1),
+        logits_NL=logits_NL,
     )
 
 

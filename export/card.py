@@ -165,7 +165,7 @@ def _accuracy(facts: Mapping[str, str]) -> list[str]:
             )
             return ["## Accuracy at this precision", "", text]
         return ["## Accuracy at this precision", "", "Not evaluated: the pictures had no labels."]
-    overall = f"{_ratio(facts['accuracy']):.2%} of the pictures checked are classified correctly."
+    overall = f"{_ratio(facts['accuracy']):.2%} of the test pictures are classified correctly."
     names = dict(enumerate(map(_plain, read_class_names(facts))))
     head = ["", "| class | correct | total | accuracy |", "|---:|---:|---:|---:|"] if counts else []
     rows = [

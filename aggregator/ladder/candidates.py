@@ -7,11 +7,13 @@ from collections.abc import Collection
 from typing import Any, Final
 
 from aggregator import ladder
+from aggregator._background import Lane
 from aggregator.context import JobContext
 from aggregator.ladder import next_network, stages
 from aggregator.ladder.stages import Stage
 from aggregator.leaves.messages import ModelFile
 from aggregator.models import backbone, exports, versions
+from aggregator.models.exports import _keep_in_lane
 from aggregator.policy.reasons import Ending
 from aggregator.storage.job_state import stored_models
 from aggregator.storage.store import JobSession
@@ -50,7 +52,7 @@ def make_rung(context: JobContext, number: int, rung: str) -> None:
         file = features(context, row)
     else:
         row.backbone = origin.backbone
-        file = features_of(context, origin, number)
+        file = _export_backbone(context, origin, number, Lane.EXPORT)
     if origin.backbone != first.backbone:
         note = "the fleet moves to another network, or to new features"
     elif row.is_approved:
@@ -79,16 +81,26 @@ def record(context: JobContext, made: Round, row: Model, file: ModelFile) -> Non
 
 
 def features(context: JobContext, row: Model) -> ModelFile:
-    """Give a version the key of its new backbone, and export the file that computes its features."""
+    """Give a version the key of its new backbone, and export the file that computes its features.
+
+    Raises:
+        NotYet: the export is running in the background.
+    """
     row.backbone = backbone.key_of(context.models.read(row.digest), row.lower_rung)
-    return features_of(context, row, row.version)
+    return _export_backbone(context, row, row.version, Lane.EXPORT)
 
 
 def features_of(context: JobContext, row: Model, version: int) -> ModelFile:
     """Export a version's backbone under a version number. The file has no classes, since they may be outdated."""
-    model = backbone.without_classes(context.models.read(row.digest))
-    bare = Model(digest=row.digest, backbone=row.backbone, rung=row.rung, trained=row.trained)
-    return exports.keep(context, model, version, row.rung, bare)
+    return _export_backbone(context, row, version, None)
+
+
+def _export_backbone(context: JobContext, row: Model, version: int, lane: Lane | None) -> ModelFile:
+    bare = Model(version=version, digest=row.digest, backbone=row.backbone, rung=row.rung, trained=row.trained)
+    (file,) = _keep_in_lane(
+        context, lane, bare, [bare.rung], lambda: backbone.without_classes(context.models.read(bare.digest))
+    )
+    return file
 
 
 def add(

@@ -15,7 +15,7 @@ from aggregator import classes, devices
 from aggregator.context import HoldOut, noise
 from aggregator.errors import AggregatorError
 from aggregator.merge.global_model import GlobalModel
-from aggregator.models import backbone, card_facts, exports, versions
+from aggregator.models import _test_pictures, backbone, card_facts, exports, versions
 from aggregator.pretrained import credit
 from aggregator.storage.blobs import BlobError, BlobReader
 from aggregator.storage.store import JobSession, StoreReader
@@ -222,6 +222,7 @@ def _of_version(
         is_trained = bool(model.backbone) and backbone.is_trained(session, model)
         in_use = {row.backbone for row in versions.released(session).values()} if model.backbone else set()
         class_names = classes.for_models(session)
+        labels = _test_pictures.labels_by_name(session)
         of_job = classes.same_facts(session) | credit.stored(session)
     if not version and not trained and not kept:
         raise HandoutError("there is no model yet: the first round makes one")
@@ -242,7 +243,7 @@ def _of_version(
         raise HandoutError("model files need the fleet's name, and no earlier export has it: give --fleet")
     master = GlobalModel.from_bytes(blobs.get(digest))
     jobs = []
-    shown = (hold_out or noise(master.network)).in_fleet(class_names)
+    shown = (hold_out or noise(master.network)).in_fleet(class_names, labels)
     for name in missing:
         facts = exports.metadata(fleet, version, name, model.backbone, trained=is_trained)
         facts |= exports.confidence_facts(blobs, model, name) | of_job

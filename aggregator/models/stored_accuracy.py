@@ -7,10 +7,9 @@ from typing import Final
 
 import numpy as np
 
-from aggregator import classes
 from aggregator.context import JobContext
 from aggregator.leaves.messages import ModelFile
-from aggregator.models import scores
+from aggregator.models import _test_pictures, scores, versions
 from aggregator.models.scores import Scores
 from aggregator.policy.accuracy import ModelAccuracy, Result, Results, estimate, on_test_pictures, paired_with
 from aggregator.storage import entries
@@ -22,6 +21,7 @@ from protocol.classifier.accuracy import are_most
 _VALIDATED: Final = "validated"
 _TESTED: Final = "tested"
 _TEST_SET: Final = "test_set"
+_TEST_LABELS: Final = "test_labels"
 
 
 def validated(row: Model) -> ModelAccuracy | None:
@@ -127,12 +127,26 @@ def needs_test(context: JobContext, row: Model) -> bool:
 def record_test(session: JobSession, context: JobContext, row: Model, file: ModelFile | None) -> None:
     """Store a file's result on the job's test pictures, unless they lack half of the classes or more."""
     accuracy = None
-    if file is not None and file.accuracy is not None:
-        labels_N = context.check_set.in_fleet(classes.for_models(session)).labels_N
-        if labels_N is not None and are_most(len(np.unique(labels_N)), len(row.coverage)):
-            accuracy = on_test_pictures(row.version, file.accuracy, file.pictures)
+    pictures = _test_pictures.labelled_pictures(session, context)
+    has_most_classes = pictures is not None and are_most(len(np.unique(pictures.labels_K)), len(row.coverage))
+    if has_most_classes and file is not None and file.accuracy is not None:
+        accuracy = on_test_pictures(row.version, file.accuracy, file.pictures)
     _write(row, _TESTED, accuracy)
-    row.accuracies = row.accuracies | {_TEST_SET: _test_set(context)}
+    row.accuracies = row.accuracies | {_TEST_SET: _test_set(context), _TEST_LABELS: pictures.key if pictures else ""}
+
+
+def _restart_comparisons_if_changed(context: JobContext, version: int) -> None:
+    """Make a new version the oldest that counts, if it is tested on other pictures or labels than the last release."""
+    if context.hold_out is None or not context.job.solves:
+        return
+    with context.store.reading() as session:
+        pictures = _test_pictures.labelled_pictures(session, context)
+        last = max(versions.released(session).values(), key=lambda row: row.version)
+        is_comparable = pictures is None or pictures.key == last.accuracies.get(_TEST_LABELS)
+        if is_comparable or entries.BASELINE_VERSION.get(session) == version:
+            return
+    with context.store.transaction() as session:
+        entries.BASELINE_VERSION.put(session, version)
 
 
 def _test_set(context: JobContext) -> str:

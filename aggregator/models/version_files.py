@@ -16,11 +16,13 @@ import numpy as np
 
 from aggregator.context import JobContext
 from aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
-from aggregator.models import backbone
+from aggregator.models import _test_features, backbone
+from aggregator.models._test_pictures import LabelledPictures
 from aggregator.storage.blobs import BlobError
 from export._backbone import CheckedBackbone, can_replace_classifier, export_backbone, replace_classifier
 from export.batch import ExportJob
 from export.check import Export
+from export.pictures import resized
 from protocol import networks
 from protocol.classifier import ridge
 from protocol.cli.heap import release_memory
@@ -29,7 +31,7 @@ from protocol.model.precision import Precision
 
 T = TypeVar("T")
 MOST_KEPT: Final = 12
-"""The backbones of a long ladder and its candidates. Each takes about 200 kB, and 1 kB for each test picture."""
+"""The backbones of a long ladder and its candidates. Each takes about 200 kB."""
 
 
 @dataclass(frozen=True)
@@ -67,8 +69,8 @@ def _known(context: JobContext) -> _Known:
 def _remember(kept: dict[Hashable, T], key: Hashable, value: T) -> None:
     kept.pop(key, None)
     kept[key] = value
-    if len(kept) > MOST_KEPT:
-        del kept[next(iter(kept))]
+    for oldest in list(kept)[:-MOST_KEPT]:  # exports run in several threads
+        kept.pop(oldest, None)
 
 
 # --- weights ---
@@ -122,28 +124,52 @@ def _tail_of(model: GlobalModel) -> bytes:
 
 
 def export_on_backbone(
-    context: JobContext, integers: str, rung: str, describe: Callable[[GlobalModel], ExportJob]
+    context: JobContext,
+    integers: str,
+    rung: str,
+    describe: Callable[[GlobalModel], ExportJob],
+    tested: LabelledPictures | None = None,
 ) -> Export:
     """Export a classifier on the quantized backbone with the digest `integers`, from which `describe` makes the job.
+
+    The job's pictures check the file, and the `tested` ones measure its accuracy.
 
     Raises:
         BlobError, ModelError, ExportError: the backbone is damaged, or the file differs from its reference.
     """
     exported = _known(context).exported
     key = integers, rung
-    if key in exported:
-        skeleton, checked = exported[key]
+
+    def with_classifier(skeleton: GlobalModel, checked: CheckedBackbone, file: bytes, job: ExportJob) -> Export:
+        features = None
+        if tested is not None:
+            features = _test_features.labelled_features(context, tested, integers, rung, lambda: file)
+        export, checked = replace_classifier(checked, file, job, features)
+        _remember(exported, key, (skeleton, checked))
+        return export
+
+    if known := exported.get(key):
+        skeleton, checked = known
         job = describe(skeleton)
         if checked.knows_pictures(job) and checked.digest in context.fleet.blobs:
             with suppress(BlobError):  # a damaged file is built again
-                export, checked = replace_classifier(checked, context.fleet.blobs.get(checked.digest), job)
-                _remember(exported, key, (skeleton, checked))
-                return export
+                return with_classifier(skeleton, checked, context.fleet.blobs.get(checked.digest), job)
     model = context.models.read(integers)
     job = describe(model)
     release_memory()
     if not can_replace_classifier(job):
-        return job.make()
+        return _with_all_pictures(job, tested).make()
     export, checked = export_backbone(job)
-    _remember(exported, key, (backbone.without_weights(model), checked))
+    skeleton = backbone.without_weights(model)
+    if tested is not None:
+        return with_classifier(skeleton, checked, export.model, job)
+    _remember(exported, key, (skeleton, checked))
+    _test_features.prefetch(context, integers, rung, export.model)
     return export
+
+
+def _with_all_pictures(job: ExportJob, tested: LabelledPictures | None) -> ExportJob:
+    if tested is None:
+        return job
+    pictures_KCHW = resized(tested.hold_out.pictures_NCHW[tested.positions_K], job.architecture.input_shape)
+    return replace(job, pictures_NCHW=pictures_KCHW, labels_N=tested.labels_K)

@@ -16,7 +16,8 @@ from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import Final
 
-from aggregator.context import JobContext
+from aggregator import _background
+from aggregator.context import JobContext, NotYet
 from aggregator.models import exports
 from aggregator.policy.reasons import Ending
 from aggregator.rounds import leaf, stopping
@@ -62,9 +63,17 @@ def advance(context: JobContext) -> bool:
     if current is not None and _resume_withdrawal(context, current):
         return True
     stopping.check(context)
+    if _background.is_running(context, _background.Lane.EXPORT):  # the next step waits for these files
+        return False
+    try:
+        return _step(context, current) or exports.keep_missing(context)
+    except NotYet:
+        return False
+
+
+def _step(context: JobContext, current: Round | None) -> bool:
     steps, begin = (_STEPS, plan) if context.fleet.root is None else (_LEAF_STEPS, leaf.plan)
-    moved = steps[current.state](context, current) if current and current.state in steps else begin(context, current)
-    return moved or exports.keep_missing(context)
+    return steps[current.state](context, current) if current and current.state in steps else begin(context, current)
 
 
 _STEPS: Final[Mapping[RoundState, Callable[[JobContext, Round], bool]]] = MappingProxyType(

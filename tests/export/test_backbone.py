@@ -1,11 +1,13 @@
 """A classifier that replaces another in an exported file gives the bytes of a full export."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
 from aggregator.merge.global_model import GlobalModel
 from aggregator.models import backbone
-from export._backbone import export_backbone, replace_classifier
+from export._backbone import LabelledFeatures, compute_features, export_backbone, replace_classifier
 from export.batch import ExportJob
 from export.errors import CheckFailed
 from protocol.model.precision import Precision
@@ -34,6 +36,29 @@ def test_the_file_equals_a_full_export_as_classes_come_and_go(name: str) -> None
         job = job_with(classes, precision)
         export, checked = replace_classifier(checked, export.model, job)
         assert export == job.make()
+
+
+@pytest.mark.parametrize("name", ["W8A8", "W4A4", "W1A4"])
+def test_features_give_the_predictions_of_a_full_check(name: str) -> None:
+    pictures_NCHW = np.random.default_rng(1).integers(0, 256, (19, 1, 16, 16), np.uint8)
+    job = replace(job_with(7, Precision.parse(name)), pictures_NCHW=pictures_NCHW, labels_N=np.arange(19) % 7)
+    few = replace(job, pictures_NCHW=pictures_NCHW[:2], labels_N=None)
+    first, checked = export_backbone(few)
+    features_NI = np.concatenate(list(compute_features(first.model, pictures_NCHW)))
+    reference = export_backbone(job)[1].features.values()
+    assert np.array_equal(features_NI, np.stack(list(reference)).reshape(19, -1))
+    export, _ = replace_classifier(checked, first.model, few, LabelledFeatures(features_NI, job.labels_N))
+    assert np.array_equal(export.report.predictions_N, job.make().report.predictions_N)
+    assert export.metadata == {**job.make().metadata, "pictures_checked": "2"}
+
+
+def test_a_picture_is_rated_within_the_question_of_its_label() -> None:
+    names = ("gate = open", "gate = shut", "cat", "fox")
+    job = replace(job_with(4, Precision.parse("W8A8")), class_names=names, labels_N=np.array([0, 1, 2, 3, 0]))
+    bias_O = np.array([400, 300, 100, 200], np.float32)
+    job = replace(job, tensors=job.tensors | {f"{job.architecture.layers[-1].name}.bias": bias_O})
+    assert job.make().report.predictions_N.tolist() == [0, 0, 3, 3, 0]
+    assert export_backbone(job)[0].accuracy == job.make().accuracy == 0.6
 
 
 def test_a_file_with_other_layers_fails_its_run() -> None:

@@ -63,7 +63,7 @@ def test_a_card_describes_the_model(small: Architecture, make_tensors: MakeTenso
         "| calibration | moments of the devices, pooled at W4A8 |",
         "On 20 real pictures its logits were equal in every bit to those of the reference implementation.",
         "It distinguishes 10 classes.",
-        f"{made.accuracy:.2%} of the pictures checked are classified correctly.",
+        f"{made.accuracy:.2%} of the test pictures are classified correctly.",
         "Standard ONNX: ",
         "uint8[N, 1, 32, 32]",
         f"bitfleet, which wrote this file, is under {licence()}.",

@@ -79,7 +79,6 @@ class Fleet:
     def test_on(self, folder: Path | None) -> None:
         """Give the fleet other test pictures, as a restart does."""
         self.context.hold_out = folder and load_hold_out(folder, self.context.job.network, by_name=True)
-        del self.context.check_set
         self.context.has_exports = False
         self.settle()
 
