@@ -42,7 +42,7 @@ def check_version(world: World, context: JobContext, version: int, rung: str) ->
         elif device.is_revoked or not device.scanned.record.source:
             continue  # the fleet cannot know its pictures
         else:
-            present = device.announced
+            present = world.judge.learnable(device.announced, context.name)
         if learned != present and (learned or not world.judge.distrusts_any()):
             raise Violation(Code.STALE, f"{subject}, but differs in {len(learned ^ present)} pictures of {device.name}")
     if not file.names <= world.judge.listed_names(context.name):

@@ -56,6 +56,7 @@ class Judge:
 
     Attributes:
         titles: by job and kind, the class name that the owner has chosen.
+        removed_kinds: by job, the kinds whose class the owner has removed.
         moved: the pictures that have been out of their folder since the fleet last settled.
         reset_backbones: by job, the trained backbones that a reset has removed.
         checked_versions: those that `currency` has checked, with their jobs.
@@ -64,6 +65,7 @@ class Judge:
     def __init__(self, world: "World") -> None:
         self._world = world
         self.titles = defaultdict[str, dict[str, str]](lambda: {kind: kind for kind in KINDS})
+        self.removed_kinds = defaultdict[str, set[str]](set)
         self.moved = set[Picture]()
         self.returns = Returns(world)
         self.reset_backbones = defaultdict[str, set[str]](set)
@@ -80,7 +82,8 @@ class Judge:
         """Whether the owner has removed a picture, as far as a job can know."""
         device = self._world.devices[picture.device]
         is_heard = device.job == job and not device.is_revoked and device.training_budget_j != 0
-        return device.is_forgotten or (is_heard and picture not in device.announced)
+        is_deleted = is_heard and picture not in device.announced
+        return device.is_forgotten or is_deleted or picture.kind in self.removed_kinds[job]
 
     def _stays_away(self, picture: Picture, job: str) -> bool:
         """Like `is_removed`, but not for a picture that has returned to a device which has yet to say so."""
@@ -90,15 +93,18 @@ class Judge:
     def may_be_dropped(self, picture: Picture, job: str) -> bool:
         device = self._world.devices[picture.device]
         was_deleted = picture not in device.pictures or picture in self.moved
-        return device.is_forgotten or was_deleted or device.jobs != {job}
+        return device.is_forgotten or was_deleted or picture.kind in self.removed_kinds[job] or device.jobs != {job}
 
     def wanted(self, job: str) -> set[Picture]:
         """Return the pictures that a job can ask for now."""
         devices = [each for each in self._world.members if each.job == job and each.training_budget_j != 0]
-        return {picture for device in devices for picture in device.readable}
+        return self.learnable((picture for device in devices for picture in device.readable), job)
+
+    def learnable(self, pictures: Iterable[Picture], job: str) -> set[Picture]:
+        return {picture for picture in pictures if picture.kind not in self.removed_kinds[job]}
 
     def has_two_classes(self, pictures: Iterable[Picture], job: str) -> bool:
-        return len({self.titles[job][picture.kind] for picture in pictures}) >= 2
+        return len({self.titles[job][picture.kind] for picture in self.learnable(pictures, job)}) >= 2
 
     def note_change(self) -> None:
         self.changed_at = self._world.clock.wall()

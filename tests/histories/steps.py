@@ -354,6 +354,15 @@ def merge(world: World, job: str, kind: str, into: str) -> None:
     world.judge.excuse_trainings()
 
 
+@step(0.7, lambda world: [(job, kind) for job in world.jobs for kind in _known_kinds(world, job)])
+def remove_class(world: World, job: str, kind: str) -> None:
+    titles = world.judge.titles[job]
+    with suppress(CommandRefused):
+        classes.change_class(_job(world, job), titles[kind], remove=True)
+        world.judge.removed_kinds[job].update(other for other in KINDS if titles[other] == titles[kind])
+    world.judge.excuse_trainings()
+
+
 def _leave(world: World, device: Device) -> None:
     device.is_revoked = True
     device.is_online = False

@@ -73,6 +73,9 @@ REGRESSIONS = {
         "start two-rungs; rename main cat; merge main ant bee; vanish all all; restart root; come-back all;"
         " settle together"
     ),
+    "a removed class stays removed": (
+        "start solved; remove-class main cat; vanish all all; come-back all; settle together"
+    ),
     "fine-tuning does not return after a day": "start trained; vanish all all; days 1; come-back all; settle together",
     "a root goes on when a leaf's device has energy again": (
         "start two-rungs-with-leaves; delete fir bee one; label fir ant 1; forget oak; sleep fir; budget fir 10;"
