@@ -206,7 +206,7 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
     fleet.context.store.close()
 
 
-@pytest.mark.smoke
+@pytest.mark.scenario
 @pytest.mark.filterwarnings("ignore:Generating overly large repr")
 @EXAMPLES
 @given(

@@ -201,7 +201,7 @@ def test_a_link_signs_in_once_the_page_adds_a_job_and_the_line_joins(home: Path,
         assert "stands for a join token" in typed(tmp_path, "run", *line[:2], "--token", "TOKEN", code=2)
 
 
-@pytest.mark.scenario
+@pytest.mark.smoke
 def test_a_file_an_image_and_an_array_get_the_same_answer(model, tmp_path: Path) -> None:
     with Image.open(photographs("flower")[0]) as stamp:
         (image := stamp.convert("RGB")).save(file := tmp_path / "a.png")

@@ -56,7 +56,7 @@ def undo(fleet: Fleet) -> None:
     undo_fall(fleet.context, incident.back_to, incident.suspects)
 
 
-@pytest.mark.smoke
+@pytest.mark.scenario
 def test_one_of_40_devices_sends_random_updates_and_is_reported_before_it_does_harm(started: Started) -> None:
     fleet = started(40, gate_points=NEW_FLEET["gate_points"], calibrate_every=NEW_FLEET["calibrate_every"])
     before = accuracy(fleet)
@@ -79,7 +79,7 @@ def test_one_of_40_devices_sends_random_updates_and_is_reported_before_it_does_h
     assert not status(fleet).problems
 
 
-@pytest.mark.scenario
+@pytest.mark.smoke
 def test_without_a_gate_a_fall_is_reported_and_undone_rounds_later(started: Started) -> None:
     fleet = started(3)
     before = accuracy(fleet)

@@ -148,7 +148,7 @@ def http(fleet: Fleet):
         yield client
 
 
-@pytest.mark.smoke
+@pytest.mark.scenario
 def test_all_surfaces_agree_through_fine_tuning_a_move_and_test_pictures(fleet: Fleet, http) -> None:
     """BF-243."""
     before = None

@@ -22,7 +22,7 @@ def test_devices_learn_together_what_each_learns_alone():
         assert np.allclose(w, alone_OJ, atol=1e-5)
 
 
-@pytest.mark.smoke
+@pytest.mark.scenario
 def test_a_part_keeps_the_figures_of_other_parts(tmp_path, monkeypatch):
     path = tmp_path / "privacy.json"
     write(path, "reproduce/privacy", [measured("network.10.8", 44.0, "%")], wall_s=1, packages=())
