@@ -45,13 +45,13 @@ class User:
         assert ran.returncode == code, f"{command}\n{ran.stdout}\n{ran.stderr}"
         return ran.stdout + ran.stderr
 
-    def does_the_whole_job(self) -> None:
+    def does_the_whole_job(self, measured_rows: str) -> None:
         assert self.types("python -c 'import torch'", code=1)
         assert f"{self.folder}/venv" in self.types("python -c 'import bitfleet; print(bitfleet.__file__)'")
         assert "chosen" in self.types("bitfleet learn pictures")
         assert "\tflower " in self.types("bitfleet classify photo.jpg")
-        ladder = self.types("COLUMNS=200 bitfleet measure --quick --windows 2 --seconds 0.02")
-        assert re.search(r"(?s)fp32@224, batch 1.*W8A8@224, batch 1[^\n]* in use[^\n]* model\.onnx.*W1A4@96", ladder)
+        measured = self.types("COLUMNS=200 bitfleet measure --quick --windows 2 --seconds 0.02")
+        assert re.search(measured_rows, measured)
         demo = "bitfleet demo --data digits --width 0.0625 --devices 1 --rounds 1 --precisions W8A8 --keep kept"
         assert "Results by device" in self.types(demo)
         assert "W8A8.onnx" in self.types("bitfleet export")
@@ -108,7 +108,7 @@ def test_a_git_url_is_enough(clone: Path, built: Path, tmp_path: Path) -> None:
         "HF_HOME": os.environ.get("HF_HOME", "~/.cache/huggingface"),
         "ZIG_GLOBAL_CACHE_DIR": str(Path.home() / ".cache" / "zig"),
     }
-    user.does_the_whole_job()
+    user.does_the_whole_job(r"(?s)fp32@224, batch 1.*W8A8@224, batch 1[^\n]* in use[^\n]* model\.onnx.*W1A4@96")
     agent = built / "bitfleet" / f"bitfleet-edge_{VERSION}_arm64.deb"
     assert find(tmp_path / "card").read(agent.name) == agent.read_bytes()
     contents = user.types(f"dpkg-deb --contents {agent}")
@@ -133,5 +133,5 @@ def test_a_wheel_is_enough(built: Path, tmp_path: Path) -> None:
     (sentence,) = user.types("bitfleet learn pictures", code=1).splitlines()
     user.types(sentence.partition("run: ")[2])
     package(tmp_path / "release" / f"bitfleet-edge_{VERSION}_arm64.deb")  # found next to the wheel
-    user.does_the_whole_job()
+    user.does_the_whole_job(r"W8A8, batch 1 +224 .* in use .* model\.onnx")  # only real networks have a ladder to time
     assert len(find(tmp_path / "card").read(f"bitfleet-edge_{VERSION}_arm64.deb")) < 10_000
