@@ -9,9 +9,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from aggregator import devices, ladder
+from aggregator._background import Lane
 from aggregator.context import JobContext
 from aggregator.errors import CommandRefused, Fault
 from aggregator.ladder import _kept_backbones, assignment, candidates, forgetting, requests, stages
+from aggregator.ladder.candidates import _export_backbone
+from aggregator.leaves.messages import ModelFile
 from aggregator.merge.global_model import ModelError
 from aggregator.models import backbone, exports, ratings, release, scores, versions
 from aggregator.policy.reasons import Ending
@@ -63,7 +66,8 @@ def roll_back(context: JobContext, version: int, why: str, ending: Ending = Endi
         raise BlobError(f"model version {version} is from before the fleet moved to its present features")
     if in_use is not None and in_use.backbone == old.backbone:
         return _release_again(context, old, in_use, why, ending)
-    return _make_candidate(context, old, why, ending)
+    file = candidates.features_of(context, old, _next_number(context))
+    return _make_candidate(context, old, file, why, ending)
 
 
 def reset(context: JobContext, rung: str | None = None) -> list[str]:
@@ -104,7 +108,11 @@ def withdraw_model(context: JobContext, origin: int, why: str) -> None:
 
 
 def _restore_kept_backbone(context: JobContext) -> bool:
-    """If deleted pictures have returned, deal with one of the backbones that they had. Return whether there was one."""
+    """If deleted pictures have returned, restore or give up one of their backbones. Return whether there was one.
+
+    Raises:
+        NotYet: its file is being exported in the background.
+    """
     with context.store.reading() as session:
         withdrawal = _kept_backbones.with_returned_pictures(session, context.fleet.clock())
         if withdrawal is None:
@@ -113,7 +121,8 @@ def _restore_kept_backbone(context: JobContext) -> bool:
         wanted = [row for row in kept if _can_return(session, context, row)]
     for old in wanted:
         try:
-            _make_candidate(context, old, "its pictures have returned", Ending.RESTORED)
+            file = _export_backbone(context, old, _next_number(context), Lane.EXPORT)
+            _make_candidate(context, old, file, "its pictures have returned", Ending.RESTORED)
         except (BlobError, ModelError, ExportError) as error:
             log.warning("the fine-tuned layers of %s cannot be restored, and are fine-tuned again: %s", old.rung, error)
     with context.store.transaction() as session:
@@ -159,9 +168,8 @@ def _release_again(context: JobContext, asked: Model, old: Model, why: str, endi
     return row.number
 
 
-def _make_candidate(context: JobContext, old: Model, why: str, ending: Ending) -> int:
+def _make_candidate(context: JobContext, old: Model, file: ModelFile, why: str, ending: Ending) -> int:
     rung = old.rung
-    file = candidates.features_of(context, old, _next_number(context))
     with _recorded(context, old, why, ending) as (session, row):
         made = _copy(old, row)
         made.is_approved = True

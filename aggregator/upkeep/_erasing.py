@@ -8,9 +8,11 @@ from collections.abc import Collection
 
 from sqlalchemy import delete, select
 
+from aggregator import rounds
 from aggregator.context import JobContext
 from aggregator.ladder import _kept_backbones, candidates
 from aggregator.models import versions
+from aggregator.storage.blobs import Blobs
 from aggregator.storage.entries import _Withdrawal
 from aggregator.storage.job_state import stored_digests, stored_models, stored_rounds, stored_tasks
 from aggregator.storage.store import JobSession
@@ -26,7 +28,9 @@ def erase_expired(context: JobContext) -> None:
     with context.store.reading() as session:
         withdrawals = _kept_backbones.withdrawals(session)
     for withdrawal in withdrawals:
-        if withdrawal.until <= context.fleet.clock():
+        last = rounds.newest(context)
+        is_complete = last is not None and withdrawal.version <= last.number  # a crash may have interrupted it
+        if is_complete and withdrawal.until <= context.fleet.clock() and not context.fleet.blobs.awaited:
             _erase(context, withdrawal)
 
 
@@ -41,14 +45,23 @@ def _erase(context: JobContext, withdrawal: _Withdrawal) -> None:
     with context.store.reading() as session:
         digests = _files_of(session, numbers) - needed.keys()
     files = [digest for digest in digests if digest and blobs.file(digest).exists()]
-    removed, _ = blobs.remove(files)
-    if removed < len(files):
+    if files and not _remove(blobs, files):
         return
     with context.store.transaction() as session:
         session.execute(delete(BaseStep).where(BaseStep.round.in_(numbers)))
         _kept_backbones.end(session, withdrawal)
-    if files:
+
+
+def _remove(blobs: Blobs, files: Collection[str]) -> bool:
+    """Return False if a backup is reading the files. One that cannot be deleted must not block rounds."""
+    try:
+        removed, _ = blobs.remove(files)
+    except OSError as error:
+        log.warning("layers that were fine-tuned on deleted pictures cannot be erased: %s", error)
+        return True
+    if removed:
         log.info("the deleted pictures have not returned within a day, so their fine-tuned layers are erased")
+    return bool(removed)
 
 
 def _unused_tuning(session: JobSession, withdrawal: _Withdrawal) -> set[int]:

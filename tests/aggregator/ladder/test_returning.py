@@ -18,6 +18,8 @@ from aggregator.upkeep import repair
 from protocol.operators import onnx_file
 from protocol.wire.messages import NO_PICTURES
 
+pytestmark = pytest.mark.scenario
+
 RIGHT = {"W8A8": (80, 90), "W4A4": (70, 85)}
 
 
@@ -142,7 +144,8 @@ def test_what_keeps_a_backbone_from_returning(open_fleet: Opener, cause: str) ->
     assert set(ladder.released().trained_in).isdisjoint(tuned["W8A8"].trained_in)
 
 
-def test_a_withdrawal_that_fails_is_repeated(open_fleet: Opener, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("stopped_s", [0.0, KEPT_S])
+def test_a_withdrawal_that_fails_is_repeated(open_fleet: Opener, monkeypatch, stopped_s: float) -> None:
     def disk_full(*_: object) -> None:
         raise OSError("No space left on device")
 
@@ -154,12 +157,11 @@ def test_a_withdrawal_that_fails_is_repeated(open_fleet: Opener, monkeypatch: py
         patch.setattr(exports, "register", disk_full)
         with pytest.raises(OSError, match="No space"):
             ladder.rest()
+    ladder.fleet.clock.pass_(stopped_s)
     ladder.fleet.restart()
     ladder.rest()
     assert not ladder.released().held_out
-    ladder.label("a")
-    ladder.rest()
-    assert backbones_in_use(ladder) == {tuned.backbone}
+    assert (tuned.digest in ladder.fleet.shared.blobs) == (stopped_s < KEPT_S)
 
 
 # --- the owner's decisions ---
