@@ -21,8 +21,11 @@ class NotYet(Exception):
 
 
 class _Fleet(Protocol):
-    has_background: bool
-    wake: Callable[[], None]
+    @property
+    def has_background(self) -> bool: ...
+
+    @property
+    def wake(self) -> Callable[[], None]: ...
 
 
 class _Job(Protocol):

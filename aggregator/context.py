@@ -188,6 +188,7 @@ class FleetContext:
         presence: when devices were last heard from.
         rival: detects another aggregator of this name on the broker.
         broker_is_down: whether the connection to the broker is lost, or was not made in time.
+        lag_s: the seconds since the coordinator has last read its queue.
         well_since: the time since which all health checks have passed; 0 if the last one failed.
     """
 
@@ -216,6 +217,7 @@ class FleetContext:
     broker_is_down: Callable[[], bool] = lambda: False
     well_since: float = 0.0
     has_background: bool = False
+    lag_s: Callable[[], float] = lambda: 0.0
 
     def __post_init__(self) -> None:
         self.presence = Presence(self.monotonic)
@@ -245,6 +247,7 @@ class JobContext:
     Attributes:
         store: sees only this job's rows and fleet-wide ones.
         hold_out: pictures for checking and evaluating exports; without them, exports are only checked on noise.
+        hold_out_error: why they could not be read again after a change.
         start: what its first version came from, if the settings name it.
         move: set while it moves to another network. Its `job` has the old network and rungs until then.
         has_new_scores: whether scores have arrived outside a round since rungs were last chosen.
@@ -278,6 +281,7 @@ class JobContext:
     def __post_init__(self, is_listed: bool) -> None:
         self.store = self.fleet.store.of(self.name)
         self.models = ModelFiles(self.fleet.blobs)
+        self.hold_out_error = ""
         self.move: Move | None = None
         self.has_new_scores = False
         self.uploads = Uploads()

@@ -20,6 +20,8 @@ from fastapi import FastAPI
 from numpy.lib.npyio import NpzFile
 
 from aggregator import classes
+from aggregator._hold_out_watch import HoldOutFiles, watching_hold_outs
+from aggregator._plugin_calls import call_with_limit
 from aggregator.addresses import ports
 from aggregator.addresses.beacon import announcing
 from aggregator.api.app import build_app, serve_http
@@ -47,6 +49,7 @@ from aggregator.storage.store import Store
 from aggregator.storage.tables import MAIN, RoundState
 from export.errors import ExportError
 from export.pictures import load_pictures
+from protocol._plugins import supervised_by
 from protocol.cli.entry import importing
 from protocol.cli.urls import BROKER_PORTS
 from protocol.model.architecture import Architecture
@@ -115,15 +118,19 @@ def open_service(  # noqa: PLR0915
         StartError: the file to start from is not usable.
         PortError, BrokerError, ChildError: no broker, or no port for HTTP.
     """
-    hold_outs = {
-        name: load_hold_out(each.holdout, each.job.network, by_name=classes.can_grow(each.job))
+    hold_out_files = {
+        name: HoldOutFiles(
+            each.holdout, partial(load_hold_out, each.holdout, each.job.network, by_name=classes.can_grow(each.job))
+        )
         for name, each in configured_jobs(config).items()
         if each.holdout
     }
+    hold_outs = {name: files.load() for name, files in hold_out_files.items()}
     with ExitStack() as stack:
         stack.enter_context(state_dir.locked(config.state_dir))
         last = state_dir.read_endpoint(config.state_dir)
         fleet = assemble_fleet(config, hold_outs=hold_outs, on_transition=on_transition)
+        hold_outs.clear()  # frees the pictures once they are replaced
         store = fleet.store
         stack.callback(store.close)
         key = secret_files.server_key(config.state_dir)
@@ -205,6 +212,8 @@ def open_service(  # noqa: PLR0915
         stack.callback(link.stop)
         stack.enter_context(_other_aggregators(config, fleet, coordinator, key, http_port))
         stack.enter_context(watching(fleet))
+        stack.enter_context(watching_hold_outs(fleet, hold_out_files, coordinator.submit))
+        stack.enter_context(supervised_by(call_with_limit))
         stack.enter_context(notifying(fleet, config.notify, config.state_dir))
         app = build_app(api)
         if config.page:

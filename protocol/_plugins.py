@@ -5,8 +5,12 @@ looked up here, so nothing that a peer sends can load code. `bitfleet.methods` d
 """
 
 import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import partial
+from math import prod
 from typing import Any, Final
 
 import numpy as np
@@ -61,12 +65,16 @@ class RoundInfo:
 
 @dataclass
 class Plugin:
-    """A user's object, its name in settings and errors, and the message of its last failure."""
+    """A user's object, its name in settings and errors, and the message of its last failure.
+
+    `hang` describes a call that is past its time limit and still running.
+    """
 
     kind: Kind
     name: str
     instance: Any
     failure: str = ""
+    hang: str = ""
 
     def __post_init__(self) -> None:
         for method in METHODS[self.kind]:
@@ -83,6 +91,16 @@ class Plugin:
         return cls(kind, name, instance)
 
     def call(self, method: str, *arguments: object) -> Any:
+        return self._call(method, arguments, 0)
+
+    def _call(self, method: str, arguments: tuple[object, ...], result_size: int) -> Any:
+        run = partial(self._run, method, arguments)
+        if not _SUPERVISORS:
+            return run()
+        size = max([result_size, *(each.size for each in arguments if isinstance(each, np.ndarray))])
+        return _SUPERVISORS[-1](self, method, size, run)
+
+    def _run(self, method: str, arguments: tuple[object, ...]) -> Any:
         try:
             return getattr(self.instance, method)(*arguments)
         except (Exception, SystemExit) as error:
@@ -90,7 +108,7 @@ class Plugin:
 
     def array(self, method: str, shape: tuple[int, ...], *arguments: object) -> npt.NDArray[Any]:
         """Call a method that must return an array of this shape, whose values are finite as float32."""
-        values = self.call(method, *arguments)
+        values = self._call(method, arguments, prod(shape))
         if not isinstance(values, np.ndarray) or values.dtype.kind not in "fiu":
             found = f"an array of {values.dtype}" if isinstance(values, np.ndarray) else type(values).__name__
             raise self.error(f"{method} returned {found}: expected a NumPy array of real numbers")
@@ -107,6 +125,21 @@ class Plugin:
         error = PluginError(f"{self.kind} {self.name}: {problem}")
         self.failure = str(error)
         return error
+
+
+Supervisor = Callable[[Plugin, str, int, Callable[[], Any]], Any]
+"""Makes a call to a plug-in, given the method's name and the number of values that it works on."""
+_SUPERVISORS: Final[list[Supervisor]] = []
+
+
+@contextmanager
+def supervised_by(supervisor: Supervisor) -> Iterator[None]:
+    """Let a server limit the time of all calls. Without one, a plug-in runs in its caller's thread."""
+    _SUPERVISORS.append(supervisor)
+    try:
+        yield
+    finally:
+        _SUPERVISORS.remove(supervisor)
 
 
 def describe(error: BaseException) -> str:
@@ -130,6 +163,10 @@ def unregister(kind: Kind, name: str, problem: str = "") -> None:
 
 def names(kind: Kind) -> list[str]:
     return sorted(name for its_kind, name in list(_REGISTERED) if its_kind is kind)
+
+
+def hanging() -> list[Plugin]:
+    return [plugin for plugin in list(_REGISTERED.values()) if plugin.hang]
 
 
 def codec_stages() -> tuple[str, ...]:

@@ -7,6 +7,7 @@ from sqlalchemy import select
 
 from aggregator import classes, devices, ladder, tasks
 from aggregator.context import JobContext
+from aggregator.health._aggregator import aggregator_problems
 from aggregator.health._plugins import plugin_problems
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.wordings import subject
@@ -28,6 +29,7 @@ CHECK_LOG: Final = "Check the aggregator's log. Devices keep running their model
 
 
 def problems(session: JobSession, context: JobContext) -> Iterator[Problem]:
+    yield from aggregator_problems(context)
     yield from _lost_files(session, context)
     yield from _lost_sums(session, context)
     yield from _missing_pictures(session, context)

@@ -16,6 +16,7 @@ import httpx
 import numpy as np
 import pytest
 from fleets.plain_job import PLAIN_JOB
+from PIL import Image
 from support.fleets.fleet import STRAIGHT
 from support.fleets.wire_device import WireDevice
 from support.inputs.strategies import SHALLOW
@@ -404,6 +405,51 @@ def test_the_round_state_is_published_before_a_long_merge(
                 device.close()
             eventually(lambda: "announced" in phases(), "the end of the round", within_s=60)
             assert phases() == told
+
+
+def problem_kinds(http: httpx.Client) -> set[str]:
+    return {problem["kind"] for problem in http.get("/api/v1/problems").json()["problems"]}
+
+
+@pytest.mark.processes
+def test_status_shows_a_coordinator_that_lags(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    may_go_on = threading.Event()
+    with running(config_of(tmp_path)) as (service, http):
+        assert "aggregator-busy" not in problem_kinds(http)
+
+        def block() -> None:
+            with service.api.fleet.store.transaction():
+                monkeypatch.setattr("aggregator.health._aggregator.LAG_S", 1.0)
+                may_go_on.wait(60)
+
+        command = threading.Thread(target=service.coordinator.submit, args=(block, 120))
+        command.start()
+        eventually(lambda: "too busy" in http.get("/api/v1/status").json()["headline"]["text"], "the headline")
+        assert "aggregator-busy" in problem_kinds(http)
+        may_go_on.set()
+        command.join()
+        eventually(lambda: "aggregator-busy" not in problem_kinds(http), "the problem to end")
+
+
+@pytest.mark.processes
+def test_changed_test_pictures_are_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def add_picture(label: int, name: str) -> None:
+        (folder / str(label)).mkdir(parents=True, exist_ok=True)
+        Image.new("L", (8, 8), label).save(folder / str(label) / name)
+
+    monkeypatch.setattr("aggregator._hold_out_watch.LOOK_EVERY_S", 0.01)
+    folder = tmp_path / "test"
+    for label in range(SHALLOW.classes):
+        add_picture(label, "first.png")
+    with running(config_of(tmp_path, holdout=folder)) as (service, http):
+        context = service.api.context
+        folder.rename(tmp_path / "away")
+        eventually(lambda: "test-pictures" in problem_kinds(http), "the problem")
+        assert len(context.hold_out.labels_N) == SHALLOW.classes
+        (tmp_path / "away").rename(folder)
+        add_picture(0, "second.png")
+        eventually(lambda: len(context.hold_out.labels_N) == SHALLOW.classes + 1, "the new picture")
+        eventually(lambda: "test-pictures" not in problem_kinds(http), "the problem to end")
 
 
 def test_a_hold_out_has_pictures_and_optional_labels(tmp_path: Path) -> None:

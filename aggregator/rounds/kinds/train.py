@@ -12,12 +12,13 @@ from typing import Any, Final
 
 from sqlalchemy import ColumnElement, false, select
 
-from aggregator import devices
+from aggregator import _background, devices
 from aggregator.context import JobContext
 from aggregator.ladder import assignment
 from aggregator.leaves.messages import RoundTerms
 from aggregator.merge import MergeError, learning_rate
 from aggregator.merge.global_model import GlobalModel
+from aggregator.merge.robust import Merging
 from aggregator.models import base_models, exports, release, versions
 from aggregator.models.falls import Drop
 from aggregator.policy.reasons import Ending
@@ -170,8 +171,15 @@ class Train(WeightKind):
         """If devices report that the base is worse than its predecessor, roll back instead."""
         if (worse := gate.voted_down(context, current)) is not None:
             return Rejection(worse.why, back_to=worse.better)
-        collect(total := WeightSum(context, current, base_of(context, current)))
-        merged, harm = _without_harm(total, total.model(), collect)
+
+        def merge() -> tuple[WeightSum, GlobalModel, Drop | None]:
+            collect(total := WeightSum(context, current, base_of(context, current)))
+            return total, *_without_harm(total, total.model(), collect)
+
+        if Merging.parse(context.job.merge).is_plugin or gate.uses_hold_out(context):  # either may take any time
+            total, merged, harm = _background.result_of(context, _background.Lane.WEIGHTS, current.number, merge)
+        else:
+            total, merged, harm = merge()
         weights.propose(context, total, *weights.stepped(context, current, total.base, merged), harm)
         return None
 

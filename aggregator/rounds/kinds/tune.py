@@ -13,7 +13,7 @@ from math import log
 from statistics import median_low
 from typing import Any, Final
 
-from aggregator import classes
+from aggregator import _background, classes
 from aggregator.budgets import _sparse_coding, round_bits, training_cost, training_limit
 from aggregator.context import JobContext
 from aggregator.ladder import candidates
@@ -22,9 +22,11 @@ from aggregator.ladder.training.schedule import Schedule
 from aggregator.ladder.turns.decisions import plan_of
 from aggregator.leaves.messages import RoundTerms
 from aggregator.merge.global_model import GlobalModel
+from aggregator.merge.robust import Merging
 from aggregator.models import backbone, versions
 from aggregator.policy.reasons import Ending
 from aggregator.rates import FIXED
+from aggregator.rates.base import BudgetError
 from aggregator.rounds import adaptive_rates, committing
 from aggregator.rounds.kinds import weights
 from aggregator.rounds.kinds.base import Collect, Tally
@@ -37,6 +39,7 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Update
 from aggregator.tasks.planning import Coding, Work, terms_of
 from aggregator.tasks.view import FleetView, Rejection, Step
+from protocol import _plugins
 from protocol.codec.recipe import Recipe
 from protocol.model.precision import join
 from protocol.wire.tasks import BACKGROUND
@@ -99,13 +102,17 @@ class Tune(WeightKind):
     def prepare(self, context: JobContext, current: Round, step: Step) -> None:
         weights.require_merge_rule(context.job)
         place = schedule.of_round(current, step.model)
-        current.coding = _coding(context, current, step, place)
+        try:
+            current.coding = _coding(context, current, step, place)
+        except BudgetError:
+            if not _hanging_plugin(context.job):  # a pause would also stop labels, so only this round fails
+                raise
         current.note = f"{step.rung} is being fine-tuned, step {place.done + 1} of {place.rounds}"
         if others := terms_of(current).rungs[1:]:
             current.note += f", together with {', '.join(others)}"
 
     def work_for(self, context: JobContext, current: Round, base: Model, rows: Sequence[Device]) -> dict[Device, Work]:
-        if not rows:
+        if not rows or _hanging_plugin(context.job):
             return {}
         job = context.job
         number = current.number
@@ -154,6 +161,8 @@ class Tune(WeightKind):
         return Update.round.in_(stored_rounds.select_with_pauses(current))
 
     def verdict(self, view: FleetView, current: Round, tally: Tally) -> RoundState | Rejection | None:
+        if plugin := _hanging_plugin(view.context.job):
+            return Rejection(f"{plugin.kind} {plugin.name}: {plugin.hang}")
         if tally.is_waiting:
             return None
         if tally.must_yield:
@@ -174,9 +183,13 @@ class Tune(WeightKind):
                 f"fine-tuning of {terms_of(current).rung} has diverged, and begins again at a lower rate: {divergence}"
             )
             return candidates.drop(context, current, why, Ending.DIVERGED)
-        collect(total := self.new_sum(context, current))
-        model, memory = weights.stepped(context, current, total.base, total.model())
-        weights.propose(context, total, backbone.with_frozen(model, total.base), memory)
+
+        def merge() -> tuple[WeightSum, GlobalModel, bytes]:
+            collect(total := self.new_sum(context, current))
+            model, memory = weights.stepped(context, current, total.base, total.model())
+            return total, backbone.with_frozen(model, total.base), memory
+
+        weights.propose(context, *_background.result_of(context, _background.Lane.WEIGHTS, current.number, merge))
         return None
 
     def commit(self, context: JobContext, current: Round, base: Model) -> None:
@@ -189,6 +202,12 @@ class Tune(WeightKind):
 
 
 TUNE: Final = Tune()
+
+
+def _hanging_plugin(job: Job) -> _plugins.Plugin | None:
+    """Return the job's merge rule or bit policy, if it hangs. No device should train for such a round."""
+    own = {(_plugins.Kind.MERGE_RULE, Merging.parse(job.merge).rule), (_plugins.Kind.BIT_POLICY, job.rates)}
+    return next((plugin for plugin in _plugins.hanging() if (plugin.kind, plugin.name) in own), None)
 
 
 def _coding(context: JobContext, current: Round, step: Step, place: Schedule) -> dict[str, Any]:
