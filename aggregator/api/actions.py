@@ -15,6 +15,7 @@ from protocol.cli.text import FORMULA, span, spreadsheet_cell  # noqa: F401 (FOR
 ACTIONS: Final = {
     "abort_round": "aborted the round",
     "accept_fall": "accepted a fall in accuracy",
+    "accept_labels": "accepted the labels of",
     "add_agent": "started the rollout of agent",
     "add_job": "added the job",
     "add_user": "added the user",

@@ -116,6 +116,7 @@ class StatusView(BaseModel):
     gain: GainView | None = Field(default=None, description="of the whole fleet; null until devices have measured it")
     models: list[RunningModel] = Field(default=[], description="one for each rung in use; empty without a ladder")
     progress: Progress | None = Field(default=None, description="of the present work; null without a ladder")
+    unchecked_labels: str = Field(default="", description="which labels cannot be compared with others; may be empty")
 
 
 class FilesView(BaseModel):

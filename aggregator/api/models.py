@@ -19,6 +19,7 @@ from aggregator.context import JobContext
 from aggregator.errors import CommandRefused, Fault
 from aggregator.health import Kind, incidents
 from aggregator.health.incidents import Incident
+from aggregator.ladder.sums import _label_check
 from aggregator.models import evaluation, ratings
 from aggregator.models.evaluation import Evaluation
 from aggregator.policy.accuracy import ModelAccuracy
@@ -289,6 +290,17 @@ def accept_fall(context: JobContext) -> None:
     rounds.end_rest(context)
 
 
+def accept_labels(context: JobContext, device: str) -> None:
+    """Learn the labels of a device, or of the leaf aggregator of that name, although they conflict with others."""
+    with context.store.transaction() as session:
+        senders = {objection.sender for objection in _label_check.open_objections(session)}
+        sender = device if device in senders else _label_check.sender_of("", device)
+        if sender not in senders:
+            raise CommandRefused(Fault.CONFLICT, f"job {context.name} does not object to the labels of {device!r}")
+        _label_check.accept(session, sender)
+    rounds.end_rest(context)
+
+
 @reading.get("/models", responses=PAGED | MISSING)
 def models(api: JobApiDep, pager: PagerDep) -> list[ModelView]:
     """Versions of the model, newest first, in pages."""
@@ -351,3 +363,9 @@ def undo(api: JobApiDep) -> UndoAnswer:
 def accept(api: JobApiDep) -> None:
     """Accept a fall in accuracy: new versions are no longer compared with those from before it."""
     api.job_command(accept_fall)
+
+
+@writing.post("/labels/{name}/accept", name="accept_labels", status_code=HTTPStatus.NO_CONTENT, responses=MISSING)
+def _accept_labels(api: JobApiDep, name: str) -> None:
+    """Learn the labels of a device or a leaf aggregator that are held back, or end the warning about them."""
+    api.job_command(accept_labels, name)

@@ -16,7 +16,7 @@ from aggregator.api.models import LearningPoint, evaluation_view
 from aggregator.api.rounds import EnergyTotal, energy_totals, pruned_update_bytes, update_bytes
 from aggregator.api.running import running_models
 from aggregator.context import FleetContext, JobContext
-from aggregator.health import headline
+from aggregator.health import _labels, headline
 from aggregator.ladder.activity import of_rungs
 from aggregator.leaves.registry import Leaf
 from aggregator.models import deployed, evaluation, release, versions
@@ -78,6 +78,7 @@ def status(session: JobSession, context: JobContext, broker: str) -> StatusView:
         accuracy=accuracy(session, context, judged, running),
         evaluation=evaluation_view(judged),
         gain=gains.of_fleet(session, context),
+        unchecked_labels=_labels.describe_unchecked(context),
         models=running_models(session, context, running),
         progress=progress.read(session, context) if context.job.solves else None,
     )

@@ -31,7 +31,7 @@ ACTIONS: Final = {
     BUDGETS: ("set_budget", "set_training_budget"),
     DEVICES: ("revoke", "forget", "shut_out", "release", "set_group"),
     AGENTS: ("add_agent", "stop_agent", "resume_agent"),
-    SETTINGS: ("change_settings", "name_classes", "change_class", "pause", "resume", "accept_fall"),
+    SETTINGS: ("change_settings", "name_classes", "change_class", "pause", "resume", "accept_fall", "accept_labels"),
     ROLLBACKS: ("go_back", "reset_model", "reset_rung", "undo_fall", "restore_backup"),
 }
 """Actions of the audit log, by kind of change."""

@@ -147,6 +147,7 @@ def _summary(answer: Json, *, verbose: bool) -> list[str]:
     if verbose:
         lines += [] if is_waiting else [answer["activity"]]
         lines += [*_rungs(answer), *map(not_fine_tuning, left_out[:MOST_TOLD]), answer["accuracy"]]
+        lines.append(answer.get("unchecked_labels", ""))
     elif left_out and progress["step"]:
         lines.append(f"Left out for their budgets: {some_of([device['id'] for device in left_out])}.")
     return list(filter(None, lines))

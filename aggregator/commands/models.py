@@ -11,7 +11,7 @@ from rich.console import Group, RenderableType
 from aggregator.api.client import Client, ClientError
 from aggregator.api.columns import Columns
 from aggregator.api.words import Json, is_unused, not_offered, rung_namer, size, unused_rungs
-from aggregator.commands.console import JobOption, JsonOption, Server, bar, query, show, table_of
+from aggregator.commands.console import JobOption, JsonOption, Server, bar, id_of, query, show, table_of
 from aggregator.commands.fleet import findings
 from protocol.classifier.accuracy import ClassAccuracy
 from protocol.cli.spelling import spell
@@ -194,13 +194,23 @@ def undo(server: Server, job: JobOption = "main") -> None:
         say(f"{device} is in quarantine; the next version is made without it")
 
 
-def accept(server: Server, job: JobOption = "main") -> None:
-    """Accept a fall in accuracy that you expected, for example after adding a class.
+def accept(
+    server: Server,
+    job: JobOption = "main",
+    device: Annotated[
+        str | None, typer.Option(help="Accept the labels of this device or leaf aggregator, which 'status' names.")
+    ] = None,
+) -> None:
+    """Accept a fall in accuracy that you expected, or labels that conflict with those of other devices.
 
     This clears the problem. If versions were held back, the next one is released regardless of its accuracy.
     """
-    server.post(query("/accuracy/accept", job=job))
-    say("accepted: new versions are no longer compared with those from before the drop")
+    if device is None:
+        server.post(query("/accuracy/accept", job=job))
+        say("accepted: new versions are no longer compared with those from before the drop")
+    else:
+        server.post(query(f"/labels/{quote(id_of(server, device), '')}/accept", job=job))
+        say(f"accepted: the fleet learns from the labels of {device}")
 
 
 def classes(

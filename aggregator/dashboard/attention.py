@@ -8,7 +8,7 @@ from aggregator import classes, health
 from aggregator.allocation import allowance
 from aggregator.api import queries
 from aggregator.api.context import ApiContext
-from aggregator.api.models import DoubtView, accept_fall, undo_fall
+from aggregator.api.models import DoubtView, accept_fall, accept_labels, undo_fall
 from aggregator.budgets import training_budget
 from aggregator.dashboard import questions
 from aggregator.dashboard.dialogs import Field, Question, Values, offer
@@ -180,12 +180,24 @@ def _offer_answers(context: PageContext, incident: Incident) -> None:
         offer(context, "accept_fall", "Accept", accept)
 
 
+def _accept_labels(device: str) -> Question:
+    return Question(
+        f"Accept the labels of {device}?",
+        "Every device gets a model that has learned from them.",
+        "Accept",
+        lambda api, _: api.job_command(accept_labels, device),
+        lambda _: "Accepted",
+    )
+
+
 def _offer_help_for(context: PageContext, device: str, action: str, limit_j: float | None) -> None:
     match action:
         case "release":
             offer(context, action, "Release", questions.release(device))
         case "shut_out":
             offer(context, action, "Quarantine", questions.shut_out(device))
+        case "accept_labels":
+            offer(context, action, "Accept labels", _accept_labels(device))
         case "approve":
             offer(context, action, "Approve", questions.approve(device))
         case "log_of_device":

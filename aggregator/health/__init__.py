@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final
 from pydantic import Field
 
 from aggregator.context import FleetContext
-from aggregator.health import accuracy, breakdowns, differences, overspending
+from aggregator.health import _labels, accuracy, breakdowns, differences, overspending
 from aggregator.health.finding import find, of_job, urgency, verdict
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.reading import read
@@ -36,11 +36,14 @@ def current(session: JobSession, fleet: FleetContext) -> list[Problem]:
     of_leaves = [_of_leaf(leaf.name, each) for leaf in leaves if leaf.is_there for each in leaf.report.problems]
     before = session.job
     of_budgets = list[Problem]()
+    of_labels = list[Problem]()
     for name, context in fleet.jobs.items():
         session.enter(name)
         of_budgets += (of_job(each, name, len(fleet.jobs)) for each in overspending.problems(session, context))
+        of_labels += (of_job(each, name, len(fleet.jobs)) for each in _labels.problems(session, context))
     over_budget = frozenset(name for each in of_budgets if each.kind is Kind.OVER_BUDGET for name in each.devices)
-    found = [*find(replace(read(session, fleet), over_budget=over_budget)), *of_leaves]
+    facts = _labels.without_explained(replace(read(session, fleet), over_budget=over_budget), of_labels)
+    found = [*find(facts), *of_labels, *of_leaves]
     for name, context in fleet.jobs.items():
         session.enter(name)
         own = [*accuracy.problems(session, context, of_leaves), *breakdowns.problems(session, context)]

@@ -81,6 +81,7 @@ LEAST: Final[Mapping[str, Role]] = {
     "cancel_rung_request": Role.OPERATOR,
     "undo_fall": Role.OPERATOR,
     "accept_fall": Role.OPERATOR,
+    "accept_labels": Role.OPERATOR,
     "abort": Role.OPERATOR,
     "pause": Role.OPERATOR,
     "prune": Role.OPERATOR,

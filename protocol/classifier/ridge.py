@@ -54,9 +54,9 @@ NO_MATTER: Final = 50
 AGREEMENT: Final = 0.1
 """Correct labels from another site agree with the fleet by 0.25 or more, shuffled ones by 0, and swapped ones less."""
 HARM: Final = 0.1
-"""On photographs, shuffled or swapped labels cost the others 0.13 to 0.4 of their fit, and a catch-all class 0.08."""
+"""On photographs, shuffled labels cost the others' classes up to 0.26 of their lead, and correct ones up to 0.04."""
 WEIGHED: Final = 10
-"""Harm is measured as if both sides had this many pictures, which are too few to learn wrong labels by heart."""
+"""Not used here. Programs that were written for earlier releases may import it."""
 
 Float64 = npt.NDArray[np.float64]
 Part = TypeVar("Part", bound=Hashable)
@@ -166,10 +166,10 @@ def held_back_error(sums: FeatureSums) -> float:
 def contradicting(
     total: FeatureSums, devices: int, suspects: Sequence[Part], load: Load[Part], roots: int = 0
 ) -> list[Part]:
-    """Return the suspects whose labels contradict the other devices' and harm them, worst first.
+    """Return the suspects whose labels clearly conflict with the other devices', worst first.
 
-    These are always fewer than half of all devices: with two devices, either could be the wrong one. Each suspect is
-    loaded at most twice.
+    These are always fewer than half of all devices: with two devices, either could be the wrong one. A fleet also
+    considers which labels came first, so the aggregator uses `protocol.classifier._sides` instead.
 
     Args:
         total: the feature sums of all devices.
@@ -178,81 +178,20 @@ def contradicting(
         load: loads one device's feature sums, so that they need not all stay in memory.
         roots: as in `solve`.
     """
-    if devices <= 2 or not suspects:
-        return []
-    common = _Evaluator.of(total, roots)
+    from protocol.classifier._conflicts import Examiner  # noqa: PLC0415 (it is built on this module)
+
+    examiner = Examiner(roots)
+
+    def harm(part: Part) -> float:
+        conflicts = examiner.conflicts(load(part), total, is_included=True)
+        return max((each.harm for each in conflicts if each.is_clear), default=0.0)
+
     found = list[Part]()
-    errors = {each: _error(common, total, load(each)) for each in suspects}
-    for each in sorted((each for each in suspects if errors[each] > 1), key=errors.__getitem__, reverse=True):
-        if 2 * (len(found) + 1) >= devices:
-            break
-        others = total - (part := load(each))
-        evaluator = common if part.count * NO_MATTER < total.count else _Evaluator.of(others, roots)
-        if evaluator.error(part) > 1 and evaluator.agreement(part) < AGREEMENT and _harm(others, part, roots) > HARM:
-            total = others
-            found.append(each)
+    for part in sorted(suspects, key=harm, reverse=True):
+        if 2 * (len(found) + 1) < devices and harm(part):
+            total -= load(part)
+            found.append(part)
     return found
-
-
-def _error(common: "_Evaluator", total: FeatureSums, part: FeatureSums) -> float:
-    """Return the error on `part` of the classifier computed from the other devices."""
-    evaluator = common if part.count * NO_MATTER < total.count else _Evaluator.of(total - part, common.roots)
-    return evaluator.error(part)
-
-
-def _harm(others: FeatureSums, part: FeatureSums, roots: int) -> float:
-    """Return the share of their fit that the other devices lose if `part` counts as much as they do."""
-    labels = others.labels
-    others_JJ = augmented(others)
-    ridge_JJ = products(others, roots) - others_JJ
-    others_JK = targets(others, labels)
-
-    def fit(second: FeatureSums) -> float:
-        one = WEIGHED / others.count
-        two = WEIGHED / second.count
-        a_JJ = ridge_JJ + one * others_JJ + two * augmented(second)
-        w_JK = np.linalg.solve(a_JJ, one * others_JK + two * targets(second, labels))
-        return float((w_JK * (2 * others_JK - others_JJ @ w_JK)).sum())
-
-    return 1 - fit(part) / fit(others)
-
-
-@dataclass(frozen=True)
-class _Evaluator:
-    """A classifier computed from some devices, used to evaluate another device's labels."""
-
-    labels_K: Sequence[int]
-    w_JK: Float64
-    roots: int
-
-    @classmethod
-    def of(cls, sums: FeatureSums, roots: int) -> "_Evaluator":
-        w_JK = np.linalg.solve(products(sums, roots), targets(sums, sums.labels))
-        return cls(sums.labels, w_JK.astype(np.float64), roots)
-
-    def _shared(self, part: FeatureSums) -> tuple[Float64, Float64]:
-        """Return the weights and the part's T for the classes that both have."""
-        shared = sorted(set(self.labels_K) & set(part.labels))
-        return self.w_JK[:, np.searchsorted(self.labels_K, shared)], targets(part, shared)
-
-    def error(self, part: FeatureSums) -> float:
-        """Return the squared error on the pictures of `part`, relative to a classifier that always outputs 0.
-
-        Only classes that both have are counted; without any, the result is 0. Good labels give 0.2 to 0.9, and
-        contradictory labels more than 1. For a class with column w, the error is wᵀPw − 2wᵀt + n.
-        """
-        w_JK, targets_JK = self._shared(part)
-        if not w_JK.size:
-            return 0.0
-        return float((w_JK * (augmented(part) @ w_JK - 2 * targets_JK)).sum() / targets_JK[-1].sum()) + 1
-
-    def agreement(self, part: FeatureSums) -> float:
-        """Return by how much a class scores higher on its own pictures than on the part's other pictures."""
-        w_JK, targets_JK = self._shared(part)
-        shares_K = targets_JK[-1] / part.count
-        total_J = targets(part, part.labels).sum(axis=1)
-        spread = float(targets_JK[-1] @ (1 - shares_K))
-        return float((w_JK * (targets_JK - np.outer(total_J, shares_K))).sum()) / spread if spread else 0.0
 
 
 def targets(sums: FeatureSums, labels: Sequence[int]) -> Float64:

@@ -1,26 +1,29 @@
-"""The total of all feature sums whose labels do not contradict the others. This runs in the background.
+"""The total of all feature sums whose labels are not held back. This runs in the background.
 
 A version reads only the sums that have changed: the total is kept, and so is each verdict on a device's labels.
 """
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial, reduce
 from operator import add, sub
 from typing import Final
 
 from aggregator.context import JobContext
+from aggregator.ladder.sums import _label_check
 from aggregator.models.features import feature_shape
+from aggregator.policy._objections import Objection
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.job_state import stored_sums
 from aggregator.storage.store import JobSession
 from aggregator.tasks.view import Part
 from protocol.classifier import feature_sums
+from protocol.classifier._conflicts import Conflict, Examiner, HoldOutCodes
+from protocol.classifier._sides import PAIR, Sides
 from protocol.classifier.feature_sums import FeatureSums
-from protocol.classifier.ridge import contradicting
 
 CONTRADICTS: Final = "its labels contradict those of the other devices"
 STALE_SHARE: Final = 0.25
@@ -33,29 +36,43 @@ Combine = Callable[[FeatureSums], FeatureSums]
 
 @dataclass(frozen=True)
 class Trusted:
-    """The total of `parts`. `verdicts` says of the parts that were checked whether they contradict the others."""
+    """The total of `parts`. `verdicts` says of the parts that were checked whether they are held back.
+
+    `conflicts` has the reasons, and those that are only reported. `all_parts` includes the parts that are held back.
+    """
 
     sums: FeatureSums
     parts: Sequence[Part]
     verdicts: dict[Part, bool]
+    conflicts: Mapping[Part, Conflict] = field(default_factory=dict)
+    all_parts: Sequence[Part] = ()
 
 
-def trusted(context: JobContext, backbone: str, parts: Sequence[Part], combined: Combine) -> Trusted:
-    """Add up at least one part, except those with contradicting labels. `combined` is `classes.combining`.
+def trusted(
+    context: JobContext, backbone: str, parts: Sequence[Part], combined: Combine, hold_out: HoldOutCodes | None = None
+) -> Trusted:
+    """Add up at least one part, except those whose labels are held back. `combined` is `classes.combining`.
 
     Raises:
         BlobError: sums are missing or damaged.
     """
-    suspects = _to_check(parts)
-    included = [part for part in parts if part in suspects or not part.doubt]
-    devices = 2 * len(included) - len(parts)  # those that are left out already must stay a minority too
-    total = combined(_total(context, backbone, included))
-    roots = feature_shape(context.network_of(backbone)).roots
-    wrong = set(contradicting(total, devices, list(suspects), lambda part: combined(read(context, part.digest)), roots))
-    if wrong:
-        included = [part for part in included if part not in wrong]
-        total = combined(_total(context, backbone, included))
-    return Trusted(total, included, {part: part in wrong for part in suspects})
+    with context.store.reading() as session:
+        history = _label_check.read_history(session, backbone)
+        questions = _label_check.questions_by_label(session)
+    suspects = _to_check(parts) | dict.fromkeys(filter(history.needs_review, parts))
+    sides = Sides(
+        standings={part: history.standing(part) for part in parts},
+        load=lambda part: combined(read(context, part.digest)),
+        add_up=lambda some: combined(_total(context, backbone, some)),
+        examiner=Examiner(feature_shape(context.network_of(backbone)).roots, questions, hold_out),
+        accepted={part: labels for part in parts if (labels := history.accepted_labels(part))},
+    )
+    found = sides.decide(suspects)
+    held_back = set(found.held_back)
+    included = [part for part in parts if part not in held_back]
+    readmitted = [part for part in included if part.doubt]
+    verdicts = {part: part in held_back for part in (*suspects, *found.conflicts, *readmitted)}
+    return Trusted(sides.add_up(included), included, verdicts, found.conflicts, parts)
 
 
 def _to_check(parts: Sequence[Part]) -> dict[Part, None]:
@@ -74,6 +91,20 @@ def note_verdicts(session: JobSession, context: JobContext, backbone: str, found
     verdicts = found.verdicts.items()
     doubts = {(part.device, part.leaf, part.digest): CONTRADICTS if is_wrong else "" for part, is_wrong in verdicts}
     stored_sums.note_doubts(session, backbone, doubts, context.fleet.clock())
+    unchecked = {_sender(part) for part in found.all_parts if part not in found.verdicts}
+    _label_check.store_objections(session, backbone, _objections(found, context.fleet.clock()), unchecked)
+
+
+def _objections(found: Trusted, now: float) -> Iterator[Objection]:
+    for part, conflict in found.conflicts.items():
+        opponent = (
+            next(_sender(each) for each in found.all_parts if each != part) if len(found.all_parts) == PAIR else ""
+        )
+        yield Objection(_sender(part), conflict.cause, conflict.labels, found.verdicts[part], now, opponent)
+
+
+def _sender(part: Part) -> str:
+    return _label_check.sender_of(part.device, part.leaf)
 
 
 def read(context: JobContext, digest: str) -> FeatureSums:

@@ -23,7 +23,7 @@ from aggregator.ladder.sums.inputs import NO_SUMS
 from aggregator.ladder.sums.total_sums import Combine, Trusted
 from aggregator.ladder.sums.wanted_sums import WAIT_S
 from aggregator.leaves.messages import RoundTerms
-from aggregator.models import backbone, version_files, versions
+from aggregator.models import _test_features, backbone, version_files, versions
 from aggregator.models.base_models import BaseModel
 from aggregator.models.features import feature_scale, feature_shape
 from aggregator.policy.pretrained import can_release
@@ -39,7 +39,9 @@ from aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, 
 from aggregator.tasks import planning, was_put_off
 from aggregator.tasks.planning import Work, terms_of
 from aggregator.tasks.view import Due, FleetView, Part, Rejection, Step
+from export.errors import ExportError
 from protocol.classifier import confidence, feature_sums, held_out, model_labelled, ridge, turn_probe
+from protocol.classifier._conflicts import HoldOutCodes
 from protocol.classifier.estimates import MOST_SITES, at_new_site
 from protocol.classifier.feature_sums import FeatureSums
 from protocol.cli.heap import release_memory
@@ -57,7 +59,7 @@ log = logging.getLogger("bitfleet.aggregator")
 
 
 class FeatureTotal(Sum):
-    """The feature sums of all devices and leaves, except those whose labels contradict the others."""
+    """The feature sums of all devices and leaves, except those whose labels are held back."""
 
     def __init__(self, context: JobContext, current: Round) -> None:
         super().__init__(context, current)
@@ -77,9 +79,21 @@ class FeatureTotal(Sum):
     def _trusted(self) -> Trusted:
         if not self._all:
             return Trusted(FeatureSums.none(1), (), {})
-        found = total_sums.trusted(self.context, terms_of(self.current).backbone, self._all, self.combined)
+        key = terms_of(self.current).backbone
+        found = total_sums.trusted(self.context, key, self._all, self.combined, self._hold_out())
         self.parts = list(found.parts)
         return found
+
+    def _hold_out(self) -> HoldOutCodes | None:
+        """Return the test pictures that judge each device's labels. A fleet of one always follows its owner."""
+        if len(self._all) == 1 or self.context.fleet.root is not None or not gate.uses_hold_out(self.context):
+            return None
+        with self.context.store.reading() as session:
+            base = session.get_one(Model, self.current.base_version)
+        with suppress(ExportError):  # the version's export reports it
+            if found := _test_features.features_for_version(self.context, base):
+                return HoldOutCodes(found.features_NI, found.labels_N, self.context.job.gate_points / 100)
+        return None
 
     @cached_property
     def combined(self) -> Combine:

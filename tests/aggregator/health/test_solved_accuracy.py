@@ -99,7 +99,7 @@ def rated(open_fleet: Opener, request: pytest.FixtureRequest) -> Fleet:
 
 CHANGES: dict[str, Callable[[Fleet], object]] = {
     "forget": lambda fleet: fleet_commands.forget(fleet.shared, "a"),
-    "new class": lambda fleet: joined(fleet, "e", cat=range(20)),
+    "new class": lambda fleet: [joined(fleet, name, cat=range(20)) for name in "ef"],
     "corrected labels": lambda fleet: has(fleet.devices["a"], ant=range(19), bee=range(21)),
     "accept": lambda fleet: accept_fall(fleet.context),
 }

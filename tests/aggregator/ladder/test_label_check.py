@@ -7,9 +7,9 @@ import pytest
 from support.fleets.fleet import Fleet
 from support.fleets.solved_fleet import SOLVED, has, joined, ready, round_of
 
-from aggregator.ladder.sums import total_sums
 from aggregator.rounds.kinds import solve
 from aggregator.storage.tables import DeviceSums
+from protocol.classifier._sides import Sides
 
 pytestmark = pytest.mark.quick
 SHUFFLED = {"ant": "bee", "bee": "cat", "cat": "ant"}
@@ -23,13 +23,13 @@ def fleet(open_fleet) -> Fleet:
 @pytest.fixture
 def checked(monkeypatch) -> list[str]:
     """The devices whose labels were checked."""
-    names, check = [], total_sums.contradicting
+    names, decide = [], Sides.decide
 
-    def noted(total, devices, suspects, *rest):
+    def noted(sides, suspects):
         names.extend(part.device for part in suspects)
-        return check(total, devices, suspects, *rest)
+        return decide(sides, suspects)
 
-    monkeypatch.setattr(total_sums, "contradicting", noted)
+    monkeypatch.setattr(Sides, "decide", noted)
     return names
 
 
@@ -79,8 +79,8 @@ def test_a_verdict_holds_across_a_restart_until_the_sums_change(fleet, checked):
 
 
 def test_messages_are_handled_during_the_check(fleet, monkeypatch):
-    may_end, has_ended, check = threading.Event(), threading.Event(), total_sums.contradicting
-    monkeypatch.setattr(total_sums, "contradicting", lambda *arguments: may_end.wait(60) and check(*arguments))
+    may_end, has_ended, check = threading.Event(), threading.Event(), Sides.decide
+    monkeypatch.setattr(Sides, "decide", lambda *arguments: may_end.wait(60) and check(*arguments))
     fleet.shared.has_background, fleet.shared.wake = True, has_ended.set
     joined(fleet, "a", **pictures(0))
     round_of(fleet)
