@@ -11,6 +11,7 @@ from typing import Any, Final, Generic, TypeVar
 from pydantic import TypeAdapter
 from sqlalchemy import Select, bindparam, delete, select
 
+from aggregator.policy._objections import Acceptances, Objection
 from aggregator.policy.turns import Decision
 from aggregator.storage.queries import as_dict, once_per_reading
 from aggregator.storage.store import ONLY_READS, JobSession
@@ -139,6 +140,9 @@ REFERENCE_SCORES: Final = Entry[dict[str, JsonObject]]("reference-scores:")
 """By rung: the scores of its last pretrained version that all devices have measured."""
 LEFT_OUT: Final = Entry[dict[str, dict[str, str]]]("left-out:")
 """By rung and device: why its budget kept it out of the last fine-tuning round."""
+_OBJECTIONS: Final = _validated("objections:", TypeAdapter(dict[str, list[Objection]]))
+"""By backbone."""
+_ACCEPTED_LABELS: Final = _validated("accepted-labels:", TypeAdapter(Acceptances))
 BASELINE_VERSION: Final = Entry[int]("baseline:")
 BASELINE_HELD_BACK: Final = Entry[str]("held-back:", str, str)
 """What devices have held back for the accuracies since that version: days, objects, or nothing."""

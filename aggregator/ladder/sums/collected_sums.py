@@ -13,6 +13,7 @@ from aggregator.models import versions
 from aggregator.models.features import feature_shape
 from aggregator.storage import entries
 from aggregator.storage.blobs import BlobError
+from aggregator.storage.entries import _ACCEPTED_LABELS
 from aggregator.storage.job_state import stored_sums
 from aggregator.storage.queries import once_per_reading
 from aggregator.storage.store import JobSession
@@ -35,6 +36,8 @@ def fingerprint(session: JobSession, digests: Iterable[str]) -> str:
         parts += [f"{at}:{title!r}" for at, title in known.classes.items() if title != known.names[at]]
     if at := entries.SUMS_DELETED_AT.get(session):  # a lower rung may have learned from them through its teacher
         parts.append(f"deleted {at!r}")
+    if accepted := _ACCEPTED_LABELS.get(session):
+        parts.append(f"accepted {accepted.count}")
     return sha256(" ".join(parts).encode()).hexdigest()
 
 
