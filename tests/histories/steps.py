@@ -19,7 +19,7 @@ from histories.world import World
 from sqlalchemy import select
 
 from aggregator import classes, rounds
-from aggregator.api import added_jobs, export_plan, fleet_commands
+from aggregator.api import added_jobs, export_plan, fleet_commands, models
 from aggregator.api.export_plan import ExportState
 from aggregator.context import FleetContext, JobContext
 from aggregator.errors import CommandRefused
@@ -40,7 +40,9 @@ ALL = "all"
 NOTICED_S = 10.0
 SWAPPED = 2
 EXPORT_POLLS = 12
-ADVICE = re.compile(r"(forget (?P<device>\w+)|restore (?P<version>\d+))( --job (?P<job>\w+))?")
+ADVICE = re.compile(
+    r"(forget (?P<device>\w+)|restore (?P<version>\d+)|accept --device (?P<sender>\w+))( --job (?P<job>\w+))?"
+)
 FEW_MINUTES_S = 5 * MINUTE_S
 
 Options = Callable[[World], Iterable[tuple[object, ...]]]
@@ -422,9 +424,16 @@ def reset(world: World, job: str) -> None:
         _note_reset(world, job)
 
 
+def _accept(world: World, job: str, sender: str) -> None:
+    """The labels of a leaf's device are accepted at the leaf."""
+    fleet = _home(world, sender) if sender in world.devices else world.root.fleet
+    models.accept_labels(fleet.jobs[job], sender)
+    world.counts["labels accepted"] += 1
+
+
 @step(1)
 def obey(world: World) -> None:
-    """Type the first command that the fleet advises, if it removes something."""
+    """Type the first command that the fleet advises, if it removes or accepts something."""
     world.run()  # nobody types within a transition
     commands = [world.advice, *(problem.command for problem in world.problems())]
     found = next(filter(None, map(ADVICE.search, commands)), None)
@@ -435,6 +444,8 @@ def obey(world: World) -> None:
     try:
         if found["version"]:
             _restore(world, found["job"] or MAIN, int(found["version"]))
+        elif found["sender"]:
+            _accept(world, found["job"] or MAIN, found["sender"])
         elif found["device"] in world.devices:
             take(world, f"forget {found['device']}")
     except CommandRefused as error:
