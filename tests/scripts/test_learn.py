@@ -51,6 +51,7 @@ def model(home: Path) -> bitfleet.Model:
     return bitfleet.learn(home / "pictures", start=home / "small")
 
 
+@pytest.mark.scenario
 def test_an_unsorted_folder_is_no_class(home: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     link(tmp_path, {"flower": photographs("flower")[:4], "to sort": photographs("person")[:4]})
     with pytest.raises(bitfleet.Error, match="at least two classes"):

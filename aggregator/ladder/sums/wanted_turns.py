@@ -56,11 +56,11 @@ def _spared_copies(session: JobSession, model: Model, plan: Plan, rows: Sequence
     """Name the bystanders whose copies a rung can do without.
 
     They lose theirs when an upgrade empties their cache, or while a new class is tested. That must not cost a class
-    most of its copies in a model that other devices may run.
+    most of its copies, except on a top rung that nobody runs. A lower rung is only kept up if somebody wants it.
     """
     bystanders = budgeted.bystanders(session, model.rung)
     lacking = [row for row in rows if row.device in bystanders and _lacks_copies(row, plan)]
-    if not lacking or stored_devices.online_members(session).keys() <= bystanders:
+    if not lacking or (model.is_top and stored_devices.online_members(session).keys() <= bystanders):
         return bystanders
     total = _pictures(session, rows)
     depleted = {label for label, count in _pictures(session, lacking).items() if 2 * count > total[label]}

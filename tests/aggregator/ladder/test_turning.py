@@ -179,6 +179,7 @@ def test_a_new_class_that_mirrors_another_devices_is_learned_without_turns(start
     assert Turn.HORIZONTAL not in question.turns
 
 
+@pytest.mark.scenario
 def test_a_rare_class_leaves_the_others_their_flips_until_it_can_be_tested(start, sides) -> None:
     fleet = start()
     fleet.label("a", views(0, 12) | {"right": sides["right"]})
@@ -194,6 +195,7 @@ def test_a_rare_class_leaves_the_others_their_flips_until_it_can_be_tested(start
     assert Turn.HORIZONTAL not in question.turns
 
 
+@pytest.mark.scenario
 def test_a_fleet_that_begins_with_a_rare_class_flips_the_others(start) -> None:
     fleet = start()
     fleet.label("a", views(0, 16) | {"rare": photographs("parcel")[:2]})
@@ -201,6 +203,7 @@ def test_a_fleet_that_begins_with_a_rare_class_flips_the_others(start) -> None:
     assert (fleet.turned, fleet.top.pictures) == ({"a": 48}, 50)
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(("own", "turned"), [(views(2, 8), 19), (views(2, 3), 0)], ids=["most pictures", "few"])
 def test_a_device_on_a_budget_restores_lost_copies_if_a_rung_depends_on_them(start, own, turned) -> None:
     fleet = start(turns="horizontal", precisions=["W8A8", "W8A8@24"])
