@@ -32,6 +32,7 @@ def check_files(fleet: Fleet) -> None:
     fleet.run()
 
 
+@pytest.mark.scenario
 def test_fine_tuning_survives_files_that_come_back_one_by_one(ladder: Ladder, tmp_path: Path) -> None:
     fleet, before = ladder.fleet, ladder.released()
     in_use = [fleet.shared.blobs.file(digest) for digest in retention.all_in_use(fleet.shared)]
@@ -50,6 +51,7 @@ def test_fine_tuning_survives_files_that_come_back_one_by_one(ladder: Ladder, tm
     assert not problems(fleet).keys() & {Kind.DAMAGED, Kind.FAILING}
 
 
+@pytest.mark.scenario
 def test_the_owner_can_allow_a_repair_once(ladder: Ladder) -> None:
     fleet = ladder.fleet
     blobs = fleet.shared.blobs
