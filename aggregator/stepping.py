@@ -19,8 +19,9 @@ class Step:
 def step(context: JobContext) -> Step:
     """Replace damaged files, remove old ones, and move the round once. Call this on the thread that writes."""
     repair.mend(context)
-    _erasing.erase_expired(context)
-    retention.tidy(context)
+    if not context.fleet.blobs.awaited:  # files that are away would count as erased
+        _erasing.erase_expired(context)
+        retention.tidy(context)
     if context.fleet.blobs.awaited:  # rounds would fail, and be counted against their rungs
         return Step(has_moved=False, rounds_s=0.0)
     began_s = time.thread_time()
