@@ -185,7 +185,7 @@ class _Comparison:
 
     def of(self, labels: Sequence[int]) -> Iterator[Conflict]:
         """Find the conflicts among the classes of one question."""
-        known = [label for label in labels if label in self.others.labels]
+        known = sorted(set(labels).intersection(self.others.labels))
         if len(known) < ridge.LEAST_CLASSES:
             return
         w_JK = self.classifier.columns(known)
@@ -194,9 +194,10 @@ class _Comparison:
         if unit <= 0:
             return
         folders = _Folders.of(self.part, self.others, known, w_JK / unit)
-        if swapped := list(_swapped(folders)):
-            yield from swapped
-        else:
+        swapped = _swapped(folders)
+        if swapped:
+            yield swapped
+        if not (swapped and swapped.is_clear):
             yield from self._misnamed(folders, unit)
             yield from self._mixed(folders, unit)
         yield from self._heavy_class(labels, known, unit)
@@ -221,7 +222,7 @@ class _Comparison:
         lead = (shares_KK.T * self._leads.before(folders.labels, folders.labels)).sum() / unit
         loss = (shares_KK.T * self._leads.lost(folders.labels, folders.labels)).sum() / unit
         if lead > LEARNABLE_LEAD and loss > ridge.HARM:
-            shared = tuple(label for label in folders.labels if label in self.part.labels)
+            shared = tuple(sorted(set(folders.labels).intersection(self.part.labels)))
             yield Conflict(Cause.MIXED, shared, float(loss))
 
     def _heavy_class(self, labels: Sequence[int], known: Sequence[int], unit: float) -> Iterator[Conflict]:
@@ -268,8 +269,8 @@ class _Folders:
         return cls(labels, own_K, _counts(others, labels), leads_KK, np.maximum(variance_KK, 0))
 
 
-def _swapped(folders: _Folders) -> Iterator[Conflict]:
-    """Yield one conflict with all classes whose folders are reversed."""
+def _swapped(folders: _Folders) -> Conflict | None:
+    """Return one conflict with all classes whose folders are reversed."""
     own_KK, theirs_KK = (
         np.add.outer(each_K, each_K) for each_K in 1 / np.maximum([folders.own_K, folders.theirs_K], 1)
     )
@@ -280,9 +281,10 @@ def _swapped(folders: _Folders) -> Iterator[Conflict]:
     sigmas_K = (reversal_KK / error_KK).max(axis=1)
     is_clear = bool(sigmas_K.max() >= CLEAR_REVERSAL)
     reversed_M = np.flatnonzero(sigmas_K >= (CLEAR_REVERSAL if is_clear else SUSPECT_REVERSAL))
-    if len(reversed_M):
-        harm = float(reversal_KK[np.ix_(reversed_M, reversed_M)].max()) / 2
-        yield Conflict(Cause.SWAPPED, tuple(folders.labels[at] for at in reversed_M.tolist()), harm, is_clear)
+    if not len(reversed_M):
+        return None
+    harm = float(reversal_KK[np.ix_(reversed_M, reversed_M)].max()) / 2
+    return Conflict(Cause.SWAPPED, tuple(folders.labels[at] for at in reversed_M.tolist()), harm, is_clear)
 
 
 @dataclass(frozen=True)

@@ -71,8 +71,10 @@ class Sides(Generic[Part]):
         """Remove the witnesses that conflict with the rest, and then admit the other suspects that do not."""
         found = self._among(witnesses, suspects)
         inside = [part for part in witnesses if not _is_clear(found.get(part))]
-        outsiders = self.standings.keys() - witnesses
+        is_settled = len(witnesses) - len(inside) <= 1  # or else a later one may have discredited an earlier one
+        outsiders = self.standings.keys() - (witnesses if is_settled else inside)
         for part in (each for each in self.standings if each in outsiders and each in suspects):
+            found.pop(part, None)
             conflict = self._conflict(part, self.add_up(inside), is_included=False) if inside else None
             if conflict:
                 found[part] = conflict

@@ -53,8 +53,8 @@ NO_MATTER: Final = 50
 """To save time, a device with under 1/50 of all pictures is evaluated without first removing it from the sums."""
 AGREEMENT: Final = 0.1
 """Correct labels from another site agree with the fleet by 0.25 or more, shuffled ones by 0, and swapped ones less."""
-HARM: Final = 0.1
-"""On photographs, shuffled labels cost the others' classes up to 0.26 of their lead, and correct ones up to 0.04."""
+HARM: Final = 0.05
+"""On photographs, shuffled labels lower the lead of the others' classes by 0.05 to 0.25; correct ones raise it."""
 WEIGHED: Final = 10
 """Not used here. Programs that were written for earlier releases may import it."""
 

@@ -49,6 +49,13 @@ def test_a_site_whose_pictures_all_resemble_one_class_has_no_conflict(count):
     assert causes(sums(*pictures(1, count, site_KI)), sums(*pictures(2, count))) == []
 
 
+def test_shuffled_labels_at_the_same_site_are_a_clear_conflict():
+    codes_NI, labels_N = pictures(1)
+    shuffled = sums(codes_NI, np.random.default_rng(0).permutation(labels_N))
+    gravest, *_ = Examiner().conflicts(shuffled, sums(*pictures(2)), is_included=False)
+    assert (gravest.cause, gravest.is_clear) == (Cause.MIXED, True)
+
+
 def test_a_few_pictures_prove_nothing():
     codes_NI, labels_N = pictures(1, 2 * CLASSES)
     assert causes(sums(codes_NI, SWAP_K[labels_N]), sums(*pictures(2))) == []
