@@ -22,7 +22,7 @@ def step(context: JobContext) -> Step:
     if not context.fleet.blobs.awaited:  # files that are away would count as erased
         _erasing.erase_expired(context)
         retention.tidy(context)
-    if context.fleet.blobs.awaited:  # rounds would fail, and be counted against their rungs
+    if context.fleet.blobs.awaited:  # tidying may find that out; rounds would fail, and count against their rungs
         return Step(has_moved=False, rounds_s=0.0)
     began_s = time.thread_time()
     has_moved = rounds.advance(context)

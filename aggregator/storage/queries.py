@@ -68,8 +68,10 @@ def _query(build: Callable[P, Any], read: Callable[[Any], T]) -> Query[P, T]:
         statement = build(*arguments, **named)
         return statement, any(column["expr"] is column.get("entity") for column in statement.column_descriptions)
 
+    cached: Callable[..., tuple[Select[Any], bool]] = built  # the cache's own type takes no ParamSpec
+
     def run(session: JobSession, /, *arguments: P.args, **named: P.kwargs) -> T:
-        statement, has_objects = built(*arguments, **named)
+        statement, has_objects = cached(*arguments, **named)
         execute = session.execute if has_objects else session.read
         return read(execute(statement, {OWN_JOB.key: session.job}))
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from functools import cache
 from pathlib import Path
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self, TypeVar, TypeVarTuple
 
 from sqlalchemy import Connection, Engine, Result, Select, bindparam, event, inspect, select, text
 from sqlalchemy.exc import DatabaseError
@@ -22,6 +22,7 @@ from aggregator.storage.databases import StoreError, open_database
 from aggregator.storage.tables import BOOT, SCHEMA, UPGRADED, Base, Device, InJob, KeyValue, Model, NamedInJob
 
 T = TypeVar("T")
+_Ts = TypeVarTuple("_Ts")
 ONLY_READS: Final = "only reads"
 """The key of a flag in `session.info`."""
 Inspection = Callable[[str, Connection | None], None]
@@ -61,7 +62,7 @@ class JobSession(Session):
             self.remember(row)
         return row
 
-    def read(self, columns: Select[Any], parameters: Mapping[str, Any]) -> Result[Any]:
+    def read(self, columns: Select[*_Ts], parameters: Mapping[str, Any]) -> Result[*_Ts]:
         """Select plain columns. If there is nothing to flush or to filter, this bypasses the ORM, which is slower."""
         if ONLY_READS in self.info and not _needs_filter(self):
             return self.connection().execute(columns, parameters)

@@ -227,7 +227,7 @@ class _Comparison:
 
     def _heavy_class(self, labels: Sequence[int], known: Sequence[int], unit: float) -> Iterator[Conflict]:
         pictures_K = _counts(self.part, labels) + _counts(self.others, labels)
-        label = labels[pictures_K.argmax()]
+        label = labels[int(pictures_K.argmax())]
         *rest, most = np.sort(pictures_K)
         outweighs = bool(most > sum(rest))
         if label in known or not (outweighs or (most >= HEAVY_FACTOR * rest[-1] and 2 * most > sum(rest))):
