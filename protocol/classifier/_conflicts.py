@@ -37,7 +37,8 @@ SCENE_SPREAD: Final = 0.3
 SUSPECT_REVERSAL: Final = 2.0
 CLEAR_REVERSAL: Final = 2.5
 """In standard errors. Correct labels reached 1.7, in 800 comparisons on real pictures."""
-LEAST_MISNAMED: Final = 5
+LEAST_MISNAMED: Final = 10
+"""Seven correct pictures of a hard class have looked like another class by chance."""
 MISNAMED_LEAD: Final = 0.45
 """How much a folder must look like another class, and cost it. Correct labels at another site reached 0.32."""
 LEAST_MIXED: Final = 20

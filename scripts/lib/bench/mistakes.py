@@ -187,7 +187,7 @@ def main() -> None:
     parser.add_argument("--model", type=Path, required=True, metavar="FILE", help="a model at the rung to test")
     parser.add_argument("--cache", type=Path, metavar="FOLDER", help="keep the features here")
     parser.add_argument("--runs", type=int, default=4, help="of each mistake, on each set (4)")
-    parser.add_argument("--seed", type=int, default=2, help="divides the pictures (2)")
+    parser.add_argument("--seed", type=int, default=3, help="divides the pictures (3)")
     arguments = parser.parse_args()
     trial = Trial(arguments.model, arguments.cache or scratch(), arguments.seed)
     mistakes = list[Mistake]()
