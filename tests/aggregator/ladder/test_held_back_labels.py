@@ -58,6 +58,7 @@ def pair(fleet) -> Fleet:
     return fleet
 
 
+@pytest.mark.smoke
 def test_two_swapped_folders_of_the_largest_device_are_held_back_until_they_are_corrected(fleet):
     joined(fleet, "a", **pictures(0))
     joined(fleet, "b", **pictures(1))

@@ -65,6 +65,7 @@ def backbones_in_use(ladder: Ladder) -> set[str]:
     return {onnx_file.metadata(file)["bitfleet.backbone"] for file in files}
 
 
+@pytest.mark.smoke
 def test_every_rung_returns_with_its_pictures_after_a_restart_and_is_not_trained_again(open_fleet: Opener) -> None:
     ladder, tuned = withdrawn(open_fleet, "W8A8", "W4A4")
     fleet = ladder.fleet

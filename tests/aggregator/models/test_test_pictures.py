@@ -68,6 +68,7 @@ def assert_accuracy(fleet: Fleet, labels: list[int | None]) -> None:
     assert tested.value == pytest.approx((answers(fleet) == labels_N).sum() / tested.pictures)
 
 
+@pytest.mark.smoke
 def test_features_are_computed_once_also_across_a_restart(fleet: Fleet, computed: list[int]) -> None:
     add_label(fleet)
     fleet.restart()
@@ -78,6 +79,7 @@ def test_features_are_computed_once_also_across_a_restart(fleet: Fleet, computed
     assert (features_NI.shape, np.bincount(labels_N).tolist()) == ((90, 32), [30, 30, 30])
 
 
+@pytest.mark.scenario
 def test_damaged_features_are_computed_again(fleet: Fleet, computed: list[int]) -> None:
     (file,) = (fleet.folder / _test_features.FOLDER).glob("*/*")
     data = bytearray(file.read_bytes())
@@ -89,6 +91,7 @@ def test_damaged_features_are_computed_again(fleet: Fleet, computed: list[int]) 
     assert sum(computed) == 180
 
 
+@pytest.mark.scenario
 def test_only_new_pictures_are_computed(fleet: Fleet, computed: list[int]) -> None:
     more_NCHW = np.concatenate([PICTURES_NCHW, 255 - PICTURES_NCHW[:5]])
     fleet.context.hold_out = HoldOut(more_NCHW, None, np.append(NAMES_N, ["bee"] * 5))
@@ -96,6 +99,7 @@ def test_only_new_pictures_are_computed(fleet: Fleet, computed: list[int]) -> No
     assert (sum(computed), stored_accuracy.tested(fleet.rows(Model)[-1]).pictures) == (95, 95)
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(
     ("change", "labels"),
     [({"new_name": "Katze"}, [0, 1, 2]), ({"same_as": "ant"}, [0, 1, 0]), ({"remove": True}, [0, 1, None])],
@@ -112,6 +116,7 @@ def test_a_question_with_one_answer_does_not_count() -> None:
     assert shown.labels_N.tolist() == [1, 2]
 
 
+@pytest.mark.scenario
 def test_figures_on_other_pictures_are_not_compared(open_fleet: Opener) -> None:
     fleet = ready(open_fleet(SOLVED, hold_out=HOLD_OUT))
     joined(fleet, "a", ant=range(20), bee=range(20))
@@ -128,6 +133,7 @@ def test_figures_on_other_pictures_are_not_compared(open_fleet: Opener) -> None:
     assert Kind.ACCURACY_FELL not in problems(fleet)
 
 
+@pytest.mark.scenario
 def test_messages_are_handled_while_features_are_computed(fleet: Fleet, monkeypatch) -> None:
     may_go_on = threading.Event()
     woken = threading.Semaphore(0)

@@ -65,6 +65,7 @@ def ids_of(folder: Path) -> set[str]:
     return {stored.decode(), (folder / FLEET_ID).read_text().strip()}
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("rounds", [0, 1])
 def test_the_database_of_another_fleet_is_rejected(open_fleet: Opener, rounds: int) -> None:
     own, other = stopped_fleet(open_fleet, "a", rounds), stopped_fleet(open_fleet, "b", rounds)
@@ -72,6 +73,7 @@ def test_the_database_of_another_fleet_is_rejected(open_fleet: Opener, rounds: i
     assert_rejected(own, r"different fleet ids.* Give --state and --database of the same fleet")
 
 
+@pytest.mark.scenario
 @pytest.mark.parametrize(("rounds", "reason"), [(1, "lacks most of the database's files"), (0, "does not know")])
 def test_without_ids_the_files_show_that_a_database_is_foreign(open_fleet: Opener, rounds: int, reason: str) -> None:
     own, other = stopped_fleet(open_fleet, "a", 2), stopped_fleet(open_fleet, "bc", rounds)
