@@ -133,5 +133,5 @@ def test_a_wheel_is_enough(built: Path, tmp_path: Path) -> None:
     (sentence,) = user.types("bitfleet learn pictures", code=1).splitlines()
     user.types(sentence.partition("run: ")[2])
     package(tmp_path / "release" / f"bitfleet-edge_{VERSION}_arm64.deb")  # found next to the wheel
-    user.does_the_whole_job(r"W8A8, batch 1 +224 .* in use .* model\.onnx")  # only real networks have a ladder to time
+    user.does_the_whole_job(r"W8A8, batch 1 +224 .* in use.* model\.onnx")  # only real networks have a ladder to time
     assert len(find(tmp_path / "card").read(f"bitfleet-edge_{VERSION}_arm64.deb")) < 10_000
