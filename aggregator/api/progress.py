@@ -74,7 +74,7 @@ def _between_rounds(session: JobSession, context: JobContext) -> Progress:
         or not versions.current(session).held_out
     ):
         return Progress("Waiting")
-    return Progress("Nothing to learn", is_idle=True)
+    return Progress("Up to date", is_idle=True)
 
 
 def _of_round(session: JobSession, context: JobContext, current: Round) -> Progress:

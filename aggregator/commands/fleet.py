@@ -93,7 +93,7 @@ def status(
     ] = False,
     verbose: VerboseOption = False,
 ) -> None:
-    """Show whether all is well, the model with its accuracy, and what the fleet and its devices are doing."""
+    """Show the fleet's health, its model and accuracy, and what its devices are doing."""
     show(
         server.get(query("/status", job=job)),
         partial(status_table, url=server.url, every=every, verbose=verbose),

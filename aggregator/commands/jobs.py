@@ -43,7 +43,7 @@ def add(
     ] = None,
     server: Server,
 ) -> None:
-    """Add a job for a second purpose, and print the line that makes a device join it.
+    """Add a job with its own classes and model, and print the line that makes a device join it.
 
     [bold]bitfleet job add door[/bold]
     """
@@ -63,6 +63,6 @@ def remove(name: JobArgument, server: Server) -> None:
     say(f"job {name} is removed")
 
 
-job = typer.Typer(no_args_is_help=True, help="List the fleet's jobs, and add one for a second purpose.")
+job = typer.Typer(no_args_is_help=True, help="List the fleet's jobs, and add or remove one.")
 for command in (jobs, add, remove):
     job.command("list" if command is jobs else None)(with_groups(command))

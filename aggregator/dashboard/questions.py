@@ -126,7 +126,7 @@ def add_job(groups: Sequence[str]) -> Question:
     hint = "By default, the main job's. MobileNetV2 suits the smallest boards, and DINOv2 the fastest."
     return Question(
         "Add a job",
-        "A job is a second purpose, with its own classes and model. The devices of its group work for it.",
+        "A job has its own classes and model. The devices of its group work for it.",
         "Add job",
         add,
         lambda job: f"Job {job.name} is ready for devices of the group {job.groups[0]}",

@@ -75,7 +75,7 @@ COMMANDS: Final[Mapping[str, Entry]] = {
     "learn": Entry(
         HERE, "Make an ONNX model from folders of pictures.", "local-fleet", "bitfleet.commands.learn:learn"
     ),
-    "classify": Entry(HERE, "Say what pictures show.", "edge", "bitfleet.commands.with_model:classify"),
+    "classify": Entry(HERE, "Classify pictures.", "edge", "bitfleet.commands.with_model:classify"),
     "evaluate": Entry(HERE, "Test a model on labelled pictures.", "edge", "bitfleet.commands.evaluate:evaluate"),
     "measure": Entry(HERE, "Measure a model's latency and energy.", "edge", "bitfleet.commands.with_model:measure"),
     "compare": Entry(
@@ -90,14 +90,14 @@ COMMANDS: Final[Mapping[str, Entry]] = {
     "flash": Entry(FLEET, "Set up SD cards and Jetsons that join the fleet.", "edge", "bitfleet.flash.cli:app"),
     "token": Entry(FLEET, "Create a token for new devices.", "aggregator", f"{_A}.users:token"),
     "open": Entry(FLEET, "Sign in to the web page.", "aggregator", f"{_A}.fleet:open_page"),
-    "status": Entry(FLEET, "Show whether all is well.", "aggregator", f"{_A}.fleet:status"),
-    "explain": Entry(FLEET, "Say why a device runs its model.", "aggregator", f"{_A}.devices:explain"),
+    "status": Entry(FLEET, "Show the fleet's health.", "aggregator", f"{_A}.fleet:status"),
+    "explain": Entry(FLEET, "Explain why a device runs its model.", "aggregator", f"{_A}.devices:explain"),
     "doctor": Entry(FLEET, "Check this device, and suggest fixes.", "edge", "edge.commands.app:doctor"),
     "budget": Entry(FLEET, "Limit a device's energy.", "aggregator", f"{_A}.energy:budget"),
     "export": Entry(FLEET, "Write ONNX files for devices or a board.", "aggregator", f"{_A}.export:export"),
     "device": Entry(MORE, "List, group, update and remove devices.", "aggregator", _DEVICE),
-    "model": Entry(MORE, "Versions, classes and model files.", "aggregator", _MODEL),
-    "job": Entry(MORE, "Add a second purpose; show and pause rounds.", "aggregator", _JOB),
+    "model": Entry(MORE, "Manage versions, classes and model files.", "aggregator", _MODEL),
+    "job": Entry(MORE, "Manage jobs and rounds.", "aggregator", _JOB),
     "service": Entry(MORE, "Install and back up the aggregator; manage users.", "aggregator", _SERVICE),
     "agent": Entry(MORE, "Join or leave a fleet; list this device's meters.", "edge", _AGENT),
 }

@@ -272,7 +272,7 @@ def test_the_overview_knows_the_step_of_a_training_and_the_time_left(open_fleet:
     ladder.fleet.run()
     assert (now().step, now().left_s) == ("Step 2 of 4.", pytest.approx(3 * 20, abs=1))
     ladder.rest()
-    assert now() == progress.Progress("Nothing to learn", is_idle=True)
+    assert now() == progress.Progress("Up to date", is_idle=True)
 
 
 @pytest.mark.scenario
