@@ -1,0 +1,214 @@
+"""The region of feature space in which a model's pictures lie (BF-161).
+
+H. Wang, Z. Li, L. Feng, W. Zhang, "ViM: Out-Of-Distribution with Virtual-logit Matching", CVPR 2022, arXiv 2203.10807.
+Pictures of one subject vary mostly along a few directions, so a picture's *residual* is what those leave unexplained:
+
+    v = weights · (codes − centre)        residual = |v|² − |directions · v|²
+
+The limit is the hard part. Pictures of other days show the usual residual, but nothing in the training pictures shows
+that of another camera. So the limit also leaves room in proportion to the residual of pictures that show no subject at
+all, which the aggregator makes and runs through the backbone.
+
+Shapes: I features, D directions, N pictures, and C cells. A cell has the pictures of one class in one fold.
+"""
+
+import json
+from base64 import b64decode, b64encode
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any, Final, Self
+
+import numpy as np
+import numpy.typing as npt
+
+from protocol.classifier.feature_sums import COARSENESS_BITS, FeatureSums, Int64
+from protocol.classifier.ridge import Float64
+from protocol.model.precision import Float32, Int8, UInt8
+
+KEY: Final = "known_regions"
+"""The key in a model file's metadata."""
+DIRECTIONS: Final = 16
+"""Twice as many catch no more unrelated pictures."""
+USUAL_SHARE: Final = 0.7
+UNRELATED_SHARE: Final = 0.42
+"""The limit adds up these shares of the usual residual and that of unrelated pictures (`scripts/bench/unknown`)."""
+LEAST_TIMES_USUAL: Final = 1.5
+"""The least limit, for subjects that resemble the unrelated pictures."""
+_COMMON_VARIANCE: Final = 0.3
+"""The share of the mean variance in each feature's. It limits the weight of features that never vary."""
+_PASSES: Final = 3
+_SPARE_DIRECTIONS: Final = 8
+_UNIT: Final = 1 << COARSENESS_BITS
+_ROUNDING_VARIANCE: Final = _UNIT**2 / 12
+"""Sums are of rounded codes, so they cannot show a variance below this."""
+
+
+@dataclass(frozen=True)
+class Region:
+    """Contains the pictures whose residual is at most `limit`. The directions are stored as multiples of `step`."""
+
+    centre_I: UInt8
+    weights_I: UInt8
+    directions_DI: Int8
+    step: float
+    limit: float
+
+    @classmethod
+    def of(cls, sums: FeatureSums, roots: int, unrelated_NI: UInt8) -> Self:
+        """Leave out the layout, so that it does not matter where things are."""
+        spread = _Spread.of(sums, roots or sums.inputs)
+        weights_I = spread.weights()
+        spread = spread.weighted(weights_I)
+        region = cls._around(spread, weights_I)
+        usual = spread.usual_residual()
+        unrelated = float(region.residuals(unrelated_NI).mean())
+        limit = max(USUAL_SHARE * usual + UNRELATED_SHARE * unrelated, LEAST_TIMES_USUAL * usual)
+        return replace(region, limit=round(limit))
+
+    def moved_to(self, sums: FeatureSums) -> Self:
+        """Return a region with as much room around other pictures, of which one is enough."""
+        spread = _Spread.of(sums, len(self.centre_I)).weighted(self.weights_I)
+        return replace(self._around(spread, self.weights_I), limit=self.limit)
+
+    @classmethod
+    def ball(cls, centre_I: UInt8, limit: float) -> Self:
+        """Return the region within a squared distance of a centre."""
+        return cls(centre_I, np.ones_like(centre_I), np.zeros((0, len(centre_I)), np.int8), 0.0, limit)
+
+    @classmethod
+    def _around(cls, spread: "_Spread", weights_I: UInt8) -> Self:
+        centre_I, directions_DI = spread.main_directions()
+        step = float(f"{np.abs(directions_DI).max(initial=1e-3) / 127:.4g}")
+        codes_I = np.rint(centre_I / weights_I).clip(0, 255).astype(np.uint8)
+        return cls(codes_I, weights_I, np.rint(directions_DI / step).astype(np.int8), step, 0.0)
+
+    def residuals(self, codes_NI: UInt8) -> Float32:
+        centre_I, weights_I, directions_ID = self._floats
+        v_NI = (codes_NI.reshape(len(codes_NI), -1)[:, : len(centre_I)] - centre_I) * weights_I
+        along_ND = v_NI @ directions_ID
+        residuals_N: Float32 = (v_NI * v_NI).sum(axis=1) - (along_ND * along_ND).sum(axis=1)
+        return residuals_N
+
+    @cached_property
+    def _floats(self) -> tuple[Float32, Float32, Float32]:
+        directions_ID = self.directions_DI.T * np.float32(self.step)
+        return self.centre_I.astype(np.float32), self.weights_I.astype(np.float32), directions_ID
+
+
+def encode(regions: Sequence[Region]) -> str:
+    return json.dumps([_record_of(region) for region in regions])
+
+
+def decode(text: str) -> tuple[Region, ...]:
+    """Return no regions if any is unusable."""
+    try:
+        return tuple(map(_region_in, json.loads(text)))
+    except (LookupError, TypeError, ValueError, OverflowError, RecursionError):
+        return ()
+
+
+def _record_of(region: Region) -> dict[str, str | float]:
+    arrays = {"centre": region.centre_I, "weights": region.weights_I, "directions": region.directions_DI}
+    texts = {name: b64encode(values.tobytes()).decode() for name, values in arrays.items()}
+    return {**texts, "step": region.step, "limit": region.limit}
+
+
+def _region_in(record: Any) -> Region:
+    centre_I = np.frombuffer(b64decode(record["centre"], validate=True), np.uint8)
+    weights_I = np.frombuffer(b64decode(record["weights"], validate=True), np.uint8).reshape(centre_I.shape)
+    directions_DI = np.frombuffer(b64decode(record["directions"], validate=True), np.int8).reshape(-1, len(centre_I))
+    return Region(centre_I, weights_I, directions_DI, float(record["step"]), float(record["limit"]))
+
+
+@dataclass(frozen=True)
+class _Spread:
+    """Feature sums as the means of their cells, and the scatter of pictures around those."""
+
+    means_CI: Float64
+    pictures_C: Int64
+    classes_C: Int64
+    folds_C: Int64
+    scatter_II: Float64
+
+    @classmethod
+    def of(cls, sums: FeatureSums, features: int) -> Self:
+        cells = sorted(sums.pictures)
+        labels_C, folds_C = np.array(cells).T
+        pictures_C = np.array([sums.pictures[cell] for cell in cells])
+        means_CI = _UNIT * np.stack([sums.labelled[cell][:features] for cell in cells]) / pictures_C[:, None]
+        scatter_II = float(_UNIT**2) * sums.products_II[:features, :features] - (means_CI.T * pictures_C) @ means_CI
+        return cls(means_CI, pictures_C, np.unique(labels_C, return_inverse=True)[1], folds_C, scatter_II)
+
+    def weights(self) -> UInt8:
+        """Give more weight to the features that vary little."""
+        centred_CI = self.means_CI - np.average(self.means_CI, axis=0, weights=self.pictures_C)
+        variance_I = (self.scatter_II.diagonal() + self.pictures_C @ centred_CI**2) / self.pictures_C.sum()
+        common = _COMMON_VARIANCE * variance_I.mean() + _ROUNDING_VARIANCE
+        deviation_I = np.sqrt((1 - _COMMON_VARIANCE) * variance_I + common)
+        return np.asarray(np.ceil(254 * deviation_I.min() / deviation_I), np.uint8)
+
+    def weighted(self, weights_I: UInt8) -> Self:
+        scatter_II = self.scatter_II * weights_I * weights_I[:, None]
+        return replace(self, means_CI=self.means_CI * weights_I, scatter_II=scatter_II)
+
+    def main_directions(self) -> tuple[Float64, Float64]:
+        """Return the centre and the principal directions. All classes weigh the same, so that rare ones are covered.
+
+        N. Halko, P. G. Martinsson, J. A. Tropp, "Finding Structure with Randomness", SIAM Review 2011, algorithm 4.4.
+        """
+        pictures = int(self.pictures_C.sum())
+        shares_C = self.pictures_C / np.bincount(self.classes_C, self.pictures_C)[self.classes_C]
+        shares_C /= shares_C.sum()
+        centre_I = shares_C @ self.means_CI
+        centred_CI = self.means_CI - centre_I
+
+        def times_covariance(basis_ID: Float64) -> Float64:
+            return self.scatter_II @ basis_ID / pictures + centred_CI.T @ (shares_C[:, None] * (centred_CI @ basis_ID))
+
+        basis_ID = np.random.default_rng(0).standard_normal((len(centre_I), DIRECTIONS + _SPARE_DIRECTIONS))
+        for _ in range(_PASSES):
+            basis_ID = np.linalg.qr(times_covariance(basis_ID))[0]
+        _, axes_DD = np.linalg.eigh(basis_ID.T @ times_covariance(basis_ID))
+        count = min(DIRECTIONS, pictures - 1, len(centre_I) // 4)
+        return centre_I, (basis_ID @ axes_DD).T[::-1][:count]
+
+    def usual_residual(self) -> float:
+        """Estimate the mean residual of pictures of other days or sites, by holding back each fold.
+
+        The sums have a fold's means, but not its pictures. The scatter around the means is therefore taken to be as
+        well explained as the means themselves. A rare class that varies more than the others decides alone.
+        """
+        residuals_C = np.zeros(len(self.means_CI))
+        deviations_C = np.zeros(len(self.means_CI))
+        folds = np.unique(self.folds_C)
+        for fold in folds if len(folds) > 1 else ():
+            is_held_C = self.folds_C == fold
+            others = self._only(~is_held_C)
+            centre_I, directions_DI = others.main_directions()
+            v_CI = self.means_CI[is_held_C] - centre_I
+            residuals_C[is_held_C] = (v_CI**2).sum(axis=1) - ((v_CI @ directions_DI.T) ** 2).sum(axis=1)
+            from_class_CI = self.means_CI[is_held_C] - others._class_means(self.classes_C[is_held_C], centre_I)
+            deviations_C[is_held_C] = (from_class_CI**2).sum(axis=1)
+        residual = self.pictures_C @ residuals_C
+        deviation = self.pictures_C @ deviations_C
+        unexplained = residual / deviation if residual < deviation else 1.0
+        of_all = (residual + unexplained * np.trace(self.scatter_II)) / self.pictures_C.sum()
+        by_class_K = np.bincount(self.classes_C, self.pictures_C * residuals_C) / self._class_sizes()
+        return float(max(of_all, by_class_K.max()))
+
+    def _only(self, is_kept_C: npt.NDArray[np.bool_]) -> Self:
+        pictures_C = self.pictures_C[is_kept_C]
+        scatter_II = self.scatter_II * (pictures_C.sum() / self.pictures_C.sum())
+        cells = (self.means_CI[is_kept_C], pictures_C, self.classes_C[is_kept_C], self.folds_C[is_kept_C])
+        return type(self)(*cells, scatter_II)
+
+    def _class_sizes(self) -> Float64:
+        return np.asarray(np.bincount(self.classes_C, self.pictures_C), np.float64)
+
+    def _class_means(self, classes_K: Int64, otherwise_I: Float64) -> Float64:
+        means_KI = np.tile(otherwise_I, (len(classes_K), 1))
+        for mean_I, wanted in zip(means_KI, classes_K, strict=True):
+            if (is_own_C := self.classes_C == wanted).any():
+                mean_I[:] = np.average(self.means_CI[is_own_C], axis=0, weights=self.pictures_C[is_own_C])
+        return means_KI

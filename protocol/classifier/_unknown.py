@@ -1,0 +1,99 @@
+"""The rule for `unknown` in a model file's metadata: a picture is unknown if it lies in none of its regions (BF-161).
+
+Files of earlier releases have only `Centres`. Newer files have them too, for earlier agents.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+import numpy.typing as npt
+
+from protocol.classifier import _regions
+from protocol.classifier._regions import Region
+from protocol.classifier.confidence import CENTRES, CLASS_LIMITS, LIMIT, Centres
+from protocol.classifier.feature_sums import FeatureSums
+from protocol.model.precision import UInt8
+
+KEYS: Final = (_regions.KEY, CENTRES, LIMIT, CLASS_LIMITS)
+NEAR_LIMIT: Final = 0.8
+"""If a site's pictures come this close to the limit, later ones may exceed it."""
+STRAY_SHARE: Final = 0.02
+"""This share of a site's pictures may be strays, which need no region."""
+
+
+@dataclass(frozen=True)
+class Regions:
+    """The first is that of the pictures that the model was last solved from."""
+
+    regions: tuple[Region, ...]
+
+    def strangers(self, codes_NI: UInt8, room: float = 1.0) -> npt.NDArray[np.bool_]:
+        """Mark the pictures that are outside all regions, whose limits are multiplied by `room`."""
+        first, *others = self.regions
+        is_outside_N = first.residuals(codes_NI) > room * first.limit
+        for region in others:
+            is_outside_N &= region.residuals(codes_NI) > room * region.limit
+        return is_outside_N
+
+
+Rule = Regions | Centres
+
+
+def parse(facts: Mapping[str, str]) -> Rule | None:
+    """Read a file's metadata. None if it has no usable rule."""
+    regions = _regions.decode(facts.get(_regions.KEY, ""))
+    return Regions(regions) if regions else Centres.parse(facts)
+
+
+def entries(facts: Mapping[str, str]) -> dict[str, str]:
+    """Return the part of a file's metadata that holds the rule."""
+    return {key: facts[key] for key in KEYS if key in facts}
+
+
+def regions_in(facts: Mapping[str, str]) -> tuple[Region, ...]:
+    """Return the rule as regions, even if the file is of an earlier release."""
+    rule = parse(facts)
+    if isinstance(rule, Centres):
+        return tuple(map(Region.ball, rule.codes_KI, rule.limits_K.tolist()))
+    return rule.regions if rule else ()
+
+
+def for_site(facts: Mapping[str, str], codes_NI: UInt8) -> dict[str, str]:
+    """Return the entries that replace a file's, so that pictures like these are known. Empty if they already are."""
+    rule = parse(facts)
+    if not isinstance(rule, Regions) or not len(codes_NI):
+        return {}
+    is_far_N = rule.strangers(codes_NI, NEAR_LIMIT)
+    if is_far_N.mean() <= STRAY_SHARE:
+        return {}
+    # As two classes, the few pictures of a first night weigh as much as those of all days.
+    sums = FeatureSums.of(codes_NI, is_far_N.astype(np.int64), np.zeros(len(codes_NI), np.int64))
+    return {_regions.KEY: _regions.encode([*rule.regions, rule.regions[0].moved_to(sums)])}
+
+
+def joined(facts: Mapping[str, str], carried: Mapping[str, str], sums: FeatureSums | None = None) -> dict[str, str]:
+    """Return the entries of a rule that knows the pictures of two models with the same backbone.
+
+    If the `sums` behind `facts` were too few for a rule of their own, they get as much room as the carried pictures.
+    """
+    own = regions_in(facts)
+    others = regions_in(carried)
+    if not others:
+        return entries(facts)
+    if not own and sums is not None and isinstance(parse(carried), Regions):
+        return entries(carried) | {_regions.KEY: _regions.encode([*others, others[0].moved_to(sums)])}
+    if not own:
+        return entries(carried)
+    return _joined_centres(facts, carried) | {_regions.KEY: _regions.encode([*own, *others])}
+
+
+def _joined_centres(*metadata: Mapping[str, str]) -> dict[str, str]:
+    found = [centres for centres in map(Centres.parse, metadata) if centres]
+    if not found:
+        return {}
+    limits = tuple(limit for centres in found for limit in centres.limits_K.tolist())
+    return Centres(
+        np.vstack([centres.codes_KI for centres in found]), max(each.limit for each in found), limits
+    ).facts()
