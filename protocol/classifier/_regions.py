@@ -188,7 +188,7 @@ class _Spread:
             centre_I, directions_DI = others.main_directions()
             v_CI = self.means_CI[is_held_C] - centre_I
             residuals_C[is_held_C] = (v_CI**2).sum(axis=1) - ((v_CI @ directions_DI.T) ** 2).sum(axis=1)
-            from_class_CI = self.means_CI[is_held_C] - others._class_means(self.classes_C[is_held_C], centre_I)
+            from_class_CI = self.means_CI[is_held_C] - others.class_means(self.classes_C[is_held_C], centre_I)
             deviations_C[is_held_C] = (from_class_CI**2).sum(axis=1)
         residual = self.pictures_C @ residuals_C
         deviation = self.pictures_C @ deviations_C
@@ -206,7 +206,7 @@ class _Spread:
     def _class_sizes(self) -> Float64:
         return np.asarray(np.bincount(self.classes_C, self.pictures_C), np.float64)
 
-    def _class_means(self, classes_K: Int64, otherwise_I: Float64) -> Float64:
+    def class_means(self, classes_K: Int64, otherwise_I: Float64) -> Float64:
         means_KI = np.tile(otherwise_I, (len(classes_K), 1))
         for mean_I, wanted in zip(means_KI, classes_K, strict=True):
             if (is_own_C := self.classes_C == wanted).any():
