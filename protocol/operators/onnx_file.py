@@ -186,6 +186,18 @@ def with_activations(model: bytes, layer: str, precision: Precision) -> bytes:
     return with_output(model, layer, FLOAT if precision.is_float else UINT8)
 
 
+def edited(model: bytes, constants: Iterable[Tensor], facts: Mapping[str, str]) -> bytes:
+    """Replace the constants of these names, and all metadata."""
+    new = {constant.name: constant for constant in constants}
+    graph: list[Bytes] = []
+    for number, value, raw in _walk(b"".join(_Fields(model).messages[_GRAPH])):
+        name = Tensor.parse(value).name if number == _INITIALIZER and not isinstance(value, int) else ""
+        graph += _body((), [new[name]]) if name in new else [raw]
+    others = [raw for number, _, raw in _walk(model) if number not in {_GRAPH, _METADATA}]
+    pairs = [_field(_METADATA, _field(1, key.encode()) + _field(2, text.encode())) for key, text in facts.items()]
+    return b"".join([*others, _tag(_GRAPH, _BYTES), varint(sum(map(len, graph))), *graph, *pairs])
+
+
 def metadata(model: bytes) -> dict[str, str]:
     return {pair.text(1): pair.text(2) for pair in map(_Fields, _Fields(model).messages[_METADATA])}
 

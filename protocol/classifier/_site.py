@@ -1,0 +1,216 @@
+"""A device's own classifier: the fleet's, adapted to the device's site (BF-280).
+
+I. Kuzborskij, F. Orabona, "Stability and Hypothesis Transfer Learning", ICML 2013. A ridge regression on the device's
+pictures learns what the fleet's classifier W gets wrong there. With P and T from `feature_sums`,
+
+    V = W + (P + λ)⁻¹·(T − P·W)·C
+
+That needs only sums, so the aggregator can compute it too. C limits the change to the differences between the classes
+that the site has. Without it, a site would unlearn the classes that it has not seen yet.
+
+A site with few labels also learns from its surest guesses for unlabelled pictures, class by class: Y. Zou, Z. Yu,
+B. V. K. Vijaya Kumar, J. Wang, "Unsupervised Domain Adaptation for Semantic Segmentation via Class-Balanced
+Self-Training", ECCV 2018.
+
+Classifiers [K, J] are for real-valued features, and have the scale `SHARPNESS`.
+"""
+
+import json
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from math import ceil
+from typing import Final, Self
+
+import numpy as np
+
+from protocol import networks
+from protocol.classifier import ridge
+from protocol.classifier.estimates import class_shares
+from protocol.classifier.feature_sums import COARSENESS_BITS, FeatureSums, Int64
+from protocol.classifier.held_out import HeldOut
+from protocol.classifier.questions import decode_same, labels_by_question
+from protocol.classifier.ridge import LEAST_CLASSES, SHARPNESS, Float64
+from protocol.classifier.rows import Rows, regress
+from protocol.model.pooling import roots_of
+
+FEW_PICTURES: Final = 20
+"""With this many pictures λ is doubled, since their variance says little about that of the site."""
+LACKING_BONUS: Final = 0.05
+"""The correction spreads the scores of the site's classes, so the best of them gains about this much on the others."""
+GUESSED_SHARES: Final = (0.4, 0.6, 0.8)
+"""In each pass, the share of each predicted class that is taken as labelled."""
+GUESS_WEIGHT: Final = 0.4
+"""Guesses also reinforce mistakes. At full weight, they cost a site with two classes up to 9 points."""
+LEAST_UNLABELLED: Final = 20
+MOST_UNLABELLED: Final = 200
+MOST_LABELS: Final = 50
+"""With more labels, guesses add less than a point."""
+MOST_LOST: Final = 1
+"""Guesses are dropped if they cost more labelled pictures than this. One may be chance."""
+
+Own = Rows | FeatureSums
+"""A site's labelled pictures. Both forms give the same classifier, and rows are faster if they are few."""
+
+
+@dataclass(frozen=True)
+class Adapter:
+    """Adapts a fleet's classifier.
+
+    Attributes:
+        fleet: its held-out classifiers.
+        unit: the real value of a 1 in the site's rows or sums.
+        roots: as in `ridge.solve`.
+        questions: the labels of each question; empty if there is only one.
+        same: the class of each label that was merged into another.
+    """
+
+    fleet: HeldOut
+    unit: float
+    roots: int = 0
+    questions: Sequence[Sequence[int]] = ()
+    same: Mapping[int, int] = field(default_factory=dict)
+
+    @classmethod
+    def for_file(cls, facts: Mapping[str, str], held_out: HeldOut) -> Self:
+        """Adapt the classifier of a model file with this metadata, to pictures in the unit of feature sums."""
+        names = json.loads(facts.get("class_names", "null")) or []
+        fleet = held_out.corrected(facts)
+        if names:
+            fleet = fleet.only([label for label, name in enumerate(names) if name])
+        unit = float(facts["features"].split(" ")[0]) * (1 << COARSENESS_BITS)
+        roots = roots_of(networks.parse(facts["architecture"]))
+        return cls(fleet, unit, roots, labels_by_question(names), decode_same(facts))
+
+    def adapted(self, own: Own, start_KJ: Float64 | None = None) -> Float64:
+        """Correct the fleet's classifier, or `start_KJ`, with labelled pictures."""
+        start_KJ = self.fleet.whole() if start_KJ is None else start_KJ
+        w_JK = (start_KJ * self._unit_J(start_KJ)).T / SHARPNESS
+        targets_JK = self._targets(own)
+        changes_KK, is_lacking_K = self._allowed_changes(targets_JK, w_JK)
+        if not changes_KK.any():
+            return start_KJ
+        change_JK = self._fit_errors(own, targets_JK, w_JK) @ changes_KK
+        change_JK[-1] += LACKING_BONUS * is_lacking_K
+        return start_KJ + SHARPNESS * change_JK.T / self._unit_J(start_KJ)
+
+    def held_out(self, unseen: HeldOut, without: Callable[[int], Own], folds: Iterable[int]) -> HeldOut:
+        """Adapt the classifiers of these folds, each with the pictures that `without` returns for it."""
+        layers_FKJ = unseen.layers_FKJ.copy()
+        for fold in folds:
+            is_known_K = unseen.has_weights_FK[fold]  # a class that only this fold has must stay without weights
+            layers_FKJ[fold, is_known_K] = self.adapted(without(fold), layers_FKJ[fold].astype(np.float64))[is_known_K]
+        return replace(unseen, layers_FKJ=layers_FKJ)
+
+    def guessed_change(self, own: Rows, unlabelled_UI: Float64) -> Float64 | None:
+        """Return what unlabelled pictures add to `adapted`. They have the unit of `own`, which may be empty.
+
+        Returns None if they are too few, if the site has enough labels, or if its labels speak against guessing.
+        """
+        labelled = own.take(own.x_RJ[:, -1] > 0)
+        if len(unlabelled_UI) < LEAST_UNLABELLED or len(labelled.x_RJ) > MOST_LABELS:
+            return None
+        x_UJ = np.column_stack([unlabelled_UI, np.ones(len(unlabelled_UI))])
+        if len(labelled.x_RJ) > MOST_LOST:
+            change_KJ = self._self_trained(own.take(np.zeros(len(own.x_RJ), bool)), x_UJ)
+            if self._correct(labelled, change_KJ) < self._correct(labelled, 0 * change_KJ) - MOST_LOST:
+                return None
+        change_KJ = self._self_trained(own, x_UJ)
+        return change_KJ if change_KJ.any() else None
+
+    def _self_trained(self, own: Rows, x_UJ: Float64) -> Float64:
+        """Nothing says which question an unlabelled picture belongs to, so only a single one is guessed."""
+        start_KJ = layer_KJ = self.adapted(own)
+        asked = [at_C for at_C in self._columns if len(at_C) >= LEAST_CLASSES]
+        if len(asked) != 1:
+            return np.zeros_like(start_KJ)
+        for share in GUESSED_SHARES:
+            scores_UC = x_UJ @ (layer_KJ * self._unit_J(layer_KJ))[asked[0]].T
+            sure_M = _surest(scores_UC, share)
+            guesses_M = self.fleet.labels_K[asked[0]][scores_UC[sure_M].argmax(axis=1)]
+            labels_R = np.concatenate([own.labels_R, guesses_M])
+            layer_KJ = self.adapted(Rows(np.vstack([own.x_RJ, x_UJ[sure_M]]), labels_R, np.zeros_like(labels_R)))
+        return GUESS_WEIGHT * (layer_KJ - start_KJ)
+
+    def _correct(self, labelled: Rows, change_KJ: Float64) -> int:
+        """Count the pictures that the fleet's held-out classifiers get right after this change."""
+        changed = replace(self.fleet, layers_FKJ=(self.fleet.layers_FKJ + change_KJ).astype(np.float32))
+        logits_NK = changed.logits((labelled.x_RJ[:, :-1] * self.unit).astype(np.float32), labelled.folds_R)
+        return int(self._one_hot(labelled)[np.arange(len(logits_NK)), logits_NK.argmax(axis=1)].sum())
+
+    def _allowed_changes(self, targets_JK: Float64, w_JK: Float64) -> tuple[Float64, Float64]:
+        """Return C, and a 1 for each class that it leaves alone in a question that it changes.
+
+        A class that the site lacks is changed too if the fleet's classifier mistakes one of the site's for it.
+        """
+        classes = w_JK.shape[1]
+        changes_KK = np.zeros((classes, classes))
+        is_lacking_K = np.zeros(classes)
+        scores_KK = targets_JK.T @ w_JK
+        for at_C in self._columns:
+            seen_S = at_C[targets_JK[-1, at_C] > 0]
+            if len(seen_S) >= LEAST_CLASSES:
+                is_changed_C = (scores_KK[np.ix_(seen_S, at_C)] >= scores_KK[seen_S, seen_S][:, None]).any(axis=0)
+                changed_M = at_C[is_changed_C]
+                changes_KK[np.ix_(changed_M, changed_M)] = np.eye(len(changed_M)) - 1 / len(changed_M)
+                is_lacking_K[at_C[~is_changed_C]] = 1
+        return changes_KK, is_lacking_K
+
+    def _targets(self, own: Own) -> Float64:
+        if isinstance(own, Rows):
+            return own.x_RJ.T @ self._one_hot(own)
+        return ridge.targets(own, own.labels) @ self._is_class(np.array(own.labels, np.int64))
+
+    def _fit_errors(self, own: Own, targets_JK: Float64, w_JK: Float64) -> Float64:
+        """Return (P + λ)⁻¹·(T − P·W). Pictures whose features are all 0 teach nothing."""
+        try:
+            if isinstance(own, Rows):
+                errors_RK = self._one_hot(own) * self._balance_K - own.x_RJ @ w_JK
+                return regress(own.x_RJ, errors_RK, own.penalty(self.roots) * _strength(own.x_RJ[:, -1].sum()))
+            errors_JK = targets_JK * self._balance_K - ridge.augmented(own) @ w_JK
+            return np.asarray(np.linalg.solve(ridge.products(own, self.roots, _strength(own.count)), errors_JK))
+        except np.linalg.LinAlgError:
+            return np.zeros_like(w_JK)
+
+    def _one_hot(self, own: Rows) -> Float64:
+        return self._is_class(own.labels_R) * own.x_RJ[:, -1:]
+
+    def _is_class(self, labels_N: Int64) -> Float64:
+        merged_N = np.array([self.same.get(label, label) for label in labels_N.tolist()], np.int64)
+        return np.asarray(merged_N[:, None] == self.fleet.labels_K, np.float64)
+
+    def _unit_J(self, layer_KJ: Float64) -> Float64:
+        return np.append(np.full(layer_KJ.shape[1] - 1, self.unit), 1.0)
+
+    @cached_property
+    def _balance_K(self) -> Float64:
+        """The fleet's `ridge.balance`. A class that the fleet does not know yet gets 1."""
+        shares_K = class_shares(self.fleet)
+        is_known_K = self.fleet.has_weights_FK.any(axis=0) & (shares_K > 0)
+        balance_K = np.ones(len(shares_K))
+        balance_K[is_known_K] = (is_known_K.sum() * shares_K[is_known_K]) ** -0.5
+        return balance_K
+
+    @cached_property
+    def _columns(self) -> list[Int64]:
+        """The positions in `labels_K` of each question's classes."""
+        labels_K = self.fleet.labels_K
+        return [np.flatnonzero(np.isin(labels_K, labels)) for labels in self.questions or [labels_K.tolist()]]
+
+
+def has_other_sites(pictures: int, fleet_pictures: int) -> bool:
+    """Whether there is anything to correct. A fleet of one device has learned nothing but that site."""
+    return pictures != fleet_pictures
+
+
+def _strength(pictures: float) -> float:
+    return 1 + FEW_PICTURES / pictures
+
+
+def _surest(scores_UC: Float64, share: float) -> Int64:
+    """Select, of each predicted class, the share of the pictures on which it leads by most."""
+    guesses_U = scores_UC.argmax(axis=1)
+    leads_U = np.diff(np.sort(scores_UC, axis=1)[:, -2:])[:, 0]
+    by_lead_U = np.argsort(-leads_U, kind="stable")
+    by_class = [by_lead_U[guesses_U[by_lead_U] == guess] for guess in np.unique(guesses_U)]
+    return np.concatenate([each[: ceil(share * len(each))] for each in by_class])
