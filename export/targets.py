@@ -1,6 +1,6 @@
 """The files for an accelerator: a model that its converter accepts, the classifier, and calibration pictures."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from io import BytesIO
 from pathlib import Path
@@ -16,6 +16,8 @@ from export.errors import CheckFailed, ExportError
 from export.pictures import Pictures, load_pictures
 from export.usage import read_class_names
 from export.writer import LOGITS, attach_metadata, check_valid, parse
+from protocol.classifier import _unknown
+from protocol.classifier._regions import Region
 from protocol.classifier.confidence import Centres
 from protocol.cli.progress import Progress, ignore
 from protocol.model.architecture import Architecture
@@ -150,5 +152,21 @@ def _classifier(exact: ExactFile, facts: Mapping[str, str], features_id: str) ->
         unknown_above=centres.limit,
         class_limits=centres.limits_K,
         features_id=features_id,
+        **_region_arrays(_unknown.regions_in(facts)),
     )
     return buffer.getvalue()
+
+
+def _region_arrays(regions: Sequence[Region]) -> dict[str, Any]:
+    """Stack the regions for `unknown`. A file without any gets one that contains every picture."""
+    regions = regions or [Region.ball(np.zeros(0, np.uint8), np.inf)]
+    most = max(len(region.directions_DI) for region in regions)
+    directions_RDI = np.zeros((len(regions), most, len(regions[0].centre_I)), np.float32)
+    for directions_DI, region in zip(directions_RDI, regions, strict=True):
+        directions_DI[: len(region.directions_DI)] = region.step * region.directions_DI
+    return {
+        "region_centres": np.array([region.centre_I for region in regions], np.float32),
+        "region_weights": np.array([region.weights_I for region in regions], np.float32),
+        "region_directions": directions_RDI,
+        "region_limits": np.array([region.limit for region in regions]),
+    }

@@ -7,6 +7,7 @@ from typing import Final
 
 from export.errors import ExportError
 from export.writer import LOGITS, OPSET, PICTURES, PREFIX, RUNTIME, RUNTIME_FOR_BITS
+from protocol.classifier import _regions
 from protocol.classifier.confidence import CENTRES, CLASS_LIMITS, SCALE, UNKNOWN, Centres
 from protocol.cli.text import printable
 from protocol.model.architecture import Architecture
@@ -98,8 +99,15 @@ def runtimes(precision: Precision) -> str:
 def _confidence(architecture: Architecture, precision: Precision, facts: Mapping[str, str]) -> Iterator[str]:
     if SCALE in facts:
         yield "The softmax of the logits is the confidence, fitted on validation pictures."
-    if centres := Centres.parse(facts):
-        features = architecture.at(precision).layers[-1].inputs[0]
+    features = architecture.at(precision).layers[-1].inputs[0]
+    if _regions.KEY in facts:
+        yield (
+            f"Predict {UNKNOWN} if the uint8 tensor {features}, added as an output, is outside every region in the"
+            f" metadata {PREFIX}{_regions.KEY}, a JSON list. With x as the tensor's first values, and"
+            " v = weights * (x - centre), that is if |v|^2 - |step * directions @ v|^2 > limit. The arrays are in"
+            " Base64: centre and weights are uint8, and directions are rows of int8."
+        )
+    elif centres := Centres.parse(facts):
         limit = f"its limit in {PREFIX}{CLASS_LIMITS}" if centres.class_limits else f"{centres.limit:.0f}"
         yield (
             f"Predict {UNKNOWN} if the uint8 tensor {features}, added as an output, has a squared distance"

@@ -25,7 +25,7 @@ class FeatureShape(NamedTuple):
 
 
 class FeatureScale(NamedTuple):
-    """The real value of one feature code, and the codes of pictures of random pixels."""
+    """The real value of one feature code, and the codes of pictures of noise."""
 
     step: float
     noise_NI: UInt8

@@ -16,6 +16,7 @@ from export.errors import ExportError
 from export.prediction import Figure, Measurement, Source, predict, read_measured
 from export.usage import read_class_names
 from export.writer import parse, read_metadata
+from protocol.classifier import _regions
 from protocol.classifier.confidence import CENTRES
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import Table, console, say
@@ -96,7 +97,7 @@ def _figure_text(figure: Figure | None, unit: str) -> str:
 
 
 def _abridged(name: str, value: str) -> str:
-    return f"{len(value):,} characters of data; --json prints them" if name == CENTRES else value
+    return f"{len(value):,} characters of data; --json prints them" if name in {CENTRES, _regions.KEY} else value
 
 
 def _millions(count: int) -> str:

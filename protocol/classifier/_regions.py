@@ -6,8 +6,8 @@ Pictures of one subject vary mostly along a few directions, so a picture's *resi
     v = weights · (codes − centre)        residual = |v|² − |directions · v|²
 
 The limit is the hard part. Pictures of other days show the usual residual, but nothing in the training pictures shows
-that of another camera. So the limit also leaves room in proportion to the residual of pictures that show no subject at
-all, which the aggregator makes and runs through the backbone.
+that of another camera, and those of a fixed camera may hardly vary. So the limit also leaves room in proportion to the
+residual of noise, which shows how far apart this backbone puts unrelated pictures. `scripts/bench/unknown` tests both.
 
 Shapes: I features, D directions, N pictures, and C cells. A cell has the pictures of one class in one fold.
 """
@@ -30,11 +30,10 @@ KEY: Final = "known_regions"
 """The key in a model file's metadata."""
 DIRECTIONS: Final = 16
 """Twice as many catch no more unrelated pictures."""
-USUAL_SHARE: Final = 0.7
-UNRELATED_SHARE: Final = 0.42
-"""The limit adds up these shares of the usual residual and that of unrelated pictures (`scripts/bench/unknown`)."""
-LEAST_TIMES_USUAL: Final = 1.5
-"""The least limit, for subjects that resemble the unrelated pictures."""
+TIMES_USUAL: Final = 2.1
+"""The least limit, in mean residuals. About 2 % of the photographs of other days are further away."""
+NOISE_SHARE: Final = 0.55
+"""The least limit, as a share of the residual of noise. Most views of another fixed camera are within it."""
 _COMMON_VARIANCE: Final = 0.3
 """The share of the mean variance in each feature's. It limits the weight of features that never vary."""
 _PASSES: Final = 3
@@ -55,21 +54,27 @@ class Region:
     limit: float
 
     @classmethod
-    def of(cls, sums: FeatureSums, roots: int, unrelated_NI: UInt8) -> Self:
+    def of(cls, sums: FeatureSums, roots: int, noise_NI: UInt8) -> Self:
         """Leave out the layout, so that it does not matter where things are."""
         spread = _Spread.of(sums, roots or sums.inputs)
         weights_I = spread.weights()
         spread = spread.weighted(weights_I)
         region = cls._around(spread, weights_I)
-        usual = spread.usual_residual()
-        unrelated = float(region.residuals(unrelated_NI).mean())
-        limit = max(USUAL_SHARE * usual + UNRELATED_SHARE * unrelated, LEAST_TIMES_USUAL * usual)
+        to_noise = float(region.residuals(noise_NI).min())
+        limit = max(TIMES_USUAL * spread.usual_residual(), NOISE_SHARE * to_noise)
         return replace(region, limit=round(limit))
 
     def moved_to(self, sums: FeatureSums) -> Self:
         """Return a region with as much room around other pictures, of which one is enough."""
         spread = _Spread.of(sums, len(self.centre_I)).weighted(self.weights_I)
         return replace(self._around(spread, self.weights_I), limit=self.limit)
+
+    def has_room_for(self, sums: FeatureSums) -> bool:
+        """Whether the limit is as far above the mean residual of these pictures as it should be."""
+        spread = _Spread.of(sums, len(self.centre_I))
+        of_means = np.average(self.residuals(spread.means_CI), weights=spread.pictures_C)
+        within = spread.weighted(self.weights_I).variance_beside(self.step * self.directions_DI)
+        return bool(TIMES_USUAL * (of_means + within) <= self.limit)
 
     @classmethod
     def ball(cls, centre_I: UInt8, limit: float) -> Self:
@@ -83,7 +88,7 @@ class Region:
         codes_I = np.rint(centre_I / weights_I).clip(0, 255).astype(np.uint8)
         return cls(codes_I, weights_I, np.rint(directions_DI / step).astype(np.int8), step, 0.0)
 
-    def residuals(self, codes_NI: UInt8) -> Float32:
+    def residuals(self, codes_NI: UInt8 | Float64) -> Float32:
         centre_I, weights_I, directions_ID = self._floats
         v_NI = (codes_NI.reshape(len(codes_NI), -1)[:, : len(centre_I)] - centre_I) * weights_I
         along_ND = v_NI @ directions_ID
@@ -123,13 +128,13 @@ def _region_in(record: Any) -> Region:
 
 @dataclass(frozen=True)
 class _Spread:
-    """Feature sums as the means of their cells, and the scatter of pictures around those."""
+    """Feature sums as the means of their cells, and the covariance of pictures around those."""
 
     means_CI: Float64
     pictures_C: Int64
     classes_C: Int64
     folds_C: Int64
-    scatter_II: Float64
+    within_II: Float32
 
     @classmethod
     def of(cls, sums: FeatureSums, features: int) -> Self:
@@ -138,73 +143,89 @@ class _Spread:
         pictures_C = np.array([sums.pictures[cell] for cell in cells])
         means_CI = _UNIT * np.stack([sums.labelled[cell][:features] for cell in cells]) / pictures_C[:, None]
         scatter_II = float(_UNIT**2) * sums.products_II[:features, :features] - (means_CI.T * pictures_C) @ means_CI
-        return cls(means_CI, pictures_C, np.unique(labels_C, return_inverse=True)[1], folds_C, scatter_II)
+        classes_C = np.unique(labels_C, return_inverse=True)[1]
+        return cls(means_CI, pictures_C, classes_C, folds_C, (scatter_II / sums.count).astype(np.float32))
 
     def weights(self) -> UInt8:
         """Give more weight to the features that vary little."""
         centred_CI = self.means_CI - np.average(self.means_CI, axis=0, weights=self.pictures_C)
-        variance_I = (self.scatter_II.diagonal() + self.pictures_C @ centred_CI**2) / self.pictures_C.sum()
+        variance_I = self.within_II.diagonal() + np.average(centred_CI**2, axis=0, weights=self.pictures_C)
         common = _COMMON_VARIANCE * variance_I.mean() + _ROUNDING_VARIANCE
         deviation_I = np.sqrt((1 - _COMMON_VARIANCE) * variance_I + common)
         return np.asarray(np.ceil(254 * deviation_I.min() / deviation_I), np.uint8)
 
     def weighted(self, weights_I: UInt8) -> Self:
-        scatter_II = self.scatter_II * weights_I * weights_I[:, None]
-        return replace(self, means_CI=self.means_CI * weights_I, scatter_II=scatter_II)
+        within_II = self.within_II * weights_I * weights_I[:, None]
+        return replace(self, means_CI=self.means_CI * weights_I, within_II=within_II)
 
     def main_directions(self) -> tuple[Float64, Float64]:
         """Return the centre and the principal directions. All classes weigh the same, so that rare ones are covered.
 
         N. Halko, P. G. Martinsson, J. A. Tropp, "Finding Structure with Randomness", SIAM Review 2011, algorithm 4.4.
         """
-        pictures = int(self.pictures_C.sum())
         shares_C = self.pictures_C / np.bincount(self.classes_C, self.pictures_C)[self.classes_C]
         shares_C /= shares_C.sum()
         centre_I = shares_C @ self.means_CI
         centred_CI = self.means_CI - centre_I
 
         def times_covariance(basis_ID: Float64) -> Float64:
-            return self.scatter_II @ basis_ID / pictures + centred_CI.T @ (shares_C[:, None] * (centred_CI @ basis_ID))
+            between_ID = centred_CI.T @ (shares_C[:, None] * (centred_CI @ basis_ID))
+            return between_ID + self.within_II @ basis_ID.astype(np.float32)
 
         basis_ID = np.random.default_rng(0).standard_normal((len(centre_I), DIRECTIONS + _SPARE_DIRECTIONS))
         for _ in range(_PASSES):
             basis_ID = np.linalg.qr(times_covariance(basis_ID))[0]
         _, axes_DD = np.linalg.eigh(basis_ID.T @ times_covariance(basis_ID))
-        count = min(DIRECTIONS, pictures - 1, len(centre_I) // 4)
+        count = min(DIRECTIONS, int(self.pictures_C.sum()) - 1, len(centre_I) // 4)
         return centre_I, (basis_ID @ axes_DD).T[::-1][:count]
 
     def usual_residual(self) -> float:
-        """Estimate the mean residual of pictures of other days or sites, by holding back each fold.
+        """Estimate the mean residual of pictures of other days or sites. A rare class may raise it."""
+        residuals_C, deviations_C = self._held_out_means()
+        residual = self.pictures_C @ residuals_C
+        deviation = self.pictures_C @ deviations_C
+        unexplained = residual / deviation if residual < deviation else 1.0
+        of_all = residual / self.pictures_C.sum() + self._residual_within(unexplained)
+        pictures_K = np.bincount(self.classes_C, self.pictures_C)
+        by_class_K = np.bincount(self.classes_C, self.pictures_C * residuals_C) / pictures_K
+        return float(max(of_all, by_class_K.max()))
 
-        The sums have a fold's means, but not its pictures. The scatter around the means is therefore taken to be as
-        well explained as the means themselves. A rare class that varies more than the others decides alone.
-        """
+    def _held_out_means(self) -> tuple[Float64, Float64]:
+        """Hold back each fold. Return the residuals of its means, and their squared distances from their classes."""
         residuals_C = np.zeros(len(self.means_CI))
         deviations_C = np.zeros(len(self.means_CI))
-        folds = np.unique(self.folds_C)
+        folds = set(self.folds_C.tolist())
         for fold in folds if len(folds) > 1 else ():
             is_held_C = self.folds_C == fold
             others = self._only(~is_held_C)
             centre_I, directions_DI = others.main_directions()
             v_CI = self.means_CI[is_held_C] - centre_I
-            residuals_C[is_held_C] = (v_CI**2).sum(axis=1) - ((v_CI @ directions_DI.T) ** 2).sum(axis=1)
+            residuals_C[is_held_C] = ((v_CI - v_CI @ directions_DI.T @ directions_DI) ** 2).sum(axis=1)
             from_class_CI = self.means_CI[is_held_C] - others.class_means(self.classes_C[is_held_C], centre_I)
             deviations_C[is_held_C] = (from_class_CI**2).sum(axis=1)
-        residual = self.pictures_C @ residuals_C
-        deviation = self.pictures_C @ deviations_C
-        unexplained = residual / deviation if residual < deviation else 1.0
-        of_all = (residual + unexplained * np.trace(self.scatter_II)) / self.pictures_C.sum()
-        by_class_K = np.bincount(self.classes_C, self.pictures_C * residuals_C) / self._class_sizes()
-        return float(max(of_all, by_class_K.max()))
+        return residuals_C, deviations_C
+
+    def _residual_within(self, unexplained: float) -> float:
+        """Estimate the residual of pictures around their means, which the sums cannot hold back.
+
+        Two estimates tend to be too high. One takes the share that is `unexplained` of the means, although those also
+        differ by day. The other is generalized cross-validation, which allows for the directions' fit to few pictures.
+        """
+        _, directions_DI = self.main_directions()
+        by_share = unexplained * float(np.trace(self.within_II))
+        freedom = int(self.pictures_C.sum()) - len(self.pictures_C)
+        if freedom < 2 * len(directions_DI) or not freedom:
+            return by_share
+        return min(by_share, self.variance_beside(directions_DI) / (1 - len(directions_DI) / freedom) ** 2)
+
+    def variance_beside(self, directions_DI: Float64) -> float:
+        """Return the variance around the means that these directions leave unexplained."""
+        return float(np.trace(self.within_II) - ((directions_DI @ self.within_II) * directions_DI).sum())
 
     def _only(self, is_kept_C: npt.NDArray[np.bool_]) -> Self:
-        pictures_C = self.pictures_C[is_kept_C]
-        scatter_II = self.scatter_II * (pictures_C.sum() / self.pictures_C.sum())
-        cells = (self.means_CI[is_kept_C], pictures_C, self.classes_C[is_kept_C], self.folds_C[is_kept_C])
-        return type(self)(*cells, scatter_II)
-
-    def _class_sizes(self) -> Float64:
-        return np.asarray(np.bincount(self.classes_C, self.pictures_C), np.float64)
+        by_cell = (self.means_CI, self.pictures_C, self.classes_C, self.folds_C)
+        means_CI, pictures_C, classes_C, folds_C = (each[is_kept_C] for each in by_cell)
+        return type(self)(means_CI, pictures_C, classes_C, folds_C, self.within_II)
 
     def class_means(self, classes_K: Int64, otherwise_I: Float64) -> Float64:
         means_KI = np.tile(otherwise_I, (len(classes_K), 1))

@@ -68,9 +68,20 @@ def for_site(facts: Mapping[str, str], codes_NI: UInt8) -> dict[str, str]:
     is_far_N = rule.strangers(codes_NI, NEAR_LIMIT)
     if is_far_N.mean() <= STRAY_SHARE:
         return {}
+    first = rule.regions[0]
     # As two classes, the few pictures of a first night weigh as much as those of all days.
-    sums = FeatureSums.of(codes_NI, is_far_N.astype(np.int64), np.zeros(len(codes_NI), np.int64))
-    return {_regions.KEY: _regions.encode([*rule.regions, rule.regions[0].moved_to(sums)])}
+    sums = FeatureSums.of(
+        codes_NI[:, : len(first.centre_I)], is_far_N.astype(np.int64), np.zeros(len(codes_NI), np.int64)
+    )
+    return {_regions.KEY: _regions.encode([*rule.regions, first.moved_to(sums)])}
+
+
+def for_sums(facts: Mapping[str, str], own: FeatureSums) -> dict[str, str]:
+    """Like `for_site`, from a device's sums. A fleet's directions may miss a site that has few of its pictures."""
+    rule = parse(facts)
+    if not isinstance(rule, Regions) or not own.count or any(each.has_room_for(own) for each in rule.regions):
+        return {}
+    return {_regions.KEY: _regions.encode([*rule.regions, rule.regions[0].moved_to(own)])}
 
 
 def joined(facts: Mapping[str, str], carried: Mapping[str, str], sums: FeatureSums | None = None) -> dict[str, str]:

@@ -4,10 +4,12 @@
 Calibration of Modern Neural Networks", ICML 2017, arXiv 1706.04599. Each device fits it on groups of pictures that it
 holds back, and the fleet uses their mean.
 
-**Unknown** pictures often get a high softmax, so they are recognized by their features: they are further from every
-class's mean than labelled pictures are from their own. Fine-tuning upsets that in two ways. It pulls the classes apart,
-and new pictures then lie between them, so their middle is a centre too. And noise may end up closer to a class than
-new pictures are, so each centre is moved away from the features of noise, and its limit ends before them.
+**Unknown** pictures often get a high softmax, so they are recognized by their features (`_regions`).
+
+**Centres** are the weaker test of earlier releases, whose agents and programs still read them from new files: unknown
+pictures are further from every class's mean than labelled pictures are from their own. Fine-tuning pulls the classes
+apart, and new pictures then lie between them, so their middle is a centre too. And noise may end up closer to a class
+than new pictures are, so each centre is moved away from the features of noise, and its limit ends before them.
 """
 
 import json
@@ -20,7 +22,7 @@ from typing import Final, Self
 import numpy as np
 import numpy.typing as npt
 
-from protocol.classifier import ridge
+from protocol.classifier import _regions, ridge
 from protocol.classifier.feature_sums import COARSENESS_BITS, MAX_SCALE, FeatureSums, Int64
 from protocol.classifier.ridge import SHARPNESS, Dual, Float64
 from protocol.model.precision import UInt8
@@ -51,6 +53,8 @@ VERY_STRANGE: Final = 3.5
 """Where noise is far away, unrelated scenes are too. A limit then grows to the usual share, with this for `STRANGE`."""
 LEAST_PICTURES: Final = 20
 """With fewer pictures than this beyond one for each class, nothing is called unknown."""
+_OF_RANDOM_PIXELS: Final = 2
+"""The first pictures of noise. Centres ignore the others, which are smoother."""
 _SCALES: Final = np.geomspace(1, MAX_SCALE, 64)
 
 
@@ -174,10 +178,21 @@ def _away_from(noise_NI: UInt8, means_KI: Float64, limits_K: Float64, spread: fl
 def encode(
     sums: FeatureSums, roots: int, more: Mapping[str, str] | None = None, noise_NI: UInt8 | None = None
 ) -> bytes:
-    """Return the metadata for the model files of a classifier solved from these sums, and `more`, as JSON."""
-    centres = Centres.of(sums, roots, noise_NI)
+    """Return the metadata for the model files of a classifier solved from these sums, and `more`, as JSON.
+
+    `noise_NI` are the backbone's codes for `aggregator.models.noise`. Without them, the file only gets centres.
+    """
     scale = sums.scale or usual_scale(len(sums.labels))
-    return json.dumps({SCALE: f"{scale:.1f}"} | (centres.facts() if centres else {}) | dict(more or {})).encode()
+    return json.dumps({SCALE: f"{scale:.1f}"} | _rule_facts(sums, roots, noise_NI) | dict(more or {})).encode()
+
+
+def _rule_facts(sums: FeatureSums, roots: int, noise_NI: UInt8 | None) -> dict[str, str]:
+    centres = Centres.of(sums, roots, None if noise_NI is None else noise_NI[:_OF_RANDOM_PIXELS])
+    if centres is None:
+        return {}
+    if noise_NI is None:
+        return centres.facts()
+    return centres.facts() | {_regions.KEY: _regions.encode([_regions.Region.of(sums, roots, noise_NI)])}
 
 
 def decode(data: bytes) -> dict[str, str]:

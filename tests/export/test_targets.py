@@ -82,6 +82,7 @@ def test_a_new_classifier_fits_the_old_file(make_tensors, pictures):
     with np.load(new.classifier) as head:
         assert (head["features_id"], list(head["names"])) == (old.features_id, ["ant", "bee"])
         assert (head["centres"].shape, head["unknown_above"]) == ((2, 64), 99)
+        assert (head["region_directions"].shape, list(head["region_limits"])) == ((2, 0, 64), [99, 99])
         logits = features @ head["weight"].T + head["bias"]
     assert logits == pytest.approx(targets.exact_answers(model, pictures)[0][:, [0, 2]], abs=0.01)
     tensors["layer2.0.conv1.weight"] *= -1

@@ -1,0 +1,137 @@
+"""The rule for `unknown`: regions around the main directions of the features (BF-161)."""
+
+import json
+
+import numpy as np
+import pytest
+
+from protocol.classifier import _regions, _unknown, confidence
+from protocol.classifier.confidence import Centres
+from protocol.classifier.feature_sums import FOLDS, FeatureSums
+
+INPUTS = 128
+
+
+def subject(number: int, count: int, seed: int = 0, *, varies: float = 1.0, days: float = 0.0) -> np.ndarray:
+    """Codes that vary much along four directions of their own, and a little along all. Each fold is another day."""
+    own = np.random.default_rng([number, 0])
+    centre_I = own.uniform(90, 160, INPUTS)
+    directions_DI = own.normal(0, 12, (4, INPUTS))
+    rng = np.random.default_rng([number, 1, seed])
+    spread_NI = rng.normal(size=(count, 4)) @ directions_DI + rng.normal(0, 5, (count, INPUTS))
+    of_days_NI = rng.normal(0, days, (FOLDS, INPUTS))[np.arange(count) % FOLDS]
+    return (centre_I + varies * spread_NI + of_days_NI).clip(0, 255).astype(np.uint8)
+
+
+NOISE_NI = subject(99, 4, varies=0.1)
+
+
+def sums_of(*classes: np.ndarray, folds: int = FOLDS) -> FeatureSums:
+    labels_N = np.repeat(np.arange(len(classes)), list(map(len, classes)))
+    folds_N = np.concatenate([np.arange(len(each)) % folds for each in classes])
+    return FeatureSums.of(np.concatenate(classes), labels_N, folds_N)
+
+
+def facts_of(*classes: np.ndarray, folds: int = FOLDS, noise_NI: np.ndarray = NOISE_NI) -> dict[str, str]:
+    return confidence.decode(confidence.encode(sums_of(*classes, folds=folds), 0, noise_NI=noise_NI))
+
+
+def unknown(facts: dict[str, str], number: int, **how: float) -> float:
+    """The share of a subject's new pictures that are unknown."""
+    return _unknown.parse(facts).strangers(subject(number, 200, seed=1, **how)).mean()
+
+
+@pytest.fixture(scope="module")
+def facts() -> dict[str, str]:
+    return facts_of(subject(0, 40), subject(1, 40))
+
+
+def test_other_subjects_are_unknown_although_the_centres_miss_them(facts):
+    assert [unknown(facts, number) for number in (0, 1, 2, 99)] == [0, 0, 1, 1]
+    assert Centres.parse(facts).strangers(subject(2, 200)).mean() < 0.8
+
+
+def test_a_file_of_an_earlier_release_keeps_its_rule_and_new_ones_have_it_too(facts):
+    before = Centres.of(sums_of(subject(0, 40), subject(1, 40)), 0, NOISE_NI[:2]).facts()
+    assert before.items() <= facts.items()
+    assert isinstance(_unknown.parse(before), Centres)
+    assert _unknown.for_site(before, subject(2, 30)) == {}
+
+
+def test_the_directions_are_those_of_a_singular_value_decomposition():
+    codes_NI = subject(0, 400)
+    (region,) = _unknown.regions_in(facts_of(codes_NI))
+    v_NI = region.weights_I * (codes_NI - codes_NI.mean(axis=0))
+    left_out = np.linalg.svd(v_NI, compute_uv=False)[_regions.DIRECTIONS :]
+    assert region.residuals(codes_NI).sum() == pytest.approx((left_out**2).sum(), rel=0.1)
+
+
+@pytest.mark.parametrize("days", [0, 5, 20])
+def test_the_limit_follows_the_residual_of_other_days(days):
+    codes_NI = subject(0, 160, days=days)
+    (region,) = _unknown.regions_in(facts_of(codes_NI, noise_NI=codes_NI[:4]))
+    on_other_days = region.residuals(subject(0, 400, seed=1, days=days)).mean()
+    assert region.limit / _regions.TIMES_USUAL == pytest.approx(on_other_days, rel=0.25)
+
+
+@pytest.mark.parametrize("folds", [1, FOLDS])
+def test_hardly_more_pictures_than_directions_are_enough(folds):
+    few = facts_of(subject(0, 11), subject(1, 11), folds=folds)
+    assert max(unknown(few, 0), unknown(few, 1)) < 0.02
+    assert _unknown.parse(facts_of(subject(0, 5), subject(1, 5))) is None
+
+
+@pytest.mark.parametrize("varies", [0, 0.05])
+def test_a_still_scene_may_change_a_little_and_a_few_pictures_of_its_night_make_that_known(varies):
+    by_day = facts_of(subject(0, 60, varies=varies))
+    assert (unknown(by_day, 0, varies=0.3), unknown(by_day, 2, varies=0.3)) == (0, 1)
+    own_NI = np.concatenate([subject(0, 60, varies=varies), subject(2, 3, varies=0.3)])
+    with_night = by_day | _unknown.for_site(by_day, own_NI)
+    assert [unknown(with_night, number, varies=0.3) for number in (0, 2, 3)] == [0, 0, 1]
+
+
+def test_a_large_still_class_does_not_make_small_ones_unknown():
+    uneven = facts_of(subject(0, 2000, varies=0.05), subject(1, 10), subject(2, 10))
+    assert max(unknown(uneven, 1), unknown(uneven, 2)) < 0.02
+
+
+def test_a_class_that_looks_like_noise_stays_known():
+    with_noise = facts_of(subject(0, 40), subject(99, 40))
+    assert [unknown(with_noise, number) for number in (0, 99, 2)] == [0, 0, 1]
+
+
+@pytest.mark.parametrize("entries_for", [_unknown.for_site, lambda facts, x: _unknown.for_sums(facts, sums_of(x))])
+def test_a_site_gets_a_region_only_if_it_needs_one(facts, entries_for):
+    assert entries_for(facts, subject(1, 30, seed=2)) == {}
+    at_site = facts | entries_for(facts, subject(2, 8))
+    assert [unknown(at_site, number) for number in (0, 2, 3)] == [0, 0, 1]
+
+
+def test_joined_rules_know_the_pictures_of_both(facts):
+    newer = facts_of(subject(2, 40), subject(3, 40))
+    joined = newer | _unknown.joined(newer, _unknown.entries(facts))
+    assert [unknown(joined, number) for number in range(5)] == [0, 0, 0, 0, 1]
+    assert len(Centres.parse(joined).codes_KI) == 6
+
+
+def test_a_carried_rule_may_be_of_an_earlier_release(facts):
+    centres = Centres.parse(facts)
+    joined = _unknown.joined(facts_of(subject(2, 40)), centres.facts())
+    others_NI = subject(3, 200)
+    assert np.array_equal(_unknown.parse(joined).strangers(others_NI), centres.strangers(others_NI))
+    assert unknown(joined, 2) == 0
+
+
+def test_a_carried_rule_makes_room_for_a_few_new_pictures(facts):
+    few_NI = subject(2, 8)
+    joined = _unknown.joined(facts_of(few_NI), facts, sums_of(few_NI))
+    assert [unknown(joined, number) for number in (0, 2, 3)] == [0, 0, 1]
+
+
+@pytest.mark.parametrize(
+    "change", [{"centre": "?"}, {"centre": ""}, {"weights": "AAAA"}, {"directions": "AAAA"}, {"limit": None}]
+)
+def test_a_damaged_region_leaves_the_centres(facts, change):
+    (record,) = json.loads(facts[_regions.KEY])
+    for text in (json.dumps([record | change]), "{", "7", "[7]"):
+        assert isinstance(_unknown.parse(facts | {_regions.KEY: text}), Centres)
