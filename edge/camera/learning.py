@@ -15,7 +15,7 @@ import numpy as np
 from edge.camera.classifier import Classifier, Labelled, fit
 from edge.camera.features import Features
 from edge.camera.library import Library, Picture
-from edge.camera.model import Installed, Model, fleet_classifiers
+from edge.camera.model import Installed, Model, Outputs, fleet_classifiers
 from edge.camera.names import Corrections, FleetClasses, Names
 from edge.camera.network import FETCHING, Fetcher
 from edge.camera.review import History, Review
@@ -26,8 +26,10 @@ from edge.inference.session import ModelRefused
 from edge.machine.memory import release_memory
 from edge.machine.processor_time import Timesheet
 from edge.storage.files import CAMERA_FOLDER, WORK_FOLDER
+from protocol.classifier import _unknown
 from protocol.classifier._unsorted import is_left_unlabelled
 from protocol.classifier.class_names import simplified
+from protocol.model.precision import Float32, UInt8
 from protocol.wire.spending import Use
 
 log = logging.getLogger(__name__)
@@ -53,6 +55,7 @@ class Knowledge:
     Attributes:
         classes: the fleet's and the device's classes, even while the classifier lacks some of them.
         number: differs for each instance, so that the page knows when to draw it again.
+        rule: the model's test for `unknown`, for classes with too few labels here for the stricter one (`Familiar`).
     """
 
     names: Names = field(default_factory=Names)
@@ -60,6 +63,18 @@ class Knowledge:
     classifier: Classifier | None = None
     review: Review | None = None
     number: int = field(default_factory=count().__next__, init=False)
+    rule: _unknown.Rule | None = None
+
+    def classify(self, outputs: Outputs, model: Model) -> Float32:
+        """Return the probability of each answer of the `classifier`, which must exist."""
+        assert self.classifier is not None
+        probabilities_K = self.classifier.classify(outputs)
+        familiar = self.classifier.familiar
+        was_compared = familiar is not None and familiar.classes_K[probabilities_K[:-1].argmax()]
+        if self.rule and not was_compared and self.rule.strangers(_codes(model, outputs.features_I[None]))[0]:
+            probabilities_K[:-1] = 0
+            probabilities_K[-1] = 1
+        return probabilities_K
 
 
 _NOTHING: Final = Knowledge()
@@ -219,7 +234,8 @@ class Learner:
             lessons[question] = _Lesson(model.path, held_out, names, sample(own))
             classes = tuple(sorted({*names.outputs, *(names.title(each.answer) for each in own)} - {""}))
             if known.classifier is None and model.has_logits and question not in self._learned:
-                known = replace(known, classifier=Classifier.of_model(names.outputs, model.factor))
+                classifier = Classifier.of_model(names.outputs, model.factor)
+                known = replace(known, classifier=classifier, rule=_unknown.parse(model.facts))
             is_same = (known.names, known.classes) == (names, classes)
             knowledge[question] = known if is_same else replace(known, names=names, classes=classes)
         self._lessons = lessons
@@ -277,7 +293,8 @@ class Learner:
         review = Review.of(classifier, pictures, titles, at_night, groups) if classifier else None
         if review is not None:
             self.history(question).add(review.accuracy, time.time())
-        known = replace(self.of(question), classifier=classifier, review=review)
+        rule = _unknown.parse(model.facts | _unknown.for_site(model.facts, _codes(model, x_NI)))
+        known = replace(self.of(question), classifier=classifier, review=review, rule=rule)
         self._knowledge = self._knowledge | {question: known}
         if _needs_logits(known) and not model.has_logits:
             self.model = None
@@ -294,6 +311,10 @@ class Learner:
         found = groups_of(paths, labels_N, self._state_dir / WORK_FOLDER / captures.FILE, decodes=False)
         wanted = {each: at for at, each in enumerate(every)}
         return found.take(np.array([wanted[each] for each in some]))
+
+
+def _codes(model: Model, features_NI: Float32) -> UInt8:
+    return model.stored(features_NI).astype(np.uint8)
 
 
 def _needs_logits(known: Knowledge) -> bool:

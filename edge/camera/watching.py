@@ -79,7 +79,7 @@ class Watched:
             self._refresh_at_s = now_s + REFRESH_S
         self._had_changed = has_changed
         outputs = self._run(model)
-        self._classify(outputs, is_alone=is_alone)
+        self._classify(model, outputs, is_alone=is_alone)
         if self._is_continuous and now_s < self._changes.settled_at_s:
             return False
         is_new = self._is_new
@@ -110,7 +110,7 @@ class Watched:
         if model is None or self._picture is None or self._outputs is None or _name_of(model) != self._model_name:
             return
         if self.answer is None or self.is_outdated:
-            self._classify(self._outputs, is_alone=True)
+            self._classify(model, self._outputs, is_alone=True)
 
     def keep(self, now_s: float) -> Picture | None:
         """Keep the latest picture. Returns None if there is no picture or no model yet. Raises NoSpace."""
@@ -141,13 +141,14 @@ class Watched:
             self._model_name = _name_of(model)
         return self._outputs
 
-    def _classify(self, outputs: Outputs, *, is_alone: bool) -> None:
-        classifier = self._classifier = self._newest
+    def _classify(self, model: Model, outputs: Outputs, *, is_alone: bool) -> None:
+        known = self._learner.of(self.region.question)
+        classifier = self._classifier = known.classifier
         if classifier is None:
             self.answer = None
             self._is_unsure = False
             return
-        probabilities_K = classifier.classify(outputs)
+        probabilities_K = known.classify(outputs, model)
         self._is_unsure = bool(probabilities_K[:-1].max() < SURE)
         self.answer = self._smoother.add(classifier.answers, probabilities_K, classifier.factor, is_alone=is_alone)
 
