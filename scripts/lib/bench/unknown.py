@@ -1,0 +1,194 @@
+"""Count the pictures that a model calls `unknown`: its own set's test pictures, those of other sets, and noise.
+
+    scripts/bench/unknown --data SETS/{bees,meters,waste}                        the three pretrained networks
+    scripts/bench/unknown --data SETS/* --pretrained resnet18:W4A4@96 --keep RUNS
+    scripts/bench/unknown --data SETS/* --fine-tuned meters:mobilenetv2:W8A8     about two minutes each
+
+Each limit follows from a set's training pictures alone. A pretrained network is exported once for all sets, and the
+aggregator's code fits each set's rule to that file's features, without flips. Sets from the same source do not count
+as others. Figures that end in `centres` are those of the test that earlier releases read from the same metadata.
+"""
+
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from statistics import fmean, median
+from typing import Final, NamedTuple
+
+import bitfleet
+import numpy as np
+from bitfleet.machine.evidence import Bound, Figure, at_least, at_most, measured
+
+from aggregator.models.noise import _pictures as noise_pictures
+from bench.harness import finish, limited, options, progress, scratch
+from bench.sets import SOURCES
+from edge.classifier._fold_sums import total_sums
+from edge.classifier.feature_cache import Features, features_of
+from edge.classifier.feature_model import FeatureModel
+from edge.data.load import open_source
+from edge.inference.session import session_of, verified_session, with_features
+from export.writer import attach_metadata
+from protocol.classifier import _regions, _unknown, confidence
+from protocol.model.pooling import roots_of
+from protocol.model.precision import UInt8
+
+PRETRAINED: Final = ("resnet18:W8A8", "resnet18:W4A4@96", "mobilenetv2:W8A8", "dinov2:W8A8")
+CHOSEN_ON: Final = frozenset({"goods", "fruit", "trail", "waste", "bees", "meters", "parking"})
+"""The sets on which the rule's constants were chosen. The others confirm them."""
+OTHER_PICTURES: Final = 20
+"""Of each other set."""
+NOISE_PICTURES: Final = 8
+TIMED: Final = "resnet18:W4A4@96"
+TIMED_PAIRS: Final = 500
+
+
+class Shares(NamedTuple):
+    """The percent of each kind of pictures that are unknown."""
+
+    own: float
+    others: float
+    noise: float
+
+
+@dataclass(frozen=True)
+class Result:
+    """One set's model. `facts` are its metadata."""
+
+    name: str
+    facts: Mapping[str, str]
+    shares: Shares
+    by_centres: Shares
+
+
+def main() -> None:
+    parser = options(__doc__, quick="the first model alone, no limits")
+    parser.add_argument("--data", type=Path, nargs="+", required=True, metavar="FOLDER", help="at least two sets")
+    parser.add_argument("--pretrained", nargs="+", default=[], metavar="NETWORK:RUNG", help=", ".join(PRETRAINED))
+    parser.add_argument("--fine-tuned", nargs="+", default=[], metavar="SET:NETWORK:RUNG", help="fine-tune these")
+    parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep models and features here, and use them again")
+    arguments = parser.parse_args()
+    trial = Trial({each.name: each.resolve() for each in arguments.data}, arguments.keep or scratch())
+    pretrained = arguments.pretrained or (() if arguments.fine_tuned else PRETRAINED)
+    figures = list[Figure]()
+    for title in pretrained[: 1 if arguments.quick else None]:
+        model = trial.model(title)
+        results = trial.results(model, progress(list(trial.sets), title))
+        figures += _figures(title, results)
+        if title == TIMED:
+            figures.append(_added_time(model, results[0].facts))
+    by_network = defaultdict[str, list[Result]](list)
+    for title in arguments.fine_tuned:
+        name, network, _ = title.split(":")
+        by_network[network] += trial.results(trial.model(title), [name])
+    for network, results in by_network.items():
+        figures += _figures(f"{network}:fine-tuned", results)
+    finish(arguments, limited(figures, arguments), ("numpy", "onnxruntime"))
+
+
+@dataclass(frozen=True)
+class Trial:
+    """The sets by name, and the folder for models and their features."""
+
+    sets: Mapping[str, Path]
+    folder: Path
+
+    def model(self, title: str) -> FeatureModel:
+        """Learn the model `[SET:]NETWORK:RUNG`, unless it was kept. Only one with a set is fine-tuned."""
+        *tuned_on, network, rung = title.split(":")
+        file = self.folder / f"{title.replace(':', '-')}.onnx"
+        if not file.exists():
+            pictures = self.sets[tuned_on[0] if tuned_on else min(self.sets)] / "train"
+            flips = None if tuned_on else "none"
+            bitfleet.learn(pictures, network=network, rung=rung, train=bool(tuned_on), flips=flips).export(file)
+        model = FeatureModel(file)
+        if tuned_on and not model.is_trained:
+            raise SystemExit(f"{title}: fine-tuning did not pass validation; choose another set")
+        return model
+
+    def results(self, model: FeatureModel, names: Sequence[str]) -> list[Result]:
+        others = self._features(model, self._others())
+        sources = [SOURCES.get(name, name) for name in sorted(self.sets)]
+        shape = model.network.input_shape
+        noise_NI = _run(model, np.random.default_rng(0).integers(0, 256, (NOISE_PICTURES, *shape), np.uint8))
+        for_limit_NI = _run(model, noise_pictures(shape))
+        results = []
+        for name in names:
+            facts = self._facts(model, name, for_limit_NI)
+            is_other_N = np.array([sources[label] != SOURCES.get(name, name) for label in others.labels_N])
+            own_NI = _codes(self._features(model, self.sets[name] / "test"))
+            shown = (own_NI, _codes(others)[is_other_N], noise_NI)
+            rules = (_unknown.parse(facts), confidence.Centres.parse(facts))
+            results.append(Result(name, facts, *(_shares(rule, shown) for rule in rules)))
+        return results
+
+    def _facts(self, model: FeatureModel, name: str, noise_NI: UInt8) -> Mapping[str, str]:
+        if model.is_trained and _regions.KEY in model.facts:
+            return model.facts
+        sums = total_sums(self._features(model, self.sets[name] / "train"))
+        return confidence.decode(confidence.encode(sums, roots_of(model.network), noise_NI=noise_NI))
+
+    def _features(self, model: FeatureModel, pictures: Path) -> Features:
+        cache = self.folder / model.path.stem / "-".join(pictures.parts[-2:])
+        cache.mkdir(parents=True, exist_ok=True)
+        return features_of(open_source(pictures, held_out=pictures.name == "test").grouped(cache), model, cache)
+
+    def _others(self) -> Path:
+        """Return a folder with a class for each set, and some of its test pictures."""
+        folder = scratch() / "all" / "others"
+        for name, source in () if folder.exists() else self.sets.items():
+            files = sorted(source.glob("test/*/*"))
+            (folder / name).mkdir(parents=True)
+            for at in set(np.linspace(0, len(files) - 1, OTHER_PICTURES, dtype=int).tolist()):
+                (folder / name / f"{at}{files[at].suffix}").symlink_to(files[at])
+        return folder
+
+
+def _codes(features: Features) -> UInt8:
+    return np.array(features.records["values"][features.rows_N])
+
+
+def _run(model: FeatureModel, pictures_NCHW: UInt8) -> UInt8:
+    return np.concatenate([model.extractor.stored(each[None]) for each in pictures_NCHW]).astype(np.uint8)
+
+
+def _shares(rule: _unknown.Rule | None, shown: Sequence[UInt8]) -> Shares:
+    return Shares(*(100 * float(rule.strangers(codes_NI).mean()) if rule else 0.0 for codes_NI in shown))
+
+
+def _figures(title: str, results: Sequence[Result]) -> Iterator[Figure]:
+    own = {each.name: each.shares.own for each in results}
+    others = {each.name: each.shares.others for each in results}
+    yield _mean(f"{title}.others", others, at_least(80))
+    if confirming := {name: share for name, share in others.items() if name not in CHOSEN_ON}:
+        yield _mean(f"{title}.others.confirming", confirming)
+    yield _mean(f"{title}.own", own, at_most(2))
+    yield measured(f"{title}.own.worst", max(own.values()), "%", at_most(5), max(own, key=own.__getitem__), digits=1)
+    yield _mean(f"{title}.noise", {each.name: each.shares.noise for each in results})
+    yield _mean(f"{title}.others.centres", {each.name: each.by_centres.others for each in results})
+    yield _mean(f"{title}.own.centres", {each.name: each.by_centres.own for each in results})
+    size_kb = max(len(each.facts.get(_regions.KEY, "")) for each in results) / 1000
+    yield measured(f"{title}.size", size_kb, "kB", at_most(40), "more in a file", digits=1)
+
+
+def _mean(name: str, by_set: Mapping[str, float], bound: Bound | None = None) -> Figure:
+    note = "unknown; " + ", ".join(f"{each} {share:.1f}" for each, share in by_set.items())
+    return measured(name, fmean(by_set.values()), "%", bound, note, values=list(by_set.values()), digits=1)
+
+
+def _added_time(model: FeatureModel, facts: Mapping[str, str]) -> Figure:
+    """Time single pictures with and without the rule, in turns."""
+    data = attach_metadata(model.path.read_bytes(), _unknown.entries(facts))
+    with_rule = verified_session(session_of(with_features(data)), model.network)
+    sessions = (with_rule, replace(with_rule, centres=None))
+    picture_1CHW = noise_pictures(model.network.input_shape)[-1:]
+    ratios = []
+    for _ in range(TIMED_PAIRS):
+        times_s = []
+        for session in sessions:
+            began_s = time.perf_counter()
+            session.answer(picture_1CHW)
+            times_s.append(time.perf_counter() - began_s)
+        ratios.append(times_s[0] / times_s[1])
+    return measured("added_time", 100 * (median(ratios) - 1), "%", at_most(3), f"at {TIMED}", of=TIMED_PAIRS, digits=1)
