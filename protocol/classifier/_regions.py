@@ -32,8 +32,6 @@ DIRECTIONS: Final = 16
 """Twice as many catch no more unrelated pictures."""
 TIMES_USUAL: Final = 2.1
 """The least limit, in mean residuals. About 2 % of the photographs of other days are further away."""
-NOISE_SHARE: Final = 0.55
-"""The least limit, as a share of the residual of noise. Most views of another fixed camera are within it."""
 _COMMON_VARIANCE: Final = 0.3
 """The share of the mean variance in each feature's. It limits the weight of features that never vary."""
 _PASSES: Final = 3
@@ -54,14 +52,14 @@ class Region:
     limit: float
 
     @classmethod
-    def of(cls, sums: FeatureSums, roots: int, noise_NI: UInt8) -> Self:
+    def of(cls, sums: FeatureSums, roots: int, noise_NI: UInt8, noise_share: float) -> Self:
         """Leave out the layout, so that it does not matter where things are."""
         spread = _Spread.of(sums, roots or sums.inputs)
         weights_I = spread.weights()
         spread = spread.weighted(weights_I)
         region = cls._around(spread, weights_I)
         to_noise = float(region.residuals(noise_NI).min())
-        limit = max(TIMES_USUAL * spread.usual_residual(), NOISE_SHARE * to_noise)
+        limit = max(TIMES_USUAL * spread.usual_residual(), noise_share * to_noise)
         return replace(region, limit=round(limit))
 
     def moved_to(self, sums: FeatureSums) -> Self:
@@ -89,16 +87,18 @@ class Region:
         return cls(codes_I, weights_I, np.rint(directions_DI / step).astype(np.int8), step, 0.0)
 
     def residuals(self, codes_NI: UInt8 | Float64) -> Float32:
-        centre_I, weights_I, directions_ID = self._floats
-        v_NI = (codes_NI.reshape(len(codes_NI), -1)[:, : len(centre_I)] - centre_I) * weights_I
-        along_ND = v_NI @ directions_ID
-        residuals_N: Float32 = (v_NI * v_NI).sum(axis=1) - (along_ND * along_ND).sum(axis=1)
+        """This follows every inference, so it takes as few kinds of NumPy operations as possible."""
+        centre_I, squared_weights_I, directions_ID, squared_steps_D = self._floats
+        x_NI = codes_NI.reshape(len(codes_NI), -1)[:, : len(centre_I)].astype(np.float32) - centre_I
+        along_ND = x_NI.dot(directions_ID)
+        residuals_N: Float32 = (x_NI * x_NI).dot(squared_weights_I) - (along_ND * along_ND).dot(squared_steps_D)
         return residuals_N
 
     @cached_property
-    def _floats(self) -> tuple[Float32, Float32, Float32]:
-        directions_ID = self.directions_DI.T * np.float32(self.step)
-        return self.centre_I.astype(np.float32), self.weights_I.astype(np.float32), directions_ID
+    def _floats(self) -> tuple[Float32, Float32, Float32, Float32]:
+        weights_I = self.weights_I.astype(np.float32)
+        squared_steps_D = np.full(len(self.directions_DI), self.step**2, np.float32)
+        return self.centre_I.astype(np.float32), weights_I**2, (self.directions_DI * weights_I).T, squared_steps_D
 
 
 def encode(regions: Sequence[Region]) -> str:

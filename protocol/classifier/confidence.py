@@ -26,6 +26,7 @@ from protocol.classifier import _regions, ridge
 from protocol.classifier.feature_sums import COARSENESS_BITS, MAX_SCALE, FeatureSums, Int64
 from protocol.classifier.ridge import SHARPNESS, Dual, Float64
 from protocol.model.precision import UInt8
+from protocol.networks import DEFAULT_NETWORK, pretrained_of
 
 UNKNOWN: Final = "unknown"
 """The answer for a picture that resembles no class."""
@@ -176,23 +177,25 @@ def _away_from(noise_NI: UInt8, means_KI: Float64, limits_K: Float64, spread: fl
 
 
 def encode(
-    sums: FeatureSums, roots: int, more: Mapping[str, str] | None = None, noise_NI: UInt8 | None = None
+    sums: FeatureSums, roots: int, more: Mapping[str, str] | None = None, noise_NI: UInt8 | None = None, spec: str = ""
 ) -> bytes:
     """Return the metadata for the model files of a classifier solved from these sums, and `more`, as JSON.
 
-    `noise_NI` are the backbone's codes for `aggregator.models.noise`. Without them, the file only gets centres.
+    `noise_NI` are the codes of the network `spec` for `aggregator.models.noise`. Without them, there are only centres.
     """
     scale = sums.scale or usual_scale(len(sums.labels))
-    return json.dumps({SCALE: f"{scale:.1f}"} | _rule_facts(sums, roots, noise_NI) | dict(more or {})).encode()
+    rule = _rule_facts(sums, roots, noise_NI, spec)
+    return json.dumps({SCALE: f"{scale:.1f}"} | rule | dict(more or {})).encode()
 
 
-def _rule_facts(sums: FeatureSums, roots: int, noise_NI: UInt8 | None) -> dict[str, str]:
+def _rule_facts(sums: FeatureSums, roots: int, noise_NI: UInt8 | None, spec: str) -> dict[str, str]:
     centres = Centres.of(sums, roots, None if noise_NI is None else noise_NI[:_OF_RANDOM_PIXELS])
     if centres is None:
         return {}
     if noise_NI is None:
         return centres.facts()
-    return centres.facts() | {_regions.KEY: _regions.encode([_regions.Region.of(sums, roots, noise_NI)])}
+    region = _regions.Region.of(sums, roots, noise_NI, (pretrained_of(spec) or DEFAULT_NETWORK).noise_share)
+    return centres.facts() | {_regions.KEY: _regions.encode([region])}
 
 
 def decode(data: bytes) -> dict[str, str]:

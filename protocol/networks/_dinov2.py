@@ -57,4 +57,6 @@ DINOV2: Final = PretrainedNetwork(
     # For a trail camera and a cat flap, noise moves features by up to 0.045, and another class by over 0.07.
     likeness=Likeness(at_eight_bits=0.05, with_narrow_activations=0.05),
     training_cost=None,
+    # It puts unrelated photographs as far away as noise, and other cameras further than convolutional networks do.
+    noise_share=0.75,
 )

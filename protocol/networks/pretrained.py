@@ -91,6 +91,8 @@ class PretrainedNetwork:
         likeness: the camera's thresholds.
         inference_cost: its speed on each board.
         training_cost: its speed in fine-tuning; None if it is frozen.
+        noise_share: the least limit for `unknown`, as a share of noise's residual (`protocol.classifier._regions`).
+            Most views of another fixed camera are within it, and most unrelated photographs are not.
     """
 
     name: str
@@ -104,6 +106,7 @@ class PretrainedNetwork:
     likeness: Likeness
     inference_cost: InferenceCost
     training_cost: TrainingCost | None
+    noise_share: float = 0.55
 
     @property
     def is_frozen(self) -> bool:

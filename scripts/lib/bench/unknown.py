@@ -127,7 +127,7 @@ class Trial:
         if model.is_trained and _regions.KEY in model.facts:
             return model.facts
         sums = total_sums(self._features(model, self.sets[name] / "train"))
-        return confidence.decode(confidence.encode(sums, roots_of(model.network), noise_NI=noise_NI))
+        return confidence.decode(confidence.encode(sums, roots_of(model.network), None, noise_NI, model.network.spec))
 
     def _features(self, model: FeatureModel, pictures: Path) -> Features:
         cache = self.folder / model.path.stem / "-".join(pictures.parts[-2:])

@@ -90,6 +90,14 @@ def test_a_still_scene_may_change_a_little_and_a_few_pictures_of_its_night_make_
     assert [unknown(with_night, number, varies=0.3) for number in (0, 2, 3)] == [0, 0, 1]
 
 
+def test_dinov2_gives_a_still_scene_more_room():
+    sums = sums_of(subject(0, 60, varies=0.05))
+    specs = ("resnet18-layout:width=1", "dinov2:width=1")
+    encoded = (confidence.encode(sums, 0, None, NOISE_NI, spec) for spec in specs)
+    usual, wider = (_unknown.regions_in(confidence.decode(each))[0].limit for each in encoded)
+    assert wider > 1.3 * usual
+
+
 def test_a_large_still_class_does_not_make_small_ones_unknown():
     uneven = facts_of(subject(0, 2000, varies=0.05), subject(1, 10), subject(2, 10))
     assert max(unknown(uneven, 1), unknown(uneven, 2)) < 0.02
