@@ -282,7 +282,8 @@ class Solve(RoundKind):
         )
         digest = version_files.write_weights(context, weights, solved, total.shape.outputs)
         classifiers = blobs.put(held_out.encode(solved.held_out))
-        facts = blobs.put(confidence.encode(sums, total.shape.roots, {**taught, **of_turns}, noise_NI))
+        spec = context.network_of(base.backbone).spec
+        facts = blobs.put(confidence.encode(sums, total.shape.roots, {**taught, **of_turns}, noise_NI, spec))
         found = Model(pictures=sums.count, confidence=facts, new_site=new_site)
         with move(context, RoundState.VALIDATING) as (session, moved):
             total.record(session, moved)
