@@ -11,6 +11,7 @@ from typing import Any
 from aggregator import classes
 from aggregator.config import Config, ConfigError, SecondaryJob
 from aggregator.context import Clock, FleetContext, HoldOut, JobContext, ignore
+from aggregator.ladder import _inherited
 from aggregator.ladder.sums import collected_sums
 from aggregator.leaves.client import RootClient
 from aggregator.leaves.exchange import Exchange
@@ -47,10 +48,12 @@ def assemble_fleet(
     clock: Clock = time.time,
     monotonic: Clock = time.monotonic,
     on_transition: Callable[[str, int, RoundState], object] = ignore,
+    inherits_classes: bool = True,
 ) -> FleetContext:
     """Open or create a fleet's state, and bring its jobs in line with the settings. The caller closes its store.
 
     `hold_outs` has the loaded test pictures by job. `server_key` replaces the key in the state folder.
+    Unless a new job `inherits_classes`, it takes only the backbone of a start file that bitfleet wrote.
     `open_service` lists the errors.
     """
     jobs = configured_jobs(config)
@@ -81,7 +84,7 @@ def assemble_fleet(
             context = JobContext(fleet, settings.job, name, hold_outs.get(name), settings.start)
             if not config.root:  # a leaf has no settings to correct
                 _require_new_plugins(context)
-            _prepare(context)
+            _prepare(context, inherits_classes=inherits_classes)
         placing.place_all(fleet)
         on_failure.pop_all()
     return fleet
@@ -128,10 +131,11 @@ def _require_new_plugins(context: JobContext) -> None:
             raise ConfigError(f"job {context.name}: {_plugins.why_missing(kind, name)}")
 
 
-def _prepare(context: JobContext) -> None:
+def _prepare(context: JobContext, *, inherits_classes: bool) -> None:
     with suppress(BlobError):  # `repair` replaces the file
         new_features.move_if_asked(context)
     versions.prepare(context, context.start)
+    _inherited.begin(context, with_classes=inherits_classes)
     classes.adopt_setting(context)
     collected_sums.count_labels(context)
     ratings.record_settings(context)

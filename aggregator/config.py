@@ -32,11 +32,12 @@ from aggregator.errors import AggregatorError, StartError
 from aggregator.leaves.exchange import Exchange
 from aggregator.mqtt.broker import AUTO, EMBEDDED, MOSQUITTO, BrokerUrl
 from aggregator.pretrained import layout
+from aggregator.pretrained._own_model import OwnModel
 from aggregator.security.authority import DEVICE_DAYS, check_names
 from aggregator.settings import defaults, initial_model, shared_job
 from aggregator.settings.checked import FilePath, Texts, checked
 from aggregator.settings.inheritance import inherit
-from aggregator.settings.initial_model import is_other_network
+from aggregator.settings.initial_model import _defaults_of, is_other_network
 from aggregator.settings.job import SOLVED, TRAINED, Job
 from aggregator.settings.presets import PRESETS
 from aggregator.settings.stored_jobs import StoredJob, stored_jobs
@@ -477,6 +478,7 @@ def _filled(table: dict[str, Any], start: Path | None, prefix: str, stored: Stor
             filling = defaults.of_stored(stored.defaults, table)
         else:
             filling = defaults.of_new(solves=solves, starts=start is not None, network=network)
+            filling |= _defaults_of(start, solves=solves)
         table = defaults.required_by(network) | table
         job = defaults.fill(table, filling, lambda every: Job(**every), (ValueError, ProtocolError))
     except (ValueError, ProtocolError) as error:
@@ -527,6 +529,9 @@ def _classifier(given: Mapping[str, Any], start: Path | None, prefix: str, store
     elif initial_model.is_pretrained(start):
         expected = SOLVED
         why = f"for a pretrained network; to train one, make a weights file with {spell('adopt')}"
+    elif (own := OwnModel.at(start)) and own.is_solved:
+        expected = SOLVED
+        why = "like that of the start file"
     else:
         return given.get("classifier", TRAINED)
     if (wanted := given.get("classifier", expected)) != expected:

@@ -20,6 +20,18 @@ def resize_positions(positions_HWC: Float32, grid: Shape) -> Float32:
     return np.asarray(resized_YXC, np.float32).reshape(prod(grid), -1)
 
 
+def positions_from(resized_PC: Float32, grid: Shape, size: Shape) -> Float32:
+    """Return smooth positions float32[H, W, C] of this size, from which `resize_positions` gives `resized_PC`."""
+    rows_HY, columns_WX = map(_enlarging_matrix, grid, size)
+    return np.asarray(columns_WX @ np.tensordot(rows_HY, resized_PC.reshape(*grid, -1), 1), np.float32)
+
+
+def _enlarging_matrix(small: int, large: int) -> npt.NDArray[np.float64]:
+    """Interpolate, after correcting the values for what interpolating there and back would change."""
+    up_LS = _interpolation_matrix(small, large)
+    return up_LS @ np.linalg.pinv(_interpolation_matrix(large, small) @ up_LS)
+
+
 def _interpolation_matrix(before: int, after: int) -> npt.NDArray[np.float64]:
     centres_O1 = (np.arange(after)[:, None] + 0.5) * before / after - 0.5
     taps_O4 = np.floor(centres_O1).astype(np.int64) + np.arange(-1, 3)

@@ -91,8 +91,8 @@ class ServiceOptions:
     start: Annotated[
         Path | None,
         typer.Option(
-            help="A new fleet's weights: a .pth, .pt or .safetensors file, a folder, a name on huggingface.co, or"
-            f" weights written by '{spell('adopt')}'.",
+            help="A new fleet's start: an ONNX model that bitfleet wrote, a checkpoint, a folder, a name on"
+            f" huggingface.co, or weights written by '{spell('adopt')}'.",
             show_default="the weights of --network",
         ),
     ] = None

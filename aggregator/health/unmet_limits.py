@@ -7,7 +7,17 @@ from aggregator.health.facts import DeviceFacts, FleetFacts, JobFacts
 from aggregator.policy.reasons import Why
 from protocol.model.rungs import needs_training, parse_rung
 
-_NOT_MADE: Final = frozenset({Why.NOT_QUANTIZED, Why.OLD_LEAF, Why.ABSENT_SUMS, Why.NO_SCORER, Why.ABSENT_SCORES})
+_NOT_MADE: Final = frozenset(
+    {
+        Why.NOT_QUANTIZED,
+        Why.OLD_LEAF,
+        Why.ABSENT_SUMS,
+        Why.NO_SCORER,
+        Why.ABSENT_SCORES,
+        Why.START_UNCHANGED,
+        Why.START_LACKS_PICTURES,
+    }
+)
 _NOT_TRAINED: Final = frozenset(
     {Why.TRAINING_OFF, Why.TOO_FEW_PICTURES, Why.GONE_DEVICES, Why.TOO_MANY_FAILURES, Why.NO_TRAINER}
 )

@@ -10,7 +10,15 @@ from aggregator import classes, devices, ladder
 from aggregator.budgets import training_limit
 from aggregator.budgets.training_budget import DAY_S
 from aggregator.devices.failures import decline_detail, decline_reason
-from aggregator.ladder import carries_labels, few_bits, next_network, shared_layers, version_state, wanted_scores
+from aggregator.ladder import (
+    _inherited,
+    carries_labels,
+    few_bits,
+    next_network,
+    shared_layers,
+    version_state,
+    wanted_scores,
+)
 from aggregator.ladder.sums import wanted_sums
 from aggregator.ladder.training import paused_training, rungs, schedule, training_team
 from aggregator.models import backbone, quantizing, versions
@@ -49,6 +57,8 @@ def read(view: FleetView, *, trains: bool = True) -> Snapshot:
         old_leaves=tuple(f"{LEAF}{name}" for name in old_leaves),
         is_quantizing=quantizing.is_running(context),
         other_work_in=_other_work_in(view, {row.backbone for row in carriers}),
+        is_inherited=top.is_inherited,
+        lacking_classes=_inherited.lacking_classes(top),
     )
     if not (trains and found.training_share and top.held_out):
         return found
@@ -141,7 +151,9 @@ def _other_work_in(view: FleetView, in_use: set[str]) -> int:
 def _last_training(view: FleetView, rung: str, released: Model | None) -> Training | None:
     """A training that was withdrawn or replaced does not count, so that the rung is trained again."""
     rounds = schedule.last_rounds(view.session, rung, rungs.ROUNDS)
-    if not rounds or few_bits.is_derived_since(released, rounds[0]):
+    if not rounds:
+        return _inherited.last_training(view.session, rung)
+    if few_bits.is_derived_since(released, rounds[0]):
         return None
     last = rounds[0]
     place = schedule.of_stored(view.session, last)

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
 from aggregator.allocation.objections import BEHIND, UNMEASURED, UNTRAINED, WITHDRAWN, Blocked, Objection
-from aggregator.ladder import few_bits, is_withdrawn
+from aggregator.ladder import few_bits, is_withdrawn, requests
 from aggregator.models import scores, stored_accuracy
 from aggregator.models.falls import FALL_POINTS, Drop, Rating
 from aggregator.models.scores import Scores
@@ -14,7 +14,9 @@ from aggregator.models.versions import released
 from aggregator.policy._pairing import pair_results
 from aggregator.policy.accuracy import Results
 from aggregator.policy.coverage import Pictures, covers
+from aggregator.pretrained import credit
 from aggregator.settings.job import Job
+from aggregator.storage.entries import _START_RUNG
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, Model
 from protocol.model.rungs import needs_training, parse_rung
@@ -29,6 +31,7 @@ class RungStatus:
 
     Rungs may be measured by different devices. `ranked` is the top rung's accuracy, plus the difference between the two
     on the devices that have measured both. `validation_lead` is the same difference in the mean validation score.
+    A rung that `leads` ranks above the top rung, which was only derived from it.
     """
 
     rating: Rating | None
@@ -38,6 +41,7 @@ class RungStatus:
     is_withdrawn: bool = False
     ranked: Rating | None = None
     validation_lead: float = 0.0
+    leads: bool = False
 
 
 class _Measured(NamedTuple):
@@ -58,12 +62,14 @@ def of_rungs(session: JobSession, job: Job) -> dict[str, RungStatus]:
     listed = rungs.keys() & map(str, job.rungs)
     ranked = {name: rating for name in listed if (rating := _ranked(rungs[name], rungs[TOP_RUNG]))}
     best = max(ranked.values(), key=lambda rating: (rating.accuracy, rating.version), default=None)
+    leader = _leading_rung(session, rungs[TOP_RUNG].row)
     statuses = {}
     for name in map(str, job.rungs):
         rung = rungs.get(name)
         is_trained = rung is not None and bool(rung.row.trained)
         drop = _paired(rungs[best.precision], rung) if best and rung else None
-        objection = None if name == TOP_RUNG else _objection(session, name, drop, is_trained=is_trained)
+        needs_no_score = name == TOP_RUNG or (name == leader and rung is not None and drop is None)
+        objection = None if needs_no_score else _objection(session, name, drop, is_trained=is_trained)
         if rung is None:
             statuses[name] = RungStatus(None, objection)
         else:
@@ -75,8 +81,15 @@ def of_rungs(session: JobSession, job: Job) -> dict[str, RungStatus]:
                 is_withdrawn(session, rung.row),
                 ranked.get(name),
                 _validation_lead(rung, rungs[TOP_RUNG]),
+                leads=name == leader,
             )
     return statuses
+
+
+def _leading_rung(session: JobSession, top: Model) -> str:
+    """Name the rung of the job's start file, while it is kept up to date and the top rung has the file's weights."""
+    rung = _START_RUNG.get(session) if not top.trained else None
+    return rung if rung and rung in requests.stored(session) and not credit.last_move(session) else ""
 
 
 def _measured(session: JobSession, row: Model) -> _Measured:
@@ -171,7 +184,7 @@ def credited(found: Mapping[str, RungStatus]) -> dict[str, float]:
     """Return the accuracy by which measured rungs are ranked. A lower one counts as better only if its lead is real."""
     higher = dict[str, Rating]()
     accuracies = dict[str, float]()
-    for name, each in found.items():
+    for name, each in sorted(found.items(), key=lambda item: not item[1].leads):
         if (own := each.ranked or each.rating) is None:
             continue
         accuracies[name] = own.accuracy

@@ -21,6 +21,8 @@ from aggregator import classes, devices
 from aggregator.context import JobContext
 from aggregator.models import scores, stored_accuracy, versions
 from aggregator.policy.accuracy import GROUPED_SHARE, Basis, ModelAccuracy, Result, best_of, estimate
+from aggregator.pretrained import credit
+from aggregator.pretrained._own_model import START_FINE_TUNED
 from aggregator.storage import columns
 from aggregator.storage.records import read_answers
 from aggregator.storage.store import JobSession
@@ -100,7 +102,7 @@ class Evaluation:
         by_class = fmean(each.right / each.pictures for each in self.accuracy.classes)
         if by_class < by_picture - NOTICEABLE:
             text += f". Small classes do worse: the mean over the classes is {by_class:.0%}"
-        if self.new_site is not None and self.new_site < self.figure and record.basis is not Basis.TEST:
+        if self.new_site is not None and self.new_site < self.figure and record.basis not in {Basis.TEST, Basis.SEEN}:
             text += f". At a new site: about {self.new_site:.0%} or less, estimated by leaving out each device"
         return text
 
@@ -109,6 +111,8 @@ class Evaluation:
         """Say which pictures it takes to know the accuracy. Empty if it is known for all classes."""
         if self.record and self.record.basis is Basis.TEST:
             return ""
+        if self.record and self.record.basis is Basis.SEEN:
+            return "To measure the accuracy, add test pictures."
         if self.held_back == HeldBack.COPIES:
             return "To measure the accuracy, remove the copies. Training varies the pictures itself."
         if not self.held_back:
@@ -196,6 +200,14 @@ def of_rungs(session: JobSession, context: JobContext | None) -> dict[str, Model
 
 
 def _validated(session: JobSession, context: JobContext | None, row: Model) -> ModelAccuracy | None:
+    """Devices cannot tell which of their pictures the job's start file has learned from."""
+    accuracy = _on_devices(session, context, row)
+    if accuracy is not None and (row.is_inherited or START_FINE_TUNED in credit.of_version(session, row.version)):
+        return accuracy.model_copy(update={"basis": Basis.SEEN})
+    return accuracy
+
+
+def _on_devices(session: JobSession, context: JobContext | None, row: Model) -> ModelAccuracy | None:
     """A version without scores has only the reports of the devices that run it.
 
     Older agents and leaves do not say how a score was validated, but their reports on any version do.

@@ -13,8 +13,9 @@ from aggregator.errors import AggregatorError, StartError
 from aggregator.merge.global_model import GlobalModel
 from aggregator.models import backbone
 from aggregator.pretrained import credit
+from aggregator.pretrained._own_model import OwnModel
 from aggregator.settings import defaults
-from aggregator.settings.initial_model import is_pretrained, origin_of, starting_model
+from aggregator.settings.initial_model import _defaults_of, is_pretrained, origin_of, starting_model
 from aggregator.settings.job import Job
 from aggregator.storage import entries
 from aggregator.storage.blobs import BlobError
@@ -54,15 +55,20 @@ def prepare(context: JobContext, start: Path | None = None, first: GlobalModel |
     first = first or _first(context.job, start, () if solves else context.job.precisions)
     digest = context.models.write(first)
     origin = origin_of(start) if start else ""
-    facts = credit.read(start, origin) if start else {}
+    facts = _credit_of(start, origin) if start else {}
     with context.store.transaction() as session:
         trained = context.job.top_precisions if solves else sorted(first.profiles)
         key = backbone.key_of(first) if solves else ""
         session.add(Model(version=0, digest=digest, made_at=context.fleet.clock(), precisions=trained, backbone=key))
         initial = defaults.of_new(solves=solves, starts=start is not None, network=context.job.network)
-        defaults.note(session, context.name, initial)
+        defaults.note(session, context.name, initial | _defaults_of(start, solves=solves))
         if start is not None:
             credit.store(session, context.name, facts, origin)
+
+
+def _credit_of(start: Path, origin: str) -> dict[str, str]:
+    own = OwnModel.at(start)
+    return own.credit if own else credit.read(start, origin)
 
 
 def read_start_again(context: JobContext, origin: Model) -> None:
@@ -134,8 +140,8 @@ def candidates(session: JobSession) -> Sequence[Model]:
 def _first(job: Job, start: Path | None, trained: Sequence[Precision]) -> GlobalModel:
     if start is None:
         return GlobalModel.fresh(job.architecture, job.seed)
-    model = starting_model(start, job.architecture)
-    if job.solves and model.network.classes < job.network.classes:
+    model = starting_model(start, job.architecture, solves=job.solves)
+    if job.solves and (model.network.classes < job.network.classes or OwnModel.at(start)):
         model = backbone.without_classes(model, job.network.classes)
     if model.architecture != job.architecture:
         raise JobMismatch(

@@ -37,6 +37,8 @@ class Basis(StrEnum):
     SIMILAR = "similar-pictures"
     UNKNOWN = "validation-pictures"
     """Older agents and leaves do not say with a score how it was validated."""
+    SEEN = "seen-pictures"
+    """The job's start file may have learned from them."""
 
 
 class ModelAccuracy(BaseModel):
@@ -56,7 +58,7 @@ class ModelAccuracy(BaseModel):
     @computed_field(description="holds the accuracy nine times out of ten; null if the value is only an upper bound")  # type: ignore[prop-decorator]
     @property
     def range(self) -> tuple[float, float] | None:
-        return None if self.basis in {Basis.SIMILAR, Basis.UNKNOWN} else self.claim.range
+        return None if self.basis in {Basis.SIMILAR, Basis.UNKNOWN, Basis.SEEN} else self.claim.range
 
     @computed_field(description="value, range and basis, as every screen shows them")  # type: ignore[prop-decorator]
     @property
@@ -79,6 +81,8 @@ class ModelAccuracy(BaseModel):
     def applies_to(self) -> str:
         if self.basis is Basis.TEST:
             return f"on {plural(self.pictures, 'test picture')}"
+        if self.basis is Basis.SEEN:
+            return "at most, on pictures that the start model may have learned from"
         return APPLIES_TO.get(self.basis) or f"on {self.basis.replace('-', ' ')}"
 
     @property
@@ -87,6 +91,8 @@ class ModelAccuracy(BaseModel):
         if self.basis is Basis.TEST:
             return "The aggregator ran the exported file on the test pictures."
         where = f"{plural(self.pictures, 'picture')} on {plural(self.devices, 'device')}"
+        if self.basis is Basis.SEEN:
+            return f"Measured on {where}."
         if self.measured < self.pictures:
             return f"Estimated for {where}, from its gain over a pretrained model on {self.measured:,} of them."
         return f"Cross-validated on {where}."

@@ -104,6 +104,10 @@ def _other_work(fleet: Snapshot, *, is_idle: bool, trains: bool) -> Iterator[Act
     top = fleet.top.released
     if top is None or not top.has_classifier:
         return
+    if fleet.is_inherited:  # any other version would lack some of its classes
+        why = Why.START_LACKS_PICTURES if fleet.lacking_classes else Why.START_UNCHANGED
+        yield Wait(why, classes=fleet.lacking_classes)
+        return
     if fleet.old_leaves:
         if fleet.training_share or len(fleet.rungs) > 1:
             yield Wait(Why.OLD_LEAF, names=fleet.old_leaves)

@@ -76,6 +76,8 @@ class Why(StrEnum):
     DISK_FULL = "disk-full"
     RECONNECTING = "reconnecting"
     OFF_HOURS = "off-hours"
+    START_UNCHANGED = "start-unchanged"
+    START_LACKS_PICTURES = "start-lacks-pictures"
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,6 +131,7 @@ _ROUTINE: Final = frozenset(
         Why.UP_TO_DATE,
         Why.JUST_FAILED,
         Why.SHARES_TRAINING,
+        Why.START_UNCHANGED,
     }
 )
 FORGET: Final = "If a device is gone for good: " + spell("forget {device}")
@@ -181,6 +184,11 @@ SENTENCES: Final[Mapping[Why, str]] = {
     Why.DISK_FULL: "No round can begin, because the aggregator's disk is nearly full (keep_free_mb).",
     Why.RECONNECTING: "The aggregator has just connected to its broker and is waiting to hear from its devices.",
     Why.OFF_HOURS: "Rounds run during the hours {detail} and resume in {span}.",
+    Why.START_UNCHANGED: "The fleet runs its start model. Other rungs and fine-tuning need pictures of its classes.",
+    Why.START_LACKS_PICTURES: (
+        "New labels are not learned yet: that would erase {classes} from the start model, as the fleet has too few"
+        " pictures of them."
+    ),
 }
 
 

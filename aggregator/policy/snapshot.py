@@ -153,6 +153,8 @@ class Snapshot:
         old_leaves: the leaves whose release cannot work on the ladder.
         other_work_in: the last round that did something else than bring labels to a model in use.
         held_s: how much longer training waits after an operator has aborted it.
+        is_inherited: whether the top rung still has the classifier of the job's start file.
+        lacking_classes: those of that classifier that keep the devices' labels from being learned.
     """
 
     rungs: Sequence[RungState]
@@ -168,6 +170,8 @@ class Snapshot:
     is_quantizing: bool = False
     other_work_in: int = 0
     held_s: float = 0.0
+    is_inherited: bool = False
+    lacking_classes: Sequence[str] = ()
 
     @property
     def top(self) -> RungState:

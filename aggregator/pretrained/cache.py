@@ -9,6 +9,7 @@ import platform
 import stat
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import cache
 from hashlib import sha256
 from pathlib import Path
@@ -39,41 +40,60 @@ def key_of(*inputs: str | bytes | memoryview) -> str:
     return whole.hexdigest()
 
 
+@dataclass(frozen=True)
+class _Folder:
+    """A folder of the cache. If it `is_secret`, other users must not even be able to read it."""
+
+    name: str
+    max_bytes: int
+    is_secret: bool = False
+
+    def get(self, key: str) -> bytes | None:
+        folder = self._path()
+        found = None if folder is None else read_entry(folder, key)
+        if folder is not None and found is not None:
+            with suppress(OSError):
+                os.utime(folder / key)
+        return found
+
+    def put(self, key: str, result: bytes) -> None:
+        if self.has_room_for(len(result)) and (folder := self._path()) is not None:
+            with suppress(OSError):
+                _make_room(folder.iterdir(), len(result), self.max_bytes)
+                write_entry(folder, key, result)
+
+    def has_room_for(self, entry_bytes: int) -> bool:
+        return entry_bytes <= _MAX_ENTRY_BYTES
+
+    def _path(self) -> Path | None:
+        """None if the cache is off, the folder cannot be created, or other users could put results there."""
+        if not (location := cache_location()):
+            return None
+        try:
+            folder = Path(location, self.name).expanduser()
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            status = folder.stat()
+        except (OSError, RuntimeError):  # the latter if the user has no home folder
+            return None
+        forbidden = stat.S_IRWXG | stat.S_IRWXO if self.is_secret else stat.S_IWGRP | stat.S_IWOTH
+        is_private = status.st_uid in {0, os.getuid()} and not status.st_mode & forbidden
+        return folder if is_private else None
+
+
 def cached(
     key: str, compute: Callable[[], bytes], *, refresh: bool = False, is_lasting: Callable[[bytes], bool] = bool
 ) -> bytes:
     """Return a stored result, or else compute it, and store it if it `is_lasting`. `refresh` ignores a stored one."""
-    folder = _folder()
-    if folder is None:
-        return compute()
-    if not refresh and (found := read_entry(folder, key)) is not None:
-        with suppress(OSError):
-            os.utime(folder / key)
+    folder = _Folder(_SUBFOLDER, MAX_BYTES)
+    if not refresh and (found := folder.get(key)) is not None:
         return found
     result = compute()
-    if len(result) > _MAX_ENTRY_BYTES or not is_lasting(result):
-        return result
-    with suppress(OSError):
-        _make_room(folder.iterdir(), len(result))
-        write_entry(folder, key, result)
+    if is_lasting(result):
+        folder.put(key, result)
     return result
 
 
-def _folder() -> Path | None:
-    """Return the cache's folder. None if it is off, cannot be created, or other users could put networks there."""
-    if not (location := cache_location()):
-        return None
-    try:
-        folder = Path(location, _SUBFOLDER).expanduser()
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        status = folder.stat()
-    except (OSError, RuntimeError):  # the latter if the user has no home folder
-        return None
-    is_private = status.st_uid in {0, os.getuid()} and not status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
-    return folder if is_private else None
-
-
-def _make_room(files: Iterable[Path], needed_bytes: int) -> None:
+def _make_room(files: Iterable[Path], needed_bytes: int, max_bytes: int) -> None:
     """Delete the files that were used longest ago, until a new one fits."""
     statuses = {}
     for file in files:
@@ -82,7 +102,7 @@ def _make_room(files: Iterable[Path], needed_bytes: int) -> None:
     total_bytes = needed_bytes
     for file in sorted(statuses, key=lambda each: -statuses[each].st_mtime_ns):
         total_bytes += statuses[file].st_size
-        if total_bytes > MAX_BYTES:
+        if total_bytes > max_bytes:
             file.unlink(missing_ok=True)
 
 

@@ -79,7 +79,8 @@ def _ladder(network: Architecture | None) -> list[str]:
     if network is None or not has_layout(network) or (known := pretrained_of(network.spec)) is None:
         return ["W8A8", "W4A8"]
     width = network.input_shape[-1]
-    sizes = ((name, PIXEL_STEP * ceil(usual * width / (known.pixels * PIXEL_STEP))) for name, usual in known.ladder)
+    step = network.layers[0].kernel if network.is_frozen else PIXEL_STEP  # a transformer takes whole patches
+    sizes = ((name, step * ceil(usual * width / (known.pixels * step))) for name, usual in known.ladder)
     return list(dict.fromkeys(f"{name}@{pixels}" if pixels < width else name for name, pixels in sizes))
 
 

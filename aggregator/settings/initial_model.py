@@ -1,4 +1,4 @@
-"""A fleet's initial weights: a weights file or a pretrained network (`aggregator.pretrained`).
+"""A fleet's initial weights: a weights file, a pretrained network, or an ONNX file of ours (`aggregator.pretrained`).
 
 A weights file comes from `bitfleet model adopt` or from another fleet. Its profiles count as trained, so the fleet
 starts with the file's moments. For precisions that the file lacks, devices measure activation steps in the first round,
@@ -8,18 +8,20 @@ as usual.
 import logging
 from hashlib import file_digest
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from aggregator.errors import StartError
 from aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
 from aggregator.pretrained import layout
 from aggregator.pretrained import network as pretrained
-from aggregator.pretrained.network import Repository
+from aggregator.pretrained._own_model import OwnModel
+from aggregator.pretrained.network import SPARE, Repository
+from export._read_back import at_eight_bits, exported_facts
 from export.errors import ExportError
 from export.weights import Weights, load_weights
 from protocol.model.architecture import Tensors
 from protocol.model.precision import Precision
-from protocol.networks import DEFAULT_NETWORK, PRETRAINED, pretrained_of
+from protocol.networks import DEFAULT_NETWORK, PRETRAINED, pretrained_of, variant
 from protocol.networks.pretrained import PretrainedNetwork
 
 USUAL: Final = Path(pretrained.DEFAULT.name)
@@ -39,13 +41,17 @@ def is_other_network(stored: str, wanted: str) -> bool:
     return network is not None and not network.has_spec(stored)
 
 
-def starting_model(path: Path, architecture: str = "") -> GlobalModel:
+def starting_model(path: Path, architecture: str = "", *, solves: bool = False) -> GlobalModel:
     """Load a pretrained network, or a weights file with all its profiles. It gets a layout if `architecture` has one.
+
+    For a job that `solves` its classifier, an ONNX file is widened to the top rung.
 
     Raises:
         StartError: it cannot be read, or holds no weights.
     """
     weights = _load(path)
+    if solves and not weights.precision.is_float and exported_facts(path):
+        weights = at_eight_bits(weights)
     return model_of(
         layout.with_layout(weights) if layout.converts(weights.architecture.spec, architecture) else weights
     )
@@ -65,7 +71,9 @@ def model_of(weights: Weights) -> GlobalModel:
 
 
 def is_pretrained(path: Path) -> bool:
-    """Whether the path is a folder, a checkpoint or a name on the hub, rather than one of our weights files."""
+    """Whether the path is a folder, a checkpoint or a name on the hub, rather than a file that bitfleet wrote."""
+    if exported_facts(path):
+        return False
     return path.is_dir() or pretrained.is_checkpoint(path) or pretrained.repository_of(path) is not None
 
 
@@ -75,10 +83,18 @@ def architecture_of(path: Path) -> str:
     Raises:
         StartError: it cannot be read, or holds no weights.
     """
+    if own := OwnModel.at(path):
+        return variant(own.network, classes=max(SPARE, own.network.classes)).spec if own.is_solved else own.network.spec
     for network in PRETRAINED.values():
         if pretrained.repository_of(path) == Repository(network.source.repository):
             return network.imported  # avoids a download just to read the settings
     return _load(path).architecture.spec
+
+
+def _defaults_of(path: Path | None, *, solves: bool) -> dict[str, Any]:
+    """Return the defaults that a new job takes from its start."""
+    own = OwnModel.at(path) if solves else None
+    return {"precisions": own.rungs} if own and own.rungs and not own.network.is_frozen else {}
 
 
 def origin_of(path: Path) -> str:
@@ -93,6 +109,8 @@ def origin_of(path: Path) -> str:
 
 
 def _load(path: Path) -> Weights:
+    if own := OwnModel.at(path):
+        return own.read().weights
     if is_pretrained(path):
         found = pretrained.load(path)
         log.info("the network comes from %s, licence: %s", found.source, found.licence or "not stated")

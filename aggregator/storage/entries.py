@@ -103,6 +103,16 @@ class _Withdrawal:
     kept: tuple[int, ...]
 
 
+@dataclass(frozen=True, slots=True)
+class _StartTraining:
+    """The fine-tuning that a job's start file has had, and the `rungs` of the first `backbone` that it counts for."""
+
+    backbone: str
+    rungs: tuple[str, ...]
+    pictures: int
+    classes: int
+
+
 # --- of the fleet ---
 
 FLEET: Final = ""
@@ -126,6 +136,9 @@ FOLD_ORDERS: Final = Entry[list[str]]("fold-orders:")
 ORIGIN: Final = Entry[str]("start:", str, str)
 """Identifies its pretrained weights: a name on the hub, or their SHA-256."""
 CREDIT: Final = Entry[dict[str, str]]("pretrained:")
+_START_RUNG: Final = Entry[str]("start-rung:", str, str)
+"""The lower rung that its start file was, if the top rung computes other features from the same weights."""
+_START_TRAINING: Final = _validated("start-training:", TypeAdapter(_StartTraining))
 NEXT_NETWORK: Final = _validated("next-network:", TypeAdapter(NextNetwork))
 PAST_MOVES: Final = Entry[list[tuple[int, dict[str, str]]]]("moves:")
 """The first version after each change of network, oldest first, with the `CREDIT` that applied until then."""

@@ -146,7 +146,8 @@ def has_changed(session: JobSession, context: JobContext, model: Model) -> bool:
     is_unrecorded = not model.sums and now != NO_SUMS
     is_new = now != rejected if rejected else freshness.needs_solving or is_unrecorded
     if now == NO_SUMS:  # only the top rung is withdrawn for that
-        return is_new and bool(model.held_out) and is_main(model) and not context.job.helpers
+        is_withdrawable = bool(model.held_out) and is_main(model) and not context.job.helpers
+        return is_new and (is_withdrawable or model.is_inherited)
     return is_new or (bool(model.held_out) and not context.fleet.blobs.damaged.isdisjoint(model.files))
 
 

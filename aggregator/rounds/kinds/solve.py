@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from aggregator import classes, ladder
 from aggregator.context import JobContext
-from aggregator.ladder import candidates, next_network, version_state
+from aggregator.ladder import _inherited, candidates, next_network, version_state
 from aggregator.ladder.sums import budgeted, collected_sums, inputs, teaching, total_sums, wanted_sums, wanted_turns
 from aggregator.ladder.sums.inputs import NO_SUMS
 from aggregator.ladder.sums.total_sums import Combine, Trusted
@@ -139,7 +139,7 @@ class FeatureTotal(Sum):
 class _Solution(NamedTuple):
     """What a round finds in the background. `solved` is None if there are fewer than two classes.
 
-    `facts` say what model-labelled pictures have changed in it.
+    `facts` say what model-labelled pictures have changed in it. `kept` takes the place of `solved`.
     """
 
     total: FeatureTotal
@@ -147,6 +147,7 @@ class _Solution(NamedTuple):
     noise_NI: UInt8 | None = None
     new_site: float | None = None
     facts: Mapping[str, str] = {}
+    kept: _inherited.Kept | None = None
 
 
 class Solve(RoundKind):
@@ -263,11 +264,14 @@ class Solve(RoundKind):
     def finish(self, context: JobContext, current: Round, collect: Collect) -> Rejection | None:
         """Solve the classifier, and attach it to the base."""
         solution = context.in_background(current.number, lambda: self._solve(context, current, collect))
-        total, solved, noise_NI, new_site, taught = solution
+        total, solved, noise_NI, new_site, taught, kept = solution
         with context.store.reading() as session:
             base = session.get_one(Model, current.base_version)
             weights = backbone.weights_of(session, base, context.fleet.blobs.damaged)
             of_turns = wanted_turns.facts(session, context, base, total.flips)
+        if kept is not None:
+            _keep_inherited(context, base, weights, total, kept)
+            return None
         if solved is None:
             return _without_classes(context, current, base, total)
         release_memory()
@@ -298,10 +302,11 @@ class Solve(RoundKind):
 
     def _solve(self, context: JobContext, current: Round, collect: Collect) -> _Solution:
         collect(total := self.new_sum(context, current))
-        if len(total.sums.labels) < ridge.LEAST_CLASSES:
-            return _Solution(total, None)
         with context.store.reading() as session:
             base = session.get_one(Model, current.base_version)
+        kept = _inherited.kept(context, base, total.sums)
+        if kept is not None or len(total.sums.labels) < ridge.LEAST_CLASSES:
+            return _Solution(total, None, kept=kept)
         step, noise_NI = feature_scale(context, base)
         roots = total.shape.roots
         solved = ridge.solve(total.sums, step, roots)
@@ -376,6 +381,18 @@ def _has_hardly_grown(base: Model, sums: FeatureSums) -> bool:
     if base.new_site is None or len(base.coverage) != len(sums.labels) or not 0 < base.pictures < sums.count:
         return False
     return int(math.log(base.pictures, NEW_SITE_GROWTH)) == int(math.log(sums.count, NEW_SITE_GROWTH))
+
+
+def _keep_inherited(context: JobContext, base: Model, weights: str, total: FeatureTotal, kept: _inherited.Kept) -> None:
+    """Propose the start file's classifier again. The version records the sums, so that they are not asked for twice."""
+    digest = version_files.write_weights(context, weights, kept.solved, total.shape.outputs)
+    classifiers = context.fleet.blobs.put(held_out.encode(kept.solved.held_out))
+    with move(context, RoundState.VALIDATING) as (session, moved):
+        total.record(session, moved)
+        made = Model(confidence=base.confidence, sums=terms_of(moved).sums, inputs=kept.record(total.names))
+        moved.note = "the classifier of the start file is kept"
+        moved.candidate = digest
+        moved.terms = moved.terms | {"held_out": classifiers, "solved": made.solved}
 
 
 def _without_classes(context: JobContext, current: Round, base: Model, total: FeatureTotal) -> Rejection:

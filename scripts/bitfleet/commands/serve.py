@@ -54,6 +54,8 @@ def serve(
         bitfleet serve --lan
 
         bitfleet serve --data ~/pictures
+
+        bitfleet serve --start model.onnx --data ~/pictures
     """
     from bitfleet.flash.download import Downloads
 

@@ -35,14 +35,16 @@ log = logging.getLogger("bitfleet")
 
 
 def measured(context: JobContext, data: Path, classes: int, begin: OnStep, *, refresh: bool) -> dict[str, Rung]:
-    """Return the rungs by name. Without `refresh`, they may have been timed earlier today, on other pictures."""
+    """Return the rungs by name. Without `refresh`, today's earlier timings of this architecture are reused."""
     top = _at_top(context, begin)
 
     def measure() -> bytes:
         found = _timed(context, top, _sample(data, context), classes, begin)
         return json.dumps({name: asdict(rung) for name, rung in found.items()}).encode()
 
-    key = cache.key_of("timings", top, str(classes), *map(str, context.job.lower_rungs), _conditions())
+    key = cache.key_of(
+        "timings", context.job.architecture, str(classes), *map(str, context.job.lower_rungs), _conditions()
+    )
     rungs = _parsed(cache.cached(key, measure, refresh=refresh, is_lasting=lambda new: not _disturbance(_parsed(new))))
     if why := _disturbance(rungs):
         log.warning("the times are estimated from processor time: %s", why)
@@ -112,6 +114,8 @@ def _at_top(context: JobContext, begin: OnStep) -> str:
     begin("quantizing the network")
     with context.store.reading() as session:
         origin = backbone.origin(session)
+        if inherited := backbone.quantized(session, origin.backbone).get(str(TOP)):
+            return inherited
     quantizing.request(context, origin.backbone, origin.digest, str(TOP))
     while quantizing.is_running(context):
         time.sleep(0.05)

@@ -1,0 +1,97 @@
+"""An ONNX file that bitfleet wrote, as the start of a job."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, Self
+
+from aggregator.errors import StartError
+from export._read_back import EIGHT_BITS, ExportedModel, exported_facts, read_back
+from export.card_facts import PRETRAINED, PRETRAINED_LICENCE
+from export.errors import ExportError
+from export.usage import read_class_names
+from protocol import networks
+from protocol.classifier.class_names import class_list_error
+from protocol.errors import ProtocolError
+from protocol.model.architecture import Architecture
+from protocol.model.precision import Precision
+from protocol.model.rungs import needs_training
+
+START_FINE_TUNED: Final = "start_fine_tuned"
+"""In a file's metadata: its fleet began with layers that were already trained, on pictures that it does not know."""
+
+
+@dataclass(frozen=True)
+class OwnModel:
+    """What a file's metadata says. `names` has one for each output, which is empty if the output is unused."""
+
+    path: Path
+    network: Architecture
+    precision: Precision
+    names: tuple[str, ...]
+    facts: Mapping[str, str]
+
+    @classmethod
+    def at(cls, path: Path | None) -> Self | None:
+        """None unless bitfleet wrote this file. Raises StartError if it did, and no job can start from it."""
+        facts = exported_facts(path) if path else {}
+        if path is None or not facts:
+            return None
+        try:
+            network = networks.parse(facts["architecture"].replace(",codes=nested", ""))
+            names = read_class_names(facts)[: network.classes]
+            model = cls(path, network, Precision.parse(facts.get("precision", "")), names, facts)
+        except (ProtocolError, ExportError) as error:
+            raise StartError(f"start = {str(path)!r}: {error}") from error
+        if objection := model._objection():
+            raise StartError(f"start = {str(path)!r}: {objection}")
+        return model
+
+    def _objection(self) -> str:
+        if "target" in self.facts:
+            return f"this file is for {self.facts['target']}: expected the exact model that it was made from"
+        if self.is_solved and needs_training(self.precision):
+            return f"{self.precision} has too few bits to make the other rungs from: expected at least 4"
+        wrong = self.classes and class_list_error(self.classes, self.network.classes, spare=True)
+        return f"its classes: {wrong}" if wrong else ""
+
+    @property
+    def classes(self) -> tuple[str, ...]:
+        return tuple(filter(None, self.names))
+
+    @property
+    def is_solved(self) -> bool:
+        """Whether it has a backbone and a linear classifier, rather than being trained as a whole."""
+        return "backbone" in self.facts
+
+    @property
+    def is_fine_tuned(self) -> bool:
+        return not self.is_solved or "trained" in self.facts or START_FINE_TUNED in self.facts
+
+    @property
+    def credit(self) -> dict[str, str]:
+        """The metadata that the job's files inherit."""
+        kept = {key: self.facts[key] for key in (PRETRAINED, PRETRAINED_LICENCE) if key in self.facts}
+        return kept | ({START_FINE_TUNED: "yes"} if self.is_fine_tuned else {})
+
+    @property
+    def rungs(self) -> list[str]:
+        """The ladder below a file that is itself a lower rung. Empty if the usual one applies."""
+        width = self.network.input_shape[-1]
+        known = networks.pretrained_of(self.network.spec)
+        usual = known.ladder if known else ()
+        own = str(self.precision), width
+        if own not in usual[1:] and (self.precision == EIGHT_BITS or self.precision.is_float):
+            return []
+        below = usual[usual.index(own) + 1 :] if own in usual else ()
+        names = (name if pixels == width else f"{name}@{pixels}" for name, pixels in (own, *below))
+        return list(dict.fromkeys([str(EIGHT_BITS), *names]))
+
+    def read(self) -> ExportedModel:
+        """Raises StartError."""
+        try:
+            return read_back(self.path.read_bytes())
+        except ExportError as error:
+            raise StartError(f"start = {str(self.path)!r}: {error}") from error
+        except OSError as error:
+            raise StartError(f"start = {str(self.path)!r}: {error.strerror}") from error
