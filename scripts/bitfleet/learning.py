@@ -11,7 +11,9 @@ from pathlib import Path
 from aggregator.errors import StartError
 from aggregator.models import backbone, versions
 from aggregator.models._timing_files import FITTED_INPUTS  # noqa: F401 (a released name)
+from aggregator.pretrained._own_model import OwnModel
 from bitfleet.errors import Error, as_error
+from bitfleet.local import _start_model
 from bitfleet.local._fleets import (
     FULL_BYTES,  # noqa: F401 (a released name)
     LocalFleets,
@@ -79,7 +81,8 @@ def learn(
         train: also train the network's other layers. The result is kept if it passes validation.
         network: "resnet18", "mobilenetv2" or "dinov2". By default the first; with a board or a limit, the more
             accurate of the first two.
-        start: other pretrained weights: a checkpoint, a folder, or their name on huggingface.co.
+        start: a model that bitfleet wrote, to go on from its backbone; or other pretrained weights: a checkpoint, a
+            folder, or their name on huggingface.co.
         flips: which flipped copies of the pictures to learn from: "none", "horizontal", "vertical", "both" or "all".
             "auto" takes those that are measured to keep the classes and to help, and is the default except with DINOv2.
         turns: another name for `flips`.
@@ -94,8 +97,7 @@ def learn(
         raise Error(f"board = {board!r}: expected one of {', '.join(SHORT_NAMES)}")
     if rung is not None and (budget or max_ms):
         raise Error("a rung and a limit both choose the model: give only one of them")
-    if flips is not None and turns not in ("auto", flips):
-        raise Error("flips and turns are the same setting: give only one of them")
+    flips = _flips(flips, turns)
     if best and (rung or all_rungs or train):
         raise Error("best chooses the rung, and whether to fine-tune: expected no rung, all rungs or train beside it")
     if minutes is not None and not best:
@@ -111,9 +113,12 @@ def learn(
         birth = replace(birth, inferences_per_day=inferences)
         for name in filter(is_unsorted, birth.classes):
             steps.warn(f"{quoted(name)} is taken as unlabelled. If it is a class, give it another name")
+        if own := OwnModel.at(path_of(start) if start else None):
+            _start_model.require_fit(own, named, train=train)
+            _start_model.warn(own, birth, steps, compares=best or train)
+            named = None
+            rung = rung if rung or budget or max_ms else _start_model.own_rung(own)
         request = Request(data, _test_split(data), birth, board, rung)
-        if flips is None and turns != "auto":
-            flips = turns
         fleets = LocalFleets(request, path_of(start) if start else None, flips, steps, stack)
         if best:
             search = Search(fleets, minutes or USUAL_MINUTES, on_model or (lambda _: None))
@@ -124,6 +129,12 @@ def learn(
         if named or start or rung or not (board or max_ms or budget):
             return attempt_with(named).model(all_rungs=all_rungs)
         return _best_network(attempt_with, steps, all_rungs=all_rungs)
+
+
+def _flips(flips: str | None, turns: str) -> str | None:
+    if flips is not None and turns not in ("auto", flips):
+        raise Error("flips and turns are the same setting: give only one of them")
+    return turns if flips is None and turns != "auto" else flips
 
 
 def _require_positive(**limits: object) -> None:

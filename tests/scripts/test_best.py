@@ -150,7 +150,7 @@ def test_the_command_leads_to_the_search(has_user, tmp_path, monkeypatch, capsys
     monkeypatch.setattr("sys.stdin", StringIO("y\n"))
     learn(Path("five"), out=tmp_path / "my model.onnx", board="pi5", network="mobilenetv2")
     said = " ".join(capsys.readouterr().out.split())
-    assert ("serve --network mobilenetv2" in said) == has_user
+    assert ("my model.onnx' --data five" in said) == has_user
     assert ("learn five --best --board pi5 --network mobilenetv2 --out '" in said) != has_user
     assert bitfleet.load(tmp_path / "my model.onnx").classes == KINDS
 

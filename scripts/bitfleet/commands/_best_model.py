@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from contextlib import suppress
 from math import ceil
 from pathlib import Path
-from shlex import quote
 
 import typer
 
@@ -64,6 +63,9 @@ def table_of_tried(model: Model) -> Table:
     return table
 
 
-def serve_line(model: Model, start: Path | None) -> str:
-    option = f"--start {quote(str(start))}" if start else f"--network {model.network}"
-    return f"{spell('serve')} {option}"
+def serve_line(file: Path, pictures: Path, *, has_test_pictures: bool) -> str:
+    """The fleet needs the pictures too, because a file cannot learn new labels without forgetting its own."""
+    words = ["--start", str(file), "--data", str(pictures)]
+    if has_test_pictures:
+        words += ["--holdout", str(pictures)]
+    return f"{spell('serve')} {shlex.join(words)}"

@@ -4,23 +4,27 @@ import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict
-from functools import partial
 from pathlib import Path
 from shlex import quote
 from typing import Annotated, Any
 
 import typer
 
+from aggregator.pretrained._own_model import OwnModel
 from bitfleet import learning
 from bitfleet.commands import _best_model
+from bitfleet.commands._model_file import ModelFile
 from bitfleet.commands._warnings import warnings_shown
 from bitfleet.commands.evaluate import require_writable
 from bitfleet.errors import Error, as_error
 from bitfleet.local._search import USUAL_MINUTES
+from bitfleet.local._start_model import losses
 from bitfleet.local.rung_costs import PREDICTED
 from bitfleet.local.status_line import status_line
-from bitfleet.model import Model, OnProgress, path_of, require_onnx_name
+from bitfleet.model import Model, OnProgress, load, path_of, require_onnx_name
 from edge.data.load import open_source
+from edge.data.source import LabelledPictures
+from export._read_back import exported_facts
 from export.files import LEARNED
 from export.writer import PREFIX
 from protocol.cli.spelling import NETWORKS, spell
@@ -63,7 +67,10 @@ def learn(
     ] = None,
     start: Annotated[
         Path | None,
-        typer.Option(help="Other weights: a .pth, .pt or .safetensors file, a folder, or a name on huggingface.co."),
+        typer.Option(
+            help="A model that bitfleet wrote, to go on from; or other weights: a checkpoint, a folder, or a name on"
+            " huggingface.co."
+        ),
     ] = None,
     flips: Annotated[
         str | None,
@@ -84,6 +91,8 @@ def learn(
     Examples:
         bitfleet learn ~/pictures --best
 
+        bitfleet learn ~/pictures --start model.onnx
+
         bitfleet learn ~/pictures --board pi4 --max-ms 50
 
         bitfleet learn ~/pictures --all-rungs --report report.html
@@ -96,13 +105,22 @@ def learn(
         source = open_source(path_of(pictures))
         for line in source.overview():
             say(line, stderr=as_json)
+        _require_nothing_lost(file, start, source)
+    goes_on = start is not None and bool(exported_facts(start))
+    model_file = ModelFile(file)
     limits = {"budget": budget, "inferences": inferences, "max_ms": max_ms, "board": board}
     options: dict[str, Any] = {**limits, "network": network, "start": start, "flips": flips}
 
     def make_model(*, best: bool, **more: Any) -> Model:
         with _reporting() as progress:
-            write = partial(Model.export, path=file)
-            model = learning.learn(pictures, best=best, progress=progress, on_model=write, **options, **more)
+            model = learning.learn(pictures, best=best, progress=progress, on_model=model_file.offer, **options, **more)
+        if model.is_complete:
+            model_file.replace(model)
+        elif not model_file.offer(model):
+            say(f"{file} is kept: this search had not yet found a better model of these pictures", stderr=as_json)
+            model = load(file)
+            _print_kept(model, file, as_json=as_json)
+            return model
         others = _write_files(model, file, report)
         if as_json:
             _print_json(model, file, others)
@@ -112,20 +130,34 @@ def learn(
         else:
             _print_rungs(model, inferences)
         _print_result(model, file, others, report, board)
-        if best:
-            say(_best_model.serve_line(model, start), label="for a fleet")
+        if best or train or goes_on:
+            line = _best_model.serve_line(file, pictures, has_test_pictures=model.evaluation is not None)
+            say(line, label="for a fleet")
         return model
 
     model = make_model(best=best, minutes=minutes, rung=rung, all_rungs=all_rungs, train=train)
-    if not (best or rung or all_rungs or train or as_json):
+    if not (best or rung or all_rungs or train or as_json or goes_on):
         typed = options | {"inferences": budget and inferences, "out": out, "report": report}
         if _best_model.offer_search(model, pictures, len(source.pictures), typed):
             make_model(best=True)
 
 
+def _require_nothing_lost(file: Path, start: Path | None, source: LabelledPictures) -> None:
+    """Do not replace the start with a model that knows less."""
+    own = OwnModel.at(start) if start and file.exists() and start.exists() and file.samefile(start) else None
+    if own and (loss := next(losses(own, source.class_names, len(source.pictures)), "")):
+        raise Error(f"{loss}: add its pictures to the folder, or write another file with --out")
+
+
+def _print_kept(model: Model, file: Path, *, as_json: bool) -> None:
+    if as_json:
+        _print_json(model, file, {})
+    else:
+        say(str(model.accuracy), label=str(file))
+
+
 def _write_files(model: Model, file: Path, report: Path | None) -> dict[str, str]:
     """Return the files of the other rungs."""
-    model.export(file)
     others = {name: str(each.export(file.with_stem(f"{file.stem}-{name}"))) for name, each in model.others.items()}
     if report:
         model.report(report)

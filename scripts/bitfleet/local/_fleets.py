@@ -39,7 +39,7 @@ class LocalFleets:
         if settings.job.network.classes < len(self.request.birth.classes) <= SPARE:  # a weights file's old classes
             widened = variant(settings.job.network, classes=len(self.request.birth.classes))
             settings = replace(settings, job=replace(settings.job, architecture=widened.spec))
-        fleet = self.stack.enter_context(closing(Aggregator(settings)))
+        fleet = self.stack.enter_context(closing(Aggregator(settings, inherits_classes=False)))
         made = attempt(fleet, folder, replace(self.request, most_pixels=most_pixels), self.steps)
         fleet.context.models.release()
         return made

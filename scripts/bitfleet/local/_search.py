@@ -47,6 +47,7 @@ class Search:
         self._deadline_s = self._began_s + 60 * minutes
         self._attempts = list[Attempt]()
         self._trainings: tuple[Training, ...] = ()
+        self._is_complete = True
         self._leader: tuple[Attempt, Model] | None = None
 
     def run(self, names: Sequence[str | None]) -> Model:
@@ -61,9 +62,11 @@ class Search:
                 model = chosen.model(all_rungs=False)
         except KeyboardInterrupt:
             self._steps.warn("interrupted: this is the best model so far")
+            self._is_complete = False
             chosen, model = self._leader
         model.networks = results_of(self._attempts, chosen)
         model.trainings = self._trainings
+        model.is_complete = self._is_complete
         return model
 
     def _make_first(self, untried: list[str | None]) -> None:
@@ -92,6 +95,7 @@ class Search:
                 self._fine_tune(result.network if result.network in names else None, costs)
         except _TimeIsUp:
             self._steps.warn("the time is up: this is the best model so far")
+            self._is_complete = False
         finally:
             self._steps.progress = self._report
 
@@ -147,6 +151,7 @@ class Search:
         if needed_s <= self._left_s:
             return True
         self._steps.warn(f"{what} is left out: it needs about {span(needed_s)}, so allow more minutes")
+        self._is_complete = False
         return False
 
     def _begin(self, stage: str, needed_s: float, later_s: float) -> None:

@@ -35,7 +35,8 @@ class Worker(Protocol):
 class Aggregator:
     """An aggregator in the state folder of its settings, and what devices need to talk to it."""
 
-    def __init__(self, settings: Config) -> None:
+    def __init__(self, settings: Config, *, inherits_classes: bool = True) -> None:
+        self._inherits_classes = inherits_classes
         self._clock = Clock()
         self._sequence = count(1)
         self._offers = dict[str, Offer]()
@@ -48,6 +49,7 @@ class Aggregator:
             server_key=key_of("aggregator").public,
             clock=self._clock.wall,
             monotonic=self._clock.steady,
+            inherits_classes=self._inherits_classes,
         )
         self.context = fleet.jobs[MAIN]
         self.blobs = fleet.blobs

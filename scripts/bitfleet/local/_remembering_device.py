@@ -1,0 +1,134 @@
+"""The device of `learn`, which keeps its features and its rounds of fine-tuning in the user's cache.
+
+Fine-tuning is deterministic. A later call is offered the same rounds, and answers each finished one from the cache.
+"""
+
+import json
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, replace
+from functools import cache as once
+from pathlib import Path
+from typing import Final
+
+import edge
+from aggregator.pretrained import cache
+from aggregator.pretrained.cache import _Folder
+from bitfleet.local.lone_device import LoneDevice
+from edge.classifier.feature_cache import MAGIC, FeatureCache, cache_in
+from edge.classifier.feature_model import FeatureModel
+from edge.daemon.tasks import STEPS, Encoded
+from edge.data.load import open_source
+from edge.inference.session import ModelRefused, runtime
+from edge.training.process import FeaturesRequest, TrainingRequest
+from edge.training.task import Report, TrainingResult, read_result
+from export._read_back import exported_facts
+from export.cache_folder import source_digest
+from protocol.wire.messages import Offer
+from protocol.wire.tasks import kind_of
+
+LEARNED: Final = _Folder("learned", max_bytes=400_000_000, is_secret=True)
+"""Enough for the features of 20,000 pictures with their flips in four networks. It reveals what they show."""
+
+
+class RememberingDevice(LoneDevice):
+    """If its fleet starts from a file that `learn` wrote, it also reuses the features of that file."""
+
+    def _answer(self, offer: Offer, threads: int) -> tuple[Encoded, Report]:
+        """A round is kept as its update, which takes one bit per weight."""
+        steps = STEPS[kind_of(offer)]
+        request = steps.fetch(self._site, offer)
+        if isinstance(request, FeaturesRequest):
+            result = self._compute(request, threads)
+            return steps.encode(self._site, offer, result), result.report
+        coding = repr((offer.recipe, offer.codec_seed, offer.codec_steps))
+        key = _training_key(request, coding)
+        if (stored := LEARNED.get(key)) is not None:
+            return _decoded(stored)
+        result = super()._compute(request, threads)
+        encoded = steps.encode(self._site, offer, result)
+        if not encoded.residual and key == _training_key(request, coding):  # the pictures may have changed meanwhile
+            LEARNED.put(key, json.dumps(asdict(result.report)).encode() + b"\n" + encoded.payload)
+        return encoded, result.report
+
+    def _compute(self, request: TrainingRequest | FeaturesRequest, threads: int) -> TrainingResult:
+        if isinstance(request, FeaturesRequest):
+            with self._features_kept(request):
+                return super()._compute(request, threads)
+        key = _training_key(request)
+        if (stored := LEARNED.get(key)) is not None:
+            request.result.write_bytes(stored)
+            return read_result(request.result)
+        result = super()._compute(request, threads)
+        if key == _training_key(request):
+            LEARNED.put(key, request.result.read_bytes())
+        return result
+
+    @contextmanager
+    def _features_kept(self, request: FeaturesRequest) -> Iterator[None]:
+        """Fill the fleet's feature file from the cache, and save it afterwards, even after Ctrl-C.
+
+        Each record names its picture by path, size and time, so that the task itself finds those that have changed.
+        """
+        model = FeatureModel(request.model)
+        file = cache_in(request.result.parent, model)
+        key = _features_key(model, request.data)
+        is_saved = bool(file.rows) or _restore(file, model, key)
+        if not is_saved and (same := self._start_like(model)):
+            _restore(file, model, _features_key(same, request.data))
+        before = file.path.read_bytes() if is_saved and LEARNED.has_room_for(file.path.stat().st_size) else b""
+        try:
+            yield
+        finally:
+            with suppress(OSError):
+                if LEARNED.has_room_for(file.path.stat().st_size) and (after := file.path.read_bytes()) != before:
+                    LEARNED.put(key, after.removeprefix(MAGIC + model.key))
+
+    def _start_like(self, model: FeatureModel) -> FeatureModel | None:
+        """Return the start file, if it computes the same features as a model of the fleet."""
+        path = self._fleet.context.start
+        if path is None or model.is_trained or not exported_facts(path):
+            return None
+        with suppress(OSError, ModelRefused):
+            start = FeatureModel(path)
+            if _rung_of(start) == _rung_of(model):
+                return start
+        return None
+
+
+def _rung_of(model: FeatureModel) -> tuple[str, str]:
+    return str(model.precision), re.sub(r"classes=\d+", "", model.network.spec)
+
+
+def _restore(file: FeatureCache, model: FeatureModel, key: str) -> bool:
+    records = LEARNED.get(key)
+    if records is not None:
+        file.path.write_bytes(MAGIC + model.key + records)
+    return records is not None
+
+
+def _decoded(stored: bytes) -> tuple[Encoded, Report]:
+    report, _, payload = stored.partition(b"\n")
+    fields = json.loads(report)
+    return Encoded(payload, {}), Report(**fields | {"classes": tuple(fields["classes"])})
+
+
+def _training_key(request: TrainingRequest, coding: str = "") -> str:
+    """The files of the base and the result are in a temporary folder, whose name does not matter."""
+    settings = replace(request, base=request.data, result=request.data).to_json()
+    pictures = open_source(request.data).state(None)
+    return _key("training", request.module, settings, coding, request.base.read_bytes(), pictures)
+
+
+def _features_key(model: FeatureModel, data: Path) -> str:
+    return _key("features", model.key, bytes(data))
+
+
+def _key(*inputs: str | bytes) -> str:
+    return cache.key_of(_device_code(), *inputs)
+
+
+@once
+def _device_code() -> str:
+    return f"{source_digest(edge)} {runtime().__version__}"

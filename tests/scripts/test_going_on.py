@@ -1,0 +1,287 @@
+"""Going on from a model that `learn` wrote: in a fleet, in another `learn`, and from the cache."""
+
+import os
+import shutil
+import stat
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import bitfleet
+import pytest
+from bitfleet.commands._model_file import ModelFile
+from bitfleet.commands.learn import learn
+from bitfleet.learning import birth_of
+from bitfleet.local import _search
+from bitfleet.local._fleets import fleet_settings
+from bitfleet.local.in_process import Aggregator
+from bitfleet.local.lone_device import LoneDevice
+from bitfleet.local.photo_fleet import link
+from bitfleet.local.stand_in import BIRTH
+from bitfleet.model import Model
+from support.fleets.stored_archives import unpack
+from support.inputs.foreign_networks import write_dinov2, write_network
+from support.inputs.photographs import photographs
+
+from aggregator import classes, health
+from aggregator.config import ConfigError
+from aggregator.models import evaluation, versions
+from aggregator.models.versions import JobMismatch
+from aggregator.policy.accuracy import Basis
+from aggregator.policy.reasons import Why
+from aggregator.storage.tables import TOP_RUNG, Device
+from edge.classifier.feature_model import Extractor
+from edge.daemon.birth import abilities
+from edge.training.engine import trainer
+from export._learned import LearnedFrom
+from export._read_back import exported_facts
+from export.writer import attach_metadata
+from protocol.wire.tasks import TaskKind, kind_of
+
+pytestmark = pytest.mark.scenario
+KINDS = ("flower", "pagoda", "person")
+QUICK = {"board": "pi5", "flips": "none"}
+
+
+def pictures_of(folder: Path, kinds=KINDS, count: int = 8) -> Path:
+    link(folder, {kind: photographs(kind)[:count] for kind in kinds})
+    return folder
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory) -> Path:
+    home = tmp_path_factory.mktemp("home")
+    write_network(home / "small")
+    bitfleet.learn(pictures_of(home / "pictures"), start=home / "small", **QUICK).export(home / "model.onnx")
+    return home
+
+
+def changed(file: Path, to: Path, **facts: str) -> Path:
+    to.write_bytes(attach_metadata(file.read_bytes(), facts))
+    return to
+
+
+@contextmanager
+def fleet_from(start: Path, folder: Path, **job) -> Iterator[Aggregator]:
+    with closing(Aggregator(fleet_settings(folder / "fleet", start, turns="none", **job))) as fleet:
+        yield fleet
+
+
+def join(fleet: Aggregator, data: Path, birth=None) -> dict[str, LoneDevice]:
+    work = data.with_name(f"{data.name}-work")
+    work.mkdir()
+    return {data.name: LoneDevice(fleet, data, work, birth or birth_of(data), lambda _: None, data.name)}
+
+
+def model_of(fleet: Aggregator, rung: str = TOP_RUNG) -> Model:
+    return Model(fleet.blobs.get(fleet.made(rung)[1].digest))
+
+
+def assert_same_answers(model: Model, expected: Model, tolerance: float = 1e-3) -> None:
+    for picture in (photographs(kind)[-1] for kind in KINDS):
+        probabilities = expected.classify(picture).probabilities
+        assert model.classify(picture).probabilities == pytest.approx(probabilities, abs=tolerance)
+
+
+def rung_of(fleet: Aggregator, device: str) -> str:
+    with fleet.context.store.reading() as session:
+        return session.get_one(Device, device).precision
+
+
+def problems(fleet: Aggregator) -> str:
+    with fleet.context.store.reading() as session:
+        return " ".join(problem.summary for problem in health.current(session, fleet.context.fleet))
+
+
+@pytest.mark.smoke
+def test_a_device_without_pictures_gets_the_model_at_once(home, tmp_path) -> None:
+    with fleet_from(home / "model.onnx", tmp_path) as fleet:
+        fleet.join("empty", replace(BIRTH, samples=0, **abilities()))
+        assert fleet.next_offers() == {}
+        assert rung_of(fleet, "empty") == TOP_RUNG
+        assert_same_answers(model_of(fleet), bitfleet.load(home / "model.onnx"))
+        assert "start model" not in problems(fleet)
+    with fleet_from(home / "model.onnx", tmp_path) as fleet:
+        assert fleet.made(TOP_RUNG)[0].version == 1
+    with pytest.raises(JobMismatch, match="keeps its own model"):
+        Aggregator(fleet_settings(tmp_path / "fleet", changed(home / "model.onnx", tmp_path / "other.onnx", round="9")))
+
+
+def test_devices_run_a_start_with_narrow_activations_as_it_is(home, tmp_path) -> None:
+    learned = bitfleet.learn(home / "pictures", start=home / "small", rung="W4A4@24", **QUICK)
+    with fleet_from(learned.export(tmp_path / "narrow.onnx"), tmp_path) as fleet:
+        fleet.join("empty", replace(BIRTH, samples=0, **abilities()))
+        fleet.next_offers()
+        assert rung_of(fleet, "empty") == "W4A4"
+        assert_same_answers(model_of(fleet, "W4A4"), learned)
+        fleet.settle(join(fleet, pictures_of(tmp_path / "owner")))
+        assert not fleet.made("W4A4")[0].is_inherited
+        assert rung_of(fleet, "empty") == "W4A4"
+
+
+def test_labels_wait_until_they_would_erase_no_class(home, tmp_path) -> None:
+    link(tmp_path / "door", {"flower": photographs("flower")[:6], "visitor": photographs("person")[10:16]})
+    with fleet_from(home / "model.onnx", tmp_path) as fleet:
+        devices = join(fleet, tmp_path / "door")
+        fleet.settle(devices)
+        assert_same_answers(model_of(fleet), bitfleet.load(home / "model.onnx"))
+        assert "would erase pagoda, person" in problems(fleet)
+
+        classes.change_class(fleet.context, "person", remove=True)
+        classes.change_class(fleet.context, "pagoda", new_name="temple")
+        fleet.settle(devices)
+        assert model_of(fleet).classes == ("flower", "temple")
+        assert "would erase temple from" in problems(fleet)
+
+        devices |= join(fleet, pictures_of(tmp_path / "owner", KINDS[:2]))
+        devices["owner"].want("W8A8@24")
+        fleet.settle(devices)
+        assert model_of(fleet).classes == model_of(fleet, "W8A8@24").classes == ("flower", "temple", "visitor")
+        assert "would erase" not in problems(fleet)
+
+
+def test_a_fine_tuned_start_is_neither_validated_nor_fine_tuned_on_its_own_pictures(home, tmp_path) -> None:
+    data = tmp_path / "owner"
+    link(data, {kind: [*photographs(kind)[:20], *photographs(KINDS[at - 1])[20:26]] for at, kind in enumerate(KINDS)})
+    learned = LearnedFrom("", dict.fromkeys(KINDS, 26), 0.9)
+    start = changed(home / "model.onnx", tmp_path / "tuned.onnx", trained="yes", **learned.facts())
+    with fleet_from(start, tmp_path, training_share=1.0) as fleet:
+        rounds = fleet.settle(join(fleet, data))
+        assert TaskKind.TUNE not in {kind_of(offers["owner"]) for offers in rounds}
+        assert fleet.context.reasons[TOP_RUNG].why is Why.UP_TO_DATE
+        with fleet.context.store.reading() as session:
+            accuracy = evaluation.accuracy_of(session, fleet.context, versions.current(session))
+        assert (accuracy.basis, accuracy.range) == (Basis.SEEN, None)
+        second_hand = model_of(fleet).export(tmp_path / "second.onnx")
+    accuracy = bitfleet.learn(data, start=second_hand, **QUICK).accuracy
+    assert accuracy.value is None
+    assert "may have learned from" in accuracy.summary
+
+
+@pytest.mark.parametrize("network", ["W4A4@24", "dinov2"])
+def test_learn_goes_on_with_the_same_features(network, home, tmp_path) -> None:
+    options = (
+        {"start": write_dinov2(tmp_path / "dinov2")}
+        if network == "dinov2"
+        else {"start": home / "small", "rung": network}
+    )
+    first = bitfleet.learn(home / "pictures", **options, **QUICK)
+    copied = shutil.copytree(home / "pictures", tmp_path / "copied")  # the cache does not know these
+    second = bitfleet.learn(copied, start=first.export(tmp_path / "first.onnx"), **QUICK)
+    assert (second.precision, second.pixels) == (first.precision, first.pixels)
+    assert_same_answers(second, first, tolerance=0.02)
+
+
+def test_the_start_is_not_replaced_by_a_model_that_lacks_its_classes(home, tmp_path, capsys) -> None:
+    file = Path(shutil.copy(home / "model.onnx", tmp_path))
+    fewer = pictures_of(tmp_path / "fewer", KINDS[:2])
+    with pytest.raises(bitfleet.Error, match=r"no pictures of 'person'.*--out"):
+        learn(fewer, start=file, out=file, **QUICK)
+    learn(fewer, start=file, out=tmp_path / "new.onnx", **QUICK)
+    said = capsys.readouterr()
+    assert "no pictures of 'person'" in " ".join(said.err.split())
+    assert bitfleet.load(tmp_path / "new.onnx").classes == KINDS[:2]
+
+
+@pytest.mark.parametrize(
+    ("facts", "message"),
+    [
+        ({"precision": "W1A4"}, "too few bits"),
+        ({"target": "hailo"}, "is for hailo"),
+        ({"class_names": '["a", "a"]'}, "appears twice"),
+        ({"architecture": "resnet99"}, "no network"),
+    ],
+)
+def test_what_is_no_start_is_rejected(facts, message, home, tmp_path) -> None:
+    with pytest.raises(ConfigError, match=message):
+        fleet_settings(tmp_path / "fleet", changed(home / "model.onnx", tmp_path / "bad.onnx", **facts))
+
+
+@pytest.mark.parametrize("archive", ["bbac9d40/pretrained.tar.xz", "b02f22ec/ladder.tar.xz"])
+def test_the_files_of_earlier_releases_are_starts(archive, tmp_path) -> None:
+    unpack(archive, tmp_path)
+    facts = {file: exported_facts(file) for file in sorted(tmp_path.rglob("*"))}
+    file = next(file for file, each in facts.items() if each.get("precision") == "W8A8" and "class_names" in each)
+    with fleet_from(file, tmp_path / "new") as fleet:
+        fleet.next_offers()
+        assert_same_answers(model_of(fleet), Model(file.read_bytes()))
+
+
+# --- the cache ---
+
+
+@pytest.fixture
+def work(tmp_path, monkeypatch) -> dict[str, int]:
+    """Count the pictures that go through a backbone, and the rounds of fine-tuning, with a new cache."""
+    shutil.copytree(Path(os.environ["BITFLEET_CACHE"], "networks"), tmp_path / "cache" / "networks")
+    monkeypatch.setenv("BITFLEET_CACHE", str(tmp_path / "cache"))
+    counts = {"pictures": 0, "rounds": 0}
+    stored = Extractor.stored
+    answer = trainer.answer
+
+    def count_pictures(self, pictures_NCHW):
+        counts["pictures"] += len(pictures_NCHW)
+        return stored(self, pictures_NCHW)
+
+    def count_round(*arguments):
+        answer(*arguments)
+        counts["rounds"] += 1
+
+    monkeypatch.setattr(Extractor, "stored", count_pictures)
+    monkeypatch.setattr(trainer, "answer", count_round)
+    return counts
+
+
+def test_only_new_pictures_go_through_the_backbone(home, work, tmp_path) -> None:
+    data = pictures_of(tmp_path / "pictures")
+    file = bitfleet.learn(data, start=home / "small", **QUICK).export(tmp_path / "model.onnx")
+    assert work["pictures"] == 24
+    link(data, {"flower": photographs("flower")[8:10]})
+    cached = bitfleet.learn(data, start=file, **QUICK)
+    assert work["pictures"] == 26
+
+    folder = tmp_path / "cache" / "learned"
+    assert stat.S_IMODE(folder.stat().st_mode) == 0o700
+    for entry in folder.iterdir():
+        entry.write_bytes(entry.read_bytes()[:-1] + b"?!")
+    assert_same_answers(bitfleet.learn(data, start=file, **QUICK), cached, tolerance=0)
+    assert work["pictures"] == 52
+
+
+def test_a_search_goes_on_where_it_was_interrupted(home, work, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(_search.SearchCosts, "samples", 160)
+    data = tmp_path / "pictures"
+    link(data, {kind: [*photographs(kind)[:20], *photographs(KINDS[at - 1])[20:26]] for at, kind in enumerate(KINDS)})
+
+    def interrupt(*_) -> None:
+        if work["rounds"] == 2:
+            raise KeyboardInterrupt
+
+    def search(progress=None) -> Model:
+        return bitfleet.learn(data, best=True, minutes=600, start=home / "small", progress=progress, **QUICK)
+
+    assert not search(interrupt).is_complete
+    work["rounds"] = 100
+    resumed = search()
+    assert resumed.is_complete
+    assert work["rounds"] > 100
+    before = dict(work)
+    assert_same_answers(search(), resumed, tolerance=0)
+    assert work == before
+
+
+def test_an_unfinished_search_keeps_a_better_model_of_the_same_pictures(home, tmp_path) -> None:
+    def model(digest: str, validation: float) -> Model:
+        facts = LearnedFrom(digest, {}, validation).facts()
+        return Model(attach_metadata((home / "model.onnx").read_bytes(), facts))
+
+    one = ModelFile(tmp_path / "model.onnx")
+    other = ModelFile(tmp_path / "model.onnx")
+    assert one.offer(model("same", 0.72))
+    assert not other.offer(model("same", 0.64))
+    assert one.offer(model("same", 0.71)), "a search may prefer a faster model to its own"
+    assert other.offer(model("same", 0.8))
+    assert not one.offer(model("same", 0.75))
+    assert one.offer(model("more", 0.5))
+    assert LearnedFrom.parse(exported_facts(tmp_path / "model.onnx")).validation == 0.5
