@@ -212,6 +212,7 @@ class Model:
 
     Attributes:
         accuracy: what `learn` or the fleet has measured; None if neither the file nor its `devices.json` has that.
+        is_complete: false if `learn` ended its search early, because of Ctrl-C or for lack of time.
         networks: the pretrained networks that `learn` has compared; empty unless it had the choice.
         others: the models of the other rungs by name, if `learn` made them all.
         rungs, evaluation: the choices of `learn`, and its results on the test folder; empty and None for other models.
@@ -224,6 +225,7 @@ class Model:
     trainings: tuple[Training, ...] = ()
     networks: tuple[NetworkResult, ...] = ()
     turns: str = ""
+    is_complete: bool = True
     evaluation: Evaluation | None = None
     others: Mapping[str, "Model"] = MappingProxyType({})
 

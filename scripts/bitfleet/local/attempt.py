@@ -9,9 +9,9 @@ from pathlib import Path
 from aggregator.models.evaluation import Evaluation
 from aggregator.settings.job import TOP, Job
 from bitfleet.errors import Error
+from bitfleet.local._remembering_device import RememberingDevice
 from bitfleet.local._search_rules import WITHIN_LIMIT_SIGMAS, choose_result
 from bitfleet.local.in_process import Aggregator
-from bitfleet.local.lone_device import LoneDevice
 from bitfleet.local.rung_costs import PREDICTED, measured, predicted
 from bitfleet.local.rung_maker import NoFit, RungMaker
 from bitfleet.local.steps import Steps
@@ -106,7 +106,9 @@ def attempt(fleet: Aggregator, folder: Path, request: Request, steps: Steps) -> 
         rungs = measured(fleet.context, request.data, classes, steps.begin, refresh=has_limit)
     _require_a_fit(list(rungs.values()), birth, request.board)
     birth = replace(birth, costs=tuple(_cost(name, each.cost) for name, each in rungs.items()))
-    maker = RungMaker(fleet, LoneDevice(fleet, request.data, folder, birth, steps.on_event), steps, request.splits)
+    maker = RungMaker(
+        fleet, RememberingDevice(fleet, request.data, folder, birth, steps.on_event), steps, request.splits
+    )
     if request.rung:
         return Attempt(maker, rungs, maker.insist_on(request.rung))
     fitting = [name for name, each in rungs.items() if _fits(each, birth)]

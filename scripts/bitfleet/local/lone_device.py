@@ -16,10 +16,10 @@ from bitfleet.local.stand_in import key_of
 from edge.config import default_device
 from edge.cores import usable_cores
 from edge.daemon.birth import fitting
-from edge.daemon.tasks import Site
+from edge.daemon.tasks import Encoded, Site
 from edge.storage import fold_order
-from edge.training.process import FeaturesRequest
-from edge.training.task import Send
+from edge.training.process import FeaturesRequest, TrainingRequest
+from edge.training.task import Report, Send, TrainingResult
 from protocol.classifier.class_names import sendable
 from protocol.classifier.gain import stages_in
 from protocol.model.architecture import Tensors
@@ -59,7 +59,7 @@ class LoneDevice:
 
     def work(self, offer: Offer, threads: int = 0) -> int:
         """Do a task, by default on all cores, and return the bytes of its update."""
-        encoded, report = answer(self._site, offer, self._send, threads or usable_cores())
+        encoded, report = self._answer(offer, threads or usable_cores())
         if encoded.residual:
             self._residuals[offer.architecture, offer.precision] = encoded.residual
         if kind_of(offer) is TaskKind.SUM and (source := bytes.fromhex(report.source)) != self._birth.source:
@@ -68,6 +68,17 @@ class LoneDevice:
             self._fleet.announce(self.name, self._birth)
         self._fleet.upload(self.name, offer, encoded.payload, report)
         return len(encoded.payload)
+
+    def _answer(self, offer: Offer, threads: int) -> tuple[Encoded, Report]:
+        return answer(self._site, offer, self._send, threads)
+
+    def _compute(self, request: TrainingRequest | FeaturesRequest, threads: int) -> TrainingResult:
+        return compute(request, self._send, threads)
+
+    @property
+    def source(self) -> bytes:
+        """The state of its pictures."""
+        return self._birth.source
 
     def assigned(self) -> tuple[Device, Model, Export]:
         """Return the device's row, and the version and file that it may run. Raises Error if there is none."""
@@ -124,7 +135,7 @@ class LoneDevice:
             held_out=self._download(version.held_out),
             fleet_pictures=version.pictures,
         )
-        result = compute(request, self._send, usable_cores())
+        result = self._compute(request, usable_cores())
         birth = replace(
             self._birth,
             model_digest=bytes.fromhex(file.digest),

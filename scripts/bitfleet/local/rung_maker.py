@@ -17,6 +17,7 @@ from bitfleet.local.task_costs import TaskCosts
 from bitfleet.model import LEARNED_ACCURACY, Accuracy, Model, evaluate
 from bitfleet.selection import Splits
 from edge.data.dataset import DataError
+from export._learned import LearnedFrom
 from export.writer import attach_metadata
 from protocol.classifier.accuracy import NOT_KNOWN
 from protocol.classifier.class_names import listed
@@ -80,8 +81,10 @@ class RungMaker:
             activity = self.device.activity(rung)
             why = "fine-tuning did not improve it" if activity.code is Why.UP_TO_DATE else activity.text
             self.steps.warn(f"the layers are unchanged at {rung}: {why}")
-        accuracy = _accuracy(self.validate(rung))
-        model = _finished(self.fleet.blobs.get(file.digest), accuracy, self.splits, self.steps)
+        validated = self.validate(rung)
+        learned = LearnedFrom(self.device.source.hex(), version.coverage, validated.figure if validated else None)
+        onnx = attach_metadata(self.fleet.blobs.get(file.digest), learned.facts())
+        model = _finished(onnx, _accuracy(validated), self.splits, self.steps)
         with self.fleet.context.store.reading() as session:
             model.turns = turn_words.of_job(session, self.fleet.context)
         return model
