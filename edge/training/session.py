@@ -5,6 +5,7 @@ The same task, base, pictures and kind of learner give identical results, becaus
 
 import math
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import islice
@@ -139,7 +140,7 @@ class _Session:
             _check_batches(task, networks.parse(task.architecture), len(self.training_N))
 
     def run(self, progress: Callable[[Progress], None]) -> Score:
-        """Train, and return the score of the last epoch."""
+        """Train, and return the score of the last epoch. One that is cut short is filled up from the epoch before."""
         task = self._task
         if task.calibrate_steps:
             self.learner.calibrate(self._dataset.pictures_NCHW[self._sample(MEASURE_BATCH)])
@@ -148,6 +149,7 @@ class _Session:
         per_epoch = math.ceil(len(self.training_N) / task.batch)
         done = 0
         steps = min(task.epochs * per_epoch, task.most_steps or task.epochs * per_epoch)
+        newest = deque[Score](maxlen=per_epoch)
         for epoch in range(1, math.ceil(steps / per_epoch) + 1):
             score = Score()
             for pictures_NCHW, labels_N in islice(self._shuffled_batches(), steps - done):
@@ -155,13 +157,14 @@ class _Session:
                 done += 1
                 self._require_finite(found.loss, f"epoch {epoch}, step {done} of {steps}")
                 score += found
+                newest.append(found)
                 progress(Progress(done / steps, epoch, score.loss))
                 if finishing.is_set():
                     self.learner.check_steps()
                     self.held_out_N = self.held_out_N[:: 1 + len(self.held_out_N) // MEASURE_BATCH]
-                    return score
+                    return sum(newest, Score())
             self.learner.check_steps()
-        return score
+        return sum(newest, Score())
 
     def _require_finite(self, loss: float, where: str) -> None:
         if not math.isfinite(loss):

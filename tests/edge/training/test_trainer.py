@@ -186,3 +186,12 @@ def test_crops_vary_in_size_and_position() -> None:
     left, right = crops[:, 0, 0, 0], crops[:, 0, 0, -1]
     assert set(right - left + 1) == set(range(round(100 * SMALLEST_CROP), 101))
     assert left.min() == 0 < 30 < left.max()
+
+
+def test_the_loss_of_a_task_that_ends_early_in_an_epoch_is_not_that_of_its_last_batch(digits: Dataset) -> None:
+    network = cnn4(width=0.25, input_shape=(1, 16, 16))
+    task = task_for(network, "fp32", epochs=2, batch=(len(digits) + 1) // 2, held_out=0.0, most_steps=3)
+    losses = list[float]()
+    report = train(task, base_for(network, "fp32"), digits, lambda progress: losses.append(progress.loss)).report
+    first, mean_of_two, third = losses
+    assert report.loss == pytest.approx((2 * mean_of_two - first + third) / 2, rel=0.01)
