@@ -100,7 +100,7 @@ class Config:
     helpers: tuple[Identity, ...] = ()
     helper_least: int = 0
     helper_roster: Path | None = None
-    personal: bool = False
+    personal: bool = True
     camera: CameraConfig | None = None
     provider: str = AUTO
     sleep_s: float = 0.0

@@ -27,7 +27,7 @@ from export.describe import Description, describe, identify
 from export.errors import ExportError
 from export.usage import instructions, listed, read_class_names
 from export.writer import parse
-from protocol.classifier import confidence, turns
+from protocol.classifier import _site_file, confidence, turns
 from protocol.cli.spelling import spell
 from protocol.cli.text import markdown
 from protocol.model.architecture import Architecture
@@ -87,6 +87,12 @@ def _details(
     }
     if "backbone" in facts:
         rows["layers"] = "fine-tuned" if "trained" in facts else "pretrained; only the classifier was fitted"
+    if _site_file.DEVICE in facts:
+        has_guesses = facts.get(_site_file.LEARNED_FROM) == _site_file.Source.GUESSES
+        pictures = "pictures, including unlabelled ones" if has_guesses else "labelled pictures"
+        rows["classifier"] = (
+            f"that of device {_plain(facts[_site_file.DEVICE])}: the fleet's, adapted to its {pictures}"
+        )
     table = [f"| {name} | {value} |" for name, value in rows.items()]
     return [f"# An image classifier at {precision}", "", "| | |", "|---|---|", *table]
 
@@ -147,7 +153,20 @@ def _listed(names: list[str]) -> str:
     return listed([f"“{name}”" if name[:1].isdigit() else name for name in names])
 
 
+def _at_device(facts: Mapping[str, str]) -> str:
+    counts = re.fullmatch(r"([0-9]{1,18})/([1-9][0-9]{0,17})", facts.get(_site_file.ACCURACY, ""))
+    if counts is None:
+        return f"Not measured at this device. `{spell('evaluate')}` measures it on labelled pictures."
+    correct, pictures = map(int, counts.groups())
+    return (
+        f"{correct / pictures:.0%} of the device's {pictures} validation pictures, cross-validated on labels alone."
+        " Expect less on other days or objects, and use the fleet's common file at other sites."
+    )
+
+
 def _accuracy(facts: Mapping[str, str]) -> list[str]:
+    if _site_file.DEVICE in facts:
+        return ["## Accuracy at this precision", "", _at_device(facts)]
     counts = class_accuracy(facts)
     if "learned_accuracy" in facts:
         return ["## Accuracy at this precision", "", *_as_learned(facts["learned_accuracy"])]

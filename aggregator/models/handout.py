@@ -62,6 +62,7 @@ class Handout:
         files: by precision.
         failed: why there is no file, by precision.
         metadata: what model cards need besides a file's own metadata, by precision.
+        own: by device, the files that have its own classifier, and so replace that of its precision.
     """
 
     version: int
@@ -70,6 +71,17 @@ class Handout:
     files: Mapping[str, File]
     failed: Mapping[str, str]
     metadata: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    own: Mapping[str, File] = field(default_factory=dict)
+
+    def stem_of(self, device: str) -> str:
+        precision = self.precisions[device]
+        return f"{precision}-{device}" if device in self.own else precision
+
+    @property
+    def by_stem(self) -> dict[str, File]:
+        """The files that the devices get, by their names without the suffix."""
+        found = {device: self.own.get(device) or self.files.get(name) for device, name in self.precisions.items()}
+        return {self.stem_of(device): file for device, file in found.items() if file}
 
 
 def choose(session: JobSession, selection: Selection) -> dict[str, str]:

@@ -1,13 +1,14 @@
 """The camera's classifier, which learns from new labels within seconds, and its cross-validation.
 
-There are two candidates (`protocol.classifier.ridge`). One is solved from the device's labels alone. The other corrects
-the fleet's classifier, and so also knows classes from other homes. It is used unless the first is clearly better.
+It is the device's own (`protocol.classifier._site`): the fleet's classifier, adapted to the camera's labels. Once the
+agent has learned from the same labels, the camera uses the agent's result (`_agents_classifier`). Without a fleet, it
+is solved from the labels alone.
 
-Both are evaluated by the fleet's rule (`protocol.classifier.held_out`): each picture is classified without the labels
-of its fold. Decisions use probabilities at a fixed scale. The confidence that is shown is fitted on those folds.
+It is evaluated by the fleet's rule (`protocol.classifier.held_out`): each picture is classified without the labels of
+its fold. Decisions use probabilities at a fixed scale. The confidence that is shown is fitted on those folds.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from math import inf
 from typing import Final, Self
@@ -18,16 +19,18 @@ import numpy.typing as npt
 from edge.camera.model import Outputs
 from edge.camera.similarity import appearance, distances
 from edge.inference.answers import softmax
+from protocol.classifier._site import Adapter
 from protocol.classifier.confidence import UNKNOWN, fitted_scale, spans_folds, usual_scale
 from protocol.classifier.feature_sums import FOLDS, Int64
 from protocol.classifier.held_out import HeldOut
 from protocol.classifier.ridge import SHARPNESS, Dual, Float64
+from protocol.classifier.rows import Rows
 from protocol.model.precision import Float32
 
 Mask = npt.NDArray[np.bool_]
 
 CLEARLY: Final = 3
-"""The device's own classifier must be right on this many more pictures than the fleet's."""
+"""Not used here. Programs that were written for earlier releases may import it."""
 NEIGHBOURS: Final = 3
 FAMILIAR_PERCENT: Final = 97
 """A picture is unknown if it looks less like its nearest labelled pictures than this share of the labelled ones look
@@ -161,7 +164,7 @@ class Classifier:
 def fit(
     labelled: Labelled, titles: Sequence[str], fleet: HeldOut | None, folds: int = FOLDS, factor: float = 1.0
 ) -> Classifier | None:
-    """Return the best classifier, or None if fewer than two classes are known.
+    """Return the classifier, or None if fewer than two classes are known.
 
     Args:
         labelled: the device's pictures.
@@ -171,29 +174,37 @@ def fit(
         factor: that of the model.
     """
     own = tuple(sorted(set(labelled.names)))
-    candidates = [_candidate(labelled, own, folds)] if len(own) > 1 else []
     if fleet is not None and own:
         theirs = [titles[label] for label in fleet.labels_K.tolist()]
         classes = (*theirs, *(name for name in own if name not in theirs))
-        start = fleet.mixed(fleet.labels_K, np.eye(len(classes), len(theirs), dtype=np.float32))
         if len(classes) > 1:
-            candidates.append(_candidate(labelled, classes, folds, start))
-    return max(candidates, key=_merit) if candidates else Classifier.of_model(titles, factor)
+            start = fleet.mixed(np.arange(len(classes)), np.eye(len(classes), len(theirs), dtype=np.float32))
+            return _learned(labelled, classes, folds, start)
+    return _learned(labelled, own, folds) if len(own) > 1 else Classifier.of_model(titles, factor)
 
 
-def _merit(classifier: Classifier) -> float:
-    right = classifier.validation.right if classifier.validation else 0
-    return right + classifier.uses_fleet * (CLEARLY - 0.5)
+def _solver(rows: Rows, roots: int, fleet: HeldOut | None) -> Callable[[Int64, int | None], Float64]:
+    """Return a function that learns from some of the rows. With a fold, it starts from that fold's classifier."""
+    if fleet is None:
+        dual = Dual(rows.x_RJ, roots)
+        y_NK = rows.labels_R[:, None] == np.unique(rows.labels_R)
+        return lambda used_M, _: dual.solve(y_NK[used_M], used_M)
+    adapter = Adapter(fleet, 1.0, roots)
+
+    def adapted(used_M: Int64, fold: int | None) -> Float64:
+        start_KJ = None if fold is None else fleet.layers_FKJ[fold].astype(np.float64)
+        return adapter.adapted(Rows(rows.x_RJ[used_M], rows.labels_R[used_M], rows.folds_R[used_M]), start_KJ)
+
+    return adapted
 
 
-def _candidate(labelled: Labelled, classes: tuple[str, ...], folds: int, fleet: HeldOut | None = None) -> Classifier:
+def _learned(labelled: Labelled, classes: tuple[str, ...], folds: int, fleet: HeldOut | None = None) -> Classifier:
     """Solve a classifier, from zero or from the `fleet`'s, and cross-validate it."""
     x_NJ = np.column_stack([labelled.x_NI, np.ones(len(labelled.names))])
     folds_N = labelled.folds_N
     labels_N = np.array([classes.index(name) for name in labelled.names])
-    y_NK = labels_N[:, None] == np.arange(len(classes))
-    dual = Dual(x_NJ, labelled.roots, corrects=fleet is not None)
-    layer_KJ = dual.solve(y_NK, np.arange(len(x_NJ)), fleet.whole() if fleet else None)
+    solve = _solver(Rows(x_NJ, labels_N, folds_N), labelled.roots, fleet)
+    layer_KJ = solve(np.arange(len(x_NJ)), None)
     is_judged_N = spans_folds(labels_N, folds_N)
     if fleet is not None:
         is_judged_N |= fleet.has_weights_FK[folds_N, labels_N]
@@ -203,11 +214,10 @@ def _candidate(labelled: Labelled, classes: tuple[str, ...], folds: int, fleet: 
     if len(set(folds_N.tolist())) > 1 and len(rows_M):
         scores_2NK = np.zeros((2, len(folds_N), len(classes)), np.float32)
         for fold in set(folds_N[rows_M].tolist()):
-            start_KJ = fleet.layers_FKJ[fold].astype(np.float64) if fleet else None
             others_M = np.flatnonzero(folds_N != fold)
             by_fold_M = others_M[np.argsort((folds_N[others_M] - fold) % FOLDS, kind="stable")]
             for scores_NK, used_M in zip(scores_2NK, (others_M, by_fold_M[: (len(others_M) + 1) // 2]), strict=True):
-                scores_NK[folds_N == fold] = x_NJ[folds_N == fold] @ dual.solve(y_NK[used_M], used_M, start_KJ).T
+                scores_NK[folds_N == fold] = x_NJ[folds_N == fold] @ solve(used_M, fold).T
         right, with_half = (scores_2NK[:, rows_M].argmax(axis=2) == labels_N[rows_M]).sum(axis=1).tolist()
         validation = Validation(rows_M, softmax(scores_2NK[0, rows_M]), right, with_half)
         fitted = fitted_scale(scores_2NK[0, rows_M].astype(np.float64) / SHARPNESS, labels_N[rows_M])

@@ -10,9 +10,9 @@ import numpy as np
 import numpy.typing as npt
 
 from edge.classifier._fold_sums import fold_sums, total_sums
+from edge.classifier._own_classifier import OwnLearner
 from edge.classifier.feature_cache import Features, few_rows_of
 from edge.classifier.feature_model import FeatureModel, Scale
-from edge.classifier.personal import adapt
 from edge.classifier.stages import Comparison, questions_of
 from edge.data.dataset import Labels, Numbers
 from edge.storage.arrays import Arrays
@@ -95,9 +95,12 @@ def _grouping_of(features: Features, questions: Sequence[Sequence[int]]) -> Grou
 
 
 def evaluate(
-    request: dict[str, Any], model: FeatureModel, features: Features, held_out: HeldOut
+    request: dict[str, Any], model: FeatureModel, features: Features, held_out: HeldOut, own: OwnLearner | None = None
 ) -> dict[str, npt.NDArray[Any]]:
-    """Return the results of a `FeaturesRequest` that has classifiers to evaluate."""
+    """Return the results of a `FeaturesRequest` that has classifiers to evaluate.
+
+    Scores compare versions, so they are those of the fleet's classifier. The answers are those of the device's `own`.
+    """
     unseen = _unseen(features, model, held_out, request.get("fleet_pictures", 0))
     folds = request.get("folds") or model.folds
     score = encode_score(score_of(features, model.scale, unseen, folds, request["fleet"]))
@@ -110,11 +113,6 @@ def evaluate(
         if not model.is_trained:  # the rung may be fine-tuned before the device runs it
             _stages(request, model, features, unseen)
         return {"payload": encoded, "accuracy": accuracy}
-    answers = answers_of(features, model.scale, unseen, model.folds, request["fleet"])
-    tensors: Arrays = {"answers": answers, "score": encoded, "accuracy": accuracy}
-    tensors |= _stages(request, model, features, unseen)
-    if request.get("personal") and (adapted := adapt(features, model, held_out)):
-        tensors["right"] = np.array([adapted.right, adapted.right_before, adapted.pictures])
-        if adapted.right > adapted.right_before:
-            adapted.classifier.write(Path(request["personal"]))
-    return tensors
+    running = own.cross_validated(unseen) if own else unseen
+    answers = answers_of(features, model.scale, running, model.folds, request["fleet"])
+    return {"answers": answers, "score": encoded, "accuracy": accuracy} | _stages(request, model, features, running)

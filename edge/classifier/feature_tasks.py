@@ -14,30 +14,30 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 
 from edge.classifier._fold_sums import total_sums
+from edge.classifier._own_classifier import OwnLearner, unlabelled_features
 from edge.classifier.copies import checked_for_copies
 from edge.classifier.evaluation import answers_of, evaluate, judged, score_of
 from edge.classifier.feature_cache import Features, cache_in, features_of, sums_of
 from edge.classifier.feature_model import FeatureModel
-from edge.classifier.personal import MAX_PICTURES
 from edge.classifier.teaching import model_labelled_sums
 from edge.classifier.trainer import with_one
 from edge.classifier.turned_copies import probe_of, with_copies
-from edge.data.dataset import Classes, DataError
+from edge.data._site_pictures import Sample, digest_of_labels
+from edge.data.dataset import Classes, DataError, NoLabels
 from edge.data.load import open_source
 from edge.data.parallel import on_threads
 from edge.data.source import StoredFiles, _StampedFiles, in_fleet
 from edge.inference.kernel_choice import chosen_session
 from edge.inference.session import ModelRefused
-from edge.storage.arrays import write_arrays
+from edge.storage.arrays import Arrays, write_arrays
 from edge.training.task import Progress, Report, Send, Teaching, TrainerError, Turning, left_out, progress_sender, serve
 from protocol.classifier import turns
 from protocol.classifier.accuracy import APPLIES_TO
 from protocol.classifier.confidence import cross_validated_scale, usual_scale
 from protocol.classifier.feature_sums import encode
-from protocol.classifier.held_out import HeldOut, decode
+from protocol.classifier.held_out import decode
 from protocol.errors import RemoteProtocolError
 from protocol.model.pooling import roots_of
 
@@ -46,11 +46,13 @@ __all__ = ["ATTEMPTS", "answer", "answers_of", "judged", "scale_of", "score_of",
 ATTEMPTS: Final = 4
 """Attempts to read all pictures while none changes. Features are cached, so only the first attempt is slow."""
 _LOOK_EVERY_S: Final = 1.0
+_SCALE_PICTURES: Final = 1000
+"""The most pictures to fit a scale on. They take a few seconds on a small board."""
 
 
 def scale_of(features: Features, model: FeatureModel, classes: int) -> float:
     """Fit the scale of the classifier's scores. It is only raised above the usual one on whole days or objects."""
-    some = features.sample(MAX_PICTURES)
+    some = features.sample(_SCALE_PICTURES)
     x_NJ = with_one(model.scale.real(some.records["values"][some.rows_N])).astype(np.float64)
     fitted = cross_validated_scale(x_NJ, some.labels_N, some.folds_N, roots_of(model.network))
     if fitted is None or (features.groups and features.groups.held_back in APPLIES_TO):
@@ -58,12 +60,8 @@ def scale_of(features: Features, model: FeatureModel, classes: int) -> float:
     return min(fitted, usual_scale(classes))
 
 
-def _results(
-    request: dict[str, Any], model: FeatureModel, found: "_Found", held_out: HeldOut | None, guessed: bytes
-) -> dict[str, npt.NDArray[Any]]:
+def _sums(request: dict[str, Any], model: FeatureModel, found: "_Found", guessed: bytes) -> Arrays:
     features = found.features
-    if held_out is not None:
-        return evaluate(request, model, features, held_out)
     turning = _turning(request, model)
     backbone = bytes.fromhex(request["backbone"])
     sums = total_sums(features)
@@ -86,36 +84,61 @@ def answer(request: dict[str, Any], threads: int, send: Send) -> None:
     path = Path(request["model"])
     result = Path(request["result"])
     state_dir = result.parent.parent
-    held_out = decode(Path(request["held_out"]).read_bytes()) if request.get("held_out") else None
     try:
         model = FeatureModel(path, opener=partial(chosen_session, state_dir))
         with on_threads(threads):  # each runs whole pictures, so none waits for the others after every layer
-            found = _features(request, model, result.parent, send)
-            guessed = _model_labelled(request, model, result.parent, send)
+            tensors, report = _run(request, model, result.parent, send)
     except ModelRefused as error:
         raise TrainerError(f"model {path.name}: {error}") from error
+    if request.get("pipe") and "payload" in tensors:
+        send({"event": "payload", "data": b64encode(tensors.pop("payload").tobytes()).decode()})
+    report = replace(report, wall_s=time.perf_counter() - began_s, cpu_s=time.process_time() - began_cpu_s)
+    write_arrays(result, tensors, {"report": asdict(report)}, lasting=False)
+
+
+def _run(request: dict[str, Any], model: FeatureModel, folder: Path, send: Send) -> tuple[Arrays, Report]:
+    """Return the results, and a report without its times."""
+    held_out = decode(Path(request["held_out"]).read_bytes()) if request.get("held_out") else None
+    report = Report(0, 0.0, 0.0, None, 0.0, 0.0, architecture=model.network.spec, precision=str(model.precision))
+    try:
+        found = _features(request, model, folder, send)
+    except NoLabels:
+        if held_out is None or not request.get("personal"):
+            raise
+        _write_own(request, OwnLearner(model, held_out, None), digest_of_labels([]), folder, send)
+        return {"answers": np.empty((0, 3), np.int64)}, report
     features = found.features
     for note in (*left_out(features.contradictions), *left_out(features.skipped), *features.notes):
         send({"event": "note", "message": note})
-    tensors = _results(request, model, found, held_out, guessed)
-    if request.get("pipe") and "payload" in tensors:
-        send({"event": "payload", "data": b64encode(tensors.pop("payload").tobytes()).decode()})
-    groups = judged(features, held_out, model.folds).groups if held_out else None
-    report = Report(
-        samples=len(features),
-        loss=0.0,
-        train_accuracy=0.0,
-        held_out_accuracy=float(tensors.pop("accuracy")) if "accuracy" in tensors else None,
-        wall_s=time.perf_counter() - began_s,
-        cpu_s=time.process_time() - began_cpu_s,
-        architecture=model.network.spec,
-        precision=str(model.precision),
-        classes=found.class_names,
-        source=found.state.hex(),
-        held_back=groups.held_back if groups else "",
-        groups=len(np.unique(groups.groups_N)) if groups and groups.held_back else 0,
-    )
-    write_arrays(result, tensors, {"report": asdict(report)}, lasting=False)
+    report = replace(report, samples=len(features), classes=found.class_names, source=found.state.hex())
+    if held_out is None:
+        return _sums(request, model, found, _model_labelled(request, model, folder, send)), report
+    own = OwnLearner(model, held_out, features, request["fleet_pictures"]) if request.get("personal") else None
+    tensors = evaluate(request, model, features, held_out, own)
+    if own is not None:
+        _write_own(request, own, found.labelled, folder, send)
+    report = replace(report, held_out_accuracy=float(tensors.pop("accuracy")))
+    if (groups := judged(features, held_out, model.folds).groups) and groups.held_back:
+        report = replace(report, held_back=groups.held_back, groups=len(np.unique(groups.groups_N)))
+    return tensors, report
+
+
+def _write_own(request: dict[str, Any], own: OwnLearner, labelled: str, folder: Path, send: Send) -> None:
+    """Write the device's own classifier. A failure with unlabelled pictures must not hold up the labels."""
+    progress = progress_sender(send)
+    lacks_energy = request.get("lacks_energy", False)
+    sample = Sample()
+    unlabelled_UI = None
+    try:
+        if own.wants_unlabelled:
+            sample = Sample.of(Path(request["data"]), request["fleet"])
+        unlabelled_UI = unlabelled_features(
+            sample, own.model, folder, lambda done: progress(Progress(done, 0, 0.0)), lacks_energy=lacks_energy
+        )
+    except (OSError, MemoryError) as error:
+        send({"event": "note", "message": f"unlabelled pictures are left out: {error}"})
+    keys = () if lacks_energy else sample.keys  # so that it learns again when it has the energy
+    replace(own.classifier(unlabelled_UI), labelled=labelled, unlabelled=keys).write(Path(request["personal"]))
 
 
 def _model_labelled(request: dict[str, Any], model: FeatureModel, folder: Path, send: Send) -> bytes:
@@ -139,12 +162,16 @@ def _model_labelled(request: dict[str, Any], model: FeatureModel, folder: Path, 
 
 
 class _Found(NamedTuple):
-    """The features of the device's pictures, their state (`LabelledPictures.state`) and the local class names."""
+    """The features of the device's pictures, their state (`LabelledPictures.state`) and the local class names.
+
+    `labelled` is their `digest_of_labels`.
+    """
 
     features: Features
     state: bytes
     class_names: tuple[str, ...]
     unturned: int
+    labelled: str
 
 
 def _turning(request: dict[str, Any], model: FeatureModel) -> Turning:
@@ -188,7 +215,8 @@ def _features(request: dict[str, Any], model: FeatureModel, folder: Path, send: 
                 turning = replace(turning, most_pictures=0)  # new labels do not wait for turns
             elif features.skipped == unreadable:
                 features = checked_for_copies(features, roots_of(model.network))
-                return _Found(features, state, tuple(source.class_names), unturned)
+                files = source.pictures.paths if isinstance(source.pictures, StoredFiles) else ()
+                return _Found(features, state, tuple(source.class_names), unturned, digest_of_labels(files))
             unreadable = features.skipped
     raise TrainerError(f"{request['data']}: pictures change faster than they can be read")
 

@@ -39,10 +39,12 @@ from edge.data import DataError
 from edge.data.class_folders import split_column
 from edge.first_boot.boot_file import NAME as BOOT_FILE
 from edge.first_boot.takeover import BOOT_FOLDERS, SETTINGS, find, take_over
+from edge.inference.models import require_classes
 from edge.inference.runtime import Runtime
+from edge.inference.session import UNTESTED
 from edge.joining.membership import device_key, load_membership
 from edge.meters.choose import Look, probe_meters
-from edge.storage.files import MEMBERSHIP_FILE, MODELS_FOLDER, WORK_FOLDER, act_as_owner, exclusive_lock
+from edge.storage.files import MEMBERSHIP_FILE, MODELS_FOLDER, WORK_FOLDER, act_as_owner, exclusive_lock, write_atomic
 from protocol._plugins import Kind, codec_stages
 from protocol.cli._entry_points import load_installed
 from protocol.cli.spelling import spell
@@ -174,7 +176,7 @@ def run(
     ] = None,
     personal: Annotated[
         bool | None,
-        typer.Option("--personal/--no-personal", help="Adapt the fleet's classifier to the device's pictures."),
+        typer.Option("--personal/--no-personal", help="Adapt the fleet's classifier to this site. On by default."),
     ] = None,
     once: Annotated[
         bool,
@@ -279,6 +281,23 @@ def rollback(config: ConfigFile = None, state: StateDir = None) -> None:
         runtime, _ = Runtime.restore(settings.state_dir / MODELS_FOLDER)
         slot = runtime.rollback()
     say(f"runs model version {slot.version} at {slot.precision} again")
+
+
+@app.command(rich_help_panel=FLEET)
+def save_model(
+    out: Annotated[Path, typer.Argument(help="The ONNX file to write.")],
+    config: ConfigFile = None,
+    state: StateDir = None,
+) -> None:
+    """Write the model that this device runs, with its own classifier, as one ONNX file. The agent may be running.
+
+    Example:
+        bitfleet agent save-model door.onnx
+    """
+    runtime, _ = Runtime.restore(settings_of(config, state).state_dir / MODELS_FOLDER, batch=UNTESTED)
+    require_classes(runtime.serving)
+    write_atomic(out, runtime.own_file(), mode=0o644)
+    say(f"wrote {out}: model version {runtime.serving.slot.version} at {runtime.serving.slot.precision}")
 
 
 @app.command(rich_help_panel=CHECKS)

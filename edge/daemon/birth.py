@@ -22,7 +22,7 @@ from edge.meters.base import Accuracy
 from edge.storage.opened_rounds import OpenedRounds
 from edge.training.process import TRAINABLE, can_train, has_engine
 from protocol._plugins import codec_stages
-from protocol.classifier import feature_sums, model_labelled, turns
+from protocol.classifier import _site, feature_sums, model_labelled, turns
 from protocol.codec.recipe import STAGES
 from protocol.costs.backends import CPU
 from protocol.costs.training_memory import ENGINE, TORCH_MEMORY_BYTES
@@ -88,7 +88,7 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
         **_helper(parts.device, parts.opened_rounds),
         **asdict(parts.updater.agent_info),
     )
-    birth = replace(birth, codecs=(*birth.codecs, KEEPS_BUDGET, weight_patch.CAPABILITY))
+    birth = replace(birth, codecs=(*birth.codecs, KEEPS_BUDGET, weight_patch.CAPABILITY, *_own_classifier(parts)))
     if record.backends:
         whole = replace(birth, backends=record.backends, backend=str(choice))
         birth = whole if _room_bytes(whole, packet_bytes) >= 0 else birth
@@ -112,6 +112,15 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
         held_back=record.held_back,
         groups=record.groups,
     )
+
+
+def _own_classifier(parts: AgentParts) -> tuple[str, ...]:
+    """Say whether the device has a classifier of its own, and whether the aggregator can compute it."""
+    if not parts.device.config.personal:
+        return ()
+    runtime = parts.models.runtime
+    own = runtime.serving.session.personal if runtime.current else None
+    return (_site.CAPABILITY, _site.HAS_GUESSES) if own and own.has_guesses else (_site.CAPABILITY,)
 
 
 def _room_bytes(birth: Birth, packet_bytes: int) -> int:

@@ -1,4 +1,4 @@
-"""Evaluates the installed model on the device's pictures, in the background (BF-133).
+"""Adapts the installed model to the device's pictures and evaluates it on them, in the background (BF-133, BF-280).
 
 Each picture is classified by a classifier solved without its label (`protocol.classifier.held_out`). Features are
 cached: a device that runs the precision of the feature sums already has them, and other devices compute them once. Any
@@ -6,21 +6,26 @@ other work takes priority and stops the trainer. Evaluation resumes later from t
 """
 
 import logging
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from edge.connection.downloads import DownloadError
 from edge.daemon.context import AgentContext, Models, Work
 from edge.daemon.local_update import compute
+from edge.data._site_pictures import Sample
 from edge.inference.runtime import model_path
 from edge.inference.session import PersonalClassifier
 from edge.storage.files import HELD_OUT_FILE, SCORED_FILE, has_digest
 from edge.storage.journal import Evaluation
 from edge.training.process import FeaturesRequest
 from edge.training.task import Progress, TrainingResult
+from protocol.classifier import _site, _site_file
 from protocol.classifier.gain import Gain, stages_in
 from protocol.cli.text import plural
 
@@ -30,6 +35,10 @@ RETRY_S: Final = 600.0
 """The delay before retrying a failed download, and between two checks of the downloaded file."""
 TIMEOUT_S: Final = 1800.0
 """The time limit per model version. The next version continues from the cached features."""
+_LOOK_EVERY_S: Final = 60.0
+"""How often a device with few labels looks for new unlabelled pictures."""
+_LOOKING_SHARE: Final = 0.002
+"""The largest share of its time that this may take."""
 
 
 class ModelDamaged(Exception):
@@ -58,23 +67,59 @@ class Evaluator:
         self._tried = ""
         self._due_s = monotonic()
         self._interrupted = False
+        self._look_due_s = monotonic()
+        self._looked_for = ""
+        self._has_new_pictures = False
         self.running = False
         self.progress = 0.0
 
     @property
-    def _wanted(self) -> Evaluation | None:
-        """The pending evaluation, once the device has pictures and knows the fleet's classes."""
+    def _installed(self) -> Evaluation | None:
+        judgement = self._context.journal.record.judgement
+        return judgement if judgement and judgement.model == self._models.runtime.digest.hex() else None
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the model awaits its evaluation. That needs labelled pictures, and the fleet's classes."""
         record = self._context.journal.record
-        judgement = record.judgement
+        judgement = self._installed
         if judgement is None or not (record.samples and record.classes):
-            return None
-        is_done = judgement.answers is not None and judgement.personal == self._device.config.personal
-        return judgement if not is_done and judgement.model == self._models.runtime.digest.hex() else None
+            return False
+        return judgement.answers is None or judgement.personal != self._device.config.personal
+
+    @property
+    def _wanted(self) -> Evaluation | None:
+        return self._installed if self.is_pending or self._has_new_pictures else None
+
+    def look_for_unlabelled(self, *, lacks_energy: bool) -> None:
+        """Start to check whether the unlabelled pictures are still those that the device's classifier knows."""
+        record = self._context.journal.record
+        config = self._device.config
+        judgement = self._installed
+        if judgement is None or self._context.worker.busy or self._context.fetcher.busy:
+            return
+        personal = self._models.runtime.serving.session.personal
+        if not config.personal or config.data is None:
+            if personal is not None:
+                self._models.runtime.personalize(None)
+        elif lacks_energy or record.samples > _site.MOST_LABELS or (record.samples and not record.classes):
+            self._has_new_pictures = False
+        elif self._wanted is None and (self._monotonic() >= self._look_due_s or self._looked_for != judgement.model):
+            self._looked_for = judgement.model
+            self._look_due_s = self._monotonic() + _LOOK_EVERY_S
+            look = partial(_look, config.data, record.classes, personal.unlabelled if personal else ())
+            self._context.fetcher.run(look, self._on_looked)
+
+    def _on_looked(self, future: Future[tuple[bool, float]]) -> None:
+        with suppress(OSError):  # the scan of the labelled pictures reports it
+            self._has_new_pictures, took_s = future.result()
+            self._look_due_s += took_s / _LOOKING_SHARE
 
     def download(self) -> None:
         """Start downloading the held-out classifiers if they are missing or damaged. A camera needs them too."""
         record = self._context.journal.record
-        wanted = record.judgement if record.samples and not self.running else None
+        is_needed = record.samples or self._has_new_pictures
+        wanted = record.judgement if is_needed and not self.running else None
         if wanted is None or self._context.fetcher.busy:
             return
         if wanted.held_out == self._tried and self._monotonic() < self._due_s:
@@ -102,10 +147,6 @@ class Evaluator:
             self._fetched = wanted.held_out
 
     @property
-    def is_pending(self) -> bool:
-        return self._wanted is not None
-
-    @property
     def ready(self) -> bool:
         wanted = self._wanted
         return wanted is not None and self._fetched == wanted.held_out
@@ -128,8 +169,8 @@ class Evaluator:
     def _evaluate(self, wanted: Evaluation, *, lacks_energy: bool) -> TrainingResult:
         """Compute the installed model's confusion counts. Runs on the worker thread.
 
-        With `personal`, the classifier is adapted to the device's pictures if that improves it. Raises TrainerError,
-        or ModelRefused if the model does not run with the adapted classifier.
+        With `personal`, these are of the device's own classifier, which is used from now on. Raises TrainerError,
+        or ModelRefused if the model does not run with it.
         """
         slot = self._models.runtime.require_current()
         config = self._device.config
@@ -150,12 +191,13 @@ class Evaluator:
             lacks_energy=lacks_energy,
         )
         result = compute(self._work, request, TIMEOUT_S, self._on_progress).result
-        self._models.runtime.personalize(PersonalClassifier.read(personal))
-        if "right" in result.tensors:
-            right, right_before, pictures = result.tensors["right"].tolist()
-            how = f"correct for {right} of {plural(pictures, 'picture')}, the fleet's for {right_before}"
-            uses = "uses" if right > right_before else "does not use"
-            log.info("device %s: %s a classifier adapted to its own pictures: %s", self._device.name, uses, how)
+        own = PersonalClassifier.read(personal)
+        if own is not None:
+            owner = _site_file.owner_facts(self._device.name, result.tensors["answers"].tolist())
+            own = replace(own, facts={**own.facts, **owner})
+        self._models.runtime.personalize(own)
+        if own is not None and own.has_guesses:
+            log.info("device %s: has adapted the model to its unlabelled pictures", self._device.name)
         return result
 
     def _on_progress(self, progress: Progress) -> None:
@@ -163,6 +205,7 @@ class Evaluator:
 
     def _on_evaluated(self, wanted: Evaluation, future: Future[TrainingResult]) -> None:
         self.running = False
+        self._has_new_pictures = False
         try:
             answers = [(label, answer, count) for label, answer, count in future.result().tensors["answers"].tolist()]
         except ModelDamaged:
@@ -173,9 +216,13 @@ class Evaluator:
                 return
             log.warning("device %s: cannot evaluate the model: %s", self._device.name, error)
             answers = []
+            self._look_due_s = self._monotonic() + RETRY_S
             self._context.journal.note(stages=())
         else:
             report = future.result().report
+            if not report.samples:  # the evaluation waits for labels
+                self._context.announce()
+                return
             stages = stages_in(future.result().tensors)
             self._context.journal.note(held_back=report.held_back, groups=report.groups, stages=stages)
             self._context.journal.note(
@@ -191,3 +238,10 @@ class Evaluator:
         personal = self._device.config.personal
         self._context.journal.change(judgement=replace(wanted, answers=tuple(answers), personal=personal))
         self._context.announce()
+
+
+def _look(data: Path, classes: Sequence[str], known: Collection[int]) -> tuple[bool, float]:
+    """Return whether the unlabelled pictures differ from the `known` ones, and how long it took to list them."""
+    began_s = time.monotonic()
+    differs = Sample.of(data, classes).differs_from(known)
+    return differs, time.monotonic() - began_s

@@ -407,6 +407,7 @@ class Agent:
         if self._resumed and not self._agent_update.armed and self._context.lifecycle not in GATED:
             self._model_update.download(self._budgeting.energy)
             self._evaluator.download()
+            self._evaluator.look_for_unlabelled(lacks_energy=self._budgeting.energy.is_lacking)
         self._scheduler.advance_training(is_resumed=self._resumed)
         self._scheduler.book()
         self._folder_watch.look()

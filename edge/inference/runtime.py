@@ -209,11 +209,21 @@ class Runtime:
         else:
             return
         try:
-            serving = self._load(slot)
+            serving = self._reload(slot)
         except ModelRefused:
             path.unlink(missing_ok=True)
             raise
         self._switch(serving, self._previous)  # also notifies processes that watch the folder
+
+    def own_file(self) -> bytes:
+        """Return the current model with the device's own classifier, as one ONNX file.
+
+        Raises NoModel, OSError, or Unsupported if the file's classifier is not stored in 8 bits.
+        """
+        serving = self.serving
+        model = self._path(serving.slot).read_bytes()
+        personal = serving.session.personal
+        return personal.in_file(model) if personal else model
 
     def rollback(self) -> ModelSlot:
         """Roll back to the previous model, and reject the current one from now on. Raises NoModel or ModelRefused."""
@@ -247,13 +257,7 @@ class Runtime:
             return note
         slot = slots[0]
         try:
-            same = self._serving is not None and self._serving.slot.digest == slot.digest
-            same = (
-                same
-                and self.serving.session.personal is None
-                and not self._path(slot).with_suffix(PERSONAL_SUFFIX).exists()
-            )
-            self._serving = Serving(slot, self.serving.session) if same else self._load(slot)
+            self._serving = self._reload(slot)
         except ModelRefused as error:
             return f"{error}; {'no model' if self.current is None else f'version {self.current.version}'} stays in use"
         self._previous = next(iter(slots[1:]), None)
@@ -283,6 +287,16 @@ class Runtime:
         for path in self._folder.iterdir():
             if path.suffix in {".onnx", PERSONAL_SUFFIX} and path.stem not in keep:
                 path.unlink()
+
+    def _reload(self, slot: ModelSlot) -> Serving:
+        """Like `_load`, but keep the session if it is of the same file. Loading takes seconds on a small board."""
+        if self._serving is None or self._serving.slot.digest != slot.digest:
+            return self._load(slot)
+        session = self._serving.session
+        personal = PersonalClassifier.read(self._path(slot).with_suffix(PERSONAL_SUFFIX))
+        if session.has_features:
+            return Serving(slot, session.personalized(personal))
+        return self._load(slot) if personal else Serving(slot, session)
 
     def _load(self, slot: ModelSlot) -> Serving:
         path = self._path(slot)

@@ -5,9 +5,9 @@ The library uses 16 MB, so it is only imported for the first model, which may ta
 
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
 from typing import Any, Final, Self
@@ -19,7 +19,7 @@ import numpy.typing as npt
 from edge.machine.memory import release_memory
 from edge.storage.arrays import DamagedArrays, read_arrays, write_arrays
 from protocol import networks, operators
-from protocol.classifier.confidence import Centres
+from protocol.classifier import _site_file, _unknown
 from protocol.errors import ExpectedError, ProtocolError
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Float32, Precision
@@ -50,29 +50,47 @@ _NO_MEMORY: Final = ("bad_alloc", "Failed to allocate memory")
 
 @dataclass(frozen=True)
 class PersonalClassifier:
-    """A classifier adapted to the device's pictures (`edge.classifier.personal`), stored next to the model file.
+    """The device's own classifier (`protocol.classifier._site`), stored next to the model file.
 
     Attributes:
         reads: the name of the feature tensor in the model file.
         labels_K: the logits to replace.
         layer_KJ: the weights float32[K, I], followed by a bias column.
+        facts: the metadata that it adds to the file's, or replaces.
+        labelled, unlabelled: identify the pictures that it was learned from (`edge.data._site_pictures`).
     """
 
     reads: str
     labels_K: npt.NDArray[np.int64]
     layer_KJ: Float32
+    facts: Mapping[str, str] = field(default_factory=dict)
+    labelled: str = ""
+    unlabelled: tuple[int, ...] = ()
 
     @classmethod
     def read(cls, path: Path) -> Self | None:
         """Return None if the file is missing or damaged, in which case the model's own classifier is used."""
         try:
             arrays, values = read_arrays(path)
-            return cls(values["reads"], arrays["labels"], arrays["layer"])
+            origin = values.get("facts", {}), values.get("labelled", ""), tuple(values.get("unlabelled", ()))
+            return cls(values["reads"], arrays["labels"], arrays["layer"], *origin)
         except (OSError, DamagedArrays, KeyError):
             return None
 
     def write(self, path: Path) -> None:
-        write_arrays(path, {"labels": self.labels_K, "layer": self.layer_KJ}, {"reads": self.reads}, lasting=True)
+        values = {"reads": self.reads, "facts": self.facts, "labelled": self.labelled, "unlabelled": self.unlabelled}
+        write_arrays(path, {"labels": self.labels_K, "layer": self.layer_KJ}, values, lasting=True)
+
+    @property
+    def has_guesses(self) -> bool:
+        """Whether it has learned from unlabelled pictures."""
+        return self.facts.get(_site_file.LEARNED_FROM) == _site_file.Source.GUESSES
+
+    def in_file(self, model: bytes) -> bytes:
+        """Return the common file with this classifier. Raises Unsupported if that has no 8-bit classifier."""
+        if not (len(self.labels_K) or _unknown.entries(self.facts)):
+            return model
+        return _site_file.with_classifier(model, self.labels_K, self.layer_KJ, self.facts)
 
     def replace_in(self, logits_NC: Float32, stored: npt.NDArray[Any]) -> None:
         """Overwrite the model's logits with this classifier's."""
@@ -123,7 +141,16 @@ class Session:
     class_names: tuple[str, ...] | None = None
     """The class names in the file, in logit order. A logit with an empty or missing name has no class."""
     personal: PersonalClassifier | None = None
-    centres: Centres | None = None
+    centres: _unknown.Rule | None = None
+
+    @property
+    def has_features(self) -> bool:
+        return len(self.native.get_outputs()) > 1
+
+    def personalized(self, personal: PersonalClassifier | None) -> Self:
+        """Change the classifier without loading the file again. Requires `has_features`."""
+        facts = {**metadata(self.native), **(personal.facts if personal else {})}
+        return replace(self, personal=personal, centres=_unknown.parse(facts))
 
     def infer(self, pictures_NCHW: Pictures) -> Float32:
         """Logits float32[N, classes] of uint8 pictures in the network's (C, H, W).
@@ -159,7 +186,7 @@ def with_features(model: bytes, personal: PersonalClassifier | None = None) -> b
     """Make the features an output of a model file, if a personal classifier or the test for `unknown` reads them."""
     with suppress(ValueError, LookupError, ModelRefused):  # ONNX Runtime gives the better message
         facts = {name.removeprefix(_PREFIX): value for name, value in onnx_file.metadata(model).items()}
-        if "target" not in facts and (personal is not None or Centres.parse(facts) is not None):
+        if "target" not in facts and (personal is not None or _unknown.parse(facts) is not None):
             network, precision = identify(facts)
             name = personal.reads if personal else network.at(precision).layers[-1].inputs[0]
             return onnx_file.with_activations(model, name, precision)
@@ -176,8 +203,9 @@ def verified_session(
     """
     _check_signature(session, network)
     facts = metadata(session)
-    centres = Centres.parse(facts) if len(session.get_outputs()) > 1 else None
-    found = Session(network, session, class_names_in(facts, network), personal, centres)
+    found = Session(network, session, class_names_in(facts, network))
+    if found.has_features:
+        found = found.personalized(personal)
     fixed = fixed_batch(session)
     if fixed and batch not in {UNTESTED, fixed}:
         raise ModelRefused(f"it takes only batches of {fixed}, not of {batch}")

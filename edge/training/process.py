@@ -133,8 +133,8 @@ class FeaturesRequest:
     """A request for feature sums. Shared fields are as in `TrainingRequest`.
 
     `backbone` identifies the layers that compute the features. If `held_out` names a file of classifiers, the model is
-    evaluated instead: with `backbone` as a score, and otherwise as a confusion matrix. An adapted classifier is then
-    written to `personal` if it does better. `fleet_pictures` is how many pictures those classifiers were solved from,
+    evaluated instead: with `backbone` as a score, and otherwise as a confusion matrix. The device's own classifier is
+    then written to `personal`. `fleet_pictures` is how many pictures those classifiers were solved from,
     or 0 if that is unknown. Features are cached in the result's folder. `lacks_energy` is as in `Birth`, and
     `folds` as in `Offer`.
     """

@@ -34,6 +34,9 @@ from protocol.classifier.ridge import LEAST_CLASSES, SHARPNESS, Float64
 from protocol.classifier.rows import Rows, regress
 from protocol.model.pooling import roots_of
 
+CAPABILITY: Final = "own-classifier"
+HAS_GUESSES: Final = "own-guesses"
+"""A device lists these among its codecs if it adapts the classifier, and while that has used unlabelled pictures."""
 FEW_PICTURES: Final = 20
 """With this many pictures λ is doubled, since their variance says little about that of the site."""
 LACKING_BONUS: Final = 0.05

@@ -12,6 +12,7 @@ import numpy as np
 
 from protocol.classifier.confidence import factor_of
 from protocol.classifier.feature_sums import Int64
+from protocol.classifier.held_out import HeldOut
 from protocol.classifier.ridge import Float64
 from protocol.errors import Unsupported
 from protocol.model.precision import MAX_WEIGHT_CODE, Float32
@@ -30,10 +31,16 @@ _MOST_BIAS: Final = 1 << 23
 
 
 class Source(StrEnum):
-    """What a device's classifier has learned from. `Birth.personal` has the values."""
+    """What a device's classifier has learned from."""
 
     LABELS = "labels"
     GUESSES = "guesses"
+
+
+def changed_outputs(fleet: HeldOut, layer_KJ: Float64, facts: Mapping[str, str]) -> tuple[Int64, Float32]:
+    """Return the outputs that a classifier of `_site` replaces, and their weights: none if it is the fleet's own."""
+    is_changed_K = np.full(len(layer_KJ), not np.array_equal(layer_KJ, fleet.whole()))
+    return fleet.labels_K[is_changed_K], for_stored_features(layer_KJ[is_changed_K], facts)
 
 
 def for_stored_features(layer_KJ: Float64, facts: Mapping[str, str]) -> Float32:
@@ -52,11 +59,11 @@ def _quantized(layer_KJ: Float64) -> tuple[Float64, Float64]:
     return np.rint(layer_KJ / scale_K[:, None]), scale_K
 
 
-def facts(device: str, source: Source, answers: Iterable[tuple[int, int, int]]) -> dict[str, str]:
+def owner_facts(device: str, answers: Iterable[tuple[int, int, int]]) -> dict[str, str]:
     """Return the metadata that says whose file this is. `answers` are the device's confusion counts, if it has any."""
     counts = [(count * (label == answer), count) for label, answer, count in answers]
     accuracy = {ACCURACY: "{}/{}".format(*map(sum, zip(*counts, strict=True)))} if counts else {}
-    return {DEVICE: device, LEARNED_FROM: source.value, **accuracy}
+    return {DEVICE: device, **accuracy}
 
 
 def metadata(model: bytes) -> dict[str, str]:

@@ -16,7 +16,7 @@ from edge.config import read_config
 from edge.inference.answers import Answer, Skipped
 from edge.inference.backend import InUse
 from edge.inference.models import require_classes
-from edge.inference.runtime import Runtime, Serving, model_path
+from edge.inference.runtime import Runtime, Serving
 from edge.inference.sources import Item
 from edge.machine.account import Account
 from edge.machine.board import work_mj
@@ -82,8 +82,9 @@ class DeviceModel(Model):
 
     @property
     def _onnx(self) -> bytes:  # type: ignore[override]
+        self._follow()
         with as_error():
-            return model_path(self._folder, self._serving.slot.digest).read_bytes()
+            return self._runtime.own_file()
 
     def _follow(self) -> None:
         """Load the next version, if there is one. Other threads go on with the old one meanwhile."""

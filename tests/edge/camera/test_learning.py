@@ -78,7 +78,6 @@ def test_a_few_labels_keep_the_classes_of_other_homes() -> None:
 
 def test_the_devices_labels_win_over_a_fleet_that_is_wrong_here() -> None:
     classifier = fit(labelled(1, a=2, b=3), "ba", fleet_of(labelled(2, a=30, b=30)))
-    assert not classifier.uses_fleet
     assert answers(classifier, labelled(3, a=3, b=3)) == [*"aaabbb"]
 
 

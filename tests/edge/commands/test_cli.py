@@ -38,7 +38,20 @@ def aggregator(tmp_path: Path) -> Iterator[ScriptedAggregator]:
 
 @pytest.mark.parametrize(
     "command",
-    ["run", "join", "leave", "infer", "rollback", "measure", "codecs", "doctor", "meters", "key", "first-boot"],
+    [
+        "run",
+        "join",
+        "leave",
+        "infer",
+        "rollback",
+        "save-model",
+        "measure",
+        "codecs",
+        "doctor",
+        "meters",
+        "key",
+        "first-boot",
+    ],
 )
 def test_help_teaches_with_an_example(
     command: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

@@ -33,7 +33,7 @@ from edge.storage.journal import Journal
 from edge.training.process import FeaturesRequest
 from edge.training.task import read_result
 from export.check import export_model
-from protocol.classifier import held_out, ridge
+from protocol.classifier import _site, held_out, ridge
 from protocol.classifier.feature_sums import CAPABILITY, FeatureSums, SumsHeader, decode
 from protocol.classifier.gain import stages_in
 from protocol.classifier.held_out import HeldOut
@@ -281,7 +281,7 @@ def expected_answers(folder: Path, judges: HeldOut, precision: str) -> set[Answe
 
 @pytest.mark.processes
 def test_a_device_reports_how_good_each_model_is(folder: Path, aggregator: ScriptedAggregator) -> None:
-    with agent(folder, *options(folder, aggregator)):
+    with agent(folder, *options(folder, aggregator), "--no-personal"):
         aggregator.wait_for(Birth)
         ask(aggregator, model_of(0), "sums")
         _, _, sums = take_sums(aggregator)
@@ -381,7 +381,7 @@ def test_no_round_waits_for_a_models_evaluation(folder: Path, aggregator: Script
 
 
 @pytest.mark.processes
-def test_a_device_may_adapt_the_classifier_to_its_pictures(folder: Path, aggregator: ScriptedAggregator) -> None:
+def test_a_device_adapts_the_classifier_to_its_pictures(folder: Path, aggregator: ScriptedAggregator) -> None:
     """Here the fleet's classifier always predicts the first class, and the device's pictures differ in brightness."""
     labels_N = np.arange(60) % 3
     noise = np.random.default_rng(0).integers(0, 40, (60, 32, 32))
@@ -391,16 +391,17 @@ def test_a_device_may_adapt_the_classifier_to_its_pictures(folder: Path, aggrega
     judges.layers_FKJ[..., -1] = 0.01
 
     run = (*options(folder, aggregator), "--data", folder / "pictures.npz")
-    with agent(folder, *run, "--personal"):
+    with agent(folder, *run):
         aggregator.wait_for(Birth)
         aggregator.say(TOPICS.device(DEVICE, "offer"), Classes(FLEET))
         offered = offer_model(aggregator, judges, 1)
         birth = aggregator.wait_for(Birth, lambda birth: birth.rated)
         assert birth.model_digest == offered.digest, "to the aggregator it is the same model"
-        assert {each.answer for each in birth.answers} == {0}, "and this is how good that is"
+        assert sum(each.pictures for each in birth.answers if each.answer == each.label) > 0.6 * len(labels_N)
+        assert held_out.decode_score(birth.score).right == len(labels_N) // 3, "that of the fleet's classifier"
     logits_NC = Runtime.restore(folder / "models")[0].infer(pictures_NHW[:, None])
     assert (logits_NC[:, :3].argmax(axis=1) == labels_N).mean() > 0.6, "the fleet's is right for a third"
-    with agent(folder, *run):
+    with agent(folder, *run, "--no-personal"):
         eventually(lambda: not list((folder / "models").glob("*.personal")), "the fleet's classifier again")
 
 
@@ -484,3 +485,23 @@ def test_a_device_keeps_its_first_fold_order_and_reports_its_gain(
     assert [each.stage for each in birth.stages] == ["alone", "fleet"]
     assert birth.stages[1].right == sum(each.pictures for each in birth.answers if each.label == each.answer)
     assert Journal.open(folder / "journal")[0].record.stages == birth.stages
+
+
+@pytest.mark.processes
+def test_a_device_without_labels_adapts_to_its_pictures(folder: Path, aggregator: ScriptedAggregator) -> None:
+    """BF-280."""
+    shutil.rmtree(folder / "pictures")
+    (folder / "pictures" / "unlabelled").mkdir(parents=True)
+    noise_NHW = np.random.default_rng(0).integers(0, 40, (30, 32, 32))
+    pictures_NHW = (noise_NHW + 100 * (np.arange(30) % 3)[:, None, None]).astype(np.uint8)
+    for number, picture_HW in enumerate(pictures_NHW):
+        Image.fromarray(picture_HW).save(folder / "pictures" / "unlabelled" / f"{number}.png")
+    extractor = Extractor(model_of(1), NETWORK, W8A8)
+    sums = FeatureSums.of(extractor.stored(pictures_NHW[:, None]), np.arange(30) % 3, np.arange(30) % 8)
+    judges = ridge.solve(sums, float(extractor._scale.step)).held_out
+    with agent(folder, *options(folder, aggregator)):
+        assert _site.HAS_GUESSES not in aggregator.wait_for(Birth).codecs
+        offer_model(aggregator, judges, 1)
+        birth = aggregator.wait_for(Birth, lambda birth: _site.HAS_GUESSES in birth.codecs)
+        assert (birth.answers, birth.score, birth.stages) == ((), b"", ()), "guesses never count towards accuracy"
+    assert Runtime.restore(folder / "models")[0].serving.session.personal.has_guesses

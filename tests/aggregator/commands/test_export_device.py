@@ -1,0 +1,194 @@
+"""`bitfleet export --device` writes the model that a device runs (BF-280, BF-281). The devices' tasks are real."""
+
+import json
+import shutil
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import numpy as np
+import onnx
+import onnxruntime
+import pytest
+from PIL import Image
+from support.fleets.fleet import Fleet, Opener, ScriptedDevice
+from support.fleets.solved_fleet import SOLVED, has, ready, round_of
+from typer.testing import CliRunner
+
+from aggregator import cli
+from aggregator.storage.tables import DeviceSums, Export, Model
+from edge.camera.learning import Learner
+from edge.camera.library import Library
+from edge.classifier.feature_tasks import answer
+from edge.commands.app import app as agent_app
+from edge.data.load import open_source
+from edge.inference.runtime import ModelSlot, Runtime, model_path
+from edge.inference.session import PersonalClassifier
+from edge.training.process import FeaturesRequest
+from edge.training.task import read_result
+from export.card import card
+from protocol.classifier import _site, _site_file
+from protocol.operators import onnx_file
+from protocol.wire.messages import Offer
+
+pytestmark = pytest.mark.scenario
+CLASSES = ("ant", "bee", "cat")
+
+
+def pictures(site: int, label: int, count: int, seed: int = 0) -> np.ndarray:
+    """Each site shows each class in its own way."""
+    pattern_HW = np.random.default_rng(label).uniform(40, 215, (8, 8))
+    pattern_HW += np.random.default_rng([site, label]).normal(0, 30, (8, 8))
+    return np.random.default_rng([site, label, seed]).normal(pattern_HW, 45, (count, 8, 8)).clip(0, 255).astype("u1")
+
+
+def save(folder: Path, pictures_NHW: np.ndarray, prefix: str = "") -> None:
+    folder.mkdir(parents=True, exist_ok=True)
+    for number, picture_HW in enumerate(pictures_NHW):
+        Image.fromarray(picture_HW).save(folder / f"{prefix}{number}.png")
+
+
+NEW_NCHW = np.concatenate([pictures(0, label, 100, seed=1) for label in range(3)])[:, None]
+
+
+@dataclass
+class Site:
+    """A scripted device whose sums and classifier come from the agent's code."""
+
+    fleet: Fleet
+    device: ScriptedDevice
+    state: Path
+
+    @classmethod
+    def join(cls, fleet: Fleet, number: int, folder: Path, per_class: int) -> "Site":
+        (device,) = fleet.join(f"site-{number}")
+        site = cls(fleet, device, folder / f"site-{number}")
+        (site.state / "work").mkdir(parents=True)
+        for label, name in enumerate(CLASSES):
+            save(site.data / name, pictures(number, label, per_class))
+        has(device, **dict.fromkeys(CLASSES, range(per_class)))
+        device.add_up = site.add_up
+        site.announce(_site.CAPABILITY, source=open_source(site.data).state(None))
+        return site
+
+    @property
+    def data(self) -> Path:
+        return self.state / "pictures"
+
+    def announce(self, *codecs: str, **birth: object) -> None:
+        others = (each for each in self.device.birth["codecs"] if each not in {_site.CAPABILITY, _site.HAS_GUESSES})
+        self.device.birth |= {"codecs": (*others, *codecs), **birth}
+        self.device.connect()
+        self.fleet.run()
+
+    def download(self, digest: str) -> Path:
+        (self.state / digest).write_bytes(self.fleet.shared.blobs.get(digest))
+        return self.state / digest
+
+    def run(self, model: Path, **more: object) -> dict[str, np.ndarray]:
+        request = FeaturesRequest(model, self.data, self.state / "work" / "result", None, CLASSES, **more)
+        answer(json.loads(request.to_json()), 1, lambda _: None)
+        return read_result(request.result).tensors
+
+    def add_up(self, offer: Offer) -> bytes:
+        return self.run(self.download(offer.features.hex()), backbone=offer.backbone)["payload"].tobytes()
+
+    def adapt(self, *, lacks_energy: bool = False) -> Runtime:
+        """Install the newest model and learn the device's classifier, as the agent does."""
+        version = self.fleet.rows(Model)[-1]
+        (digest,) = (row.digest for row in self.fleet.rows(Export) if row.version == version.version)
+        model = self.fleet.shared.blobs.get(digest)
+        runtime = Runtime(self.state / "models")
+        runtime.install(model, ModelSlot(digest, version.version, _site_file.metadata(model)["architecture"], "W8A8"))
+        self.run(
+            model_path(self.state / "models", digest),
+            held_out=self.download(version.held_out),
+            personal=self.state / "personal",
+            fleet_pictures=version.pictures,
+            lacks_energy=lacks_energy,
+        )
+        runtime.personalize(PersonalClassifier.read(self.state / "personal"))
+        return runtime
+
+    def export(self, *options: str) -> tuple[Path, str]:
+        """Return the device's file according to the index, and the warnings."""
+        out = self.state / "out"
+        shutil.rmtree(out, ignore_errors=True)
+        words = ["export", "--state", str(self.fleet.folder), "--out", str(out), *options]
+        result = CliRunner().invoke(cli.app, words, catch_exceptions=False)
+        listed = {row["device"]: row["file"] for row in json.loads((out / "devices.json").read_text())["devices"]}
+        return out / listed["site-0"], " ".join(result.stderr.split())
+
+
+@pytest.fixture
+def site(open_fleet: Opener, tmp_path: Path, request: pytest.FixtureRequest) -> Site:
+    fleet = ready(open_fleet(replace(SOLVED, turns="none")))
+    first = Site.join(fleet, 0, tmp_path, getattr(request, "param", 15))
+    Site.join(fleet, 1, tmp_path, 40)
+    round_of(fleet)
+    round_of(fleet)  # the first one had opened before the second device joined
+    return first
+
+
+def plain_logits(file: Path) -> np.ndarray:
+    return onnxruntime.InferenceSession(file).run(None, {"pictures": NEW_NCHW})[0][:, :3]
+
+
+@pytest.mark.parametrize("site", [15, 8], indirect=True, ids=["from sums", "from rows"])
+def test_a_device_and_its_exported_file_give_the_same_classes(site: Site) -> None:
+    running_NC = site.adapt().infer(NEW_NCHW)[:, :3]
+    file, warnings = site.export("--device", "site-0")
+    assert ([each.name for each in file.parent.glob("*.onnx")], warnings) == (["W8A8-site-0.onnx"], "")
+    onnx.checker.check_model(file)
+    np.testing.assert_allclose(plain_logits(file), running_NC, atol=1e-3)
+    assert "that of device site-0" in card(file.read_bytes())
+    common, _ = site.export()
+    assert common.name == "W8A8.onnx"
+    assert (plain_logits(common).argmax(axis=1) != running_NC.argmax(axis=1)).any()
+
+
+def test_a_device_with_guesses_writes_its_file_itself(site: Site) -> None:
+    for name in CLASSES:
+        shutil.rmtree(site.data / name)
+    save(site.data / "unlabelled", np.concatenate([pictures(0, label, 20, seed=2) for label in range(3)]))
+    assert not site.adapt(lacks_energy=True).serving.session.personal.has_guesses
+    runtime = site.adapt()
+    assert runtime.serving.session.personal.has_guesses
+    site.announce(_site.CAPABILITY, _site.HAS_GUESSES)
+    file, warnings = site.export("--device", "site-0")
+    assert file.name == "W8A8.onnx"
+    assert "unlabelled pictures" in warnings
+    assert "bitfleet agent save-model" in warnings
+    saved = site.state / "saved.onnx"
+    CliRunner().invoke(agent_app, ["save-model", str(saved), "--state", str(site.state)], catch_exceptions=False)
+    np.testing.assert_allclose(plain_logits(saved), runtime.infer(NEW_NCHW)[:, :3], atol=1e-3)
+    assert onnx_file.metadata(saved.read_bytes())["bitfleet.device_learned_from"] == "guesses"
+
+    shutil.rmtree(site.data / "unlabelled")
+    assert site.adapt().own_file() == file.read_bytes(), "deleted pictures leave nothing behind"
+
+
+def test_the_common_file_is_written_where_the_device_runs_it_or_with_a_reason(site: Site) -> None:
+    site.announce()
+    file, warnings = site.export("--device", "site-0")
+    assert (file.name, warnings) == ("W8A8.onnx", ""), "an older agent, or --no-personal"
+    site.announce(_site.CAPABILITY, source=bytes(range(32)))
+    assert "its pictures have changed" in site.export("--device", "site-0")[1]
+    with site.fleet.context.store.transaction() as session:
+        session.get_one(DeviceSums, ("site-0", "", site.fleet.rows(Model)[-1].backbone)).labels = {}
+    assert "as with secure aggregation" in site.export("--device", "site-0")[1]
+
+
+def test_the_camera_answers_with_the_agents_classifier_until_a_label_changes(site: Site) -> None:
+    running_N = site.adapt().infer(NEW_NCHW).argmax(axis=1)
+    learner = Learner(Library(site.data, 10**9), site.state)
+
+    def camera_answers(now_s: float) -> list[int]:
+        while learner.step(now_s):
+            pass
+        classifier = replace(learner.of().classifier, familiar=None)
+        return [int(classifier.classify(learner.model.run(each)).argmax()) for each in NEW_NCHW]
+
+    assert camera_answers(0.0) == running_N.tolist()
+    for file in (site.data / "ant").iterdir():
+        file.rename(site.data / "bee" / f"was-ant-{file.name}")
+    assert camera_answers(1e6) != running_N.tolist()
