@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from edge.camera import _agents_classifier
 from edge.camera.classifier import Classifier, Labelled, fit
 from edge.camera.features import Features
 from edge.camera.library import Library, Picture
@@ -130,6 +131,7 @@ class Learner:
         self._learned: dict[str, _Lesson] = {}
         self._backlog: list[Picture] = []
         self._last_fitted: dict[str, _Lesson] = {}
+        self._agents_stamp: tuple[int, int] | None = None
         self._scan_cpu_s = 0.0
         self._checked_s = self._scanned_s = self._load_at_s = float("-inf")
 
@@ -219,6 +221,12 @@ class Learner:
                 self.features = Features(self._state_dir, self.model)
                 self._learned = {}
             self._plan(self.model)
+            if (stamp := _agents_classifier.stamp(self.model)) != self._agents_stamp:
+                self._agents_stamp = stamp
+                if stamp is None:
+                    self._learned = {}
+                for question in self._learned:
+                    self._use_agents_classifier(self.model, question)
 
     def _plan(self, model: Model) -> None:
         """Find out what each question has to learn. Its names apply immediately."""
@@ -296,10 +304,23 @@ class Learner:
         rule = _unknown.parse(model.facts | _unknown.for_site(model.facts, _codes(model, x_NI)))
         known = replace(self.of(question), classifier=classifier, review=review, rule=rule)
         self._knowledge = self._knowledge | {question: known}
-        if _needs_logits(known) and not model.has_logits:
+        self._use_agents_classifier(model, question)
+        if _needs_logits(self.of(question)) and not model.has_logits:
             self.model = None
             self._load(self._paths)
         release_memory()
+
+    def _use_agents_classifier(self, model: Model, question: str) -> None:
+        """The agent also learns from flipped copies, from unlabelled pictures, and from more than `MAX_LEARNED`."""
+        known = self.of(question)
+        own = _agents_classifier.read_current(model, self.library)
+        if own is None or known.classifier is None:
+            return
+        outputs = known.names.outputs
+        fleet = fleet_classifiers(self._lessons[question].held_out, outputs, model.facts)
+        classifier = _agents_classifier.with_weights(known.classifier, own, model, outputs, fleet)
+        rule = _unknown.parse({**model.facts, **own.facts})
+        self._knowledge = self._knowledge | {question: replace(known, classifier=classifier, rule=rule)}
 
     def _groups(self, some: Sequence[Picture]) -> Groups:
         """Group all labelled pictures as the agent does, so that the fleet's folds fit. Return `some` of them."""
