@@ -131,7 +131,7 @@ def _write_own(request: dict[str, Any], own: OwnLearner, labelled: str, folder: 
     unlabelled_UI = None
     try:
         if own.wants_unlabelled:
-            sample = Sample.of(Path(request["data"]), request["fleet"])
+            sample = Sample.of(Path(request["data"]), request["fleet"], has_labels=own.features is not None)
         unlabelled_UI = unlabelled_features(
             sample, own.model, folder, lambda done: progress(Progress(done, 0, 0.0)), lacks_energy=lacks_energy
         )

@@ -7,12 +7,11 @@ other work takes priority and stops the trainer. Evaluation resumes later from t
 
 import logging
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Final
 
 from edge.connection.downloads import DownloadError
@@ -107,8 +106,8 @@ class Evaluator:
         elif self._wanted is None and (self._monotonic() >= self._look_due_s or self._looked_for != judgement.model):
             self._looked_for = judgement.model
             self._look_due_s = self._monotonic() + _LOOK_EVERY_S
-            look = partial(_look, config.data, record.classes, personal.unlabelled if personal else ())
-            self._context.fetcher.run(look, self._on_looked)
+            sample = partial(Sample.of, config.data, record.classes, has_labels=record.samples > 0)
+            self._context.fetcher.run(partial(_look, sample, personal.unlabelled if personal else ()), self._on_looked)
 
     def _on_looked(self, future: Future[tuple[bool, float]]) -> None:
         with suppress(OSError):  # the scan of the labelled pictures reports it
@@ -240,8 +239,8 @@ class Evaluator:
         self._context.announce()
 
 
-def _look(data: Path, classes: Sequence[str], known: Collection[int]) -> tuple[bool, float]:
+def _look(sample: Callable[[], Sample], known: Collection[int]) -> tuple[bool, float]:
     """Return whether the unlabelled pictures differ from the `known` ones, and how long it took to list them."""
     began_s = time.monotonic()
-    differs = Sample.of(data, classes).differs_from(known)
+    differs = sample().differs_from(known)
     return differs, time.monotonic() - began_s

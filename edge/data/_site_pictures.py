@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, Self
 from zlib import crc32
 
+from edge.data.class_folders import is_picture, is_visible
 from edge.data.unlabelled import unlabelled_files
 from protocol.classifier._site import LEAST_UNLABELLED, MOST_UNLABELLED
 
@@ -22,9 +23,16 @@ class Sample(NamedTuple):
     paths: Sequence[Path] = ()
 
     @classmethod
-    def of(cls, source: Path, fleet: Sequence[str]) -> Self:
-        """Choose by the hash of each name, so that the choice is random, and hardly changes as pictures come."""
-        files = unlabelled_files(source, fleet) if source.is_dir() else []
+    def of(cls, source: Path, fleet: Sequence[str], *, has_labels: bool) -> Self:
+        """Choose by the hash of each name, so that the choice is random, and hardly changes as pictures come.
+
+        On a device without labels, the pictures directly in `source` count too.
+        """
+        if not source.is_dir():
+            return cls()
+        files = unlabelled_files(source, fleet)
+        if not has_labels:
+            files += (file for file in sorted(source.iterdir()) if is_visible(file.name) and is_picture(file.name))
         newest = sorted(files, key=_modified_ns)[-NEWEST:] if len(files) > NEWEST else files
         return cls(sorted(newest, key=_key)[:MOST_UNLABELLED] if len(newest) >= LEAST_UNLABELLED else ())
 

@@ -146,10 +146,11 @@ def test_a_device_and_its_exported_file_give_the_same_classes(site: Site) -> Non
     assert (plain_logits(common).argmax(axis=1) != running_NC.argmax(axis=1)).any()
 
 
-def test_a_device_with_guesses_writes_its_file_itself(site: Site) -> None:
+@pytest.mark.parametrize("folder", ["unlabelled", "."])
+def test_a_device_with_guesses_writes_its_file_itself(site: Site, folder: str) -> None:
     for name in CLASSES:
         shutil.rmtree(site.data / name)
-    save(site.data / "unlabelled", np.concatenate([pictures(0, label, 20, seed=2) for label in range(3)]))
+    save(site.data / folder, np.concatenate([pictures(0, label, 20, seed=2) for label in range(3)]))
     assert not site.adapt(lacks_energy=True).serving.session.personal.has_guesses
     runtime = site.adapt()
     assert runtime.serving.session.personal.has_guesses
@@ -163,7 +164,8 @@ def test_a_device_with_guesses_writes_its_file_itself(site: Site) -> None:
     np.testing.assert_allclose(plain_logits(saved), runtime.infer(NEW_NCHW)[:, :3], atol=1e-3)
     assert onnx_file.metadata(saved.read_bytes())["bitfleet.device_learned_from"] == "guesses"
 
-    shutil.rmtree(site.data / "unlabelled")
+    for picture in site.data.rglob("*.png"):
+        picture.unlink()
     assert site.adapt().own_file() == file.read_bytes(), "deleted pictures leave nothing behind"
 
 
