@@ -4,32 +4,20 @@ Fine-tuning is deterministic. A later call is offered the same rounds, and answe
 """
 
 import json
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
-from functools import cache as once
-from pathlib import Path
-from typing import Final
 
-import edge
-from aggregator.pretrained import cache
-from aggregator.pretrained.cache import _Folder
+from bitfleet.local._work_cache import LEARNED, features_key, start_features, work_key
 from bitfleet.local.lone_device import LoneDevice
-from edge.classifier.feature_cache import MAGIC, FeatureCache, cache_in
+from edge.classifier.feature_cache import MAGIC, cache_in
 from edge.classifier.feature_model import FeatureModel
 from edge.daemon.tasks import STEPS, Encoded
 from edge.data.load import open_source
-from edge.inference.session import ModelRefused, runtime
 from edge.training.process import FeaturesRequest, TrainingRequest
 from edge.training.task import Report, TrainingResult, read_result
-from export._read_back import exported_facts
-from export.cache_folder import source_digest
 from protocol.wire.messages import Offer
 from protocol.wire.tasks import kind_of
-
-LEARNED: Final = _Folder("learned", max_bytes=400_000_000, is_secret=True)
-"""Enough for the features of 20,000 pictures with their flips in four networks. It reveals what they show."""
 
 
 class RememberingDevice(LoneDevice):
@@ -73,39 +61,19 @@ class RememberingDevice(LoneDevice):
         """
         model = FeatureModel(request.model)
         file = cache_in(request.result.parent, model)
-        key = _features_key(model, request.data)
-        is_saved = bool(file.rows) or _restore(file, model, key)
-        if not is_saved and (same := self._start_like(model)):
-            _restore(file, model, _features_key(same, request.data))
-        before = file.path.read_bytes() if is_saved and LEARNED.has_room_for(file.path.stat().st_size) else b""
+        key = features_key(model.facts, str(request.data))
+        saved = LEARNED.get(key)
+        if not file.rows:
+            records = saved or start_features(self._fleet.context.start, model.facts, str(request.data))
+            file.path.write_bytes(MAGIC + model.key + (records or b""))
         try:
             yield
         finally:
             with suppress(OSError):
-                if LEARNED.has_room_for(file.path.stat().st_size) and (after := file.path.read_bytes()) != before:
-                    LEARNED.put(key, after.removeprefix(MAGIC + model.key))
-
-    def _start_like(self, model: FeatureModel) -> FeatureModel | None:
-        """Return the start file, if it computes the same features as a model of the fleet."""
-        path = self._fleet.context.start
-        if path is None or model.is_trained or not exported_facts(path):
-            return None
-        with suppress(OSError, ModelRefused):
-            start = FeatureModel(path)
-            if _rung_of(start) == _rung_of(model):
-                return start
-        return None
-
-
-def _rung_of(model: FeatureModel) -> tuple[str, str]:
-    return str(model.precision), re.sub(r"classes=\d+", "", model.network.spec)
-
-
-def _restore(file: FeatureCache, model: FeatureModel, key: str) -> bool:
-    records = LEARNED.get(key)
-    if records is not None:
-        file.path.write_bytes(MAGIC + model.key + records)
-    return records is not None
+                if LEARNED.has_room_for(file.path.stat().st_size):
+                    records = file.path.read_bytes().removeprefix(MAGIC + model.key)
+                    if records != saved:
+                        LEARNED.put(key, records)
 
 
 def _decoded(stored: bytes) -> tuple[Encoded, Report]:
@@ -118,17 +86,4 @@ def _training_key(request: TrainingRequest, coding: str = "") -> str:
     """The files of the base and the result are in a temporary folder, whose name does not matter."""
     settings = replace(request, base=request.data, result=request.data).to_json()
     pictures = open_source(request.data).state(None)
-    return _key("training", request.module, settings, coding, request.base.read_bytes(), pictures)
-
-
-def _features_key(model: FeatureModel, data: Path) -> str:
-    return _key("features", model.key, bytes(data))
-
-
-def _key(*inputs: str | bytes) -> str:
-    return cache.key_of(_device_code(), *inputs)
-
-
-@once
-def _device_code() -> str:
-    return f"{source_digest(edge)} {runtime().__version__}"
+    return work_key("training", request.module, settings, coding, request.base.read_bytes(), pictures)
