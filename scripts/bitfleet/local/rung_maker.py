@@ -3,6 +3,7 @@
 import json
 from collections.abc import Collection
 from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
 from typing import Final
 
 from aggregator.ladder.turns import words as turn_words
@@ -10,11 +11,12 @@ from aggregator.models import evaluation as held_back
 from aggregator.policy.reasons import Why
 from bitfleet.errors import Error
 from bitfleet.evaluation import Evaluation
+from bitfleet.local._cached_test import evaluate_cached
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
 from bitfleet.local.steps import Steps
 from bitfleet.local.task_costs import TaskCosts
-from bitfleet.model import LEARNED_ACCURACY, Accuracy, Model, evaluate
+from bitfleet.model import LEARNED_ACCURACY, Accuracy, Model
 from bitfleet.selection import Splits
 from edge.data.dataset import DataError
 from export._learned import LearnedFrom
@@ -84,7 +86,7 @@ class RungMaker:
         validated = self.validate(rung)
         learned = LearnedFrom(self.device.source.hex(), version.coverage, validated.figure if validated else None)
         onnx = attach_metadata(self.fleet.blobs.get(file.digest), learned.facts())
-        model = _finished(onnx, _accuracy(validated), self.splits, self.steps)
+        model = _finished(onnx, _accuracy(validated), self.splits, self.steps, self.fleet.context.start)
         with self.fleet.context.store.reading() as session:
             model.turns = turn_words.of_job(session, self.fleet.context)
         return model
@@ -104,12 +106,12 @@ def _describe(offer: Offer) -> str:
     return f"{doing} at {offer.precision}, round {offer.round}"
 
 
-def _finished(onnx: bytes, accuracy: Accuracy, splits: Splits | None, steps: Steps) -> Model:
+def _finished(onnx: bytes, accuracy: Accuracy, splits: Splits | None, steps: Steps, start: Path | None) -> Model:
     """Evaluate a file on the test split, and return a model whose file states its accuracy."""
     tested = None
     if splits is not None:
         try:
-            tested = evaluate(Model(onnx), splits, steps.progress)
+            tested = evaluate_cached(onnx, splits, steps.progress, start)
         except DataError as error:
             steps.warn(f"the test pictures are not used: {error}")
     stated = asdict(accuracy)
