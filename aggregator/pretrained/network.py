@@ -14,6 +14,7 @@ import warnings
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from hashlib import file_digest
 from http import HTTPStatus
 from pathlib import Path
@@ -22,16 +23,19 @@ from typing import Any, Final, Literal, Self
 import numpy as np
 
 from aggregator.errors import StartError, of_file
+from aggregator.pretrained._hub_waits import PASSING, asked_wait_s, status_of, with_retries
+from aggregator.pretrained._model_card import CARD, licence_beside, licence_in
 from aggregator.pretrained.layout import with_layout
 from export.errors import ExportError
 from export.foreign._dinov2 import adopt_dinov2
-from export.foreign._mobilenet_names import find_mobilenet
+from export.foreign._importer import Recognised, recognise_network
 from export.foreign.adopt import adopt
-from export.foreign.checkpoint import read_checkpoint
+from export.foreign.checkpoint import READERS, _reader_by_content, read_checkpoint
 from export.foreign.cut import adopt_cut
-from export.foreign.found import Checkpoint
 from export.foreign.preprocess import Preprocessing
 from export.weights import Weights
+from protocol.cli.text import span
+from protocol.codec.payload import MAGIC
 from protocol.model.architecture import Role, Shape
 from protocol.networks import DEFAULT_NETWORK, PRETRAINED
 from protocol.networks.builder import CLASSIFIER
@@ -41,7 +45,7 @@ from protocol.networks.pretrained import Source
 MAIN: Final = "main"
 _PART: Final = r"[A-Za-z0-9][\w.-]*"
 _NAME: Final = re.compile(rf"({_PART}/{_PART})(?:@([\w./-]+))?", re.ASCII)
-_CHECKPOINTS: Final = (".pth", ".pt", ".safetensors", ".ckpt", ".pth.tar")
+_CHECKPOINTS: Final = tuple(READERS)
 _SHA256: Final = re.compile("[0-9a-f]{64}")
 _NOT_PUBLIC: Final = frozenset({401, 403, 404})
 """These status codes are treated alike, because the hub does not distinguish private from missing repositories."""
@@ -90,7 +94,7 @@ class Repository:
         path = Path(cached) if isinstance(cached, str) else None
         if path is None or not sha256:
             try:
-                metadata, token = self._metadata(file)
+                metadata, token = self._metadata(file, waits=path is None)
             except Unreachable:
                 if path is None:
                     raise
@@ -101,26 +105,31 @@ class Repository:
             raise StartError(f"{path.resolve()} is damaged, or not {file} of {self.name}: delete it and start again")
         return path
 
-    def _metadata(self, file: str, *, token: Literal[False] | None = None) -> tuple[Any, Literal[False] | None]:
+    def _metadata(
+        self, file: str, *, waits: bool, token: Literal[False] | None = None
+    ) -> tuple[Any, Literal[False] | None]:
         """Fetch a file's latest commit and, for large files, its SHA-256. Also return the `token` that worked.
 
         None stands for the user's token. An expired one is rejected even for public files, so False is tried next.
+        With `waits`, a busy hub is asked again.
         """
         client = _client()
         url = client.hf_hub_url(self.name, file, revision=self.revision)
+        request = partial(client.get_hf_file_metadata, url, token=token)
         try:
-            return client.get_hf_file_metadata(url, token=token), token
+            return with_retries(request) if waits else request(), token
         except Exception as error:  # from httpx or httpx2, depending on the client's version
             if isinstance(error, OSError) and error.filename:
                 raise _unusable_cache(error) from error
-            status = getattr(getattr(error, "response", None), "status_code", 0)
+            status = status_of(error)
             if status == HTTPStatus.UNAUTHORIZED and token is None and client.get_token():
-                return self._metadata(file, token=False)
+                return self._metadata(file, waits=waits, token=False)
             if status in _NOT_PUBLIC:
                 rejected = ", and the hub rejected your token" if token is False else ""
                 raise Unreachable(f"{url} {self._denial(status)}{rejected}") from error
             reason = f"status {status}" if status else str(error).partition("\n")[0]
-            raise Unreachable(f"{url} cannot be reached ({reason})") from error
+            advice = f", and the hub asks to try again in {span(wait_s)}" if (wait_s := asked_wait_s(error)) else ""
+            raise Unreachable(f"{url} cannot be reached ({reason}){advice}") from error
 
     def _denial(self, status: int) -> str:
         if any(self.revision == source.commit for source in SOURCES.values()):
@@ -129,10 +138,10 @@ class Repository:
 
     def _download(self, file: str, *, token: Literal[False] | None) -> Path:
         """Ask for the branch, not its commit: only then does the client record the commit, and find it offline."""
-        client = _client()
+        request = partial(_client().hf_hub_download, self.name, file, revision=self.revision, token=token)
         try:
             with warnings.catch_warnings(action="ignore"):  # low disk space is reported as an error below
-                return Path(client.hf_hub_download(self.name, file, revision=self.revision, token=token))
+                return Path(with_retries(request))
         except Exception as error:
             if isinstance(error, OSError) and error.errno:
                 raise _unusable_cache(error) from error
@@ -164,7 +173,8 @@ def _digest(path: Path) -> str:
 
 CONFIG: Final = "config.json"
 WEIGHTS: Final = "model.safetensors"
-CARD: Final = "README.md"
+_OLDER_WEIGHTS: Final = "pytorch_model.bin"
+"""What repositories from before safetensors have instead."""
 
 SOURCES: Final = {source.repository: source for network in PRETRAINED.values() for source in network.sources}
 """The weights whose digests and licences are known, by their names on the hub."""
@@ -176,7 +186,9 @@ DEFAULT_CONFIG: Final = DEFAULT_NETWORK.source.config
 DEFAULT_ARCHITECTURE: Final = DEFAULT_NETWORK.imported
 SPARE: Final = 1000
 """Outputs reserved for the devices' classes. Each adds 2 kB to a file and no measurable time."""
-_LICENCE: Final = re.compile(r"^license: *(\S+)", re.MULTILINE)
+_MOBILENET_WIDTHS: Final = re.compile(r"mobilenetv2_\d{3}")
+_GREY: Final = {"mean": (0.449,), "std": (0.226,)}
+"""ImageNet's normalisation, averaged over the colours."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,7 +212,19 @@ def repository_of(start: Path) -> Repository | None:
 
 
 def is_checkpoint(start: Path) -> bool:
+    """Whether a path is a file other than our weights files. Only one that cannot be read is judged by its name."""
+    with suppress(OSError, ExportError):
+        if _reader_by_content(start):
+            return True
+        with start.open("rb") as file:
+            return file.read(len(MAGIC)) != MAGIC and start.suffix.lower() != ".bf"
     return start.name.lower().endswith(_CHECKPOINTS) and not start.is_dir()
+
+
+def _weights_in(folder: Path) -> Path:
+    """Return the path of a folder's weights, which may be missing."""
+    is_older = (folder / _OLDER_WEIGHTS).is_file() and not (folder / WEIGHTS).is_file()
+    return folder / (_OLDER_WEIGHTS if is_older else WEIGHTS)
 
 
 def load(start: Path) -> Pretrained:
@@ -216,7 +240,7 @@ def load(start: Path) -> Pretrained:
         return _adopted(known.config, _load_checkpoint(pinned_weights(known)), repository.page, known.licence)
     try:
         config = _configuration(repository.fetch(CONFIG), repository.page)  # check before the large download
-        weights = repository.fetch(WEIGHTS)
+        weights = _fetch_weights(repository)
     except Unreachable as error:
         raise StartError(
             f"{error}: on a machine with internet, download {CONFIG} and {WEIGHTS} from {repository.page}, copy them"
@@ -226,6 +250,17 @@ def load(start: Path) -> Pretrained:
     with suppress(StartError):
         licence = licence_in(repository.fetch(CARD))
     return _adopted(config, _load_checkpoint(weights), repository.page, licence)
+
+
+def _fetch_weights(repository: Repository) -> Path:
+    try:
+        return repository.fetch(WEIGHTS)
+    except Unreachable as error:
+        if status_of(error) in PASSING:
+            raise
+        with suppress(Unreachable):
+            return repository.fetch(_OLDER_WEIGHTS)
+        raise
 
 
 def pinned_weights(source: Source) -> Path:
@@ -244,35 +279,33 @@ def pinned_weights(source: Source) -> Path:
 
 
 def _of_folder(folder: Path) -> Pretrained:
-    for name in (CONFIG, WEIGHTS):
-        if not (folder / name).is_file():
+    weights = _weights_in(folder)
+    for file in (folder / CONFIG, weights):
+        if not file.is_file():
             raise StartError(
-                f"start = {str(folder)!r}: the folder has no {name}: copy it from the same source as the other files"
+                f"start = {str(folder)!r}: the folder has no {file.name}: copy it from the same source as the"
+                " other files"
             )
-    licence = licence_in(folder / CARD) if (folder / CARD).is_file() else ""
-    return _adopted(
-        _configuration(folder / CONFIG, str(folder)), _load_checkpoint(folder / WEIGHTS), str(folder), licence
-    )
+    config = _configuration(folder / CONFIG, str(folder))
+    return _adopted(config, _load_checkpoint(weights), str(folder), licence_beside(folder))
 
 
 def _of_checkpoint(file: Path) -> Pretrained:
     """Without timm's `config.json` beside it, a network is assumed to have been trained on ImageNet's normalisation."""
-    checkpoint = _load_checkpoint(file)
-    network = DEFAULT_NETWORK
-    if arrays := find_mobilenet(checkpoint.arrays):
-        network = MOBILENET_V2
-        checkpoint = replace(checkpoint, arrays=arrays)
-    config = network.source.config
+    found = _load_checkpoint(file)
+    config = dict(found.network.source.config)
+    if found.input_shape:
+        config |= {"input_size": found.input_shape} | (_GREY if found.input_shape[0] == 1 else {})
     with suppress(StartError, OSError):  # training scripts have other files of that name
         beside = _configuration(file.with_name(CONFIG), str(file))
         if file.name == WEIGHTS or beside["architecture"] == config["architecture"]:
-            config = {**config, **beside}
-    return _adopted(config, checkpoint, str(file), "")
+            config |= beside
+    return _adopted(config, found, str(file), licence_beside(file))
 
 
-def _load_checkpoint(file: Path) -> Checkpoint:
+def _load_checkpoint(file: Path) -> Recognised:
     try:
-        return read_checkpoint(file)
+        return recognise_network(read_checkpoint(file))
     except ExportError as error:
         raise StartError(str(error)) from error
     except OSError as error:
@@ -287,6 +320,8 @@ def _configuration(path: Path, source: str) -> Mapping[str, Any]:
     except (ValueError, TypeError, AttributeError, RecursionError) as error:
         raise StartError(f"{path} is damaged, or describes no network: download it again") from error
     family = config.get("architecture") or config.get("model_type") or "of an unknown kind"
+    if _MOBILENET_WIDTHS.fullmatch(str(family)):
+        family = MOBILENET_V2.source.config["architecture"]
     if str(family) not in _BY_MODEL_TYPE:
         expected = ", ".join(_BY_MODEL_TYPE)
         raise StartError(f"{source} is {family}: expected one of {expected}, for example {DEFAULT.name}")
@@ -295,7 +330,7 @@ def _configuration(path: Path, source: str) -> Mapping[str, Any]:
     return {**config, "architecture": family}
 
 
-def _adopted(config: Mapping[str, Any], checkpoint: Checkpoint, source: str, licence: str) -> Pretrained:
+def _adopted(config: Mapping[str, Any], found: Recognised, source: str, licence: str) -> Pretrained:
     try:
         shape, crop, preprocessing = _pictures(config)
     except (KeyError, TypeError, ValueError, OverflowError, ExportError) as error:
@@ -304,6 +339,9 @@ def _adopted(config: Mapping[str, Any], checkpoint: Checkpoint, source: str, lic
             " timm writes them"
         ) from error
     network = _BY_MODEL_TYPE[config["architecture"]]
+    checkpoint = found.checkpoint
+    if found.input_shape and shape == network.source.config["input_size"]:
+        shape = found.input_shape  # timm writes its usual size even after the first layer was replaced for CIFAR
     try:
         if network.is_frozen:
             made = adopt_dinov2(checkpoint.arrays, preprocessing, shape, SPARE)
@@ -331,9 +369,3 @@ def _pictures(config: Mapping[str, Any]) -> tuple[Shape, int, Preprocessing]:
     mean, deviation = (",".join(map(str, config[key])) for key in ("mean", "std"))
     crop = 0 if config.get("crop_mode") == "squash" else round(100 * config["crop_pct"])
     return tuple(map(int, config["input_size"])), crop, Preprocessing.parse(f"{mean}/{deviation}")
-
-
-def licence_in(card: Path) -> str:
-    """Read the licence from a model card's front matter."""
-    match = _LICENCE.search(card.read_text(encoding="utf-8", errors="replace").partition("\n---")[0])
-    return match[1] if match else ""

@@ -7,16 +7,21 @@ import typer
 
 from export.commands.console import JsonOption, save, show
 from export.errors import ExportError
+from export.foreign._importer import recognise_network
 from export.foreign.adopt import adopt
-from export.foreign.checkpoint import READERS, read_checkpoint
+from export.foreign.checkpoint import read_checkpoint
 from export.foreign.preprocess import EXAMPLE, Preprocessing
 from export.weights import weights_file
+from protocol.cli.spelling import spell
 from protocol.model.architecture import Shape
 
 
 def adopt_checkpoint(
     checkpoint: Annotated[
-        Path, typer.Argument(metavar="CHECKPOINT", help=f"A trained ResNet18: {', '.join(READERS)}.")
+        Path,
+        typer.Argument(
+            metavar="CHECKPOINT", help="A trained ResNet18 in a file of PyTorch, safetensors, NumPy or ONNX."
+        ),
     ],
     *,
     out: Annotated[Path, typer.Option("--out", help="The weights file to write.")],
@@ -59,6 +64,12 @@ def adopt_checkpoint(
     try:
         made = adopt(found, preprocessing, input_shape=shape, classes=classes, state_dict=state_dict)
     except ExportError as error:
+        network = recognise_network(found).network
+        if not network.whole_families:
+            raise ExportError(
+                f"{checkpoint} holds a {network.title}, which runs only with a classifier that bitfleet has learned:"
+                f" use '{spell('learn FOLDER --start', checkpoint)}', or give it to a new fleet as --start"
+            ) from error
         raise ExportError(f"{checkpoint}: {error}") from error
     save(out, weights_file(made.weights))
     table = made.architecture

@@ -128,7 +128,7 @@ def recognise(
     channels, colours, kernel, _ = first
     if kernel not in USUAL_EDGE:
         raise ExportError(f"conv1 has a kernel of {kernel}×{first[3]}: expected 7×7 or 3×3")
-    shape = input_shape or (colours, USUAL_EDGE[kernel], USUAL_EDGE[kernel])
+    shape = input_shape or _usual_shape(first)
     if shape[0] != colours:
         raise ExportError(f"input {shape_in_words(shape)} has {shape[0]} channels: conv1 reads {colours}")
     try:
@@ -140,6 +140,13 @@ def recognise(
     specs = [spec for spec in network.tensors(FP32) if classes is None or spec.owner != CLASSIFIER]
     _check_all(arrays, {foreign_name(network, spec): spec.shape for spec in specs})
     return network
+
+
+def _usual_shape(first: Shape) -> Shape:
+    """Return the pictures that a first convolution of this shape was designed for."""
+    _, colours, kernel, _ = first
+    edge = USUAL_EDGE.get(kernel, max(USUAL_EDGE.values()))
+    return colours, edge, edge
 
 
 def _shape(arrays: Arrays, name: str, axes: int) -> Shape:

@@ -1,4 +1,4 @@
-"""Read a checkpoint in any supported format: PyTorch, safetensors, NumPy or ONNX.
+"""Read a checkpoint in any supported format: PyTorch, safetensors, NumPy or ONNX. Its content tells which.
 
 The safetensors layout (https://github.com/huggingface/safetensors#format):
 
@@ -12,6 +12,7 @@ The format is so simple that it is read here; the safetensors package cannot rea
 import json
 import struct
 import zipfile
+import zlib
 from collections.abc import Callable
 from math import prod
 from pathlib import Path
@@ -22,13 +23,12 @@ import numpy.typing as npt
 from numpy.lib.npyio import NpzFile
 
 from export.errors import ExportError
-from export.foreign.found import Checkpoint, widened
+from export.foreign.found import Checkpoint, _require_size, widened
 from export.foreign.onnx_file import read_onnx
-from export.foreign.torch_file import read_torch
+from export.foreign.torch_file import _DAMAGE, read_torch
 
 MAX_HEADER_BYTES: Final = 8 << 20
 """The safetensors header of a ResNet18 has 15 kB."""
-_LFS_POINTER: Final = b"version https://git-lfs"
 METADATA: Final = "__metadata__"
 DTYPES: Final[dict[str, np.dtype[Any]]] = {
     "F64": np.dtype("<f8"),
@@ -51,6 +51,7 @@ def read_safetensors(path: Path) -> Checkpoint:
         ExportError: it is truncated, its header is wrong, or it has numbers of an unknown type.
         OSError: it cannot be read.
     """
+    _require_size(path.stat().st_size)
     data = path.read_bytes()
     if len(data) < 8:
         raise ExportError(f"{len(data)} bytes are not a safetensors file")
@@ -65,7 +66,10 @@ def read_safetensors(path: Path) -> Checkpoint:
         raise ExportError("safetensors header is not a JSON object")
     body = memoryview(data)[8 + length :]
     entries = {name: entry for name, entry in header.items() if name != METADATA}
-    return Checkpoint({name: _tensor(body, name, entry) for name, entry in entries.items()}, "safetensors")
+    stored = {name: _tensor(body, name, entry) for name, entry in entries.items()}
+    halves = {name for name, entry in entries.items() if entry["dtype"] == "BF16"}
+    _require_size(sum(values.nbytes * (2 if name in halves else 1) for name, values in stored.items()))
+    return Checkpoint(stored | {name: widened(stored[name]) for name in halves}, "safetensors")
 
 
 def _tensor(body: memoryview, name: str, entry: Any) -> npt.NDArray[Any]:
@@ -82,15 +86,15 @@ def _tensor(body: memoryview, name: str, entry: Any) -> npt.NDArray[Any]:
             f"tensor {name}: {dtype}{list(shape)} takes {prod(shape) * known.itemsize} bytes:"
             f" found {begin} to {end} of {len(body)}"
         )
-    values = np.frombuffer(body[begin:end], known).reshape(shape)
-    return widened(values) if dtype == "BF16" else values
+    return np.frombuffer(body[begin:end], known).reshape(shape)
 
 
 def _read_npz(path: Path) -> Checkpoint:
     try:
         with path.open("rb") as stream, NpzFile(stream, allow_pickle=False) as archive:
+            _require_size(sum(entry.file_size for entry in archive.zip.infolist()))
             return Checkpoint({name: archive[name] for name in archive.files}, "numpy archive")
-    except (ValueError, OSError, EOFError, zipfile.BadZipFile, AttributeError) as error:
+    except (*_DAMAGE, zlib.error, AttributeError, MemoryError) as error:
         raise ExportError(f"not an .npz file of arrays: {error}") from error
 
 
@@ -104,23 +108,61 @@ READERS: Final[dict[str, Callable[[Path], Checkpoint]]] = {
     ".tar": read_torch,
     ".safetensors": read_safetensors,
 }
-"""Readers by file suffix. Many training scripts use `.tar` for files from `torch.save`."""
+"""The usual suffixes. They choose the reader only for a file that is too damaged to recognise."""
+_OTHER_FILES: Final = {
+    b"version https://git-lfs": "a Git LFS pointer: fetch the weights with git lfs pull, or download them",
+    b"<!doctype html": "a web page: download the weights themselves, and not the page about them",
+    b"<html": "a web page: download the weights themselves, and not the page about them",
+    b"\x89hdf": "a Keras model: expected weights from PyTorch",
+    b"\x1f\x8b\x08": "compressed: unpack it first",
+}
+"""Files that are mistaken for checkpoints, by their first bytes in lower case."""
+_HEAD_BYTES: Final = 32
 
 
 def read_checkpoint(path: Path) -> Checkpoint:
     """Read a foreign file. Nothing in it is ever run.
 
     Raises:
-        ExportError: it is damaged, of an unknown kind, or holds more than arrays.
+        ExportError: it is damaged, too large, of an unknown kind, or holds more than arrays.
         OSError: it cannot be read.
     """
-    reader = READERS.get(path.suffix.lower())
+    reader = _reader_by_content(path)
     if reader is None:
-        raise ExportError(f"{path} ends in {path.suffix!r}: expected one of {', '.join(READERS)}")
-    with path.open("rb") as file:  # also raises the same OSError for a missing file in every format
-        if file.read(len(_LFS_POINTER)) == _LFS_POINTER:
-            raise ExportError(f"{path} is a Git LFS pointer: fetch the weights with git lfs pull, or download them")
+        head = _head(path).lstrip().lower()
+        if kind := next((kind for start, kind in _OTHER_FILES.items() if head.startswith(start)), None):
+            raise ExportError(f"{path} is {kind}")
+        reader = READERS.get(path.suffix.lower())
+    if reader is None:
+        raise ExportError(f"{path} is not a checkpoint: expected a file of PyTorch, safetensors, NumPy or ONNX")
     try:
         return reader(path)
     except ExportError as error:
         raise ExportError(f"{path}: {error}") from error
+
+
+def _reader_by_content(path: Path) -> Callable[[Path], Checkpoint] | None:
+    """Raises OSError. Safetensors come first, since they begin with a length, which can look like anything."""
+    head = _head(path)
+    if head[8:9] == b"{" and int.from_bytes(head[:8], "little") <= MAX_HEADER_BYTES:
+        return read_safetensors
+    if head.startswith(b"PK\x03\x04"):
+        return _read_npz if _holds_only_arrays(path) else read_torch
+    if head.startswith(b"\x80\x02"):  # a bare pickle, as before PyTorch 1.6
+        return read_torch
+    return read_onnx if head.startswith(b"\x08") else None  # the tag of its first field
+
+
+def _head(path: Path) -> bytes:
+    if path.exists() and not path.is_file():
+        raise ExportError(f"{path} is not a file: expected a checkpoint")  # opening a pipe would block
+    with path.open("rb") as file:
+        return file.read(_HEAD_BYTES)
+
+
+def _holds_only_arrays(path: Path) -> bool:
+    try:
+        with zipfile.ZipFile(path) as archive:
+            return all(name.endswith(".npy") for name in archive.namelist())
+    except _DAMAGE:
+        return path.suffix.lower() == ".npz"

@@ -1,6 +1,13 @@
-"""Import the first layers of one of timm's networks, into a table whose convolutions have timm's names."""
+"""Import the first layers of one of timm's networks, into a table whose convolutions have timm's names.
+
+timm and torchvision round a MobileNetV2's channels to multiples of 8, and our tables to multiples of 4. At a width
+where that differs, the network goes into the narrowest table that holds it, and the spare channels stay 0.
+"""
 
 from collections import Counter
+from collections.abc import Iterator
+from functools import partial
+from math import ceil
 from typing import Final
 
 import numpy as np
@@ -15,9 +22,15 @@ from export.weights import Weights
 from protocol.errors import RemoteProtocolError
 from protocol.model.architecture import Architecture, Role, Shape
 from protocol.model.precision import FP32, Float32
+from protocol.networks.mobilenet import MOBILENET_V2, _with_layout
 from protocol.networks.pretrained import PretrainedNetwork
+from protocol.networks.spec import MAX_WIDTH, MIN_WIDTH, Family
 
 _CONV_AXES: Final = 4
+_STEM: Final = "conv_stem.weight"
+_LIBRARY_MULTIPLE: Final = 8
+_WIDTH_STEPS: Final = 100
+"""Widths are tried in hundredths."""
 
 
 def adopt_cut(
@@ -28,14 +41,18 @@ def adopt_cut(
     Raises:
         ExportError: the arrays are another network's, or hold unusable values.
     """
-    width = _width(network, arrays)
     try:
+        original = _original_table(network, arrays)
+        width = _width_to_hold(network, original, _width(network, arrays))
         table = network.family(width=width, input_shape=input_shape, classes=classes, zero=preprocessing.zero)
     except RemoteProtocolError as error:
         raise ExportError(str(error)) from error
-    names = timm_names(table)
     tensors = {spec.name: np.zeros(spec.shape, np.float32) for spec in table.tensors(FP32)}
-    tensors |= {ours: _tensor(network, arrays, theirs, tensors[ours].shape) for ours, theirs in names.items()}
+    shapes = {spec.name: spec.shape for spec in original.tensors(FP32)}
+    for ours, theirs in timm_names(table).items():
+        shape = (shapes[ours][0], *tensors[ours].shape[1:]) if theirs == _STEM else shapes[ours]  # with any colours
+        tensors[ours].fill(ours.endswith(Role.VARIANCE))
+        tensors[ours][tuple(map(slice, shape))] = _tensor(network, arrays, theirs, shape)
     weight = f"{table.layers[0].name}.{Role.WEIGHT}"
     mean = f"{table.layers[0].name}.{Role.MEAN}"
     tensors[weight], tensors[mean] = preprocessing.absorb(tensors[weight], tensors[mean])
@@ -53,6 +70,43 @@ def timm_names(table: Architecture) -> dict[str, str]:
         names[f"{layer}.{Role.WEIGHT}"] = f"{layer}.weight"
         names |= {f"{layer}.{role}": f"{block}{dot}bn{counts[block]}.{theirs}" for role, theirs in OF_NORM.items()}
     return names
+
+
+def _original_table(network: PretrainedNetwork, arrays: Arrays) -> Architecture:
+    """Return the table with the arrays' channels. If there is none, `_tensor` says what does not fit."""
+    usual = network.family(width=_width(network, arrays))
+    found = {name: arrays[f"{name}.weight"].shape[:1] for name in _channels(usual) if f"{name}.weight" in arrays}
+    if found == _channels(usual) or network is not MOBILENET_V2:
+        return usual
+    of_libraries = Family(network.family.name, partial(_with_layout, scaled=_as_libraries_round))
+    tables = (of_libraries(width=width) for width in _widths())
+    return next((table for table in tables if _channels(table) == found), usual)
+
+
+def _width_to_hold(network: PretrainedNetwork, original: Architecture, usual: float) -> float:
+    needed = _channels(original)
+    if _channels(network.family(width=usual)) == needed:
+        return usual
+    for width in _widths():
+        if all(channels >= needed[name] for name, channels in _channels(network.family(width=width)).items()):
+            return width
+    raise ExportError(f"expected a {network.title} of less than {MAX_WIDTH:g} times the usual width")
+
+
+def _widths() -> Iterator[float]:
+    steps = range(ceil(MIN_WIDTH * _WIDTH_STEPS), int(MAX_WIDTH * _WIDTH_STEPS) + 1)
+    return (step / _WIDTH_STEPS for step in steps)
+
+
+def _channels(table: Architecture) -> dict[str, Shape]:
+    return {layer.name: layer.out_shape[:1] for layer in table.layers if layer.norm}
+
+
+def _as_libraries_round(channels: int, width: float) -> int:
+    """Round to the nearest multiple, but up if a tenth of the channels would be lost."""
+    wanted = channels * width
+    nearest = _LIBRARY_MULTIPLE * max(1, int(wanted / _LIBRARY_MULTIPLE + 0.5))
+    return nearest + _LIBRARY_MULTIPLE if nearest < 0.9 * wanted else nearest
 
 
 def _width(network: PretrainedNetwork, arrays: Arrays) -> float:

@@ -2,15 +2,18 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
 
+from export.errors import ExportError
 from protocol.model.architecture import Shape
 
 Arrays = Mapping[str, npt.NDArray[Any]]
 """Arrays by the names their file gives them."""
+_MAX_BYTES: Final = 1 << 30
+"""The limit on all tensors of a file. A ResNet18 has 47 MB, and 750 MB at width 4."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +29,15 @@ class Checkpoint:
     arrays: Arrays = field(repr=False)
     format: str
     input_shape: Shape | None = None
+
+
+def _require_size(total_bytes: int) -> None:
+    """Call this before allocating: a small file can describe tensors of any size."""
+    if total_bytes > _MAX_BYTES:
+        raise ExportError(
+            f"its tensors take {total_bytes // 10**6:,} MB or more: expected at most {_MAX_BYTES // 10**6:,} MB; save"
+            " the weights of one network alone"
+        )
 
 
 def widened(bfloat16: npt.NDArray[np.uint16]) -> npt.NDArray[np.float32]:

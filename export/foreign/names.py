@@ -36,6 +36,8 @@ COUNTERS: Final = ("num_batches_tracked", "n_averaged")
 
 _WRAPPED: Final = re.compile(rf"(?<![^./])(?:{'|'.join(map(re.escape, PREFIXES))})")
 _FIRST: Final = re.compile(r"(?<![^./])conv1\.weight$")
+_SHORTCUT: Final = re.compile(r"(layer\d\.0)\.shortcut\.")
+"""Most training scripts for CIFAR call it so."""
 _SECOND: Final = "layer1.0.conv1.weight"
 _CHILDREN: Final = {
     "0": "conv1",
@@ -82,9 +84,9 @@ def module_of(name: str) -> str:
 
 
 def plain(arrays: Arrays) -> dict[str, npt.NDArray[Any]]:
-    """Drop counters, strip `PREFIXES` from names, and restore the names of numbered modules."""
+    """Drop counters, strip `PREFIXES` from names, and restore the names of numbered and renamed modules."""
     named = {name: values for name, values in arrays.items() if not name.endswith(COUNTERS)}
-    short = {_WRAPPED.sub("", name): values for name, values in named.items()}
+    short = {_SHORTCUT.sub(r"\1.downsample.", _WRAPPED.sub("", name)): values for name, values in named.items()}
     named = short if len(short) == len(named) else named
     for place in [name.removesuffix("4.0.conv1.weight") for name in named if name.endswith("4.0.conv1.weight")]:
         if f"{place}0.weight" in named:

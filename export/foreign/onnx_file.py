@@ -13,6 +13,7 @@ variance 1 − ε, with offset b. Folding it again reproduces the file's weight 
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from math import prod
 from pathlib import Path
 from typing import Any, Final
 
@@ -21,7 +22,7 @@ import numpy.typing as npt
 from onnx import ModelProto, NodeProto, TensorProto, helper, numpy_helper
 
 from export.errors import ExportError
-from export.foreign.found import Checkpoint
+from export.foreign.found import Checkpoint, _require_size
 from export.writer import parse
 from protocol.model.architecture import NORM_EPSILON, Shape
 
@@ -59,6 +60,7 @@ class OnnxGraph:
     def __init__(self, model: ModelProto, folder: Path | None = None) -> None:
         graph = model.graph
         self._folder = folder
+        self._read_bytes = 0
         self._constants = {tensor.name: tensor for tensor in graph.initializer}
         self._same: dict[str, str] = {}
         self._readers: dict[str, list[NodeProto]] = {}
@@ -99,6 +101,8 @@ class OnnxGraph:
         tensor = self._constants.get(self._origin(name))
         if tensor is None:
             raise self.unexpected(node, f"a constant {name}")
+        self._read_bytes += 4 * abs(prod(tensor.dims))  # as float32; many nodes may share one constant
+        _require_size(self._read_bytes)
         if tensor.data_location == TensorProto.EXTERNAL:
             tensor = _loaded(tensor, self._folder)
         try:
@@ -171,7 +175,7 @@ def _loaded(tensor: TensorProto, folder: Path | None) -> TensorProto:
         raise ExportError(f"tensor {tensor.name} is in another file, {name!r}: expected that file beside this one")
     try:
         offset = int(entries.get("offset", 0))
-        most = path.stat().st_size
+        most = min(path.stat().st_size, 8 * abs(prod(tensor.dims)))
         with path.open("rb") as file:
             file.seek(offset)
             data = file.read(min(int(entries.get("length", most)), most))
@@ -191,6 +195,7 @@ def read_onnx(path: Path) -> Checkpoint:
         ExportError: the file is not ONNX, or has an unsupported node. The message gives its name and operator.
         OSError: the file cannot be read.
     """
+    _require_size(path.stat().st_size)
     graph = OnnxGraph(parse(path.read_bytes()), path.parent)
     reader = _Reader(graph)
     reader.network()

@@ -12,7 +12,7 @@ rejects such files and requires a 750 MB installation.
 import pickle
 import struct
 import zipfile
-from collections import OrderedDict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from io import BytesIO
@@ -24,7 +24,7 @@ import numpy as np
 import numpy.typing as npt
 
 from export.errors import ExportError
-from export.foreign.found import Checkpoint, widened
+from export.foreign.found import Checkpoint, _require_size, widened
 
 MAX_ELEMENTS: Final = 1 << 26
 """The size limit of one tensor. The largest in a ResNet18 at width 4 has 38 million elements."""
@@ -108,9 +108,7 @@ def read_torch(path: Path) -> Checkpoint:
         with zipfile.ZipFile(path) as archive:
             root = _root(archive)
             views = _unpickled(archive, f"{root}data.pkl")
-            return Checkpoint(
-                {name: _read_view(archive, root, name, view) for name, view in views.items()}, "torch checkpoint"
-            )
+            return Checkpoint(_read_views(archive, root, views), "torch checkpoint")
     except _DAMAGE as error:
         raise ExportError(
             f"not a zip archive ({error}): the file is damaged, or older than PyTorch 1.6; if it is old, load and save"
@@ -138,6 +136,7 @@ def _stored(archive: zipfile.ZipFile, name: str) -> bytes:
         raise ExportError(f"{name} is missing from the archive") from error
     if info.compress_type != zipfile.ZIP_STORED or info.flag_bits & 1:
         raise ExportError(f"{name} is compressed or encrypted: expected it as torch.save stores it")
+    _require_size(info.file_size)
     if getattr(info, "CRC", None) == 0:  # saved after torch.serialization.set_crc32_options(False)
         del info.CRC  # zipfile then skips the check
     return archive.read(info)
@@ -238,14 +237,33 @@ def _views(content: Mapping[Any, Any]) -> Iterator[tuple[str, _View]]:
                 waiting.append((f"{place}{key}/", value))
 
 
-def _read_view(archive: zipfile.ZipFile, root: str, name: str, view: _View) -> npt.NDArray[Any]:
+def _read_views(archive: zipfile.ZipFile, root: str, views: Mapping[str, _View]) -> dict[str, npt.NDArray[Any]]:
+    """Read each storage once, however many tensors share it."""
+    by_entry = defaultdict[str, list[str]](list)
+    for name, view in views.items():
+        if not isinstance(view.storage, _Storage) or not _is_view(view.offset, view.shape, view.strides):
+            raise ExportError(
+                f"tensor {name}: offset {view.offset!r:.20}, shape {view.shape!r:.40}, strides {view.strides!r:.40}"
+            )
+        by_entry[f"{root}data/{view.storage.key}"].append(name)
+    _require_size(sum(map(_bytes_of, views.values())))
+    arrays = {}
+    for entry, names in by_entry.items():
+        data = _stored(archive, entry)
+        arrays |= {name: _read_view(data, name, views[name]) for name in names}
+    return {name: arrays[name] for name in views}
+
+
+def _bytes_of(view: _View) -> int:
+    dtype = view.storage.dtype
+    return int(prod(view.shape) * np.dtype("<f4" if dtype == "bfloat16" else dtype).itemsize)
+
+
+def _read_view(data: bytes, name: str, view: _View) -> npt.NDArray[Any]:
     """Read a view, after checking that it stays within its storage."""
     storage = view.storage
     shape = view.shape
     strides = view.strides
-    if not isinstance(storage, _Storage) or not _is_view(view.offset, shape, strides):
-        raise ExportError(f"tensor {name}: offset {view.offset!r:.20}, shape {shape!r:.40}, strides {strides!r:.40}")
-    data = _stored(archive, f"{root}data/{storage.key}")
     wide = storage.dtype == "bfloat16"
     dtype = np.dtype("<u2" if wide else storage.dtype)
     numbers = np.frombuffer(data, dtype, count=len(data) // dtype.itemsize)

@@ -6,6 +6,7 @@ Convolutions have the names that timm gives them. All activations and the depthw
 sets only the bits of the pointwise weights, which are nine tenths of all.
 """
 
+from collections.abc import Callable
 from typing import Final
 
 from protocol.model.architecture import INPUT
@@ -20,7 +21,7 @@ STAGES: Final = ((24, 2, 2), (32, 3, 2), (64, 4, 2), (96, 3, 1))
 EXPANSION: Final = 6
 
 
-def _with_layout(builder: Builder, options: Options) -> str:
+def _with_layout(builder: Builder, options: Options, scaled: Callable[[int, float], int] = scaled) -> str:
     width = options.width
     x = builder.conv("conv_stem", INPUT, scaled(STEM_CHANNELS, width), 3, 2, relu6=True, wide=True, pinned=True)
     x = _depthwise(builder, x, "blocks.0.0", 1)

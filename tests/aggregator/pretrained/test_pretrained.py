@@ -176,11 +176,13 @@ class Hub:
         variables: the environment variables that point programs to it.
         answer: how it responds to a request for a file.
         heard: the requests so far.
+        busy: the status and headers of its next replies, before it works again.
     """
 
     variables: Mapping[str, str]
     answer: Answer = lambda content: (200, content)
     heard: list[str] = field(default_factory=list)
+    busy: list[tuple[int, dict[str, str]]] = field(default_factory=list)
 
 
 @pytest.fixture
@@ -194,7 +196,10 @@ def hub(folder: Path, tmp_path: Path) -> Iterator[Hub]:
             if "Authorization" in self.headers:
                 status = 401
             made.heard.append(f"{self.command} {file}")
+            status, headers = made.busy.pop(0) if made.busy else (status, {})
             self.send_response(status)
+            for header in headers.items():
+                self.send_header(*header)
             self.send_header("X-Repo-Commit", "a" * 40)
             self.send_header("ETag", f'"{sha256(content).hexdigest()}"')
             self.send_header("X-Linked-Size", str(len(content)))
@@ -253,7 +258,7 @@ def test_a_network_is_downloaded_once_and_a_started_fleet_contacts_no_hub(hub: H
     [
         (NAME, lambda content: (200, content[: 1 << 14]), "download of model.safetensors .* was interrupted: .*copy"),
         (NAME, lambda content: (200, content.replace(b"\0", b"\1")), "is damaged, .*: delete it and start again"),
-        (NAME, lambda _: (503, b""), r"cannot be reached \(status 503\): .*copy them into a folder here"),
+        (NAME, lambda _: (501, b""), r"cannot be reached \(status 501\): .*copy them into a folder here"),
         ("some/other", lambda _: (200, b""), "not exist or is not public, and there is no folder some/other"),
     ],
     ids=["cut off", "damaged", "away", "unknown"],
@@ -291,3 +296,20 @@ def test_a_downloaded_network_is_found_offline(hub: Hub) -> None:
     for offline in "01":
         variables = {**os.environ, **hub.variables, "HF_HUB_OFFLINE": offline}
         assert subprocess.check_output([sys.executable, "-c", program], env=variables, text=True) == "mit\n"
+
+
+@pytest.mark.processes
+def test_a_busy_hub_is_asked_again_and_an_older_repository_is_read(hub: Hub, folder: Path) -> None:
+    (folder / "model.safetensors").rename(folder / "pytorch_model.bin")
+    hub.busy += [(429, {"RateLimit": '"resolvers";r=0;t=1'}), (503, {})]
+    program = f"from aggregator.pretrained.network import Path, load; print(load(Path('{NAME}')).licence)"
+    variables = {**os.environ, **hub.variables}
+    result = subprocess.run([sys.executable, "-c", program], env=variables, text=True, capture_output=True, check=True)
+    assert result.stdout == "mit\n"
+    assert "the hub is busy (status 429): trying again in 1 s" in result.stderr
+
+
+@pytest.mark.processes
+def test_a_long_wait_is_left_to_the_user(hub: Hub, tmp_path: Path) -> None:
+    hub.busy.append((429, {"Retry-After": "7200"}))
+    assert "the hub asks to try again in 2 h" in refusal(tmp_path, hub, f'start = "{NAME}"')

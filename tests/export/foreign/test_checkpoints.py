@@ -381,8 +381,13 @@ def test_channels_of_the_picture_must_be_the_networks(saved: Path) -> None:
         adopt(read_checkpoint(saved), NONE, input_shape=(3, 32, 32))
 
 
-def test_an_unknown_suffix_and_a_missing_file_are_named(tmp_path: Path) -> None:
-    with pytest.raises(ExportError, match=r"weights\.h5 ends in '\.h5': expected one of \.npz, \.onnx"):
+@pytest.mark.parametrize(
+    ("content", "complaint"),
+    [(b"\x89HDF\r\n", "a Keras model"), (b"\n<!DOCTYPE html>", "a web page"), (b"a,b", "not a checkpoint")],
+)
+def test_another_kind_of_file_and_a_missing_one_are_named(tmp_path: Path, content: bytes, complaint: str) -> None:
+    (tmp_path / "weights.h5").write_bytes(content)
+    with pytest.raises(ExportError, match=rf"weights\.h5 is {complaint}"):
         read_checkpoint(tmp_path / "weights.h5")
     with pytest.raises(FileNotFoundError):
         read_checkpoint(tmp_path / "gone.pt")
