@@ -7,12 +7,13 @@ import os
 import re
 import signal
 import sys
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import asdict
+from contextlib import contextmanager, nullcontext
+from dataclasses import asdict, replace
 from functools import cache, partial
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -20,10 +21,11 @@ from edge.commands.options import ConfigFile, Provider, StateDir, Threads
 from edge.config import AUTO, Config, read_config
 from edge.cores import when_warm
 from edge.data import DataError
+from edge.data.class_folders import VIDEOS
 from edge.inference.answers import Answer, Classifier, NamesOf, Skipped, Summary, Tally
 from edge.inference.backend import InUse
-from edge.inference.models import Following, Models, from_file, require_classes
-from edge.inference.runtime import NoModel, Runtime
+from edge.inference.models import Following, Models, from_file, read_models, require_classes
+from edge.inference.runtime import NoModel, Runtime, Serving, model_path
 from edge.inference.session import UNTESTED
 from edge.inference.sources import STANDARD_INPUT, FrameFormat, Source, stored, streamed
 from edge.machine.account import ACCOUNT_FILE, Account
@@ -33,13 +35,20 @@ from edge.storage.files import CAMERA_FOLDER, CAMERA_PICTURES, JOURNAL_FILE, MEM
 from protocol.classifier.class_names import is_number, positions
 from protocol.classifier.confidence import UNKNOWN
 from protocol.cli.spelling import spell
-from protocol.cli.text import printable
+from protocol.cli.text import plural, printable
 from protocol.costs.backends import CPU
 from protocol.wire.spending import Use
+
+if TYPE_CHECKING:
+    from edge.commands._classify_outputs import HeatMapFolder, Outputs
 
 INTERRUPTED: Final = 128 + signal.SIGINT
 WORTH_AN_ENGINE: Final = 100
 """The CPU classifies fewer pictures than this in the seconds that an accelerator takes to start."""
+_MIN_CONFIDENCE: Final = 0.6
+"""The camera, too, is unsure below this."""
+_NAMED_FILES: Final = 5
+"""Of each kind of file that is passed over."""
 
 
 def infer(
@@ -64,6 +73,22 @@ def infer(
     state: StateDir = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON lines, ending with the summary.")] = False,
     provider: Provider = None,
+    csv: Annotated[Path | None, typer.Option("--csv", help="Also write a row for each file to this table.")] = None,
+    sort: Annotated[
+        Path | None, typer.Option("--sort", help="Copy the pictures into this folder, with a folder for each class.")
+    ] = None,
+    link: Annotated[bool, typer.Option("--link", help="With --sort: make hard links instead of copies.")] = False,
+    min_confidence: Annotated[
+        float | None,
+        typer.Option(
+            "--min-confidence",
+            help="With --sort: set less confident pictures aside.",
+            show_default=str(_MIN_CONFIDENCE),
+        ),
+    ] = None,
+    heat_maps: Annotated[
+        Path | None, typer.Option("--heat-maps", help="Draw where the model looked in each picture, into this folder.")
+    ] = None,
 ) -> None:
     """Classify pictures, one line each: name, class, confidence and time of the inference.
 
@@ -72,6 +97,8 @@ def infer(
 
     Examples:
         bitfleet classify cat.jpg ~/pictures --top 3
+
+        bitfleet classify /media/card --sort sorted --csv card.csv
 
         bitfleet classify test.npz --model w4.onnx --batch 32 --json
 
@@ -82,16 +109,55 @@ def infer(
         ffmpeg -i door.mp4 -f rawvideo -pix_fmt rgb24 - | bitfleet classify --frames 1280x720:rgb24 -
     """
     settings = read_config(config, {"state_dir": state, "threads": threads, "provider": provider})
-    source = _source(pictures or [], frames)
+    _check_sorting(sort, min_confidence, frames, link=link)
+    if heat_maps and watch:
+        raise DataError("--heat-maps: needs one model for all pictures; expected it without --watch")
+    written = [path for path in (csv, sort, heat_maps) if path]
+    wanted = None
+    if written:
+        from edge.commands._classify_outputs import Wanted, open_outputs
+
+        wanted = Wanted(csv, sort, heat_maps, link, _MIN_CONFIDENCE if min_confidence is None else min_confidence, top)
+        wanted.check(pictures or [])
+    source = _source(pictures or [], frames, written)
     if precision is not None and model is None:
         raise DataError(f"--precision {precision}: chooses from a nested file; expected one with --model")
     with _models(settings, model, precision, batch, source.total, watch=watch) as models:
         require_classes(models())  # before anything is read
         classifier = Classifier(models, _names_of(settings, installed=model is None), batch, top)
-        with _counting(settings.state_dir, installed=model is None) as count:
-            code = _run(classifier, source, count, as_json=as_json)
+        drawn = heat_maps and _heat_map_folder(heat_maps, classifier, _file_of(models(), settings, model, precision))
+        with (
+            open_outputs(wanted, drawn) if wanted else nullcontext() as outputs,
+            _counting(settings.state_dir, installed=model is None) as count,
+        ):
+            code = _run(classifier, source, count, outputs, as_json=as_json)
     if code:
         raise typer.Exit(code)
+
+
+def _check_sorting(sort: Path | None, min_confidence: float | None, frames: str | None, *, link: bool) -> None:
+    if sort is None and (link or min_confidence is not None):
+        raise DataError("--link and --min-confidence say how to sort: expected them with --sort FOLDER")
+    if min_confidence is not None and not 0 <= min_confidence <= 1:
+        raise DataError(f"--min-confidence {min_confidence:g}: expected 0 to 1, for example 0.8")
+    if sort and frames:
+        raise DataError("--sort: frames are not files: expected picture files, or use --csv")
+
+
+def _file_of(serving: Serving, settings: Config, model: Path | None, precision: str | None) -> bytes:
+    if model is None:
+        return model_path(settings.state_dir / MODELS_FOLDER, serving.slot.digest).read_bytes()
+    return next(read_models(model, () if precision is None else (precision,)))[1]
+
+
+def _heat_map_folder(folder: Path, classifier: Classifier, onnx: bytes) -> "HeatMapFolder":
+    from edge.commands._classify_outputs import HeatMapFolder
+    from edge.inference._heat_maps import HeatMapper
+
+    serving = classifier.models()
+    outputs = serving.slot.network.classes
+    names = serving.session.class_names or classifier.names_of(outputs) or positions(outputs)
+    return HeatMapFolder(folder, HeatMapper(onnx, serving), names)
 
 
 @contextmanager
@@ -114,29 +180,56 @@ def _counting(state_dir: Path, *, installed: bool) -> Iterator[Callable[[int], N
         _warn(f"{process.account.problem}; these inferences are not counted")
 
 
-def _run(classifier: Classifier, source: Source, count: Callable[[int], None], *, as_json: bool) -> int:
+def _run(
+    classifier: Classifier, source: Source, count: Callable[[int], None], outputs: "Outputs | None", *, as_json: bool
+) -> int:
     """Classify all pictures and return the exit code."""
     tally = Tally()
     interrupted = False
+    passed_over = 0
     try:
         with _interruptible(), _ignore_broken_pipe(), _bar(source) as advance:
             for answered in classifier.answers(source.items):
                 tally.add(answered)
                 count(sum(isinstance(one, Answer) for one in answered))
                 for one in answered:
-                    _print_answer(one, as_json=as_json)
+                    files = outputs.add(one) if outputs else {}
+                    with _ignore_broken_pipe() if outputs else nullcontext():  # the files are still wanted
+                        _print_answer(one, files, as_json=as_json)
                 advance(len(answered))
+            passed_over = _pass_over(source, outputs)
     except KeyboardInterrupt:
         interrupted = True
     finally:
         with _ignore_broken_pipe():
-            _print_summary(tally.summary(), as_json=as_json)
+            _print_summary(replace(tally.summary(), passed_over=passed_over), as_json=as_json)
         for note in source.colours.notes:
             _warn(note)
+        if outputs and outputs.sorter:
+            for note in outputs.sorter.notes:
+                _warn(note)
+            print(printable(f"sorted {outputs.sorter.summary}"), file=sys.stderr)
     return INTERRUPTED if interrupted else int(tally.skipped > 0)
 
 
-def _source(pictures: list[Path], frames: str | None) -> Source:
+def _pass_over(source: Source, outputs: "Outputs | None") -> int:
+    """Name the files that are not pictures, a few of each kind, and return their number."""
+    counts = Counter[str]()
+    named = defaultdict[str, list[str]](list)
+    for file in source.passed_over:
+        kind = "video" if file.name.lower().endswith(VIDEOS) else "other file"
+        counts[kind] += 1
+        if counts[kind] <= _NAMED_FILES:
+            named[kind].append(str(file))
+        if outputs:
+            outputs.pass_over(file)
+    for kind, count in counts.items():
+        more = f" and {count - _NAMED_FILES:,} more, which --csv lists" if count > _NAMED_FILES else ""
+        _warn(f"{plural(count, kind)}: {', '.join(named[kind])}{more}", "passed over")
+    return counts.total()
+
+
+def _source(pictures: list[Path], frames: str | None, written: list[Path]) -> Source:
     if frames is not None:
         frame_format = FrameFormat.parse(frames)
         if len(pictures) > 1:
@@ -150,8 +243,9 @@ def _source(pictures: list[Path], frames: str | None) -> Source:
         raise DataError(
             "standard input (-) has no header: specify the frame format, for example --frames 640x480:rgb24"
         )
-    source = stored(pictures)
+    source = stored(pictures, written)
     if source.total == 0:
+        _pass_over(source, None)
         raise DataError(f"no pictures in {', '.join(map(str, pictures))}")
     return source
 
@@ -264,9 +358,9 @@ def _warn(note: str, label: str = "") -> None:
     say(note, label=label, style="yellow", stderr=True)
 
 
-def _print_answer(one: Answer | Skipped, *, as_json: bool) -> None:
+def _print_answer(one: Answer | Skipped, files: dict[str, str], *, as_json: bool) -> None:
     if as_json:
-        print(json.dumps(_plain(one)), flush=True)
+        print(json.dumps(_plain(one) | files), flush=True)
     elif isinstance(one, Skipped):
         _warn(one.reason, "skipped")
     else:
@@ -291,7 +385,9 @@ def _plain(one: Answer | Skipped) -> dict[str, Any]:
 
 def _print_summary(summary: Summary, *, as_json: bool) -> None:
     if as_json:
-        facts = {name: value for name, value in asdict(summary).items() if name != "accuracy" or value}
+        facts = {
+            name: value for name, value in asdict(summary).items() if name not in {"accuracy", "passed_over"} or value
+        }
         print(json.dumps({"summary": facts}), flush=True)
         return
     print(printable(str(summary)), file=sys.stderr)

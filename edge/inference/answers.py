@@ -42,6 +42,7 @@ class Answer:
 
     `label` is the class given by the picture's folder, if any. `classes` lists all of the model's classes.
     `is_unknown` means that the picture resembles none of them, so that the guesses are probably all wrong.
+    `item` can read the picture again.
     """
 
     picture: str
@@ -51,6 +52,7 @@ class Answer:
     label: str = ""
     classes: tuple[str, ...] = ()
     is_unknown: bool = False
+    item: Item | None = field(default=None, compare=False, repr=False)
 
     @property
     def best(self) -> Guess:
@@ -113,7 +115,7 @@ class Classifier:
         for item, probabilities_C, is_unknown in zip(items, softmax(logits_NC), is_unknown_N.tolist(), strict=True):
             best = np.argsort(-probabilities_C, kind="stable")[: self.top].tolist()
             guesses = (Guess(labels[index] if labels else index, float(probabilities_C[index])) for index in best)
-            yield Answer(item.name, tuple(guesses), latency_ms, serving.slot, item.label, classes, is_unknown)
+            yield Answer(item.name, tuple(guesses), latency_ms, serving.slot, item.label, classes, is_unknown, item)
 
 
 def softmax(logits_NC: Float32) -> Float32:
@@ -141,7 +143,7 @@ class Summary:
     """Statistics of a run, from its start to the last answer.
 
     The latencies cover the last 10,000 inferences. `accuracy` covers the pictures in folders named after one of the
-    model's classes. Each is None if there is no data.
+    model's classes. Each is None if there is no data. `passed_over` counts the files that are not pictures.
     """
 
     pictures: int
@@ -154,12 +156,15 @@ class Summary:
     memory_bytes: int
     peak_memory_bytes: int
     accuracy: Accuracy | None = None
+    passed_over: int = 0
 
     def __str__(self) -> str:
         served = ", ".join(map(str, self.models)) or "unused"
         latency = "" if self.p50_ms is None else f"; inference p50 {self.p50_ms:.2f} ms, p99 {self.p99_ms:.2f} ms"
+        others = f", {plural(self.passed_over, 'file')} passed over" if self.passed_over else ""
         return (
-            f"{plural(self.pictures, 'picture')}, {self.skipped} skipped, {self.per_second:.1f} a second{latency};"
+            f"{plural(self.pictures, 'picture')}, {self.skipped} skipped{others},"
+            f" {self.per_second:.1f} a second{latency};"
             f" model {served}; peak memory {self.peak_memory_bytes / MEGABYTE:.0f} MB"
         )
 

@@ -1,12 +1,13 @@
 """Sources of pictures for inference. Each picture is read only when it is needed, in the model's input size."""
 
+import os
 import re
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from io import FileIO, RawIOBase
-from itertools import chain
+from itertools import chain, groupby
 from pathlib import Path
 from typing import Final, Protocol, Self
 
@@ -15,7 +16,7 @@ import numpy.typing as npt
 from PIL import Image
 
 from edge.data import DataError, Pictures
-from edge.data.class_folders import TABLES, by_class, files_below, is_picture
+from edge.data.class_folders import PICTURES, TABLES, by_class, files_below, is_picture
 from edge.data.fit import Colours, fit_array, fit_picture
 from edge.data.picture_file import MAX_PIXELS, read_picture
 from protocol.model.architecture import Shape
@@ -124,27 +125,39 @@ class Read(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """A picture that has not been read yet. `label` is the class from its folder or table, if any."""
+    """A picture that has not been read yet. `label` is the class from its folder or table, if any.
+
+    `file` is None for a frame, and for a picture in an archive.
+    """
 
     name: str
     read: Read
     label: str = ""
+    file: Path | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """Pictures that can be iterated once. `total` is None for a stream. `colours` counts colour conversions."""
+    """Pictures that can be iterated once. `total` is None for a stream. `colours` counts colour conversions.
+
+    `passed_over` yields the other files of its folders, such as videos.
+    """
 
     items: Iterator[Item]
     total: int | None
     colours: Colours = field(default_factory=Colours)
+    passed_over: Iterator[Path] = field(default_factory=lambda: iter(()))
 
 
-def stored(paths: list[Path]) -> Source:
-    """List the pictures in files, folders, archives and tables. Unreadable ones become items that raise when read."""
+def stored(paths: list[Path], without: Sequence[Path] = ()) -> Source:
+    """List the pictures in files, folders, archives and tables. Unreadable ones become items that raise when read.
+
+    `without` are files and folders that are left out of the folders, because the caller writes them.
+    """
     colours = Colours()
-    parts = [_part(path, colours) for path in paths]
-    return Source(chain.from_iterable(items for items, _ in parts), sum(total for _, total in parts), colours)
+    parts = [_part(path, colours, without) for path in paths]
+    items = chain.from_iterable(items for items, _ in parts)
+    return Source(items, sum(total for _, total in parts), colours, _passed_over(paths, without))
 
 
 def streamed(path: Path, frame_format: FrameFormat) -> Source:
@@ -167,17 +180,17 @@ def _frames(stream: FileIO, frame_format: FrameFormat, colours: Colours) -> Iter
         stream.close()
 
 
-def _part(path: Path, colours: Colours) -> tuple[Iterator[Item], int]:
+def _part(path: Path, colours: Colours, without: Sequence[Path]) -> tuple[Iterator[Item], int]:
     try:
         kind = path.stat().st_mode
     except OSError as error:
         return iter([_unreadable(str(path), DataError(f"{path}: {error.strerror}"))]), 1
     if not stat.S_ISDIR(kind) and not path.name.lower().endswith((".npz", *TABLES)):
         return iter([_file(path, colours)]), 1
-    return _collection(path, kind, colours)
+    return _collection(path, kind, colours, without)
 
 
-def _collection(path: Path, kind: int, colours: Colours) -> tuple[Iterator[Item], int]:
+def _collection(path: Path, kind: int, colours: Colours, without: Sequence[Path]) -> tuple[Iterator[Item], int]:
     from edge.data.idx import has_idx, load_idx_pictures  # noqa: PLC0415 (these take longer than one picture does)
     from edge.data.labelled_files import labelled_files  # noqa: PLC0415
     from edge.data.npz import load_npz_pictures  # noqa: PLC0415
@@ -193,18 +206,47 @@ def _collection(path: Path, kind: int, colours: Colours) -> tuple[Iterator[Item]
             return (_file(picture, colours, label) for picture, label in labelled), len(found.paths)
     except DataError as error:
         return iter([_unreadable(str(path), error)]), 1
-    items = list(_below(path, colours)) if stat.S_ISDIR(kind) else [_file(path, colours)]
-    return iter(items), len(items)
+    return _below(path, colours, without) if stat.S_ISDIR(kind) else (iter([_file(path, colours)]), 1)
 
 
-def _below(folder: Path, colours: Colours) -> Iterator[Item]:
-    """Visible files below a folder in the order of their names; each unreadable folder is one item."""
+def _below(folder: Path, colours: Colours, without: Sequence[Path]) -> tuple[Iterator[Item], int]:
+    """Visible files below a folder in the order of their names; each unreadable folder is one item.
+
+    The folder is walked twice, so that no list of all pictures is kept. The pictures of one subfolder have one class,
+    so an example of each is enough to find the classes.
+    """
     errors: list[OSError] = []
-    names = list(filter(is_picture, files_below(folder, errors.append)))
-    labels = {name: label for label, inside in by_class(names, held_out=True).items() for name in inside}
-    yield from (_file(folder / name, colours, labels.get(name, "")) for name in names)
-    for error in errors:
-        yield _unreadable(str(error.filename), DataError(f"{error.filename}: {error.strerror}"))
+    examples: dict[tuple[str, bool], str] = {}
+    total = 0
+    for name in filter(is_picture, _names_below(folder, without, errors.append)):
+        examples.setdefault((_place_of(name), name.lower().endswith(PICTURES)), name)
+        total += 1
+    classes = by_class(examples.values(), held_out=True)
+    labels = {_place_of(name): label for label, inside in classes.items() for name in inside}
+    names = filter(is_picture, _names_below(folder, without))
+    pictures = (_file(folder / name, colours, labels.get(_place_of(name), "")) for name in names)
+    closed = [_unreadable(str(error.filename), DataError(f"{error.filename}: {error.strerror}")) for error in errors]
+    return chain(pictures, closed), total + len(closed)
+
+
+def _passed_over(paths: Sequence[Path], without: Sequence[Path]) -> Iterator[Path]:
+    for folder in filter(os.path.isdir, paths):
+        yield from (folder / name for name in _names_below(folder, without) if not is_picture(name))
+
+
+def _names_below(
+    folder: Path, without: Sequence[Path], on_error: Callable[[OSError], object] | None = None
+) -> Iterator[str]:
+    left_out = [Path(os.path.realpath(path)) for path in without]
+    for place, names in groupby(files_below(folder, on_error), _place_of):
+        real = Path(os.path.realpath(folder / place))
+        if not any(map(real.is_relative_to, left_out)):
+            own_files = {path.name for path in left_out if path.parent == real}
+            yield from (name for name in names if name.rpartition("/")[2] not in own_files)
+
+
+def _place_of(name: str) -> str:
+    return name.rpartition("/")[0]
 
 
 def _in_array(path: Path, pictures_NCHW: Pictures, colours: Colours) -> tuple[Iterator[Item], int]:
@@ -216,7 +258,7 @@ def _in_array(path: Path, pictures_NCHW: Pictures, colours: Colours) -> tuple[It
 
 
 def _file(path: Path, colours: Colours, label: str = "") -> Item:
-    return Item(str(path), partial(_read_file, path, colours), label)
+    return Item(str(path), partial(_read_file, path, colours), label, path)
 
 
 def _fit_one(picture_CHW: npt.NDArray[np.uint8], colours: Colours, input_shape: Shape) -> npt.NDArray[np.uint8]:

@@ -23,7 +23,18 @@ if TYPE_CHECKING:
     from bitfleet.installed import DeviceModel, device
     from bitfleet.learning import learn
     from bitfleet.methods import BitPolicy, Codec, MergeRule, RoundInfo, check_codec
-    from bitfleet.model import Accuracy, Answer, Exported, Measurement, Model, NetworkResult, Rung, Training, load
+    from bitfleet.model import (
+        Accuracy,
+        Answer,
+        Exported,
+        HeatMap,
+        Measurement,
+        Model,
+        NetworkResult,
+        Rung,
+        Training,
+        load,
+    )
 
 __all__ = [
     "Accuracy",
@@ -37,6 +48,7 @@ __all__ = [
     "Evaluation",
     "Exported",
     "Fleet",
+    "HeatMap",
     "Measurement",
     "MergeRule",
     "Model",
@@ -69,7 +81,18 @@ _MODULES: Final = {
     "methods": ("edge", {"BitPolicy", "Codec", "MergeRule", "RoundInfo", "check_codec"}),
     "model": (
         "edge",
-        {"Accuracy", "Answer", "Exported", "Measurement", "Model", "NetworkResult", "Rung", "Training", "load"},
+        {
+            "Accuracy",
+            "Answer",
+            "Exported",
+            "HeatMap",
+            "Measurement",
+            "Model",
+            "NetworkResult",
+            "Rung",
+            "Training",
+            "load",
+        },
     ),
 }
 """Each module's extra, and its public names."""

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from numbers import Integral
 from os import PathLike
@@ -23,8 +23,10 @@ from edge.data.dataset import DataError
 from edge.data.fit import fit_picture
 from edge.data.picture_file import read_image, read_picture
 from edge.inference import answers
+from edge.inference._heat_maps import HeatMapper, draw, read_for_drawing
 from edge.inference.answers import Classifier, Skipped
 from edge.inference.models import from_bytes, read_models
+from edge.inference.runtime import Serving
 from edge.inference.session import metadata
 from edge.inference.sources import Item, Read
 from edge.measure.pictures import pictures_for
@@ -92,6 +94,27 @@ class Answer:
 
     def __str__(self) -> str:
         return self.label if self.is_unknown else f"{self.label} {self.confidence:.1%}"
+
+
+@dataclass(frozen=True, eq=False)
+class HeatMap:
+    """What each place of a picture adds to the score of the class `label`.
+
+    Attributes:
+        cells: float[rows, columns], over the part of the picture that the network sees. Compare them with each other.
+        score: the class's logit, which is `cells.sum() + bias`.
+        image: that part in grey, with red and yellow on the places that add the most.
+    """
+
+    label: str
+    cells: npt.NDArray[np.float64] = field(repr=False)
+    bias: float
+    score: float
+    image: Image.Image = field(repr=False)
+
+    def _repr_png_(self) -> bytes | None:
+        """Show the image in a notebook."""
+        return self.image._repr_png_()
 
 
 @dataclass(frozen=True)
@@ -228,6 +251,7 @@ class Model:
     is_complete: bool = True
     evaluation: Evaluation | None = None
     others: Mapping[str, "Model"] = MappingProxyType({})
+    _mapper: tuple[Serving, HeatMapper] | None = None
 
     def __init__(self, onnx: bytes, *, threads: int = 1) -> None:
         require_threads(threads)
@@ -289,6 +313,28 @@ class Model:
         with as_error():
             (found,) = next(classifier.answers(iter([item])))
         return found
+
+    def heat_map(self, picture: Picture, label: str | None = None) -> HeatMap:
+        """Show where the model sees a class in a picture, by default the most probable class."""
+        read = _reader(picture)
+        if label is None:
+            label = next(iter(self._classify_one(picture).probabilities))
+        serving, mapper = self._heat_mapper()
+        names = serving.session.class_names or self.classes
+        if not label or label not in names:
+            raise Error(f"label = {label!r}: expected one of {listed(self.classes)}")
+        with as_error():
+            division = mapper.divide(read(mapper.input_shape), names.index(label))
+            image = draw(division.cells_HW, read_for_drawing(read, mapper.input_shape))
+        return HeatMap(label, division.cells_HW, division.bias, division.score, image)
+
+    def _heat_mapper(self) -> tuple[Serving, HeatMapper]:
+        """Keep the second session until the model changes, as that of a device does."""
+        while self._mapper is None or self._mapper[0] is not self._serving:
+            serving = self._serving
+            with as_error():
+                self._mapper = serving, HeatMapper(self._onnx, serving, self._threads)
+        return self._mapper
 
     def evaluate(self, pictures: StrPath, *, progress: OnProgress | None = None) -> Evaluation:
         """Compare the predictions with the classes of labelled pictures. Of a split source, the test split is used.

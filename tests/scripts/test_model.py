@@ -162,7 +162,9 @@ def test_the_report_shows_everything_without_requests_or_markup(home: Path, ladd
         page.goto(url)
         assert page.locator(".matrix td").all_inner_texts() == ["0", "2", "0", "0", "1", "1"]
         assert page.locator("section", has_text="Labels to check").locator("figure").count() == 1
-        assert page.evaluate("[...document.images].map(each => each.naturalWidth)") == [144, 144]
+        assert (
+            page.evaluate("[...document.images].map(each => each.naturalWidth)") == [144] * 4
+        )  # each with its heat map
         assert page.locator("svg", has_text="predicted").count() == 2
         assert all(text in page.inner_text("body") for text in (HOSTILE, *found.notes))
         assert page.evaluate("document.documentElement.scrollWidth") == 390

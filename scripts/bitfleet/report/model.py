@@ -3,12 +3,14 @@
 import io
 from base64 import b64encode
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from PIL import Image
 
-from bitfleet.evaluation import Evaluation, percent
+from bitfleet.errors import Error
+from bitfleet.evaluation import Evaluation, Prediction, percent
 from bitfleet.model import Model, Rung, Training
 from bitfleet.report.frame import filled
 from bitfleet.report.plots import COLOURS, INK, inline, page
@@ -16,11 +18,12 @@ from edge.data.dataset import DataError
 from edge.data.picture_file import read_picture
 from protocol.cli.text import span
 from protocol.costs._ranges import as_range
+from protocol.model.architecture import InputShape
 
 SUSPECT_CONFIDENCE: Final = 0.9
 """A model that disagrees with a label this confidently is often right."""
 MOST_THUMBNAILS: Final = 48
-"""In each of the two galleries. One takes about 6 kB."""
+"""In each of the two galleries. One takes about 11 kB with its heat map."""
 THUMBNAIL: Final = (3, 144, 144)
 MATRIX_CLASSES: Final = 40
 """A larger confusion matrix cannot be read."""
@@ -40,21 +43,35 @@ def render(model: Model, evaluation: Evaluation | None, template: str = "report/
         span=span,
         as_range=as_range,
         percent=percent,
-        thumbnail=_thumbnail,
+        thumbnail=partial(_thumbnail, model),
+        heat_map=partial(_heat_map, model),
         most_thumbnails=MOST_THUMBNAILS,
         matrix_classes=MATRIX_CLASSES,
         **more,
     )
 
 
-def _thumbnail(picture: str) -> str:
-    """Return a data URL. Empty if the picture is in an archive, or is gone."""
+def _thumbnail(model: Model, picture: str) -> str:
+    """Return a data URL of the part that the network sees. Empty if the picture is in an archive, or is gone."""
     try:
-        pixels_CHW = read_picture(Path(picture), THUMBNAIL)
+        pixels_CHW = read_picture(Path(picture), InputShape(THUMBNAIL, model._serving.slot.network.crop))  # noqa: SLF001
     except DataError:
         return ""
+    return _data_url(Image.fromarray(pixels_CHW.transpose(1, 2, 0)))
+
+
+def _heat_map(model: Model, prediction: Prediction) -> str:
+    """Return a data URL for the predicted class, or for the closest one. Empty if the model has no heat maps."""
+    try:
+        heat_map = model.heat_map(prediction.picture, prediction.answer if prediction.answer in model.classes else None)
+    except Error:
+        return ""
+    return _data_url(heat_map.image.resize(THUMBNAIL[1:]))
+
+
+def _data_url(image: Image.Image) -> str:
     jpeg = io.BytesIO()
-    Image.fromarray(pixels_CHW.transpose(1, 2, 0)).save(jpeg, "JPEG", quality=80)
+    image.save(jpeg, "JPEG", quality=80)
     return f"data:image/jpeg;base64,{b64encode(jpeg.getvalue()).decode()}"
 
 

@@ -1,0 +1,196 @@
+"""`bitfleet classify --sort` and `--csv`, with a model whose class is the colour of a picture."""
+
+import csv
+import errno
+import json
+import shutil
+import tracemalloc
+from pathlib import Path
+
+import numpy as np
+import pytest
+import typer
+from PIL import Image
+
+from edge.commands.infer import infer
+from edge.data import DataError
+from edge.data.labelled_files import labelled_files
+from edge.data.unlabelled import unlabelled_files
+from edge.inference import _sorting
+from edge.inference._sorting import Sorter
+from edge.inference.answers import Answer, Guess
+from edge.inference.runtime import ModelSlot
+from edge.inference.sources import stored
+from export.check import export_model
+from protocol import networks
+from protocol.model.initial import initial_tensors
+from protocol.model.precision import FP32
+
+SPEC = "resnet18:width=0.0625,stem=3x3,input=3x8x8,classes=3"
+RED, GREEN, BLUE, GREY = (250, 0, 0), (0, 250, 0), (0, 0, 250), (90, 90, 90)
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory) -> Path:
+    """Three channels pass through the stem and the shortcuts, and all else is 0."""
+    network = networks.parse(SPEC)
+    tensors = initial_tensors(network, FP32, 0)
+    for name, weight in tensors.items():
+        if name.endswith(".weight"):
+            weight[:] = 0
+            if name.startswith(("stem", "classifier")) or "shortcut" in name:
+                weight.reshape(*weight.shape[:2], -1)[range(3), range(3), weight[0, 0].size // 2] = 2
+    pictures_NCHW = np.zeros((1, 3, 8, 8), np.uint8)
+    names = ("red", "green", "=blue")
+    file = tmp_path_factory.mktemp("model") / "colours.onnx"
+    file.write_bytes(
+        export_model(network, FP32, tensors, pictures_NCHW=pictures_NCHW, metadata={}, class_names=names).model
+    )
+    return file
+
+
+@pytest.fixture
+def classify(model, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name, colour in {"100/1.png": RED, "101/1.png": GREEN, "101/=2.png": BLUE, "101/3.png": GREY}.items():
+        paint(Path("card", name), colour)
+    Path("card/101/4.AVI").write_bytes(b"RIFF")
+    return lambda source="card", **options: infer([Path(source)], model=model, state=tmp_path, **options)
+
+
+def paint(file: Path, colour) -> Path:
+    file.parent.mkdir(parents=True, exist_ok=True)
+    Image.new("RGB", (8, 8), colour).save(file)
+    return file
+
+
+def contents(folder) -> dict[str, bytes]:
+    return {str(file.relative_to(folder)): file.read_bytes() for file in Path(folder).rglob("*") if file.is_file()}
+
+
+def answer_for(file: Path, classes, label, *, is_unknown=False) -> Answer:
+    slot = ModelSlot("", 0, SPEC, "fp32")
+    return Answer("", (Guess(label, 1.0),), 0.0, slot, "", classes, is_unknown, next(stored([file]).items))
+
+
+def test_a_card_is_sorted_corrected_sorted_again_and_learned_from(classify, capsys) -> None:
+    before = contents("card")
+    classify(sort=Path("sorted"))
+    assert contents("card") == before
+    (green,) = Path("sorted/green").iterdir()
+    assert contents("sorted") == {
+        "red/1.png": before["100/1.png"],
+        f"green/{green.name}": before["101/1.png"],
+        "=blue/=2.png": before["101/=2.png"],
+        "unlabelled/unsure/3.png": before["101/3.png"],
+    }
+    assert green.stat().st_mtime_ns == Path("card/101/1.png").stat().st_mtime_ns
+    assert "1 video: card/101/4.AVI" in capsys.readouterr().err
+    green.rename(Path("sorted/red", green.name))
+    corrected = contents("sorted")
+    assert len(corrected) == 4
+    classify(sort=Path("sorted"))
+    assert contents("sorted") == corrected
+    assert "4 left where they were already" in capsys.readouterr().err
+    assert labelled_files(Path("sorted")).labels == ["=blue", "red", "red"]
+    assert unlabelled_files(Path("sorted")) == [Path("sorted/unlabelled/unsure/3.png")]
+
+
+def test_the_table_has_a_row_for_each_file_and_no_formula(classify, capsys) -> None:
+    Path("card/broken.jpg").write_bytes(b"")
+    with pytest.raises(typer.Exit):
+        classify(csv=Path("card/all.csv"), top=2, as_json=True)
+    with Path("card/all.csv").open(newline="") as file:
+        rows = {row["picture"]: row for row in csv.DictReader(file)}
+    assert len(rows) == 6
+    assert rows["card/101/=2.png"]["class"] == "'=blue"
+    assert float(rows["card/100/1.png"]["confidence"]) > 0.9 > float(rows["card/100/1.png"]["confidence_2"])
+    assert rows["card/101/4.AVI"]["note"].startswith("passed over")
+    assert rows["card/broken.jpg"]["note"].startswith("skipped")
+    assert json.loads(capsys.readouterr().out.splitlines()[-1])["summary"]["passed_over"] == 1
+
+
+def test_a_target_inside_the_source_is_not_read(classify, capsys) -> None:
+    Path("alias").symlink_to("card")
+    for _ in range(2):
+        classify(sort=Path("alias/z"), link=True, min_confidence=0.0)
+        assert len(capsys.readouterr().out.splitlines()) == 4
+    assert Path("card/z/red/1.png").samefile("card/100/1.png")
+    assert not Path("card/z/unlabelled").exists()
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"sort": Path("card")}, "card is read from there"),
+        ({"source": "card/100", "sort": Path()}, "card/100 is read from there"),
+        ({"sort": Path("card/100/1.png")}, "is a file"),
+        ({"csv": Path("card/100/1.png")}, "ends in .csv"),
+        ({"source": "labels.csv", "csv": Path("labels.csv")}, "labels.csv is read from there"),
+        ({"sort": Path("out"), "csv": Path("out/all.csv")}, "would be learned from"),
+        ({"source": "set.npz", "sort": Path("out")}, "is an archive"),
+        ({"link": True}, "expected them with --sort"),
+        ({"sort": Path("out"), "min_confidence": 80.0}, "expected 0 to 1"),
+    ],
+)
+def test_options_that_would_do_harm_or_nothing_are_rejected(classify, options, message) -> None:
+    before = contents(".")
+    with pytest.raises(DataError, match=message):
+        classify(**options)
+    assert contents(".") == before
+
+
+def test_after_a_full_disk_the_next_run_completes_the_folders(classify, monkeypatch) -> None:
+    def fill(_, target):
+        Path(target).write_bytes(b"half")
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(shutil, "copyfile", fill)
+        with pytest.raises(OSError, match=r"No space left on device: 'sorted/red/1\.png'"):
+            classify(sort=Path("sorted"))
+    assert not contents("sorted")
+    classify(sort=Path("sorted"))
+    assert len(contents("sorted")) == 4
+
+
+def test_every_class_gets_a_visible_folder_of_its_own(tmp_path) -> None:
+    classes = ("../up", "/etc", "..", "a/b", "a_b", "Cat", "cat", "unlabelled", "unknown", "x" * 300, "a: b?")
+    sorter = Sorter(tmp_path / "out", 0.5, link=False)
+    files = [
+        sorter.add(answer_for(paint(tmp_path / f"{at}.png", RED), classes, name)) for at, name in enumerate(classes)
+    ]
+    assert {file.parent.parent for file in files} == {tmp_path / "out"}
+    learned = labelled_files(tmp_path / "out").class_names
+    assert len(learned) == len(classes)
+    assert {"a_b", "unknown", "a: b?"} <= set(learned)
+    assert "the class 'a/b' cannot be a folder's name here, so its folder is 'a_b_'" in sorter.notes
+
+
+def test_a_card_gets_copies_under_names_that_it_accepts(tmp_path, monkeypatch) -> None:
+    def refuse(*_):
+        raise PermissionError
+
+    monkeypatch.setattr(_sorting, "has_fat_names", lambda _: True)
+    monkeypatch.setattr(Path, "hardlink_to", refuse)
+    sorter = Sorter(tmp_path / "out", 0.5, link=True)
+    original = paint(tmp_path / "12:30.png", RED)
+    assert sorter.add(answer_for(original, ("who?", "etc."), "who?")) == tmp_path / "out/who_/12_30.png"
+    assert (tmp_path / "out/etc_").is_dir()
+    assert any("1 picture copied" in note for note in sorter.notes)
+    stranger = answer_for(paint(tmp_path / "x.png", GREY), ("who?",), "who?", is_unknown=True)
+    assert sorter.add(stranger) == tmp_path / "out/unlabelled/unknown/x.png"
+
+
+@pytest.mark.scenario
+def test_a_folder_is_read_without_a_list_of_its_pictures(tmp_path) -> None:
+    for number in range(5000):
+        (tmp_path / str(number // 100)).mkdir(exist_ok=True)
+        (tmp_path / f"{number // 100}/{number}.jpg").touch()
+    stored([tmp_path / "0"])  # its imports take memory too
+    tracemalloc.start()
+    source = stored([tmp_path])
+    assert sum(item.label == item.file.parent.name for item in source.items) == source.total == 5000
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert peak_bytes < 1_500_000
