@@ -141,6 +141,7 @@ class DeviceDetail(DeviceView):
     network_advice: str = Field(default="", description="what another network would do for it, and how to move")
     turns: str = Field(default="", description="which flips the job learns from, in words")
     model: RunningModel | None = Field(default=None, description="what it runs; null without a ladder")
+    accuracy: str = Field(default="", description="of that model on this device and in the fleet, in words")
     rung_accuracies: dict[str, ModelAccuracy] = Field(default={}, description="as in the ladder")
     not_fine_tuning: str = Field(default="", description="why it was left out of fine-tuning; empty if it was not")
     receipts: list[Receipt]

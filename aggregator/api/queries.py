@@ -15,7 +15,7 @@ from aggregator.api.members import device_agent_view
 from aggregator.api.models import ClassesView, ClassView, DoubtView
 from aggregator.api.paging import ALL, Page, Window, page_of, view
 from aggregator.api.rounds import update_bytes
-from aggregator.api.running import model_on
+from aggregator.api.running import _accuracy_on, model_on
 from aggregator.budgets import balance, training_budget
 from aggregator.budgets.training_budget import DAY_S
 from aggregator.classes.lists import ClassList
@@ -128,6 +128,7 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> device
     newest = select(Update).where(Update.device == name).order_by(Update.received_at.desc()).limit(RECEIPTS_SHOWN)
     counts = session.scalars(select(RefusalCount).where(RefusalCount.device == name))
     context = fleet.jobs[row.job]
+    model = model_on(session, context, row)
     return view(
         device_schemas.DeviceDetail,
         row,
@@ -147,7 +148,8 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> device
         gain=gains.of_device(session, context, row),
         network_advice=other_network.advise(session, context, [row]),
         turns=turn_words.of_job(session, context),
-        model=model_on(session, context, row),
+        model=model,
+        accuracy=_accuracy_on(session, row, model),
         rung_accuracies=evaluation.of_rungs(session, context) if context.job.solves else {},
         not_fine_tuning=training_team.why_left_out(session, row),
         receipts=[view(device_schemas.Receipt, update) for update in session.scalars(newest)],

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pydantic import BaseModel, Field
 
 from aggregator.context import JobContext
-from aggregator.models import evaluation, exports
+from aggregator.models import _device_accuracy, evaluation, exports
 from aggregator.models.deployed import Deployed
 from aggregator.policy.accuracy import ModelAccuracy
 from aggregator.pretrained import credit
@@ -54,3 +54,10 @@ def model_on(session: JobSession, context: JobContext, device: Device) -> Runnin
     files = () if version is None else exports.of_version(session, version)
     running = [Deployed(file.version, file.precision, 1, None) for file in files if file.digest == device.model_digest]
     return next(iter(running_models(session, context, running)), None)
+
+
+def _accuracy_on(session: JobSession, device: Device, model: RunningModel | None) -> str:
+    """Describe the accuracy of the model that a device runs. Empty if it is not measured."""
+    if model is None or model.accuracy_record is None:
+        return ""
+    return _device_accuracy.describe_on(device, session.get_one(Model, model.version), model.accuracy_record)

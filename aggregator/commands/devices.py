@@ -171,7 +171,8 @@ def explanation(device: Json, *, verbose: bool = False) -> RenderableType:
     named = rung_namer(device.get("architecture"))
     answer = [name + shown(named(f" runs {running(device)}: {device['reason']}")), *_part(device, choice)]
     if model := device.get("model"):
-        answer.append(shown(f"{model_title(model)}: {model_accuracy(model)}"))
+        accuracy = f"accuracy {device['accuracy']}" if device.get("accuracy") else model_accuracy(model)
+        answer.append(shown(f"{model_title(model)}: {accuracy}"))
     if device.get("not_fine_tuning") and not excluded:
         lines.append(shown(named(not_fine_tuning(device))))
     lines += (shown(f"round {cause['round']}: {cause['reason']}") for cause in device["quarantine"]["causes"][-5:])

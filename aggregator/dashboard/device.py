@@ -258,8 +258,7 @@ def _pace(pace: Pace) -> str:
 
 
 def _accuracy(device: DeviceDetail) -> dict[str, str]:
-    record = device.model.accuracy_record if device.model else None
-    return {"Accuracy": record.text} if record else {}
+    return {"Accuracy": device.accuracy} if device.accuracy else {}
 
 
 def _model(view: View) -> None:

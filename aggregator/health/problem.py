@@ -56,6 +56,7 @@ class Kind(StrEnum):
     DECLINED = "declined"
     REFUSED = "refused-updates"
     LABELS = "contradicting-labels"
+    SITE_CLASSES = "classes-from-one-site"
     ERROR = "error"
     QUESTION = "question"
     METER = "meter"

@@ -30,7 +30,7 @@ from aggregator.api.words import USES
 from aggregator.budgets.balance import balances
 from aggregator.context import FleetContext
 from aggregator.health import Problem, Severity
-from aggregator.models import deployed, evaluation
+from aggregator.models import _device_accuracy, deployed, evaluation
 from aggregator.security.secret_files import write_whole
 from aggregator.storage.feed import Change
 from aggregator.storage.store import JobSession
@@ -332,7 +332,7 @@ def state_of(session: JobSession, device: Device, now: float) -> dict[str, Any]:
     export = session.get(Export, (version, precision))
     accuracy = export.accuracy if export else None
     if (model := session.get(Model, version)) and (record := evaluation.accuracy_of(session, None, model)):
-        accuracy = record.value
+        accuracy = _device_accuracy.value_on(device, model, record)
     spent_mj = session.scalar(select(func.sum(Energy.energy_mj)).where(Energy.device == device.id)) or 0.0
     return {
         "state": device.status,

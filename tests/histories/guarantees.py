@@ -334,7 +334,7 @@ class Judge:
         problems = self._world.problems()
         if self.waiting_for_energy(problems):
             return
-        if not any(each.needs_attention and each.kind is not Kind.OFFLINE for each in problems):
+        if not any(each.needs_attention and each.kind not in {Kind.OFFLINE, Kind.SITE_CLASSES} for each in problems):
             raise Violation(Code.NOT_WELL, str(gap))
 
     def check_sleepers(self) -> None:

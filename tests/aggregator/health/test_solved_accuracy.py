@@ -85,7 +85,7 @@ def test_a_new_class_is_reported_as_the_cause_and_can_be_accepted(open_fleet: Op
     assert problems(fleet)[Kind.ACCURACY_FELL].endswith("70.0% with version 2: the class 'cat' was added")
     assert "no suspected device" in typed(fleet, "undo")
     assert typed(fleet, "accept").startswith("accepted")
-    assert not problems(fleet)
+    assert problems(fleet).keys() == {Kind.SITE_CLASSES}, "only d has labelled cats"
 
 
 @pytest.fixture(params=["holdout", "devices"])

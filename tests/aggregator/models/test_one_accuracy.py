@@ -23,8 +23,10 @@ from aggregator.dashboard import overview
 from aggregator.dashboard.live import PageContext
 from aggregator.dashboard.sessions import Sessions
 from aggregator.dashboard.virtual_dom import drawn
+from aggregator.monitoring.home_assistant import state_of
 from aggregator.monitoring.metrics import Metrics
 from aggregator.service import load_hold_out
+from aggregator.storage.tables import Device
 from protocol.wire.messages import Cost, EnergySource, Telemetry
 from protocol.wire.tasks import is_tuning
 
@@ -185,3 +187,22 @@ def test_all_surfaces_agree_through_fine_tuning_a_move_and_test_pictures(fleet: 
     fleet_commands.revoke(fleet.context.fleet, "porch")
     for record in (before, after):
         assert http.get(f"/api/v1/models/{record['version']}").json()["accuracy_record"] == record
+
+
+@pytest.mark.scenario
+def test_a_device_is_shown_its_own_accuracy_and_without_labels_none(fleet: Fleet, http) -> None:
+    fleet.context.job = replace(fleet.context.job, training_share=0.0)
+    fleet.settle()
+    _, version, file = fleet.devices["porch"].assigned()
+    birth = replace(fleet.devices["porch"]._birth, samples=0, answers=(), model_digest=bytes.fromhex(file.digest))
+    fleet.aggregator.join("shed", birth)
+    report = replace(Telemetry("idle", "", 0.0, 0, 0, 0, 0.0), model_version=version.version)
+    fleet.aggregator._send("shed", fleet.context.fleet.topics.device("shed", "tele"), report)
+    fleet.aggregator.next_offers()
+    with fleet.context.store.reading() as session:
+        porch, shed = (session.get_one(Device, name) for name in ("porch", "shed"))
+        right = sum(each.pictures for each in porch.info.answers if each.label == each.answer)
+        assert [state_of(session, each, 0.0)["accuracy"] for each in (porch, shed)] == [100 * right / 40, None]
+    for name, said in (("porch", "on other days here; the fleet's is"), ("shed", "not known on this device")):
+        for screen in (run_command(http, "explain", name), fleet.page(device_page, name)):
+            assert said in screen

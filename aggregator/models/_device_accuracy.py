@@ -1,0 +1,42 @@
+"""The accuracy of a model on one device, which may be far from that on the whole fleet's pictures."""
+
+from aggregator.policy.accuracy import Basis, ModelAccuracy
+from aggregator.storage.tables import Device, Model
+from protocol.classifier.accuracy import APPLIES_TO
+
+
+def value_on(device: Device, row: Model, of_fleet: ModelAccuracy) -> float | None:
+    """Return one figure for a device: its own, or else the fleet's. Without labels it has none."""
+    if not device.info_or_blank.samples:
+        return None
+    return (_own_accuracy(device, row, of_fleet) or of_fleet).value
+
+
+def describe_on(device: Device, row: Model, of_fleet: ModelAccuracy) -> str:
+    """Say what is known of the accuracy on a device, and give the fleet's."""
+    if not device.info_or_blank.samples:
+        return f"not known on this device, which has no labels; the fleet's is {of_fleet.text}"
+    own = _own_accuracy(device, row, of_fleet)
+    return f"{own.text} here; the fleet's is {of_fleet.text}" if own else of_fleet.text
+
+
+def _own_accuracy(device: Device, row: Model, of_fleet: ModelAccuracy) -> ModelAccuracy | None:
+    """Return what a device has measured on its own pictures with the classifier that it runs.
+
+    None if it has not reported that, or if the fleet's figure does not come from several devices anyway.
+    """
+    info = device.info_or_blank
+    pictures = sum(each.pictures for each in info.answers)
+    if not pictures or info.rated != row.held_out or of_fleet.devices <= 1:
+        return None
+    right = sum(each.pictures for each in info.answers if each.label == each.answer)
+    is_grouped = info.held_back in APPLIES_TO and info.groups > 0
+    return ModelAccuracy(
+        version=row.version,
+        value=right / pictures,
+        basis=Basis(info.held_back) if is_grouped else Basis.SIMILAR,
+        pictures=pictures,
+        measured=pictures,
+        groups=info.groups if is_grouped else pictures,
+        devices=1,
+    )
