@@ -48,6 +48,8 @@ RATE: Final = 0.15
 """Adam's rate for a `learning_rate` of 1, as a fraction of the weights' range."""
 LEAST_GUESSING_LOSS: Final = 1.0
 """Guessing between two classes has a loss of 0.69, which a few wrong labels can reach too."""
+_HOPELESS: Final = 2.0
+"""A round whose loss is this many times that of guessing does not get a second chance."""
 
 
 class Tune(WeightKind):
@@ -271,17 +273,24 @@ def _round_passes(context: JobContext, step: Step, place: Schedule) -> int:
 def _divergence(context: JobContext, current: Round) -> str:
     """Say by how much a round's devices did worse than guessing. Empty if they did not, or no lower rate is left.
 
-    The median keeps one device from stopping a training.
+    The median keeps one device from stopping a training. One bad round does not stop it either: at the highest rate,
+    devices whose pictures are all alike overshoot, each in its own direction, and their mean is still a good model.
     """
     terms = terms_of(current)
     with context.store.reading() as session:
         base = session.get_one(Model, current.base_version)
-        losses = stored_tasks.merged_losses(session, current.number)
-    place = schedule.of_round(current, base)
+        place = schedule.of_round(current, base)
+        loss = _median_loss(session, current.number)
+        loss_before = _median_loss(session, base.version) if place.done else 0.0
     guessing = max(LEAST_GUESSING_LOSS, log(max(1, terms.trained_classes)))
-    if not place.can_slow_down or not losses or median_low(losses) <= guessing:
+    has_diverged = loss > _HOPELESS * guessing or min(loss, loss_before) > guessing
+    if not (has_diverged and place.can_slow_down):
         return ""
-    return f"loss {median_low(losses):.2f}, expected below {guessing:.2f}"
+    return f"loss {loss:.2f}, expected below {guessing:.2f}"
+
+
+def _median_loss(session: JobSession, number: int) -> float:
+    return median_low(stored_tasks.merged_losses(session, number) or [0.0])
 
 
 def _precisions(terms: RoundTerms) -> str:

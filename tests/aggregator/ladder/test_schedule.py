@@ -109,6 +109,18 @@ def test_a_training_that_diverges_half_way_begins_again_from_the_version_in_use(
 
 
 @pytest.mark.scenario
+@pytest.mark.parametrize(("bad_rounds", "rates"), [({1}, [1]), ({1, 3}, [1]), ({1, 2}, [1, 0.33])])
+def test_a_loss_slightly_above_guessing_stops_a_training_only_if_it_lasts(
+    open_fleet: Opener, bad_rounds: set[int], rates: list[float]
+) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (90, 94)}, training_share=1.0)
+    ladder.loss_of = lambda *_: 1.3 if len(ladder.trainings()) in bad_rounds else 0.5
+    for _ in range(2):
+        ladder.rest()
+    assert (first_rates(ladder), ladder.released().trained) == (rates, ROUNDS)
+
+
+@pytest.mark.scenario
 def test_a_ruined_result_is_tried_at_lower_rates_and_then_left_alone(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (90, 50)}, training_share=1.0)
     for _ in range(5):
