@@ -1,0 +1,154 @@
+"""`bitfleet pick`: choose the pictures that are most worth labelling."""
+
+import json
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import dataclass
+from itertools import chain, islice
+from pathlib import Path
+from typing import Annotated, Final
+
+import numpy as np
+import typer
+
+from bitfleet.commands.with_model import LEARNED, agent_state
+from bitfleet.errors import Error
+from bitfleet.local.status_line import status_line
+from edge.camera._picking import worth_labelling
+from edge.classifier.feature_model import FeatureModel
+from edge.data import DataError
+from edge.data.class_folders import by_class, files_below, is_picture
+from edge.data.labelled_files import MAX_FILES
+from edge.data.picture_file import read_picture
+from edge.data.unlabelled import unlabelled_files
+from edge.inference.runtime import NoModel, Runtime, model_path
+from edge.inference.session import ModelRefused
+from edge.storage.files import MODELS_FOLDER
+from protocol.cli.entry import lacking
+from protocol.cli.terminal import console, say
+from protocol.cli.text import plural, printable
+from protocol.model.precision import Float32
+
+MOST_COMPARED: Final = 1000
+"""Of the unlabelled pictures, and of the labelled ones. Grouping takes time with the cube of their number."""
+MOST_PICKED: Final = 200
+"""With more labels, it hardly matters which pictures have them."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Pictures:
+    files: list[Path]
+    x_NI: Float32
+
+
+def pick(
+    folder: Annotated[Path, typer.Argument(help="Unlabelled pictures, or class folders beside one named unlabelled.")],
+    *,
+    count: Annotated[int, typer.Option(min=1, max=MOST_PICKED, help="How many pictures to pick.")] = 15,
+    model: Annotated[
+        Path | None,
+        typer.Option(help="An ONNX file of bitfleet.", show_default=f"{LEARNED}, the agent's, or the default network"),
+    ] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+) -> None:
+    """List the pictures that are most worth labelling, the most useful first. No file is changed.
+
+    Each is typical of a group of similar pictures. Groups that already have a labelled picture are left out.
+
+    Examples:
+        bitfleet pick ~/pictures --count 15
+    """
+    unlabelled_paths, labelled_paths = _files(folder)
+    if len(unlabelled_paths) > MOST_COMPARED:
+        say(f"comparing {MOST_COMPARED:,} of {len(unlabelled_paths):,} pictures, evenly spread", stderr=True)
+    with status_line(console(stderr=True), "loading the network") as progress, _feature_model(model) as network:
+        unlabelled = _read(network, _spread(unlabelled_paths), progress)
+        labelled = _read(network, _spread(labelled_paths), progress)
+    if not unlabelled.files:
+        raise Error(f"{folder}: no unlabelled picture is readable")
+    found = worth_labelling(unlabelled.x_NI, labelled.x_NI, count)
+    picked = {str(unlabelled.files[rows[0]]): len(rows) for rows in found}
+    if as_json:
+        print(json.dumps([{"picture": name, "group_size": size} for name, size in picked.items()]))
+        return
+    for name in picked:
+        print(printable(name))
+    of_all = plural(len(unlabelled.files), "unlabelled picture")
+    say(f"{len(picked)} of {of_all}. Move each into the folder of its class.", label="picked", stderr=True)
+
+
+def _files(folder: Path) -> tuple[list[Path], list[Path]]:
+    """List the unlabelled pictures and the labelled ones. Subfolders are classes only beside unlabelled pictures."""
+    if not folder.is_dir():
+        raise Error(f"{folder}: expected a folder of pictures")
+    names = list(filter(is_picture, islice(files_below(folder), MAX_FILES)))
+    in_subfolders = [folder / name for name in chain.from_iterable(by_class(names).values())]
+    unlabelled = unlabelled_files(folder) + [folder / name for name in names if "/" not in name]
+    if unlabelled:
+        return unlabelled, sorted(set(in_subfolders).difference(unlabelled))
+    if not names:
+        raise Error(f"{folder} has no pictures")
+    return [folder / name for name in names], []
+
+
+def _spread(files: Sequence[Path]) -> list[Path]:
+    places = np.linspace(0, len(files) - 1, min(len(files), MOST_COMPARED)).round().astype(int)
+    return [files[at] for at in places]
+
+
+def _read(model: FeatureModel, files: Sequence[Path], progress: Callable[[str, float | None], None]) -> _Pictures:
+    """Compute the features of the readable pictures, and warn of the others."""
+    readable = []
+    features = [np.empty((0, *model.record["values"].shape), np.float32)]
+    for done, file in enumerate(files):
+        progress("looking at the pictures", done / len(files))
+        try:
+            picture_CHW = read_picture(file, model.network.input_shape)
+        except DataError as error:
+            say(str(error), label="warning", style="yellow", stderr=True)
+            continue
+        readable.append(file)
+        features.append(model.extractor.features(picture_CHW[None]))
+    return _Pictures(readable, np.concatenate(features))
+
+
+@contextmanager
+def _feature_model(given: Path | None) -> Iterator[FeatureModel]:
+    with ExitStack() as stack:
+        file = given or _model_at_hand()
+        say(str(file or "the default network"), label="model", stderr=True)
+        try:
+            model = FeatureModel(file or _default_network(stack))
+        except ModelRefused as error:
+            raise Error(f"model {file}: {error}") from error
+        yield model
+
+
+def _model_at_hand() -> Path | None:
+    if LEARNED.is_file():
+        return LEARNED
+    with suppress(NoModel):
+        folder = agent_state() / MODELS_FOLDER
+        runtime, _ = Runtime.restore(folder)
+        return model_path(folder, runtime.require_current().digest)
+    return None
+
+
+def _default_network(stack: ExitStack) -> Path:
+    """Return the file with which a new fleet computes features. It lasts as long as `stack`."""
+    try:
+        from aggregator.models import backbone, versions
+        from bitfleet.local._fleets import fleet_folder, fleet_settings
+        from bitfleet.local.in_process import Aggregator
+    except ModuleNotFoundError as error:
+        raise Error(lacking(error, "picking without a model", "local-fleet") or str(error)) from error
+    folder = stack.enter_context(fleet_folder())
+    with closing(Aggregator(fleet_settings(folder / "state"))) as fleet:
+        fleet.next_offers()
+        with fleet.context.store.reading() as session:
+            export = backbone.features_file(session, versions.current(session).backbone)
+        if export is None:
+            raise Error("the default network could not be quantized: name a model with --model")
+        file = folder / "features.onnx"
+        file.write_bytes(fleet.blobs.get(export.digest))
+    return file
