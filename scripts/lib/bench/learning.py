@@ -5,13 +5,24 @@
     scripts/bench/learning --data SETS/cifar-large --per-class 10 30 100 300 --central --plot curve.svg
     scripts/bench/learning --data SETS/waste --split val --job optimizer=fedavgm:0.5 --against optimizer=fedavg
     scripts/bench/learning --data SETS/{meters,pcb} --case sites --alone --untrained --keep RUNS
+    scripts/bench/learning --data SETS/{traffic,wheels,office} --by-site --rung W8A8 --alone --untrained --seeds 3
 
+Without --by-site, --alone does not fine-tune.
 A fleet has the real aggregator and the agents' tasks, without a broker. Choose settings with `--split val`.
 A gain or change is the mean of the sets' differences, and its spread is the 95 % confidence interval.
 
     even      each device has an equal part of every class
     sites     each has its own sites, days or objects; `even` if the files' names show too few of those
     disjoint  the devices have no class in common
+
+With --by-site, a set has SITE/train and SITE/test, and each site is a device that is tested on its own pictures. In a
+trial, one site has the following, and the others have all their labels. Without --untrained, each trial fine-tunes a
+fleet for each site, and --alone fine-tunes too.
+
+    0, 5, 15, 40, all  this many random labels; its other pictures are unlabelled
+    picked-15          the labels that `bitfleet pick` asks for; also 5 and 40
+    lacking            no picture of one class, on which it is tested
+    two-classes        no labels, and pictures of only two classes
 """
 
 import json
@@ -33,18 +44,22 @@ from bitfleet.package import source
 from bitfleet.report import plots
 
 from aggregator.pretrained.network import DEFAULT_CONFIG
-from bench import learning_figures, learning_making, learning_runs
+from bench import learning_figures, learning_making, learning_runs, learning_sites
 from bench.harness import console, finish, limited, options, scratch
 from bench.learning_figures import mean
 from bench.learning_fleet import outcome_of
 from bench.learning_pictures import CASES, has_sites
 from bench.learning_runs import Central, Outcome, Run, start_of
+from bench.learning_site_trials import TRIALS
 from edge.cores import usable_cores
+from edge.data import DataError
 from protocol.cli.terminal import shown
 from protocol.model.rungs import Resized, parse_rung
 from protocol.networks import DEFAULT_NETWORK, PRETRAINED
 
 RATES: Final = (1e-4, 3e-4, 1e-3)
+NOT_BY_SITE: Final = ("metered", "case", "devices", "per_class", "split", "against", "central", "making", "workers")
+"""The options that --by-site has no use for."""
 
 Curves = dict[str, dict[int, float]]
 """The mean accuracy by the name of a curve, and by pictures per class."""
@@ -57,6 +72,8 @@ def main() -> None:
         parser.error("--network cannot be combined with --start, --pixels or --central")
     arguments.start = arguments.start or start_of(PRETRAINED[arguments.network])
     runs = _runs(arguments)
+    if arguments.by_site is not None:
+        _by_site(parser, arguments, runs)
     baseline_runs, baseline = _baseline(parser, arguments.against, runs)
     wanted = [*runs, *baseline_runs]
     if arguments.alone:
@@ -80,6 +97,19 @@ def main() -> None:
         _plot(arguments.plot, _curves(fleets, central, arguments.rung, arguments.split))
     details = [learning_runs.as_json(run, outcome) for run, outcome in outcomes.items()]
     finish(arguments, limited(figures, arguments), ("numpy", "onnxruntime", "torch"), runs=details)
+
+
+def _by_site(parser: ArgumentParser, arguments: Namespace, runs: Sequence[Run]) -> None:
+    """Measure, and exit. Seeds only draw the labels, so each set has one run."""
+    for name in NOT_BY_SITE:
+        if getattr(arguments, name) != parser.get_default(name):
+            parser.error(f"--by-site cannot be combined with --{name.replace('_', '-')}")
+    if len(arguments.rung) > 1:
+        parser.error("--by-site takes one --rung")
+    try:
+        learning_sites.main(arguments, [run for run in runs if not run.seed])
+    except DataError as error:
+        parser.error(str(error))
 
 
 def _runs(arguments: Namespace) -> list[Run]:
@@ -137,6 +167,7 @@ def _parser() -> ArgumentParser:
     parser.add_argument("--rung", nargs="+", default=["W4A4@96"], help="what the devices want, in turn (W4A4@96)")
     parser.add_argument("--metered", type=int, default=0, metavar="N", help="devices on a metered link (0)")
     parser.add_argument("--case", choices=CASES, default=CASES[0], help="how the pictures are divided (even)")
+    parser.add_argument("--by-site", nargs="*", choices=TRIALS, metavar="TRIAL", help="test each site (all trials)")
     parser.add_argument("--seeds", type=int, default=1, metavar="N", help="fleets for each set (1)")
     parser.add_argument("--devices", type=int, default=3, metavar="N", help="devices in a fleet (3)")
     parser.add_argument("--per-class", type=int, nargs="+", default=[0], metavar="N", help="pictures to train on (all)")
@@ -147,12 +178,12 @@ def _parser() -> ArgumentParser:
     parser.add_argument("--job", type=_setting, nargs="+", default=[], metavar="KEY=VALUE", help="settings of the job")
     parser.add_argument("--against", nargs="+", metavar="BASELINE", help="other settings as KEY=VALUE, or a record")
     parser.add_argument("--untrained", action="store_true", help="skip fine-tuning")
-    parser.add_argument("--alone", action="store_true", help="also run each device as a fleet of one, untrained")
+    parser.add_argument("--alone", action="store_true", help="also run each device as a fleet of one")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep each outcome here, and reuse those found")
     parser.add_argument("--central", action="store_true", help="also fine-tune centrally, with the fleet's samples")
     parser.add_argument("--rates", type=float, nargs="+", default=RATES, help="for that; the best on val is used")
     parser.add_argument("--making", action="store_true", help="also measure what making the first rung costs")
-    parser.add_argument("--plot", type=Path, metavar="FILE", help="draw accuracy against --per-class, as SVG")
+    parser.add_argument("--plot", type=Path, metavar="FILE", help="draw accuracy against pictures, as SVG")
     parser.add_argument("--workers", type=int, default=usable_cores(), metavar="N", help="processes (one a core)")
     return parser
 

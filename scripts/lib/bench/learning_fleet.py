@@ -1,6 +1,8 @@
 """One fleet of `scripts/bench/learning`: the real aggregator and the agents' tasks, in this process."""
 
+import shutil
 import time
+from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import replace
 from itertools import pairwise
@@ -13,6 +15,7 @@ from bitfleet.demo.ladder_fleet import resized_network
 from bitfleet.learning import birth_of
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
+from bitfleet.local.photo_fleet import Photographs
 from bitfleet.model import Model
 from bitfleet.package import source
 from onnx import load_from_string
@@ -31,6 +34,7 @@ from bench import learning_runs
 from bench.learning_pictures import deal, score
 from bench.learning_runs import Outcome, Run, Score
 from edge.classifier import feature_cache
+from edge.data import DataError
 from edge.storage.files import CAMERA_FOLDER
 from export.blas import one_thread
 from export.files import write_together
@@ -58,8 +62,7 @@ def play(run: Run, shared: Path) -> Outcome:
 
     The folder `shared` passes the features of untrained networks on to later runs.
     """
-    features = shared.resolve() / f"features-{cache.key_of()[:12]}" / run.data.name
-    features.mkdir(parents=True, exist_ok=True)
+    features = _features_folder(run, shared)
     outcome = Outcome(source.commit())
     with one_thread(), TemporaryDirectory(prefix="bitfleet-bench-") as name:
         folder = Path(name)
@@ -93,6 +96,45 @@ def play(run: Run, shared: Path) -> Outcome:
                 notes = session.execute(select(Round.ending, Round.note).order_by(Round.number)).all()
             outcome.notes = [note for ending, note in notes if ending or "model-labelled" in note]
     return outcome
+
+
+def file_of_fleet(run: Run, photographs: Sequence[Photographs], shared: Path) -> bytes:
+    """Run a fleet whose devices have these pictures, and return the file of the run's first rung."""
+    features = _features_folder(run, shared)
+    with one_thread(), TemporaryDirectory(prefix="bitfleet-bench-") as name:
+        folder = Path(name)
+        with closing(Aggregator(_settings(run, folder))) as fleet:
+            devices = {}
+            for index, own in enumerate(photographs):
+                _copy(own, folder / f"device-{index}" / "pictures")
+                devices[f"device-{index}"] = _device(run, fleet, folder, index)
+                (folder / f"device-{index}" / CAMERA_FOLDER).symlink_to(features)
+            is_training = False
+            for offers in fleet.rounds(devices):
+                if any(map(is_tuning, offers.values())):
+                    if not _is_for(run, fleet):
+                        break
+                    if not is_training:
+                        _share_features(folder, features)
+                    is_training = True
+            made = fleet.made(run.rungs[0])
+            if made is None:
+                raise DataError(f"{run.data}: the fleet has not made {run.rungs[0]}")
+            return fleet.blobs.get(made[1].digest)
+
+
+def _copy(photographs: Photographs, folder: Path) -> None:
+    """The files keep their names and times, from which a device learns their days."""
+    for label, files in photographs.items():
+        (folder / label).mkdir(parents=True)
+        for file in files:
+            shutil.copy2(file, folder / label)
+
+
+def _features_folder(run: Run, shared: Path) -> Path:
+    folder = shared.resolve() / f"features-{cache.key_of()[:12]}" / run.data.name
+    folder.mkdir(parents=True, exist_ok=True)
+    return folder
 
 
 def _turns_in(onnx: bytes) -> dict[str, int]:
@@ -131,17 +173,23 @@ def _settings(run: Run, folder: Path) -> config.Config:
 
 def _joined(run: Run, fleet: Aggregator, folder: Path) -> dict[str, LoneDevice]:
     """Divide the pictures among the devices, which want the run's rungs in turn."""
-    costs = tuple(Cost(str(each), 1, 1, EnergySource.MODELLED) for each in fleet.context.job.precisions)
     devices = {}
     for index in range(run.devices) if run.alone is None else [run.alone]:
-        name = f"device-{index}"
-        data = folder / name / "pictures"
-        deal(run, index, data)
-        (work := folder / name / "work").mkdir()
-        birth = replace(birth_of(data), costs=costs, metered_mb_per_month=METERED_MB if index < run.metered else 0.0)
-        devices[name] = LoneDevice(fleet, data, work, birth, lambda _: None, name)
-        devices[name].want(run.rungs[index % len(run.rungs)])
+        deal(run, index, folder / f"device-{index}" / "pictures")
+        devices[f"device-{index}"] = _device(run, fleet, folder, index)
     return devices
+
+
+def _device(run: Run, fleet: Aggregator, folder: Path, index: int) -> LoneDevice:
+    """Add a device whose pictures are in place."""
+    name = f"device-{index}"
+    data = folder / name / "pictures"
+    (work := folder / name / "work").mkdir()
+    costs = tuple(Cost(str(each), 1, 1, EnergySource.MODELLED) for each in fleet.context.job.precisions)
+    birth = replace(birth_of(data), costs=costs, metered_mb_per_month=METERED_MB if index < run.metered else 0.0)
+    device = LoneDevice(fleet, data, work, birth, lambda _: None, name)
+    device.want(run.rungs[index % len(run.rungs)])
+    return device
 
 
 def _is_for(run: Run, fleet: Aggregator) -> bool:

@@ -9,6 +9,9 @@ Each set is FOLDER/NAME/PART/CLASS, with the labels of its authors. NAME/SOURCE.
     val    for choosing settings, if the source has spare pictures
     test   for reporting: other days, cameras or objects than in train
     more   further pictures like those in train. NAME-large trains on them too
+
+The sets traffic, wheels and office have several sites, as FOLDER/NAME/SITE/PART/CLASS. Each site has about 100 training
+pictures, in its own mix of classes.
 """
 
 import csv
@@ -41,6 +44,8 @@ class Source:
     credit: str
     most_pixels: int = 320
     quality: int = 90
+    keeps_small: bool = True
+    """Whether a JPEG that is small enough is copied as it is."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,6 +151,27 @@ SOURCES: Final[Mapping[str, Source]] = {
         "A. Krizhevsky, CIFAR-10, 2009, from a copy in JPEG without a licence.",
     ),
 }
+SITE_SOURCES: Final[Mapping[str, Source]] = {
+    "traffic": Source(
+        "SydAt1/Traffic-Density-Classification",
+        "2e038c317a9e37efaa07ae31ca6744532a508569",
+        "Land Transport Authority of Singapore, from a labelled copy without a licence.",
+        most_pixels=256,
+        quality=85,
+        keeps_small=False,
+    ),
+    "wheels": replace(SOURCES["meters"], most_pixels=256, quality=85, keeps_small=False),
+    "office": Source(
+        "ChristophRaab/Office_Caltech_DA_Dataset",
+        "91ad5c3f5b7b205083692e2aa62630692596cb1a",
+        "B. Gong, Y. Shi, F. Sha, K. Grauman, Office-Caltech-10, CVPR 2012, from a copy without a licence.",
+        most_pixels=256,
+        quality=85,
+        keeps_small=False,
+    ),
+}
+"""The sets with several sites. A picture's `part` is SITE/train or SITE/test."""
+ALL_SOURCES: Final = {**SOURCES, **SITE_SOURCES}
 LARGE: Final = ("waste", "meters", "cifar")
 """The sets that have a larger form. The further pictures of `trail` show other animals too."""
 
@@ -153,11 +179,11 @@ LARGE: Final = ("waste", "meters", "cifar")
 def main() -> None:
     parser = ArgumentParser("scripts/bench/sets", description=__doc__, formatter_class=RawDescriptionHelpFormatter)
     parser.add_argument("folder", type=Path, metavar="FOLDER", help="where the sets go")
-    parser.add_argument("--set", choices=SOURCES, action="append", dest="names", help="build this set (all)")
+    parser.add_argument("--set", choices=ALL_SOURCES, action="append", dest="names", help="build this set (all)")
     parser.add_argument("--clones", type=Path, metavar="FOLDER", help="has or gets OWNER/NAME of each source (.clones)")
     arguments = parser.parse_args()
-    for name in arguments.names or SOURCES:
-        source = SOURCES[name]
+    for name in arguments.names or ALL_SOURCES:
+        source = ALL_SOURCES[name]
         try:
             clone = _cloned(source, arguments.clones or arguments.folder / ".clones")
             for form, pictures in forms_of(name).items():
@@ -243,7 +269,7 @@ def _reduced(data: bytes, box: tuple[int, ...], source: Source) -> bytes:
     if box:
         left, top, right, bottom = box
         image = image.crop((left, top, right, bottom))
-    elif max(image.size) <= source.most_pixels and image.format == "JPEG":
+    elif source.keeps_small and max(image.size) <= source.most_pixels and image.format == "JPEG":
         return data
     small = image.convert("RGB")
     small.thumbnail((source.most_pixels, source.most_pixels), Image.Resampling.LANCZOS, reducing_gap=None)

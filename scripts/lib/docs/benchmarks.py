@@ -12,7 +12,7 @@ from decimal import ROUND_HALF_UP, Decimal
 from pathlib import Path
 from typing import Any, Final, Self
 
-from bench.sets import SOURCES
+from bench.sets import ALL_SOURCES
 from bitfleet.machine.evidence import Figure, read
 from bitfleet.package.source import ROOT
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
@@ -94,7 +94,7 @@ def number(value: float, digits: int = 0) -> str:
 def shortened(command: str) -> str:
     """Drop the incidental options, and write a list of picture sets as `SETS/{bees,dice}`, which a shell expands."""
     command = _without(command, *INCIDENTAL)
-    command = re.sub(rf"FOLDER/(?=({'|'.join(SOURCES)})\b)", "SETS/", command)
+    command = re.sub(rf"FOLDER/(?=({'|'.join(ALL_SOURCES)})\b)", "SETS/", command)
     return re.sub(r"SETS/\S+( SETS/\S+)+", _in_braces, command)
 
 
