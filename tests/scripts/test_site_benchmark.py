@@ -15,7 +15,8 @@ from support.inputs.photographs import photographs
 from edge.data import DataError
 
 SITE = Site("door", np.arange(60), np.arange(60, 90))
-SETTING = Setting(SITE, np.arange(90) % 3, np.random.default_rng(0).normal(size=(90, 8)).astype(np.float32), seeds=2)
+FEATURES_AI = np.random.default_rng(0).normal(size=(90, 8)).astype(np.float32)
+SETTING = Setting(SITE, np.arange(90) % 3, lambda: FEATURES_AI, seeds=2)
 
 
 @pytest.mark.parametrize("name", TRIALS)

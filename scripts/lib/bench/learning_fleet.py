@@ -34,7 +34,6 @@ from bench import learning_runs
 from bench.learning_pictures import deal, score
 from bench.learning_runs import Outcome, Run, Score
 from edge.classifier import feature_cache
-from edge.data import DataError
 from edge.storage.files import CAMERA_FOLDER
 from export.blas import one_thread
 from export.files import write_together
@@ -98,8 +97,8 @@ def play(run: Run, shared: Path) -> Outcome:
     return outcome
 
 
-def file_of_fleet(run: Run, photographs: Sequence[Photographs], shared: Path) -> bytes:
-    """Run a fleet whose devices have these pictures, and return the file of the run's first rung."""
+def file_of_fleet(run: Run, photographs: Sequence[Photographs], shared: Path) -> bytes | None:
+    """Run a fleet whose devices have these pictures, and return the file of the run's first rung, if it is made."""
     features = _features_folder(run, shared)
     with one_thread(), TemporaryDirectory(prefix="bitfleet-bench-") as name:
         folder = Path(name)
@@ -118,9 +117,7 @@ def file_of_fleet(run: Run, photographs: Sequence[Photographs], shared: Path) ->
                         _share_features(folder, features)
                     is_training = True
             made = fleet.made(run.rungs[0])
-            if made is None:
-                raise DataError(f"{run.data}: the fleet has not made {run.rungs[0]}")
-            return fleet.blobs.get(made[1].digest)
+            return fleet.blobs.get(made[1].digest) if made else None
 
 
 def _copy(photographs: Photographs, folder: Path) -> None:

@@ -17,6 +17,7 @@ from bench.learning_fleet import file_of_fleet
 from bench.learning_runs import Run
 from bench.learning_site_trials import Site, SiteSet, Trial
 from edge.classifier.feature_model import FeatureModel
+from edge.data import DataError
 from edge.data.groups import groups_of
 from edge.data.picture_file import read_picture
 from export.files import write_together
@@ -51,7 +52,6 @@ class SiteModels:
         self._folds = dict[bytes, Int64]()
         folder.mkdir(parents=True, exist_ok=True)
 
-    @property
     def pretrained_features(self) -> Float32:
         return self._pretrained.x_AI
 
@@ -102,9 +102,9 @@ class SiteModels:
 
     @cached_property
     def _pretrained(self) -> Backbone:
-        """Any pictures give the same backbone, so one of each class is enough."""
-        _, firsts_K = np.unique(self._pictures.labels_A, return_index=True)
-        return self._backbone(replace(self._run, trains=False), {"any": firsts_K})
+        """Any pictures give the same backbone, so one site is enough."""
+        site = max(self._pictures.sites, key=lambda each: len(set(self._pictures.labels_A[each.train_N])))
+        return self._backbone(replace(self._run, trains=False), {site.name: site.train_N})
 
     def _backbone(self, run: Run, labelled: Mapping[str, Int64]) -> Backbone:
         """Return the backbone of a fleet with these pictures by device."""
@@ -114,7 +114,12 @@ class SiteModels:
             file = self._folder / f"{name}.onnx"
             if not file.exists():
                 devices = [self._pictures.photographs(numbers_N) for numbers_N in labelled.values()]
-                write_together({file: file_of_fleet(run, devices, self._folder)})
+                onnx = file_of_fleet(run, devices, self._folder)
+                if onnx is None and run.trains:  # too few pictures to validate on, or to fine-tune
+                    return self._pretrained
+                if onnx is None:
+                    raise DataError(f"{run.data}: too few pictures to make {run.rungs[0]}")
+                write_together({file: onnx})
             model = FeatureModel(file)
             self._backbones[name] = Backbone(model, self._codes(model))
         return self._backbones[name]

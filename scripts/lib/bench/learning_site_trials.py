@@ -80,11 +80,11 @@ class Trial:
 
 @dataclass(frozen=True)
 class Setting:
-    """What trials are made from. `x_AI` has the features of the whole set, before fine-tuning."""
+    """What trials are made from. `features` computes those of the whole set, before fine-tuning."""
 
     site: Site
     labels_A: Int64
-    x_AI: Float32
+    features: Callable[[], Float32]
     seeds: int
 
 
@@ -102,7 +102,7 @@ def _random_labels(count: int, setting: Setting) -> Iterator[Trial]:
 
 
 def _picked_labels(count: int, setting: Setting) -> Iterator[Trial]:
-    x_NI = setting.x_AI[setting.site.train_N]
+    x_NI = setting.features()[setting.site.train_N]
     firsts = [rows[0] for rows in worth_labelling(x_NI, x_NI[:0], count)]
     yield _labelling(setting.site, setting.site.train_N[firsts])
 
