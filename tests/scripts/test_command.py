@@ -120,9 +120,17 @@ for name, entry in bitfleet.cli.COMMANDS.items():
         print(name)
 """
     ran = python("-c", code)
-    assert ran.stdout.split() == ["classify", "evaluate", "measure", "run", "camera", "flash", "doctor", "agent"], (
-        ran.stderr
-    )
+    assert ran.stdout.split() == [
+        "pick",
+        "classify",
+        "evaluate",
+        "measure",
+        "run",
+        "camera",
+        "flash",
+        "doctor",
+        "agent",
+    ], ran.stderr
 
 
 def test_messages_spell_each_command_as_the_command_line_has_it() -> None:

@@ -75,6 +75,7 @@ COMMANDS: Final[Mapping[str, Entry]] = {
     "learn": Entry(
         HERE, "Make an ONNX model from folders of pictures.", "local-fleet", "bitfleet.commands.learn:learn"
     ),
+    "pick": Entry(HERE, "Choose the pictures most worth labelling.", "edge", "bitfleet.commands._pick:pick"),
     "classify": Entry(HERE, "Classify pictures.", "edge", "bitfleet.commands.with_model:classify"),
     "evaluate": Entry(HERE, "Test a model on labelled pictures.", "edge", "bitfleet.commands.evaluate:evaluate"),
     "measure": Entry(HERE, "Measure a model's latency and energy.", "edge", "bitfleet.commands.with_model:measure"),
