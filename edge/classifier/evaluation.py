@@ -115,4 +115,5 @@ def evaluate(
         return {"payload": encoded, "accuracy": accuracy}
     running = own.cross_validated(unseen) if own else unseen
     answers = answers_of(features, model.scale, running, model.folds, request["fleet"])
-    return {"answers": answers, "score": encoded, "accuracy": accuracy} | _stages(request, model, features, running)
+    tensors: Arrays = {"answers": answers, "score": encoded, "accuracy": accuracy}
+    return tensors | _stages(request, model, features, running)
