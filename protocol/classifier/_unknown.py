@@ -82,29 +82,3 @@ def for_sums(facts: Mapping[str, str], own: FeatureSums) -> dict[str, str]:
     if not isinstance(rule, Regions) or not own.count or any(each.has_room_for(own) for each in rule.regions):
         return {}
     return {_regions.KEY: _regions.encode([*rule.regions, rule.regions[0].moved_to(own)])}
-
-
-def joined(facts: Mapping[str, str], carried: Mapping[str, str], sums: FeatureSums | None = None) -> dict[str, str]:
-    """Return the entries of a rule that knows the pictures of two models with the same backbone.
-
-    If the `sums` behind `facts` were too few for a rule of their own, they get as much room as the carried pictures.
-    """
-    own = regions_in(facts)
-    others = regions_in(carried)
-    if not others:
-        return entries(facts)
-    if not own and sums is not None and isinstance(parse(carried), Regions):
-        return entries(carried) | {_regions.KEY: _regions.encode([*others, others[0].moved_to(sums)])}
-    if not own:
-        return entries(carried)
-    return _joined_centres(facts, carried) | {_regions.KEY: _regions.encode([*own, *others])}
-
-
-def _joined_centres(*metadata: Mapping[str, str]) -> dict[str, str]:
-    found = [centres for centres in map(Centres.parse, metadata) if centres]
-    if not found:
-        return {}
-    limits = tuple(limit for centres in found for limit in centres.limits_K.tolist())
-    return Centres(
-        np.vstack([centres.codes_KI for centres in found]), max(each.limit for each in found), limits
-    ).facts()

@@ -115,27 +115,6 @@ def test_a_site_gets_a_region_only_if_it_needs_one(facts, entries_for):
     assert [unknown(at_site, number) for number in (0, 2, 3)] == [0, 0, 1]
 
 
-def test_joined_rules_know_the_pictures_of_both(facts):
-    newer = facts_of(subject(2, 40), subject(3, 40))
-    joined = newer | _unknown.joined(newer, _unknown.entries(facts))
-    assert [unknown(joined, number) for number in range(5)] == [0, 0, 0, 0, 1]
-    assert len(Centres.parse(joined).codes_KI) == 6
-
-
-def test_a_carried_rule_may_be_of_an_earlier_release(facts):
-    centres = Centres.parse(facts)
-    joined = _unknown.joined(facts_of(subject(2, 40)), centres.facts())
-    others_NI = subject(3, 200)
-    assert np.array_equal(_unknown.parse(joined).strangers(others_NI), centres.strangers(others_NI))
-    assert unknown(joined, 2) == 0
-
-
-def test_a_carried_rule_makes_room_for_a_few_new_pictures(facts):
-    few_NI = subject(2, 8)
-    joined = _unknown.joined(facts_of(few_NI), facts, sums_of(few_NI))
-    assert [unknown(joined, number) for number in (0, 2, 3)] == [0, 0, 1]
-
-
 @pytest.mark.parametrize(
     "change", [{"centre": "?"}, {"centre": ""}, {"weights": "AAAA"}, {"directions": "AAAA"}, {"limit": None}]
 )
