@@ -9,7 +9,7 @@ The limit is the hard part. Pictures of other days show the usual residual, but 
 that of another camera, and those of a fixed camera may hardly vary. So the limit also leaves room in proportion to the
 residual of noise, which shows how far apart this backbone puts unrelated pictures. `scripts/bench/unknown` tests both.
 
-Shapes: I features, D directions, N pictures, and C cells. A cell has the pictures of one class in one fold.
+Shapes: I features, D directions, N pictures, and C or M cells. A cell has the pictures of one class in one fold.
 """
 
 import json
@@ -26,10 +26,12 @@ from protocol.classifier.feature_sums import COARSENESS_BITS, FeatureSums, Int64
 from protocol.classifier.ridge import Float64
 from protocol.model.precision import Float32, Int8, UInt8
 
+Mask = npt.NDArray[np.bool_]
+
 KEY: Final = "known_regions"
 """The key in a model file's metadata."""
 DIRECTIONS: Final = 16
-"""Twice as many catch no more unrelated pictures."""
+"""Twice as many catch about as many unrelated pictures."""
 TIMES_USUAL: Final = 2.1
 """The least limit, in mean residuals. About 2 % of the photographs of other days are further away."""
 _COMMON_VARIANCE: Final = 0.3
@@ -181,29 +183,30 @@ class _Spread:
 
     def usual_residual(self) -> float:
         """Estimate the mean residual of pictures of other days or sites. A rare class may raise it."""
-        residuals_C, deviations_C = self._held_out_means()
-        residual = self.pictures_C @ residuals_C
-        deviation = self.pictures_C @ deviations_C
-        unexplained = residual / deviation if residual < deviation else 1.0
-        of_all = residual / self.pictures_C.sum() + self._residual_within(unexplained)
-        pictures_K = np.bincount(self.classes_C, self.pictures_C)
-        by_class_K = np.bincount(self.classes_C, self.pictures_C * residuals_C) / pictures_K
+        is_judged_C = np.bincount(self.classes_C)[self.classes_C] > 1  # without its only fold, a class is a stranger
+        if not is_judged_C.any():
+            return self._residual_within(1.0)
+        residuals_M, deviations_M = self._held_out_means(is_judged_C)
+        pictures_M = self.pictures_C[is_judged_C]
+        residual = np.average(residuals_M, weights=pictures_M)
+        deviation = np.average(deviations_M, weights=pictures_M)
+        of_all = residual + self._residual_within(residual / deviation if residual < deviation else 1.0)
+        classes_M = self.classes_C[is_judged_C]
+        by_class_K = np.bincount(classes_M, pictures_M * residuals_M) / np.bincount(classes_M, pictures_M).clip(1)
         return float(max(of_all, by_class_K.max()))
 
-    def _held_out_means(self) -> tuple[Float64, Float64]:
-        """Hold back each fold. Return the residuals of its means, and their squared distances from their classes."""
+    def _held_out_means(self, is_judged_C: Mask) -> tuple[Float64, Float64]:
+        """Hold back each fold. Return the residuals of these means, and their squared distances from their classes."""
         residuals_C = np.zeros(len(self.means_CI))
         deviations_C = np.zeros(len(self.means_CI))
-        folds = set(self.folds_C.tolist())
-        for fold in folds if len(folds) > 1 else ():
-            is_held_C = self.folds_C == fold
-            others = self._only(~is_held_C)
+        for fold in set(self.folds_C[is_judged_C].tolist()):
+            others = self._only(self.folds_C != fold)
             centre_I, directions_DI = others.main_directions()
-            v_CI = self.means_CI[is_held_C] - centre_I
-            residuals_C[is_held_C] = ((v_CI - v_CI @ directions_DI.T @ directions_DI) ** 2).sum(axis=1)
-            from_class_CI = self.means_CI[is_held_C] - others.class_means(self.classes_C[is_held_C], centre_I)
-            deviations_C[is_held_C] = (from_class_CI**2).sum(axis=1)
-        return residuals_C, deviations_C
+            for cell in np.flatnonzero(is_judged_C & (self.folds_C == fold)):
+                v_I = self.means_CI[cell] - centre_I
+                residuals_C[cell] = np.square(v_I - directions_DI @ v_I @ directions_DI).sum()
+                deviations_C[cell] = np.square(self.means_CI[cell] - others.mean_of(self.classes_C[cell])).sum()
+        return residuals_C[is_judged_C], deviations_C[is_judged_C]
 
     def _residual_within(self, unexplained: float) -> float:
         """Estimate the residual of pictures around their means, which the sums cannot hold back.
@@ -222,14 +225,12 @@ class _Spread:
         """Return the variance around the means that these directions leave unexplained."""
         return float(np.trace(self.within_II) - ((directions_DI @ self.within_II) * directions_DI).sum())
 
-    def _only(self, is_kept_C: npt.NDArray[np.bool_]) -> Self:
+    def _only(self, is_kept_C: Mask) -> Self:
         by_cell = (self.means_CI, self.pictures_C, self.classes_C, self.folds_C)
         means_CI, pictures_C, classes_C, folds_C = (each[is_kept_C] for each in by_cell)
         return type(self)(means_CI, pictures_C, classes_C, folds_C, self.within_II)
 
-    def class_means(self, classes_K: Int64, otherwise_I: Float64) -> Float64:
-        means_KI = np.tile(otherwise_I, (len(classes_K), 1))
-        for mean_I, wanted in zip(means_KI, classes_K, strict=True):
-            if (is_own_C := self.classes_C == wanted).any():
-                mean_I[:] = np.average(self.means_CI[is_own_C], axis=0, weights=self.pictures_C[is_own_C])
-        return means_KI
+    def mean_of(self, wanted_class: int) -> Float64:
+        is_own_C = self.classes_C == wanted_class
+        pictures_M = self.pictures_C[is_own_C]
+        return np.asarray(pictures_M @ self.means_CI[is_own_C] / pictures_M.sum())

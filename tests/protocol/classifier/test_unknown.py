@@ -103,6 +103,11 @@ def test_a_large_still_class_does_not_make_small_ones_unknown():
     assert max(unknown(uneven, 1), unknown(uneven, 2)) < 0.02
 
 
+def test_a_class_of_a_single_picture_does_not_widen_the_limit():
+    with_single = facts_of(subject(0, 40), subject(1, 40), subject(2, 1))
+    assert [unknown(with_single, number) for number in (0, 3)] == [0, 1]
+
+
 def test_a_class_that_looks_like_noise_stays_known():
     with_noise = facts_of(subject(0, 40), subject(99, 40))
     assert [unknown(with_noise, number) for number in (0, 99, 2)] == [0, 0, 1]
