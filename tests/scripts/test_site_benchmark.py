@@ -60,5 +60,5 @@ def test_a_site_knows_the_classes_of_the_others_only_in_the_fleet(tmp_path: Path
     models = SiteModels(run, pictures, tmp_path / "kept")
     door = pictures.sites[0]
     (trial,) = TRIALS["all"](Setting(door, pictures.labels_A, models.pretrained_features, seeds=1))
-    assert models.accuracies(door, trial, [door]) == (0, 0)
-    assert min(models.accuracies(door, trial, pictures.sites)) > 50
+    assert [each.best_class for each in models.scores(door, trial, [door])] == [0, 0]
+    assert all(each.accuracy > 50 for each in models.scores(door, trial, pictures.sites))

@@ -1,30 +1,36 @@
 """The models of `scripts/bench/learning --by-site`.
 
 A backbone comes from a real fleet, and is kept with its features. The classifiers are fitted to those features by the
-functions of the aggregator and the agent, without flips and without the test for `unknown`.
+functions of the aggregator and the agent, without flipped copies.
 """
 
 import json
 from collections.abc import Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass, replace
 from functools import cached_property
 from hashlib import sha256
 from pathlib import Path
+from typing import Self
 
 import numpy as np
+import numpy.typing as npt
 
+from aggregator.models.noise import _pictures as pictures_of_noise
 from bench.learning_fleet import file_of_fleet
 from bench.learning_runs import Run
 from bench.learning_site_trials import Site, SiteSet, Trial
+from edge.classifier._own_classifier import OwnLearner
+from edge.classifier.feature_cache import Features
 from edge.classifier.feature_model import FeatureModel
 from edge.data import DataError
-from edge.data.groups import groups_of
+from edge.data.groups import Groups, groups_of
 from edge.data.picture_file import read_picture
 from export.files import write_together
-from protocol.classifier import ridge
-from protocol.classifier._site import MOST_UNLABELLED, Adapter, has_other_sites
-from protocol.classifier.feature_sums import COARSENESS_BITS, FeatureSums, Int64, coarse
-from protocol.classifier.rows import Rows
+from protocol.classifier import _unknown, confidence, ridge
+from protocol.classifier._site import MOST_UNLABELLED
+from protocol.classifier._site_file import for_stored_features
+from protocol.classifier.feature_sums import FeatureSums, Int64
 from protocol.model.pooling import roots_of
 from protocol.model.precision import Float32, UInt8
 
@@ -37,8 +43,20 @@ class Backbone:
     codes_AI: UInt8
 
     @cached_property
-    def x_AI(self) -> Float32:
-        return self.model.scale.real(self.codes_AI)
+    def noise_NI(self) -> UInt8:
+        return np.asarray(self.model.extractor.stored(pictures_of_noise(self.model.network.input_shape)), np.uint8)
+
+
+@dataclass(frozen=True)
+class SiteScore:
+    """Percent of the test pictures. `accuracy` counts `unknown` as wrong, and `best_class` ignores it."""
+
+    accuracy: float
+    best_class: float
+
+    @classmethod
+    def of(cls, is_right_M: npt.NDArray[np.bool_], is_unknown_M: npt.NDArray[np.bool_]) -> Self:
+        return cls(100 * float(np.mean(is_right_M & ~is_unknown_M)), 100 * float(np.mean(is_right_M)))
 
 
 class SiteModels:
@@ -49,56 +67,66 @@ class SiteModels:
         self._pictures = pictures
         self._folder = folder
         self._backbones = dict[str, Backbone]()
-        self._folds = dict[bytes, Int64]()
+        self._groups = dict[bytes, Groups]()
         folder.mkdir(parents=True, exist_ok=True)
 
     def pretrained_features(self) -> Float32:
-        return self._pretrained.x_AI
+        return self._pretrained.model.scale.real(self._pretrained.codes_AI)
 
-    def accuracies(self, site: Site, trial: Trial, fleet: Sequence[Site]) -> tuple[float, float]:
-        """Return the percent right of a fleet's common classifier, and of the site's own."""
+    def scores(self, site: Site, trial: Trial, fleet: Sequence[Site]) -> tuple[SiteScore, SiteScore]:
+        """Test a fleet's common model, and the site's own."""
         labelled = {each.name: trial.labelled_L if each is site else each.train_N for each in fleet}
         labelled = {name: numbers_N for name, numbers_N in labelled.items() if len(numbers_N)}
-        numbers_N = np.concatenate(list(labelled.values()))
-        labels_A = self._pictures.labels_A
-        truth_M = labels_A[trial.tested_M]
-        if len(set(labels_A[numbers_N])) < ridge.LEAST_CLASSES:  # it is credited with always naming its one class
-            return (100 * float(np.mean(truth_M == labels_A[numbers_N[0]])),) * 2
+        labels_N = self._pictures.labels_A[np.concatenate(list(labelled.values()))]
+        truth_M = self._pictures.labels_A[trial.tested_M]
+        if len(set(labels_N)) < ridge.LEAST_CLASSES:  # it is credited with always naming its one class
+            score = SiteScore.of(truth_M == labels_N[0], np.zeros(len(truth_M), bool))
+            return score, score
         backbone = self._backbone(self._run, labelled) if self._run.trains else self._pretrained
-        folds_N = np.concatenate([self._folds_of(each) for each in labelled.values()])
-        sums = FeatureSums.of(backbone.codes_AI[numbers_N], labels_A[numbers_N], folds_N)
-        solved = ridge.solve(sums, float(backbone.model.scale.step), roots_of(backbone.model.network))
+        solved, model = self._solved(backbone, list(labelled.values()))
+        learner = OwnLearner(model, solved.held_out, self._features(backbone, trial.labelled_L), len(labels_N))
+        unlabelled_UI = backbone.codes_AI[trial.unlabelled_U[:MOST_UNLABELLED]]
+        own = learner.classifier(unlabelled_UI if learner.wants_unlabelled else None)
+        codes_MI = backbone.codes_AI[trial.tested_M]
 
-        def accuracy(layer_KJ: ridge.Float64) -> float:
-            scores_MK = backbone.x_AI[trial.tested_M] @ layer_KJ[:, :-1].T + layer_KJ[:, -1]
-            return 100 * float(np.mean(solved.labels_K[scores_MK.argmax(axis=1)] == truth_M))
+        def tested(labels_K: Int64, stored_KJ: Float32, facts: Mapping[str, str]) -> SiteScore:
+            logits_MK = codes_MI @ stored_KJ[:, :-1].T + stored_KJ[:, -1]
+            rule = _unknown.parse(facts)
+            is_unknown_M = rule.strangers(codes_MI) if rule else np.zeros(len(truth_M), bool)
+            return SiteScore.of(labels_K[logits_MK.argmax(axis=1)] == truth_M, is_unknown_M)
 
-        own_KJ = self._own_classifier(backbone, solved, trial, sums.count)
-        return accuracy(solved.layer_KJ), accuracy(own_KJ)
+        common = solved.labels_K, for_stored_features(solved.layer_KJ, model.facts)
+        adapted = (own.labels_K, own.layer_KJ) if len(own.labels_K) else common
+        return tested(*common, model.facts), tested(*adapted, {**model.facts, **own.facts})
 
-    def _own_classifier(
-        self, backbone: Backbone, solved: ridge.Solved, trial: Trial, fleet_pictures: int
-    ) -> ridge.Float64:
-        """Adapt the fleet's classifier as the site's agent does."""
-        model = backbone.model
-        adapter = Adapter(solved.held_out, float(model.scale.step) * (1 << COARSENESS_BITS), roots_of(model.network))
-        labelled_L = trial.labelled_L
-        x_LJ = np.column_stack([coarse(backbone.codes_AI[labelled_L]), np.ones(len(labelled_L))])
-        own = Rows(x_LJ, self._pictures.labels_A[labelled_L], self._folds_of(labelled_L))
-        layer_KJ = adapter.adapted(own) if has_other_sites(len(labelled_L), fleet_pictures) else solved.layer_KJ
-        unlabelled_UI = coarse(backbone.codes_AI[trial.unlabelled_U[:MOST_UNLABELLED]]).astype(np.float64)
-        change_KJ = adapter.guessed_change(own, unlabelled_UI)
-        return layer_KJ if change_KJ is None else layer_KJ + change_KJ
+    def _solved(self, backbone: Backbone, by_device: Sequence[Int64]) -> tuple[ridge.Solved, FeatureModel]:
+        """Solve the common classifier as the aggregator does. The model has the metadata that goes with it."""
+        numbers_N = np.concatenate(by_device)
+        folds_N = np.concatenate([self._groups_of(each).folds_N for each in by_device])
+        sums = FeatureSums.of(backbone.codes_AI[numbers_N], self._pictures.labels_A[numbers_N], folds_N)
+        model = copy(backbone.model)
+        roots = roots_of(model.network)
+        of_backbone = {key: model.facts[key] for key in ("architecture", "features")}
+        of_sums = confidence.encode(sums, roots, noise_NI=backbone.noise_NI, spec=model.network.spec)
+        model.facts = of_backbone | confidence.decode(of_sums)
+        return ridge.solve(sums, float(model.scale.step), roots), model
 
-    def _folds_of(self, numbers_N: Int64) -> Int64:
+    def _features(self, backbone: Backbone, labelled_L: Int64) -> Features | None:
+        """Return labelled pictures in the form of an agent's cache."""
+        if not len(labelled_L):
+            return None
+        records = np.zeros(len(labelled_L), backbone.model.record)
+        records["values"] = backbone.codes_AI[labelled_L]
+        labels_L = self._pictures.labels_A[labelled_L]
+        return Features(records, np.arange(len(records)), labels_L, (), (), (), self._groups_of(labelled_L))
+
+    def _groups_of(self, numbers_N: Int64) -> Groups:
         """Divide a device's labelled pictures into folds."""
-        if not len(numbers_N):
-            return numbers_N
         key = numbers_N.tobytes()
-        if key not in self._folds:
+        if key not in self._groups:
             files = [self._pictures.files[number] for number in numbers_N]
-            self._folds[key] = groups_of(files, self._pictures.labels_A[numbers_N]).folds_N
-        return self._folds[key]
+            self._groups[key] = groups_of(files, self._pictures.labels_A[numbers_N])
+        return self._groups[key]
 
     @cached_property
     def _pretrained(self) -> Backbone:

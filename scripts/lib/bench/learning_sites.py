@@ -21,7 +21,7 @@ from bitfleet.report import plots
 from bench.harness import console, finish, limited, scratch
 from bench.learning_figures import note_with
 from bench.learning_runs import Run
-from bench.learning_site_models import SiteModels
+from bench.learning_site_models import SiteModels, SiteScore
 from bench.learning_site_trials import COUNTS, TRIALS, Setting, SiteSet
 
 MOST_LOSS: Final = at_least(-3)
@@ -36,13 +36,13 @@ _NOTES: Final = {
 
 @dataclass(frozen=True)
 class Result:
-    """The percent right of one model in one trial."""
+    """The score of one model in one trial."""
 
     data: str
     site: str
     trial: str
     model: str
-    accuracy: float
+    score: SiteScore
 
 
 def main(arguments: Namespace, runs: Sequence[Run]) -> None:
@@ -63,23 +63,25 @@ def _measure(pictures: SiteSet, models: SiteModels, arguments: Namespace) -> Ite
         setting = Setting(site, pictures.labels_A, models.pretrained_features, arguments.seeds)
         for name in arguments.by_site or TRIALS:
             for trial in TRIALS[name](setting):
-                common, device = models.accuracies(site, trial, pictures.sites)
+                common, device = models.scores(site, trial, pictures.sites)
                 found = {"common": common, "device": device}
                 if arguments.alone and len(trial.labelled_L) and name not in HARD_TRIALS:
-                    _, found["alone"] = models.accuracies(site, trial, [site])
+                    _, found["alone"] = models.scores(site, trial, [site])
                 yield from (Result(pictures.folder.name, site.name, name, *each) for each in found.items())
 
 
-def _by_site(results: Sequence[Result], trial: str, model: str) -> dict[tuple[str, str], float]:
+def _by_site(
+    results: Sequence[Result], trial: str, model: str, field: str = "accuracy"
+) -> dict[tuple[str, str], float]:
     values = defaultdict[tuple[str, str], list[float]](list)
     for each in results:
         if (each.trial, each.model) == (trial, model):
-            values[each.data, each.site].append(each.accuracy)
+            values[each.data, each.site].append(getattr(each.score, field))
     return {site: fmean(repeats) for site, repeats in values.items()}
 
 
-def _by_set(results: Sequence[Result], trial: str, model: str) -> dict[str, float]:
-    sites = _by_site(results, trial, model)
+def _by_set(results: Sequence[Result], trial: str, model: str, field: str = "accuracy") -> dict[str, float]:
+    sites = _by_site(results, trial, model, field)
     return {name: fmean(value for (data, _), value in sites.items() if data == name) for name, _ in sites}
 
 
@@ -90,11 +92,18 @@ def _figures(results: Sequence[Result]) -> Iterator[Figure]:
             if by_set := _by_set(results, trial, model):
                 means[model] = fmean(by_set.values())
                 yield measured(f"{trial}.{model}", means[model], "%", note=note_with(note, by_set), digits=2)
+                yield _best_class(results, trial, model)
         bound = MOST_LOSS if trial in HARD_TRIALS else None
         gain = means["device"] - means["common"]
         yield measured(f"{trial}.own_gain", gain, "points", bound, "device minus common", digits=2)
     if _by_site(results, "all", "alone"):
         yield from _against_alone(results)
+
+
+def _best_class(results: Sequence[Result], trial: str, model: str) -> Figure:
+    by_set = _by_set(results, trial, model, "best_class")
+    note = note_with("the same, if no picture is called unknown", by_set)
+    return measured(f"{trial}.{model}.best_class", fmean(by_set.values()), "%", note=note, digits=2)
 
 
 def _against_alone(results: Sequence[Result]) -> Iterator[Figure]:
