@@ -185,41 +185,32 @@ class _Spread:
         """Estimate the mean residual of pictures of other days or sites. A rare class may raise it."""
         is_judged_C = np.bincount(self.classes_C)[self.classes_C] > 1  # without its only fold, a class is a stranger
         if not is_judged_C.any():
-            return self._residual_within(1.0)
-        residuals_M, deviations_M = self._held_out_means(is_judged_C)
+            return float(np.trace(self.within_II))
+        residuals_M = self._held_out_residuals(set(self.folds_C[is_judged_C].tolist()))[is_judged_C]
         pictures_M = self.pictures_C[is_judged_C]
-        residual = np.average(residuals_M, weights=pictures_M)
-        deviation = np.average(deviations_M, weights=pictures_M)
-        of_all = residual + self._residual_within(residual / deviation if residual < deviation else 1.0)
         classes_M = self.classes_C[is_judged_C]
+        of_all = np.average(residuals_M, weights=pictures_M) + self._residual_within()
         by_class_K = np.bincount(classes_M, pictures_M * residuals_M) / np.bincount(classes_M, pictures_M).clip(1)
         return float(max(of_all, by_class_K.max()))
 
-    def _held_out_means(self, is_judged_C: Mask) -> tuple[Float64, Float64]:
-        """Hold back each fold. Return the residuals of these means, and their squared distances from their classes."""
+    def _held_out_residuals(self, folds: set[int]) -> Float64:
+        """Return the residuals of these folds' means, each from the directions of the other folds."""
         residuals_C = np.zeros(len(self.means_CI))
-        deviations_C = np.zeros(len(self.means_CI))
-        for fold in set(self.folds_C[is_judged_C].tolist()):
-            others = self._only(self.folds_C != fold)
-            centre_I, directions_DI = others.main_directions()
-            for cell in np.flatnonzero(is_judged_C & (self.folds_C == fold)):
-                v_I = self.means_CI[cell] - centre_I
-                residuals_C[cell] = np.square(v_I - directions_DI @ v_I @ directions_DI).sum()
-                deviations_C[cell] = np.square(self.means_CI[cell] - others.mean_of(self.classes_C[cell])).sum()
-        return residuals_C[is_judged_C], deviations_C[is_judged_C]
+        for fold in folds:
+            is_held_C = self.folds_C == fold
+            centre_I, directions_DI = self._only(~is_held_C).main_directions()
+            v_MI = self.means_CI[is_held_C] - centre_I
+            residuals_C[is_held_C] = np.square(v_MI - v_MI @ directions_DI.T @ directions_DI).sum(axis=1)
+        return residuals_C
 
-    def _residual_within(self, unexplained: float) -> float:
-        """Estimate the residual of pictures around their means, which the sums cannot hold back.
+    def _residual_within(self) -> float:
+        """Estimate the residual of pictures around their means.
 
-        Two estimates tend to be too high. One takes the share that is `unexplained` of the means, although those also
-        differ by day. The other is generalized cross-validation, which allows for the directions' fit to few pictures.
+        The sums cannot hold those back, so generalized cross-validation allows for the directions' fit to them.
         """
         _, directions_DI = self.main_directions()
-        by_share = unexplained * float(np.trace(self.within_II))
-        freedom = int(self.pictures_C.sum()) - len(self.pictures_C)
-        if freedom < 2 * len(directions_DI) or not freedom:
-            return by_share
-        return min(by_share, self.variance_beside(directions_DI) / (1 - len(directions_DI) / freedom) ** 2)
+        unfitted_share = 1 - len(directions_DI) / self.pictures_C.sum()
+        return float(min(self.variance_beside(directions_DI) / unfitted_share**2, np.trace(self.within_II)))
 
     def variance_beside(self, directions_DI: Float64) -> float:
         """Return the variance around the means that these directions leave unexplained."""
@@ -229,8 +220,3 @@ class _Spread:
         by_cell = (self.means_CI, self.pictures_C, self.classes_C, self.folds_C)
         means_CI, pictures_C, classes_C, folds_C = (each[is_kept_C] for each in by_cell)
         return type(self)(means_CI, pictures_C, classes_C, folds_C, self.within_II)
-
-    def mean_of(self, wanted_class: int) -> Float64:
-        is_own_C = self.classes_C == wanted_class
-        pictures_M = self.pictures_C[is_own_C]
-        return np.asarray(pictures_M @ self.means_CI[is_own_C] / pictures_M.sum())
