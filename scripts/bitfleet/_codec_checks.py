@@ -20,6 +20,8 @@ MEMORY_FACTOR: Final = 8
 """A device encodes beside its trainer, and the aggregator decodes whatever a device sends."""
 LARGE: Final = (512, 512)
 """Large enough that a codec's tables do not count."""
+LARGEST: Final = 1e4
+"""An aggregator rejects updates with a larger norm."""
 DAMAGED_BYTES: Final = 16
 """Lengths and counts come first."""
 
@@ -39,7 +41,7 @@ def _tensors() -> dict[str, Float32]:
         "only zeros": np.zeros(17),
         "equal values": np.full(9, -2.25),
         "values of 1e-40": np.full(5, 1e-40),
-        "values from 1e-30 to 1e30": [1e-30, -1e30, 0.0, -0.0, 7.0],
+        "values from 1e-30 to 1e4": [1e-30, -LARGEST, 0.0, -0.0, 7.0],
         "one value among zeros": np.eye(1, 5000, 4999)[0],
         "8193 values": np.sin(np.arange(8193)),
     }
@@ -50,11 +52,11 @@ def _tensors() -> dict[str, Float32]:
 def check_round_trip(codec: Plugin, values: Float32) -> None:
     """Check that encoding is repeatable, and that the bytes are all that a decoder needs."""
     try:
-        sender, receiver = (replace(codec, instance=deepcopy(codec.instance)) for _ in range(2))
+        sender, twin, receiver = (replace(codec, instance=deepcopy(codec.instance)) for _ in range(3))
     except Exception as error:
         raise codec.error(f"it cannot be copied or pickled: {describe(error)}") from error
     data = _encode(sender, values)
-    if _encode(sender, values) != data:
+    if _encode(twin, values) != data:
         raise codec.error("encode returned other bytes the second time: expected randomness only from rng and seed")
     at_sender = decode_tensor(sender, data, values.shape, SEED)
     try:

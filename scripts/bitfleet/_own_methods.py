@@ -3,15 +3,13 @@
 Only this module loads a method from a file, and only for the caller of a simulation. No fleet imports it.
 """
 
-import inspect
 import pickle
 import re
 import sys
-import sysconfig
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from hashlib import sha256
 from itertools import chain, count
@@ -26,6 +24,7 @@ import cloudpickle
 from bitfleet._builtin_methods import BuiltinPolicy, BuiltinRule
 from bitfleet.errors import Error, as_error
 from bitfleet.methods import _BuiltinCodec
+from bitfleet.simulation._inputs import is_installed, method_digest
 from bitfleet.simulation.pool import Workers
 from protocol import _plugins
 from protocol._plugins import MAX_NAME, PREFIX, Kind, Plugin, PluginError, describe
@@ -46,7 +45,6 @@ class OwnMethods(AbstractContextManager["OwnMethods"]):
     def __init__(self) -> None:
         self._registered: dict[tuple[Kind, object], Plugin] = {}
         """By the text of `file.py:Class`, or by the identity of an object."""
-        self._used: list[Plugin] = []
         self._code = defaultdict[str, bytes](bytes)
         self._pickled_codecs: dict[str, bytes] = {}
 
@@ -66,8 +64,7 @@ class OwnMethods(AbstractContextManager["OwnMethods"]):
             if named := _plugins.SETTING.search(value):
                 plugin = _plugins.find(kind, named[0])
                 plugin.failure = ""  # of an earlier simulation
-                self._used.append(plugin)
-                self._code.setdefault(plugin.name, _source_of(plugin.instance))
+                self._code.setdefault(plugin.name, _digest(plugin))
             return value
 
     def fingerprint(self, *settings: str) -> str:
@@ -82,12 +79,6 @@ class OwnMethods(AbstractContextManager["OwnMethods"]):
     def carrying(self, pool: Workers) -> Workers:
         return _CarryingPool(pool, self)
 
-    def raise_failure(self) -> None:
-        """Raise Error if a rule or policy has failed. A fleet's aggregator survives that, and only waits."""
-        for plugin in self._used:
-            if plugin.failure and plugin.kind is not Kind.CODEC:
-                raise Error(plugin.failure)
-
     def __exit__(self, *_: object) -> None:
         for plugin in self._registered.values():
             _plugins.unregister(plugin.kind, plugin.name)
@@ -96,11 +87,7 @@ class OwnMethods(AbstractContextManager["OwnMethods"]):
         if setting := _builtin_setting(kind, given):
             return setting  # by name, it may be merged without decoding
         if (kind, id(given)) not in self._registered:
-            plugin = self._register(kind, id(given), given)
-            try:
-                self._code[plugin.name] += _pickled(plugin)
-            except PluginError:  # a rule or policy stays in this process, but its runs cannot be resumed
-                self._code[plugin.name] += token_bytes()
+            self._register(kind, id(given), given)
         return self._registered[kind, id(given)].name
 
     def _file_setting(self, kind: Kind, file: str, attribute: str | None) -> str:
@@ -118,7 +105,7 @@ class OwnMethods(AbstractContextManager["OwnMethods"]):
             self._pickled_codecs[plugin.name] = _pickled(plugin)
         _plugins.register(plugin)
         self._registered[kind, key] = plugin
-        self._used.append(plugin)
+        self._code[plugin.name] += _digest(plugin)
         return plugin
 
 
@@ -161,15 +148,30 @@ def _load(kind: Kind, path: Path, attribute: str | None) -> object:
 
 
 def _pickled(plugin: Plugin) -> bytes:
-    """Pickle an object with the code of the user's modules, which the machines of a cluster may lack."""
+    try:
+        with _users_modules_by_value():
+            return bytes(cloudpickle.dumps(plugin.instance))
+    except Exception as error:
+        problem = f"it cannot be pickled for the workers: {describe(error)}"
+        raise PluginError(f"{plugin.kind} {plugin.name}: {problem}") from error
+
+
+def _digest(plugin: Plugin) -> bytes:
+    try:
+        with _users_modules_by_value():
+            return method_digest(plugin.instance)
+    except Exception:  # noqa: BLE001 (it can still run in this process, but its results are never reused)
+        return token_bytes()
+
+
+@contextmanager
+def _users_modules_by_value() -> Iterator[None]:
+    """Pickle objects with the code of the user's modules, which the machines of a cluster may lack."""
     by_value = {module for module in list(sys.modules.values()) if _is_users(module)}  # some have two names
     for module in by_value:
         cloudpickle.register_pickle_by_value(module)
     try:
-        return bytes(cloudpickle.dumps(plugin.instance))
-    except Exception as error:
-        problem = f"it cannot be pickled for the workers: {describe(error)}"
-        raise PluginError(f"{plugin.kind} {plugin.name}: {problem}") from error
+        yield
     finally:
         for module in by_value:
             cloudpickle.unregister_pickle_by_value(module)
@@ -180,15 +182,7 @@ def _is_users(module: object) -> bool:
     if type(module) is not ModuleType or sys.modules.get(module.__name__) is not module or module.__package__:
         return False
     file = vars(module).get("__file__") or ""
-    is_installed = "-packages" in file or file.startswith(sysconfig.get_path("stdlib"))
-    return file.endswith(".py") and not is_installed
-
-
-def _source_of(instance: object) -> bytes:
-    try:
-        return Path(inspect.getfile(type(instance))).read_bytes()
-    except (OSError, TypeError):
-        return b""
+    return file.endswith(".py") and not is_installed(file)
 
 
 @dataclass(frozen=True)

@@ -4,29 +4,30 @@ import io
 import json
 from base64 import b64encode
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import astuple
 from html import escape
 from pathlib import Path
 from typing import Final
 
-from rich.console import Console
+from rich.console import Console, RenderableType
+from rich.text import Text
 
 from aggregator.api._round_results import COLUMNS, RoundResult, rounds_as_csv
 from bitfleet.errors import Error, as_error
 from bitfleet.model import Model, StrPath, path_of
 from bitfleet.simulation import comparison
 from bitfleet.simulation._runs import Run
-from bitfleet.simulation._summary import SystemResult, mean_of
+from bitfleet.simulation._summary import ClientResult, SystemResult, mean_of
 from bitfleet.simulation.setup import Outcome
 from edge.storage.files import write_atomic
 from protocol.cli.os_errors import naming
-from protocol.cli.text import printable
+from protocol.cli.text import plural, printable
 
-__all__ = ["Results", "RoundResult", "SystemResult"]
+__all__ = ["ClientResult", "Results", "RoundResult", "SystemResult"]
 
 UNITS: Final = (
-    "bits are per parameter and update; traffic is all devices' updates and base models, without model files",
+    "bits are per parameter and update; traffic is all updates, feature sums and base models, without model files",
     "energy is modelled, for a cellular radio and a hypothetical 45 nm chip",
 )
 
@@ -37,35 +38,39 @@ class Results:
     Attributes:
         rounds: a row for each system, seed and round. `pandas.DataFrame` accepts it.
         summary: a row for each system and precision.
+        clients: a row for each system, precision, seed and client.
         notes: what to keep in mind when reading them.
     """
 
     rounds: list[RoundResult]
     summary: list[SystemResult]
+    clients: list[ClientResult]
     notes: list[str]
 
     def __init__(
-        self, title: str, runs: Sequence[Run], document: object, warning: str = "", outcomes: Sequence[Outcome] = ()
+        self, title: str, runs: Sequence[Run], document: object, notes: Sequence[str], outcomes: Sequence[Outcome] = ()
     ) -> None:
-        self._title = f"{printable(title)}\n{warning}".strip()
+        self._title = "\n".join(map(printable, title.splitlines()))
         self._runs = runs
         self._document = document
         self._outcomes = outcomes
         self.rounds = [each for run in runs for each in run.rounds]
         self.summary = summary_of(runs)
+        self.clients = [each for run in runs for each in run.clients]
         untrained = [row for row in self.summary if row.why_untrained]
         self.notes = [f"{row.system} {row.precision} is not fine-tuned: {row.why_untrained}" for row in untrained]
-        if warning:
-            self.notes.append(warning)
+        self.notes += notes
 
     def model(self, system: str | None = None, *, precision: str | None = None, seed: int | None = None) -> Model:
         """Return a final model: the first one that matches the arguments."""
         for run in self._runs:
             for row in run.summary:
-                if system in (None, run.system) and precision in (None, row.precision) and seed in (None, run.seed):
+                matches = system in (None, run.system) and precision in (None, row.precision)
+                if matches and seed in (None, run.seed) and run.file_at:
                     with as_error():
                         return Model(run.file_at(row.precision))
-        names = ", ".join(f"{row.system} {row.precision}" for row in self.summary)
+        rows = (row for run in self._runs if run.file_at for row in run.summary)
+        names = ", ".join(dict.fromkeys(f"{row.system} {row.precision}" for row in rows))
         seeds = sorted({run.seed for run in self._runs})
         raise Error(f"there is no model of {system=}, {precision=}, {seed=}: expected one of {names}, and of {seeds=}")
 
@@ -88,12 +93,35 @@ class Results:
     def _chart(self, form: str) -> bytes:
         from bitfleet.simulation._chart import chart  # noqa: PLC0415 (matplotlib takes half a second)
 
-        return chart(self.summary, [run.rounds for run in self._runs], self._title, form)
+        curves = [run.rounds for run in self._runs if not run.is_part]
+        return chart(self.summary, curves, self._title, form)
+
+    def _tables(self) -> list[list[list[str]]]:
+        """Return the cells of each table, beginning with its header."""
+        summary = [list(comparison.COLUMNS), *map(comparison.cells_of, self.summary)]
+        return [cells for cells in (summary, comparison.client_cells(self.clients)) if cells]
+
+    def _footnotes(self) -> list[str]:
+        first = self._runs[0]
+        seeds = plural(len({run.seed for run in self._runs}), "seed")
+        rounds = f", as the mean of the last {first.averaged_rounds} rounds" if first.averaged_rounds > 1 else ""
+        accuracy = (
+            f"accuracy is top-1 on {first.test_pictures:,} test pictures{rounds}; the interval covers those and {seeds}"
+        )
+        return [accuracy, *UNITS, *(f"note: {printable(note)}" for note in self.notes)]
+
+    def __rich_console__(self, *_: object) -> Iterator[RenderableType]:
+        for header, *rows in self._tables():
+            yield comparison.table(header, rows)
+            yield ""
+        yield from map(Text, self._footnotes())
 
     def __str__(self) -> str:
         text = io.StringIO()
-        Console(file=text, width=160, force_jupyter=False, force_terminal=False).print(comparison.table(self.summary))
-        return text.getvalue() + "\n".join([*UNITS, *(f"note: {printable(note)}" for note in self.notes)])
+        console = Console(file=text, width=160, force_jupyter=False, force_terminal=False)
+        for header, *rows in self._tables():
+            console.print(comparison.table(header, rows), "")
+        return text.getvalue() + "\n".join(self._footnotes())
 
     def __repr__(self) -> str:
         systems = ", ".join(dict.fromkeys(printable(row.system) for row in self.summary))
@@ -101,8 +129,8 @@ class Results:
 
     def _repr_html_(self) -> str:
         """Show the summary and the plot in a notebook, and the rounds on request."""
-        summary = _html_table(comparison.COLUMNS, map(comparison.cells_of, self.summary))
-        notes = "<br>".join(escape(printable(note)) for note in (*UNITS, *self.notes))
+        summary = "".join(_html_table(header, rows) for header, *rows in self._tables())
+        notes = "<br>".join(map(escape, self._footnotes()))
         picture = b64encode(self._chart("png")).decode()
         plot = f'<img alt="The summary as bars, and the rounds as curves" src="data:image/png;base64,{picture}">'
         rounds = _html_table(COLUMNS, (map(_cell, astuple(each)) for each in self.rounds))
@@ -112,10 +140,12 @@ class Results:
 def summary_of(runs: Sequence[Run]) -> list[SystemResult]:
     """Average each system's results over its seeds."""
     by_system = defaultdict[tuple[str, str], list[SystemResult]](list)
+    test_pictures = {}
     for run in runs:
-        for row in run.summary:
+        for row in () if run.is_part else run.summary:
             by_system[row.system, row.precision].append(row)
-    return [mean_of(seeds) for seeds in by_system.values()]
+            test_pictures[row.system] = run.test_pictures
+    return [mean_of(seeds, test_pictures[system]) for (system, _), seeds in by_system.items()]
 
 
 def require_chart_name(file: Path) -> None:
@@ -130,6 +160,6 @@ def _cell(value: object) -> str:
 
 
 def _html_table(columns: Sequence[str], rows: Iterable[Iterable[str]]) -> str:
-    head = "".join(f"<th>{column}" for column in columns)
+    head = "".join(f"<th>{escape(printable(column))}" for column in columns)
     body = "".join("<tr>" + "".join(f"<td>{escape(printable(cell))}" for cell in row) for row in rows)
     return f"<table><tr>{head}{body}</table>"

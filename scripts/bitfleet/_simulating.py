@@ -1,33 +1,33 @@
 """Simulate one system, with any settings and several seeds."""
 
 import logging
-import re
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict, fields, replace
-from os import PathLike, fspath
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any, Final
 
-from aggregator.settings.presets import PRESETS
-from bitfleet._own_methods import OwnMethods
+from bitfleet._own_methods import KINDS, OwnMethods
 from bitfleet._results import Results
 from bitfleet.errors import as_error
 from bitfleet.methods import BitPolicy, Codec, MergeRule
 from bitfleet.model import OnProgress, StrPath
-from bitfleet.samples import FASHION_MNIST
-from bitfleet.simulation import Setup, SimulationError, default_fleet, forget, run
+from bitfleet.simulation import Outcome, Setup, SimulationError, _baselines, _options, forget, run
 from bitfleet.simulation._arguments import Data, checked, checked_seeds, checked_workers, source_of, working_folder
-from bitfleet.simulation._runs import run_of_outcome
-from bitfleet.simulation.comparison import name_of
+from bitfleet.simulation._clients import FOLDERS, hint_at_clients
+from bitfleet.simulation._inputs import with_inputs
+from bitfleet.simulation._method_copies import require_copies
+from bitfleet.simulation._runs import Run, run_of_outcome
+from bitfleet.simulation.checkpoint import CheckpointFolder
+from bitfleet.simulation.comparison import System, name_of
+from bitfleet.simulation.partition import gather
 from bitfleet.simulation.setup import TIERS, Tier
-from protocol import networks
-from protocol.cli.spelling import spell
-from protocol.model.precision import join, parse_several
-from protocol.privacy import votes
+from protocol.cli.text import plural
 
 log = logging.getLogger("bitfleet")
 
-_FASHION: Final = "fashion-mnist"
-_OPTIONS: Final = {field.name: field.type for field in fields(Setup) if field.name not in {"seed", "own_methods"}}
+SHOWN_SKIPS: Final = 3
+"""More messages about pictures that were left out are only counted."""
 
 
 def simulate(
@@ -39,6 +39,7 @@ def simulate(
     merge: str | MergeRule | None = None,
     rates: str | BitPolicy | None = None,
     seeds: Sequence[int] = (0,),
+    baselines: bool = False,
     workers: int | None = None,
     cluster: str | None = None,
     device: str = "auto",
@@ -58,89 +59,105 @@ def simulate(
         merge: how they are merged, likewise.
         rates: the policy that chooses their bits, likewise.
         seeds: one run for each.
+        baselines: also train each client alone, and on all data in one place.
         workers: the number of processes; by default, one per core. With 0, a debugger sees your codec.
         cluster: the address of a Dask scheduler, whose workers do the training instead.
         device: "cpu", "cuda", or "auto" for an accelerator if PyTorch has one.
         folder: keeps checkpoints and finished runs, so that the same call resumes. By default, nothing is kept.
         fresh: discard what `folder` has of these runs.
         progress: called as the work goes on. True shows progress as the command does.
-        options: the command's other changes to the tier, such as `devices=5` or `evaluate=["W8A8", "W4A8"]`.
+        options: the command's other changes to the tier, such as `devices=5` or `precision="W4A4"`. `partition` may
+            also be a list of indices for each client, or a dictionary of them by name.
 
     Raises:
         Error: a setting or the pictures are unusable, or your own method has failed.
     """
-    chosen = checked("tier", tier, Tier)
-    given = {name: _option(name, value) for name, value in options.items() if value is not None}
-    methods = {"recipe": recipe, "merge": merge, "rates": rates}
-    with as_error(), OwnMethods() as own, working_folder(folder) as place:
-        named = {key: own.setting(key, value) for key, value in methods.items() if value is not None}
-        if data is not None:
-            given["data"] = source_of(data, place)
-        given = _completed(chosen, preset, given | named)
-        given["own_methods"] = own.fingerprint(*named.values())
-        setups = setups_of(TIERS[chosen], checked_seeds(seeds), given)
-        if fresh:
-            forget(setups, place)
-        outcomes = run(setups, place, checked_workers(workers), device, progress, cluster or "", own)
-        system = name_of([preset or "", *named.values()]) or chosen.value
-        runs = [run_of_outcome(system, outcome, place) for outcome in outcomes]
+    given = {"tier": tier, "preset": preset, "recipe": recipe, "merge": merge, "rates": rates, **options}
+    with as_error(), working_folder(folder) as place:
+        study = Study(checked_seeds(seeds), place, checked_workers(workers), cluster or "", device, fresh, progress)
+        source = None if data is None else source_of(data, place)
+        outcomes = study.simulate(System("", given | {"data": source}), baselines=checked("baselines", baselines, bool))
     document = [outcome.to_json() for outcome in outcomes]
-    return Results(f"tier {chosen}: {setups[0].network}", runs, document, outcomes=outcomes)
+    return Results(f"tier {tier}: {outcomes[0].setup.network}", study.runs, document, study.notes, outcomes)
 
 
-def _option(name: str, value: object) -> Any:
-    if name not in _OPTIONS:
-        raise SimulationError(f"{name} is not an option: expected some of {', '.join(_OPTIONS)}")
-    if name == "evaluate" and isinstance(value, str):
-        value = value.split(",")
-    return checked(name, fspath(value) if isinstance(value, PathLike) else value, _OPTIONS[name])
+@dataclass
+class Study:
+    """Simulates systems one after the other, and collects their runs and notes."""
 
+    seeds: Sequence[int]
+    folder: Path
+    workers: int
+    cluster: str
+    device: str
+    fresh: bool
+    progress: OnProgress | bool | None
+    runs: list[Run] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
 
-def _completed(tier: Tier, preset: str | None, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Add the fields of a `Setup` that follow from the preset and from the data."""
-    usual: dict[str, Any] = {}
-    if tier is Tier.DEFAULT:
-        usual = {"start": TIERS[tier].start, "devices": TIERS[tier].devices}
-        if "data" in given:
-            usual["pictures"] = 0
-        return default_fleet.completed(usual | dict(given), preset)
-    if "start" in given:
-        raise SimulationError(f"start {given['start']}: expected the tier default with it")
-    if "data" not in given and not FASHION_MNIST.is_dir():
-        log.warning("Fashion-MNIST is not installed in %s, so this uses handwritten digits", FASHION_MNIST)
-        usual = {"data": "digits", "pictures": 0}
-    elif given.get("data", _FASHION) != _FASHION:
-        usual = {"pictures": 0}
-    return _preset(preset) | usual | dict(given)
+    def check(self, system: System) -> Setup:
+        """Return a system's first setup without running it. Raises what a wrong setting would raise later."""
+        with self._planned(system) as (_, setups, _):
+            return setups[0]
 
+    def simulate(self, system: System, *, baselines: bool = False) -> list[Outcome]:
+        """Run a system with each seed. One without a name is named after its settings."""
+        with self._planned(system) as (name, setups, methods):
+            extra = [each for setup in setups for each in _baselines.setups_to_run(setup)] if baselines else []
+            everything = [*setups, *extra]
+            if self.fresh:
+                forget(everything, self.folder)
+            self._note_stored(name, everything)
+            finished = run(everything, self.folder, self.workers, self.device, self.progress, self.cluster, methods)
+        outcomes = dict(zip(everything, finished, strict=True))
+        self.runs += [run_of_outcome(name, outcomes[setup], self.folder) for setup in setups]
+        for setup in setups if baselines else ():
+            self.runs += _baselines.runs_of(setup, outcomes, self.folder)
+        return finished[: len(setups)]
 
-def setups_of(base: Setup, seeds: Sequence[int], given: Mapping[str, Any]) -> list[Setup]:
-    """Make a setup for each seed: apply the given values (unless None) to the tier, and adjust dependent fields."""
-    values = asdict(base) | {name: value for name, value in given.items() if value is not None}
-    if given.get("evaluate") is None:
-        values["evaluate"] = tuple(str(precision) for precision in parse_several(values["precision"]))
-    if values["private"]:
-        network = networks.parse(values["network"]).spec
-        values["network"] = (
-            network if "norm=group" in network else re.sub(r"(,codes=|$)", r",norm=group\1", network, count=1)
-        )
-        values["recipe"] = votes.RECIPE
-    for name, bound in (("last", "rounds"), ("judged", "rounds"), ("sampled", "devices")):
-        if given.get(name) is None:
-            values[name] = min(values[name], values[bound])
-    try:
-        return [replace(Setup(**values), seed=seed) for seed in seeds]
-    except ValueError as error:
-        raise SimulationError(str(error)) from error
+    def note(self, message: str) -> None:
+        """Warn now, since the run may take hours, and again beside the results."""
+        if message not in self.notes:
+            self.notes.append(message)
+            log.warning("%s", message)
 
+    @contextmanager
+    def _planned(self, system: System) -> Iterator[tuple[str, list[Setup], OwnMethods]]:
+        """Register the system's own methods, and yield its name and a setup for each seed."""
+        options = {name: value for name, value in system.options.items() if value is not None}
+        tier = checked("tier", options.pop("tier", Tier.DEFAULT), Tier)
+        preset = checked("preset", options.pop("preset", None), str | None)
+        with OwnMethods() as methods:
+            named = {key: methods.setting(key, options.pop(key)) for key in KINDS if key in options}
+            given = {name: _options.checked_option(name, value) for name, value in options.items()}
+            if "data" in given and given.get("partition") != FOLDERS and (hint := hint_at_clients(given["data"])):
+                self.note(hint)
+            values = _options.completed(tier, preset, given | named)
+            values["own_methods"] = methods.fingerprint(*named.values())
+            setups = _options.setups_of(TIERS[tier], self.seeds, values)
+            if len(setups) > 1:
+                require_copies(setups[0])
+            inputs = with_inputs(setups[0]).inputs
+            self._note_pictures(setups[0])
+            name = system.name or name_of([preset or "", *named.values(), given.get("optimizer", "")]) or tier.value
+            yield name, [replace(setup, inputs=inputs) for setup in setups], methods
 
-def _preset(name: str | None) -> dict[str, Any]:
-    """Return the setup fields that a preset defines."""
-    if name is None:
-        return {}
-    if "," in name:
-        raise SimulationError(f"preset {name!r}: expected one; '{spell('compare')}' takes several")
-    if name not in PRESETS:
-        raise SimulationError(f"preset {name!r}: expected one of {', '.join(PRESETS)}")
-    preset = PRESETS[name]
-    return preset.ways | ({"precision": join(preset.precisions)} if preset.learns_steps else {})
+    def _note_pictures(self, setup: Setup) -> None:
+        deal = gather(setup)
+        if setup.start and sum(map(bool, deal.train.counts)) < 2:
+            raise SimulationError(f"{setup.data}: only one class: expected at least two")
+        skipped = list(dict.fromkeys([*deal.train.skipped, *deal.test.skipped]))
+        for message in skipped[:SHOWN_SKIPS]:
+            self.note(f"left out: {message}")
+        if len(skipped) > SHOWN_SKIPS:
+            self.note(f"left out: {len(skipped) - SHOWN_SKIPS:,} more")
+        for message in deal.train.notes:
+            self.note(message)
+
+    def _note_stored(self, name: str, setups: Sequence[Setup]) -> None:
+        stored = [CheckpointFolder(self.folder, setup) for setup in setups]
+        if reused := sum(each.outcome.exists() or each.checkpoint.exists() for each in stored):
+            runs = f"{reused} of {plural(len(setups), 'run')}"
+            self.note(f"{name}: {runs} reused or resumed from {self.folder}; the option fresh starts over")
+        elif any(CheckpointFolder(self.folder, replace(setup, inputs="")).outcome.exists() for setup in setups):
+            self.note(f"{name}: the results of an earlier release in {self.folder} do not name their data: not reused")

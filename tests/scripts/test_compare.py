@@ -11,10 +11,10 @@ import numpy as np
 import pytest
 from bitfleet.commands.compare import compare
 from bitfleet.samples import handwritten
-from bitfleet.simulation import Setup, SimulationError
+from bitfleet.simulation import SimulationError, comparison
 from bitfleet.simulation._chart import chart
 from bitfleet.simulation._summary import SystemResult
-from bitfleet.simulation.comparison import chance_note, network_for, setups_for
+from bitfleet.simulation.comparison import chance_note, network_for
 from bitfleet.simulation.partition import load_both
 from bitfleet.simulation.pretrained_comparison import systems_for
 from PIL import Image
@@ -44,12 +44,11 @@ def test_size_colours_classes_and_the_test_set_come_from_the_data(digits: Path, 
 
 
 def test_precisions_replace_those_of_the_systems_that_quantize() -> None:
-    plain = Setup("resnet18:width=0.125,stem=3x3,input=1x20x20,classes=3", method="fp32")
-    found = setups_for(plain, ["fbq", "qrfl", "fedzip"], [Precision(4, 8), Precision(1, 8)])
-    runs = [(name, setup.evaluate) for name, setup in found[1:]]
-    assert runs == [("fbq", ("W4A8",)), ("fbq", ("W1A8",)), ("qrfl", ("W4A8", "W1A8")), ("fedzip", ("fp32",))]
+    _, *systems = comparison.systems_for("cnn4:width=1", ["fbq", "qrfl", "fedzip"], [Precision(4, 8), Precision(1, 8)])
+    runs = [(each.name, each.options.get("precision")) for each in systems]
+    assert runs == [("fbq", "W4A8"), ("fbq", "W1A8"), ("qrfl", "W4A8+W1A8"), ("fedzip", None)]
     with pytest.raises(SimulationError, match="expected some of fbq"):
-        setups_for(plain, ["fdq"], [])
+        list(comparison.systems_for("cnn4:width=1", ["fdq"], []))
 
 
 @pytest.mark.scenario
@@ -63,7 +62,7 @@ def test_the_chart_names_its_chip_and_results_at_chance_get_a_note() -> None:
 
 def test_pretrained_rungs_below_four_bits_train_alone() -> None:
     _, _, *systems = systems_for(["qrfl", "fedzip"], [Precision(bits, 8) for bits in (8, 6, 2)])
-    assert [each.job["precisions"] for each in systems] == [["W8A8", "W6A8"], ["W2A8"], ["W8A8"]]
+    assert [each.options.get("precision") for each in systems] == ["W8A8+W6A8", "W2A8", None]
 
 
 @pytest.mark.parametrize(
@@ -71,7 +70,7 @@ def test_pretrained_rungs_below_four_bits_train_alone() -> None:
     [
         ({"rounds": 3}, "start sets the network"),
         ({"precisions": "W4A32"}, "W4A32: expected some of W8A8"),
-        ({"devices": 500}, "a picture for each of 500 devices"),
+        ({"devices": 500}, "for 500 devices: expected at least one each"),
     ],
 )
 def test_impossible_fleets_are_rejected(options: dict[str, Any], why: str, digits: Path, tmp_path: Path) -> None:

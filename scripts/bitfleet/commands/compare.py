@@ -9,13 +9,21 @@ import typer
 
 import bitfleet
 from bitfleet._comparing import PUBLISHED, FromScratch
-from bitfleet._results import UNITS, require_chart_name
+from bitfleet._results import require_chart_name
 from bitfleet.commands._warnings import warnings_shown
 from bitfleet.simulation import SimulationError, comparison
-from bitfleet.simulation.cli import FOLDER, CsvOption, seeds_of, write_file
+from bitfleet.simulation.cli import (
+    FOLDER,
+    PARTITION_HELP,
+    BaselinesOption,
+    CsvOption,
+    FreshOption,
+    seeds_of,
+    write_file,
+)
 from protocol.cli.terminal import console, say
 
-OWN: Final = "Your own system: each option takes FILE.py:CLASS, or a name as for simulate"
+OWN: Final = "Your own system: options as for simulate; a method may be FILE.py:CLASS"
 FLEET: Final = "The simulated fleet"
 SCRATCH: Final = "From scratch"
 
@@ -33,16 +41,23 @@ def compare(
         str, typer.Option(help="Run the systems that quantize at these instead of their own: W1A8,W4A8.")
     ] = "",
     seeds: Annotated[str, typer.Option(help="One run for each: 0,1,2.")] = "0",
+    baselines: BaselinesOption = False,
     plot: Annotated[Path, typer.Option(help="The chart, .svg or .png.")] = Path("compare.svg"),
     json_file: Annotated[Path | None, typer.Option("--json", help="Also write the table to this file.")] = None,
     csv_file: CsvOption = None,
     folder: Annotated[Path, typer.Option(help="Folder for checkpoints and results.")] = FOLDER,
+    fresh: FreshOption = False,
+    cluster: Annotated[str, typer.Option(metavar="ADDRESS", help="Run on the Dask cluster with this scheduler.")] = "",
     workers: Annotated[
         int, typer.Option(min=1, help="Cores to use; the results do not depend on it.", show_default="all")
     ] = os.cpu_count() or 1,
     recipe: Annotated[str | None, typer.Option(help="Its codec.", rich_help_panel=OWN)] = None,
     merge: Annotated[str | None, typer.Option(help="Its merge rule.", rich_help_panel=OWN)] = None,
     rates: Annotated[str | None, typer.Option(help="Its bit policy.", rich_help_panel=OWN)] = None,
+    precision: Annotated[str | None, typer.Option(help="Its precision, such as W4A4.", rich_help_panel=OWN)] = None,
+    downlink: Annotated[str | None, typer.Option(help="The encoding of its base model.", rich_help_panel=OWN)] = None,
+    optimizer: Annotated[str | None, typer.Option(help="Its server's optimizer.", rich_help_panel=OWN)] = None,
+    partition: Annotated[str | None, typer.Option(help=PARTITION_HELP, rich_help_panel=FLEET)] = None,
     start: Annotated[
         Path | None, typer.Option(help="Another pretrained network, at its own input size.", rich_help_panel=FLEET)
     ] = None,
@@ -97,21 +112,27 @@ def compare(
         (file for file in (plot, json_file, csv_file) if file and not file.absolute().parent.is_dir()), None
     ):
         raise SimulationError(f"{lost}: its folder does not exist")
-    own = {key: value for key, value in {"recipe": recipe, "merge": merge, "rates": rates}.items() if value}
+    methods = {"recipe": recipe, "merge": merge, "rates": rates}
+    settings = methods | {"precision": precision, "downlink": downlink, "optimizer": optimizer}
+    own = {key: value for key, value in settings.items() if value}
     try:
         with warnings_shown():
             results = bitfleet.compare(
-                data,
+                _source(data),
                 presets=_listed(preset),
                 own={f"own: {comparison.name_of(own.values())}": own} if own else {},
                 precisions=_listed(precisions),
                 seeds=seeds_of(seeds),
+                baselines=baselines,
+                partition=partition,
                 devices=devices,
                 start=start,
                 size=size,
                 scratch=scratch,
                 workers=workers,
+                cluster=cluster,
                 folder=folder,
+                fresh=fresh,
                 progress=True,
                 width=width,
                 sampled=sampled,
@@ -122,11 +143,7 @@ def compare(
     except KeyboardInterrupt as interrupted:
         say(str(interrupted) or "interrupted; the same command resumes after the last finished fleet", stderr=True)
         raise
-    console().print(comparison.table(results.summary))
-    for line in UNITS:
-        say(line)
-    for note in results.notes:
-        say(note, label="note")
+    console().print(results)
     say(f"chart: {results.plot(plot)}")
     if json_file:
         write_file(json_file, results.as_json().encode())
@@ -136,3 +153,8 @@ def compare(
 
 def _listed(names: str) -> list[str]:
     return [name.strip() for name in names.split(",") if name.strip()]
+
+
+def _source(data: Path | None) -> Path | str | None:
+    """A name such as `digits` is a packaged set, unless there is a folder of that name."""
+    return data if data is None or data.exists() else str(data)

@@ -13,7 +13,7 @@ import numpy.typing as npt
 from pydantic import Field, NonNegativeInt, TypeAdapter, ValidationError
 
 from bitfleet.model import StrPath, path_of
-from bitfleet.simulation.partition import gather, load_both
+from bitfleet.simulation.partition import forget_pictures
 from bitfleet.simulation.setup import SimulationError
 from edge.storage.files import write_atomic
 from edge.storage.temporary import temporary_folder
@@ -53,8 +53,7 @@ def working_folder(folder: StrPath | None) -> Iterator[Path]:
         else:
             yield _created(path_of(folder))
     finally:
-        gather.cache_clear()
-        load_both.cache_clear()
+        forget_pictures()
 
 
 def _created(folder: Path) -> Path:

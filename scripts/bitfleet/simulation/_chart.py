@@ -12,10 +12,11 @@ from matplotlib.figure import Figure, SubFigure
 from matplotlib.ticker import MaxNLocator
 
 from aggregator.api._round_results import RoundResult
+from bitfleet.simulation._baselines import ALONE, TOGETHER
 from bitfleet.simulation._summary import SystemResult
 from bitfleet.simulation.comparison import DEFAULT, PLAIN
 
-_BASELINES: Final = {PLAIN: "#b1b8c0", DEFAULT: "#57606a"}
+_BASELINES: Final = {PLAIN: "#b1b8c0", DEFAULT: "#57606a", ALONE: "#d8c3a5", TOGETHER: "#24292f"}
 _COLOURS: Final = ("#14968f", "#e8710a", "#4c6ef5", "#c2255c", "#7048e8", "#a68a00", "#2b8a3e", "#8d5524")
 _CURVES_INCHES: Final = 2.8
 
@@ -28,7 +29,7 @@ def chart(summary: Sequence[SystemResult], runs: Sequence[Sequence[RoundResult]]
     figure = Figure(figsize=(11, 0.5 + bars_inches + _CURVES_INCHES), layout="constrained")
     above, below = figure.subfigures(2, squeeze=False, height_ratios=(bars_inches, _CURVES_INCHES)).flat
     _draw_bars(above, summary, colours)
-    _draw_curves(below, runs, colours)
+    _draw_curves(below, summary, runs, colours)
     figure.suptitle(title, parse_math=False, fontsize=10)
     drawn = io.BytesIO()
     with mpl.rc_context({"svg.hashsalt": title}):
@@ -39,7 +40,7 @@ def chart(summary: Sequence[SystemResult], runs: Sequence[Sequence[RoundResult]]
 def _draw_bars(figure: SubFigure, rows: Sequence[SystemResult], colours: Mapping[str, str]) -> None:
     panels: Mapping[str, Sequence[float]] = {
         "accuracy, %": [100 * row.accuracy for row in rows],
-        "sent in training, MB": [row.up_bytes / 1e6 for row in rows],
+        "sent, MB": [row.up_bytes / 1e6 for row in rows],
         "received in training, MB": [row.down_bytes / 1e6 for row in rows],
         "µJ a picture, modelled\nfor a hypothetical 45 nm chip": [1e3 * row.inference_mj for row in rows],
     }
@@ -54,18 +55,37 @@ def _draw_bars(figure: SubFigure, rows: Sequence[SystemResult], colours: Mapping
         axes.spines[["top", "right", "bottom"]].set_visible(False)
 
 
-def _draw_curves(figure: SubFigure, runs: Sequence[Sequence[RoundResult]], colours: Mapping[str, str]) -> None:
-    accuracy, loss, traffic = figure.subplots(1, 3)
-    for rounds in runs:
+def _draw_curves(
+    figure: SubFigure,
+    summary: Sequence[SystemResult],
+    runs: Sequence[Sequence[RoundResult]],
+    colours: Mapping[str, str],
+) -> None:
+    by_bytes, accuracy, loss, traffic = figure.subplots(1, 4)
+    _draw_accuracy_by_bytes(by_bytes, summary, colours)
+    for rounds in filter(None, runs):
         _draw_run(rounds, colours[rounds[0].system], accuracy, loss, traffic)
     accuracy.set(xlabel="rounds of training", ylabel="test accuracy, %")
     loss.set(xlabel="round of training", ylabel="training loss")
     traffic.set(xlabel="MB sent in training so far", ylabel="training loss", xscale="log")
     for axes in (accuracy, loss):
         axes.xaxis.set_major_locator(MaxNLocator(integer=True))
-    for axes in (accuracy, loss, traffic):
+    for axes in (by_bytes, accuracy, loss, traffic):
         axes.grid(alpha=0.3)
         axes.spines[["top", "right"]].set_visible(False)
+
+
+def _draw_accuracy_by_bytes(axes: Axes, rows: Sequence[SystemResult], colours: Mapping[str, str]) -> None:
+    """Draw each system with its interval. A baseline sends nothing, and is a dashed line."""
+    for row in rows:
+        colour = colours[row.system]
+        if not row.up_bytes:
+            axes.axhline(100 * row.accuracy, color=colour, linestyle="--")
+            continue
+        megabytes = row.up_bytes / 1e6
+        axes.plot([megabytes] * 2, [100 * bound for bound in row.accuracy_interval], color=colour)
+        axes.plot(megabytes, 100 * row.accuracy, "o", color=colour)
+    axes.set(xlabel="MB sent in all", ylabel="test accuracy, %", xscale="log")
 
 
 def _draw_run(rounds: Sequence[RoundResult], colour: str, accuracy: Axes, loss: Axes, traffic: Axes) -> None:
@@ -86,4 +106,5 @@ def _draw_run(rounds: Sequence[RoundResult], colour: str, accuracy: Axes, loss: 
     for points in losses.values():
         numbers, megabytes, values = zip(*points, strict=True)
         loss.plot(numbers, values, ".-", color=colour)
-        traffic.plot(megabytes, values, ".-", color=colour)
+        if sent_mb:
+            traffic.plot(megabytes, values, ".-", color=colour)

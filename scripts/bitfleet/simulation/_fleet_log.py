@@ -6,7 +6,6 @@ Its aggregator has the same records as a real one, but sees no downloads and has
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from statistics import fmean
 from typing import ClassVar
 
 from pydantic import ConfigDict
@@ -21,7 +20,7 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Export, Model, Round, Update
 from aggregator.tasks.planning import terms_of
 from bitfleet.local.in_process import Aggregator
-from bitfleet.simulation._summary import SystemResult
+from bitfleet.simulation._summary import SystemResult, totals_of
 from bitfleet.simulation.setup import SimulationError
 from protocol import networks
 from protocol.codec.recipe import Recipe
@@ -68,6 +67,7 @@ class FleetLog:
         self._context = aggregator.context
         self.traffic = dict[int, Traffic]()
         self.accuracy = defaultdict[str, dict[int, float]](dict)
+        self._accuracy_before = dict[str, float]()
 
     def add_tuning(self, offers: Mapping[str, Offer], up_bytes: int) -> Traffic:
         """Record a round of fine-tuning, once all its updates have arrived.
@@ -97,13 +97,15 @@ class FleetLog:
 
     def test_new_versions(self, test: Callable[[bytes, str], float]) -> None:
         """Call `test` with the file and the rung of each released version that has no accuracy yet."""
-        released = select(Export).join(Model).where(Model.released, Model.held_out != "").order_by(Model.version)
+        released = select(Export, Model.trained).join(Model).where(Model.released, Model.held_out != "")
         with self._context.store.reading() as session:
-            files = session.scalars(released).all()
-        for file in files:
+            files = session.execute(released.order_by(Model.version)).all()
+        for file, trained in files:
             by_version = self.accuracy[file.precision]
             if file.version not in by_version:
                 by_version[file.version] = test(self._aggregator.blobs.get(file.digest), file.precision)
+            if not trained:
+                self._accuracy_before[file.precision] = by_version[file.version]
 
     def made(self, rung: str) -> tuple[Model, bytes]:
         """Return a rung's released version and its file."""
@@ -129,7 +131,7 @@ class FleetLog:
             rows = session.scalars(select(Round).order_by(Round.number)).all()
             rounds = [self._round(session, row) for row in rows]
         files = {rung: self.made(rung)[1] for rung in rungs}
-        return FleetResult(rounds, [self._summary(rung, classes) for rung in rungs], files)
+        return FleetResult(rounds, [self._summary(rung, classes, rounds) for rung in rungs], files)
 
     def _round(self, session: JobSession, row: Round) -> RoundResult:
         stored = result_of(session, self._context, row)
@@ -147,22 +149,19 @@ class FleetLog:
             compute_source="",
         )
 
-    def _summary(self, rung: str, classes: int) -> SystemResult:
+    def _summary(self, rung: str, classes: int, rounds: Sequence[RoundResult]) -> SystemResult:
         version, file = self.made(rung)
         accuracy = self.accuracy[rung][version.version]
         parsed = parse_rung(rung)
         network = network_of(parsed, networks.variant(self._context.job.network, classes=classes))
-        traffic = self.traffic.values()
         return SystemResult(
             system=self._context.name,
             precision=rung,
             accuracy=accuracy,
             accuracy_range=(accuracy, accuracy),
-            bits_up=fmean([each.bits_up for each in traffic] or [0]),
-            up_bytes=sum(each.up_bytes for each in traffic),
-            down_bytes=sum(each.down_bytes for each in traffic),
-            radio_j=sum(each.radio_j for each in traffic),
+            **totals_of(rounds),
             model_bytes=len(file),
             inference_mj=inference_energy(network, precision_of(parsed)).total_mj,
             why_untrained=self.why_untrained(rung),
+            accuracy_before=self._accuracy_before.get(rung),
         )

@@ -40,9 +40,12 @@ from protocol.model.precision import Float32
 
 _MODEL: Final = "model"
 _STATE: Final = "state"
+_OPTIMIZER: Final = "optimizer"
 _HISTORY: Final = "history"
 """Older checkpoints have residuals too, named `<device>/<tensor>`."""
-_SEQUENCES: Final = ("loss", "up_bytes", "down_bytes", "steps")
+_SEQUENCES: Final = ("loss", "up_bytes", "down_bytes", "steps", "devices")
+_METHOD: Final = "method:"
+_CODEC: Final = "codec:"
 _DAMAGED: Final = (ValueError, KeyError, TypeError, EOFError, zipfile.BadZipFile, zlib.error, ModelError)
 
 
@@ -105,6 +108,11 @@ class State:
         calibration_bytes: the size of all updates in one calibration.
         chain: the base models that devices hold, with a delta downlink.
         steps: the quantization steps announced for the next round, if the recipe uses them.
+        devices: the number of accepted updates.
+        correct: by precision, in how many of the last rounds each test picture was classified correctly.
+        optimizer: the state of the server's optimizer.
+        methods: that of the user's merge rule and bit policy, by setting.
+        codecs: that of the user's codec, by device.
     """
 
     model: GlobalModel
@@ -118,6 +126,11 @@ class State:
     chain: Chain = field(default_factory=Chain)
     steps: tuple[float, ...] = ()
     past: Past = field(default_factory=Past)
+    devices: tuple[int, ...] = ()
+    correct: Mapping[str, list[int]] = field(default_factory=dict)
+    optimizer: bytes = b""
+    methods: Mapping[str, bytes] = field(default_factory=dict)
+    codecs: Mapping[int, bytes] = field(default_factory=dict)
 
     @property
     def number(self) -> int:
@@ -125,16 +138,17 @@ class State:
         return len(self.loss)
 
     def to_bytes(self) -> bytes:
-        history = {name: getattr(self, name) for name in ("accuracy", "calibration_bytes", "wall_s", *_SEQUENCES)} | {
+        plain = ("accuracy", "correct", "calibration_bytes", "wall_s", *_SEQUENCES)
+        history = {name: getattr(self, name) for name in plain} | {
             "chain": self.chain.to_json(),
             "past": self.past.to_json(),
             "residual_of": {str(device): number for device, number in self.residuals.items()},
         }
-        arrays: dict[str, Any] = {
-            _MODEL: np.frombuffer(self.model.to_bytes(), dtype=np.uint8),
-            _STATE: np.frombuffer(self.chain.state, dtype=np.uint8),
-            _HISTORY: np.array(json.dumps(history)),
-        }
+        parts = {_MODEL: self.model.to_bytes(), _STATE: self.chain.state, _OPTIMIZER: self.optimizer}
+        parts |= {_METHOD + key: state for key, state in self.methods.items()}
+        parts |= {f"{_CODEC}{device}": state for device, state in self.codecs.items()}
+        arrays: dict[str, Any] = {name: np.frombuffer(data, dtype=np.uint8) for name, data in parts.items()}
+        arrays[_HISTORY] = np.array(json.dumps(history))
         archive = io.BytesIO()
         np.savez(archive, allow_pickle=False, **arrays)
         return archive.getvalue()
@@ -149,14 +163,23 @@ class State:
             history = json.loads(str(arrays.pop(_HISTORY)))
             chain = Chain.from_json(arrays.pop(_STATE).tobytes(), history.pop("chain"))
             left = {int(device): int(number) for device, number in history.pop("residual_of").items()}
+            states: dict[str, Any] = {
+                "optimizer": bytes(arrays.pop(_OPTIMIZER, b"")),
+                "methods": _pop_named(arrays, _METHOD),
+                "codecs": {int(device): state for device, state in _pop_named(arrays, _CODEC).items()},
+            }
             if residuals is not None:
                 _move(arrays, left, residuals)
             accuracy = {name: tuple(values) for name, values in history.pop("accuracy").items()}
-            sequences = {name: tuple(history.pop(name)) for name in _SEQUENCES}
+            sequences = {name: tuple(history.pop(name, ())) for name in _SEQUENCES}
             past = Past.from_json(history.pop("past"))
-            return cls(model, left, accuracy, chain=chain, past=past, **history | sequences)
+            return cls(model, left, accuracy, chain=chain, past=past, **history | sequences | states)
         except _DAMAGED as error:
             raise SimulationError(f"checkpoint of {len(data)} bytes cannot be read: {error}") from error
+
+
+def _pop_named(arrays: dict[str, Any], prefix: str) -> dict[str, bytes]:
+    return {name.removeprefix(prefix): arrays.pop(name).tobytes() for name in list(arrays) if name.startswith(prefix)}
 
 
 def _move(arrays: Mapping[str, Float32], rounds: Mapping[int, int], residuals: ResidualFolder) -> None:

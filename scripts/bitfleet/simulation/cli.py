@@ -30,9 +30,18 @@ from bitfleet.simulation import Interrupted, SimulationError
 from bitfleet.simulation.report import plot, table
 from bitfleet.simulation.setup import Tier
 from edge.storage.files import write_atomic
+from protocol.cli.terminal import console
 
 FOLDER: Final = in_checkout("simulations")
 CsvOption = Annotated[Path | None, typer.Option("--csv", help="Write a row for each round to this file.")]
+BaselinesOption = Annotated[
+    bool, typer.Option("--baselines", help="Also train each client alone, and on all data in one place.")
+]
+FreshOption = Annotated[bool, typer.Option("--fresh", help="Discard saved progress and start over.")]
+PARTITION_HELP: Final = (
+    "iid; dirichlet:ALPHA splits every class unevenly (0.3 is hard, 100 nearly even); drawn:COUNT gives each device"
+    " COUNT random pictures, which may overlap; folders has a folder for each client; FILE.json has their indices."
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,11 +57,12 @@ class Changes:
     start: Annotated[
         str | None, typer.Option(help="With --tier default: another pretrained network, as for `serve --start`.")
     ] = None
+    size: Annotated[int | None, typer.Option(help="Pixels of a side, for the tier's own network.")] = None
     precision: Annotated[
         str | None,
         typer.Option(
             help="Training precision: fp32, W4A8 (4-bit weights, 8-bit activations; A32: float), or several"
-            " joined by + with method mqat."
+            " joined by + with method mqat. With --tier default: the rung to fine-tune once."
         ),
     ] = None
     method: Annotated[
@@ -66,17 +76,14 @@ class Changes:
         str | None, typer.Option(help="fashion-mnist, digits, a folder of class folders or IDX files, or an .npz file.")
     ] = None
     pictures: Annotated[int | None, typer.Option(help="Number of training pictures; 0 uses all.")] = None
-    partition: Annotated[
-        str | None,
-        typer.Option(
-            help="iid; dirichlet:ALPHA splits every class unevenly (0.3 is hard, 100 nearly even); drawn:COUNT gives"
-            " each device COUNT random pictures, which may overlap."
-        ),
-    ] = None
+    partition: Annotated[str | None, typer.Option(help=PARTITION_HELP)] = None
     devices: Annotated[int | None, typer.Option(help="Number of devices.")] = None
     sampled: Annotated[int | None, typer.Option(help="Devices selected at random for each round.")] = None
     rounds: Annotated[int | None, typer.Option(help="Rounds of training.")] = None
     epochs: Annotated[int | None, typer.Option(help="Epochs on each device in one round.")] = None
+    training_passes: Annotated[
+        int | None, typer.Option(help="With --tier default: samples in one fine-tuning run, on all devices together.")
+    ] = None
     batch: Annotated[int | None, typer.Option(help="Pictures per training step.")] = None
     learning_rate: Annotated[float | None, typer.Option(help="Learning rate of the first round.")] = None
     decay: Annotated[float | None, typer.Option(help="Factor applied to the learning rate after each round.")] = None
@@ -111,6 +118,9 @@ class Changes:
             help="How updates are merged: mean, clip:NORM or clip:median, median, trimmed:SHARE, krum:F or"
             " multi-krum:F, or clip:… + one of these, or FILE.py:CLASS."
         ),
+    ] = None
+    optimizer: Annotated[
+        str | None, typer.Option(help="The server's optimizer: fedavg, fedavgm:BETA or fedadam:RATE.")
     ] = None
     attack: Annotated[
         str | None,
@@ -151,6 +161,7 @@ def simulate(
     ] = None,
     changes: Changes,
     seeds: Annotated[str, typer.Option(help="Comma-separated seeds, one run each: 0,1,2.")] = "0",
+    baselines: BaselinesOption = False,
     workers: Annotated[
         int,
         typer.Option(
@@ -170,10 +181,10 @@ def simulate(
         str, typer.Option(help="PyTorch device: cpu, cuda, or auto for an accelerator if there is one.")
     ] = "auto",
     folder: Annotated[Path, typer.Option(help="Folder for checkpoints, outcomes and models.")] = FOLDER,
-    fresh: Annotated[bool, typer.Option("--fresh", help="Discard saved progress and start over.")] = False,
+    fresh: FreshOption = False,
     json_file: Annotated[Path | None, typer.Option("--json", help="Write the outcomes to this file.")] = None,
     plot_file: Annotated[
-        Path | None, typer.Option("--plot", help="Draw accuracy over rounds into this .svg or .png file.")
+        Path | None, typer.Option("--plot", help="Draw accuracy against rounds and bytes into this .svg or .png file.")
     ] = None,
     csv_file: CsvOption = None,
 ) -> None:
@@ -193,6 +204,7 @@ def simulate(
                 tier=tier,
                 preset=preset,
                 seeds=seeds_of(seeds),
+                baselines=baselines,
                 workers=workers,
                 cluster=cluster,
                 device=device,
@@ -206,12 +218,14 @@ def simulate(
         raise typer.Exit(130) from None
     outcomes = results._outcomes  # noqa: SLF001 (this table is older than `Results`, and says more about one system)
     label = "smoke run, not tier r" if tier is Tier.SMOKE else f"tier {tier}"
-    Console().print(table(outcomes, label))
+    if tier is not Tier.DEFAULT:
+        Console().print(table(outcomes, label))
+    console().print(results)
     if json_file:
         write_file(json_file, results.as_json().encode())
     if csv_file:
         write_file(csv_file, results.as_csv().encode())
-    if plot_file and tier is Tier.DEFAULT:
+    if plot_file and (tier is Tier.DEFAULT or baselines):
         results.plot(plot_file)
     elif plot_file:
         write_file(plot_file, plot(outcomes, label, plot_file.suffix.removeprefix(".")))

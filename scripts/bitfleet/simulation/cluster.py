@@ -9,8 +9,7 @@ import re
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
-from functools import cache, partial
-from hashlib import sha256
+from functools import partial
 from importlib import import_module
 from threading import Lock
 from typing import Any, Final, ParamSpec, TypeVar, cast
@@ -20,13 +19,10 @@ import dask
 import distributed
 from distributed.scheduler import KilledWorker
 
-from bitfleet.machine.evidence import versions
-from bitfleet.package import source
+from bitfleet.simulation._inputs import software
 from bitfleet.simulation.setup import SimulationError
 
 CONNECT_S: Final = 10
-PACKAGES: Final = ("bitfleet", "numpy", "torch")
-SOURCES: Final = (*(source.ROOT / name for name in source.PACKAGES), source.OWN)
 START: Final = "start workers with the same version of bitfleet"
 _ADDRESS: Final = re.compile(r"([a-z]+://)?(\[[0-9a-fA-F:]+\]|[\w.-]+):\d{1,5}")
 _ONE_AT_A_TIME: Final = Lock()
@@ -73,7 +69,7 @@ class ClusterPool(AbstractContextManager["ClusterPool"]):
     def submit(self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> "Future[R]":
         shared = [argument for argument in args[:1] if isinstance(argument, distributed.Future)]
         call = pickle.dumps((function, args[len(shared) :], kwargs))
-        task: Future[R] = self._executor.submit(_portable_answer(), here(), call, *shared)
+        task: Future[R] = self._executor.submit(_portable_answer(), software(), call, *shared)
         answer: Future[R] = Future()
         self._answers.add(answer)
         answer.add_done_callback(lambda done: task.cancel() if done.cancelled() else None)
@@ -87,7 +83,7 @@ class ClusterPool(AbstractContextManager["ClusterPool"]):
                 answer.set_running_or_notify_cancel()
 
     def _check(self) -> None:
-        found = self._client.run(_portable_answer(), here(), pickle.dumps((str, (), {})), on_error="return")
+        found = self._client.run(_portable_answer(), software(), pickle.dumps((str, (), {})), on_error="return")
         if not found:
             raise SimulationError(f"{self._name}: it has no workers; {START}")
         for worker, answer in found.items():
@@ -115,25 +111,14 @@ class ClusterPool(AbstractContextManager["ClusterPool"]):
 _RESUME: Final = "the same command resumes from the previous round"
 
 
-@cache
-def here() -> str:
-    """Describe this process's software: package versions and a digest of the sources."""
-    digest = sha256()
-    for path in sorted(path for folder in SOURCES for path in folder.rglob("*.py")):
-        digest.update(path.read_bytes())
-    return ", ".join(
-        [*(f"{name} {found}" for name, found in versions(PACKAGES).items()), f"sources {digest.hexdigest()[:8]}"]
-    )
-
-
 def answer(expected: str, call: bytes, *shared: bytes) -> Any:
     """Run a task in a worker.
 
     Raises:
         SimulationError: this worker has another version.
     """
-    if here() != expected:
-        raise SimulationError(f"it has {here()}: expected {expected}; {START}")
+    if software() != expected:
+        raise SimulationError(f"it has {software()}: expected {expected}; {START}")
     function, args, kwargs = pickle.loads(call)  # noqa: S301 (any Dask client can already run code here)
     with _ONE_AT_A_TIME:
         return function(*shared, *args, **kwargs)

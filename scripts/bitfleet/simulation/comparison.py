@@ -1,22 +1,22 @@
-"""Compares presets with plain averaging on one data set: their setups, and one table."""
+"""The systems that `compare` runs from scratch, and the tables of all results."""
 
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
-from dataclasses import replace
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from math import sqrt
-from pathlib import Path
-from typing import Final
+from statistics import fmean
+from typing import Any, Final
 
 import numpy as np
-from PIL import Image
 
 from aggregator.settings.presets import PRESETS, Preset
-from bitfleet.simulation._summary import SystemResult
-from bitfleet.simulation.setup import Setup, SimulationError
+from bitfleet.model import StrPath
+from bitfleet.simulation._clients import sources_of
+from bitfleet.simulation._pictures import has_colour, some_sides
+from bitfleet.simulation._summary import ClientResult, SystemResult
+from bitfleet.simulation.partition import class_count
+from bitfleet.simulation.setup import SimulationError
 from edge.data.dataset import Labels
-from edge.data.fit import is_grey
-from edge.data.load import open_source
-from edge.data.source import StoredArray, StoredFiles
 from protocol import networks
 from protocol.cli.terminal import Table
 from protocol.model.precision import Precision, join
@@ -27,11 +27,14 @@ SIDES: Final = (16, 128)
 """Larger pictures are scaled down: a network from scratch gains nothing by them, and takes far longer."""
 SMALL_STEM: Final = 48
 """Up to this side, the first layer keeps the resolution, as is usual on CIFAR-10."""
-SAMPLED: Final = 32
+SHOWN_CLIENTS: Final = 12
+"""A table has no room for more columns."""
 COLUMNS: Final = (
     "system",
     "runs",
+    "before",
     "accuracy",
+    "95 % interval",
     "range",
     "bits up",
     "MB up",
@@ -42,26 +45,24 @@ COLUMNS: Final = (
 )
 
 
-def network_for(data: Path, width: float, side: int | None) -> str:
+@dataclass(frozen=True)
+class System:
+    """A name, and options of `simulate`."""
+
+    name: str
+    options: Mapping[str, Any]
+
+
+def network_for(data: StrPath, width: float, side: int | None, partition: str = "") -> str:
     """Return a ResNet18 for the classes of a data set, and for the usual size and colours of its pictures."""
-    source = open_source(data)
-    classes = len(source.indexed(None)[0])
+    sources = sources_of(str(data), partition)
+    side = side or int(np.clip(np.median([each for source in sources for each in some_sides(source)] or SIDES), *SIDES))
+    channels = 3 if any(map(has_colour, sources)) else 1
+    classes = class_count(str(data), partition, (channels, side, side))
     if classes < 2:
         raise SimulationError(f"{data}: only one class: expected at least two")
-    some_N = np.unique(np.linspace(0, len(source.pictures) - 1, SAMPLED).astype(np.int64))
-    side = side or int(np.clip(np.median([*_sides(source.pictures.chosen(some_N))] or SIDES), *SIDES))
-    pictures_NCHW = source.read((3, side, side), SAMPLED).pictures_NCHW
-    channels = 1 if all(is_grey(picture.transpose(1, 2, 0)) for picture in pictures_NCHW) else 3
     stem = "3x3" if side <= SMALL_STEM else "7x7"
     return networks.parse(f"resnet18:width={width:g},stem={stem},input={channels}x{side}x{side},classes={classes}").spec
-
-
-def _sides(pictures: object) -> Iterator[int]:
-    if isinstance(pictures, StoredArray):
-        yield min(pictures.load().shape[2:])
-    for path in pictures.paths if isinstance(pictures, StoredFiles) else ():
-        with suppress(Exception), Image.open(path) as picture:  # unreadable pictures are left out later, too
-            yield min(picture.size)
 
 
 def preset_of(name: str) -> Preset:
@@ -70,21 +71,19 @@ def preset_of(name: str) -> Preset:
     return PRESETS[name]
 
 
-def setups_for(plain: Setup, presets: Sequence[str], precisions: Sequence[Precision]) -> list[tuple[str, Setup]]:
-    """Return plain averaging and the presets, by name. `precisions` replaces those of presets that quantize."""
-    found = [(PLAIN, plain)]
+def systems_for(network: str, presets: Sequence[str], precisions: Sequence[Precision]) -> Iterator[System]:
+    """Yield plain averaging and the presets. `precisions` replaces those of presets that quantize."""
+    yield System(PLAIN, {"downlink": "fp32"})
     for name in dict.fromkeys(presets):
         preset = preset_of(name)
-        setup = replace(plain, **preset.ways)  # type: ignore[arg-type]
-        wanted = tuple(precisions or preset.precisions)
+        wanted = precisions or preset.precisions
         if not preset.learns_steps:
-            found.append((name, setup))
+            yield System(name, {"preset": name})
         elif len(preset.precisions) > 1:  # one model for all of them
-            nested = {"network": f"{plain.network},codes=nested", "precision": join(wanted)}
-            found.append((name, replace(setup, **nested, evaluate=tuple(map(str, wanted)))))  # type: ignore[arg-type]
+            nested = f"{network.removesuffix(',codes=nested')},codes=nested"
+            yield System(name, {"preset": name, "precision": join(wanted), "network": nested})
         else:
-            found += [(name, replace(setup, precision=str(each), evaluate=(str(each),))) for each in wanted]
-    return found
+            yield from (System(name, {"preset": name, "precision": str(each)}) for each in wanted)
 
 
 def name_of(settings: Iterable[str]) -> str:
@@ -100,10 +99,10 @@ def chance_note(rows: Sequence[SystemResult], labels_N: Labels) -> str:
     return f"no system is clearly better than guessing ({chance:.0%}): use more pictures, or more rounds from scratch"
 
 
-def table(rows: Sequence[SystemResult]) -> Table:
-    shown = Table(*COLUMNS)
+def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
+    shown = Table(*columns)
     for row in rows:
-        shown.add_row(*cells_of(row))
+        shown.add_row(*row)
     return shown
 
 
@@ -112,7 +111,9 @@ def cells_of(row: SystemResult) -> list[str]:
     return [
         row.system,
         row.precision,
-        f"{100 * row.accuracy:.1f} %",
+        _percent(row.accuracy_before),
+        _percent(row.accuracy),
+        "–".join(f"{100 * bound:.1f}" for bound in row.accuracy_interval),
         f"{100 * low:.1f}–{100 * high:.1f}" if low < high else "",
         f"{row.bits_up:.2f}",
         *(f"{count / 1e6:,.1f}" for count in (row.up_bytes, row.down_bytes)),
@@ -120,3 +121,25 @@ def cells_of(row: SystemResult) -> list[str]:
         f"{row.model_bytes / 1e3:,.0f}",
         f"{1e3 * row.inference_mj:,.1f}",
     ]
+
+
+def client_cells(rows: Sequence[ClientResult]) -> list[list[str]]:
+    """Return a header, and each system's accuracy by client, as means over the seeds.
+
+    It is empty unless a few clients have their own test pictures.
+    """
+    names = list(dict.fromkeys(row.client for row in rows))
+    if len(names) > SHOWN_CLIENTS or not any(row.test_pictures for row in rows):
+        return []
+    systems = defaultdict[tuple[str, str], dict[str, list[float]]](dict)
+    for row in rows:
+        if row.accuracy is not None:
+            systems[row.system, row.precision].setdefault(row.client, []).append(row.accuracy)
+    cells = [["accuracy by client", "runs", *names]]
+    for system, clients in systems.items():
+        cells.append([*system, *(_percent(fmean(clients[name]) if name in clients else None) for name in names)])
+    return cells
+
+
+def _percent(share: float | None) -> str:
+    return "" if share is None else f"{100 * share:.1f} %"

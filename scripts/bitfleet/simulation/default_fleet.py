@@ -1,30 +1,38 @@
-"""Simulates the default fleet: the real aggregator on a simulated clock, and the agent's tasks in the workers.
+"""Simulates a pretrained fleet, with the agent's tasks in the workers.
 
-Devices take the rungs of `Setup.evaluate` in turn, because each gets a budget that just covers its rung. The run ends
-when the fleet has nothing left to do. It has no checkpoints, so an interrupted run starts over.
+Devices take the rungs of `Setup.evaluate` in turn, because each gets a budget that just covers its rung. With
+`Setup.once`, those rungs are requested instead. There are no checkpoints, so an interrupted run starts over.
 """
 
 import time
 from collections.abc import Callable, Mapping
 from contextlib import closing
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
+from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
 
 from aggregator import classes, config
-from aggregator.errors import AggregatorError
 from aggregator.models import versions
 from aggregator.settings.job import Job
+from aggregator.settings.presets import PRESETS
+from aggregator.storage.tables import TOP_RUNG
+from bitfleet.demo.ladder_fleet import resized_network
 from bitfleet.local.in_process import Aggregator, answer
 from bitfleet.local.stand_in import BIRTH, key_of
+from bitfleet.local.steps import Steps
 from bitfleet.simulation import checkpoint
-from bitfleet.simulation._fleet_log import FleetLog, FleetResult
-from bitfleet.simulation.partition import gather
+from bitfleet.simulation._fleet_log import FleetResult
+from bitfleet.simulation._method_copies import CodecState
+from bitfleet.simulation.evaluation import Marks, is_correct
+from bitfleet.simulation.fine_tuning import Fleet, settings_of, title_of
+from bitfleet.simulation.partition import describe_test, gather
 from bitfleet.simulation.pool import Workers
 from bitfleet.simulation.setup import Setup, SimulationError
-from edge.daemon.tasks import Encoded, Site
+from edge.classifier.feature_cache import SUFFIX
+from edge.daemon.tasks import Site
 from edge.storage.temporary import temporary_folder
 from edge.training.process import TRAINABLE
 from edge.training.task import Report, TrainerError
@@ -34,52 +42,77 @@ from export.pictures import resized
 from protocol import networks
 from protocol._plugins import codec_stages
 from protocol.classifier import feature_sums
+from protocol.classifier._unsorted import is_unsorted
+from protocol.classifier.class_names import simplified
 from protocol.costs.budget import MAINS_J_PER_DAY
 from protocol.costs.training_memory import ENGINE
 from protocol.model import rungs
 from protocol.model.architecture import Tensors
 from protocol.model.method import STORED, TUNE
+from protocol.model.precision import OF_AGENTS
 from protocol.wire.messages import Birth, Cost, EnergySource, Offer
 from protocol.wire.tasks import TaskKind, is_tuning, kind_of
 
 FLEET: Final = "simulation"
 SOURCE: Final = bytes(32)
 """The state of every device's pictures. They never change, although each task writes them to a new file."""
-OF_JOB: Final = ("method", "epochs", "batch", "learning_rate", "recipe", "downlink", "rates", "merge", "vote")
+OF_JOB: Final = (
+    *("method", "epochs", "batch", "learning_rate"),
+    *("recipe", "downlink", "rates", "merge", "vote", "optimizer"),
+)
 """The fields of a `Setup` that are settings of the job."""
-OPTIONS: Final = frozenset({*OF_JOB, "start", "data", "pictures", "partition", "devices", "evaluate"})
-
-
-def settings_of(start: str, given: Mapping[str, Any], folder: Path) -> config.Config:
-    """Return the settings of `serve --start START` with these keys of [job]."""
-    try:
-        line = {"state_dir": folder, "start": start, "job": {**given, "classifier": "solved"}}
-        return config.load(environment={}, overrides=line)
-    except AggregatorError as error:
-        raise SimulationError(str(error)) from error
+OPTIONS: Final = frozenset(
+    {*OF_JOB, "start", "size", "data", "pictures", "partition", "devices", "evaluate", "precision", "training_passes"}
+)
 
 
 def completed(given: Mapping[str, Any], preset: str | None) -> dict[str, Any]:
-    """Add the defaults of a new fleet to the given fields of a `Setup`."""
+    """Add the defaults of a new fleet to the given fields of a `Setup`. A `precision` is fine-tuned once."""
     if others := sorted(given.keys() - OPTIONS):
         raise SimulationError(f"{others[0]} is not for a pretrained fleet: expected a tier from scratch, such as f1")
-    of_job = {name: given.get(name) for name in OF_JOB} | {"preset": preset, "min_devices": given["devices"]}
+    fields = dict(given)
+    of_job = {name: given[name] for name in OF_JOB if name in given} | {"min_devices": given["devices"]}
+    if requested := _requested_rungs(fields.pop("precision", ""), given):
+        of_preset = PRESETS[preset].pretrained_job if preset else {}
+        of_job = of_preset | of_job | {"precisions": list(dict.fromkeys([TOP_RUNG, *requested]))}
+    else:
+        of_job["preset"] = preset
     with temporary_folder() as folder:
-        job = settings_of(given["start"], of_job, folder).job
-    ladder = ["W8A8", *map(str, job.lower_rungs)]
-    wanted = given.get("evaluate", ("W8A8",))
-    if not set(wanted) <= set(ladder) or len(wanted) > given["devices"]:
+        job = _settings(given["start"], given.get("size", 0), of_job, folder).job
+    ladder = list(map(str, job.rungs))
+    wanted = requested or given.get("evaluate", (TOP_RUNG,))
+    if not set(wanted) <= set(ladder) or (not requested and len(wanted) > given["devices"]):
         raise SimulationError(
             f"evaluate {','.join(wanted)}: expected some of {','.join(ladder)}, with a device for each"
         )
     rest = {"network": job.architecture, "evaluate": tuple(name for name in ladder if name in wanted)}
-    return {name: getattr(job, name) for name in OF_JOB} | dict(given) | rest
+    return {name: getattr(job, name) for name in OF_JOB} | fields | rest | {"once": bool(requested)}
 
 
-def _aggregator(setup: Setup, folder: Path) -> Aggregator:
+def _requested_rungs(precision: str, given: Mapping[str, Any]) -> list[str]:
+    if precision and "evaluate" in given:
+        raise SimulationError("precision and evaluate both choose the rungs of a pretrained fleet: expected one")
+    requested = [rungs.parse_rung(name) for name in precision.split("+") if name]
+    if wrong := [each for each in requested if str(rungs.precision_of(each)) not in OF_AGENTS[1:]]:
+        raise SimulationError(f"precision {wrong[0]}: expected some of {', '.join(OF_AGENTS[1:])}, or scratch")
+    return list(map(str, requested))
+
+
+def _settings(start: str, size: int, of_job: Mapping[str, Any], folder: Path) -> config.Config:
+    network = resized_network(folder / "start", size) if size else start
+    return replace(settings_of(str(network), of_job, folder / "state"), fleet=FLEET)
+
+
+def _aggregator(setup: Setup, names: tuple[str, ...], folder: Path) -> Aggregator:
     of_job = {name: getattr(setup, name) for name in OF_JOB} | {"seed": setup.seed, "min_devices": setup.devices}
-    precisions = list(dict.fromkeys(["W8A8", *setup.evaluate]))
-    return Aggregator(replace(settings_of(setup.start, of_job | {"precisions": precisions}, folder), fleet=FLEET))
+    of_job["precisions"] = list(dict.fromkeys([TOP_RUNG, *setup.evaluate]))
+    if setup.training_passes:
+        of_job["training_passes"] = setup.training_passes
+    if setup.once:
+        of_job["training_share"] = 1.0
+    if list(names) != sorted(names) or any(map(is_unsorted, names)):  # the fleet would reorder or omit them
+        of_job["classes"] = list(names)
+    return Aggregator(_settings(setup.start, setup.size, of_job, folder))
 
 
 def _birth(job: Job, rung: str, samples: int, names: tuple[str, ...]) -> Birth:
@@ -108,6 +141,48 @@ def _birth(job: Job, rung: str, samples: int, names: tuple[str, ...]) -> Birth:
     )
 
 
+@dataclass(frozen=True)
+class _Memory:
+    """What a device keeps between tasks, which any worker may do. `features` has its cache files, by name."""
+
+    residual: Tensors = field(default_factory=dict)
+    features: Mapping[str, bytes] = field(default_factory=dict)
+    codec: bytes = b""
+
+
+class _Devices:
+    """All devices of a fleet. The lists have a value for each round."""
+
+    def __init__(self, setup: Setup, aggregator: Aggregator, pool: Workers) -> None:
+        self._setup = setup
+        self._aggregator = aggregator
+        self._pool = pool
+        self._memories = dict[str, _Memory]()
+        self._residuals = dict[tuple[str, str], Tensors]()
+        self.loss = list[float]()
+        self.up_bytes = list[int]()
+
+    def work(self, offers: Mapping[str, Offer]) -> int:
+        blobs = self._aggregator.blobs
+        first = next(iter(offers.values()))
+        base = self._pool.share(blobs.get(first.base.hex()))
+        rung = f"{first.architecture} {first.precision}"
+        held_out = blobs.get(first.held_out.hex()) if first.held_out else b""
+        answers = {}
+        for name, offer in offers.items():
+            memory = replace(self._memories.get(name, _Memory()), residual=self._residuals.get((name, rung), {}))
+            answers[name] = self._pool.submit(_answer, base, self._setup, name, offer, held_out, memory)
+        results = {name: future.result() for name, future in answers.items()}
+        for name, (payload, report, memory) in results.items():
+            self._memories[name] = memory
+            if is_tuning(offers[name]):
+                self._residuals[name, rung] = memory.residual
+            self._aggregator.upload(name, offers[name], payload, report)
+        self.loss.append(float(np.mean([report.loss for _, report, _ in results.values()])))
+        self.up_bytes.append(sum(len(payload) for payload, _, _ in results.values()))
+        return self.up_bytes[-1]
+
+
 def run(
     setup: Setup, pool: Workers, on_round: Callable[[str], None], check: Callable[[], None]
 ) -> tuple[checkpoint.State, FleetResult]:
@@ -116,49 +191,47 @@ def run(
     `check` raises if one of the caller's methods has failed, which the aggregator itself survives.
     """
     began_s = time.monotonic()
-    residuals = dict[tuple[str, str], Tensors]()
-    loss = list[float]()
-    up_bytes = list[int]()
-    down_bytes = list[int]()
-    with temporary_folder() as folder, closing(_aggregator(setup, folder)) as fleet:
-        context = fleet.context
-        blobs = fleet.blobs
-        log = FleetLog(fleet)
+    shares = pool.submit(_shares, setup).result()
+    _, names = pool.submit(describe_test, setup).result()
+    names = tuple(name for name in names if any(name in own for _, own in shares))
+    marks = dict[bytes, Marks]()
+    with temporary_folder() as folder, closing(_aggregator(setup, names, folder)) as aggregator:
+        context = aggregator.context
+        devices = _Devices(setup, aggregator, pool)
+        fleet = Fleet(aggregator, devices.work, Steps(lambda step, _: on_round(step)), check)
 
         def test(file: bytes, rung: str) -> float:
-            return pool.submit(_accuracy, pool.share(file), setup, rung, titles).result()
-
-        for index, (samples, names) in enumerate(pool.submit(_shares, setup).result()):
-            fleet.join(str(index), _birth(context.job, setup.evaluate[index % len(setup.evaluate)], samples, names))
-        while True:
-            offers = fleet.next_offers()
-            check()
             with context.store.reading() as session:
                 titles = classes.for_models(session) or ()
-                model = context.models.read(versions.current(session).digest)
-            log.test_new_versions(test)
-            if not offers:
-                break
-            first = next(iter(offers.values()))
-            on_round(f"round {first.round}: {kind_of(first).name.lower()} at {first.precision}")
-            base = pool.share(blobs.get(first.base.hex()))
-            rung = f"{first.architecture} {first.precision}"
-            held_out = blobs.get(first.held_out.hex()) if first.held_out else b""
-            answers = {
-                name: pool.submit(_answer, base, setup, name, offer, held_out, residuals.get((name, rung), {}))
-                for name, offer in offers.items()
-            }
-            results = {name: future.result() for name, future in answers.items()}
-            for name, (encoded, report) in results.items():
-                residuals[name, rung] = encoded.residual
-                fleet.upload(name, offers[name], encoded.payload, report)
-            loss.append(float(np.mean([report.loss for _, report in results.values()])))
-            up_bytes.append(sum(len(encoded.payload) for encoded, _ in results.values()))
-            down_bytes.append(log.add_tuning(offers, up_bytes[-1]).down_bytes if is_tuning(first) else 0)
-        result = log.result(setup.evaluate, len(list(filter(None, titles))))
-    seen = {name: tuple(log.accuracy[name].values()) for name in setup.evaluate}
-    state = checkpoint.State(model, loss=tuple(loss), up_bytes=tuple(up_bytes), down_bytes=tuple(down_bytes))
-    return replace(state, accuracy=seen, wall_s=time.monotonic() - began_s), result
+            marks_N = pool.submit(_correct_answers, pool.share(file), setup, rung, titles).result()
+            marks[sha256(file).digest()] = marks_N
+            return float(marks_N.mean())
+
+        for index, (samples, own) in enumerate(shares):
+            birth = _birth(context.job, setup.evaluate[index % len(setup.evaluate)], samples, own)
+            aggregator.join(str(index), replace(birth, budget_j_per_day=0.0) if setup.once else birth)
+        if setup.once:
+            fleet.request(setup.evaluate)
+        numbers = []
+        for offers in fleet.rounds(once=setup.once):
+            fleet.log.test_new_versions(test)
+            numbers.append(next(iter(offers.values())).round)
+            on_round(title_of(offers))
+        fleet.log.test_new_versions(test)
+        result = fleet.log.result(setup.evaluate, len(names))
+        with context.store.reading() as session:
+            model = context.models.read(versions.current(session).digest)
+    traffic = fleet.log.traffic
+    state = checkpoint.State(
+        model,
+        loss=tuple(devices.loss),
+        up_bytes=tuple(devices.up_bytes),
+        down_bytes=tuple(traffic[number].down_bytes if number in traffic else 0 for number in numbers),
+        accuracy={rung: tuple(fleet.log.accuracy[rung].values()) for rung in setup.evaluate},
+        correct={rung: marks[sha256(file).digest()].astype(int).tolist() for rung, file in result.files.items()},
+        wall_s=time.monotonic() - began_s,
+    )
+    return state, result
 
 
 # --- in the workers ---
@@ -172,8 +245,8 @@ def _shares(setup: Setup) -> list[tuple[int, tuple[str, ...]]]:
 
 
 def _answer(
-    base: bytes, setup: Setup, name: str, offer: Offer, held_out: bytes, residual: Tensors
-) -> tuple[Encoded, Report]:
+    base: bytes, setup: Setup, name: str, offer: Offer, held_out: bytes, memory: _Memory
+) -> tuple[bytes, Report, _Memory]:
     """Do a task as the agent does, but in this process."""
     deal = gather(setup)
     own = deal.train.take(deal.parts[int(name)])
@@ -181,25 +254,34 @@ def _answer(
         data = folder / "data.npz"
         np.savez(data, pictures=own.pictures_NCHW, labels=np.array(own.class_names)[own.labels_N])
 
+        for file_name, content in memory.features.items():
+            (folder / file_name).write_bytes(content)
+
         def download(digest: bytes, _: int) -> Path:
             (folder / digest.hex()).write_bytes(base if digest == offer.base else held_out)
             return folder / digest.hex()
 
         files = download, lambda _: base, lambda _: None
-        site = Site(FLEET, name, key_of(name), data, None, folder, *files, lambda _: residual)
+        site = Site(FLEET, name, key_of(name), data, None, folder, *files, lambda _: memory.residual)
+        codec = CodecState(memory.codec)
         try:
-            encoded, report = answer(site, offer)
+            with codec.in_use(setup.recipe):
+                encoded, report = answer(site, offer)
         except TrainerError as error:
             raise SimulationError(f"round {offer.round}, device {name}: {error}") from error
+        features = {file.name: file.read_bytes() for file in folder.glob(f"*{SUFFIX}")}
+    payload = encoded.payload
     if kind_of(offer) is TaskKind.SUM:
-        _, sums = feature_sums.read(encoded.payload)
-        encoded = encoded._replace(payload=feature_sums.encode(sums, offer.backbone, SOURCE))
-    return encoded, report
+        _, sums = feature_sums.read(payload)
+        payload = feature_sums.encode(sums, offer.backbone, SOURCE)
+    return payload, report, _Memory(encoded.residual, features, codec.data)
 
 
-def _accuracy(model: bytes, setup: Setup, rung: str, titles: tuple[str, ...]) -> float:
-    """Run a device's model file on the test pictures."""
+def _correct_answers(model: bytes, setup: Setup, rung: str, titles: tuple[str, ...]) -> Marks:
+    """Run a device's model file on the test pictures. Those of a class that the fleet lacks are mistakes."""
     test = gather(setup).test
     network = rungs.network_of(rungs.parse_rung(rung), networks.parse(setup.network))
-    answers_N = logits(ort.session(model), resized(test.pictures_NCHW, network.input_shape)).argmax(axis=1)
-    return float(np.mean(np.array(titles)[answers_N] == np.array(test.class_names)[test.labels_N]))
+    outputs = {simplified(title): at for at, title in enumerate(titles)}
+    output_K = np.array([outputs.get(simplified(name), -1) for name in test.class_names])
+    logits_NL = logits(ort.session(model), resized(test.pictures_NCHW, network.input_shape))
+    return is_correct(logits_NL, output_K[test.labels_N])

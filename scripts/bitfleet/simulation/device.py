@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from aggregator.privacy.accountant import Noise
+from bitfleet.simulation._method_copies import CodecState
 from bitfleet.simulation.partition import gather
 from bitfleet.simulation.seeds import generator, seed_of
 from bitfleet.simulation.setup import Setup
@@ -32,6 +33,7 @@ class Order:
         fresh: whether activation steps are set from the first pictures.
         processor: the PyTorch device, such as `cpu`.
         recipe: the encoding of the update, if the task is to train.
+        codec: the state of the device's own codec, if it has any. `Update` has the next one.
     """
 
     setup: Setup
@@ -41,6 +43,7 @@ class Order:
     fresh: bool
     processor: str
     recipe: str = ""
+    codec: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +60,7 @@ class Update:
     samples: int
     loss: float
     residual: Tensors
+    codec: bytes = b""
 
 
 def learn(order: Order, residual: Tensors, steps: Sequence[float] = ()) -> Update:
@@ -75,8 +79,10 @@ def learn(order: Order, residual: Tensors, steps: Sequence[float] = ()) -> Updat
     header = replace(base.header, recipe=str(recipe), content=Content.DELTA, pictures=0, seed=seed)
     rng = generator(setup.seed, order.number, f"rounding {order.device}")
     attack = setup.attack_of(order.device)
-    payload, residual = encode_with_feedback(header, attack.tensors(result.tensors, rng), residual, rng, steps)
-    return Update(attack.payload(payload), result.report.samples, result.report.loss, residual)
+    codec = CodecState(order.codec)
+    with codec.in_use(setup.recipe):
+        payload, residual = encode_with_feedback(header, attack.tensors(result.tensors, rng), residual, rng, steps)
+    return Update(attack.payload(payload), result.report.samples, result.report.loss, residual, codec.data)
 
 
 def _voted(order: Order, base: Header, update: Tensors, noise: Noise) -> bytes:

@@ -7,10 +7,13 @@ network evaluates everything else: float activations, 16-bit weights, and `fbq`,
 from collections.abc import Iterator
 from typing import Final
 
+import numpy as np
+import numpy.typing as npt
+
 from aggregator.merge.global_model import GlobalModel
 from bitfleet.simulation.partition import gather
 from bitfleet.simulation.setup import Setup, SimulationError
-from edge.data import Pictures
+from edge.data.dataset import Labels, Pictures
 from export import ort
 from export.arithmetic import require_supported
 from export.check import export_model
@@ -26,6 +29,9 @@ FLOAT: Final = "float"
 PICTURES_PER_TASK: Final = 2500
 """Test pictures per task: a quarter of the usual test set, so that several workers can evaluate one precision."""
 
+Marks = npt.NDArray[np.bool_]
+"""Whether each test picture was classified correctly."""
+
 
 def arithmetic_of(method: Method, precision: Precision) -> str:
     """Return `integer` if an exported integer file is evaluated, otherwise `float`."""
@@ -37,13 +43,13 @@ def test_slices(pictures: int) -> list[slice]:
     return [slice(start, min(start + PICTURES_PER_TASK, pictures)) for start in range(0, pictures, PICTURES_PER_TASK)]
 
 
-def count_correct(setup: Setup, model: bytes, precision: Precision, test_slice: slice, processor: str) -> int:
-    """Count the test pictures in `test_slice` that the model classifies correctly.
+def correct_answers(setup: Setup, file: bytes, precision: Precision, test_slice: slice, processor: str) -> Marks:
+    """Return which test pictures in `test_slice` the model classifies correctly.
 
-    `model` is a `GlobalModel` file with a calibrated profile for `precision`. `processor` is the PyTorch device to use
+    `file` is a `GlobalModel` file with a calibrated profile for `precision`. `processor` is the PyTorch device to use
     if the precision cannot be exported.
     """
-    network = GlobalModel.from_bytes(model)
+    network = GlobalModel.from_bytes(file)
     test = gather(setup).test
     pictures_NCHW = test.pictures_NCHW[test_slice]
     method = Method.parse(setup.method)
@@ -51,7 +57,16 @@ def count_correct(setup: Setup, model: bytes, precision: Precision, test_slice: 
         logits_NL = logits(ort.session(to_onnx(network.network, precision, network.tensors(precision))), pictures_NCHW)
     else:
         logits_NL = _of_trainer(network, precision, method, pictures_NCHW, processor)
-    return int((logits_NL.argmax(axis=1) == test.labels_N[test_slice]).sum())
+    return is_correct(logits_NL, test.labels_N[test_slice])
+
+
+def count_correct(setup: Setup, file: bytes, precision: Precision, test_slice: slice, processor: str) -> int:
+    return int(correct_answers(setup, file, precision, test_slice, processor).sum())
+
+
+def is_correct(logits_NL: Float32, labels_N: Labels) -> Marks:
+    """Define accuracy for all simulations: the most likely class is the answer, however unsure the model is."""
+    return np.equal(logits_NL.argmax(axis=1), labels_N)
 
 
 def model_file(model: GlobalModel, method: str, classes: tuple[str, ...], name: str) -> bytes:

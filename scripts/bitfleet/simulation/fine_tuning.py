@@ -1,4 +1,4 @@
-"""A pretrained fleet that fine-tunes once: the real aggregator and the agent's tasks, within this process."""
+"""The rounds of a simulated pretrained fleet: the real aggregator on a simulated clock, and the agent's tasks."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
@@ -7,9 +7,10 @@ from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
-import numpy.typing as npt
 
+from aggregator import config
 from aggregator.context import ignore
+from aggregator.errors import AggregatorError
 from aggregator.ladder import requests
 from aggregator.storage import tables
 from aggregator.tasks.planning import terms_of
@@ -17,67 +18,98 @@ from bitfleet.learning import birth_of
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
 from bitfleet.local.steps import Steps
-from bitfleet.model import Model
 from bitfleet.simulation._fleet_log import FleetLog
-from bitfleet.simulation.default_fleet import settings_of
+from bitfleet.simulation.setup import SimulationError
 from edge.data import Dataset
 from edge.storage.temporary import temporary_folder
 from export.blas import one_thread
 from protocol.wire.messages import Cost, EnergySource, Offer
-from protocol.wire.tasks import is_tuning
+from protocol.wire.tasks import is_tuning, kind_of
 
 DEVICES: Final = 3
 PIXELS: Final = 96
 """Fine-tuning takes about a quarter of the time that it does at 224 pixels."""
 
 
+Work = Callable[[Mapping[str, Offer]], int]
+"""Has each device do its task and upload the result, and returns the bytes of all updates."""
+
+
 class Fleet:
-    """Makes rungs on request. A training is not repeated, so that all systems see the same number of pictures."""
+    """Runs the rounds, and logs their traffic. `check` raises if one of the caller's methods has failed."""
 
-    def __init__(self, aggregator: Aggregator, devices: Sequence[LoneDevice], steps: Steps, threads: int) -> None:
+    def __init__(self, aggregator: Aggregator, work: Work, steps: Steps, check: Callable[[], None] = ignore) -> None:
         self.aggregator = aggregator
-        self.devices = devices
         self.log = FleetLog(aggregator)
+        self._work = work
         self._steps = steps
-        self._threads = threads
+        self._check = check
 
-    def train(self, rungs: Sequence[str], check: Callable[[], None] = ignore) -> None:
-        """Fine-tune one rung, or several that share their training."""
+    def request(self, rungs: Sequence[str]) -> None:
+        """Ask for one rung, or several that share their training. The devices then only lend their pictures."""
+        self.aggregator.context.trains_for_devices = False
+        for rung in rungs:
+            requests.request_rung(self.aggregator.context, rung, train=True)
+
+    def rounds(self, *, once: bool) -> Iterator[Mapping[str, Offer]]:
+        """Yield each round's offers, and then let the devices work on them, until the fleet is at rest.
+
+        With `once`, a requested training is not repeated, so that all systems see the same number of pictures.
+        """
+        while offers := self.aggregator.next_offers(self._steps.on_quantizing):
+            self._check()
+            yield offers
+            up_bytes = self._work(offers)
+            if any(map(is_tuning, offers.values())):
+                self.log.add_tuning(offers, up_bytes)
+                if once:
+                    self._end_requests_after(next(iter(offers.values())).round)
+        self._check()
+
+    def _end_requests_after(self, number: int) -> None:
+        """Request no more training of the rungs whose last round this is."""
+        context = self.aggregator.context
+        with context.store.reading() as session:
+            terms = terms_of(session.get_one(tables.Round, number))
+            requested = requests.stored(session)
+        if terms.rounds_done + 1 == terms.rounds:
+            for rung in requested.keys() & {terms.rung, *terms.rungs}:
+                requests.request_rung(context, rung, train=False)
+
+
+class LocalFleet(Fleet):
+    """A fleet whose devices work in this process, one after the other, so that a study can look into them."""
+
+    def __init__(self, aggregator: Aggregator, devices: Sequence[LoneDevice], steps: Steps) -> None:
+        super().__init__(aggregator, self._work_in_turn, steps)
+        self.devices = devices
+
+    def train(self, rungs: Sequence[str]) -> None:
         for device in self.devices:
             for rung in rungs:
                 device.want(rung)
-        self.settle(check)
+        self.settle()
 
-    def settle(self, check: Callable[[], None] = ignore) -> None:
-        """Go on until the fleet has nothing left to do, or `check` raises."""
-        while offers := self.aggregator.next_offers(self._steps.on_quantizing):
-            check()
-            if any(map(is_tuning, offers.values())):
-                self._tune(offers)
-            else:
-                self._work(offers, "computing features")
-        check()
+    def settle(self) -> None:
+        for offers in self.rounds(once=True):
+            self._steps.begin(title_of(offers))
 
-    def _tune(self, offers: Mapping[str, Offer]) -> None:
-        context = self.aggregator.context
-        first = next(iter(offers.values()))
-        with context.store.reading() as session:
-            terms = terms_of(session.get_one(tables.Round, first.round))
-        up_bytes = self._work(offers, f"round {terms.rounds_done + 1} of {terms.rounds}")
-        self.log.add_tuning(offers, up_bytes)
-        if terms.rounds_done + 1 == terms.rounds:
-            with context.store.reading() as session:
-                requested = requests.stored(session)
-            for rung in requested:
-                requests.request_rung(context, rung, train=False)
+    def _work_in_turn(self, offers: Mapping[str, Offer]) -> int:
+        return sum(device.work(offers[device.name], threads=1) for device in self.devices if device.name in offers)
 
-    def _work(self, offers: Mapping[str, Offer], doing: str) -> int:
-        sent_bytes = 0
-        for device in self.devices:
-            if device.name in offers:
-                self._steps.begin(f"{doing}, {device.name}")
-                sent_bytes += device.work(offers[device.name], self._threads)
-        return sent_bytes
+
+def title_of(offers: Mapping[str, Offer]) -> str:
+    first = next(iter(offers.values()))
+    return f"round {first.round}: {kind_of(first).name.lower()} at {first.precision}"
+
+
+def settings_of(start: str, given: Mapping[str, Any], folder: Path) -> config.Config:
+    """Return the settings of `serve --start START` with these keys of [job]."""
+    try:
+        line = {"state_dir": folder, "start": start, "job": {**given, "classifier": "solved"}}
+        return config.load(environment={}, overrides=line)
+    except AggregatorError as error:
+        raise SimulationError(str(error)) from error
 
 
 @contextmanager
@@ -88,9 +120,8 @@ def open_fleet(
     steps: Steps,
     *,
     devices: int = DEVICES,
-    threads: int = 1,
     kind: type[LoneDevice] = LoneDevice,
-) -> Iterator[Fleet]:
+) -> Iterator[LocalFleet]:
     """Start a fleet as `serve --start` would with these keys of [job], and deal the pictures evenly by its seed."""
     steps.begin("loading the pretrained network")
     with one_thread(), temporary_folder() as folder:
@@ -105,17 +136,7 @@ def open_fleet(
                 work = folder / f"device-{index + 1}"
                 work.mkdir()
                 data = work.with_suffix(".npz")
-                np.savez(data, pictures=own.pictures_NCHW, labels=_names(own))
+                np.savez(data, pictures=own.pictures_NCHW, labels=np.array(own.class_names)[own.labels_N])
                 birth = replace(birth_of(data), costs=costs)
                 joined.append(kind(aggregator, data, work, birth, steps.on_event, work.name))
-            yield Fleet(aggregator, joined, steps, threads)
-
-
-def correct(file: bytes, test: Dataset) -> npt.NDArray[np.bool_]:
-    """Return which pictures a model file classifies correctly. The answer `unknown` is a mistake."""
-    answers = Model(file).classify(list(test.pictures_NCHW.transpose(0, 2, 3, 1)))
-    return np.equal([answer.label for answer in answers], _names(test))
-
-
-def _names(pictures: Dataset) -> npt.NDArray[np.str_]:
-    return np.array(pictures.class_names)[pictures.labels_N]
+            yield LocalFleet(aggregator, joined, steps)

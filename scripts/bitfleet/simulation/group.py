@@ -79,6 +79,7 @@ class Report:
     samples: int
     loss: float
     has_residual: bool
+    codec: bytes = b""
 
 
 @dataclass(frozen=True)
@@ -152,7 +153,8 @@ def added(setup: Setup, number: int, deliveries: Sequence[Delivery]) -> Answer:
             if setup.attack:
                 continue
             raise SimulationError(f"round {number}, device {index}: {error}") from error
-        reports.append(Report(index, len(update.payload), update.samples, update.loss, bool(update.residual)))
+        has_residual = bool(update.residual)
+        reports.append(Report(index, len(update.payload), update.samples, update.loss, has_residual, update.codec))
         if setup.rates != FIXED:
             reach.add(read(update.payload))
     return Answer(reports, b"" if is_single or not reports else total.to_bytes(), payloads, reach)

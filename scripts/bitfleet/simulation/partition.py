@@ -6,47 +6,32 @@ for fleets with more devices than pictures. `dirichlet:α` splits each class by 
 
 With a small α some devices would get nothing. A device with fewer than `MIN_SHARD` pictures (or an equal share, if that
 is less) takes random pictures from the device with the most, until it has enough.
+
+`_clients` has the user's own partitions.
 """
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import lru_cache
 from heapq import heapify, heapreplace
-from pathlib import Path
 from typing import Final
 
 import numpy as np
 import numpy.typing as npt
 
-from bitfleet.samples import FASHION_MNIST, deal, handwritten
+from bitfleet.samples import deal
+from bitfleet.simulation._clients import FOLDERS, DataSplit, is_own, read_clients
+from bitfleet.simulation._pictures import HELD_OUT, SPLIT_SEED, published_test, read_training
 from bitfleet.simulation.seeds import generator
-from bitfleet.simulation.setup import Setup, SimulationError
-from edge.data import DataError, Dataset, load, split
-from edge.data.fit import fit_array
-from edge.data.idx import has_idx, read_idx
-from edge.data.load import open_source
-from edge.data.source import in_fleet
+from bitfleet.simulation.setup import POOLED, Setup, SimulationError
+from edge.data import DataError, Dataset, split
 from protocol import networks
 from protocol.model.architecture import Shape
 
 MIN_SHARD: Final = 10
 """Enough pictures to compute batch statistics."""
-HELD_OUT: Final = 0.2
-"""The share of each class to hold out if a data set has no test set."""
-SPLIT_SEED: Final = 0
-"""The same for all runs, so that all are tested on the same pictures."""
-
 DRAWN: Final = "drawn"
 
 Indices = npt.NDArray[np.int64]
-
-
-@dataclass(frozen=True)
-class DataSplit:
-    """A fleet's training pictures, each device's indices into them, and the held-out test pictures."""
-
-    train: Dataset
-    parts: tuple[Indices, ...]
-    test: Dataset
 
 
 @lru_cache(maxsize=16)
@@ -54,27 +39,70 @@ def gather(setup: Setup) -> DataSplit:
     """The pictures of a run, in its network's input shape."""
     network = networks.parse(setup.network)
     try:
-        train, test = load_both(setup.data, network.input_shape)
+        if is_own(setup.partition):
+            whole = _load_clients(setup.data, setup.partition, network.input_shape, setup.inputs)
+        else:
+            whole = _dealt(setup, *load_both(setup.data, network.input_shape, setup.inputs))
     except DataError as error:
         raise SimulationError(f"data {setup.data}: {error}") from error
-    if len(train.class_names) > network.classes:
-        raise SimulationError(f"data {setup.data}: {len(train.class_names)} classes, expected {network.classes}")
-    count = setup.pictures or len(train)
-    if not (setup.devices if setup.partition.partition(":")[0] != DRAWN else 1) <= count <= len(train):
+    if len(whole.train.class_names) > network.classes:
+        raise SimulationError(f"data {setup.data}: {len(whole.train.class_names)} classes, expected {network.classes}")
+    if not len(whole.test):
         raise SimulationError(
-            f"pictures {count} for {setup.devices} devices: expected at least one each, and at most the {len(train)}"
-            f" that {setup.data} has to train on"
+            f"data {setup.data}: no test pictures: expected a test split, or five pictures of a class"
         )
-    rng = generator(setup.seed, 0, "deal")
-    chosen_N = np.sort(rng.permutation(len(train))[:count])
-    parts = parts_of(setup.partition, train.labels_N[chosen_N], setup.devices, rng)
-    return DataSplit(train, tuple(chosen_N[part] for part in parts), test)
+    return _of_baseline(whole, setup.alone) if setup.clients else whole
+
+
+def class_count(source: str, partition: str, input_shape: Shape) -> int:
+    if is_own(partition):
+        return len(_load_clients(source, partition, input_shape, "").train.class_names)
+    return len(load_both(source, input_shape, "")[0].class_names)
+
+
+def forget_pictures() -> None:
+    for cached in (gather, load_both, _load_clients):
+        cached.cache_clear()
 
 
 def describe_test(setup: Setup) -> tuple[int, tuple[str, ...]]:
     """Return the number of test pictures, and the classes. A worker does this before the first round, to fail early."""
     test = gather(setup).test
     return len(test), test.class_names
+
+
+def device_accuracies(setup: Setup, correct_N: npt.NDArray[np.float64]) -> list[float | None]:
+    """Return the accuracy of each client. A pooled run has all of them, although it has one device."""
+    is_pooled = setup.clients and setup.alone == POOLED
+    return gather(fleet_of(setup) if is_pooled else setup).accuracies(correct_N)
+
+
+def fleet_of(baseline: Setup) -> Setup:
+    return replace(baseline, devices=baseline.clients, clients=0, alone=POOLED)
+
+
+def _dealt(setup: Setup, train: Dataset, test: Dataset) -> DataSplit:
+    devices = setup.clients or setup.devices
+    count = setup.pictures or len(train)
+    if not (devices if setup.partition.partition(":")[0] != DRAWN else 1) <= count <= len(train):
+        raise SimulationError(
+            f"pictures {count} for {devices} devices: expected at least one each, and at most the {len(train)}"
+            f" that {setup.data} has to train on"
+        )
+    rng = generator(setup.seed, 0, "deal")
+    chosen_N = np.sort(rng.permutation(len(train))[:count])
+    parts = parts_of(setup.partition, train.labels_N[chosen_N], devices, rng)
+    return DataSplit(train, tuple(chosen_N[part] for part in parts), test)
+
+
+def _of_baseline(whole: DataSplit, client: int) -> DataSplit:
+    """Give one device the pictures of a client, or those of all."""
+    if client == POOLED:
+        return DataSplit(whole.train, (np.unique(np.concatenate(whole.parts)),), whole.test)
+    if not whole.own_tests:
+        return DataSplit(whole.train, (whole.parts[client],), whole.test)
+    test = whole.test.take(whole.own_tests[client])
+    return DataSplit(whole.train, (whole.parts[client],), test, own_tests=(np.arange(len(test)),))
 
 
 def parts_of(partition: str, labels_N: Indices, devices: int, rng: np.random.Generator) -> tuple[Indices, ...]:
@@ -92,7 +120,7 @@ def parts_of(partition: str, labels_N: Indices, devices: int, rng: np.random.Gen
     if not 0 < alpha < np.inf:
         raise SimulationError(
             f"partition {partition!r}: expected iid, or dirichlet: and a positive number, or drawn: and a"
-            " number of pictures"
+            f" number of pictures, or {FOLDERS}, or indices in a .json file"
         )
     minimum = min(MIN_SHARD, len(labels_N) // devices)
     return with_minimum(deal(labels_N, devices, alpha, rng), minimum, rng)
@@ -112,41 +140,13 @@ def with_minimum(parts: tuple[Indices, ...], minimum: int, rng: np.random.Genera
 
 
 @lru_cache(maxsize=2)
-def load_both(source: str, input_shape: Shape) -> tuple[Dataset, Dataset]:
-    """Load the training set and the test set. Use the published test set if there is one."""
-    if source == "digits":
-        digits = handwritten()
-        fitted = replace(digits, pictures_NCHW=fit_array(digits.pictures_NCHW, input_shape))
-        return split(fitted, HELD_OUT, SPLIT_SEED)
-    if source == "fashion-mnist" and not FASHION_MNIST.is_dir():
-        raise DataError(f"{FASHION_MNIST} does not exist: install the package dataset-fashion-mnist, or use digits")
-    folder = FASHION_MNIST if source == "fashion-mnist" else Path(source)
-    data = load(folder, input_shape=input_shape)
-    test = _published_test(folder, data)
+def load_both(source: str, input_shape: Shape, _inputs: str = "") -> tuple[Dataset, Dataset]:
+    """Load the training set and the test set. A cluster's workers read them again when `_inputs` changes."""
+    data = read_training(source, input_shape)
+    test = published_test(source, data)
     return split(data, HELD_OUT, SPLIT_SEED) if test is None else (data, test)
 
 
-def _published_test(folder: Path, train: Dataset) -> Dataset | None:
-    """The held-out split of class folders or arrays, or the t10k part of IDX files; `load` reads the train part."""
-    shape = train.pictures_NCHW.shape[1:]
-    if folder.suffix == ".npz":
-        test = in_fleet(open_source(folder, held_out=True), None, train.class_names).dataset(shape, None)
-        return None if np.array_equal(test.pictures_NCHW, train.pictures_NCHW) else test
-    if folder.is_dir() and not has_idx(folder):
-        held_out = open_source(folder, held_out=True)
-        is_split = held_out.pictures != open_source(folder).pictures
-        return in_fleet(held_out, None, train.class_names).dataset(shape, None) if is_split else None
-    if not list(folder.glob("train-images-idx3-ubyte*")):
-        return None
-    pictures, labels = (_one(folder, name) for name in ("t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte"))
-    if pictures is None or labels is None:
-        return None
-    labels_N = read_idx(labels, 1).astype(np.int64)
-    pictures_NCHW = fit_array(read_idx(pictures, 3)[:, None], shape)
-    if len(pictures_NCHW) != len(labels_N) or labels_N.max() >= len(train.class_names):
-        raise DataError(f"{labels}: expected {len(pictures_NCHW)} labels below {len(train.class_names)}")
-    return Dataset(pictures_NCHW, labels_N, train.class_names)
-
-
-def _one(folder: Path, name: str) -> Path | None:
-    return next((path for path in (folder / name, folder / f"{name}.gz") if path.is_file()), None)
+@lru_cache(maxsize=2)
+def _load_clients(source: str, partition: str, input_shape: Shape, _inputs: str) -> DataSplit:
+    return read_clients(source, partition, input_shape)

@@ -1,4 +1,4 @@
-"""The results of one setup with several seeds, as a table and as a curve."""
+"""The details of one setup from scratch with several seeds, as a table and as a curve."""
 
 import io
 from collections.abc import Sequence
@@ -24,19 +24,6 @@ def table(outcomes: Sequence[Outcome], label: str) -> Table:
     def row(name: str, unit: str, values: Sequence[float], form: str) -> None:
         shown.add_row(name, *(format(pick(values), form) for pick in (mean, min, max)), unit)
 
-    if setup.start:
-        for name in setup.evaluate:
-            for when, at in (("first", 0), ("last", -1)):
-                row(
-                    f"accuracy {name}",
-                    f"% of the test, {when} version",
-                    [100 * each.accuracy[name][at] for each in outcomes],
-                    ".2f",
-                )
-        row("bytes up", "in all", [sum(each.up_bytes) for each in outcomes], ",.0f")
-        row("bytes down", "in all, to train from", [sum(each.down_bytes) for each in outcomes], ",.0f")
-        row("time", "s", [outcome.wall_s for outcome in outcomes], ",.0f")
-        return shown
     for name in setup.evaluate:
         unit = f"% of the test, {outcomes[0].arithmetic[name]}, mean of {setup.last} rounds"
         row(f"accuracy {name}", unit, [100 * outcome.mean(name) for outcome in outcomes], ".2f")
@@ -62,7 +49,7 @@ def bits_per_parameter(setup: Setup, round_bytes: Sequence[int]) -> float:
 
 
 def plot(outcomes: Sequence[Outcome], label: str, form: str) -> bytes:
-    """Plot accuracy over the evaluated rounds as `svg` or `png`: the mean of the seeds, with their range as a band."""
+    """Plot accuracy against rounds and bytes as `svg` or `png`: the mean of the seeds, with their range as a band."""
     import matplotlib as mpl  # noqa: PLC0415 (saves half a second in workers, which also import this file)
     from matplotlib.figure import Figure  # noqa: PLC0415
     from matplotlib.ticker import MaxNLocator  # noqa: PLC0415
@@ -72,17 +59,21 @@ def plot(outcomes: Sequence[Outcome], label: str, form: str) -> bytes:
         raise SimulationError(f"plot {form!r}: expected a file named .svg or .png")
     if setup.evaluated_rounds < 2:
         raise SimulationError("cannot plot a single evaluated round: expected --judged 2 or more")
-    figure = Figure(figsize=(7, 4), layout="constrained")
-    axes = figure.subplots()
+    figure = Figure(figsize=(10, 4), layout="constrained")
+    axes, by_bytes = figure.subplots(1, 2, sharey=True)
     rounds_R = np.arange(setup.rounds - setup.evaluated_rounds + 1, setup.rounds + 1)
+    sent_mb_R = np.mean([np.cumsum(outcome.up_bytes) for outcome in outcomes], axis=0)[-len(rounds_R) :] / 1e6
     for name in setup.evaluate:
         percent_SR = 100 * np.array([outcome.accuracy[name] for outcome in outcomes])
         axes.plot(rounds_R, percent_SR.mean(axis=0), label=f"{name} ({outcomes[0].arithmetic[name]})")
         axes.fill_between(rounds_R, percent_SR.min(axis=0), percent_SR.max(axis=0), alpha=0.2)
+        by_bytes.plot(sent_mb_R, percent_SR.mean(axis=0))
     axes.set(xlabel="round", ylabel="accuracy, %", title=f"{label}: {setup.method} {setup.precision}")
     axes.xaxis.set_major_locator(MaxNLocator(integer=True))
     axes.grid(alpha=0.3)
     axes.legend()
+    by_bytes.set(xlabel="MB sent so far")
+    by_bytes.grid(alpha=0.3)
     drawn = io.BytesIO()
     with mpl.rc_context({"svg.hashsalt": setup.digest}):
         figure.savefig(drawn, format=form, metadata={"Date": None} if form == "svg" else {})

@@ -13,6 +13,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+import numpy as np
+
+from aggregator.merge import optimizers
 from aggregator.merge.global_model import GlobalModel
 from aggregator.rates.base import BudgetError, spreads_of_model
 from aggregator.rounds.steps import announced
@@ -55,7 +58,7 @@ def learn(setup: Setup, state: State, pool: Workers, tick: Callable[[int], None]
     base, chain, fetched = send_base(setup, rates.down, state.model, state.chain, number, devices)
     fresh = number == 1 and Method.parse(setup.method).learns_steps
     orders = [
-        Order(setup, number, index, b"", fresh, pool.processor, recipe)
+        Order(setup, number, index, b"", fresh, pool.processor, recipe, state.codecs.get(index, b""))
         for index, recipe in zip(devices, rates.up, strict=True)
     ]
     answers = []
@@ -67,6 +70,9 @@ def learn(setup: Setup, state: State, pool: Workers, tick: Callable[[int], None]
         answers.append(answer)
     del answer  # otherwise its result would stay in memory
     model, reach, reports = merged(setup, state.model, answers, number)
+    optimizer = state.optimizer
+    if reports:
+        model, optimizer = optimizers.stepped(state.model, model, optimizers.parse(setup.optimizer), optimizer)
     sent_bytes = {report.device: report.payload_bytes for report in reports}
     return replace(
         state,
@@ -76,6 +82,9 @@ def learn(setup: Setup, state: State, pool: Workers, tick: Callable[[int], None]
         loss=(*state.loss, _loss(reports, state.loss)),
         up_bytes=(*state.up_bytes, sum(sent_bytes.values())),
         down_bytes=(*state.down_bytes, fetched.total_bytes),
+        devices=(*state.devices, len(reports)),
+        optimizer=optimizer,
+        codecs={**state.codecs, **{report.device: report.codec for report in reports if report.codec}},
         chain=chain,
         past=state.past.then(rates, weights, reach.mean, *spent_mj(setup, sent_bytes, fetched)),
     )
@@ -88,17 +97,27 @@ def evaluated(setup: Setup, state: State, pictures: int, pool: Workers) -> tuple
     slices = evaluation.test_slices(pictures)
     answers = {
         name: [
-            pool.submit(evaluation.count_correct, setup, data, Precision.parse(name), test_slice, pool.processor)
+            pool.submit(evaluation.correct_answers, setup, data, Precision.parse(name), test_slice, pool.processor)
             for test_slice in slices
         ]
         for name in setup.evaluate
     }
     try:
-        accuracy = {name: sum(answer.result() for answer in parts) / pictures for name, parts in answers.items()}
+        marks = {name: np.concatenate([answer.result() for answer in parts]) for name, parts in answers.items()}
     except ExportError as error:
         raise SimulationError(f"round {state.number}: the model cannot be exported for evaluation: {error}") from error
-    seen = {name: (*state.accuracy.get(name, ()), value) for name, value in accuracy.items()}
+    seen = {name: (*state.accuracy.get(name, ()), float(marks_N.mean())) for name, marks_N in marks.items()}
+    if state.number > setup.rounds - setup.last:
+        counts = {name: marks_N.astype(int) + state.correct.get(name, 0) for name, marks_N in marks.items()}
+        state = replace(state, correct={name: counts_N.tolist() for name, counts_N in counts.items()})
     return replace(state, accuracy=seen, calibration_bytes=sent_bytes), model
+
+
+def accuracy_before(setup: Setup, pictures: int, pool: Workers) -> dict[str, float]:
+    """Evaluate the initial model by precision. It has learned no steps yet, so it is quantized as it is."""
+    untrained = replace(setup, method="fp32", attack="")
+    state, _ = evaluated(untrained, start(untrained), pictures, pool)
+    return {name: accuracy for name, (accuracy,) in state.accuracy.items()}
 
 
 def calibrated(setup: Setup, model: GlobalModel, number: int, pool: Workers) -> tuple[GlobalModel, int]:

@@ -17,6 +17,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
+import numpy as np
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
@@ -27,12 +28,14 @@ from bitfleet.machine.evidence import machine, versions
 from bitfleet.model import OnProgress
 from bitfleet.package.source import commit
 from bitfleet.simulation import default_fleet, rounds
+from bitfleet.simulation._method_copies import RunMethods, run_methods
 from bitfleet.simulation.checkpoint import CheckpointFolder, State
 from bitfleet.simulation.evaluation import arithmetic_of
-from bitfleet.simulation.partition import describe_test
+from bitfleet.simulation.partition import describe_test, device_accuracies
 from bitfleet.simulation.pool import NoWorkers, WorkerPool, Workers
-from bitfleet.simulation.setup import Interrupted, Outcome, Setup, SimulationError
+from bitfleet.simulation.setup import POOLED, Interrupted, Outcome, Setup, SimulationError
 from edge.storage.files import AlreadyRunning, exclusive_lock, set_aside
+from export.blas import one_thread
 from protocol.cli.terminal import shown
 from protocol.model.method import Method
 from protocol.model.rungs import parse_rung, precision_of
@@ -165,11 +168,10 @@ def _run_all(
 ) -> None:
     """Run as many setups concurrently as there are workers. The workers stop first, which ends the threads."""
     try:
-        with ExitStack() as outer, start() as pool:
+        with one_thread(), ExitStack() as outer, start() as pool:
             threads = outer.enter_context(ThreadPoolExecutor(min(pool.workers, len(folders))))
             workers = own.carrying(pool) if own and not isinstance(pool, NoWorkers) else pool
-            check = own.raise_failure if own else ignore
-            futures = [threads.submit(_run_locked, checkpoints, workers, bars, check) for checkpoints in folders]
+            futures = [threads.submit(_run_locked, checkpoints, workers, bars) for checkpoints in folders]
             try:
                 while wait(futures, PROGRESS_S).not_done:
                     for bar in bars.tasks:
@@ -200,15 +202,12 @@ def _saved_rounds(checkpoints: CheckpointFolder) -> int:
     return 0
 
 
-def _run_locked(checkpoints: CheckpointFolder, pool: Workers, bars: Progress, check: Callable[[], None]) -> None:
+def _run_locked(checkpoints: CheckpointFolder, pool: Workers, bars: Progress) -> None:
     """Run one setup, unless another process is already running it."""
     name = f"run {checkpoints.setup.digest}"
     try:
-        with exclusive_lock(checkpoints.lock):
-            if checkpoints.setup.start:
-                _run_fleet(checkpoints, pool, bars, check)
-            else:
-                _run_rounds(checkpoints, pool, bars)
+        with exclusive_lock(checkpoints.lock), run_methods(checkpoints.setup) as methods:
+            (_run_fleet if checkpoints.setup.start else _run_rounds)(checkpoints, methods, pool, bars)
     except AlreadyRunning as error:
         raise SimulationError(
             f"{name}: another process is running it in {checkpoints.folder}; expected one at a time"
@@ -222,24 +221,34 @@ def _run_locked(checkpoints: CheckpointFolder, pool: Workers, bars: Progress, ch
         ) from error
 
 
-def _run_fleet(checkpoints: CheckpointFolder, pool: Workers, bars: Progress, check: Callable[[], None]) -> None:
-    bar = bars.add_task(f"default fleet, seed {checkpoints.setup.seed}", total=None, status="")
+def _title(setup: Setup) -> str:
+    precision = "+".join(setup.evaluate) if setup.start else setup.precision
+    system = f"{setup.network.partition(':')[0]} {setup.method} {precision} {setup.recipe}"
+    if setup.clients:
+        system = "pooled" if setup.alone == POOLED else f"client {setup.alone + 1} of {setup.clients} alone"
+    return f"{system} seed {setup.seed}"
+
+
+def _run_fleet(checkpoints: CheckpointFolder, methods: RunMethods, pool: Workers, bars: Progress) -> None:
+    setup = checkpoints.setup
+    bar = bars.add_task(_title(setup), total=None, status="")
     try:
         state, result = default_fleet.run(
-            checkpoints.setup, pool, lambda status: bars.update(bar, status=status), check
+            methods.setup, pool, lambda status: bars.update(bar, status=status), methods.raise_failure
         )
     finally:
         bars.remove_task(bar)
     checkpoints.keep_fleet_result(result)
-    checkpoints.finish(_outcome(checkpoints.setup, state, pool), state.model)
+    checkpoints.finish(_outcome(setup, state, pool), state.model)
 
 
-def _run_rounds(checkpoints: CheckpointFolder, pool: Workers, bars: Progress) -> None:
+def _run_rounds(checkpoints: CheckpointFolder, methods: RunMethods, pool: Workers, bars: Progress) -> None:
     setup = checkpoints.setup
     pictures, classes = pool.submit(describe_test, setup).result()
     checkpoints.residuals.make()
     state = _readable(checkpoints.load, checkpoints.checkpoint, bars) or rounds.start(setup)
-    title = f"{setup.network.partition(':')[0]} {setup.method} {setup.precision} {setup.recipe} seed {setup.seed}"
+    methods.restore(state.methods)
+    title = _title(setup)
     bar = bars.add_task(title, total=setup.rounds * setup.sampled, completed=state.number * setup.sampled, status="")
 
     def tick(devices: int) -> None:
@@ -252,16 +261,19 @@ def _run_rounds(checkpoints: CheckpointFolder, pool: Workers, bars: Progress) ->
             began_s = time.monotonic()
             model = None
             before = state
-            state = rounds.learn(setup, state, pool, tick, checkpoints.residuals)
+            state = rounds.learn(methods.setup, state, pool, tick, checkpoints.residuals)
             if state.number > setup.rounds - setup.evaluated_rounds:
                 state, model = rounds.evaluated(setup, state, pictures, pool)
             state = replace(state, wall_s=state.wall_s + time.monotonic() - began_s)
             if not (bars.disable or bars.console.is_interactive):  # a file gets no bars
                 _say(bars, f"{title}: {_status(setup, state)}")
             if model is not None and state.number == setup.rounds:
-                checkpoints.finish(replace(_outcome(setup, state, pool), classes=list(classes)), model)
+                untrained = rounds.accuracy_before(setup, pictures, pool)
+                outcome = replace(_outcome(setup, state, pool), classes=list(classes), before=untrained)
+                checkpoints.finish(outcome, model)
                 return
-            checkpoints.keep(state, before)
+            if (states := methods.states()) is not None:
+                checkpoints.keep(replace(state, methods=states), before)
     finally:
         bars.remove_task(bar)
 
@@ -277,6 +289,7 @@ def _readable(read: Callable[[], T], path: Path, bars: Progress) -> T | None:
 
 def _outcome(setup: Setup, state: State, pool: Workers) -> Outcome:
     method = Method.parse(setup.method)
+    shares = {name: np.array(counts) / setup.last for name, counts in state.correct.items()}
     return Outcome(
         setup=setup,
         accuracy=state.accuracy,
@@ -289,5 +302,7 @@ def _outcome(setup: Setup, state: State, pool: Workers) -> Outcome:
         up_mj=list(state.past.up_mj),
         down_mj=list(state.past.down_mj),
         rates=[[rates.up[0], rates.down] for rates in state.past.rates],
+        devices=state.devices,
+        clients={name: pool.submit(device_accuracies, setup, each).result() for name, each in shares.items()},
         machine={**machine(PACKAGES), "commit": commit(), "processor": pool.processor, "workers": pool.workers},
     )

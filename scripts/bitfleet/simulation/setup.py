@@ -8,11 +8,12 @@ normalisation and learns nothing at 0.1. Z has fewer pictures and rounds, becaus
 import hashlib
 import json
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from enum import StrEnum
 from functools import cache
 from typing import Any, Final, Self
 
+from aggregator.merge import optimizers
 from aggregator.merge.robust import MEAN, Merging
 from aggregator.privacy.accountant import Noise
 from aggregator.rates import FIXED, policy
@@ -30,6 +31,12 @@ from protocol.model.precision import Precision, parse_several
 from protocol.model.rungs import parse_rung
 from protocol.privacy import votes
 
+POOLED: Final = -1
+_ADDED_LATER: Final = frozenset(
+    {"merge", "attack", "private", "clip", "start", "own_methods", "optimizer", "size", "training_passes"}
+    | {"once", "clients", "alone", "inputs"}
+)
+
 
 class SimulationError(Error):
     """A run cannot continue. The message names the setting or file, its value and what was expected."""
@@ -46,7 +53,13 @@ class Setup:
     `pictures` = 0 uses all pictures, `judged` = 0 evaluates only the `last` rounds, an empty `attack` means none, and
     `private` = 0 turns differential privacy off. Round n has the learning rate learning_rate ·
     decay^(n−1). With a pretrained network as `start`, the fleet decides on its own rounds (`default_fleet`).
-    `own_methods` changes with the code of the caller's methods, so that their old results are not used.
+
+    Attributes:
+        own_methods: changes with the code of the caller's methods, so that their old results are not used.
+        inputs: likewise for the pictures, the pretrained network and bitfleet itself.
+        once: a pretrained fleet fine-tunes the rungs of `evaluate` once, instead of following its devices' budgets.
+        clients: makes the run a baseline. The pictures are divided among this many clients, and the only device
+            gets those of the client `alone`, or of all if that is `POOLED`.
     """
 
     network: str
@@ -78,6 +91,13 @@ class Setup:
     clip: float = 1.0
     start: str = ""
     own_methods: str = ""
+    optimizer: str = optimizers.FEDAVG
+    size: int = 0
+    training_passes: int = 0
+    once: bool = False
+    clients: int = 0
+    alone: int = POOLED
+    inputs: str = ""
 
     def __post_init__(self) -> None:
         networks.parse(self.network)
@@ -94,6 +114,7 @@ class Setup:
             "vote", self.vote, Recipe.parse(self.recipe).is_one_bit or not self.vote, "false, or recipe sign or stosign"
         )
         _checked("merge", self.merge, Merging.parse)
+        _checked("optimizer", self.optimizer, optimizers.parse)
         _checked("attack", self.attack, Attack.parse)
         objection = Merging.parse(self.merge).objection(Recipe.parse(self.recipe))
         _check("merge", self.merge, not objection, f"mean, a clip or Krum: {objection}")
@@ -110,13 +131,14 @@ class Setup:
     @property
     def digest(self) -> str:
         """Twelve hex digits that name the run's files. Fields that were added later count only if they are set."""
-        later = {"merge": MEAN, "attack": "", "private": 0.0, "clip": 1.0, "start": "", "own_methods": ""}
-        fields = {name: value for name, value in asdict(self).items() if value != later.get(name)}
-        return hashlib.sha256(json.dumps(fields, sort_keys=True).encode()).hexdigest()[:12]
+        unset = {each.name for each in fields(self) if getattr(self, each.name) == each.default} & _ADDED_LATER
+        values = {name: value for name, value in asdict(self).items() if name not in unset}
+        return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()[:12]
 
     def _check_private(self) -> None:
         _check("private", self.private, self.private >= 0, "0 (no limit) or more")
         _check("clip", self.clip, self.clip > 0, "above 0")
+        _check("clip", self.clip, self.private > 0 or self.clip == Setup.clip, "private with it")
         if self.private:
             grouped = networks.parse(self.network).norm is Norm.GROUP
             _check("network", self.network, grouped, "norm=group with private")
@@ -161,6 +183,9 @@ class Outcome:
         down_mj: the same for the base models.
         rates: recipe of the first device's update, and of the downlink.
         classes: the names of the classes, from scratch.
+        devices: the number of accepted updates, from scratch.
+        before: by precision, the test accuracy of the untrained network, from scratch.
+        clients: by precision, each client's final accuracy.
         calibration_bytes: the bytes sent in one calibration round.
         wall_s: elapsed time without interruptions.
     """
@@ -178,6 +203,9 @@ class Outcome:
     down_mj: Sequence[float] = field(default_factory=list)
     rates: Sequence[Sequence[str]] = field(default_factory=list)
     classes: Sequence[str] = field(default_factory=list)
+    devices: Sequence[int] = field(default_factory=list)
+    before: Mapping[str, float] = field(default_factory=dict)
+    clients: Mapping[str, Sequence[float | None]] = field(default_factory=dict)
 
     def mean(self, precision: str) -> float:
         """Mean accuracy over the last rounds."""
@@ -189,10 +217,10 @@ class Outcome:
 
     @classmethod
     def from_json(cls, document: Mapping[str, Any]) -> Self:
-        fields = dict(document)
-        setup = dict(fields.pop("setup"))
+        values = dict(document)
+        setup = dict(values.pop("setup"))
         setup["evaluate"] = tuple(setup["evaluate"])
-        return cls(Setup(**setup), **fields)
+        return cls(Setup(**setup), **values)
 
 
 def _checked(name: str, value: str, parse: Callable[[str], object]) -> None:

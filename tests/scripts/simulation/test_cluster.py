@@ -17,9 +17,10 @@ import bitfleet
 import numpy as np
 import psutil
 import pytest
-from bitfleet._simulating import setups_of
 from bitfleet.simulation import Setup, SimulationError, default_fleet, final_model, run
+from bitfleet.simulation._options import setups_of
 from bitfleet.simulation.setup import TIERS, Tier
+from support.inputs.methods_with_state import Momentum
 
 from aggregator.ladder.training.rungs import ROUNDS
 from export.weights import Weights, weights_file
@@ -118,7 +119,7 @@ def test_the_default_fleet_learns_the_same_on_a_cluster(cluster, tmp_path):
 
 
 @pytest.mark.processes
-def test_an_own_codec_reaches_the_workers(cluster):
+def test_own_methods_and_clients_give_the_same_rows_as_one_process(cluster):
     class Half(bitfleet.Codec):
         def encode(self, values, *_):
             return values.astype("f2").tobytes()
@@ -126,15 +127,17 @@ def test_an_own_codec_reaches_the_workers(cluster):
         def decode(self, data, shape, _):
             return np.frombuffer(data, "f2").reshape(shape)
 
-    options = {"tier": "f1", "network": SETUP.network, "pictures": 60, "devices": 2, "rounds": 2, "last": 1}
-    remote = bitfleet.simulate("digits", recipe=Half(), cluster=cluster.scheduler_address, **options)
-    assert remote.rounds == bitfleet.simulate("digits", recipe=Half(), workers=0, **options).rounds
+    options = {"tier": "f1", "network": SETUP.network, "rounds": 3, "last": 1, "seeds": [0, 1]}
+    options |= {"partition": [range(40), range(40, 100), range(200, 230)], "recipe": Half(), "merge": Momentum()}
+    remote = bitfleet.simulate("digits", cluster=cluster.scheduler_address, **options)
+    local = bitfleet.simulate("digits", workers=0, **options)
+    assert (remote.rounds, remote.clients) == (local.rounds, local.clients)
     assert remote.rounds[0].bits_up < 20
 
 
 @pytest.mark.processes
 def test_a_worker_of_another_version_is_reported(cluster, tmp_path, monkeypatch):
-    monkeypatch.setattr(import_module("bitfleet.simulation.cluster"), "here", lambda: "bitfleet 9.9")
+    monkeypatch.setattr(import_module("bitfleet.simulation.cluster"), "software", lambda: "bitfleet 9.9")
     with pytest.raises(
         SimulationError, match=r"worker tcp://127\.0\.0\.1:\d+: it has bitfleet .*: expected bitfleet 9"
     ):

@@ -19,6 +19,7 @@ from bitfleet.simulation import Setup, rounds
 from bitfleet.simulation.checkpoint import ResidualFolder
 from bitfleet.simulation.pool import WorkerPool
 from support.inputs import own_methods
+from support.inputs.methods_with_state import Coarser, Half
 from support.inputs.own_methods import EqualMean, Rising, Ternary
 from support.inputs.plugins import on_path
 
@@ -241,8 +242,19 @@ class Trusting(Ternary):
         return np.zeros(int.from_bytes(data, "little"), np.float32).reshape(shape)
 
 
-def test_the_check_accepts_a_sound_codec():
-    assert bitfleet.check_codec(Ternary()) is None
+class Qsgd(Codec):
+    def encode(self, values, rng, seed):
+        norm = np.linalg.norm(values)
+        levels = np.floor(np.abs(values) / (norm or 1) * 15 + rng.random(values.shape, np.float32))
+        return np.float32(norm).tobytes() + (np.sign(values) * levels).astype(np.int8).tobytes()
+
+    def decode(self, data, shape, seed):
+        return np.frombuffer(data[:4], np.float32) / 15 * np.frombuffer(data[4:], np.int8).reshape(shape)
+
+
+@pytest.mark.parametrize("codec", [Ternary, Qsgd, Half, Coarser])
+def test_the_check_accepts_a_sound_codec(codec):
+    assert bitfleet.check_codec(codec()) is None
 
 
 @pytest.mark.parametrize(

@@ -142,18 +142,19 @@ def test_a_pretrained_fleet_has_rows_and_the_same_model_with_objects(pretrained)
         "merge": Wrapped(bitfleet.MergeRule.builtin("median")),
     }
     by_object = bitfleet.simulate((TRAIN, TEST), **objects, **pretrained)
-    assert not by_name.notes  # it is fine-tuned
+    assert not by_name.summary[0].why_untrained
     assert answers(by_object) == answers(by_name)
     tuning = [row for row in by_name.rounds if row.kind == "tune"]
     assert [row for row in by_name.rounds if row.loss or row.down_bytes] == tuning
     (summary,) = by_name.summary
     assert (summary.up_bytes, summary.down_bytes) == (
-        sum(r.up_bytes for r in tuning),
+        sum(r.up_bytes for r in by_name.rounds),
         sum(r.down_bytes for r in tuning),
     )
     measured = [row for row in by_name.rounds if row.accuracy is not None]
     assert measured[0].round < tuning[0].round < tuning[-1].round < measured[-1].round
     assert measured[-1].accuracy == summary.accuracy
+    assert [row.accuracy for row in measured if row.round < tuning[0].round][-1] == summary.accuracy_before
 
 
 @pytest.mark.scenario
@@ -260,8 +261,8 @@ def test_the_command_works_without_fashion_mnist_and_pytorch(tmp_path):
     (tmp_path / "half.py").write_text(HALF.format(dtype="f2"))
     (tmp_path / "script.py").write_text(
         "import sys, pathlib, bitfleet.samples, bitfleet.simulation.cli\n"
-        "import bitfleet._simulating as simulating\n"
-        "simulating.FASHION_MNIST = pathlib.Path('missing')\n"
+        "import bitfleet.simulation._options as options\n"
+        "options.FASHION_MNIST = pathlib.Path('missing')\n"
         "bitfleet.simulation.cli.main()\n"
     )
     (tmp_path / "sitecustomize.py").write_text("import sys\nsys.modules['torch'] = None\n")

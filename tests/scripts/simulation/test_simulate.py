@@ -19,10 +19,11 @@ from pathlib import Path
 import numpy as np
 import psutil
 import pytest
-from bitfleet._simulating import setups_of
 from bitfleet.samples import handwritten, load_digits
 from bitfleet.simulation import Outcome, Setup, SimulationError, final_model, forget, rounds, run
 from bitfleet.simulation import cli as simulate
+from bitfleet.simulation._inputs import with_inputs
+from bitfleet.simulation._options import OPTIONS, setups_of
 from bitfleet.simulation.checkpoint import CheckpointFolder, ResidualFolder, State
 from bitfleet.simulation.downlink import Chain, send_base
 from bitfleet.simulation.group import Answer, merged
@@ -442,7 +443,8 @@ def test_a_round_stops_waiting_when_the_pool_cancels_a_task() -> None:
 
 def command_of(setup: Setup, folder: Path) -> list[str]:
     program = Path(simulate.__file__)
-    options = [option(name, value) for name, value in vars(setup).items() if name not in {"seed", "own_methods"}]
+    unset = {"size", "training_passes"}
+    options = [option(name, value) for name, value in vars(setup).items() if name in OPTIONS.keys() - unset]
     options += [f"--seeds={setup.seed}", f"--folder={folder}", "--workers=1", "--device=cpu"]
     return [sys.executable, str(program), *options]
 
@@ -472,17 +474,18 @@ def started(setup: Setup, folder: Path) -> subprocess.Popen[str]:
 
 @pytest.mark.processes
 def test_interrupted_and_killed_it_gives_the_bits_of_an_undisturbed_run(undisturbed: Path, tmp_path: Path) -> None:
-    running = started(TINY, tmp_path)
+    setup = with_inputs(TINY)
+    running = started(setup, tmp_path)
     children = psutil.Process(running.pid).children(recursive=True)
     running.send_signal(signal.SIGINT)
     _, errors = running.communicate(timeout=30)
     assert running.returncode == 130, errors
-    assert f"run {TINY.digest} was saved after round" in errors
+    assert f"run {setup.digest} was saved after round" in errors
     assert "the same command resumes" in errors
     assert "round 1/" in errors, "without a terminal, each round gets a line"
     assert "Traceback" not in errors
 
-    running = started(TINY, tmp_path)
+    running = started(setup, tmp_path)
     children += psutil.Process(running.pid).children(recursive=True)
     os.kill(running.pid, signal.SIGKILL)
     running.communicate(timeout=30)
@@ -490,10 +493,12 @@ def test_interrupted_and_killed_it_gives_the_bits_of_an_undisturbed_run(undistur
     _, alive = psutil.wait_procs(children, timeout=10)
     assert not alive, "workers end with the process that started them"
 
-    (outcome,) = run([TINY], tmp_path, 1, "cpu", show=False)
-    assert told(outcome) == told(run([TINY], undisturbed, 1, "cpu", show=False)[0])
-    assert CheckpointFolder(tmp_path, TINY).model.read_bytes() == CheckpointFolder(undisturbed, TINY).model.read_bytes()
-    assert not CheckpointFolder(tmp_path, TINY).checkpoint.exists()
+    (outcome,) = run([setup], tmp_path, 1, "cpu", show=False)
+    assert told(replace(outcome, setup=TINY)) == told(run([TINY], undisturbed, 1, "cpu", show=False)[0])
+    assert (
+        CheckpointFolder(tmp_path, setup).model.read_bytes() == CheckpointFolder(undisturbed, TINY).model.read_bytes()
+    )
+    assert not CheckpointFolder(tmp_path, setup).checkpoint.exists()
 
 
 # --- the command ---

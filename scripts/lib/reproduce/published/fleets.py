@@ -7,10 +7,11 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, Final
 
+import bitfleet
 from bitfleet.local.steps import Steps
 from bitfleet.package import source
 from bitfleet.simulation._fleet_log import Traffic
-from bitfleet.simulation.fine_tuning import Fleet, correct, open_fleet
+from bitfleet.simulation.fine_tuning import LocalFleet, open_fleet
 
 from aggregator.ladder import candidates, requests
 from aggregator.merge.global_model import GlobalModel
@@ -116,10 +117,13 @@ def play(variant: Variant, start: Path, splits: Mapping[str, Dataset], devices: 
 
 
 def _marks(file: bytes, pictures: Dataset) -> str:
-    return "".join(map(str, correct(file, pictures).astype(int)))
+    """Mark each picture with 1 if a device would answer correctly. The answer `unknown` is a mistake."""
+    answers = bitfleet.Model(file).classify(list(pictures.pictures_NCHW.transpose(0, 2, 3, 1)))
+    labels = (pictures.class_names[label] for label in pictures.labels_N)
+    return "".join(str(int(answer.label == label)) for answer, label in zip(answers, labels, strict=True))
 
 
-def _rounded(fleet: Fleet, trained: Model, model: GlobalModel, rung: str) -> bytes:
+def _rounded(fleet: LocalFleet, trained: Model, model: GlobalModel, rung: str) -> bytes:
     """Have the fleet release a model's weights at another precision, however poor they are, and return the file.
 
     Steps that the training has not learned are those of the least squared error.

@@ -10,9 +10,9 @@ from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
+from bitfleet.local.steps import Steps
 from bitfleet.model import OnProgress
 from bitfleet.simulation.kept import Busy, digest_of, kept
-from bitfleet.simulation.pretrained_comparison import titled
 
 from edge.data import Dataset
 from protocol.errors import ExpectedError
@@ -114,7 +114,8 @@ class Runs:
     def _one(self, variant: Variant, pictures: PictureSet, seed: int) -> Outcome:
         title = _title(variant, pictures, seed)
         seeded = replace(variant, job={**self.job, **variant.job, "seed": seed})
-        compute = partial(play, seeded, self.start, pictures.splits, self.devices, titled(title, self.progress))
+        steps = Steps(lambda step, fraction: self.progress(f"{title}: {step}", fraction))
+        compute = partial(play, seeded, self.start, pictures.splits, self.devices, steps)
         self.used[title] = kept(self.folder, [seeded, pictures.digest, self.devices], Outcome, compute)
         return self.used[title]
 
