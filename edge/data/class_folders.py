@@ -24,21 +24,31 @@ SYSTEM: Final = frozenset(
         "#snapshot",
         "@eadir",
         "@recycle",
+        "@sharebin",
+        "@sharesnap",
         "@tmp",
+        "@transcode",
         "__macosx",
         "__pycache__",
         "desktop.ini",
+        "dfsrprivate",
         "found.000",
         "icon\r",
         "lost+found",
+        "network trash folder",
         "picasa.ini",
         "recycler",
         "system volume information",
+        "temporary items",
+        "thevolumesettingsfolder",
         "thumbs.db",
         "ehthumbs.db",
+        "~snapshot",
     }
 )
 """Lower-case names of files and folders created by file systems, Windows, macOS and network storage."""
+_HIDDEN: Final = (".", "@__", "@gmt-", "@recently-snapshot", "@recycle.", "@snapshot", "@syno", "#syno")
+"""How the names of hidden files begin, and those of a NAS's thumbnails, snapshots and own data."""
 PICTURES: Final = (
     *(".avif", ".bmp", ".gif", ".heic", ".jfif", ".jp2", ".jpeg", ".jpg", ".pbm", ".pgm", ".png", ".ppm"),
     *(".tif", ".tiff", ".webp"),
@@ -337,4 +347,5 @@ def outside(parts: Sequence[str], names: Sequence[str]) -> Sequence[str]:
 
 
 def is_visible(name: str) -> bool:
-    return not name.startswith(".") and name.lower() not in SYSTEM
+    name = name.lower()
+    return not name.startswith(_HIDDEN) and name not in SYSTEM

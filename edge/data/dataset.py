@@ -41,6 +41,10 @@ class OtherContent(DataError):
     """A file has something else than labels, such as a model's guesses or the pictures' sizes."""
 
 
+class _OnlyTestPictures(DataError):
+    """Label files mark all pictures for testing."""
+
+
 @dataclass(frozen=True)
 class Dataset:
     """Pictures with their classes.

@@ -11,7 +11,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from edge.data import camera_traps
-from edge.data.class_folders import BINARY_TABLES, EDGE_IMPULSE, EXPORTS, LISTS, PICTURES, part_of
+from edge.data._label_list import has_delimiters, sheet_of_list
+from edge.data._split_columns import split_in
+from edge.data.class_folders import BINARY_TABLES, EDGE_IMPULSE, EXPORTS, LISTS
 from edge.data.csv_text import numbered_rows
 from edge.data.dataset import DataError, OtherContent, UnusableLabels
 from edge.data.label_columns import IN_NAMES, LABEL_WORDS, PICTURE_WORDS, has_label_word, words_of
@@ -30,7 +32,6 @@ _CODE_PAGES: Final = ("cp1252", "cp1250", "cp1251", "cp1253", "cp1254", "cp1257"
 _SAMPLE_NAMES: Final = 20
 _NUMBERED_COLUMNS: Final = 16
 """Empty columns among the first ones stay, so that messages give the others their true numbers."""
-_CLASS_LISTS: Final = ("synsets.txt", "classes.txt")
 _VALUE: Final = re.compile(r"\S")
 EXPECTED_ROWS: Final = "expected a row with file name and class for each picture"
 _AS_CSV: Final = "save it as CSV, with a file name and a label in each row"
@@ -39,8 +40,9 @@ _AS_CSV: Final = "save it as CSV, with a file name and a label in each row"
 def read_sheet(path: Path, pictures: PictureIndex) -> Sheet:
     """Raise DataError if the file is unreadable, or of an unknown kind."""
     name = path.name.lower()
-    if is_label_list(path) and (listed := _of_list(path, pictures)):
-        return listed
+    if is_label_list(path):
+        text = _read_text(path, pictures)
+        return _of_rows(path, text, pictures) if has_delimiters(text) else sheet_of_list(text)
     if name.endswith((*BINARY_TABLES, *LISTS)):
         raise DataError(f"{path}: {path.suffix} files are not read: if it has labels, {_AS_CSV}")
     if name.endswith((EDGE_IMPULSE, ".xml")) or (name.endswith(".json") and is_export(path)):
@@ -60,26 +62,9 @@ def read_sheet(path: Path, pictures: PictureIndex) -> Sheet:
 
 
 def is_label_list(path: Path) -> bool:
-    """Whether a file has a name such as `train.txt` or `labels.txt`."""
-    return path.suffix.lower() == ".txt" and bool(part_of(path.name) or has_label_word(path.stem))
-
-
-def _of_list(path: Path, pictures: PictureIndex) -> Sheet | None:
-    """Read lines such as `a.jpg 3`, as Caffe and Datumaro write them. None if most lines have another form."""
-
-    def lines_of(file: Path) -> list[str]:
-        return [line.strip() for line in _read_text(file, pictures).splitlines() if line.strip()]
-
-    lines = [line.rsplit(maxsplit=1) for line in lines_of(path)]
-    rows = [row for row in lines if row[1:] and row[0].lower().endswith(PICTURES) and re.fullmatch(r"[\w-]+", row[1])]
-    if 2 * len(rows) <= len(lines):
-        return None
-    names = {}
-    if class_list := next(filter(Path.is_file, map(path.with_name, _CLASS_LISTS)), None):
-        names = {str(number): name for number, name in enumerate(lines_of(class_list))}
-    if all(names.get(label) for _, label in rows):
-        rows = [[picture, names[label]] for picture, label in rows]
-    return Sheet(["file", "label"], rows)
+    """Whether a file has a name such as `train.txt`, `labels.txt` or `split.txt`."""
+    is_named = split_in(path.stem) or has_label_word(path.stem) or words_of(path.stem) & {"split", "splits"}
+    return path.suffix.lower() == ".txt" and bool(is_named)
 
 
 def _of_package(path: Path, pictures: PictureIndex) -> Sheet:
@@ -120,7 +105,7 @@ def _of_json(path: Path, document: Any, pictures: PictureIndex) -> Sheet:
         case list() if all(isinstance(each, dict) for each in document):
             return sheet_of(path, document)
         case list() if all(isinstance(each, str) for each in document):
-            raise OtherContent(f"{path}: it is a list of names, without labels")
+            return Sheet([], [], singles=dict(enumerate(document, 1)))
         case dict() if any(pictures.find(list(document))):
             return sheet_of(path, [_record(name, value) for name, value in document.items()])
         case dict() if len(document) > 1 and all(map(_are_names, document.values())):
@@ -137,30 +122,34 @@ def _are_names(value: object) -> bool:
 
 
 def _of_csv(path: Path, pictures: PictureIndex) -> Sheet:
-    """Read the rows that have at least two cells, without empty columns. The others are titles or blank lines."""
-    text = _read_text(path, pictures)
+    return _of_rows(path, _read_text(path, pictures), pictures)
+
+
+def _of_rows(path: Path, text: str, pictures: PictureIndex) -> Sheet:
+    """Read the rows that have at least two cells, without empty columns."""
     rows = []
+    lines = []
+    singles = {}
     used = set[int]()
     try:
-        for _, row in numbered_rows(text):
+        for line, row in numbered_rows(text):
             filled = list(compress(count(), row))
             if len(filled) > 1:
                 used.update(filled)
                 rows.append(row[: filled[-1] + 1])
+                lines.append(line)
+            else:
+                singles[line] = row[filled[0]]
     except csv.Error as error:
         raise DataError(f"{path}: {error}") from error
-    if not text.strip():
-        return Sheet([], [])
     if not rows:
-        is_list = any(pictures.find(text.split("\n", _SAMPLE_NAMES)[:_SAMPLE_NAMES]))
-        kind = OtherContent if is_list else DataError
-        raise kind(f"{path} has only one column: {EXPECTED_ROWS}")
+        return Sheet([], [], singles=singles)
     check_padding(path, len(used), list(map(len, rows)))
     kept = [number in used or number < _NUMBERED_COLUMNS for number in range(max(used) + 1)]
     if not all(kept):
         rows = [list(compress(row, kept)) for row in rows]
     header = _pop_header(rows, pictures)
-    return Sheet(header, rows)
+    return Sheet(header, rows, lines=lines[len(lines) - len(rows) :], singles=singles)
 
 
 def _pop_header(rows: list[list[str]], pictures: PictureIndex) -> list[str]:

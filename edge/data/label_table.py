@@ -2,14 +2,19 @@
 
 import re
 import unicodedata
+from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from itertools import zip_longest
+from functools import cache, partial
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from edge.data.class_folders import PICTURES, is_unlabelled, part_of, part_order
-from edge.data.dataset import AbsentPictures, EmptyTable, OtherContent, UnusableLabels
+from edge.data._class_lists import class_list_beside, names_of_numbers
+from edge.data._split_columns import is_split_column, split_of_file, splits_of_rows
+from edge.data.class_folders import PICTURES, is_unlabelled, part_order
+from edge.data.dataset import AbsentPictures, DataError, EmptyTable, OtherContent, UnusableLabels
 from edge.data.label_columns import (
     IN_NAMES,
     LABEL_WORDS,
@@ -24,15 +29,17 @@ from edge.data.label_columns import (
     one_hot_classes,
     words_of,
 )
-from edge.data.label_formats import EXPECTED_ROWS, MAX_BYTES, read_sheet  # noqa: F401 (a released name)
+from edge.data.label_formats import EXPECTED_ROWS, MAX_BYTES, _read_text, read_sheet  # noqa: F401 (a released name)
 from edge.data.picture_names import SEVERAL, PictureIndex
-from edge.data.tool_exports import USUAL_QUESTION, is_bookkeeping, is_of_label_studio, labels_in, uploaded_name
+from edge.data.sheet import Sheet
+from edge.data.tool_exports import is_bookkeeping, is_of_label_studio, labels_in, uploaded_name
 from protocol.classifier.class_names import quoted, simplified
 from protocol.cli.text import plural
 
 _SAMPLE_NAMES: Final = 20
 _PICTURE_COLUMNS: Final = 16
 """How many columns are searched for picture names if the header does not help."""
+_INDEX: Final = re.compile(r"[0-9]{1,9}")
 _NAMED: Final = 3
 """How many examples a message lists."""
 
@@ -69,23 +76,29 @@ def read_label_table(path: Path, pictures: PictureIndex, *, held_out: bool = Fal
     Raises:
         DataError: the file is unreadable, names no local picture, or has no clear class column.
     """
-    sheet = read_sheet(path, pictures)
-    if not sheet.rows:
-        what = "has only a header, or an empty column" if sheet.header else "is empty"
-        raise EmptyTable(f"{path} {what}: {EXPECTED_ROWS}")
-    columns = list(zip_longest(*sheet.rows, fillvalue=""))
-    headers = [*sheet.header, *[""] * (len(columns) - len(sheet.header))]
+    return _table_of(path, read_sheet(path, pictures), pictures, held_out=held_out, column=column)
+
+
+def _table_of(path: Path, sheet: Sheet, pictures: PictureIndex, *, held_out: bool, column: str = "") -> LabelTable:
+    _require_rows(path, sheet, pictures)
+    headers, columns = _columns_of(sheet)
     named, found = _picture_column(path, headers, columns, pictures)
     others = _other_columns(headers, columns, named, found)
-    splits = (number for number, cells in others.items() if _are_splits(headers[number], cells))
-    parts = next((number for number in splits if not column or headers[number] != column), None)
-    other_parts = _rows_of_others(others.pop(parts), held_out=held_out) if parts is not None else set()
+    other_parts = set[int]()
+    for number, cells in list(others.items()):
+        if (not column or headers[number] != column) and is_split_column(headers[number], cells):
+            splits = splits_of_rows(path, sheet, headers[number], others.pop(number))
+            other_parts = other_parts or _rows_of_others(splits, held_out=held_out)
     heading, labels = _labels(path, headers, others, column)
-    class_names = [[*filter(None, map(_class_name, names))] for names in labels]
+    tidied = cache(lambda names: tuple(filter(None, map(_class_name, names))))
+    class_names: Sequence[Sequence[str]] = [tidied(tuple(names)) for names in labels]
+    remarks = list(sheet.remarks)
+    if heading is not None and (not column or not heading or has_label_word(heading)):
+        class_names = _with_names(path, sheet, class_names, pictures, remarks)
     classes, notes = _matched(path, columns[named], found, class_names)
     mentioned = frozenset(picture for picture, names in zip(found, class_names, strict=True) if picture and names)
     all_names = sorted({name for names in class_names for name in names})
-    remarks = [*sheet.remarks, *_combinations(path, all_names)]
+    remarks += _combinations(path, all_names)
     if heading and len(others) > 1:
         remarks.append(f"{path}: the labels are taken from its column {quoted(heading)}")
     if skipped := [name for row in sorted(other_parts) if classes.pop(name := found[row] or "", None)]:
@@ -96,6 +109,66 @@ def read_label_table(path: Path, pictures: PictureIndex, *, held_out: bool = Fal
         raise UnusableLabels("; ".join([f"{path}: it gives no picture here a class", *notes, *remarks]))
     says_label = heading is None or has_label_word(heading) or has_label_word(path.stem) or is_of_label_studio(headers)
     return LabelTable(classes, all_names, notes, says_label, remarks, mentioned, sheet.is_of_sites and says_label)
+
+
+def _require_rows(path: Path, sheet: Sheet, pictures: PictureIndex) -> None:
+    if sheet.singles and not sheet.header and not sheet.rows:
+        is_list = any(pictures.find(list(islice(sheet.singles.values(), _SAMPLE_NAMES))))
+        kind = OtherContent if is_list else DataError
+        raise kind(f"{path} has only one column: {EXPECTED_ROWS}")
+    if not sheet.rows:
+        what = "has only a header, or an empty column" if sheet.header else "is empty"
+        raise EmptyTable(f"{path} {what}: {EXPECTED_ROWS}")
+
+
+def _columns_of(sheet: Sheet) -> tuple[list[str], list[Sequence[str]]]:
+    """Return a heading for each column, which may be empty, and the columns."""
+    width = max(map(len, sheet.rows), default=0)
+    columns: list[Sequence[str]] = [[row[at] if at < len(row) else "" for row in sheet.rows] for at in range(width)]
+    return [*sheet.header, *[""] * (width - len(sheet.header))], columns
+
+
+def _with_names(
+    path: Path, sheet: Sheet, labels: Sequence[Sequence[str]], pictures: PictureIndex, remarks: list[str]
+) -> Sequence[Sequence[str]]:
+    """Replace numeric labels with the names in a list of classes. Raises DataError if one has no name."""
+    counts = Counter(label for row in labels for label in row)
+    numbers = {label: int(label) for label in counts if _INDEX.fullmatch(label)}
+    if 2 * sum(map(counts.__getitem__, numbers)) <= counts.total():
+        return labels
+
+    def place_of(label: str) -> str:
+        row = next(row for row, names in enumerate(labels) if label in names)
+        return f"{sheet.locate(path, row)}: the label {quoted(label)}"
+
+    classes = class_list_beside(path, partial(_read_text, pictures=pictures))
+    if classes is None:
+        odd = [label for label, count in counts.items() if count == 1 and label not in numbers]
+        remarks += [f"{place_of(label)} is not a number like the others, and becomes a class" for label in odd[:_NAMED]]
+        return labels
+    if not classes.is_numbered and counts.keys() <= set(classes.names.values()):
+        return labels
+    names = names_of_numbers(classes, set(numbers.values()), partial(_numbers_of_other_splits, path, pictures))
+    named = {name: name for name in names.values()}
+    named |= {label: _class_name(names[number]) for label, number in numbers.items() if number in names}
+    for label in counts:
+        if label not in named:
+            span = f"{min(names)} to {max(names)}"
+            raise UnusableLabels(f"{place_of(label)} is not in {classes.path.name}, which names the classes {span}")
+    remarks.append(f"{classes.path} names the classes, from {min(names)} for {quoted(names[min(names)])}")
+    renamed = cache(lambda row: tuple(filter(None, map(named.__getitem__, row))))
+    return list(map(renamed, labels))
+
+
+def _numbers_of_other_splits(path: Path, pictures: PictureIndex) -> set[int]:
+    numbers = set[int]()
+    for other in path.parent.iterdir():
+        if other != path and other.suffix == path.suffix and split_of_file(other) and other.is_file():
+            with suppress(DataError):
+                headers, columns = _columns_of(read_sheet(other, pictures))
+                cells = columns[label_column(other, headers, dict(enumerate(columns[1:], 1)))] if columns[1:] else ()
+                numbers.update(map(int, filter(_INDEX.fullmatch, set(cells))))
+    return numbers
 
 
 def _labels(path: Path, headers: Sequence[str], others: Columns, column: str) -> tuple[str | None, list[list[str]]]:
@@ -137,13 +210,6 @@ def _other_columns(
     return {number: column for number, column in others.items() if headers[number]} or others  # not row numbers
 
 
-def _are_splits(header: str, column: Sequence[str]) -> bool:
-    """A column called `label` has classes, even if they are `valid` or `freight train`."""
-    if words_of(header) & {"class", "label", "labels", USUAL_QUESTION}:
-        return False
-    return all(part_of(cell) and not cell.startswith("[") for cell in column if cell)
-
-
 def _picture_column(
     path: Path, headers: Sequence[str], columns: Sequence[Sequence[str]], pictures: PictureIndex
 ) -> tuple[int, list[str | None]]:
@@ -159,8 +225,9 @@ def _picture_column(
     # The values 1 and 2 in a column such as "epoch" do not refer to 1.png and 2.png.
     others = [number for number, column in enumerate(columns) if not (headers[number] and are_numbers(column))]
     choices = [[number for number in named if number in files], named, others[:_PICTURE_COLUMNS]]
+    find = cache(lambda number: _find(columns[number], columns, pictures))
     for candidates in [files] if is_of_label_studio(headers) else choices:
-        found = {number: _find(columns[number], columns, pictures) for number in candidates}
+        found = {number: find(number) for number in candidates}
         best = max(found, key=lambda number: len({*found[number]} - {None, SEVERAL}), default=0)
         if not any(found.get(best, ())):
             continue
@@ -171,7 +238,7 @@ def _picture_column(
                 f" {headers[local[0]] or local[0] + 1}, as in {columns[local[0]][0]}: remove the wrong column"
             )
         return best, found[best]
-    if any(SEVERAL in pictures.find(columns[number]) for number in files):
+    if any(SEVERAL in find(number) for number in files):
         raise UnusableLabels(f"{path}: several folders have pictures with its names: add a column with the folder")
     first = ", ".join(column[0] for column in columns)[:200]
     raise AbsentPictures(f"{path}: expected names of pictures that are in its folder; its first row: {first}")
@@ -191,10 +258,10 @@ def _are_file_names(column: Sequence[str]) -> bool:
     return 2 * sum(uploaded_name(cell).lower().endswith(PICTURES) for cell in some) > len(some)
 
 
-def _rows_of_others(parts: Sequence[str], *, held_out: bool) -> set[int]:
+def _rows_of_others(splits: Sequence[str | None], *, held_out: bool) -> set[int]:
     """Return the rows that are not in the wanted split."""
-    wanted = part_of(min(set(parts), key=lambda part: part_order(part, held_out=held_out)))
-    return {row for row, part in enumerate(parts) if part_of(part) != wanted}
+    wanted = min(set(splits), key=lambda split: part_order(split or "", held_out=held_out))
+    return {row for row, split in enumerate(splits) if split != wanted}
 
 
 def _class_name(label: str) -> str:
@@ -208,7 +275,7 @@ def _class_name(label: str) -> str:
 
 
 def _matched(
-    path: Path, cells: Sequence[str], found: Sequence[str | None], labels: Sequence[list[str]]
+    path: Path, cells: Sequence[str], found: Sequence[str | None], labels: Sequence[Sequence[str]]
 ) -> tuple[dict[str, str], list[str]]:
     """Return the class of each labelled picture, and a message for each kind of unmatched row or picture."""
     classes: dict[str, str] = {}

@@ -4,13 +4,14 @@ import errno
 import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import accumulate, islice
 from pathlib import Path
 from typing import Final
 from unicodedata import normalize
 
+from edge.data._splits import Splits
 from edge.data.class_folders import (
     ANNOTATIONS,
     HELD_OUT,
@@ -34,7 +35,7 @@ from edge.data.dataset import DataError
 from edge.data.label_columns import is_one_to_one
 from edge.data.label_table import LabelTable, counted, read_label_table
 from edge.data.picture_names import PictureIndex
-from edge.data.table_choice import EXAMPLE, MAX_TABLES, choose_table, unlabelled_note  # noqa: F401 (released names)
+from edge.data.table_choice import EXAMPLE, MAX_TABLES, _splits_beside, choose_table, unlabelled_note  # noqa: F401 (released names)
 from protocol.classifier.class_names import listed, quoted, simplified
 
 MAX_FILES: Final = 2_000_000
@@ -53,6 +54,7 @@ class LabelledFiles:
         class_names: all classes sorted by name, including those with no local picture.
         notes: messages about what was skipped.
         remarks: how the source was read, where that is not obvious: other splits, spellings and doubts.
+        follows_folders: whether another picture in one of these folders would simply get that folder's class.
     """
 
     paths: list[Path]
@@ -60,6 +62,7 @@ class LabelledFiles:
     class_names: list[str]
     notes: list[str] = field(default_factory=list)
     remarks: list[str] = field(default_factory=list)
+    follows_folders: bool = False
 
 
 def labelled_files(source: Path, *, held_out: bool = False) -> LabelledFiles:
@@ -82,17 +85,19 @@ def labelled_files(source: Path, *, held_out: bool = False) -> LabelledFiles:
         raise DataError(f"{folder}: more than {MAX_FILES:,} files, expected a folder with only pictures")
     pictures = list(filter(is_picture, files))
     if source != folder:
-        given = read_label_table(source, PictureIndex(pictures), held_out=held_out, column=column)
+        index = PictureIndex(pictures)
+        given = read_label_table(source, index, held_out=held_out, column=column)
         notes += unlabelled_note(source, pictures, [given])
-        return _from_table(folder, given, notes, [], held_out=held_out)
+        return _from_table(folder, given, _splits_beside(source, folder, files, index), notes, [], held_out=held_out)
     layout = layout_of(pictures, held_out=held_out)
     choice = choose_table(folder, files, pictures, layout, held_out=held_out)
     notes += choice.notes
     remarks = choice.remarks
     _report_videos(folder, files, pictures, notes, remarks)
     if choice.table:
-        return _from_table(folder, choice.table, notes, remarks, held_out=held_out)
-    if classes := _named_after_classes(layout, pictures, held_out=held_out):
+        return _from_table(folder, choice.table, choice.splits, notes, remarks, held_out=held_out)
+    classes = by_name = _named_after_classes(layout, pictures, held_out=held_out)
+    if by_name:
         remarks.append(f"{folder}: the classes are taken from the names of the files")
     else:
         _reject_ambiguous(folder, layout)
@@ -101,7 +106,10 @@ def labelled_files(source: Path, *, held_out: bool = False) -> LabelledFiles:
         remarks += _remarks(folder, layout)
     labels = {name: label for label, names in classes.items() for name in names}
     notes += _outside_classes(folder, layout, [name for name in pictures if name not in labels])
-    return _merged(folder, labels, list(classes), notes, remarks)
+    found = _merged(folder, choice.splits.select(labels, remarks, held_out=held_out), list(classes), notes, remarks)
+    return replace(
+        found, follows_folders=not (by_name or choice.splits.files) and len(found.class_names) == len(classes)
+    )
 
 
 def _report_videos(
@@ -118,7 +126,7 @@ def _report_videos(
 
 
 def _from_table(
-    folder: Path, table: LabelTable, notes: list[str], remarks: list[str], *, held_out: bool
+    folder: Path, table: LabelTable, splits: Splits, notes: list[str], remarks: list[str], *, held_out: bool
 ) -> LabelledFiles:
     """Skip the pictures in the folders of other splits. A class folder, like `valid`, is not one."""
     places = {(name.rpartition("/")[0], simplified(label)) for name, label in table.labels.items()}
@@ -130,7 +138,8 @@ def _from_table(
     remarks = [*remarks, *table.remarks]
     if others := sorted(table.labels.keys() - labels.keys()):
         remarks.append(f"{folder}: {counted(others, 'picture', 'of another split')}")
-    return _merged(folder, labels, table.class_names, [*table.notes, *notes], remarks)
+    selected = splits.select(labels, remarks, held_out=held_out)
+    return _merged(folder, selected, table.class_names, [*table.notes, *notes], remarks)
 
 
 def _is_filed_under(name: str, label: str) -> bool:

@@ -45,7 +45,9 @@ class PictureIndex:
     def find(self, cells: Sequence[str]) -> list[str | None]:
         """Return the picture that each cell names: None if it is missing, SEVERAL if it is ambiguous."""
         found = self._find(cells)
-        if None not in found or (original := list(map(uploaded_name, cells))) == list(cells):
+        if None not in found or not any("://" in cell or "upload/" in cell or "?d=" in cell for cell in cells):
+            return found
+        if (original := list(map(uploaded_name, cells))) == list(cells):
             return found
         return [picture or other for picture, other in zip(found, self._find(original), strict=True)]
 
@@ -79,6 +81,8 @@ class PictureIndex:
         return any(text[start:end] in self._stems and not text[start - 1 : start].isalnum() for start in starts)
 
     def _find(self, cells: Sequence[str]) -> list[str | None]:
+        if self._stems.isdisjoint(_stem(_path(cell)) for cell in cells):
+            return [None] * len(cells)
         paths = [_path(cell) for cell in cells]
         optional = _optional_folders({path for path in paths if path})
         index = self._by_ending(max((path.count("/") for path in paths), default=0))

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
@@ -21,12 +21,20 @@ class Sheet:
     Attributes:
         is_of_sites: whether it is in a format of camera traps, whose folders are sites and not classes.
         remarks: what was left out on purpose.
+        lines: the line of each row, if the file has lines.
+        singles: the only cell of each other line, by line: a title, or a picture without a label.
     """
 
     header: list[str]
     rows: list[list[str]]
     is_of_sites: bool = False
     remarks: Sequence[str] = ()
+    lines: Sequence[int] = ()
+    singles: Mapping[int, str] = field(default_factory=dict)
+
+    def locate(self, path: Path, row: int) -> str:
+        """Name a row's place for a message."""
+        return f"{path}, line {self.lines[row]}" if len(self.lines) == len(self.rows) else f"{path}, row {row + 1}"
 
 
 def sheet_of(path: Path, records: Sequence[Mapping[str, Any]]) -> Sheet:

@@ -10,6 +10,8 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
+from edge.data._split_columns import split_of_file
+from edge.data._splits import Splits
 from edge.data.class_folders import (
     BINARY_TABLES,
     EXPORTS,
@@ -25,10 +27,12 @@ from edge.data.class_folders import (
     part_of,
     part_order,
 )
-from edge.data.dataset import DataError, EmptyTable, OtherContent, UnusableLabels
+from edge.data.dataset import AbsentPictures, DataError, EmptyTable, OtherContent, UnusableLabels
 from edge.data.label_columns import has_label_word, is_one_to_one
-from edge.data.label_table import LabelTable, counted, read_label_table
+from edge.data.label_formats import is_label_list, read_sheet
+from edge.data.label_table import LabelTable, _table_of, counted
 from edge.data.picture_names import Mention, PictureIndex
+from edge.data.sheet import Sheet
 from edge.data.tool_exports import is_export
 from protocol.classifier.class_names import simplified
 
@@ -42,13 +46,22 @@ _TRAINING_TABLES: Final = tuple(part + suffix for part in TRAINING for suffix in
 _TESTS: Final = ("test", "testing")
 
 
+class _UnclearSplit(UnusableLabels):
+    """A file marks pictures for testing, but it is unclear which."""
+
+
 @dataclass(slots=True)
 class Choice:
-    """The table that defines the classes, or None if the folders do, and messages as in `LabelledFiles`."""
+    """The table that defines the classes, or None if the folders do, and messages as in `LabelledFiles`.
+
+    Attributes:
+        splits: what all label files say about training and testing.
+    """
 
     table: LabelTable | None = None
     notes: list[str] = field(default_factory=list)
     remarks: list[str] = field(default_factory=list)
+    splits: Splits = field(default_factory=Splits)
 
 
 @dataclass(slots=True)
@@ -66,6 +79,7 @@ class _Readings:
     unusable: dict[str, DataError] = field(default_factory=dict)
     others: dict[str, DataError] = field(default_factory=dict)
     unrelated: dict[str, DataError] = field(default_factory=dict)
+    splits: Splits = field(default_factory=Splits)
 
 
 def choose_table(
@@ -75,6 +89,7 @@ def choose_table(
     choice = Choice()
     index = PictureIndex(pictures)
     read = _read(folder, _candidates(folder, files, index, choice), index, layout, held_out=held_out)
+    choice.splits = read.splits
     order = partial(part_order, held_out=held_out)
     first = min(map(order, [*read.tables, *read.unusable]), default=0)
     if len(layout.classes) > 1 and layout.has_classes and part_of(layout.place):
@@ -85,7 +100,7 @@ def choose_table(
         if order(name) == first and not _is_converted(name, list(wanted)):
             raise UnusableLabels(f"{error}. {_way_around(folder, name, list(wanted))}") from error
     if wanted:
-        _weigh(folder, wanted, layout, choice)
+        _weigh(folder, wanted, layout, choice, list(read.tables.values()))
     else:
         _require_other_classes(folder, read, pictures, layout)
     _report_unused(folder, read, list(wanted), choice, held_out=held_out)
@@ -96,6 +111,15 @@ def choose_table(
         scope = _scope(index, "", part_of(name))
         choice.notes += unlabelled_note(folder / name, scope.names, list(read.tables.values()))
     return choice
+
+
+def _splits_beside(table: Path, folder: Path, files: Sequence[str], pictures: PictureIndex) -> Splits:
+    """Read the splits for a label file that was given as the source. One that is named after a test split has none."""
+    if split_of_file(table) in HELD_OUT:
+        return Splits()
+    names = _candidates(folder, files, pictures, Choice())
+    beside = [name for name in names if (folder / name).parent == table.parent]
+    return _read(folder, beside, pictures, Layout(), held_out=False).splits
 
 
 def unlabelled_note(path: Path, pictures: Sequence[str], tables: Sequence[LabelTable]) -> list[str]:
@@ -134,7 +158,10 @@ def _read(folder: Path, names: Sequence[str], pictures: PictureIndex, layout: La
         scope = scope_of(name.rpartition("/")[0], part_of(name))
         is_table = name.lower().endswith(TABLES)
         try:
-            table = read_label_table(path, scope, held_out=held_out)
+            sheet = _read_with_splits(path, mention, scope, pictures, read.splits)
+            table = _table_of(path, sheet, scope, held_out=held_out)
+        except _UnclearSplit:
+            raise
         except DataError as error:
             if _may_have_labels(path, mention, error):
                 read.unusable[name] = error
@@ -148,6 +175,29 @@ def _read(folder: Path, names: Sequence[str], pictures: PictureIndex, layout: La
         if is_meant or 2 * len(table.mentioned) > len(scope.names):
             read.tables[name] = table
     return read
+
+
+def _read_with_splits(
+    path: Path, mention: Mention, scope: PictureIndex, everything: PictureIndex, splits: Splits
+) -> Sheet:
+    """Read a file, and add its splits. Raises _UnclearSplit if it may mark pictures for testing, or else DataError."""
+    is_of_tests = split_of_file(path) in HELD_OUT and mention is Mention.PRESENT
+    is_of_tests = is_of_tests and not any(part_of(name.rpartition("/")[0]) in HELD_OUT for name in scope.names)
+    advice = f"To learn without {path.name}, move it out of the folder"
+    try:
+        sheet = read_sheet(path, scope)
+        splits.add(path, sheet, scope, everything)
+    except DataError as error:
+        if is_of_tests and not isinstance(error, OtherContent) and not _has_table_beside(path):
+            raise _UnclearSplit(f"{error}. {advice}") from error
+        raise
+    if is_of_tests and path not in splits.files:
+        raise _UnclearSplit(f"{path}: expected the name of a test picture in each row. {advice}")
+    return sheet
+
+
+def _has_table_beside(path: Path) -> bool:
+    return not path.name.lower().endswith(TABLES) and any(path.with_suffix(suffix).is_file() for suffix in TABLES[:2])
 
 
 def _scope(pictures: PictureIndex, place: str, part: str | None) -> PictureIndex:
@@ -167,7 +217,7 @@ def _may_have_labels(path: Path, mention: Mention, error: DataError) -> bool:
     if isinstance(error, OtherContent):
         return False
     if path.suffix.lower() in LISTS:
-        return mention is Mention.PRESENT and has_label_word(path.stem)
+        return isinstance(error, UnusableLabels) or (mention is Mention.PRESENT and has_label_word(path.stem))
     if path.suffix.lower() == ".parquet":  # its compression hides the names
         return True
     return mention is Mention.PRESENT or isinstance(error, UnusableLabels)
@@ -175,7 +225,8 @@ def _may_have_labels(path: Path, mention: Mention, error: DataError) -> bool:
 
 def _is_suspect(name: str, error: DataError) -> bool:
     """Whether a file deserves a warning, although no picture's name was found in it."""
-    return isinstance(error, EmptyTable) or name.lower().endswith((*BINARY_TABLES, *_TRAINING_TABLES))
+    is_empty_table = isinstance(error, EmptyTable) and not name.lower().endswith(LISTS)
+    return is_empty_table or name.lower().endswith((*BINARY_TABLES, *_TRAINING_TABLES))
 
 
 def _is_called_labels(path: Path) -> bool:
@@ -194,7 +245,9 @@ def _way_around(folder: Path, name: str, usable: Sequence[str]) -> str:
     return f"To learn without {name}, move it out of the folder"
 
 
-def _weigh(folder: Path, tables: dict[str, LabelTable], layout: Layout, choice: Choice) -> None:
+def _weigh(
+    folder: Path, tables: dict[str, LabelTable], layout: Layout, choice: Choice, of_all_splits: Sequence[LabelTable]
+) -> None:
     """Choose between the tables of one split and the class folders."""
     name = next(iter(tables))
     class_of = {picture: label for label, inside in layout.classes.items() for picture in inside}
@@ -208,7 +261,7 @@ def _weigh(folder: Path, tables: dict[str, LabelTable], layout: Layout, choice: 
         if not any(pairs) and part_of(name) and set(tables[name].class_names) <= set(layout.classes):
             choice.table = _joined(folder, tables)  # only the other split has class folders
         elif not all(pairs) or any(simplified(one) != simplified(other) for each in pairs for one, other in each):
-            labelled = {picture for each in tables.values() for picture in each.mentioned}
+            labelled = {picture for each in of_all_splits for picture in each.mentioned}
             messages = choice.remarks if labelled.issuperset(class_of) else choice.notes  # a few may agree by chance
             messages.append(
                 f"{folder}: its folders name the classes; for the labels in {name}, give that file as the source"
@@ -263,13 +316,17 @@ def _require_other_classes(folder: Path, read: _Readings, pictures: Sequence[str
             is_needed = is_table and len(layout.classes) == 1 and has_label_word(name)
         else:
             could_label = is_table or (bool(pictures) and not name.lower().endswith(LISTS))
+            could_label |= isinstance(error, AbsentPictures) and is_label_list(folder / name)
             is_needed = could_label and not by_file_name(pictures)
         if is_needed:
             raise error
 
 
 def _report_unused(folder: Path, read: _Readings, wanted: Sequence[str], choice: Choice, *, held_out: bool) -> None:
-    choice.notes += dict.fromkeys(f"not used: {error}" for error in (read.unusable | read.others).values())
+    for name, error in (read.unusable | read.others).items():
+        only_divides = folder / name in read.splits.files and isinstance(error, OtherContent | EmptyTable)
+        if not only_divides and (note := f"not used: {error}") not in choice.notes:
+            choice.notes.append(note)
     if read.unrelated:
         choice.remarks.append(f"{folder}: {counted(list(read.unrelated), 'file', 'without labels of its pictures')}")
     for name in read.tables:
@@ -280,5 +337,5 @@ def _report_unused(folder: Path, read: _Readings, wanted: Sequence[str], choice:
             choice.notes.append(f"not used: {folder / name}: for its labels, give it as the source")
         elif held_out and part in HELD_OUT:
             choice.notes.append(f"not used: {folder / name}: to test on the split {part!r}, give it as the source")
-        else:
+        elif held_out or choice.table or part not in HELD_OUT:  # otherwise `Splits.select` names it
             choice.remarks.append(f"{folder / name} labels another split, {part!r}")

@@ -9,7 +9,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from edge.data.dataset import DataError, Numbers
+from edge.data.dataset import DataError, Numbers, _OnlyTestPictures
 from edge.data.fit import Colours
 from edge.data.load import open_source
 from edge.data.source import LabelledPictures, Stored
@@ -61,7 +61,10 @@ class Selection:
 def open_splits(source: Path) -> Splits:
     """Open a source's test split, or all of it if it has none. Raises DataError."""
     test = open_source(source, held_out=True)
-    training = open_source(source)
+    try:
+        training = open_source(source)
+    except _OnlyTestPictures:
+        return Splits(test, None)
     return Splits(test, None if test.state(None) == training.state(None) else training)
 
 

@@ -1,0 +1,121 @@
+"""Collects the splits that label files give to pictures. A picture that any file marks for testing is not learned."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from edge.data._split_columns import is_split_column, split_of_file, splits_of_rows
+from edge.data.class_folders import HELD_OUT, TRAINING
+from edge.data.dataset import AbsentPictures, UnusableLabels, _OnlyTestPictures
+from edge.data.label_table import _columns_of, _picture_column, counted
+from edge.data.picture_names import SEVERAL, PictureIndex
+from edge.data.sheet import Sheet
+from protocol.classifier.class_names import quoted
+
+
+@dataclass(frozen=True, slots=True)
+class _Mark:
+    split: str
+    file: Path
+
+
+@dataclass(slots=True)
+class Splits:
+    """The pictures that label files mark for training and for testing, and the files that do so."""
+
+    files: set[Path] = field(default_factory=set)
+    _training: dict[str, _Mark] = field(default_factory=dict)
+    _held_out: dict[str, _Mark] = field(default_factory=dict)
+
+    def add(self, path: Path, sheet: Sheet, scope: PictureIndex, everything: PictureIndex) -> None:
+        """Note a file's splits. Its names mean pictures of `scope`, unless it has none of them.
+
+        Raises:
+            UnusableLabels: it is unclear which pictures are for testing.
+        """
+        marked = list(_marked(path, sheet, scope, everything))
+        if not marked and len(scope.names) < len(everything.names):
+            marked = list(_marked(path, sheet, everything, everything))
+        marks = {split: _Mark(split, path) for split in (*TRAINING, *HELD_OUT)}
+        for picture, split in marked:
+            self.files.add(path)
+            if split in TRAINING:
+                self._training.setdefault(picture, marks[split])
+            else:
+                earlier = self._held_out.get(picture, marks[split])
+                self._held_out[picture] = min(earlier, marks[split], key=lambda mark: HELD_OUT.index(mark.split))
+
+    def select(self, labels: Mapping[str, str], remarks: list[str], *, held_out: bool) -> Mapping[str, str]:
+        """Keep the pictures of the wanted split, and say so in `remarks`. Raises DataError if none is left."""
+        tested = {name: mark for name, mark in self._held_out.items() if name in labels}
+        if not held_out:
+            return self._without(tested, labels, remarks)
+        if not tested:
+            return labels
+        split = min({mark.split for mark in tested.values()}, key=HELD_OUT.index)
+        chosen = {name: label for name, label in labels.items() if name in tested and tested[name].split == split}
+        if len(chosen) < len(labels):
+            remarks.append(f"{tested[next(iter(chosen))].file}: only its split {split!r} is used for testing")
+        return chosen
+
+    def _without(self, tested: Mapping[str, _Mark], labels: Mapping[str, str], remarks: list[str]) -> dict[str, str]:
+        kept = {name: label for name, label in labels.items() if name not in tested}
+        for file in dict.fromkeys(mark.file for mark in tested.values()):
+            names = [name for name, mark in tested.items() if mark.file == file]
+            if not kept:
+                raise _OnlyTestPictures(f"{file}: all labelled pictures are for testing, expected some to learn from")
+            remarks.append(f"{file}: {counted(names, 'picture', 'for testing, not learned')}")
+        if twice := [name for name in tested if name in self._training]:
+            remarks.append(f"{self._training[twice[0]].file}: {counted(twice, 'picture', 'also marked for testing')}")
+        listing = next((self._training[name].file for name in kept if name in self._training), None)
+        if listing and (unlisted := [name for name in kept if name not in self._training]):
+            remarks.append(f"{listing}: {counted(unlisted, 'picture', 'in no split, learned too')}")
+        return kept
+
+
+def _marked(path: Path, sheet: Sheet, scope: PictureIndex, everything: PictureIndex) -> Iterator[tuple[str, str]]:
+    """Yield each picture that the file gives a split, and that split."""
+    of_file = split_of_file(path)
+    headers, columns = _columns_of(sheet)
+    dividing = [number for number, cells in enumerate(columns) if is_split_column(headers[number], cells)]
+    if not (of_file or dividing):
+        return
+    cells, found = _pictures_of_rows(path, headers, columns, scope)
+    readings = [splits_of_rows(path, sheet, headers[number], columns[number]) for number in dividing if any(found)]
+    if of_file in HELD_OUT or not dividing:
+        readings.append([of_file] * len(cells))
+    for splits in readings:
+        places = (sheet.locate(path, row) if found[row] == SEVERAL else "" for row in range(len(cells)))
+        yield from _resolved(zip(places, cells, found, splits, strict=True), everything)
+    if of_file:
+        singles = list(sheet.singles.values())
+        places = (f"{path}, line {line}" for line in sheet.singles)
+        yield from _resolved(
+            zip(places, singles, scope.find(singles), [of_file] * len(singles), strict=True), everything
+        )
+
+
+def _pictures_of_rows(
+    path: Path, headers: list[str], columns: list[Sequence[str]], scope: PictureIndex
+) -> tuple[Sequence[str], list[str | None]]:
+    """Return the cell that names a picture in each row, and that picture."""
+    if not columns:
+        return (), []
+    try:
+        named, found = _picture_column(path, headers, columns, scope)
+    except AbsentPictures:
+        return (), []
+    return columns[named], found
+
+
+def _resolved(
+    rows: Iterable[tuple[str, str, str | None, str | None]], everything: PictureIndex
+) -> Iterator[tuple[str, str]]:
+    """A row's whole path counts before a similar one in the folder of its split."""
+    present = set(everything.names)
+    for place, cell, found, split in rows:
+        picture = cell if cell in present else found
+        if picture == SEVERAL and split in HELD_OUT:
+            raise UnusableLabels(f"{place}: several pictures are called {quoted(cell)}: add the folder to its name")
+        if picture and split:
+            yield picture, split
