@@ -1,5 +1,6 @@
 """The running camera. One thread handles frames and learns; the page's threads read its results and give it work."""
 
+import os
 import threading
 import time
 from collections.abc import Callable
@@ -9,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeVar
+from zlib import crc32
 
 from edge.camera.choices import Choices
 from edge.camera.learning import Learner
@@ -23,7 +25,7 @@ from edge.camera.view import View
 from edge.camera.visits import Visits
 from edge.machine.processor_time import Timesheet
 from edge.machine.waiting import Watchdog
-from edge.settings.camera import Box
+from edge.settings.camera import Box, CameraConfig
 from edge.storage.files import VISITED_FILE
 from protocol.classifier.confidence import UNKNOWN
 
@@ -61,6 +63,7 @@ class Camera:
         self, device: str, fleet: str, folder: Path, learner: Learner, choices: Choices, sleep_s: float = 0.0
     ) -> None:
         self._is_once = sleep_s > 0
+        self._folder = folder
         self._visited_file = folder / VISITED_FILE
         self._in_use_until_s = float("-inf")
         self._alert_until_s = float("-inf")
@@ -209,6 +212,12 @@ class Camera:
         self.choices.choose(key, value)
         self._apply_choices()
 
+    def _open_view(self, name: str, config: CameraConfig) -> View:
+        """A camera that answers once needs the newest picture of a folder, not all that it has missed."""
+        key = crc32(os.fsencode(f"{name}\0{config.source}"))
+        memory = None if self._is_once else self._folder / f"seen-{key:08x}.jsonl"
+        return View(name, config, self.learner, self.pace, once=self._is_once, wake=self._woken.set, memory=memory)
+
     def _apply_choices(self) -> None:
         """Start and stop cameras, and give them their regions."""
         wanted = self.choices.config.cameras
@@ -216,10 +225,7 @@ class Camera:
         same = {name: view for name, view in self.views.items() if wanted.get(name) == view.config}
         for name in self.views.keys() - same:
             self.views[name].close()
-        self.views = {
-            name: same.get(name) or View(name, each, self.learner, self.pace, once=self._is_once, wake=self._woken.set)
-            for name, each in wanted.items()
-        }
+        self.views = {name: same.get(name) or self._open_view(name, each) for name, each in wanted.items()}
         for view in self.views.values():
             own = {name: region for name, (region, _) in regions.items() if region.camera == view.name}
             view.watcher.set_regions(own)

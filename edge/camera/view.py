@@ -5,6 +5,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from io import BytesIO
 from math import inf
+from pathlib import Path
 from typing import Final
 
 from PIL import Image
@@ -53,11 +54,12 @@ class View:
         *,
         once: bool = False,
         wake: Callable[[], object] = bool,
+        memory: Path | None = None,
     ) -> None:
         self.name = name
         self.config = config
         self._learner = learner
-        self._feed = Feed(source_of(config), config.every_s, wake, pace.polling_pause_s)
+        self._feed = Feed(source_of(config, memory), config.every_s, wake, pace.polling_pause_s)
         if self._feed.is_continuous and not once:
             self._feed.rest()
         self._pace = pace

@@ -3,17 +3,18 @@
 import errno
 import logging
 import os
+import re
 import select
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import ceil, inf
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
-from edge.data.class_folders import PICTURES, is_unlabelled
+from edge.data.class_folders import LABEL_FILES, PICTURES, is_picture, is_unlabelled, is_visible
 
 try:
     from inotify_simple import INotify, flags
@@ -30,6 +31,10 @@ STALLED_S: Final = 30.0
 """The same while a picture is open for writing."""
 MOST_FOLDERS: Final = 2000
 """Small boards allow 8,192 watches for all programs together. Scans find the changes in further folders."""
+_MOST_NAMES: Final = 2000
+"""Beyond this many changed files, only their folder is reported."""
+_PARTIAL_PICTURE: Final = re.compile(rf"({'|'.join(map(re.escape, PICTURES))})[.~]", re.IGNORECASE)
+"""The name under which rsync, Syncthing or a browser writes a picture, such as `.7.jpg.Xy12Ab`."""
 
 
 class FolderEvents:
@@ -44,6 +49,9 @@ class FolderEvents:
         self._folder = folder
         self._on_settled = on_settled
         self._open_pictures = set[tuple[int, str]]()
+        self._watched: dict[int, str] = {}
+        self._changed = set[Path]()
+        self._lock = threading.Lock()
         self._first_s = self._last_s = -inf
         self._pause_s: float | None = None
         self._has_warned = False
@@ -53,6 +61,13 @@ class FolderEvents:
     def is_copying(self) -> bool:
         """Whether a picture has been written to, and not closed yet."""
         return bool(self._open_pictures)
+
+    def take_changes(self) -> set[Path]:
+        """Return the pictures, label files and folders that have changed since the last call."""
+        with self._lock:
+            changed = self._changed
+            self._changed = set()
+        return changed
 
     def start(self) -> None:
         """Begin to listen, or begin again, since the folder may have been created or mounted meanwhile."""
@@ -85,11 +100,10 @@ class FolderEvents:
         waiting.register(kernel, select.POLLIN)
         waiting.register(closed, select.POLLIN)
         while closed not in dict(waiting.poll(self._wait_ms())):
-            events = kernel.read(timeout=0)
+            events = [each for each in kernel.read(timeout=0) if each.mask != flags.ATTRIB | flags.ISDIR]
             for event in events:
                 self._on_event(event.wd, event.name, event.mask)
-            if any(event.mask & (flags.ISDIR | flags.Q_OVERFLOW) for event in events):
-                self._add_watches(kernel)
+            self._follow_folders(kernel, events)
             if self._wait_ms() == 0:
                 self._pause_s = None
                 self._open_pictures.clear()
@@ -103,14 +117,19 @@ class FolderEvents:
         return max(0, ceil(1000 * (self._last_s + pause_s - time.monotonic())))
 
     def _on_event(self, watch: int, name: str, mask: int) -> None:
-        if name.startswith(".") or (mask & flags.MODIFY and not name.lower().endswith(tuple(PICTURES))):
+        is_partial = _PARTIAL_PICTURE.search(name) is not None and not name.lower().endswith(LABEL_FILES)
+        is_written = mask & flags.MODIFY and (is_partial or name.lower().endswith(PICTURES))
+        counts = is_visible(name) and (is_picture(name) or name.lower().endswith(LABEL_FILES))
+        if not (is_partial or counts) or (mask & flags.MODIFY and not is_written):
             return
         if mask & flags.Q_OVERFLOW:
             self._open_pictures.clear()
-        elif mask & flags.MODIFY:
+        elif is_written or (is_partial and mask == flags.CREATE):  # on a slow link, its first block may take long
             self._open_pictures.add((watch, name))
-        else:
+        elif not mask & flags.ATTRIB:
             self._open_pictures.discard((watch, name))
+        if counts and not is_written:
+            self._note_change(watch, name, mask)
         now_s = time.monotonic()
         if now_s - self._last_s > SETTLE_S:
             self._first_s = now_s
@@ -119,21 +138,48 @@ class FolderEvents:
         self._pause_s = SETTLE_S if may_go_on else self._pause_s or QUICK_S
         self.count += 1
 
+    def _note_change(self, watch: int, name: str, mask: int) -> None:
+        with self._lock:
+            is_one_file = (
+                watch in self._watched and name and not mask & flags.ISDIR and len(self._changed) < _MOST_NAMES
+            )
+            self._changed.add(Path(self._watched[watch], name) if is_one_file else self._folder)
+
+    def _follow_folders(self, kernel: INotify, events: Sequence[Any]) -> None:
+        """Watch the folders that are new. One that has moved takes its watches along, under other paths."""
+        of_folders = [each for each in events if each.mask & flags.ISDIR and _is_watched(each.name)]
+        if any(each.mask & flags.Q_OVERFLOW for each in events) or any(
+            ~each.mask & flags.CREATE for each in of_folders
+        ):
+            self._add_watches(kernel)
+            return
+        for event in of_folders:
+            if event.wd in self._watched:
+                self._watch_below(kernel, str(Path(self._watched[event.wd], event.name)), self._watched)
+
     def _add_watches(self, kernel: INotify) -> None:
+        watches: dict[int, str] = {}
+        self._watch_below(kernel, os.fspath(self._folder), watches)
+        self._watched = watches
+
+    def _watch_below(self, kernel: INotify, top: str, watches: dict[int, str]) -> None:
         mask = flags.CREATE | flags.MODIFY | flags.CLOSE_WRITE | flags.MOVED_FROM | flags.MOVED_TO | flags.DELETE
-        watches = set[int]()
-        folders = deque([os.fspath(self._folder)])
+        mask |= flags.ATTRIB  # it changes a picture's stamp
+        folders = deque([top])
         while folders and len(watches) < MOST_FOLDERS:
             folder = folders.popleft()
             with suppress(FileNotFoundError, NotADirectoryError, PermissionError):
                 watch = kernel.add_watch(folder, mask | flags.ONLYDIR)
                 if watch not in watches:  # links may form a loop
-                    watches.add(watch)
+                    watches[watch] = folder
                     folders += _subfolders(folder)
 
 
 def _subfolders(folder: str) -> list[str]:
     with suppress(OSError), os.scandir(folder) as entries:
-        visible = (entry for entry in entries if not entry.name.startswith("."))
-        return [entry.path for entry in visible if entry.is_dir() and not is_unlabelled(entry.name)]
+        return [entry.path for entry in entries if entry.is_dir() and _is_watched(entry.name)]
     return []
+
+
+def _is_watched(folder: str) -> bool:
+    return is_visible(folder) and not is_unlabelled(folder)

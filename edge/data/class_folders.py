@@ -221,7 +221,7 @@ def layout_of(names: Iterable[str], *, held_out: bool = False, depth: int = 0) -
 
 def _holders(folders: Sequence[_Folder], depth: int) -> list[_Folder]:
     """Return the folders that hold classes, if that reading explains all folders of this level."""
-    if len(folders) == 1:
+    if len(folders) == 1 and not is_unlabelled(folders[0].name):
         (only,) = folders
         if only.name.lower() in COLLECTIONS or _have_several_folders(only.files, depth + 1):
             return [only]

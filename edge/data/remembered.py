@@ -60,11 +60,7 @@ class RememberedFiles(StoredFiles):
 
     def _key(self, numbers_N: Numbers, input_shape: Shape) -> str:
         whole = sha256(f"{installed_version('bitfleet')} {input_shape} {crop_of(input_shape)}".encode())
-        for number in numbers_N.tolist():
-            path = self.paths[number]
-            with suppress(OSError):
-                state = path.stat()
-                whole.update(f"{path}\0{state.st_size} {state.st_mtime_ns}\0".encode(errors="surrogateescape"))
+        whole.update(b"".join(self.chosen(numbers_N).stamps()))
         return whole.hexdigest()
 
     def _keep(self, pictures_NCHW: Pictures, facts: dict[str, Any]) -> None:

@@ -25,13 +25,13 @@ USB_FORMAT: Final = FrameFormat(640, 480, "rgb24")
 ARGUS: Final = Path("/usr/sbin/nvargus-daemon")
 
 
-def source_of(config: CameraConfig) -> Source:
-    """Raises DataError if `frames` is invalid."""
+def source_of(config: CameraConfig, memory: Path | None = None) -> Source:
+    """A folder remembers its pictures in the file `memory`. Raises DataError if `frames` is invalid."""
     turns = ROTATIONS.get(config.rotate), FLIPS.get(config.flip)
-    return replace(_source(config), turns=tuple(turn for turn in turns if turn is not None))
+    return replace(_source(config, memory), turns=tuple(turn for turn in turns if turn is not None))
 
 
-def _source(config: CameraConfig) -> Source:  # noqa: PLR0911 (one for each kind)
+def _source(config: CameraConfig, memory: Path | None) -> Source:  # noqa: PLR0911 (one for each kind)
     name = config.source
     scheme = urlsplit(config.source).scheme
     warm_up_s = config.warm_up_s
@@ -48,7 +48,7 @@ def _source(config: CameraConfig) -> Source:  # noqa: PLR0911 (one for each kind
         return Source(partial(stream.frames, name, decode_all=config.decode_all))
     if name.startswith(("/dev/video", "/dev/v4l/")):
         return powered(partial(_usb, Path(name), warm_up_s), is_sensor=True)
-    return Source(Folder(Path(name).expanduser()).frames, is_continuous=False, is_polled=True)
+    return Source(Folder(Path(name).expanduser(), memory).frames, is_continuous=False, is_polled=True)
 
 
 def _usb(device: Path, warm_up_s: float) -> Frames:

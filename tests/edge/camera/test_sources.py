@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import signal
 import sys
 import time
@@ -359,7 +360,44 @@ def test_a_share_that_returns_repeats_nothing(tmp_path: Path) -> None:
     (share / "new.png").rename(share / "monday" / "filed.png")
     put(share / "restored.png", "blue", 500)
     put(share / "newer.png", "red")
-    assert scanned(source) == [("red", False)]
+    assert scanned(source) == [("blue", False), ("red", False)]
+
+
+def test_arrival_makes_a_picture_new_also_across_a_restart(tmp_path: Path) -> None:
+    share, memory = tmp_path / "share", tmp_path / "seen"
+    put(share / "old.png", "red", 9000)
+    put(share / "future.png", "blue", -9e7)
+    source = folder.Folder(share, memory).frames()
+    assert scanned(source) == [("red", True)]
+    put(share / "late.png", "green", 20_000)
+    assert scanned(source) == [("green", False)]
+    assert scanned(folder.Folder(share, memory).frames()) == [("red", True)]
+    put(share / "missed.png", "blue", 30_000)
+    share.rename(tmp_path / "away")
+    shutil.copytree(tmp_path / "away", share)  # as if mounted again, with other inodes
+    with memory.open("ab") as file:
+        file.write(b'["cut off')
+    assert scanned(folder.Folder(share, memory).frames()) == [("blue", False)]
+    assert scanned(folder.Folder(share, memory).frames()) == [("red", True)]
+
+
+def test_a_replaced_picture_of_equal_size_and_time_is_new(tmp_path: Path) -> None:
+    source = folder.Folder(tmp_path).frames()
+    assert scanned(source) == []
+    for colour in ("red", "blue"):
+        put(tmp_path / "still.bmp", colour)
+        os.utime(tmp_path / "still.bmp", (0, 0))
+        assert scanned(source) == [(colour, False)]
+
+
+def test_an_archive_that_is_moved_in_is_not_replayed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(folder, "_MOST_AT_ONCE", 2)
+    source = folder.Folder(tmp_path).frames()
+    assert scanned(source) == []
+    for number in range(3):
+        put(tmp_path / "2019" / f"{number}.png", "blue", 9000 + number)
+    put(tmp_path / "now.png", "red")
+    assert scanned(source) == [("blue", True), ("red", False)]
 
 
 def test_a_share_that_is_mounted_late_and_has_a_slow_clock(tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ import os
 import shutil
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from queue import Queue
 from types import SimpleNamespace
@@ -100,6 +101,58 @@ def test_ten_thousand_pictures_at_once_are_announced_once(watcher: Watcher, monk
         watcher.picture.with_name(f"{number}.png").write_bytes(content)
     watcher.until_announced(10_001)
     assert watcher.announced == [10_001]
+
+
+def test_changed_pictures_are_counted_without_a_scan(watcher: Watcher, monkeypatch) -> None:
+    (watcher.data / "dog" / "may").mkdir(parents=True)
+    shutil.copy(watcher.picture, watcher.data / "dog" / "may" / "1.png")
+    watcher.until_announced(2)
+    watcher.scan_on_timer()
+    monkeypatch.setattr(watcher.pictures, "look", None)
+    for count, name in enumerate(("cat/a.png", "dog/may/0.png", "cat/z.png"), 3):
+        (watcher.data / "cat" / "damaged.png").write_bytes(b"")
+        shutil.copy(watcher.picture, watcher.data / name)
+        watcher.until_announced(count)
+    watcher.announced.clear()
+    (watcher.data / "cat" / "a.png").rename(watcher.data / "dog" / "may" / "a.png")
+    (watcher.data / "cat" / "z.png").unlink()
+    watcher.until_announced(4)
+    scanned = OwnPictures.look(OwnPictures(watcher.pictures._config, watcher.pictures._journal, {}))
+    updated = watcher.pictures._last
+    assert (updated.state, updated.skipped, updated.overview) == (scanned.state, scanned.skipped, scanned.overview)
+
+
+def test_with_a_budget_a_second_costly_scan_waits(watcher: Watcher, monkeypatch) -> None:
+    look = watcher.pictures.look
+    monkeypatch.setattr(watcher.pictures, "look", lambda: replace(look(), took_s=0.5))
+    watcher.watch.saves_energy = True
+    watcher.watch._took_s.extend([0.5] * 3)
+    for name in ("dog", "fox"):
+        (watcher.data.parent / name).mkdir()
+        shutil.copy(watcher.picture, watcher.data.parent / name)
+    (watcher.data.parent / "dog").rename(watcher.data / "dog")
+    watcher.until_announced(2)
+    (watcher.data.parent / "fox").rename(watcher.data / "fox")
+    shutil.copy(watcher.picture, watcher.data / "cat" / "second.png")
+    watcher.until_announced(3)
+    assert watcher.pictures._last.class_names == ("cat", "dog")
+    watcher.now_s += 501
+    watcher.watch.look()
+    watcher.until_announced(4)
+
+
+def test_a_copy_under_hidden_names_is_one_change(watcher: Watcher) -> None:
+    content = watcher.picture.read_bytes()
+    hidden = watcher.picture.with_name(".slow.png.Xy12Ab")
+    with hidden.open("wb", buffering=0) as file:
+        eventually(lambda: watcher.watch._events.is_copying, "the copy is noticed")
+        shutil.copy(watcher.picture, watcher.picture.with_name("done.png"))
+        watcher.scan_on_timer()
+        watcher.scan_on_timer()
+        file.write(content)
+    hidden.rename(hidden.with_name("slow.png"))
+    watcher.until_announced(3)
+    assert watcher.announced == [3]
 
 
 def test_without_watches_the_agent_says_so_once_and_scans(tmp_path: Path, monkeypatch, caplog) -> None:
