@@ -67,9 +67,11 @@ def names_of_numbers(classes: ClassList, used: Collection[int], others: Callable
 
 
 def _parse(path: Path, text: str) -> ClassList | None:
-    """Return None for an empty file, and for one that lists pictures."""
+    """Return None for a file that lists pictures."""
     lines = dict(numbered_lines(text))
-    if not lines or any(suffix in text.lower() for suffix in PICTURES):
+    if not lines:
+        raise UnusableLabels(f"{path} is empty: expected the name of a class on each line")
+    if any(suffix in text.lower() for suffix in PICTURES):
         return None
     first, heading = next(iter(lines.items()))
     if len(lines) == 1:

@@ -17,6 +17,9 @@ _OTHER_WORDS: Final = {"trainval": "train", "dev": "val", "eval": "val", "evalua
 """Names of splits in label files. A folder with such a name is a class."""
 _RESULT_WORDS: Final = frozenset({"log", "output", "pred", "predictions", "preds", "result", "results", "submission"})
 _CLASS_HEADINGS: Final = frozenset({"class", "label", "labels", USUAL_QUESTION})
+_SPLIT_HEADINGS: Final = frozenset({"partition", "set", "split", "subset"})
+_NOT_A_WORD: Final = re.compile(r"^\[|\.\w|/")
+"""A list of labels, or the name of a file."""
 _FLAG: Final = re.compile(r"is[-_ ]?([a-z]+)([-_ ]?(image|img|set))?", re.IGNORECASE)
 _YES: Final = frozenset({"1", "1.0", "true", "wahr", "x", "y", "yes"})
 _NO: Final = frozenset({"", "0", "0.0", "false", "falsch", "n", "no"})
@@ -39,14 +42,15 @@ def is_split_column(header: str, cells: Sequence[str]) -> bool:
     counts = Counter(filter(None, cells))
     if _flagged_split(header):
         return 2 * sum(count for cell, count in counts.items() if cell.lower() in _YES | _NO) > counts.total()
-    if any(cell.startswith("[") or "." in cell or "/" in cell for cell in counts):
+    splits = {cell: split for cell in counts if not _NOT_A_WORD.search(cell) and (split := split_in(cell))}
+    is_called_split = header.lower() in _SPLIT_HEADINGS
+    if set(splits.values()) == {"valid"} and not is_called_split:  # a status
         return False
-    splits = {cell: split for cell in counts if (split := split_in(cell))}
     if len(splits) == len(counts):
         return bool(splits)
     has_both = {split in TRAINING for split in splits.values()} == {True, False}
     is_mostly_splits = 2 * sum(map(counts.__getitem__, splits)) > counts.total()
-    return bool(splits) and (header.lower() in {"split", "subset", "partition"} or (has_both and is_mostly_splits))
+    return bool(splits) and (is_called_split or (has_both and is_mostly_splits))
 
 
 def splits_of_rows(path: Path, sheet: Sheet, header: str, cells: Sequence[str]) -> list[str | None]:

@@ -1,6 +1,7 @@
 """Collects the splits that label files give to pictures. A picture that any file marks for testing is not learned."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -80,8 +81,10 @@ def _marked(path: Path, sheet: Sheet, scope: PictureIndex, everything: PictureIn
     dividing = [number for number, cells in enumerate(columns) if is_split_column(headers[number], cells)]
     if not (of_file or dividing):
         return
-    cells, found = _pictures_of_rows(path, headers, columns, scope)
-    readings = [splits_of_rows(path, sheet, headers[number], columns[number]) for number in dividing if any(found)]
+    named, found = _pictures_of_rows(path, headers, columns, scope)
+    cells = columns[named] if found else ()
+    dividing = [number for number in dividing if found and number != named]
+    readings = [splits_of_rows(path, sheet, headers[number], columns[number]) for number in dividing]
     if of_file in HELD_OUT or not dividing:
         readings.append([of_file] * len(cells))
     for splits in readings:
@@ -97,15 +100,12 @@ def _marked(path: Path, sheet: Sheet, scope: PictureIndex, everything: PictureIn
 
 def _pictures_of_rows(
     path: Path, headers: list[str], columns: list[Sequence[str]], scope: PictureIndex
-) -> tuple[Sequence[str], list[str | None]]:
-    """Return the cell that names a picture in each row, and that picture."""
-    if not columns:
-        return (), []
-    try:
-        named, found = _picture_column(path, headers, columns, scope)
-    except AbsentPictures:
-        return (), []
-    return columns[named], found
+) -> tuple[int, list[str | None]]:
+    """Return the column that names pictures, and the picture of each row. There are none if no column does."""
+    if columns:
+        with suppress(AbsentPictures):
+            return _picture_column(path, headers, columns, scope)
+    return 0, []
 
 
 def _resolved(

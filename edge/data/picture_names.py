@@ -25,6 +25,8 @@ _MAX_BLOCKS: Final = 256
 _SUFFIX: Final = re.compile("|".join(map(re.escape, PICTURES)))
 _DISTINCTIVE: Final = re.compile(r"\d{6,}|(?=.*\d)(?=.*\D).{3,}")
 """A name that is recognized without its suffix. `7` and `cat` could be anything."""
+_ADDRESS: Final = re.compile(r"://|upload/|\?d=")
+"""What a name has if `uploaded_name` may change it."""
 _WORKBOOK_TEXTS: Final = ("xl/sharedStrings.xml", "xl/worksheets/sheet1.xml", "content.xml")
 
 
@@ -41,15 +43,21 @@ class PictureIndex:
 
     def __init__(self, names: Sequence[str]) -> None:
         self.names = names
+        self._last: tuple[list[str], list[str | None]] = ([], [])
 
     def find(self, cells: Sequence[str]) -> list[str | None]:
         """Return the picture that each cell names: None if it is missing, SEVERAL if it is ambiguous."""
+        cells = list(cells)
+        if cells != self._last[0]:  # a file's splits and its labels need the same column
+            self._last = cells, self._find_with_uploads(cells)
+        return list(self._last[1])
+
+    def _find_with_uploads(self, cells: list[str]) -> list[str | None]:
         found = self._find(cells)
-        if None not in found or not any("://" in cell or "upload/" in cell or "?d=" in cell for cell in cells):
+        if None not in found or not _ADDRESS.search("\n".join(cells)):
             return found
-        if (original := list(map(uploaded_name, cells))) == list(cells):
-            return found
-        return [picture or other for picture, other in zip(found, self._find(original), strict=True)]
+        original = self._find(list(map(uploaded_name, cells)))
+        return [picture or other for picture, other in zip(found, original, strict=True)]
 
     def mention_in(self, path: Path) -> Mention:
         """Search a file of any format, even a damaged one, for the names of pictures."""
@@ -81,12 +89,15 @@ class PictureIndex:
         return any(text[start:end] in self._stems and not text[start - 1 : start].isalnum() for start in starts)
 
     def _find(self, cells: Sequence[str]) -> list[str | None]:
-        if self._stems.isdisjoint(_stem(_path(cell)) for cell in cells):
-            return [None] * len(cells)
         paths = [_path(cell) for cell in cells]
+        are_here = [_lookup_key(path.rpartition("/")[2]) in self._stems for path in paths]
+        if not any(are_here):
+            return [None] * len(cells)
         optional = _optional_folders({path for path in paths if path})
         index = self._by_ending(max((path.count("/") for path in paths), default=0))
-        return [_closest(path, optional, index) for path in paths]
+        return [
+            _closest(path, optional, index) if is_here else None for path, is_here in zip(paths, are_here, strict=True)
+        ]
 
     def _by_ending(self, folders: int) -> dict[str, list[str]]:
         """Index the pictures by the last components of their paths, ignoring case and suffix."""

@@ -181,6 +181,9 @@ def _read_with_splits(
     path: Path, mention: Mention, scope: PictureIndex, everything: PictureIndex, splits: Splits
 ) -> Sheet:
     """Read a file, and add its splits. Raises _UnclearSplit if it may mark pictures for testing, or else DataError."""
+    if mention is Mention.ABSENT and is_label_list(path) and all(name.isascii() for name in everything.names):
+        # Parsing a million lines would only confirm that. Other names may be hidden by a code page.
+        raise AbsentPictures(f"{path}: expected names of pictures that are in its folder, but none of them is")
     is_of_tests = split_of_file(path) in HELD_OUT and mention is Mention.PRESENT
     is_of_tests = is_of_tests and not any(part_of(name.rpartition("/")[0]) in HELD_OUT for name in scope.names)
     advice = f"To learn without {path.name}, move it out of the folder"
@@ -225,8 +228,7 @@ def _may_have_labels(path: Path, mention: Mention, error: DataError) -> bool:
 
 def _is_suspect(name: str, error: DataError) -> bool:
     """Whether a file deserves a warning, although no picture's name was found in it."""
-    is_empty_table = isinstance(error, EmptyTable) and not name.lower().endswith(LISTS)
-    return is_empty_table or name.lower().endswith((*BINARY_TABLES, *_TRAINING_TABLES))
+    return isinstance(error, EmptyTable) or name.lower().endswith((*BINARY_TABLES, *_TRAINING_TABLES))
 
 
 def _is_called_labels(path: Path) -> bool:

@@ -41,7 +41,7 @@ DIVISIONS = {
     "without suffixes": {"meta/test.txt": "cat/b1\nfox/b2\n"},
     "in both": {"train.txt": lines(TRAIN | TEST), "holdout.txt": lines(TEST, "{}\t{}")},
     "a row without a label": {"test.csv": "image,label\ncat/b1.jpg,cat\nfox/b2.jpg,\n"},
-    "a column": {"labels.csv": both("image,label,split\n", "{},{},train", "{},{},Test")},
+    "a column": {"labels.csv": both("image,label,split\n", "{},{},train", "{},{},Test.")},
     "only a column": {"parts.csv": both("image;subset\n", "{};train", "{};dev")},
     "a flag": {"labels.csv": both("path,label,is_valid\n", "{},{},False", "{},{},True")},
     "a list with a column": {"labels.txt": both("", "{} {} train", "{} {} test")},
