@@ -6,6 +6,7 @@ interpreted and control characters are escaped. Only `Text` objects can carry co
 
 import os
 import re
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
@@ -15,6 +16,7 @@ from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
 from rich.text import Text
 
 from protocol.classifier.accuracy import ClassAccuracy
+from protocol.cli._wrapping import wrapped
 from protocol.cli.text import printable
 
 Cell = str | Text
@@ -42,7 +44,7 @@ def console(*, stderr: bool = False) -> Console:
 
 
 def say(text: Cell, *, label: str = "", style: str = "", stderr: bool = False) -> None:
-    """Print one message on one line, leaving any wrapping to the terminal.
+    """Print one message. A terminal gets it wrapped between words, and above any spinner; a file gets one line.
 
     Args:
         text: printed literally.
@@ -54,7 +56,16 @@ def say(text: Cell, *, label: str = "", style: str = "", stderr: bool = False) -
     if label:
         line.append(f"{label}: ", style)
     line.append_text(shown(text, "" if label else style))
-    console(stderr=stderr).print(line, soft_wrap=True)
+    printer = console(stderr=stderr)
+    stream = sys.stderr if stderr else sys.stdout
+    if printer.is_terminal:
+        line = wrapped(line, printer.width)
+    if printer.is_terminal and printer.file is not stream:  # rich has replaced the stream while it shows progress
+        with printer.capture() as captured:
+            printer.print(line, soft_wrap=True)
+        stream.write(captured.get())
+    else:
+        printer.print(line, soft_wrap=True)
 
 
 @contextmanager
@@ -179,10 +190,10 @@ def _indented(console: Console, text: Text, width: int) -> Iterator[Text]:
 
 def _lines(console: Console, cells: Sequence[Text], widths: Sequence[int], right: Sequence[bool]) -> Iterator[Text]:
     """Render one row, using as many lines as its longest cell needs."""
-    wrapped = [cell.wrap(console, width, overflow="fold") for cell, width in zip(cells, widths, strict=True)]
-    for number in range(max(map(len, wrapped), default=0)):
+    folded = [cell.wrap(console, width, overflow="fold") for cell, width in zip(cells, widths, strict=True)]
+    for number in range(max(map(len, folded), default=0)):
         parts = []
-        for lines, width, to_the_right in zip(wrapped, widths, right, strict=True):
+        for lines, width, to_the_right in zip(folded, widths, right, strict=True):
             part = lines[number] if number < len(lines) else Text()
             part.rstrip()
             padding = Text(" " * (width - part.cell_len))

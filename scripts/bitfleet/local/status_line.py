@@ -6,9 +6,8 @@ from contextlib import contextmanager
 from threading import Event, Thread
 
 from rich.console import Console
-from rich.live import Live
-from rich.spinner import Spinner
 
+from protocol.cli._spinner import spinner
 from protocol.cli.progress import LINE_EVERY_S, StepTimer
 from protocol.cli.terminal import shown
 
@@ -22,13 +21,7 @@ def status_line(console: Console, step: str, prefix: str = "") -> Iterator[Calla
         with _repeating(lambda: console.print(shown(f"{prefix}{timer}"), soft_wrap=True), LINE_EVERY_S):
             yield timer.update
         return
-    spinner = Spinner("dots")
-
-    def current() -> Spinner:
-        spinner.update(text=shown(str(timer)))
-        return spinner
-
-    with Live(console=console, get_renderable=current, transient=True):
+    with spinner(console, timer.__str__):
         yield timer.update
 
 

@@ -1,11 +1,13 @@
 """Tables fit the terminal without breaking words, and their text is never interpreted as control codes."""
 
 import io
+import sys
 
 import pytest
 from rich.console import Console
 from rich.text import Text
 
+from protocol.cli._spinner import spinner
 from protocol.cli.terminal import Table, console, say
 from protocol.cli.text import plural, printable
 
@@ -112,6 +114,43 @@ def test_piped_output_is_as_wide_as_necessary(monkeypatch: pytest.MonkeyPatch) -
 def test_a_message_is_one_line_whatever_is_in_it(capsys: pytest.CaptureFixture[str]) -> None:
     say("no folder '[old]/x\ny'", label="error", style="red", stderr=True)
     assert capsys.readouterr().err == "error: no folder '[old]/x\\ny'\n"
+
+
+class Terminal(io.StringIO):
+    def isatty(self) -> bool:
+        return True
+
+    def lines(self) -> list[str]:
+        """Return what stays on the screen of each line."""
+        return [Text.from_ansi(line.rpartition("\x1b[2K")[2]).plain for line in self.getvalue().split("\n")]
+
+
+def terminal_of(monkeypatch: pytest.MonkeyPatch, columns: int) -> Terminal:
+    monkeypatch.setenv("COLUMNS", str(columns))
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setattr(sys, "stderr", terminal := Terminal())
+    return terminal
+
+
+def test_a_terminal_gets_whole_words_and_commands_that_can_be_copied(monkeypatch: pytest.MonkeyPatch) -> None:
+    terminal = terminal_of(monkeypatch, 30)
+    say("too few pictures, so run 'bitfleet model list' or see /a/path/that/is/longer/than/a/line", stderr=True)
+    say("bitfleet serve --data 'my own pictures' --lan", label="for a fleet", stderr=True)
+    assert terminal.lines() == [
+        *("too few pictures, so run", "'bitfleet model list' or see", "/a/path/that/is/longer/than/a/line"),
+        *("for a fleet:", "bitfleet serve --data \\", "'my own pictures' --lan", ""),
+    ]
+
+
+def test_a_spinner_stays_below_warnings_and_a_download_leaves_no_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+    terminal = terminal_of(monkeypatch, 80)
+    with spinner(console(stderr=True), lambda: "working"):
+        for percent in (10, 100):
+            print(f"\rmodel: {percent}%", end="", file=sys.stderr, flush=True)
+        print(file=sys.stderr)
+        say("few pictures", label="warning", stderr=True)
+    assert terminal.lines()[0] == "warning: few pictures"
+    assert not any("100%" in line for line in terminal.lines())
 
 
 def test_one_is_singular() -> None:
