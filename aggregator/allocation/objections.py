@@ -22,7 +22,7 @@ _SENTENCES: Final[Mapping[Blocked, str]] = {
     Blocked.UNTRAINED: "a rung with so few bits must be fine-tuned first{detail}",
     Blocked.BEHIND: "it has yet to learn the newest labels",
     Blocked.WITHDRAWN: "its fine-tuned layers were withdrawn, and are being replaced",
-    Blocked.INACCURATE: "its precision is too low for these pictures: {detail}",
+    Blocked.INACCURATE: "it is too inaccurate on these pictures: {detail}",
     Blocked.SAVES_NOTHING: "it would take this device as long as a rung with more bits",
 }
 

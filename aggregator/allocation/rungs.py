@@ -65,7 +65,8 @@ def with_others(
         barred=[alternative_of(member, each) | _why(objections[str(each.precision)]) for each in barred],
         wants=" ".join(str(each.precision) for each in wanted),
     )
-    awaited = next((each for each in barred if each in wanted and not member.limits.broken(each.needs)), None)
+    next_rung = choice.next_rung
+    awaited = None if next_rung is None else next(each for each in barred if str(each.precision) == next_rung.precision)
     unmeasured = [each for each in barred if objections[str(each.precision)] == UNMEASURED]
     if choice.smallest_j_per_day and (awaited is None or not needs_training(awaited.precision)):
         within_reach = [*unmeasured, awaited] if awaited else unmeasured  # a budget for such a rung has it made

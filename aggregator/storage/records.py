@@ -352,12 +352,18 @@ class DeviceChoice(Record):
         """What the device could run, followed by the rungs that it may not run."""
         return [*self.needs, *self.barred]
 
+    @property
+    def next_rung(self) -> Alternative | None:
+        """The rung that it `wants`, and that fits but may not be run. One that is being prepared comes first."""
+        barred = {each.precision: each for each in self.barred if not each.exceeds}
+        wanted = [barred[name] for name in self.wants.split() if name in barred]
+        return min(wanted, key=lambda each: not each.is_pending, default=None)
+
     def awaited(self, precision: str) -> Alternative | None:
-        """Return the rung that fits and is being prepared, if `precision` exceeds a limit."""
+        """Return the `next_rung` if it is being prepared, and `precision` exceeds a limit."""
         chosen = self.alternative(precision)
-        if chosen is None or not chosen.exceeds:
-            return None
-        return next((each for each in self.barred if each.is_pending and not each.exceeds), None)
+        rung = self.next_rung
+        return rung if chosen is not None and chosen.exceeds and rung is not None and rung.is_pending else None
 
     def alternative(self, precision: str) -> Alternative | None:
         return next((each for each in self.alternatives if each.precision == precision), None)

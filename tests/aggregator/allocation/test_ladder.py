@@ -74,7 +74,7 @@ def test_a_rung_far_below_the_best_is_not_offered_and_explain_names_the_precisio
     assert ladder.runs("a") == "W4A4"
     assert "W1A4" not in {offer.precision for offer in ladder.models["a"]}
     told = explained(ladder, "a")
-    assert "Not offered: W1A4@8 (its precision is too low for these pictures: 40 points below W8A8@8" in told
+    assert "Not offered: W1A4@8 (it is too inaccurate on these pictures: 40 points below W8A8@8" in told
     assert "███│" in told
     assert "W4A4@8 takes 2.5× less energy than W8A8@8 (measured), all from fewer bits." in told
     assert "downloads" not in told
