@@ -11,6 +11,7 @@ import psutil
 
 from edge.budget import budget_in_force
 from edge.camera import status
+from edge.commands._adding_pytorch import how_to_add_pytorch
 from edge.commands._findings import Finding, failure, passed, warning
 from edge.commands._findings import Verdict as Verdict  # noqa: PLC0414 (callers import it from here)
 from edge.commands._fleet_checks import check_aggregator, check_broker, check_certificate, check_clock, check_membership
@@ -239,14 +240,14 @@ def _check_chosen_trainer(config: Config) -> Finding:
     found = installed_version("torch")
     wanted = processor().torch
     unused = f'trainer = "{config.trainer}" is not used'
+    advice = how_to_add_pytorch(f"torch{wanted}", for_cuda=config.trainer == "cuda")
     if find_spec("torch") is None:
-        return warning(f"{unused}: PyTorch is not installed", f"install torch{wanted}, and restart the agent")
+        return warning(f"{unused}: PyTorch is not installed", advice)
     last = last_choice(config)
     if last is None:
         return passed(f"torch {found}: the agent tries it at its next training, unless it has a budget")
     if last.outcome is Outcome.FAILED:
-        advice = "repair PyTorch" if found in wanted else f"install torch{wanted}"
-        return warning(f"{unused}, because it failed: {last.problem}", f"{advice}, and restart the agent")
+        return warning(f"{unused}, because it failed: {last.problem}", advice)
     if last.outcome is Outcome.ON_BUDGET:
         return warning(f"{unused} while the device has a budget", "remove the budget, or the setting")
     return passed(f"torch {found} did the last training, on {TORCH_DEVICES[config.trainer]}")

@@ -59,18 +59,25 @@ def lacking(error: ModuleNotFoundError, user: str, extra: str) -> str:
     return f"{user} needs the extra '{extra}' ({library} is not installed); {how_to_install(extra)}"
 
 
+def _installer() -> str:
+    """Return the command that adds a package to this environment."""
+    from shlex import quote  # noqa: PLC0415 (only for errors)
+
+    folder, _, environment = sys.prefix.rpartition("/")
+    if folder.endswith("/uv/tools"):  # `uv tool install` would drop the other extras
+        return f"uv pip install --python {quote(sys.executable)}"
+    if folder.endswith("/pipx/venvs"):
+        return f"pipx runpip {quote(environment)} install"
+    return "pip install"
+
+
 def how_to_install(extra: str) -> str:
     """Name the command that adds an extra from where bitfleet came. The name alone could fetch a stranger's package."""
     import json  # noqa: PLC0415 (only for errors)
     from importlib.metadata import distributions  # noqa: PLC0415
     from shlex import quote  # noqa: PLC0415
 
-    install = "pip install"
-    folder, _, environment = sys.prefix.rpartition("/")
-    if folder.endswith("/uv/tools"):  # `uv tool install` would drop the other extras
-        install = f"uv pip install --python {quote(sys.executable)}"
-    elif folder.endswith("/pipx/venvs"):
-        install = f"pipx runpip {quote(environment)} install"
+    install = _installer()
     recorded = next((found.read_text("direct_url.json") for found in distributions(name="bitfleet")), None)
     origin = json.loads(recorded or "{}")
     if "vcs_info" in origin:

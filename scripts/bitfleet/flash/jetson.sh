@@ -91,10 +91,13 @@ environment_on_7() {
 
 # Both builds of ONNX Runtime own the same files, and every upgrade of bitfleet brings the CPU's back.
 add_gpu_runtime() {
-    local pip=$PREFIX/bin/pip gpu_runtime=$GPU_RUNTIME cpu_runtime
+    local pip=$PREFIX/bin/pip gpu_runtime=$GPU_RUNTIME cpu_runtime required package
     cpu_runtime=$("$pip" freeze | grep '^onnxruntime==')
     if has_gpu_libraries; then # they match its driver, but ONNX Runtime would prefer those that pip has installed
-        "$pip" freeze | sed -nE 's/^(nvidia-(cu|nvjitlink).*)==.*/\1/p' | xargs -r "$pip" uninstall --quiet --yes
+        required=$(required_packages)
+        for package in $("$pip" freeze | tr '[:upper:]_' '[:lower:]-' | sed -nE 's/^(nvidia-(cu|nvjitlink).*)==.*/\1/p'); do
+            grep -qxF "$package" <<<"$required" || "$pip" uninstall --quiet --yes "$package"
+        done
     else
         echo "bitfleet: this board lacks CUDA 13 or cuDNN 9, so they are downloaded, which takes a few GB."
         echo "bitfleet: to use JetPack's own instead, install the package nvidia-jetpack and run this again"
@@ -107,6 +110,27 @@ add_gpu_runtime() {
     "$pip" uninstall --quiet --yes onnxruntime-gpu 2>/dev/null
     "$pip" install --quiet "$cpu_runtime"
     echo "bitfleet: the GPU's runtime could not be installed, so models run on the CPU; run this again to retry" >&2
+}
+
+# Prints what packages such as PyTorch require, directly or not. ONNX Runtime and NVIDIA's own libraries do not count.
+required_packages() {
+    "$PREFIX/bin/python" -I - <<'PYTHON'
+import re
+from importlib.metadata import distributions
+
+def name_in(text):
+    return re.sub(r"[-_.]+", "-", re.match(r"[\w.-]*", text)[0]).lower()
+
+needs = {name_in(each.metadata["Name"] or ""): set(map(name_in, each.requires or ())) for each in distributions()}
+waiting = {name for name in needs if not name.startswith(("nvidia-", "onnxruntime"))}
+required = set()
+while waiting:
+    name = waiting.pop()
+    required.add(name)
+    if not name.startswith("onnxruntime"):
+        waiting |= needs.get(name, set()) - required
+print("\n".join(required))
+PYTHON
 }
 
 has_gpu_libraries() {

@@ -150,6 +150,17 @@ def test_jetpack_7_prefers_its_own_cuda_then_a_download_then_the_cpu(root: Path)
 
 
 @pytest.mark.processes
+def test_an_upgrade_keeps_the_libraries_that_other_packages_require(root: Path) -> None:
+    for name, requires in (("torch", "cuda_toolkit[cublas]==13"), ("cuda-toolkit", "NVIDIA-cublas; extra == 'cublas'")):
+        (info := root / "site" / f"{name.replace('-', '_')}-1.dist-info").mkdir(parents=True)
+        (info / "METADATA").write_text(f"Name: {name}\nVersion: 1\nRequires-Dist: {requires}\n")
+    program(root / "bin" / "python", f'[ "$1" = -c ] || PYTHONPATH="$ROOT/site" exec {sys.executable} -SP -')
+    log = install(root, 38, LIBRARIES=f"{CUDA} libcudnn.so.9")
+    assert "pip install --quiet onnxruntime-gpu>=" in log
+    assert "nvidia-cublas" not in log
+
+
+@pytest.mark.processes
 def test_jetpack_6_moves_out_of_its_container_with_its_state_and_camera(root: Path) -> None:
     units = {"run": root / "etc/systemd/system/bitfleet-edge.service"}
     units["camera"] = units["run"].with_stem("bitfleet-camera")
