@@ -1,6 +1,7 @@
 """The route from which `bitfleet measure` on a device gets its ladder and its limits."""
 
 from contextlib import suppress
+from dataclasses import replace
 from http import HTTPStatus
 from typing import Annotated, Final
 
@@ -11,13 +12,13 @@ from aggregator.api.auth import ApiDep
 from aggregator.api.blob_routes import _CONTENT, BINARY
 from aggregator.api.problems import documented
 from aggregator.api.routing import DeviceName
-from aggregator.context import FleetContext
+from aggregator.context import FleetContext, JobContext
 from aggregator.errors import AggregatorError
-from aggregator.models import _timing_store
+from aggregator.models import _timing_store, evaluation
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.tables import Device
 from protocol.errors import Forged
-from protocol.wire._ladder import PATH, SIGNATURE_HEADER, LadderListing, request_bytes
+from protocol.wire._ladder import PATH, SIGNATURE_HEADER, LadderListing, TimingFile, request_bytes
 from protocol.wire.signing import VerifyKey
 
 timing: Final = APIRouter()
@@ -36,13 +37,21 @@ def timing_files(api: ApiDep, name: DeviceName, signature: _Signature) -> Respon
     device = _member(api.fleet, name, signature)  # it may have been revoked while the files were made
     limit_j = allowance.for_model_j(device)
     listing = LadderListing(
-        files=files,
+        files=_with_accuracies(api.fleet.jobs[job], files),
         pictures_per_day=allowance.pictures_per_day(device),
         has_budget=limit_j is not None,
         j_per_day=limit_j or 0.0,
         max_latency_ms=device.info_or_blank.max_latency_ms,
     )
     return Response(api.sign_listing(listing), media_type=BINARY, headers={"Cache-Control": "no-store"})
+
+
+def _with_accuracies(context: JobContext, files: tuple[TimingFile, ...]) -> tuple[TimingFile, ...]:
+    if not files:
+        return files
+    with context.fleet.store.of(context.name).reading() as session:
+        measured = evaluation.of_rungs(session, context)
+    return tuple(replace(each, accuracy=measured[each.rung].value) if each.rung in measured else each for each in files)
 
 
 def _member(fleet: FleetContext, name: str, signature: str) -> Device:

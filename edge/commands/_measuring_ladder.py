@@ -16,6 +16,7 @@ from edge.measure.foreign import is_foreign
 from edge.measure.subject import models_in
 from edge.storage.files import MODELS_FOLDER
 from protocol import networks
+from protocol.cli._spinner import spinner
 from protocol.cli.os_errors import describe
 from protocol.cli.terminal import console, say
 from protocol.errors import ProtocolError
@@ -46,6 +47,7 @@ class Row:
     data: bytes
     rung: str = ""
     in_use: bool = False
+    accuracy: float | None = None
 
     @property
     def architecture(self) -> str:
@@ -86,7 +88,10 @@ def ladder_rows(settings: Config, alone: WithoutFleet | None, *, stderr: bool) -
             if not at_hand:
                 raise NoModel(f"no model in {settings.state_dir / MODELS_FOLDER}: {_ADVICE}")
             return at_hand, None
-        rows = [Row(path.name, path.read_bytes(), rung) for rung, path in ladder.files.items()]
+        rows = [
+            Row(path.name, path.read_bytes(), rung, accuracy=ladder.accuracies.get(rung))
+            for rung, path in ladder.files.items()
+        ]
     if (folder := next(iter(ladder.files.values())).parent).exists():
         say(f"the ladder's files, which are only for timing, are in {folder}", stderr=stderr)
     return (_with_model_in_use(rows, at_hand[0]) if at_hand else rows), ladder.limits
@@ -94,7 +99,9 @@ def ladder_rows(settings: Config, alone: WithoutFleet | None, *, stderr: bool) -
 
 def _ladder(settings: Config, alone: WithoutFleet | None, at_hand: list[Row], stack: ExitStack) -> Ladder | None:
     membership = None if alone and alone.learned else load_membership(settings.state_dir)
-    stack.enter_context(console(stderr=True).status("getting the ladder's files; the first time can take minutes"))
+    stack.enter_context(
+        spinner(console(stderr=True), lambda: "getting the ladder's files; the first time can take minutes")
+    )
     if membership is not None:
         return ladder_of_fleet(settings, membership, stack.enter_context(ladder_folder()))
     if alone is None:
@@ -108,7 +115,7 @@ def _with_model_in_use(rows: list[Row], in_use: Row) -> list[Row]:
     place = next((at for at, row in enumerate(rows) if row.work == in_use.work), None)
     if place is None:
         return [*rows, in_use]
-    return [*rows[:place], replace(in_use, rung=rows[place].rung), *rows[place + 1 :]]
+    return [*rows[:place], replace(in_use, rung=rows[place].rung, accuracy=rows[place].accuracy), *rows[place + 1 :]]
 
 
 def installed_rows(folder: Path) -> list[Row]:

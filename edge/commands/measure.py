@@ -98,6 +98,8 @@ def measure(
         bitfleet measure w8.onnx --json | jq .subjects
     """
     from edge.commands import _measuring_ladder, measuring  # noqa: PLC0415 (`bitfleet classify` loads this module too)
+    from edge.measure._answer import answer_of  # noqa: PLC0415
+    from protocol.cli.terminal import say  # noqa: PLC0415
 
     if compare is not None:
         measuring.compare(*compare, json_file)
@@ -124,3 +126,5 @@ def measure(
     if not document.complete:
         raise typer.Exit(130)
     measuring.keep(document, settings.state_dir, usual, believe=believe, stderr=stderr)
+    if not (stderr or markdown) and (answer := answer_of(document)):
+        say(answer, style="bold")

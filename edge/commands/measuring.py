@@ -181,7 +181,8 @@ def _inferences(
     found = list[Subject]()
     for row, size in product(rows, batches):
         subject = ModelFile(row.data, row.name, size, threads, pictures, opener)
-        subject.facts = replace(subject.facts, rung=row.rung, in_use=row.in_use)
+        accuracy = subject.facts.accuracy if row.accuracy is None else row.accuracy
+        subject.facts = replace(subject.facts, rung=row.rung, in_use=row.in_use, accuracy=accuracy)
         found.append(subject)
     return [one for one in found if not precisions or one.facts.precision in precisions]
 

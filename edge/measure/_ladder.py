@@ -3,7 +3,7 @@
 import json
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -38,10 +38,11 @@ class NoLadder(MeasureError):
 
 @dataclass(frozen=True, slots=True)
 class Ladder:
-    """A file for fp32 and for each rung, from the top, and the limits that choose among them."""
+    """A file for fp32 and for each rung, from the top, the limits that choose among them, and measured accuracies."""
 
     files: Mapping[str, Path]
     limits: Limits
+    accuracies: Mapping[str, float] = field(default_factory=dict)
 
 
 LadderSource = Callable[[Path], Ladder]
@@ -86,7 +87,8 @@ def ladder_of_fleet(settings: Config, membership: Membership, parent: Path) -> L
         except (DownloadError, ProtocolError) as error:
             raise NoLadder(f"aggregator {url}: {error}") from error
     j_per_day = listing.j_per_day if listing.has_budget else None
-    return Ladder(files, Limits(listing.pictures_per_day, j_per_day, listing.max_latency_ms or None))
+    accuracies = {each.rung: each.accuracy for each in listing.files if each.accuracy >= 0}
+    return Ladder(files, Limits(listing.pictures_per_day, j_per_day, listing.max_latency_ms or None), accuracies)
 
 
 def _listing(http: urllib3.PoolManager, url: str, state_dir: Path, membership: Membership) -> LadderListing:

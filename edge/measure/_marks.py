@@ -1,10 +1,13 @@
 """What the table and the plot say about a row besides its figures: its model, and whether the device can afford it."""
 
+from dataclasses import replace
 from enum import StrEnum
 
 from edge.measure.document import Limits, Measured
+from edge.measure.per_call import CallEnergy, Latency
 from edge.measure.subject import Kind
 from protocol.costs.energy import MJ_PER_J
+from protocol.wire.messages import EnergySource
 
 
 class Mark(StrEnum):
@@ -21,18 +24,33 @@ def model_of(subject: Measured) -> str:
     return ", ".join(filter(None, (subject.facts.file, subject.facts.network)))
 
 
+def as_judged(subject: Measured) -> Measured:
+    """Replace a disturbed timing with the least processor time of a call and its modelled energy, as the agent does."""
+    if subject.latency is None or not subject.is_disturbed:
+        return subject
+    call_ms = subject.latency.cpu_min_ms or subject.latency.cpu_p50_ms
+    latency = Latency(subject.latency.samples, call_ms, call_ms, None, call_ms, call_ms)
+    net_mj = latency.modelled_mj
+    energy = CallEnergy(EnergySource.MODELLED, None, net_mj, net_mj, net_mj, "")
+    return replace(subject, latency=latency, energy=energy, windows=())
+
+
+def accuracy_of(subject: Measured) -> str:
+    return "" if subject.facts.accuracy is None else f"{subject.facts.accuracy:.0%}"
+
+
 def daily_j(subject: Measured, limits: Limits) -> float | None:
+    subject = as_judged(subject)
     if subject.energy is None or subject.energy.net_mj is None or subject.facts.kind is not Kind.INFERENCE:
         return None
     return subject.energy.net_mj / subject.facts.batch * limits.pictures_per_day / MJ_PER_J
 
 
 def marks_of(subject: Measured, limits: Limits | None) -> list[Mark]:
-    """A disturbed timing cannot tell whether a rung fits."""
     marks = [Mark.IN_USE] if subject.facts.in_use else []
     if subject.is_disturbed:
-        return [*marks, Mark.DISTURBED]
-    return marks if limits is None else [*marks, *_verdicts(subject, limits)]
+        marks.append(Mark.DISTURBED)
+    return marks if limits is None else [*marks, *_verdicts(as_judged(subject), limits)]
 
 
 def _verdicts(subject: Measured, limits: Limits) -> list[Mark]:

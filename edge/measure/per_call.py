@@ -45,7 +45,7 @@ class WarmUp:
 
 @dataclass(frozen=True, slots=True)
 class Latency:
-    """Percentiles of a call's elapsed time, and its median CPU time. `p99_ms` is None below 1000 samples."""
+    """Percentiles of a call's elapsed time, and its median and least CPU time. `p99_ms` needs 1000 samples."""
 
     samples: int
     p50_ms: float
@@ -53,6 +53,7 @@ class Latency:
     p99_ms: float | None
     max_ms: float
     cpu_p50_ms: float
+    cpu_min_ms: float | None = field(default=None, metadata=ADDED_LATER)
 
     @property
     def modelled_mj(self) -> float:
@@ -87,6 +88,7 @@ def latency_of(windows: Sequence[Calls]) -> Latency:
         p99_ms=p99 if len(wall_ms) >= MIN_SAMPLES_OF_P99 else None,
         max_ms=float(wall_ms.max()),
         cpu_p50_ms=float(np.median(cpu_ms)),
+        cpu_min_ms=float(cpu_ms.min()),
     )
 
 

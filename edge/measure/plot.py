@@ -4,7 +4,7 @@ The plot is just a few lines, bars and labels. SVG is written directly, and PNG 
 would take tens of megabytes on a device.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import cycle
 from math import ceil, floor, log10
@@ -12,13 +12,14 @@ from pathlib import Path
 from typing import Final
 from xml.sax.saxutils import escape
 
-from edge.measure._marks import described_limits, marks_of, model_of
+from edge.measure._marks import accuracy_of, as_judged, daily_j, described_limits, marks_of, model_of
 from edge.measure.document import Document, Limits, Measured
 from edge.measure.subject import MeasureError
 from protocol.cli.text import printable
 
 FORMATS: Final = (".svg", ".png", ".pdf")
 COLOURS: Final = ("#5b6b7b", "#0b6e99", "#c8553d", "#2a9d8f", "#e09f3e", "#7b4b94")
+_LIMIT_COLOUR: Final = "#c1121f"
 INK: Final = "#222222"
 AXIS: Final = "milliseconds of one call: windows' medians, bar p50 to p90, line to p99 (or the slowest)"
 
@@ -32,6 +33,8 @@ EDGE: Final = 16
 FONT: Final = 12
 LETTER: Final = 0.6 * FONT
 """Upper bound for the mean width of a letter; no font is measured."""
+_MOST_STRETCH: Final = 2
+"""The axis grows to at most this multiple of the slowest call to show a limit."""
 MAX_TICKS: Final = 8
 SHARPNESS: Final = 2
 """PNG pixels per drawing unit."""
@@ -80,9 +83,12 @@ def _shapes(document: Document) -> Iterator[Shape]:
     captions = [_caption(subject, document.limits) for subject in document.subjects]
     left = EDGE + LETTER * max(len(printable(line)) for lines in captions for line in lines) + 8
     left = min(left, WIDTH / 2)
-    latencies = [subject.latency for subject in document.subjects if subject.latency is not None]
-    medians = [window.p50_ms for subject in document.subjects for window in subject.counted]
+    subjects = document.subjects if document.limits is None else tuple(map(as_judged, document.subjects))
+    latencies = [subject.latency for subject in subjects if subject.latency is not None]
+    medians = [window.p50_ms for subject in subjects for window in subject.counted]
     slowest = max([*medians, *(latency.p99_ms or latency.max_ms for latency in latencies)], default=1.0)
+    limits_ms = _limits_ms(subjects, document.limits)
+    slowest = max([slowest, *(ms for row in limits_ms for ms in row.values() if ms <= _MOST_STRETCH * slowest)])
     ticks = _ticks(slowest)
     scale = (WIDTH - EDGE - left) / max(slowest, ticks[-1])
     bottom = TOP + ROW * len(document.subjects)
@@ -95,7 +101,8 @@ def _shapes(document: Document) -> Iterator[Shape]:
         yield Bar(left + scale * tick, bottom, 1, 4, INK)
         yield Word(left + scale * tick, bottom + 17, f"{tick:g}", "middle")
     yield Word(WIDTH - EDGE, bottom + 36, AXIS, "end")
-    for number, (subject, colour) in enumerate(zip(document.subjects, cycle(COLOURS), strict=False)):
+    yield from _limit_lines(limits_ms, left, scale)
+    for number, (subject, colour) in enumerate(zip(subjects, cycle(COLOURS), strict=False)):
         middle = TOP + ROW * (number + 0.5)
         for place, line in enumerate(captions[number]):
             yield Word(left - 8, middle + 4 + LINE * (place - 1), line, "end")
@@ -109,11 +116,42 @@ def _shapes(document: Document) -> Iterator[Shape]:
         yield Word(p50, middle - 12, f"{latency.p50_ms:.3g}", "middle")
 
 
+def _limits_ms(subjects: Sequence[Measured], limits: Limits | None) -> list[dict[str, float]]:
+    """Return for each row the time of a call at which it would reach each limit, at its own power."""
+    rows: list[dict[str, float]] = [{} for _ in subjects]
+    if limits is None:
+        return rows
+    for row, subject in zip(rows, subjects, strict=True):
+        if limits.j_per_day is not None and subject.latency and (needed_j := daily_j(subject, limits)):
+            row["budget"] = subject.latency.p50_ms * limits.j_per_day / needed_j
+        if limits.max_latency_ms is not None:
+            row["latency limit"] = limits.max_latency_ms
+    return rows
+
+
+def _limit_lines(limits_ms: Sequence[Mapping[str, float]], left: float, scale: float) -> Iterator[Shape]:
+    """Each line is named in its last row. One that is beyond the axis is only named."""
+    names: dict[str, Word] = {}
+    for number, row in enumerate(limits_ms):
+        for place, (name, limit_ms) in enumerate(row.items()):
+            x = left + scale * limit_ms
+            y = TOP + ROW * (number + 1) - 4 - LINE * place
+            if x > WIDTH - EDGE + 1:
+                names[name] = Word(WIDTH - EDGE, y, f"{name} at {limit_ms:,.0f} ms", "end")
+                continue
+            yield Bar(x, TOP + ROW * number, 1.5, ROW, _LIMIT_COLOUR)
+            has_room = x + LETTER * len(name) < WIDTH - EDGE
+            names[name] = Word(x + 5, y, name) if has_room else Word(x - 4, y, name, "end")
+    yield from names.values()
+
+
 def _caption(subject: Measured, limits: Limits | None) -> tuple[str, str, str]:
     """Return the cells of the table that the axis does not show."""
-    energy = subject.energy
+    energy = (subject if limits is None else as_judged(subject)).energy
     facts = [] if energy is None or energy.net_mj is None else [f"{energy.net_mj:.3g} mJ {energy.source}"]
-    return subject.marked_label, model_of(subject), ", ".join([*facts, *marks_of(subject, limits)])
+    accuracy = accuracy_of(subject)
+    label = f"{subject.marked_label}, {accuracy} accuracy" if accuracy else subject.marked_label
+    return label, model_of(subject), ", ".join([*facts, *marks_of(subject, limits)])
 
 
 def _ticks(most: float) -> list[float]:

@@ -1,6 +1,7 @@
 """Formats a measurement as terminal tables, and as Markdown to paste into a report."""
 
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
 from itertools import repeat
 from statistics import fmean, median
@@ -8,8 +9,9 @@ from typing import Final
 
 from rich.console import Group, RenderableType
 
+from edge.measure._answer import answer_of
 from edge.measure._disturbance import MUCH_WAITING, disturbance  # noqa: F401 (a released name)
-from edge.measure._marks import daily_j, described_limits, marks_of, model_of
+from edge.measure._marks import accuracy_of, as_judged, daily_j, described_limits, marks_of, model_of
 from edge.measure.compare import Comparison, Verdict, within
 from edge.measure.conditions import Moment
 from edge.measure.document import Document, Measured
@@ -43,7 +45,9 @@ def summary(document: Document) -> str:
     compared = [f"- {one.second} against {one.first}: {one.sentence}" for one in within(document)]
     lines += ["", *compared] if compared else []
     notes = list(notes_on(document))
-    return "\n".join(lines + ([""] if notes else []) + [f"- {note}" for note in notes])
+    lines += ["", *(f"- {note}" for note in notes)] if notes else []
+    answer = answer_of(document)
+    return "\n".join([*lines, "", answer] if answer else lines)
 
 
 def comparison_table(comparisons: list[Comparison]) -> Table:
@@ -86,6 +90,8 @@ def _waiting(document: Document) -> Iterator[str]:
     limit = document.conditions.cpu_limit
     if shares := [subject.waited for subject in document.subjects if subject.is_disturbed]:
         yield f"in the disturbed rows, {disturbance(fmean(shares), limit)}"
+        if document.limits is not None:
+            yield "those rows show the least processor time of a call, and the energy modelled from it"
     elif limit and document.plan.threads > 1:
         yield f"{plural(document.plan.threads, 'thread')} ran under {limit}"
 
@@ -99,21 +105,25 @@ def _columns_and_rows(
     document: Document, escape: Callable[[str], str] = str
 ) -> tuple[tuple[str, ...], list[tuple[str, ...]]]:
     """A ladder has the energy of a day and the speed-up in place of the slower calls, which `--json` has too."""
-    energy_columns = _energy_columns(document)
     limits = document.limits
+    judged = document if limits is None else replace(document, subjects=tuple(map(as_judged, document.subjects)))
+    energy_columns = _energy_columns(judged)
+    has_accuracy = any(map(accuracy_of, document.subjects))
     rows = []
-    for subject in document.subjects:
+    for measured, subject in zip(document.subjects, judged.subjects, strict=True):
         times = list(_times(subject))
         energies = [_number(None) if subject.energy is None else of(subject.energy) for of in energy_columns.values()]
-        remarks = ", ".join(marks_of(subject, limits))
+        remarks = ", ".join(marks_of(measured, limits))
+        accuracy = [accuracy_of(subject) or _number(None)] if has_accuracy else []
         if limits is None:
             cells = [*times, *energies, remarks]
         else:
-            cells = [times[0], *energies, _joules(daily_j(subject, limits)), remarks, _speed_up(document, subject)]
-        rows.append((subject.marked_label, subject.facts.pixels, *cells, escape(model_of(subject))))
+            cells = [times[0], *energies, _joules(daily_j(subject, limits)), remarks, _speed_up(judged, subject)]
+        rows.append((subject.marked_label, subject.facts.pixels, *accuracy, *cells, escape(model_of(subject))))
+    first = ("what", "pixels", "accuracy") if has_accuracy else ("what", "pixels")
     if limits is None:
-        return ("what", "pixels", *_TIMES, *energy_columns, "remarks", "model"), rows
-    return ("what", "pixels", _TIMES[0], *energy_columns, "J/day", "remarks", "speed-up", "model"), rows
+        return (*first, *_TIMES, *energy_columns, "remarks", "model"), rows
+    return (*first, _TIMES[0], *energy_columns, "J/day", "remarks", "speed-up", "model"), rows
 
 
 def _joules(value: float | None) -> str:
@@ -142,7 +152,7 @@ def _energy_columns(document: Document) -> dict[str, Callable[[CallEnergy], str]
     columns: dict[str, Callable[[CallEnergy], str]] = {
         name: partial(_net, source) for source, name in names.items() if source in sources
     }
-    if columns:
+    if any(subject.energy and subject.energy.gross_mj is not None for subject in document.subjects):
         columns["total"] = lambda energy: _number(energy.gross_mj)
     return columns
 

@@ -3,7 +3,8 @@
 import json
 import re
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from hashlib import sha256
@@ -190,11 +191,18 @@ def models_in(path: Path, precisions: Collection[str] = ()) -> list[tuple[str, b
         raise MeasureError(f"model {path}: {error}") from error
 
 
+def _stated_accuracy(values: Mapping[str, str]) -> float | None:
+    """Return the figure that the file's card shows. Raises ValueError."""
+    with suppress(ValueError, LookupError, TypeError, RecursionError):
+        return float(json.loads(values["learned_accuracy"])["value"])
+    accuracy = values.get("fleet_accuracy", values.get("accuracy"))
+    return None if accuracy is None else float(accuracy)
+
+
 def _identify(session: Any, name: str) -> tuple[Architecture, Precision, float | None]:
     values = metadata(session)
     try:
-        accuracy = values.get("accuracy")
-        return *identify(values), None if accuracy is None else float(accuracy)
+        return *identify(values), _stated_accuracy(values)
     except ModelRefused as error:
         raise MeasureError(f"model {name}: {error}") from error
     except ValueError as error:

@@ -16,17 +16,19 @@ PATH: Final = "/api/v1/timing-files"
 SIGNATURE_HEADER: Final = "X-Bitfleet-Signature"
 TIMING_ONLY: Final = "timing_only"
 """The key in the metadata of a file that is as fast as a rung, but has learned no classes."""
+UNMEASURED: Final = -1.0
 _REQUEST: Final = b"bitfleet/1 timing files"
 _ANSWER: Final = b"bitfleet/1 ladder"
 
 
 @dataclass(frozen=True, slots=True)
 class TimingFile:
-    """A file for a rung, or for `fp32`."""
+    """A file for a rung, or for `fp32`, and the accuracy that the fleet has measured for that rung."""
 
     rung: str = key(1, Text(16))
     digest: bytes = key(2, DIGEST)
     size_bytes: int = key(3, Int(1, MAX_PAYLOAD_BYTES))
+    accuracy: float = key(4, Real(UNMEASURED, 1), UNMEASURED)
 
 
 @dataclass(frozen=True, slots=True)

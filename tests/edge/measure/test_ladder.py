@@ -92,7 +92,27 @@ def test_a_row_says_whether_it_fits(limits: Limits, expected: list[Mark]) -> Non
     subject = measured([5.0] * 3)  # it takes 0.5 mJ
     assert marks_of(subject, limits) == expected
     disturbed = replace(subject, windows=tuple(replace(window, waited=0.5) for window in subject.windows))
-    assert marks_of(disturbed, limits) == [Mark.DISTURBED]
+    assert marks_of(disturbed, limits)[0] == Mark.DISTURBED
+
+
+@pytest.mark.parametrize(
+    ("most_ms", "answer"),
+    [
+        (None, "every rung fits. The cheapest is W4A4"),
+        (6.0, "The highest rung that fits is W8A8@32: 5 ms"),
+        (3.0, "The highest rung that fits is W4A4@32: 2 ms"),
+        (1.0, "No rung fits. The closest is W4A4"),
+    ],
+)
+def test_a_busy_board_is_judged_by_processor_time(most_ms: float | None, answer: str) -> None:
+    rows = []
+    for rung, cpu_ms in (("W8A8", 5.0), ("W4A4", 2.0)):
+        row = measured([40.0] * 3, precision=rung, rung=rung, architecture="resnet18:input=3x32x32", accuracy=0.8)
+        rows.append(replace(row, latency=replace(row.latency, cpu_p50_ms=1.5 * cpu_ms, cpu_min_ms=cpu_ms)))
+    lines = summary(document(*rows, limits=Limits(1000, None, most_ms))).splitlines()
+    assert answer in lines[-1]
+    assert "80% accuracy. Judged by processor time" in lines[-1]
+    assert any("| 80% | 2 |" in line and "| 2.5 |" in line for line in lines)
 
 
 def test_the_table_the_plot_and_the_document_have_the_marks(tmp_path: Path) -> None:
@@ -102,7 +122,7 @@ def test_the_table_the_plot_and_the_document_have_the_marks(tmp_path: Path) -> N
     )
     assert "| 1 | in use, fits | 4.0 | version 7, ResNet18 |" in summary(run)
     write_plot(tmp_path / "ladder.svg", run)
-    for text in ("0.5 mJ modelled, in use, fits", "version 7, ResNet18", "for which the budget leaves 3 J"):
+    for text in (">budget<", "0.5 mJ modelled, in use, fits", "version 7, ResNet18", "for which the budget leaves 3 J"):
         assert text in (tmp_path / "ladder.svg").read_text()
     jsonschema.validate(json.loads(json.dumps(asdict(run))), json.loads(SCHEMA_FILE.read_bytes()))
 
