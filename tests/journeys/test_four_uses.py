@@ -86,6 +86,8 @@ def test_a_device_measures_its_ladder(fleet: PhotoFleet, tmp_path: Path) -> None
     assert [(each.facts.rung, each.facts.in_use) for each in found.subjects] == [("fp32", False), ("W8A8", True)]
     assert (found.limits.pictures_per_day, found.limits.j_per_day) == (1000, None)
     assert "mJ" in shown
+    assert found.subjects[1].facts.accuracy is not None
+    assert "every rung fits" in shown
     folder = Path(re.search("only for timing, are in (.*)", shown)[1])
     with pytest.raises(bitfleet.Error, match="only for timing"):
         bitfleet.load(folder / "W8A8.onnx")
