@@ -231,11 +231,11 @@ def last_updates(session: JobSession, names: Collection[str]) -> dict[str, float
 
 def _exceeded(session: JobSession, names: Collection[str]) -> tuple[dict[str, Sequence[str]], dict[str, str]]:
     """Return the limits that each device exceeds, and the rung that it waits for."""
-    rows = select(Device.id, Device.precision, columns.NEEDS, columns.BARRED).where(Device.id.in_(names))
+    rows = select(Device.id, Device.precision, columns.NEEDS, columns.BARRED, columns.WANTS)
     exceeds = {}
     awaits = {}
-    for name, precision, needs, barred in session.execute(rows) if names else ():
-        choice = DeviceChoice.view({"needs": needs or (), "barred": barred or ()})
+    for name, precision, needs, barred, wants in session.execute(rows.where(Device.id.in_(names))) if names else ():
+        choice = DeviceChoice.view({"needs": needs or (), "barred": barred or (), "wants": wants or ""})
         if chosen := choice.alternative(precision):
             exceeds[name] = chosen.exceeds
         if awaited := choice.awaited(precision):
