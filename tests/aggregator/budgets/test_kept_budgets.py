@@ -12,6 +12,7 @@ from aggregator.allocation import allowance
 from aggregator.api import device_changes, fleet_commands, queries
 from aggregator.api.accounts import account_views
 from aggregator.api.bulk_schemas import ChangeAnswer, SetBudget
+from aggregator.commands.export import _over_limits
 from aggregator.health import Kind, Problem
 from aggregator.health.differences import GRACE_S
 from aggregator.monitoring.home_assistant import state_of
@@ -84,6 +85,15 @@ def test_the_smallest_budget_covers_waiting_even_if_a_rung_fits_the_answers(ladd
     assert warning.endswith("Waiting takes 360 J/day. The smallest budget that works is 500 J/day.")
     assert not set_budget(ladder, 500).warnings
     assert set_budget(ladder, "240.1Wh").warnings[0].endswith("241 Wh a day.")
+
+
+@pytest.mark.scenario
+def test_export_warns_of_a_file_over_the_budget_although_the_fleet_raises_no_alarm(ladder: Ladder) -> None:
+    announce(ladder, **CAMERA)
+    set_budget(ladder, 1500)
+    assert ladder.fleet.device("a").choice.feasible
+    with ladder.fleet.context.store.reading() as session:
+        assert _over_limits(session)["a"].startswith("its file does not fit")
 
 
 @pytest.mark.scenario
