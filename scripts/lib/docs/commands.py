@@ -101,7 +101,7 @@ def _sections(commands: Mapping[str, Any], common: Mapping[Row, str]) -> Iterato
             yield f"The same as {_link(first_name)}."
             continue
         if command.help not in _SUMMARIES:
-            yield from _help(name, command.help or "")
+            yield from _help(name, command.help or "", has_verbs=hasattr(command, "commands"))
         yield from _parameters(parameters, described)
         for each in parameters:
             described.setdefault(_row(each), _anchor(name))
@@ -142,7 +142,7 @@ def _is_argument(parameter: Any) -> bool:
     return bool(parameter.param_type_name == "argument")
 
 
-def _help(name: str, text: str) -> Iterator[str]:
+def _help(name: str, text: str, *, has_verbs: bool) -> Iterator[str]:
     """Yield the paragraphs of a help text, with consecutive examples in one block."""
     plain = Text.from_markup(inspect.cleandoc(text), emoji=False).plain
     paragraphs = []
@@ -152,16 +152,15 @@ def _help(name: str, text: str) -> Iterator[str]:
     for is_example, group in groupby(filter(None, paragraphs), lambda each: bool(_EXAMPLE.match(each))):
         if is_example:
             lines = "\n".join(map(dedent, group)).splitlines()
-            if examples := _without_variations(name, lines):
+            if examples := lines if has_verbs else _without_own_examples(name, lines):
                 yield "\n".join(["```text", *examples, "```"])
         else:
             yield from map(prose, group)
 
 
-def _without_variations(name: str, examples: list[str]) -> list[str]:
-    """Keep the command's first example that has arguments, and those of other commands. `--help` shows all."""
-    variations = [line for line in examples if line.startswith(f"{name} ")][1:]
-    return [line for line in examples if line != name and line not in variations]
+def _without_own_examples(name: str, examples: list[str]) -> list[str]:
+    """Keep the examples that involve other commands. The guides and `--help` show the rest."""
+    return [line for line in examples if not re.fullmatch(rf"{name}( .*)?", line)]
 
 
 def _row_of(command: Any, option: str) -> Row:
