@@ -110,25 +110,29 @@ def _fetch_base(site: Site, offer: Offer) -> TrainingRequest:
     if found != (offer.architecture, base_content_of(offer), offer.precision):
         raise TaskDeclined(DeclineReason.UNSUPPORTED, f"base model is {found}, not what the offer says")
     write_tensors(site.folder / BASE_FILE, base.tensors)
-    task = TrainingTask(
+    task = _training_task(offer, site.name)
+    # The last update that changed weights has its own file, which `bitfleet agent codecs` reads.
+    name = "classifier" if offer.features else "result" if offer.epochs else "measured"
+    result = site.folder / f"{name}.msgpack"
+    return TrainingRequest(
+        task, site.folder / BASE_FILE, site.data, result, _classes(site, offer), model, offer.classes
+    )
+
+
+def _training_task(offer: Offer, device: str) -> TrainingTask:
+    return TrainingTask(
         architecture=offer.architecture,
         precision=offer.precision,
         epochs=offer.epochs,
         batch=offer.batch,
         learning_rate=offer.learning_rate,
-        seed=_seed(offer, site.name, "training"),
+        seed=_seed(offer, device, "training"),
         calibrate_steps=offer.calibrate_steps,
         method=offer.method,
         most_steps=offer.most_steps,
         rungs=offer.rungs,
         turns=tuple(offer.turns),
         moment_pictures=MOMENT_PICTURES if offer.epochs else None,
-    )
-    # The last update that changed weights has its own file, which `bitfleet agent codecs` reads.
-    name = "classifier" if offer.features else "result" if offer.epochs else "measured"
-    result = site.folder / f"{name}.msgpack"
-    return TrainingRequest(
-        task, site.folder / BASE_FILE, site.data, result, _classes(site, offer), model, offer.classes
     )
 
 

@@ -130,7 +130,9 @@ class _Session:
         self._dataset = dataset
         self.learner = learner
         self._method = Method.parse(task.method)
-        if self._method.leaves_classifier:
+        if task.all_folds:
+            self.training_N, self.held_out_N = split_numbers(dataset, 0, SPLIT_SEED)
+        elif self._method.leaves_classifier:
             self.training_N, held_back_N = _without_held_back(dataset)
             self.held_out_N = held_back_N[:: 1 + len(held_back_N) // MOST_EVALUATED]
         else:

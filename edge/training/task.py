@@ -85,6 +85,7 @@ class TrainingTask:
         most_steps: if set, training ends after this many batches, even within an epoch.
         rungs: if set, each step trains one of these (`protocol.model.rungs`). They share the outputs equally.
         turns: by label, the turns that fine-tuning applies at random (`protocol.classifier.turns`).
+        all_folds: whether fine-tuning also uses the validation folds. No offer asks for that.
     """
 
     architecture: str
@@ -101,6 +102,7 @@ class TrainingTask:
     most_steps: int = 0
     rungs: Sequence[str] = ()
     turns: Sequence[int] = ()
+    all_folds: bool = False
 
     def __post_init__(self) -> None:
         bounds = {

@@ -15,6 +15,7 @@ from bitfleet.local.in_process import Aggregator
 from bitfleet.local.rung_costs import PREDICTED, measured, predicted
 from bitfleet.local.rung_maker import NoFit, RungMaker
 from bitfleet.local.steps import Steps
+from bitfleet.local.task_costs import TaskCosts
 from bitfleet.model import Measurement, Model, NetworkResult, Rung
 from bitfleet.selection import Splits
 from protocol.costs.energy import MJ_PER_J
@@ -69,9 +70,7 @@ class Attempt:
 
     @cached_property
     def result(self) -> NetworkResult:
-        made = self.maker.device.made(self.chosen)
-        assert made is not None
-        version, file = made
+        version, file = self.maker.made(self.chosen)
         name = network_name(self.network)
         return NetworkResult(name, self.chosen, self.validation, self.cost, file.model_bytes, bool(version.trained))
 
@@ -85,10 +84,11 @@ class Attempt:
             if name != self.chosen and maker.make(name):
                 made[name] = maker.model(name)
         accuracies = {name: each.accuracy for name, each in made.items()}
+        trainings = maker.trainings(made)
         model = made.pop(self.chosen)
         model.rungs = tuple(replace(each, accuracy=accuracies.get(name)) for name, each in self.rungs.items())
         model.others = made
-        model.trainings = maker.costs.trainings(maker.fleet.context)
+        model.trainings = trainings
         return model
 
 
@@ -106,9 +106,8 @@ def attempt(fleet: Aggregator, folder: Path, request: Request, steps: Steps) -> 
         rungs = measured(fleet.context, request.data, classes, steps.begin, refresh=has_limit)
     _require_a_fit(list(rungs.values()), birth, request.board)
     birth = replace(birth, costs=tuple(_cost(name, each.cost) for name, each in rungs.items()))
-    maker = RungMaker(
-        fleet, RememberingDevice(fleet, request.data, folder, birth, steps.on_event), steps, request.splits
-    )
+    device = RememberingDevice(fleet, request.data, folder, birth, steps.on_event)
+    maker = RungMaker(fleet, device, steps, request.splits, TaskCosts(has_test_pictures=request.splits is not None))
     if request.rung:
         return Attempt(maker, rungs, maker.insist_on(request.rung))
     fitting = [name for name, each in rungs.items() if _fits(each, birth)]

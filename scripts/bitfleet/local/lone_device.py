@@ -9,6 +9,7 @@ from aggregator.classes import fold_orders
 from aggregator.ladder import requests, status
 from aggregator.ladder.activity import RungActivity, of_rungs
 from aggregator.models import evaluation, versions
+from aggregator.storage.job_state import stored_models
 from aggregator.storage.tables import TOP_RUNG, Device, Export, Model
 from bitfleet.errors import Error
 from bitfleet.local.in_process import Aggregator, answer, compute
@@ -16,10 +17,11 @@ from bitfleet.local.stand_in import key_of
 from edge.config import default_device
 from edge.cores import usable_cores
 from edge.daemon.birth import fitting
-from edge.daemon.tasks import Encoded, Site
+from edge.daemon.tasks import BASE_FILE, Encoded, Site, _training_task
 from edge.storage import fold_order
 from edge.training.process import FeaturesRequest, TrainingRequest
-from edge.training.task import Report, Send, TrainingResult
+from edge.training.task import Report, Send, TrainingResult, write_tensors
+from protocol import networks
 from protocol.classifier.class_names import sendable
 from protocol.classifier.gain import stages_in
 from protocol.model.architecture import Tensors
@@ -80,6 +82,16 @@ class LoneDevice:
         """The state of its pictures."""
         return self._birth.source
 
+    def train_on_all_pictures(self, offer: Offer, base: Tensors) -> Tensors:
+        """Fine-tune as an offer says, but from `base` and with the validation pictures. Return the update."""
+        task = replace(_training_task(offer, self.name), all_folds=True)
+        site = self._site
+        write_tensors(site.folder / BASE_FILE, base)
+        result = site.folder / "result.msgpack"
+        classes = networks.parse(offer.architecture).classes
+        request = TrainingRequest(task, site.folder / BASE_FILE, site.data, result, classes, fleet=offer.classes)
+        return self._compute(request, usable_cores()).tensors
+
     def assigned(self) -> tuple[Device, Model, Export]:
         """Return the device's row, and the version and file that it may run. Raises Error if there is none."""
         context = self._fleet.context
@@ -107,6 +119,15 @@ class LoneDevice:
 
     def made(self, rung: str) -> tuple[Model, Export] | None:
         return self._fleet.made(rung)
+
+    def before_fine_tuning(self, rung: str) -> Export | None:
+        """Return the file that a rung had when its fine-tuning began. None unless that has replaced it."""
+        made = self.made(rung)
+        if made is None or not made[0].trained_in:
+            return None
+        with self._fleet.context.store.reading() as session:
+            version = stored_models.released_before(session, rung, made[0].trained_in[0])
+            return None if version is None else session.get(Export, (version, rung))
 
     def objection(self, rung: str) -> str:
         """Say why a fleet would not give this rung to a device. Empty if it would."""

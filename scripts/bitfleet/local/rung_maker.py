@@ -1,7 +1,7 @@
 """Run a fleet of one device until it has made a rung, and test the result."""
 
 import json
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Final
@@ -9,6 +9,8 @@ from typing import Final
 from aggregator.ladder.turns import words as turn_words
 from aggregator.models import evaluation as held_back
 from aggregator.policy.reasons import Why
+from aggregator.storage.tables import Export
+from aggregator.storage.tables import Model as Version
 from bitfleet.errors import Error
 from bitfleet.evaluation import Evaluation
 from bitfleet.local._cached_test import evaluate_cached
@@ -16,7 +18,7 @@ from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
 from bitfleet.local.steps import Steps
 from bitfleet.local.task_costs import TaskCosts
-from bitfleet.model import LEARNED_ACCURACY, Accuracy, Model
+from bitfleet.model import LEARNED_ACCURACY, Accuracy, Model, Training
 from bitfleet.selection import Splits
 from edge.data.dataset import DataError
 from export._learned import LearnedFrom
@@ -34,6 +36,15 @@ class NoFit(Error):
 
 
 @dataclass(frozen=True)
+class _Validation:
+    """What was known of a rung's backbone while some pictures were still new to it."""
+
+    backbone: str
+    evaluation: held_back.Evaluation | None
+    trainings: tuple[Training, ...]
+
+
+@dataclass(frozen=True)
 class RungMaker:
     """Runs the fleet until it has the rungs that are asked for."""
 
@@ -42,10 +53,11 @@ class RungMaker:
     steps: Steps
     splits: Splits | None
     costs: TaskCosts = field(default_factory=TaskCosts)
+    _closed: dict[str, _Validation] = field(default_factory=dict)
 
     def choose(self, fitting: Collection[str]) -> str:
         """Let the fleet choose within the device's limits, and return the rung, which must be one of `fitting`."""
-        self._work()
+        self.work()
         row, _, _ = self.device.assigned()
         if row.precision not in fitting:
             raise NoFit(
@@ -61,24 +73,37 @@ class RungMaker:
     def make(self, rung: str) -> bool:
         """Make a rung whatever it costs, with a warning if a fleet would not use it. Return whether that worked."""
         self.device.want(rung)
-        self._work()
+        self.work()
         self.device.assigned()  # explains why no model at all can be made
         if objection := self.device.objection(rung):
             self.steps.warn(f"a fleet would not use {rung}: {objection}")
         return self.device.made(rung) is not None
 
-    def validate(self, rung: str) -> held_back.Evaluation | None:
-        """Cross-validate a rung that has been made."""
+    def made(self, rung: str) -> tuple[Version, Export]:
+        """Return the version and the file of a rung that has been made."""
         made = self.device.made(rung)
         assert made is not None
+        return made
+
+    def validate(self, rung: str) -> held_back.Evaluation | None:
+        """Cross-validate a rung that has been made."""
+        if rung in self._closed:
+            return self._closed[rung].evaluation
         self.steps.begin(f"testing {rung}")
-        return self.device.evaluate(*made)
+        return self.device.evaluate(*self.made(rung))
+
+    def close_validation(self, rung: str) -> None:
+        """Keep a rung's present figures for good, because its validation pictures are about to be trained on."""
+        version, _ = self.made(rung)
+        self._closed[rung] = _Validation(version.backbone, self.validate(rung), self.trainings({}))
+
+    def has_seen_all_pictures(self, rung: str) -> bool:
+        version, _ = self.made(rung)
+        return rung in self._closed and version.backbone != self._closed[rung].backbone
 
     def model(self, rung: str) -> Model:
         """Test a rung that has been made, and return its model."""
-        made = self.device.made(rung)
-        assert made is not None
-        version, file = made
+        version, file = self.made(rung)
         if self._trains and not version.trained:
             activity = self.device.activity(rung)
             why = "fine-tuning did not improve it" if activity.code is Why.UP_TO_DATE else activity.text
@@ -91,11 +116,39 @@ class RungMaker:
             model.turns = turn_words.of_job(session, self.fleet.context)
         return model
 
+    def trainings(self, models: Mapping[str, Model]) -> tuple[Training, ...]:
+        """List the fine-tuning runs. The last of each rung in `models` says how the test accuracy has changed."""
+        closed = next(iter(self._closed.values()), None)
+        trainings = list(closed.trainings if closed else self.costs.trainings(self.fleet.context))
+        last_of_rung = {training.rung: at for at, training in enumerate(trainings)}
+        for rung in last_of_rung.keys() & models.keys():
+            last = trainings[last_of_rung[rung]]
+            sentences = [last.summary]
+            if self.has_seen_all_pictures(rung):
+                sentences.append("A last run then trained on the validation pictures too")
+            if change := self._test_change(rung, models[rung].evaluation):
+                sentences.append(change)
+            trainings[last_of_rung[rung]] = replace(last, summary=". ".join(sentences))
+        return tuple(trainings)
+
+    def _test_change(self, rung: str, after: Evaluation | None) -> str:
+        """Compare a rung's results on the test pictures with those of its pretrained form, if it has left that."""
+        file = self.device.before_fine_tuning(rung)
+        if file is None or after is None or self.splits is None:
+            return ""
+        onnx = self.fleet.blobs.get(file.digest)
+        try:
+            before = evaluate_cached(onnx, self.splits, self.steps.progress, self.fleet.context.start)
+        except DataError:  # they were readable a moment ago
+            return ""
+        return f"On the test pictures: {before.accuracy:.0%} before fine-tuning, {after.accuracy:.0%} after"
+
     @property
     def _trains(self) -> bool:
         return bool(self.fleet.context.job.training_share)
 
-    def _work(self) -> None:
+    def work(self) -> None:
+        """Do the fleet's tasks until it is at rest."""
         while offer := self.fleet.next_offers(self.steps.on_quantizing).get(self.device.name):
             self.steps.begin(_describe(offer))
             self.costs.measure(self.device.work, offer)

@@ -1,12 +1,12 @@
 """What the trainings of `learn` have cost. Its aggregator cannot tell: it has a simulated clock and no network."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from aggregator.api.round_words import MORE_PICTURES, UNPROVEN, accuracy_change, training_state
 from aggregator.context import JobContext
-from aggregator.ladder.training.history import TrainingView, recent
+from aggregator.ladder.training.history import TrainingState, TrainingView, recent
 from bitfleet.model import Training
 from edge.machine.board import work_mj
 from protocol.classifier._change import Change
@@ -22,9 +22,10 @@ class _Task:
 
 
 class TaskCosts:
-    """Times the tasks of one device."""
+    """Times the tasks of one device. With test pictures, the summaries do not ask for pictures to measure a gain."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_test_pictures: bool = False) -> None:
+        self._has_test_pictures = has_test_pictures
         self._tasks = list[_Task]()
 
     def measure(self, work: Callable[[Offer], int], offer: Offer) -> None:
@@ -33,6 +34,9 @@ class TaskCosts:
         cpu_s = time.process_time()
         sent_bytes = work(offer)
         self._tasks.append(_Task(offer, time.monotonic() - wall_s, time.process_time() - cpu_s, sent_bytes))
+
+    def offers(self, rounds: Collection[int]) -> list[Offer]:
+        return [task.offer for task in self._tasks if task.offer.round in rounds]
 
     def trainings(self, context: JobContext) -> tuple[Training, ...]:
         with context.store.reading() as session:
@@ -45,9 +49,10 @@ class TaskCosts:
         own = next((each for each in found.results if each.rung == rung), None)
         sentences = [f"{each.rung}: {accuracy_change(each.model_dump())}" for each in found.results] or [rung]
         sentences[0] += f"; {training_state(found.model_dump())}"
-        if found.is_unproven:
+        is_tested = self._has_test_pictures and found.state is TrainingState.IN_USE
+        if found.is_unproven and not is_tested:
             sentences.append(UNPROVEN)
-        elif own and own.change is Change.TOO_FEW:
+        elif own and own.change is Change.TOO_FEW and not self._has_test_pictures:
             sentences.append(MORE_PICTURES)
         before, after = (own.before, own.after) if own else (None, None)
         if own and own.accuracy_before and own.accuracy_after:
