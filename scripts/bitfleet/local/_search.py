@@ -10,6 +10,7 @@ from aggregator.errors import StartError
 from aggregator.pretrained.network import pinned_weights
 from bitfleet.errors import Error
 from bitfleet.local._fleets import LocalFleets
+from bitfleet.local._last_run import LAST_RUN_SHARE, fine_tune_on_all_pictures
 from bitfleet.local._search_costs import FINE_TUNING_PIXELS, SearchCosts, download_mb
 from bitfleet.local._search_rules import choose_result, worth_fine_tuning
 from bitfleet.local.attempt import Attempt, results_of
@@ -65,7 +66,7 @@ class Search:
             self._is_complete = False
             chosen, model = self._leader
         model.networks = results_of(self._attempts, chosen)
-        model.trainings = self._trainings
+        model.trainings = model.trainings or self._trainings
         model.is_complete = self._is_complete
         return model
 
@@ -120,7 +121,8 @@ class Search:
         if not self._has_time("fine-tuning", setup_s + LEAST_SAMPLES * sample_s / PLANNED_SHARE):
             return
         samples = min(costs.samples, ceil(PLANNED_SHARE * (self._left_s - setup_s) / sample_s))
-        self._begin(f"fine-tuning {_network_title(name)}", setup_s + samples * sample_s, later_s=0)
+        last_run_s = setup_s + LAST_RUN_SHARE * samples * sample_s
+        self._begin(f"fine-tuning {_network_title(name)}", setup_s + samples * sample_s, later_s=last_run_s)
         try:
             tuned = self._fleets.attempt(name, FINE_TUNING_PIXELS, training_share=1.0, training_passes=samples)
         except NoFit as error:  # its rungs have been timed again
@@ -130,8 +132,22 @@ class Search:
         self._trainings = tuned.maker.costs.trainings(tuned.maker.fleet.context)
         if tuned.result.fine_tuned:
             self._compare(tuned)
+            self._finish(tuned, last_run_s)
         elif not self._trainings:
             self._steps.warn(f"fine-tuning is left out: {tuned.maker.device.activity(tuned.chosen).text}")
+
+    def _finish(self, tuned: Attempt, needed_s: float) -> None:
+        """Give a fine-tuned model that leads its last run. Nothing can be compared with it afterwards."""
+        is_leading = self._leader is not None and self._leader[0] is tuned
+        if not (is_leading and self._has_time("fine-tuning on all pictures", needed_s)):
+            return
+        self._begin("fine-tuning on all pictures", needed_s, later_s=0)
+        is_replaced = fine_tune_on_all_pictures(tuned.maker, tuned.chosen)
+        self._steps.progress = self._report
+        if is_replaced:
+            model = tuned.untested_model()
+            self._on_model(model)
+            self._leader = tuned, model
 
     def _compare(self, newest: Attempt) -> None:
         attempts = [*self._attempts, newest]

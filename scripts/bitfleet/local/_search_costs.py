@@ -14,6 +14,7 @@ from aggregator.pretrained.layout import layout_spec
 from aggregator.pretrained.network import WEIGHTS, Repository
 from aggregator.settings import defaults
 from aggregator.settings.job import TOP, Job
+from bitfleet.local._last_run import LAST_RUN_SHARE
 from bitfleet.model import Model
 from edge.cores import usable_cores
 from edge.inference.session import runtime
@@ -63,9 +64,8 @@ class SearchCosts:
     def remaining_s(self, untried: Sequence[str | None], all_names: Sequence[str | None]) -> float:
         """The time to try these networks, and then to fine-tune the fastest of all."""
         trainable = (name for name in all_names if not self._network(name).is_frozen)
-        training_s = min(
-            (self.classifier_s(name) + self.samples * self.sample_s(name) for name in trainable), default=0
-        )
+        samples = (1 + LAST_RUN_SHARE) * self.samples
+        training_s = min((2 * self.classifier_s(name) + samples * self.sample_s(name) for name in trainable), default=0)
         return sum(map(self.classifier_s, untried)) + training_s
 
     def _network(self, name: str | None) -> Architecture:
