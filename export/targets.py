@@ -162,11 +162,14 @@ def _region_arrays(regions: Sequence[Region]) -> dict[str, Any]:
     regions = regions or [Region.ball(np.zeros(0, np.uint8), np.inf)]
     most = max(len(region.directions_DI) for region in regions)
     directions_RDI = np.zeros((len(regions), most, len(regions[0].centre_I)), np.float32)
-    for directions_DI, region in zip(directions_RDI, regions, strict=True):
-        directions_DI[: len(region.directions_DI)] = region.step * region.directions_DI
+    factors_RD = np.zeros((len(regions), most), np.float32)
+    for at, region in enumerate(regions):
+        directions_RDI[at, : len(region.factors)] = region.directions_DI
+        factors_RD[at, : len(region.factors)] = region.factors
     return {
         "region_centres": np.array([region.centre_I for region in regions], np.float32),
         "region_weights": np.array([region.weights_I for region in regions], np.float32),
         "region_directions": directions_RDI,
+        "region_factors": factors_RD,
         "region_limits": np.array([region.limit for region in regions]),
     }

@@ -104,8 +104,8 @@ def _confidence(architecture: Architecture, precision: Precision, facts: Mapping
         yield (
             f"Predict {UNKNOWN} if the uint8 tensor {features}, added as an output, is outside every region in the"
             f" metadata {PREFIX}{_regions.KEY}, a JSON list. With x as the tensor's first values, and"
-            " v = weights * (x - centre), that is if |v|^2 - |step * directions @ v|^2 > limit. The arrays are in"
-            " Base64: centre and weights are uint8, and directions are rows of int8."
+            " v = weights * (x - centre), that is if v @ v - factors @ (directions @ v)**2 > limit. In Base64 are"
+            " centre and weights as uint8, and directions as rows of int8."
         )
     elif centres := Centres.parse(facts):
         limit = f"its limit in {PREFIX}{CLASS_LIMITS}" if centres.class_limits else f"{centres.limit:.0f}"

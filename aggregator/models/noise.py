@@ -11,10 +11,11 @@ from PIL import Image
 from aggregator.merge.global_model import GlobalModel
 from export.blas import one_thread
 from export.reference import IntegerNetwork
+from protocol.classifier._regions import OF_RANDOM_PIXELS
 from protocol.model.architecture import Shape
 from protocol.model.precision import Precision, UInt8
 
-PICTURES: Final = 2
+PICTURES: Final = OF_RANDOM_PIXELS
 """Of each kind. All such pictures have nearly the same features."""
 _CLOUD_GRIDS: Final = (2, 4, 8, 16, 32, 64)
 """A cloud adds up enlarged random pictures with these sides. Like a photograph, it has detail of every size."""

@@ -8,6 +8,7 @@ Pictures of one subject vary mostly along a few directions, so a picture's *resi
 The limit is the hard part. Pictures of other days show the usual residual, but nothing in the training pictures shows
 that of another camera, and those of a fixed camera may hardly vary. So the limit also leaves room in proportion to the
 residual of noise, which shows how far apart this backbone puts unrelated pictures. `scripts/bench/unknown` tests both.
+Fine-tuning may move noise itself within that limit. The direction towards noise then adds to the residual.
 
 Shapes: I features, D directions, N pictures, and C or M cells. A cell has the pictures of one class in one fold.
 """
@@ -34,6 +35,12 @@ DIRECTIONS: Final = 16
 """Twice as many catch about as many unrelated pictures."""
 TIMES_USUAL: Final = 2.1
 """The least limit, in mean residuals. About 2 % of the photographs of other days are further away."""
+OF_RANDOM_PIXELS: Final = 2
+"""The first pictures of noise. The others are smoother."""
+_NOISE_MARGIN: Final = 1.6
+"""The least residual of their mean, in limits. Other such pictures lie less far in its direction."""
+_MOST_GAIN: Final = 2.0
+"""Noise that needs more resembles a class, and may stay known."""
 _COMMON_VARIANCE: Final = 0.3
 """The share of the mean variance in each feature's. It limits the weight of features that never vary."""
 _PASSES: Final = 3
@@ -45,12 +52,15 @@ _ROUNDING_VARIANCE: Final = _UNIT**2 / 12
 
 @dataclass(frozen=True)
 class Region:
-    """Contains the pictures whose residual is at most `limit`. The directions are stored as multiples of `step`."""
+    """Contains the pictures whose residual is at most `limit`.
+
+    The square of the distance along each direction is multiplied by its factor, and subtracted.
+    """
 
     centre_I: UInt8
     weights_I: UInt8
     directions_DI: Int8
-    step: float
+    factors: tuple[float, ...]
     limit: float
 
     @classmethod
@@ -62,7 +72,19 @@ class Region:
         region = cls._around(spread, weights_I)
         to_noise = float(region.residuals(noise_NI).min())
         limit = max(TIMES_USUAL * spread.usual_residual(), noise_share * to_noise)
-        return replace(region, limit=round(limit))
+        return replace(region, limit=round(limit)).excluding(noise_NI[:OF_RANDOM_PIXELS].mean(axis=0))
+
+    def excluding(self, codes_I: Float64) -> Self:
+        """Count the direction towards these codes more, if that is needed to keep them well outside."""
+        v_I = self.weights_I * (codes_I[: len(self.centre_I)] - self.centre_I)
+        v_I -= (self.factors * (self.directions_DI @ v_I)) @ self.directions_DI
+        residual = float(v_I @ v_I)
+        if not 0 < residual < _NOISE_MARGIN * self.limit:
+            return self
+        gain = min(_NOISE_MARGIN * self.limit / residual - 1, _MOST_GAIN)
+        towards_1I, (factor,) = _quantized(v_I[None])
+        directions_DI = np.vstack([self.directions_DI, towards_1I])
+        return replace(self, directions_DI=directions_DI, factors=(*self.factors, -gain * factor))
 
     def moved_to(self, sums: FeatureSums) -> Self:
         """Return a region with as much room around other pictures, of which one is enough."""
@@ -73,34 +95,39 @@ class Region:
         """Whether the limit is as far above the mean residual of these pictures as it should be."""
         spread = _Spread.of(sums, len(self.centre_I))
         of_means = np.average(self.residuals(spread.means_CI), weights=spread.pictures_C)
-        within = spread.weighted(self.weights_I).variance_beside(self.step * self.directions_DI)
+        within = spread.weighted(self.weights_I).variance_beside(self.directions_DI, self.factors)
         return bool(TIMES_USUAL * (of_means + within) <= self.limit)
 
     @classmethod
     def ball(cls, centre_I: UInt8, limit: float) -> Self:
         """Return the region within a squared distance of a centre."""
-        return cls(centre_I, np.ones_like(centre_I), np.zeros((0, len(centre_I)), np.int8), 0.0, limit)
+        return cls(centre_I, np.ones_like(centre_I), np.zeros((0, len(centre_I)), np.int8), (), limit)
 
     @classmethod
     def _around(cls, spread: "_Spread", weights_I: UInt8) -> Self:
         centre_I, directions_DI = spread.main_directions()
-        step = float(f"{np.abs(directions_DI).max(initial=1e-3) / 127:.4g}")
         codes_I = np.rint(centre_I / weights_I).clip(0, 255).astype(np.uint8)
-        return cls(codes_I, weights_I, np.rint(directions_DI / step).astype(np.int8), step, 0.0)
+        return cls(codes_I, weights_I, *_quantized(directions_DI), 0.0)
 
     def residuals(self, codes_NI: UInt8 | Float64) -> Float32:
         """This follows every inference, so it takes as few kinds of NumPy operations as possible."""
-        centre_I, squared_weights_I, directions_ID, squared_steps_D = self._floats
+        centre_I, squared_weights_I, directions_ID, factors_D = self._floats
         x_NI = codes_NI.reshape(len(codes_NI), -1)[:, : len(centre_I)].astype(np.float32) - centre_I
         along_ND = x_NI.dot(directions_ID)
-        residuals_N: Float32 = (x_NI * x_NI).dot(squared_weights_I) - (along_ND * along_ND).dot(squared_steps_D)
+        residuals_N: Float32 = (x_NI * x_NI).dot(squared_weights_I) - (along_ND * along_ND).dot(factors_D)
         return residuals_N
 
     @cached_property
     def _floats(self) -> tuple[Float32, Float32, Float32, Float32]:
         weights_I = self.weights_I.astype(np.float32)
-        squared_steps_D = np.full(len(self.directions_DI), self.step**2, np.float32)
-        return self.centre_I.astype(np.float32), weights_I**2, (self.directions_DI * weights_I).T, squared_steps_D
+        factors_D = np.array(self.factors, np.float32)
+        return self.centre_I.astype(np.float32), weights_I**2, (self.directions_DI * weights_I).T, factors_D
+
+
+def _quantized(directions_DI: Float64) -> tuple[Int8, tuple[float, ...]]:
+    """Round directions to bytes. Their factors make up for their new lengths."""
+    rounded_DI = np.rint(127 * directions_DI / np.abs(directions_DI).max(axis=1, keepdims=True))
+    return rounded_DI.astype(np.int8), tuple((1 / np.square(rounded_DI).sum(axis=1)).tolist())
 
 
 def encode(regions: Sequence[Region]) -> str:
@@ -115,17 +142,18 @@ def decode(text: str) -> tuple[Region, ...]:
         return ()
 
 
-def _record_of(region: Region) -> dict[str, str | float]:
+def _record_of(region: Region) -> dict[str, object]:
     arrays = {"centre": region.centre_I, "weights": region.weights_I, "directions": region.directions_DI}
     texts = {name: b64encode(values.tobytes()).decode() for name, values in arrays.items()}
-    return {**texts, "step": region.step, "limit": region.limit}
+    return {**texts, "factors": region.factors, "limit": region.limit}
 
 
 def _region_in(record: Any) -> Region:
     centre_I = np.frombuffer(b64decode(record["centre"], validate=True), np.uint8)
     weights_I = np.frombuffer(b64decode(record["weights"], validate=True), np.uint8).reshape(centre_I.shape)
     directions_DI = np.frombuffer(b64decode(record["directions"], validate=True), np.int8).reshape(-1, len(centre_I))
-    return Region(centre_I, weights_I, directions_DI, float(record["step"]), float(record["limit"]))
+    factors_D = np.array(record["factors"], np.float64).reshape(len(directions_DI))
+    return Region(centre_I, weights_I, directions_DI, tuple(factors_D.tolist()), float(record["limit"]))
 
 
 @dataclass(frozen=True)
@@ -212,11 +240,16 @@ class _Spread:
         unfitted_share = 1 - len(directions_DI) / self.pictures_C.sum()
         return float(min(self.variance_beside(directions_DI) / unfitted_share**2, np.trace(self.within_II)))
 
-    def variance_beside(self, directions_DI: Float64) -> float:
+    def variance_beside(self, directions_DI: Float64 | Int8, factors: npt.ArrayLike = 1) -> float:
         """Return the variance around the means that these directions leave unexplained."""
-        return float(np.trace(self.within_II) - ((directions_DI @ self.within_II) * directions_DI).sum())
+        along_D = ((directions_DI @ self.within_II) * directions_DI).sum(axis=1)
+        return float(np.trace(self.within_II) - (along_D * factors).sum())
 
     def _only(self, is_kept_C: Mask) -> Self:
-        by_cell = (self.means_CI, self.pictures_C, self.classes_C, self.folds_C)
-        means_CI, pictures_C, classes_C, folds_C = (each[is_kept_C] for each in by_cell)
-        return type(self)(means_CI, pictures_C, classes_C, folds_C, self.within_II)
+        return replace(
+            self,
+            means_CI=self.means_CI[is_kept_C],
+            pictures_C=self.pictures_C[is_kept_C],
+            classes_C=self.classes_C[is_kept_C],
+            folds_C=self.folds_C[is_kept_C],
+        )

@@ -54,8 +54,6 @@ VERY_STRANGE: Final = 3.5
 """Where noise is far away, unrelated scenes are too. A limit then grows to the usual share, with this for `STRANGE`."""
 LEAST_PICTURES: Final = 20
 """With fewer pictures than this beyond one for each class, nothing is called unknown."""
-_OF_RANDOM_PIXELS: Final = 2
-"""The first pictures of noise. Centres ignore the others, which are smoother."""
 _SCALES: Final = np.geomspace(1, MAX_SCALE, 64)
 
 
@@ -189,7 +187,7 @@ def encode(
 
 
 def _rule_facts(sums: FeatureSums, roots: int, noise_NI: UInt8 | None, spec: str) -> dict[str, str]:
-    centres = Centres.of(sums, roots, None if noise_NI is None else noise_NI[:_OF_RANDOM_PIXELS])
+    centres = Centres.of(sums, roots, None if noise_NI is None else noise_NI[: _regions.OF_RANDOM_PIXELS])
     if centres is None:
         return {}
     if noise_NI is None:

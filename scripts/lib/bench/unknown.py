@@ -23,7 +23,7 @@ from bitfleet.machine.evidence import Bound, Figure, at_least, at_most, measured
 
 from aggregator.models.noise import _pictures as noise_pictures
 from bench.harness import finish, limited, options, progress, scratch
-from bench.sets import SOURCES
+from bench.sets import SITE_SOURCES, SOURCES
 from edge.classifier._fold_sums import total_sums
 from edge.classifier.feature_cache import Features, features_of
 from edge.classifier.feature_model import FeatureModel
@@ -65,11 +65,13 @@ class Result:
 def main() -> None:
     parser = options(__doc__, quick="the first model alone, no limits")
     parser.add_argument("--data", type=Path, nargs="+", required=True, metavar="FOLDER", help="at least two sets")
+    parser.add_argument("--sites", type=Path, nargs="+", default=[], metavar="FOLDER", help="sets only to fine-tune on")
     parser.add_argument("--pretrained", nargs="+", default=[], metavar="NETWORK:RUNG", help=", ".join(PRETRAINED))
     parser.add_argument("--fine-tuned", nargs="+", default=[], metavar="SET:NETWORK:RUNG", help="fine-tune these")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep models and features here, and use them again")
     arguments = parser.parse_args()
-    trial = Trial({each.name: each.resolve() for each in arguments.data}, arguments.keep or scratch())
+    sets = {each.name: each.resolve() for each in arguments.data}
+    trial = Trial(sets, {each.name: _pooled(each) for each in arguments.sites}, arguments.keep or scratch())
     pretrained = arguments.pretrained or (() if arguments.fine_tuned else PRETRAINED)
     figures = list[Figure]()
     for title in pretrained[: 1 if arguments.quick else None]:
@@ -89,9 +91,10 @@ def main() -> None:
 
 @dataclass(frozen=True)
 class Trial:
-    """The sets by name, and the folder for models and their features."""
+    """The sets and the pooled sites by name, and the folder for models and their features."""
 
     sets: Mapping[str, Path]
+    pooled: Mapping[str, Path]
     folder: Path
 
     def model(self, title: str) -> FeatureModel:
@@ -99,7 +102,7 @@ class Trial:
         *tuned_on, network, rung = title.split(":")
         file = self.folder / f"{title.replace(':', '-')}.onnx"
         if not file.exists():
-            pictures = self.sets[tuned_on[0] if tuned_on else min(self.sets)] / "train"
+            pictures = self._part(tuned_on[0] if tuned_on else min(self.sets), "train")
             flips = None if tuned_on else "none"
             bitfleet.learn(pictures, network=network, rung=rung, train=bool(tuned_on), flips=flips).export(file)
         model = FeatureModel(file)
@@ -109,24 +112,26 @@ class Trial:
 
     def results(self, model: FeatureModel, names: Sequence[str]) -> list[Result]:
         others = self._features(model, self._others())
-        sources = [SOURCES.get(name, name) for name in sorted(self.sets)]
+        sources_N = np.array([_source_of(name) for name in sorted(self.sets)])[others.labels_N]
         shape = model.network.input_shape
         noise_NI = _run(model, np.random.default_rng(0).integers(0, 256, (NOISE_PICTURES, *shape), np.uint8))
         for_limit_NI = _run(model, noise_pictures(shape))
         results = []
         for name in names:
             facts = self._facts(model, name, for_limit_NI)
-            is_other_N = np.array([sources[label] != SOURCES.get(name, name) for label in others.labels_N])
-            own_NI = _codes(self._features(model, self.sets[name] / "test"))
-            shown = (own_NI, _codes(others)[is_other_N], noise_NI)
+            own_NI = _codes(self._features(model, self._part(name, "test")))
+            shown = (own_NI, _codes(others)[sources_N != _source_of(name)], noise_NI)
             rules = (_unknown.parse(facts), confidence.Centres.parse(facts))
             results.append(Result(name, facts, *(_shares(rule, shown) for rule in rules)))
         return results
 
+    def _part(self, name: str, part: str) -> Path:
+        return {**self.sets, **self.pooled}[name] / part
+
     def _facts(self, model: FeatureModel, name: str, noise_NI: UInt8) -> Mapping[str, str]:
-        if model.is_trained and _regions.KEY in model.facts:
+        if model.is_trained and isinstance(_unknown.parse(model.facts), _unknown.Regions):
             return model.facts
-        sums = total_sums(self._features(model, self.sets[name] / "train"))
+        sums = total_sums(self._features(model, self._part(name, "train")))
         return confidence.decode(confidence.encode(sums, roots_of(model.network), None, noise_NI, model.network.spec))
 
     def _features(self, model: FeatureModel, pictures: Path) -> Features:
@@ -143,6 +148,21 @@ class Trial:
             for at in set(np.linspace(0, len(files) - 1, OTHER_PICTURES, dtype=int).tolist()):
                 (folder / name / f"{at}{files[at].suffix}").symlink_to(files[at])
         return folder
+
+
+def _pooled(sites: Path) -> Path:
+    """Return a set with links to the pictures of all sites."""
+    folder = scratch() / "pooled" / sites.name
+    for file in sites.resolve().glob("*/*/*/*"):
+        site, part, label, name = file.parts[-4:]
+        (folder / part / label).mkdir(parents=True, exist_ok=True)
+        (folder / part / label / f"{site}__{name}").symlink_to(file)
+    return folder
+
+
+def _source_of(name: str) -> str:
+    source = {**SOURCES, **SITE_SOURCES}.get(name)
+    return source.repository if source else name
 
 
 def _codes(features: Features) -> UInt8:

@@ -108,6 +108,16 @@ def test_a_class_of_a_single_picture_does_not_widen_the_limit():
     assert [unknown(with_single, number) for number in (0, 3)] == [0, 1]
 
 
+def test_noise_is_unknown_even_if_it_is_as_close_as_some_of_the_pictures():
+    codes_NI = subject(0, 200)
+    offset_I = np.random.default_rng(0).choice([-6, 6], INPUTS)
+    noise_NI = (subject(0, 50, seed=2, varies=0.3) + offset_I).astype(np.uint8)
+    near = facts_of(codes_NI, noise_NI=noise_NI[:4])
+    assert _unknown.parse(near).strangers(noise_NI[4:]).all()
+    assert unknown(near, 0) == 0
+    assert not _unknown.parse(facts_of(codes_NI, noise_NI=codes_NI[:4])).strangers(noise_NI).any()
+
+
 def test_a_class_that_looks_like_noise_stays_known():
     with_noise = facts_of(subject(0, 40), subject(99, 40))
     assert [unknown(with_noise, number) for number in (0, 99, 2)] == [0, 0, 1]
@@ -121,7 +131,8 @@ def test_a_site_gets_a_region_only_if_it_needs_one(facts, entries_for):
 
 
 @pytest.mark.parametrize(
-    "change", [{"centre": "?"}, {"centre": ""}, {"weights": "AAAA"}, {"directions": "AAAA"}, {"limit": None}]
+    "change",
+    [{"centre": "?"}, {"centre": ""}, {"weights": "AAAA"}, {"directions": "AAAA"}, {"factors": [1]}, {"limit": None}],
 )
 def test_a_damaged_region_leaves_the_centres(facts, change):
     (record,) = json.loads(facts[_regions.KEY])
