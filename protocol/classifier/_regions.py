@@ -71,7 +71,9 @@ class Region:
         spread = spread.weighted(weights_I)
         region = cls._around(spread, weights_I)
         to_noise = float(region.residuals(noise_NI).min())
-        limit = max(TIMES_USUAL * spread.usual_residual(), noise_share * to_noise)
+        # The centre is that of rounded codes. If pictures hardly vary, each feature may be off by half a unit.
+        of_rounding = float(np.square(weights_I * (_UNIT / 2)).sum())
+        limit = max(TIMES_USUAL * max(spread.usual_residual(), of_rounding), noise_share * to_noise)
         return replace(region, limit=round(limit)).excluding(noise_NI[:OF_RANDOM_PIXELS].mean(axis=0))
 
     def excluding(self, codes_I: Float64) -> Self:

@@ -11,7 +11,7 @@ as others. Figures that end in `centres` are those of the test that earlier rele
 
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean, median
@@ -110,7 +110,7 @@ class Trial:
             raise SystemExit(f"{title}: fine-tuning did not pass validation; choose another set")
         return model
 
-    def results(self, model: FeatureModel, names: Sequence[str]) -> list[Result]:
+    def results(self, model: FeatureModel, names: Iterable[str]) -> list[Result]:
         others = self._features(model, self._others())
         sources_N = np.array([_source_of(name) for name in sorted(self.sets)])[others.labels_N]
         shape = model.network.input_shape

@@ -90,6 +90,11 @@ def test_a_still_scene_may_change_a_little_and_a_few_pictures_of_its_night_make_
     assert [unknown(with_night, number, varies=0.3) for number in (0, 2, 3)] == [0, 0, 1]
 
 
+def test_pictures_that_vary_less_than_the_sums_can_show_are_known():
+    codes_NI = subject(0, 60, varies=0.01)
+    assert unknown(facts_of(codes_NI, noise_NI=codes_NI[:4]), 0, varies=0.01) == 0
+
+
 def test_dinov2_gives_a_still_scene_more_room():
     sums = sums_of(subject(0, 60, varies=0.05))
     specs = ("resnet18-layout:width=1", "dinov2:width=1")
