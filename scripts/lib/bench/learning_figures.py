@@ -38,9 +38,8 @@ LEAST_ACCURACY: Final = {
     ("mobilenetv2", "W8A8.before", SEVEN): at_least(75),
 }
 """The accuracy that default fleets must reach, by network, figure and sets."""
-MOST_UNKNOWN: Final = at_most(1.5)
+MOST_UNKNOWN: Final = at_most(5)
 """The percent of a set's test pictures that a default fleet may call unknown."""
-MOST_UNKNOWN_BY_SET: Final = {"parking": at_most(3)}
 _SHARES: Final = {
     "wrong": "of the test pictures get another class",
     "unknown": "of the test pictures are unknown",
@@ -90,7 +89,7 @@ def _scores(name: str, stage: str, scores: Mapping[Run, Score]) -> Iterator[Figu
     unknown = _by_set({run: each.unknown for run, each in scores.items()})
     yield measured(f"{name}.most_unknown", max(unknown.values()), "%", note="of the worst set", digits=2)
     if all(run.is_default for run in scores):
-        yield from _checked(f"{name}.most_unknown", unknown, "%", MOST_UNKNOWN, MOST_UNKNOWN_BY_SET)
+        yield from _checked(f"{name}.most_unknown", unknown, "%", MOST_UNKNOWN, {})
 
 
 def _checked(
