@@ -15,7 +15,7 @@ from bitfleet._own_packages import hiding_file as _hiding_file
 
 if TYPE_CHECKING:
     from bitfleet._comparing import compare
-    from bitfleet._results import Results, RoundResult, SystemResult
+    from bitfleet._results import ClientResult, Results, RoundResult, SystemResult
     from bitfleet._simulating import simulate
     from bitfleet.client import Device, Fleet, Status, connect
     from bitfleet.errors import Error
@@ -41,6 +41,7 @@ __all__ = [
     "Answer",
     "BitPolicy",
     "ClassResult",
+    "ClientResult",
     "Codec",
     "Device",
     "DeviceModel",
@@ -71,7 +72,7 @@ __all__ = [
 ]
 _MODULES: Final = {
     "_comparing": ("local-fleet", {"compare"}),
-    "_results": ("local-fleet", {"Results", "RoundResult", "SystemResult"}),
+    "_results": ("local-fleet", {"ClientResult", "Results", "RoundResult", "SystemResult"}),
     "_simulating": ("local-fleet", {"simulate"}),
     "client": ("aggregator", {"Device", "Fleet", "Status", "connect"}),
     "errors": ("edge", {"Error"}),

@@ -1,8 +1,8 @@
-"""One fleet of `scripts/bench/learning`: the real aggregator and the agents' tasks, in this process."""
+"""One fleet of `scripts/bench/learning`: the pretrained simulator, with its devices in this process."""
 
 import shutil
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from itertools import pairwise
@@ -16,8 +16,10 @@ from bitfleet.learning import birth_of
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
 from bitfleet.local.photo_fleet import Photographs
+from bitfleet.local.steps import Steps
 from bitfleet.model import Model
 from bitfleet.package import source
+from bitfleet.simulation.fine_tuning import Fleet
 from onnx import load_from_string
 from sqlalchemy import select
 from sqlalchemy.orm import Session
@@ -70,7 +72,7 @@ def play(run: Run, shared: Path) -> Outcome:
             for each in devices:
                 (folder / each / CAMERA_FOLDER).symlink_to(features)
             first = next(iter(devices.values()))
-            while offers := fleet.next_offers():
+            for offers in _rounds(fleet, devices, outcome):
                 if any(map(is_tuning, offers.values())):
                     if not _is_for(run, fleet):
                         break
@@ -79,8 +81,6 @@ def play(run: Run, shared: Path) -> Outcome:
                     outcome.before = _tested(run, fleet, first, outcome.before)
                     if all((made := first.made(rung)) and made[0].trained for rung in run.rungs):
                         outcome.after_first = _tested(run, fleet, first, outcome.after_first)
-                for each, offer in offers.items():
-                    _work(devices[each], offer, outcome)
             if not outcome.passes:
                 _share_features(folder, features)
             outcome.after = _tested(run, fleet, first, {})
@@ -109,7 +109,7 @@ def file_of_fleet(run: Run, photographs: Sequence[Photographs], shared: Path) ->
                 devices[f"device-{index}"] = _device(run, fleet, folder, index)
                 (folder / f"device-{index}" / CAMERA_FOLDER).symlink_to(features)
             is_training = False
-            for offers in fleet.rounds(devices):
+            for offers in _rounds(fleet, devices, Outcome("")):
                 if any(map(is_tuning, offers.values())):
                     if not _is_for(run, fleet):
                         break
@@ -196,7 +196,16 @@ def _is_for(run: Run, fleet: Aggregator) -> bool:
     return not {terms.rung, *terms.rungs}.isdisjoint(run.rungs)
 
 
-def _work(device: LoneDevice, offer: Offer, outcome: Outcome) -> None:
+def _rounds(fleet: Aggregator, devices: Mapping[str, LoneDevice], outcome: Outcome) -> Iterator[Mapping[str, Offer]]:
+    """Run the simulator's rounds, with devices that have real folders, and add their costs to `outcome`."""
+
+    def work(offers: Mapping[str, Offer]) -> int:
+        return sum(_work(devices[name], offer, outcome) for name, offer in offers.items())
+
+    return Fleet(fleet, work, Steps(None)).rounds(once=False)
+
+
+def _work(device: LoneDevice, offer: Offer, outcome: Outcome) -> int:
     began_s = time.process_time()
     payload_bytes = device.work(offer, threads=1)
     if is_tuning(offer):
@@ -206,6 +215,7 @@ def _work(device: LoneDevice, offer: Offer, outcome: Outcome) -> None:
         outcome.step_bytes += offer.newest.payload_bytes if offer.newest.before else 0
         bits = 8 * payload_bytes / networks.parse(offer.architecture).parameters
         outcome.bits_per_weight = max(outcome.bits_per_weight, bits)
+    return payload_bytes
 
 
 def _tested(run: Run, fleet: Aggregator, device: LoneDevice, known: dict[str, Score]) -> dict[str, Score]:
