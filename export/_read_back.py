@@ -22,6 +22,8 @@ from protocol.errors import ProtocolError
 from protocol.model._transformer import Transformer
 from protocol.model.architecture import INPUT, INPUT_STEP, NORM_EPSILON, Kind, Layer, Norm, Role
 from protocol.model.initial import INITIAL_REACH
+from protocol.model.nested import MAGIC as NESTED
+from protocol.model.nested import Nested
 from protocol.model.precision import MAX_WEIGHT_CODE, Float32, Precision, activation_range, max_code, step_of
 from protocol.operators import onnx_file
 from protocol.targets.exact_file import Array, ExactFile
@@ -47,16 +49,24 @@ class ExportedModel:
 
 
 def exported_facts(path: Path) -> dict[str, str]:
-    """Return the metadata of an ONNX file that bitfleet wrote. Empty for any other path."""
+    """Return the metadata of a model file that bitfleet wrote. Empty for any other path."""
     try:
         if not path.is_file() or path.stat().st_size > MAX_BYTES:
             return {}
         with path.open("rb") as file:
-            first = file.read(1)
-            facts = facts_in(first + file.read()) if first == _FIRST_BYTE else {}
+            beginning = file.read(len(NESTED))
+        facts = facts_in(_one_model(path.read_bytes())) if beginning.startswith((_FIRST_BYTE, NESTED)) else {}
     except (OSError, *_MALFORMED):
         return {}
     return facts if "architecture" in facts else {}
+
+
+def _one_model(data: bytes) -> bytes:
+    """Return an ONNX file as it is, or the model with the most bits in a nested file."""
+    if not data.startswith(NESTED):
+        return data
+    nested = Nested.parse(data)
+    return nested.cut(max(nested.rests, key=lambda precision: (precision.weight_bits, precision.activation_bits)))
 
 
 def facts_in(data: bytes) -> dict[str, str]:
@@ -67,6 +77,7 @@ def facts_in(data: bytes) -> dict[str, str]:
 def read_back(data: bytes) -> ExportedModel:
     """Raises ExportError if the file is damaged, or of a kind that does not keep its weights."""
     try:
+        data = _one_model(data)
         facts = facts_in(data)
         if "target" in facts:
             raise ExportError(f"this file is for {facts['target']}: expected the exact model that it was made from")

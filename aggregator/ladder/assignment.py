@@ -181,9 +181,8 @@ def _on_ladder(
     objections = {runs: _objections(job, statuses, runs) for runs in {row.precision for row in rows}}
     measured = {name: each.rating.accuracy for name, each in statuses.items() if each.rating}
     listed = [each for each in job.precisions if str(each) in statuses or each == FP32]
-    ranked = listed if TOP in listed else [TOP, *listed]
-    leading = [each for each in ranked if str(each) in statuses and statuses[str(each)].leads]
-    accuracy = rungs.expected([*dict.fromkeys([*leading, *ranked])], status.credited(statuses))
+    listed.sort(key=lambda each: each == FP32 or not statuses[str(each)].leads)
+    accuracy = rungs.expected(listed if TOP in listed else [TOP, *listed], status.credited(statuses))
     common = _common(job, [*rows, *others], others, least, accuracy)
     members = {}
     for row in (row for row in rows if devices.knows_network(job, row) and devices.runnable(row, [TOP])):

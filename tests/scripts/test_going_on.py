@@ -1,5 +1,6 @@
 """Going on from a model that `learn` wrote: in a fleet, in another `learn`, and from the cache."""
 
+import json
 import os
 import shutil
 import stat
@@ -22,17 +23,18 @@ from bitfleet.local.lone_device import LoneDevice
 from bitfleet.local.photo_fleet import link
 from bitfleet.local.stand_in import BIRTH
 from bitfleet.model import Model
-from support.fleets.stored_archives import unpack
+from support.fleets.stored_archives import COMPATIBILITY, unpack
 from support.inputs.foreign_networks import write_dinov2, write_network
 from support.inputs.photographs import photographs
 
-from aggregator import classes, health
+from aggregator import classes, config, health
 from aggregator.config import ConfigError
 from aggregator.models import evaluation, versions
 from aggregator.models.versions import JobMismatch
 from aggregator.policy.accuracy import Basis
 from aggregator.policy.reasons import Why
-from aggregator.storage.tables import TOP_RUNG, Device
+from aggregator.storage.backup import tarfile
+from aggregator.storage.tables import TOP_RUNG, Device, Export
 from edge.classifier.feature_model import Extractor
 from edge.daemon.birth import abilities
 from edge.training.engine import trainer
@@ -48,6 +50,12 @@ QUICK = {"board": "pi5", "flips": "none"}
 
 def pictures_of(folder: Path, kinds=KINDS, count: int = 8) -> Path:
     link(folder, {kind: photographs(kind)[:count] for kind in kinds})
+    return folder
+
+
+def mixed_pictures(folder: Path) -> Path:
+    """Some labels are wrong, because a fleet without mistakes does not fine-tune."""
+    link(folder, {kind: [*photographs(kind)[:20], *photographs(KINDS[at - 1])[20:26]] for at, kind in enumerate(KINDS)})
     return folder
 
 
@@ -144,8 +152,7 @@ def test_labels_wait_until_they_would_erase_no_class(home, tmp_path) -> None:
 
 
 def test_a_fine_tuned_start_is_neither_validated_nor_fine_tuned_on_its_own_pictures(home, tmp_path) -> None:
-    data = tmp_path / "owner"
-    link(data, {kind: [*photographs(kind)[:20], *photographs(KINDS[at - 1])[20:26]] for at, kind in enumerate(KINDS)})
+    data = mixed_pictures(tmp_path / "owner")
     learned = LearnedFrom("", dict.fromkeys(KINDS, 26), 0.9)
     start = changed(home / "model.onnx", tmp_path / "tuned.onnx", trained="yes", **learned.facts())
     with fleet_from(start, tmp_path, training_share=1.0) as fleet:
@@ -173,6 +180,13 @@ def test_learn_goes_on_with_the_same_features(network, home, tmp_path) -> None:
     second = bitfleet.learn(copied, start=first.export(tmp_path / "first.onnx"), **QUICK)
     assert (second.precision, second.pixels) == (first.precision, first.pixels)
     assert_same_answers(second, first, tolerance=0.02)
+
+
+def test_a_start_is_fine_tuned_further(home, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(_search.SearchCosts, "samples", 160)
+    model = bitfleet.learn(mixed_pictures(tmp_path), start=home / "model.onnx", best=True, minutes=600, **QUICK)
+    losses = model.trainings[-1].losses
+    assert losses[-1] < losses[0]
 
 
 def test_the_start_is_not_replaced_by_a_model_that_lacks_its_classes(home, tmp_path, capsys) -> None:
@@ -208,6 +222,21 @@ def test_the_files_of_earlier_releases_are_starts(archive, tmp_path) -> None:
     with fleet_from(file, tmp_path / "new") as fleet:
         fleet.next_offers()
         assert_same_answers(model_of(fleet), Model(file.read_bytes()))
+
+
+def test_a_model_that_was_trained_from_scratch_goes_on_as_a_whole(tmp_path) -> None:
+    with tarfile.open(COMPATIBILITY / "fafb807/stored.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    file = next(file for file in sorted(tmp_path.rglob("*")) if exported_facts(file).get("precision") == "W8A8")
+    start = changed(file, tmp_path / "start.onnx", class_names=json.dumps(list("abcdefghij")))
+    settings = config.load(environment={}, overrides={"state_dir": tmp_path / "new", "start": start})
+    assert not settings.job.solves
+    with closing(Aggregator(settings)) as fleet:
+        fleet.join("empty", replace(BIRTH, samples=0, **abilities()))
+        fleet.next_offers()
+        with fleet.context.store.reading() as session:
+            exported = session.get_one(Export, (0, TOP_RUNG))
+        assert_same_answers(Model(fleet.blobs.get(exported.digest)), bitfleet.load(start))
 
 
 # --- the cache ---
@@ -270,8 +299,7 @@ def _without_run(session) -> SimpleNamespace:
 
 def test_a_search_goes_on_where_it_was_interrupted(home, work, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(_search.SearchCosts, "samples", 160)
-    data = tmp_path / "pictures"
-    link(data, {kind: [*photographs(kind)[:20], *photographs(KINDS[at - 1])[20:26]] for at, kind in enumerate(KINDS)})
+    data = mixed_pictures(tmp_path / "pictures")
 
     def interrupt(*_) -> None:
         if work["rounds"] == 2:
