@@ -6,6 +6,7 @@ other work takes priority and stops the trainer. Evaluation resumes later from t
 """
 
 import logging
+import threading
 import time
 from collections.abc import Callable, Collection
 from concurrent.futures import Future
@@ -38,6 +39,7 @@ _LOOK_EVERY_S: Final = 60.0
 """How often a device with few labels looks for new unlabelled pictures."""
 _LOOKING_SHARE: Final = 0.002
 """The largest share of its time that this may take."""
+_LONGEST_PAUSE_S: Final = 3600.0
 
 
 class ModelDamaged(Exception):
@@ -68,6 +70,7 @@ class Evaluator:
         self._interrupted = False
         self._look_due_s = monotonic()
         self._looked_for = ""
+        self._is_looking = False
         self._has_new_pictures = False
         self.running = False
         self.progress = 0.0
@@ -95,24 +98,35 @@ class Evaluator:
         record = self._context.journal.record
         config = self._device.config
         judgement = self._installed
-        if judgement is None or self._context.worker.busy or self._context.fetcher.busy:
+        if judgement is None or self._context.worker.busy or self._is_looking:
             return
         personal = self._models.runtime.serving.session.personal
         if not config.personal or config.data is None:
             if personal is not None:
-                self._models.runtime.personalize(None)
+                with suppress(OSError):  # the classifier's file is gone even if the disk is full
+                    self._models.runtime.personalize(None)
         elif lacks_energy or record.samples > _site.MOST_LABELS or (record.samples and not record.classes):
             self._has_new_pictures = False
         elif self._wanted is None and (self._monotonic() >= self._look_due_s or self._looked_for != judgement.model):
             self._looked_for = judgement.model
             self._look_due_s = self._monotonic() + _LOOK_EVERY_S
+            self._is_looking = True
             sample = partial(Sample.of, config.data, record.classes, has_labels=record.samples > 0)
-            self._context.fetcher.run(partial(_look, sample, personal.unlabelled if personal else ()), self._on_looked)
+            look = partial(self._look, sample, personal.unlabelled if personal else ())
+            threading.Thread(target=look, name="unlabelled", daemon=True).start()
 
-    def _on_looked(self, future: Future[tuple[bool, float]]) -> None:
+    def _look(self, sample: Callable[[], Sample], known: Collection[int]) -> None:
+        """Runs on its own thread, because a network share may never respond."""
+        began_s = time.monotonic()
+        differs = False
         with suppress(OSError):  # the scan of the labelled pictures reports it
-            self._has_new_pictures, took_s = future.result()
-            self._look_due_s += took_s / _LOOKING_SHARE
+            differs = sample().differs_from(known)
+        self._context.post(partial(self._on_looked, time.monotonic() - began_s, differs=differs))
+
+    def _on_looked(self, took_s: float, *, differs: bool) -> None:
+        self._is_looking = False
+        self._has_new_pictures = differs
+        self._look_due_s += min(took_s / _LOOKING_SHARE, _LONGEST_PAUSE_S)
 
     def download(self) -> None:
         """Start downloading the held-out classifiers if they are missing or damaged. A camera needs them too."""
@@ -237,10 +251,3 @@ class Evaluator:
         personal = self._device.config.personal
         self._context.journal.change(judgement=replace(wanted, answers=tuple(answers), personal=personal))
         self._context.announce()
-
-
-def _look(sample: Callable[[], Sample], known: Collection[int]) -> tuple[bool, float]:
-    """Return whether the unlabelled pictures differ from the `known` ones, and how long it took to list them."""
-    began_s = time.monotonic()
-    differs = sample().differs_from(known)
-    return differs, time.monotonic() - began_s
