@@ -42,7 +42,7 @@ def runs_of(fleet: Setup, outcomes: Mapping[Setup, Outcome], folder: Path) -> It
 
 
 def _pooled(fleet: Setup) -> Setup:
-    plain = replace(fleet, private=0.0, clip=Setup.clip, attack="", vote=False, optimizer=FEDAVG, own_methods="")
+    plain = replace(fleet, private=0.0, attack="", vote=False, optimizer=FEDAVG, own_methods="")
     plain = replace(plain, recipe="fp32", downlink="fp32", rates=FIXED, merge=MEAN)
     return replace(plain, clients=fleet.devices, devices=1, sampled=1, once=bool(fleet.start))
 

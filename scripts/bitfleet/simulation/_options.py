@@ -49,6 +49,8 @@ def completed(tier: Tier, preset: str | None, given: Mapping[str, Any]) -> dict[
         return _pretrained(preset, values)
     if wrong := sorted(values.keys() & {"start", "training_passes"}):
         raise SimulationError(f"{wrong[0]} {values[wrong[0]]}: expected the tier default with it")
+    if values.get("clip", Setup.clip) != Setup.clip and not values.get("private"):
+        raise SimulationError(f"clip {values['clip']}: expected private with it")
     if "data" not in values and not FASHION_MNIST.is_dir():
         log.warning("Fashion-MNIST is not installed in %s, so this uses handwritten digits", FASHION_MNIST)
         values["data"] = DIGITS

@@ -138,7 +138,6 @@ class Setup:
     def _check_private(self) -> None:
         _check("private", self.private, self.private >= 0, "0 (no limit) or more")
         _check("clip", self.clip, self.clip > 0, "above 0")
-        _check("clip", self.clip, self.private > 0 or self.clip == Setup.clip, "private with it")
         if self.private:
             grouped = networks.parse(self.network).norm is Norm.GROUP
             _check("network", self.network, grouped, "norm=group with private")
