@@ -12,7 +12,7 @@ CARD: Final = "README.md"
 MAX_CHARACTERS: Final = 200_000
 """The YAML of a card with many benchmark results is half as long."""
 MAX_LICENCE: Final = 200
-_FRONT_MATTER: Final = re.compile(r"\s*---[ \t]*\n(.*?)(?:^---|\Z)", re.DOTALL | re.MULTILINE)
+_FRONT_MATTER: Final = re.compile(r"(?:\s*---[ \t]*\n)?(.*?)(?:^---|\Z)", re.DOTALL | re.MULTILINE)
 _LICENCE_LINES: Final = re.compile(r"^licen[sc]e(?:_name)?:.*(?:\n[ -].*)*", re.MULTILINE)
 
 

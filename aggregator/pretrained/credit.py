@@ -6,7 +6,7 @@ from typing import Final
 
 from aggregator.errors import StartError
 from aggregator.pretrained import network
-from aggregator.pretrained._model_card import licence_beside
+from aggregator.pretrained._model_card import CARD, licence_beside, licence_in
 from aggregator.storage import entries
 from aggregator.storage.store import JobSession
 from export.card_facts import PRETRAINED, PRETRAINED_LICENCE
@@ -26,7 +26,7 @@ def read(start: Path, origin: str) -> dict[str, str]:
     repository = network.repository_of(start)
     licence = ""
     with suppress(StartError, OSError):
-        licence = network.licence_in(repository.fetch(network.CARD)) if repository else licence_beside(start)
+        licence = licence_in(repository.fetch(CARD)) if repository else licence_beside(start)
     return {PRETRAINED: _name(origin), PRETRAINED_LICENCE: licence}
 
 

@@ -118,7 +118,7 @@ class Outputs:
 def open_outputs(wanted: Wanted, heat_maps: HeatMapFolder | None) -> Iterator[Outputs]:
     """The table is written line by line, so that it is useful while a stream runs, and after an error."""
     with ExitStack() as stack:
-        table = wanted.csv and wanted.csv.open("w", buffering=1, encoding="utf-8", newline="")
+        table = wanted.csv.open("w", buffering=1, encoding="utf-8", newline="") if wanted.csv else None
         if table:
             stack.callback(_close, table)
         yield Outputs(wanted, table, heat_maps)

@@ -125,7 +125,9 @@ def infer(
     with _models(settings, model, precision, batch, source.total, watch=watch) as models:
         require_classes(models())  # before anything is read
         classifier = Classifier(models, _names_of(settings, installed=model is None), batch, top)
-        drawn = heat_maps and _heat_map_folder(heat_maps, classifier, _file_of(models(), settings, model, precision))
+        drawn = None
+        if heat_maps:
+            drawn = _heat_map_folder(heat_maps, classifier, _file_of(models(), settings, model, precision))
         with (
             open_outputs(wanted, drawn) if wanted else nullcontext() as outputs,
             _counting(settings.state_dir, installed=model is None) as count,

@@ -59,7 +59,7 @@ class Sorter:
 
     def add(self, answer: Answer) -> Path:
         """Return where the picture now is. Raises OSError, or DataError if it is not a file."""
-        original = answer.item and answer.item.file
+        original = answer.item.file if answer.item else None
         if original is None:
             raise DataError(f"--sort: {answer.picture} is not a file: expected picture files, or use --csv")
         place = self._place_for(answer)

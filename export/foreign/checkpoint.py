@@ -91,8 +91,9 @@ def _tensor(body: memoryview, name: str, entry: Any) -> npt.NDArray[Any]:
 
 def _read_npz(path: Path) -> Checkpoint:
     try:
+        with zipfile.ZipFile(path) as packed:
+            _require_size(sum(entry.file_size for entry in packed.infolist()))
         with path.open("rb") as stream, NpzFile(stream, allow_pickle=False) as archive:
-            _require_size(sum(entry.file_size for entry in archive.zip.infolist()))
             return Checkpoint({name: archive[name] for name in archive.files}, "numpy archive")
     except (*_DAMAGE, zlib.error, AttributeError, MemoryError) as error:
         raise ExportError(f"not an .npz file of arrays: {error}") from error

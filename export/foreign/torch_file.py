@@ -247,7 +247,7 @@ def _read_views(archive: zipfile.ZipFile, root: str, views: Mapping[str, _View])
             )
         by_entry[f"{root}data/{view.storage.key}"].append(name)
     _require_size(sum(map(_bytes_of, views.values())))
-    arrays = {}
+    arrays: dict[str, npt.NDArray[Any]] = {}
     for entry, names in by_entry.items():
         data = _stored(archive, entry)
         arrays |= {name: _read_view(data, name, views[name]) for name in names}

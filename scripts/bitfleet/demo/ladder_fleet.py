@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from aggregator.api.words import size
 from aggregator.pretrained import network as pretrained
+from aggregator.pretrained._model_card import CARD
 from aggregator.storage.records import DeviceChoice
 from aggregator.storage.tables import TOP_RUNG, RoundCode
 from bitfleet.demo.launch import say
@@ -147,6 +148,6 @@ def resized_network(folder: Path, pixels: int) -> Path:
     config: Mapping[str, object] = {**pretrained.DEFAULT_CONFIG, "input_size": (3, pixels, pixels)}
     folder.mkdir()
     (folder / pretrained.CONFIG).write_text(json.dumps(config))
-    (folder / pretrained.CARD).write_text(f"license: {pretrained.DEFAULT_LICENCE}\n")
+    (folder / CARD).write_text(f"license: {pretrained.DEFAULT_LICENCE}\n")
     (folder / pretrained.WEIGHTS).symlink_to(pretrained.DEFAULT.fetch(pretrained.WEIGHTS, pretrained.DEFAULT_SHA256))
     return folder

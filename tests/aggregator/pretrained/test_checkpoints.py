@@ -163,7 +163,8 @@ def test_a_wrapped_dinov2_is_found(tmp_path) -> None:
         ("\ufeff---\r\ntitle: a: b\r\nlicense: 'mit' # ours\r\n---\r\n", "mit"),
         ("---\nlicense:\n- mit\n- cc-by-4.0\ntags:\n- timm\n---\n", "mit, cc-by-4.0"),
         ("---\nlicense: other\nlicense_name: research-only\n---\n", "research-only"),
-        ("# My project\nlicense: mit\n", ""),
+        ("license: mit\n", "mit"),
+        ("---\ntags: []\n---\nlicense: mit\n", ""),
     ],
 )
 def test_the_licence_beside_a_checkpoint_is_kept(card, licence, tmp_path) -> None:
