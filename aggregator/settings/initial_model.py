@@ -15,7 +15,7 @@ from aggregator.merge.global_model import GlobalModel, profile_specs, shared_spe
 from aggregator.pretrained import layout
 from aggregator.pretrained import network as pretrained
 from aggregator.pretrained._own_model import OwnModel
-from aggregator.pretrained.network import SPARE, Repository
+from aggregator.pretrained.network import SPARE, Repository, _weights_in
 from export._read_back import at_eight_bits, exported_facts
 from export.errors import ExportError
 from export.weights import Weights, load_weights
@@ -101,7 +101,7 @@ def origin_of(path: Path) -> str:
     """Identify a starting point by its name on the hub or its file's SHA-256. Empty if the file is gone."""
     if repository := pretrained.repository_of(path):
         return repository.name
-    file = path / pretrained.WEIGHTS if path.is_dir() else path
+    file = _weights_in(path) if path.is_dir() else path
     if not file.is_file():
         return ""
     with file.open("rb") as content:

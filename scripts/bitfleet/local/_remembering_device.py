@@ -7,6 +7,7 @@ import json
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
+from pathlib import Path
 
 from bitfleet.local._work_cache import LEARNED, features_key, start_features, work_key
 from bitfleet.local.lone_device import LoneDevice
@@ -61,19 +62,25 @@ class RememberingDevice(LoneDevice):
         """
         model = FeatureModel(request.model)
         file = cache_in(request.result.parent, model)
+        head = MAGIC + model.key
         key = features_key(model.facts, str(request.data))
-        saved = LEARNED.get(key)
         if not file.rows:
-            records = saved or start_features(self._fleet.context.start, model.facts, str(request.data))
-            file.path.write_bytes(MAGIC + model.key + (records or b""))
+            records = LEARNED.get(key) or start_features(self._fleet.context.start, model.facts, str(request.data))
+            file.path.write_bytes(head + (records or b""))
         try:
             yield
         finally:
             with suppress(OSError):
-                if LEARNED.has_room_for(file.path.stat().st_size):
-                    records = file.path.read_bytes().removeprefix(MAGIC + model.key)
-                    if records != saved:
-                        LEARNED.put(key, records)
+                _save(file.path, len(head), key)
+
+
+def _save(file: Path, head_bytes: int, key: str) -> None:
+    if LEARNED.has_room_for(file.stat().st_size):
+        with file.open("rb") as content:
+            content.seek(head_bytes)
+            records = content.read()
+        if records != LEARNED.get(key):
+            LEARNED.put(key, records)
 
 
 def _decoded(stored: bytes) -> tuple[Encoded, Report]:

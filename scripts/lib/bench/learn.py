@@ -7,6 +7,7 @@ Times are the CPU time of the whole command, with a warm cache of networks and t
 """
 
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -94,6 +95,8 @@ def _written(photographs: Photographs, count: int) -> Path:
 
 
 def _learned(pictures: Path, *more: str) -> Usage:
+    """The cache keeps its networks and timings, but no features."""
+    shutil.rmtree(scratch() / "cache" / "learned", ignore_errors=True)
     command = [sys.executable, "-Pm", "bitfleet", "learn", str(pictures), "--out", str(scratch() / "model.onnx")]
     environment = os.environ | {"BITFLEET_CACHE": str(scratch() / "cache")}
     with subprocess.Popen([*command, *more], env=environment, stdout=subprocess.DEVNULL) as process:
