@@ -2,7 +2,8 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, reduce
+from operator import sub
 from pathlib import Path
 from typing import Final
 
@@ -27,6 +28,8 @@ from protocol.model.precision import Float32, UInt8
 
 FOLDER: Final = "guessed"
 """The caches of the unlabelled pictures, in the work folder."""
+MOST_ROWS: Final = 300
+"""With more pictures and flipped copies, two folds are held back together, which halves the time."""
 MOST_FLOAT_PICTURES: Final = 1000
 """A float model has no sums, so it learns from a sample. This many take a few seconds on a small board."""
 
@@ -44,12 +47,21 @@ class OwnLearner:
     def wants_unlabelled(self) -> bool:
         return self.features is None or len(self.features) <= _site.MOST_LABELS
 
+    @cached_property
+    def sums(self) -> FeatureSums:
+        assert self.features is not None
+        return total_sums(self.features)
+
     def cross_validated(self, unseen: HeldOut) -> HeldOut:
         """Adapt each fold's classifier without the pictures of that fold, and without any guess."""
         if self.features is None or not self._corrects:
             return unseen
         folds = [fold for fold in np.unique(self.features.folds_N).tolist() if fold < self.model.folds]
-        return self._adapter.held_out(unseen.only(self._adapter.fleet.labels_K.tolist()), self._without, folds)
+        is_large = isinstance(self._own, FeatureSums) or len(self._own.x_RJ) > MOST_ROWS
+        together = 2 if is_large else 1
+        groups = [folds[start : start + together] for start in range(0, len(folds), together)]
+        parts = ((group, self._without(group)) for group in groups)
+        return self._adapter.held_out(unseen.only(self._adapter.fleet.labels_K.tolist()), parts)
 
     def classifier(self, unlabelled_UI: UInt8 | Float32 | None = None) -> PersonalClassifier:
         """It replaces no output if the common file's classifier is the device's."""
@@ -73,8 +85,7 @@ class OwnLearner:
         """Return the metadata that keeps the site's usual pictures from being called unknown."""
         if self.features is None or not self._corrects or self.model.precision.is_float:
             return {}
-        sums = self._own if isinstance(self._own, FeatureSums) else total_sums(self.features)
-        return _unknown.for_sums(self.model.facts, sums)
+        return _unknown.for_sums(self.model.facts, self.sums)
 
     def _rule_for_unlabelled(self, rule: dict[str, str], unlabelled_UI: UInt8 | Float32) -> dict[str, str]:
         if self.model.precision.is_float:
@@ -93,14 +104,14 @@ class OwnLearner:
     def _own(self) -> _site.Own:
         if self.features is None or self.model.precision.is_float:
             return self._plain_rows
-        return few_rows_of(self.features) or total_sums(self.features)
+        return few_rows_of(self.features) or self.sums
 
-    def _without(self, fold: int) -> _site.Own:
+    def _without(self, folds: list[int]) -> _site.Own:
         own = self._own
         if isinstance(own, FeatureSums):
             assert self.features is not None
-            return own - fold_sums(self.features, fold)
-        return own.take(own.folds_R != fold)
+            return reduce(sub, (fold_sums(self.features, fold) for fold in folds), own)
+        return own.take(~np.isin(own.folds_R, folds))
 
     @property
     def _plain_rows(self) -> Rows:

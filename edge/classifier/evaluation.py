@@ -64,7 +64,9 @@ def score_of(
     return sum((Score.of(each, scale.real(values_BI), *rest) for each, values_BI, *rest in blocks), Score())
 
 
-def _unseen(features: Features, model: FeatureModel, held_out: HeldOut, fleet_pictures: int) -> HeldOut:
+def _unseen(
+    features: Features, model: FeatureModel, held_out: HeldOut, fleet_pictures: int, own: OwnLearner | None = None
+) -> HeldOut:
     """Make the classifiers forget the pictures that they are evaluated on."""
     if not (fleet_pictures and features.groups):
         return held_out
@@ -72,7 +74,8 @@ def _unseen(features: Features, model: FeatureModel, held_out: HeldOut, fleet_pi
     share = min(1.0, len(features) / fleet_pictures)
     step = float(model.scale.step)
     roots = roots_of(model.network)
-    return without_own(held_out, total_sums(features), of_fold, share, step, roots, rows=few_rows_of(features))
+    sums = own.sums if own else total_sums(features)
+    return without_own(held_out, sums, of_fold, share, step, roots, rows=few_rows_of(features))
 
 
 def _stages(request: dict[str, Any], model: FeatureModel, features: Features, held_out: HeldOut) -> Arrays:
@@ -101,7 +104,7 @@ def evaluate(
 
     Scores compare versions, so they are those of the fleet's classifier. The answers are those of the device's `own`.
     """
-    unseen = _unseen(features, model, held_out, request.get("fleet_pictures", 0))
+    unseen = _unseen(features, model, held_out, request.get("fleet_pictures", 0), own)
     folds = request.get("folds") or model.folds
     score = encode_score(score_of(features, model.scale, unseen, folds, request["fleet"]))
     if request.get("folds"):

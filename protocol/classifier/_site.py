@@ -16,7 +16,7 @@ Classifiers [K, J] are for real-valued features, and have the scale `SHARPNESS`.
 """
 
 import json
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from math import ceil
@@ -88,22 +88,30 @@ class Adapter:
     def adapted(self, own: Own, start_KJ: Float64 | None = None) -> Float64:
         """Correct the fleet's classifier, or `start_KJ`, with labelled pictures."""
         start_KJ = self.fleet.whole() if start_KJ is None else start_KJ
-        w_JK = (start_KJ * self._unit_J(start_KJ)).T / SHARPNESS
-        targets_JK = self._targets(own)
-        changes_KK, is_lacking_K = self._allowed_changes(targets_JK, w_JK)
-        if not changes_KK.any():
-            return start_KJ
-        change_JK = self._fit_errors(own, targets_JK, w_JK) @ changes_KK
-        change_JK[-1] += LACKING_BONUS * is_lacking_K
-        return start_KJ + SHARPNESS * change_JK.T / self._unit_J(start_KJ)
+        return np.asarray(self._all_adapted(own, start_KJ[None])[0])
 
-    def held_out(self, unseen: HeldOut, without: Callable[[int], Own], folds: Iterable[int]) -> HeldOut:
-        """Adapt the classifiers of these folds, each with the pictures that `without` returns for it."""
+    def held_out(self, unseen: HeldOut, parts: Iterable[tuple[list[int], Own]]) -> HeldOut:
+        """Adapt the classifiers of some folds. Each part names folds, and has none of their pictures."""
         layers_FKJ = unseen.layers_FKJ.copy()
-        for fold in folds:
-            is_known_K = unseen.has_weights_FK[fold]  # a class that only this fold has must stay without weights
-            layers_FKJ[fold, is_known_K] = self.adapted(without(fold), layers_FKJ[fold].astype(np.float64))[is_known_K]
+        for folds, own in parts:
+            layers_FKJ[folds] = self._all_adapted(own, layers_FKJ[folds].astype(np.float64))
+        layers_FKJ[~unseen.has_weights_FK] = 0  # a class that only one fold has must stay without weights there
         return replace(unseen, layers_FKJ=layers_FKJ)
+
+    def _all_adapted(self, own: Own, starts_SKJ: Float64) -> Float64:
+        """Several classifiers take hardly longer than one."""
+        unit_J = self._unit_J(starts_SKJ[0])
+        w_SJK = (starts_SKJ * unit_J).transpose(0, 2, 1) / SHARPNESS
+        targets_JK = self._targets(own)
+        allowed = [self._allowed_changes(targets_JK, w_JK) for w_JK in w_SJK]
+        if not any(changes_KK.any() for changes_KK, _ in allowed):
+            return starts_SKJ
+        fitted = np.hsplit(self._fit_errors(own, targets_JK, np.hstack(list(w_SJK))), len(w_SJK))
+        adapted_SKJ = starts_SKJ.copy()
+        for layer_KJ, fitted_JK, (changes_KK, is_lacking_K) in zip(adapted_SKJ, fitted, allowed, strict=True):
+            layer_KJ[:] += SHARPNESS * (fitted_JK @ changes_KK).T / unit_J
+            layer_KJ[:, -1] += SHARPNESS * LACKING_BONUS * is_lacking_K
+        return adapted_SKJ
 
     def guessed_change(self, own: Rows, unlabelled_UI: Float64) -> Float64 | None:
         """Return what unlabelled pictures add to `adapted`. They have the unit of `own`, which may be empty.
@@ -164,16 +172,17 @@ class Adapter:
             return own.x_RJ.T @ self._one_hot(own)
         return ridge.targets(own, own.labels) @ self._is_class(np.array(own.labels, np.int64))
 
-    def _fit_errors(self, own: Own, targets_JK: Float64, w_JK: Float64) -> Float64:
-        """Return (P + λ)⁻¹·(T − P·W). Pictures whose features are all 0 teach nothing."""
+    def _fit_errors(self, own: Own, targets_JK: Float64, w_JM: Float64) -> Float64:
+        """Return (P + λ)⁻¹·(T − P·W) for classifiers side by side. Pictures whose features are all 0 teach nothing."""
+        classifiers = w_JM.shape[1] // targets_JK.shape[1]
         try:
             if isinstance(own, Rows):
-                errors_RK = self._one_hot(own) * self._balance_K - own.x_RJ @ w_JK
-                return regress(own.x_RJ, errors_RK, own.penalty(self.roots) * _strength(own.x_RJ[:, -1].sum()))
-            errors_JK = targets_JK * self._balance_K - ridge.augmented(own) @ w_JK
-            return np.asarray(np.linalg.solve(ridge.products(own, self.roots, _strength(own.count)), errors_JK))
+                errors_RM = np.tile(self._one_hot(own) * self._balance_K, classifiers) - own.x_RJ @ w_JM
+                return regress(own.x_RJ, errors_RM, own.penalty(self.roots) * _strength(own.x_RJ[:, -1].sum()))
+            errors_JM = np.tile(targets_JK * self._balance_K, classifiers) - ridge.augmented(own) @ w_JM
+            return np.asarray(np.linalg.solve(ridge.products(own, self.roots, _strength(own.count)), errors_JM))
         except np.linalg.LinAlgError:
-            return np.zeros_like(w_JK)
+            return np.zeros_like(w_JM)
 
     def _one_hot(self, own: Rows) -> Float64:
         return self._is_class(own.labels_R) * own.x_RJ[:, -1:]

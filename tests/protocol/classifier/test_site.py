@@ -67,6 +67,16 @@ def test_sums_give_the_same_classifier_as_rows_with_flipped_copies():
     np.testing.assert_allclose(fleet.adapted(turns.sums_of(both_VNI, labels_N, folds_N)), from_rows_KJ, atol=1e-8)
 
 
+def test_folds_that_are_held_back_together_are_adapted_as_each_alone_would_be():
+    own = rows(*pictures(0, [30, 30, 30]))
+    others = own.take(own.folds_R > 1)
+    fleet = adapter()
+    found_FKJ = fleet.held_out(fleet.fleet, [([0, 1], others)]).layers_FKJ
+    for fold in (0, 1):
+        np.testing.assert_allclose(found_FKJ[fold], fleet.adapted(others, fleet.fleet.layers_FKJ[fold]), atol=1e-4)
+    np.testing.assert_array_equal(found_FKJ[2:], fleet.fleet.layers_FKJ[2:])
+
+
 @pytest.mark.parametrize("counts", [[], [1], [50]])
 def test_fewer_than_two_classes_change_nothing(counts):
     fleet = adapter()
