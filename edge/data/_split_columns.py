@@ -13,7 +13,7 @@ from edge.data.sheet import Sheet
 from edge.data.tool_exports import USUAL_QUESTION
 from protocol.classifier.class_names import quoted
 
-_OTHER_WORDS: Final = {"trainval": "train", "dev": "val", "eval": "val", "evaluation": "val", "holdout": "test"}
+_OTHER_WORDS: Final = {"trainval": "train", "dev": "val", "eval": "val", "holdout": "test"}
 """Names of splits in label files. A folder with such a name is a class."""
 _RESULT_WORDS: Final = frozenset({"log", "output", "pred", "predictions", "preds", "result", "results", "submission"})
 _CLASS_HEADINGS: Final = frozenset({"class", "label", "labels", USUAL_QUESTION})

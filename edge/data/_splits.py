@@ -4,10 +4,12 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from edge.data._split_columns import is_split_column, split_of_file, splits_of_rows
 from edge.data.class_folders import HELD_OUT, TRAINING
 from edge.data.dataset import AbsentPictures, UnusableLabels, _OnlyTestPictures
+from edge.data.label_columns import IN_NAMES
 from edge.data.label_table import _columns_of, _picture_column, counted
 from edge.data.picture_names import SEVERAL, PictureIndex
 from edge.data.sheet import Sheet
@@ -20,6 +22,14 @@ class _Mark:
     file: Path
 
 
+class _Row(NamedTuple):
+    """A name in a file, the picture that it means if that is here, and its split."""
+
+    name: str
+    picture: str | None
+    split: str
+
+
 @dataclass(slots=True)
 class Splits:
     """The pictures that label files mark for training and for testing, and the files that do so."""
@@ -27,6 +37,7 @@ class Splits:
     files: set[Path] = field(default_factory=set)
     _training: dict[str, _Mark] = field(default_factory=dict)
     _held_out: dict[str, _Mark] = field(default_factory=dict)
+    _unmatched: dict[Path, str] = field(default_factory=dict)
 
     def add(self, path: Path, sheet: Sheet, scope: PictureIndex, everything: PictureIndex) -> None:
         """Note a file's splits. Its names mean pictures of `scope`, unless it has none of them.
@@ -35,10 +46,15 @@ class Splits:
             UnusableLabels: it is unclear which pictures are for testing.
         """
         marked = list(_marked(path, sheet, scope, everything))
-        if not marked and len(scope.names) < len(everything.names):
+        if not any(row.picture for row in marked) and len(scope.names) < len(everything.names):
             marked = list(_marked(path, sheet, everything, everything))
         marks = {split: _Mark(split, path) for split in (*TRAINING, *HELD_OUT)}
-        for picture, split in marked:
+        absent = [row.name for row in marked if not row.picture and row.split in HELD_OUT and IN_NAMES.search(row.name)]
+        if absent:  # a misspelt name lets its picture be learned
+            self._unmatched[path] = f"{path}: {counted(absent, 'test picture', 'not found')}"
+        for _, picture, split in marked:
+            if not picture:
+                continue
             self.files.add(path)
             if split in TRAINING:
                 self._training.setdefault(picture, marks[split])
@@ -49,6 +65,7 @@ class Splits:
     def select(self, labels: Mapping[str, str], remarks: list[str], *, held_out: bool) -> Mapping[str, str]:
         """Keep the pictures of the wanted split, and say so in `remarks`. Raises DataError if none is left."""
         tested = {name: mark for name, mark in self._held_out.items() if name in labels}
+        remarks += [remark for file, remark in self._unmatched.items() if file in self.files]
         if not held_out:
             return self._without(tested, labels, remarks)
         if not tested:
@@ -74,8 +91,8 @@ class Splits:
         return kept
 
 
-def _marked(path: Path, sheet: Sheet, scope: PictureIndex, everything: PictureIndex) -> Iterator[tuple[str, str]]:
-    """Yield each picture that the file gives a split, and that split."""
+def _marked(path: Path, sheet: Sheet, scope: PictureIndex, everything: PictureIndex) -> Iterator[_Row]:
+    """Yield each name that the file gives a split."""
     of_file = split_of_file(path)
     headers, columns = _columns_of(sheet)
     dividing = [number for number, cells in enumerate(columns) if is_split_column(headers[number], cells)]
@@ -92,6 +109,8 @@ def _marked(path: Path, sheet: Sheet, scope: PictureIndex, everything: PictureIn
         yield from _resolved(zip(places, cells, found, splits, strict=True), everything)
     if of_file:
         singles = list(sheet.singles.values())
+        if not any(scope.find(singles)):  # as in `cat/7 cat`, where no suffix shows the end of the name
+            singles = [single.partition(" ")[0] for single in singles]
         places = (f"{path}, line {line}" for line in sheet.singles)
         yield from _resolved(
             zip(places, singles, scope.find(singles), [of_file] * len(singles), strict=True), everything
@@ -108,14 +127,12 @@ def _pictures_of_rows(
     return 0, []
 
 
-def _resolved(
-    rows: Iterable[tuple[str, str, str | None, str | None]], everything: PictureIndex
-) -> Iterator[tuple[str, str]]:
+def _resolved(rows: Iterable[tuple[str, str, str | None, str | None]], everything: PictureIndex) -> Iterator[_Row]:
     """A row's whole path counts before a similar one in the folder of its split."""
     present = set(everything.names)
     for place, cell, found, split in rows:
         picture = cell if cell in present else found
         if picture == SEVERAL and split in HELD_OUT:
             raise UnusableLabels(f"{place}: several pictures are called {quoted(cell)}: add the folder to its name")
-        if picture and split:
-            yield picture, split
+        if split and (picture or split in HELD_OUT):
+            yield _Row(cell, picture, split)

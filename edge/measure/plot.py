@@ -110,6 +110,7 @@ def _shapes(document: Document) -> Iterator[Shape]:
             continue
         p50, p90, end = (left + scale * ms for ms in (latency.p50_ms, latency.p90_ms, latency.p99_ms or latency.max_ms))
         yield Bar(p50, middle - 9, max(p90 - p50, 1), 18, _pale(colour))
+        yield Bar(p50 - 1, middle - 9, 2, 18, colour)
         yield Bar(p90, middle, max(end - p90, 0), 1, colour)
         for window in subject.counted:
             yield Bar(left + scale * window.p50_ms, middle + 11, 1, 7, colour)

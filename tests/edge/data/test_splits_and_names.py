@@ -39,6 +39,7 @@ DIVISIONS = {
     "names only": {"train.txt": lines(TRAIN, "{}"), "test.txt": lines(TEST, "./{}")},
     "only a test list": {"test_list.txt": lines(TEST, "{}")},
     "without suffixes": {"meta/test.txt": "cat/b1\nfox/b2\n"},
+    "labels without suffixes": {"test.txt": "cat/b1 cat\nfox/b2 fox\n"},
     "in both": {"train.txt": lines(TRAIN | TEST), "holdout.txt": lines(TEST, "{}\t{}")},
     "a row without a label": {"test.csv": "image,label\ncat/b1.jpg,cat\nfox/b2.jpg,\n"},
     "a column": {"labels.csv": both("image,label,split\n", "{},{},train", "{},{},Test.")},
@@ -70,6 +71,11 @@ def test_a_list_means_the_folder_of_its_split_unless_it_names_another(tmp_path: 
     pictures = [f"{split}/{name}" for split in ("train", "test") for name in TRAIN | TEST]
     written(tmp_path, pictures, {"test.txt": lines(TRAIN | TEST), "val.txt": lines(TEST, "train/{}")})
     assert names_in(tmp_path, tmp_path) == [f"train/{name}" for name in TRAIN]
+
+
+def test_a_misspelt_test_picture_is_named(tmp_path: Path) -> None:
+    written(tmp_path, TRAIN | TEST, {"test.txt": "image\ncat/b1.jpg\nfox/bb2.jpg"})
+    assert f"{tmp_path / 'test.txt'}: 1 test picture not found: fox/bb2.jpg" in labelled_files(tmp_path).remarks
 
 
 def test_a_test_set_is_evaluated_but_not_learned(tmp_path: Path) -> None:
