@@ -15,12 +15,14 @@ _CONTINUED: Final = " \\"
 
 
 def wrapped(text: Text, width: int) -> Text:
-    """A word that is longer than `width` is left to the terminal. A command continues after a backslash."""
+    """A word that is longer than `width` is left to the terminal. Commands continue after a backslash."""
     if text.cell_len <= width or "\n" in text.plain:
         return text
     command = _COMMAND.search(text.plain)
     if command is None:
         return Text("\n").join(_lines(text, _WORD, width))
+    if not text.plain[: command.end()].strip():  # it is there to be copied, perhaps into a form or a script
+        return text
     prose = _lines(text[: command.end()], _WORD, width)
     arguments = _lines(text[command.end() :], _ARGUMENT, width - len(_CONTINUED))
     return Text("\n").join([*prose, Text(f"{_CONTINUED}\n").join(arguments)])

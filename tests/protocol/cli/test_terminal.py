@@ -136,9 +136,11 @@ def test_a_terminal_gets_whole_words_and_commands_that_can_be_copied(monkeypatch
     terminal = terminal_of(monkeypatch, 30)
     say("too few pictures, so run 'bitfleet model list' or see /a/path/that/is/longer/than/a/line", stderr=True)
     say("bitfleet serve --data 'my own pictures' --lan", label="for a fleet", stderr=True)
+    say("  bitfleet run --token 0123456789 --data pictures", stderr=True)
     assert terminal.lines() == [
         *("too few pictures, so run", "'bitfleet model list' or see", "/a/path/that/is/longer/than/a/line"),
-        *("for a fleet:", "bitfleet serve --data \\", "'my own pictures' --lan", ""),
+        *("for a fleet:", "bitfleet serve --data \\", "'my own pictures' --lan"),
+        *("  bitfleet run --token 0123456789 --data pictures", ""),
     ]
 
 
