@@ -73,7 +73,7 @@ INSTEAD: dict[str, Callable[[Reader], str]] = {
     "bitfleet learn digits": lambda _: "bitfleet learn digits --start small",
     "--best": lambda _: "--best --minutes 0.01",  # tests/scripts/test_best.py searches
     'learn("pictures"': lambda _: 'learn("pictures", start="small"',
-    "bitfleet.compare(": lambda _: 'bitfleet.compare("pictures", start="small", ',
+    "rounds=12, last=1, seeds=[0, 1, 2]": lambda _: "rounds=1, pictures=100, workers=0",
     "Ternary --rounds 10": lambda _: "Ternary --rounds 1 --workers 1",
     "bitfleet measure": lambda _: f"bitfleet measure {SHORT}",
     "http://127.0.0.1:8700": lambda reader: reader.address(),
