@@ -121,12 +121,11 @@ def compare(
         for system in systems:
             study.simulate(system, baselines=baselines and system.name == comparison.PLAIN)
         summary = summary_of(study.runs)
-        if warning := comparison.chance_note(summary, gather(plain).test.labels_N):
-            study.notes.append(warning)
+        warning = comparison.chance_note(summary, gather(plain).test.labels_N)
     setup = asdict(plain) | {"data": Path(plain.data).name, "pretrained": bool(plain.start)}
     clients = [asdict(row) for run in study.runs for row in run.clients]
     document = {"setup": setup, "rows": list(map(asdict, summary)), "clients": clients}
-    return Results(f"{title}\n{warning}".strip(), study.runs, document, study.notes)
+    return Results(title, study.runs, document, warning, notes=study.notes)
 
 
 def _own_systems(own: Mapping[str, Mapping[str, object]]) -> Iterator[System]:

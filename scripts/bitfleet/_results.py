@@ -48,9 +48,15 @@ class Results:
     notes: list[str]
 
     def __init__(
-        self, title: str, runs: Sequence[Run], document: object, notes: Sequence[str], outcomes: Sequence[Outcome] = ()
+        self,
+        title: str,
+        runs: Sequence[Run],
+        document: object,
+        warning: str = "",
+        outcomes: Sequence[Outcome] = (),
+        notes: Sequence[str] = (),
     ) -> None:
-        self._title = "\n".join(map(printable, title.splitlines()))
+        self._title = f"{printable(title)}\n{warning}".strip()
         self._runs = runs
         self._document = document
         self._outcomes = outcomes
@@ -60,6 +66,8 @@ class Results:
         untrained = [row for row in self.summary if row.why_untrained]
         self.notes = [f"{row.system} {row.precision} is not fine-tuned: {row.why_untrained}" for row in untrained]
         self.notes += notes
+        if warning:
+            self.notes.append(warning)
 
     def model(self, system: str | None = None, *, precision: str | None = None, seed: int | None = None) -> Model:
         """Return a final model: the first one that matches the arguments."""

@@ -78,7 +78,8 @@ def simulate(
         source = None if data is None else source_of(data, place)
         outcomes = study.simulate(System("", given | {"data": source}), baselines=checked("baselines", baselines, bool))
     document = [outcome.to_json() for outcome in outcomes]
-    return Results(f"tier {tier}: {outcomes[0].setup.network}", study.runs, document, study.notes, outcomes)
+    title = f"tier {tier}: {outcomes[0].setup.network}"
+    return Results(title, study.runs, document, outcomes=outcomes, notes=study.notes)
 
 
 @dataclass
