@@ -24,6 +24,7 @@ from support.inputs.bundles import small_bundle
 from support.inputs.foreign_networks import lively, write_network
 from support.servers.programs import needs
 
+from edge.config import default_device
 from export.weights import Weights, weights_file
 from protocol import networks
 from protocol.model.initial import initial_tensors
@@ -174,10 +175,10 @@ def follow(reader: Reader, page: str) -> None:
 @pytest.mark.fresh_interpreter
 def test_the_first_fleet_starts_in_an_empty_home(tmp_path: Path) -> None:
     write_network(tmp_path / "small")
-    with Reader(tmp_path, INSTEAD | {"bitfleet serve": lambda _: "bitfleet serve --start small"}) as reader:
+    with Reader(tmp_path, INSTEAD | {" --network mobilenetv2": lambda _: ""}) as reader:
         follow(reader, FIRST_FLEET)
     exported = json.loads((tmp_path / "models/devices.json").read_text())
-    assert [each["device"] for each in exported["devices"]] == ["attic", "cellar"]
+    assert {each["device"] for each in exported["devices"]} == {"attic", "cellar", default_device()}
 
 
 @pytest.mark.processes
