@@ -41,6 +41,8 @@ FEW_PICTURES: Final = 20
 """With this many pictures λ is doubled, since their variance says little about that of the site."""
 LACKING_BONUS: Final = 0.05
 """The correction spreads the scores of the site's classes, so the best of them gains about this much on the others."""
+MOST_BALANCE: Final = 1.5
+"""Limits `ridge.balance`. A class that is rare in the fleet may be common here, and would take the others' pictures."""
 GUESSED_SHARES: Final = (0.4, 0.6, 0.8)
 """In each pass, the share of each predicted class that is taken as labelled."""
 GUESS_WEIGHT: Final = 0.4
@@ -201,7 +203,7 @@ class Adapter:
         is_known_K = self.fleet.has_weights_FK.any(axis=0) & (shares_K > 0)
         balance_K = np.ones(len(shares_K))
         balance_K[is_known_K] = (is_known_K.sum() * shares_K[is_known_K]) ** -0.5
-        return balance_K
+        return balance_K.clip(1 / MOST_BALANCE, MOST_BALANCE)
 
     @cached_property
     def _columns(self) -> list[Int64]:

@@ -51,6 +51,14 @@ def test_a_site_keeps_the_classes_that_it_lacks():
     assert accuracy(fleet.adapted(rows(*own)), *lacking) > accuracy(fleet.fleet.whole(), *lacking) - 0.03
 
 
+def test_a_class_that_is_rare_in_the_fleet_does_not_take_over_its_site():
+    own = pictures(0, [24, 24, 24, 6], style=0)
+    total = FeatureSums.of(*own) + FeatureSums.of(*pictures(1, [2000] * 3, style=0))
+    fleet = Adapter(ridge.solve(total, STEP, FEATURES // 2).held_out, UNIT, FEATURES // 2)
+    new = pictures(0, [200] * 3, seed=1, style=0)
+    assert accuracy(fleet.adapted(rows(*own)), *new) > 0.75
+
+
 def test_labels_win_over_a_class_that_the_site_lacks():
     codes_NI, labels_N, folds_N = pictures(0, [30, 0, 0, 30], style=0)
     own = codes_NI, np.minimum(labels_N, 1), folds_N
