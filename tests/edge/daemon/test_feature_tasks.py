@@ -504,4 +504,5 @@ def test_a_device_without_labels_adapts_to_its_pictures(folder: Path, aggregator
         offer_model(aggregator, judges, 1)
         birth = aggregator.wait_for(Birth, lambda birth: _site.HAS_GUESSES in birth.codecs)
         assert (birth.answers, birth.score, birth.stages) == ((), b"", ()), "guesses never count towards accuracy"
+        assert "pictures" not in {fault.part for fault in birth.faults}
     assert Runtime.restore(folder / "models")[0].serving.session.personal.has_guesses
