@@ -1,8 +1,12 @@
 """Compare `bitfleet learn --best` with plain `learn`, by their files on test pictures that neither command is given.
 
-    scripts/bench/best --data SETS/{dice,trail}    about three minutes a set
+    scripts/bench/best --data SETS/{dice,trail}              about three minutes a set
+    scripts/bench/best --data SETS/{dice,trail} --seeds 3    about two minutes a set and seed
 
 Each command has one core. Its time is the processor time of the whole command.
+
+With --seeds, the search is restricted to the network that it fine-tunes, and repeated. Each run gives the accuracy
+before and after its last run on all pictures.
 """
 
 import json
@@ -12,15 +16,18 @@ import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from statistics import fmean, median
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import bitfleet
 from bitfleet.machine.evidence import Figure, at_least, at_most, measured
 from bitfleet.model import NetworkResult
 
+from bench.best_seeds import run_with_seed, spread_figures
 from bench.harness import console, finish, limited, options, scratch
 from bench.learning_figures import note_with
 from protocol.cli.terminal import shown
+
+PACKAGES: Final = ("numpy", "onnxruntime")
 
 
 class Outcome(NamedTuple):
@@ -34,18 +41,23 @@ class Outcome(NamedTuple):
 def main() -> None:
     parser = options(__doc__, quick="only the first set, no limits")
     parser.add_argument("--data", type=Path, nargs="+", required=True, metavar="FOLDER", help="sets of pictures")
+    parser.add_argument("--seeds", type=int, default=0, help="measure the spread over this many seeds instead")
     arguments = parser.parse_args()
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
+    sets = arguments.data[:1] if arguments.quick else arguments.data
+    if arguments.seeds:
+        seeded = [run_with_seed(data, seed) for data in sets for seed in range(arguments.seeds)]
+        finish(arguments, spread_figures(seeded), PACKAGES, runs=[run._asdict() for run in seeded])
     plain = dict[str, Outcome]()
     best = dict[str, Outcome]()
-    for data in arguments.data[:1] if arguments.quick else arguments.data:
+    for data in sets:
         plain[data.name] = _learn(data)
         best[data.name] = outcome = _learn(data, "--best")
         console.print(
             shown(f"{data.name}: {plain[data.name].accuracy:.1f} to {outcome.accuracy:.1f} %, {_choice(outcome)}")
         )
     runs = [{"data": name, "tried": outcome.tried} for name, outcome in best.items()]
-    finish(arguments, limited(_figures(plain, best), arguments), ("numpy", "onnxruntime"), runs=runs)
+    finish(arguments, limited(_figures(plain, best), arguments), PACKAGES, runs=runs)
 
 
 def _learn(data: Path, *more: str) -> Outcome:
