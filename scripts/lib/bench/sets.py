@@ -44,8 +44,8 @@ class Source:
     credit: str
     most_pixels: int = 320
     quality: int = 90
-    keeps_small: bool = True
-    """Whether a JPEG that is small enough is copied as it is."""
+    recodes_all: bool = False
+    """Whether small JPEGs are saved again too, and large ones are decoded at a reduced scale."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,16 +158,16 @@ SITE_SOURCES: Final[Mapping[str, Source]] = {
         "Land Transport Authority of Singapore, from a labelled copy without a licence.",
         most_pixels=256,
         quality=85,
-        keeps_small=False,
+        recodes_all=True,
     ),
-    "wheels": replace(SOURCES["meters"], most_pixels=256, quality=85, keeps_small=False),
+    "wheels": replace(SOURCES["meters"], most_pixels=256, quality=85, recodes_all=True),
     "office": Source(
         "ChristophRaab/Office_Caltech_DA_Dataset",
         "91ad5c3f5b7b205083692e2aa62630692596cb1a",
         "B. Gong, Y. Shi, F. Sha, K. Grauman, Office-Caltech-10, CVPR 2012, from a copy without a licence.",
         most_pixels=256,
         quality=85,
-        keeps_small=False,
+        recodes_all=True,
     ),
 }
 """The sets with several sites. A picture's `part` is SITE/train or SITE/test."""
@@ -269,7 +269,9 @@ def _reduced(data: bytes, box: tuple[int, ...], source: Source) -> bytes:
     if box:
         left, top, right, bottom = box
         image = image.crop((left, top, right, bottom))
-    elif source.keeps_small and max(image.size) <= source.most_pixels and image.format == "JPEG":
+    elif source.recodes_all:
+        image.draft("RGB", (source.most_pixels, source.most_pixels))
+    elif max(image.size) <= source.most_pixels and image.format == "JPEG":
         return data
     small = image.convert("RGB")
     small.thumbnail((source.most_pixels, source.most_pixels), Image.Resampling.LANCZOS, reducing_gap=None)
