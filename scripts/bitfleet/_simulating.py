@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
+from aggregator.storage.tables import RoundCode
 from bitfleet._own_methods import KINDS, OwnMethods
 from bitfleet._results import Results
 from bitfleet.errors import as_error
@@ -111,7 +112,9 @@ class Study:
             self._note_stored(name, everything)
             finished = run(everything, self.folder, self.workers, self.device, self.progress, self.cluster, methods)
         outcomes = dict(zip(everything, finished, strict=True))
-        self.runs += [run_of_outcome(name, outcomes[setup], self.folder) for setup in setups]
+        runs = [run_of_outcome(name, outcomes[setup], self.folder) for setup in setups]
+        self._note_absent_devices(name, runs, setups[0].devices)
+        self.runs += runs
         for setup in setups if baselines else ():
             self.runs += _baselines.runs_of(setup, outcomes, self.folder)
         return finished[: len(setups)]
@@ -154,6 +157,12 @@ class Study:
             self.note(f"left out: {len(skipped) - SHOWN_SKIPS:,} more")
         for message in deal.train.notes:
             self.note(message)
+
+    def _note_absent_devices(self, name: str, runs: Sequence[Run], devices: int) -> None:
+        """A pretrained fleet leaves out devices as a real one does, for example if their labels contradict the rest."""
+        counts = [row.devices for each in runs for row in each.rounds if row.kind == RoundCode.TUNE]
+        if (fewest := min(counts, default=devices)) < devices:
+            self.note(f"{name}: the fleet has fine-tuned on as few as {fewest} of its {devices} devices")
 
     def _note_stored(self, name: str, setups: Sequence[Setup]) -> None:
         stored = [CheckpointFolder(self.folder, setup) for setup in setups]

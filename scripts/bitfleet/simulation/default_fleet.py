@@ -15,6 +15,7 @@ from typing import Any, Final
 import numpy as np
 
 from aggregator import classes, config
+from aggregator.merge.robust import Merging
 from aggregator.models import versions
 from aggregator.settings.job import Job
 from aggregator.settings.presets import PRESETS
@@ -24,6 +25,7 @@ from bitfleet.local.in_process import Aggregator, answer
 from bitfleet.local.stand_in import BIRTH, key_of
 from bitfleet.local.steps import Steps
 from bitfleet.simulation import checkpoint
+from bitfleet.simulation._clients import is_own
 from bitfleet.simulation._fleet_log import FleetResult
 from bitfleet.simulation._method_copies import CodecState
 from bitfleet.simulation.evaluation import Marks, is_correct
@@ -110,6 +112,8 @@ def _aggregator(setup: Setup, names: tuple[str, ...], folder: Path) -> Aggregato
         of_job["training_passes"] = setup.training_passes
     if setup.once:
         of_job["training_share"] = 1.0
+    if setup.once or is_own(setup.partition):  # a device that the fleet leaves out must not block the others
+        of_job |= {"min_devices": max(1, Merging.parse(setup.merge).least), "gather_s": 0.0}
     if list(names) != sorted(names) or any(map(is_unsorted, names)):  # the fleet would reorder or omit them
         of_job["classes"] = list(names)
     return Aggregator(_settings(setup.start, setup.size, of_job, folder))

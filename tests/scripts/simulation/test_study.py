@@ -259,3 +259,12 @@ def test_a_pretrained_system_has_the_rows_of_simulate_and_a_client_may_have_one_
     assert {row.rung for row in rows if row.kind == "tune"} == {"W4A4"}
     _, south = (row for row in compared.clients if row.system == "each client alone")
     assert south.accuracy == np.mean(Y[200:230] == 1)
+
+
+@pytest.mark.scenario
+def test_a_client_that_the_fleet_leaves_out_blocks_nobody_and_is_noted(tmp_path):
+    labels = np.concatenate([Y[:180], (Y[180:240] + 1) % 3])
+    options = {"start": quick.write_network(tmp_path), "training_passes": 64, "epochs": 1, "workers": 0}
+    results = bitfleet.simulate((X[:240], labels), partition=np.arange(240).reshape(4, 60), **options)
+    assert {row.devices for row in results.rounds if row.kind == "tune"} == {3}
+    assert "as few as 3 of its 4 devices" in str(results)
