@@ -137,7 +137,7 @@ def _each(judge: Callable[[Device], Exclusion | None]) -> Rule:
 
 
 _START: Final = f"start the agent on the device ({spell('run')})"
-_PICTURES: Final = f"set a picture folder on the device ({spell('run --data FOLDER')})"
+_PICTURES: Final = f"give the device a folder of labelled pictures ({spell('run --data FOLDER')})"
 _EXAMINE: Final = f"look for the cause on the device ({spell('doctor')})"
 _NEWER: Final = "install a newer agent on the device"
 _FULL_TRAINER: Final = "add a device that can train the whole network: it needs compiled kernels and enough memory"
