@@ -78,7 +78,7 @@ class Fleet:
             return str(self._server.post("/tokens", {"uses": uses, "ttl_s": 3600 * hours, "group": group})["token"])
 
     def model(self, device: str) -> "Model":
-        """Download the model that a device runs. This also needs the extra `edge`."""
+        """Download the common file of a device's rung, without its own classifier. This also needs the extra `edge`."""
         from bitfleet import Model  # noqa: PLC0415 (says which extra is missing)
         from bitfleet.model import _from_record  # noqa: PLC0415
 
