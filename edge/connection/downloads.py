@@ -34,6 +34,8 @@ BLOCK_BYTES: Final = 64 * 1024
 _NAME: Final = re.compile(r"[0-9a-f]{64}", re.ASCII)
 _DESCRIPTION: Final = re.compile(r'"([0-9a-f]{64})" ([1-9]\d{0,11})', re.ASCII)
 """A weight patch's ETag and length."""
+_ONCE_MORE: Final = urllib3.Retry(total=1, redirect=False)
+"""The server may close an idle connection just as it is reused, which must not cost a whole file."""
 PATIENCE_S: Final = 2.0
 """If no broadcast piece arrives for this long, the blob is downloaded instead."""
 log = logging.getLogger(__name__)
@@ -90,7 +92,7 @@ class Downloads:
         """Store a blob if there is a patch that is smaller than what is missing of it."""
         sources = self.sources()
         url = f"{self._url_of(digest)}/weight-patch?{urlencode({'have': sorted(sources)}, doseq=True)}"
-        answer = self._http.request("HEAD", url, timeout=_timeout(), retries=False)
+        answer = self._http.request("HEAD", url, timeout=_timeout(), retries=_ONCE_MORE)
         described = _DESCRIPTION.fullmatch(f"{answer.headers.get('ETag')} {answer.headers.get('Content-Length')}")
         if answer.status != HTTPStatus.OK or described is None:
             return

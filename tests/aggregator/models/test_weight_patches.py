@@ -86,7 +86,9 @@ def test_the_closest_file_is_used_whatever_its_classifier(device: Device) -> Non
     for_sums = [offer.base.hex() for _, offer in device.ladder.offers if offer.backbone and not offer.held_out][-1]
     assert for_sums != device.trained.digest.hex()
     device.file.with_stem(for_sums).write_bytes(device.blobs.get(for_sums))
-    assert device.cost_of(device.trained) < from_untrained / 2
+    trained = device.blobs.get(device.trained.digest.hex())
+    without_weights = len(Source(device.blobs.get(for_sums)).patch_for(trained))
+    assert device.cost_of(device.trained) == without_weights < from_untrained
 
 
 @pytest.mark.scenario
@@ -131,6 +133,28 @@ def test_only_model_files_and_first_steps_have_patches(device: Device) -> None:
     unknown = f"have={'0' * 64}-W8A8&"
     for query, status in ((unknown, 200), (9 * unknown, 422), ("have=x", 422)):
         assert device.get(f"{device.file.stem}/weight-patch?{query}").status == status
+
+
+@pytest.mark.scenario
+def test_a_connection_that_closes_does_not_cost_the_whole_file(device: Device, tmp_path: Path) -> None:
+    patch_bytes = device.cost_of(device.trained)
+    heads = []
+
+    def forward(request) -> None:
+        answer = device.get(request.path.removeprefix("/api/v1/blobs/"))
+        body = b"" if request.command == "HEAD" else answer.data
+        reply(request, answer.status, body, ETag=answer.headers["ETag"], Content_Length=str(len(answer.data)))
+
+    def close_the_first(request) -> None:
+        heads.append(request.path)
+        if len(heads) > 1:
+            forward(request)
+
+    with serving(forward, close_the_first) as url, urllib3.PoolManager() as http:
+        downloads = Downloads(tmp_path / "again", url, http)
+        downloads.sources = device.downloads.sources
+        downloads.fetch_weights(device.trained.digest, device.trained.model_bytes)
+    assert downloads.received_bytes == patch_bytes
 
 
 def test_an_aggregator_without_weight_patches_sends_the_whole_file(tmp_path: Path) -> None:

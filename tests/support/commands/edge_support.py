@@ -46,8 +46,10 @@ class LowJitter(random.Random):
 
 
 @contextmanager
-def serving(answer: Callable[[BaseHTTPRequestHandler], None]) -> Iterator[str]:
-    """An HTTP server on a free port; `answer` handles GET and POST. Yields its URL."""
+def serving(
+    answer: Callable[[BaseHTTPRequestHandler], None], head: Callable[[BaseHTTPRequestHandler], None] | None = None
+) -> Iterator[str]:
+    """An HTTP server on a free port; `answer` handles GET and POST, and `head` handles HEAD. Yields its URL."""
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -59,6 +61,8 @@ def serving(answer: Callable[[BaseHTTPRequestHandler], None]) -> Iterator[str]:
         def log_message(self, *_: object) -> None:
             """Keep the tests' output clean."""
 
+    if head:
+        Handler.do_HEAD = head
     server = ThreadingHTTPServer((HOST, 0), Handler)
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
     thread.start()
@@ -73,7 +77,7 @@ def serving(answer: Callable[[BaseHTTPRequestHandler], None]) -> Iterator[str]:
 def reply(request: BaseHTTPRequestHandler, status: int, body: bytes, **headers: str) -> None:
     """Send a complete response."""
     request.send_response(status)
-    for name, value in ({"Content-Length": str(len(body))} | headers).items():
+    for name, value in ({"Content_Length": str(len(body))} | headers).items():
         request.send_header(name.replace("_", "-"), value)
     request.end_headers()
     request.wfile.write(body)
