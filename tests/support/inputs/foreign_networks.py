@@ -59,7 +59,7 @@ def write_network(folder: Path, pixels: int = 32) -> Path:
     folder.mkdir(parents=True)
     with torch.random.fork_rng():
         torch.manual_seed(0)  # the weights decide which turns a fleet allows, and whether fine-tuning gains
-        network = lively(ResNet(width=8, colours=3, classes=1000))
+        network = lively(ResNet(width=8, kernel=7 if pixels == 224 else 3, colours=3, classes=1000))
     save_file(network.state_dict(), folder / "model.safetensors")
     usual = {"input_size": [3, pixels, pixels], "crop_pct": 0.95, "mean": IMAGENET[0], "std": IMAGENET[1]}
     (folder / "config.json").write_text(json.dumps({"architecture": "resnet18", "pretrained_cfg": usual}))
