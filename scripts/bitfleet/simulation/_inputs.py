@@ -8,7 +8,7 @@ import sysconfig
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
-from functools import cache
+from functools import cache, lru_cache
 from hashlib import sha256
 from importlib.util import find_spec
 from pathlib import Path
@@ -68,7 +68,7 @@ def method_digest(instance: object) -> bytes:
         for path in _source_files(name):
             if name == own_package or not is_installed(str(path)):
                 digest.update(code := path.read_bytes())
-                waiting |= set(_imported_by(code))
+                waiting |= _imported_by(code)
     return digest.digest()
 
 
@@ -108,7 +108,13 @@ def _source_files(package: str) -> list[Path]:
     return [Path(spec.origin)] if spec.has_location and spec.origin else []
 
 
-def _imported_by(code: bytes) -> Iterator[str]:
+@lru_cache(maxsize=4096)
+def _imported_by(code: bytes) -> frozenset[str]:
+    """Parsing a large package takes seconds, and each run asks again."""
+    return frozenset(_imports_in(code))
+
+
+def _imports_in(code: bytes) -> Iterator[str]:
     with suppress(SyntaxError, ValueError):
         for node in ast.walk(ast.parse(code)):
             if isinstance(node, ast.Import):
