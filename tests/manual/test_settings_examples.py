@@ -73,7 +73,7 @@ def start(folder: Path, settings: str = "", options: Mapping[str, Any] | None = 
 @pytest.fixture(scope="module")
 def stored(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Return a folder with a fleet that began without settings. Its network is narrow, but has the usual input."""
-    network = write_network(tmp_path_factory.mktemp("usual") / "small")
+    network = write_network(tmp_path_factory.mktemp("usual") / "small", pixels=224)
     (network / CONFIG).write_text(json.dumps(DEFAULT_CONFIG))
     folder = tmp_path_factory.mktemp("stored")
     take_pictures(folder / "pictures")
