@@ -4,9 +4,11 @@ import json
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
+from hashlib import blake2b
 from importlib import import_module
 from pathlib import Path
 from typing import NamedTuple
+from unittest.mock import patch
 
 from bitfleet.local.stand_in import key_of
 from histories.pictures import LEFTOVER_FILES, Folder, Picture
@@ -16,6 +18,7 @@ from edge.config import Config
 from edge.daemon.classes import announced
 from edge.daemon.pictures import OwnPictures
 from edge.daemon.tasks import STEPS, Site
+from edge.data._stamps import STAMP_BYTES
 from edge.storage.journal import Journal, Record
 from edge.training.task import read_result
 from protocol.wire.messages import REASON, Fault, Offer
@@ -46,6 +49,15 @@ class Result(NamedTuple):
     samples: int
 
 
+def _steady_stamp(path: Path | str, _: set[int]) -> bytes:
+    """A folder's files are made again for each task, so their inodes and change times must not count."""
+    found = Path(path).stat()
+    return blake2b(f"{path} {found.st_size} {found.st_mtime_ns}".encode(), digest_size=STAMP_BYTES).digest()
+
+
+_STEADY_STAMPS = patch("edge.data._stamps._stamp", _steady_stamp)
+
+
 class AgentCode:
     """The folders of one device. They outlast a history, since they only hold caches."""
 
@@ -61,6 +73,7 @@ class AgentCode:
         key = before.record.source, before.record.folder, disk
         return self._scans.get(key, lambda: self._scan(before.record, disk))
 
+    @_STEADY_STAMPS
     def _scan(self, record: Record, disk: Disk) -> Scanned:
         data = self._pictures.show(disk.pictures)
         config = Config(self._work, self._name, data=None if disk.deletion == WITH_SETTING else data)
@@ -98,6 +111,7 @@ class AgentCode:
             (task, offer.turns, offer.probes, offer.plain_source, offer.classes, pictures), compute
         )
 
+    @_STEADY_STAMPS
     def _compute(self, offer: Offer, pictures: frozenset[Picture], base: bytes, classifiers: bytes) -> Result:
         site = Site(
             fleet="test",
