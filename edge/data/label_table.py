@@ -13,7 +13,7 @@ from typing import Final
 
 from edge.data._class_lists import class_list_beside, names_of_numbers
 from edge.data._split_columns import is_split_column, split_of_file, splits_of_rows
-from edge.data.class_folders import PICTURES, is_unlabelled, part_order
+from edge.data.class_folders import PICTURES, TABLES, is_unlabelled, part_order
 from edge.data.dataset import AbsentPictures, DataError, EmptyTable, OtherContent, UnusableLabels
 from edge.data.label_columns import (
     IN_NAMES,
@@ -29,8 +29,14 @@ from edge.data.label_columns import (
     one_hot_classes,
     words_of,
 )
-from edge.data.label_formats import EXPECTED_ROWS, MAX_BYTES, _read_text, read_sheet  # noqa: F401 (a released name)
-from edge.data.picture_names import SEVERAL, PictureIndex
+from edge.data.label_formats import (
+    EXPECTED_ROWS,
+    MAX_BYTES,  # noqa: F401 (a released name)
+    _read_text,
+    is_label_list,
+    read_sheet,
+)
+from edge.data.picture_names import SEVERAL, Mention, PictureIndex
 from edge.data.sheet import Sheet
 from edge.data.tool_exports import is_bookkeeping, is_of_label_studio, labels_in, uploaded_name
 from protocol.classifier.class_names import quoted, simplified
@@ -42,6 +48,8 @@ _PICTURE_COLUMNS: Final = 16
 _INDEX: Final = re.compile(r"[0-9]{1,9}")
 _NAMED: Final = 3
 """How many examples a message lists."""
+_LONG_TABLE_BYTES: Final = 1 << 20
+"""A shorter table is parsed in under a second, and its error can then show a row."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +84,18 @@ def read_label_table(path: Path, pictures: PictureIndex, *, held_out: bool = Fal
     Raises:
         DataError: the file is unreadable, names no local picture, or has no clear class column.
     """
+    _reject_without_parsing(path, pictures.mention_in(path), pictures)
     return _table_of(path, read_sheet(path, pictures), pictures, held_out=held_out, column=column)
+
+
+def _reject_without_parsing(path: Path, mention: Mention, pictures: PictureIndex) -> None:
+    """Raise AbsentPictures if parsing what may be a million lines would only confirm that no picture is here."""
+    if mention is not Mention.ABSENT or not all(map(str.isascii, pictures.names)):  # a code page may hide other names
+        return
+    is_long_table = path.name.lower().endswith(TABLES) and path.stat().st_size > _LONG_TABLE_BYTES
+    # A table may also name its pictures in a column of ids, without their suffixes.
+    if is_label_list(path) or (is_long_table and pictures.has_distinctive_names):
+        raise AbsentPictures(f"{path}: expected names of pictures that are in its folder, but none of them is")
 
 
 def _table_of(path: Path, sheet: Sheet, pictures: PictureIndex, *, held_out: bool, column: str = "") -> LabelTable:

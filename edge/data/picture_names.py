@@ -23,6 +23,7 @@ _MAX_CANDIDATES: Final = 8
 _BLOCK_BYTES: Final = 1 << 20
 _MAX_BLOCKS: Final = 256
 _SUFFIX: Final = re.compile("|".join(map(re.escape, PICTURES)))
+_WORD: Final = re.compile(r"[\w.-]+")
 _DISTINCTIVE: Final = re.compile(r"\d{6,}|(?=.*\d)(?=.*\D).{3,}")
 """A name that is recognized without its suffix. `7` and `cat` could be anything."""
 _ADDRESS: Final = re.compile(r"://|upload/|\?d=")
@@ -66,7 +67,7 @@ class PictureIndex:
             ends = [suffix.start() for suffix in _SUFFIX.finditer(text)]
             if any(self._is_named_at(text, end) for end in ends):
                 return Mention.PRESENT
-            if any(map(_DISTINCTIVE.fullmatch, self._stems.intersection(re.findall(r"[\w.-]+", text)))):
+            if any(map(_DISTINCTIVE.fullmatch, self._stems.intersection(_WORD.findall(text)))):
                 return Mention.PRESENT
             if ends:
                 found = Mention.ABSENT
@@ -75,6 +76,11 @@ class PictureIndex:
     def has_sidecar(self, name: str) -> bool:
         """Whether a file is named after a picture, like `7.xml` or `7.jpg.json`."""
         return _SUFFIX.split(_stem(name).rpartition(".")[0])[0] in self._stems
+
+    @property
+    def has_distinctive_names(self) -> bool:
+        """Whether `mention_in` finds each picture even without its suffix."""
+        return all(_WORD.fullmatch(stem) and _DISTINCTIVE.fullmatch(stem) for stem in self._stems)
 
     @cached_property
     def _stems(self) -> set[str]:

@@ -30,7 +30,7 @@ from edge.data.class_folders import (
 from edge.data.dataset import AbsentPictures, DataError, EmptyTable, OtherContent, UnusableLabels
 from edge.data.label_columns import has_label_word, is_one_to_one
 from edge.data.label_formats import is_label_list, read_sheet
-from edge.data.label_table import LabelTable, _table_of, counted
+from edge.data.label_table import LabelTable, _reject_without_parsing, _table_of, counted
 from edge.data.picture_names import Mention, PictureIndex
 from edge.data.sheet import Sheet
 from edge.data.tool_exports import is_export
@@ -181,9 +181,7 @@ def _read_with_splits(
     path: Path, mention: Mention, scope: PictureIndex, everything: PictureIndex, splits: Splits
 ) -> Sheet:
     """Read a file, and add its splits. Raises _UnclearSplit if it may mark pictures for testing, or else DataError."""
-    if mention is Mention.ABSENT and is_label_list(path) and all(name.isascii() for name in everything.names):
-        # Parsing a million lines would only confirm that. Other names may be hidden by a code page.
-        raise AbsentPictures(f"{path}: expected names of pictures that are in its folder, but none of them is")
+    _reject_without_parsing(path, mention, everything)
     is_of_tests = split_of_file(path) in HELD_OUT and mention is Mention.PRESENT
     is_of_tests = is_of_tests and not any(part_of(name.rpartition("/")[0]) in HELD_OUT for name in scope.names)
     advice = f"To learn without {path.name}, move it out of the folder"

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from bitfleet.selection import open_splits
 
+from edge.data import label_formats, label_table
 from edge.data.dataset import AbsentPictures, DataError
 from edge.data.labelled_files import labelled_files
 
@@ -141,6 +142,23 @@ def test_unclear_names_are_rejected_with_their_line(tmp_path: Path, labels: tupl
 def test_a_list_of_missing_pictures_is_named_as_the_cause(tmp_path: Path) -> None:
     with pytest.raises(AbsentPictures, match=r"train\.txt: expected names of pictures"):
         labelled_files(written(tmp_path, [], {"train.txt": numbered(0, 1, 1)}))
+
+
+@pytest.mark.parametrize("source", ["", "train.csv"])
+def test_a_long_table_of_missing_pictures_is_not_parsed(tmp_path: Path, source: str, monkeypatch) -> None:
+    monkeypatch.setattr(label_table, "_LONG_TABLE_BYTES", 10)
+    monkeypatch.delattr(label_formats, "numbered_rows")
+    written(tmp_path, ["IMG_0001.jpg"], {"train.csv": "IMG_0002.jpg,cat\nIMG_0003.jpg,fox\n"})
+    with pytest.raises(AbsentPictures, match=r"train\.csv: expected names of pictures"):
+        labelled_files(tmp_path / source)
+
+
+@pytest.mark.parametrize("ids", [("1", "2"), ("a1b2", "c3d4"), ("photo (1)", "photo (2)")])
+def test_a_long_table_may_name_its_pictures_by_id(tmp_path: Path, ids: tuple[str, str], monkeypatch) -> None:
+    monkeypatch.setattr(label_table, "_LONG_TABLE_BYTES", 10)
+    table = f"id,url,label\n{ids[0]},https://example.org/x.jpg,cat\n{ids[1]},https://example.org/y.jpg,fox\n"
+    written(tmp_path, [f"{name}.jpg" for name in ids], {"train.csv": table})
+    assert labelled_files(tmp_path).labels == ["cat", "fox"]
 
 
 @pytest.mark.parametrize("name", ["@Recently-Snapshot", "@SynologyDrive", "~snapshot", "@GMT-2026.12.01-01.00.00"])
