@@ -65,7 +65,7 @@ class Usage:
 def main() -> None:
     arguments = options(__doc__, quick="fewer and smaller pictures, no limits").parse_args()
     counts, sizes = ((200, 2_000), (1, 12)) if arguments.quick else (COUNTS, MEGAPIXELS)
-    folders = {f"{count:,}": _many(scratch() / str(count), count) for count in counts}
+    folders = {f"{count:,}": write_small_pictures(scratch() / str(count), count) for count in counts}
     folders |= {f"{size}MP": _large(scratch() / f"{size}mp", size) for size in sizes}
     cases = [(label, program) for label in folders for program in PROGRAMS]
     read = _read([(program, folders[label]) for label, program in cases])
@@ -78,7 +78,7 @@ def main() -> None:
     finish(arguments, figures, ("numpy", "pillow"), Table.grid("", "", cells))
 
 
-def _many(folder: Path, count: int) -> Path:
+def write_small_pictures(folder: Path, count: int) -> Path:
     drawn = [_photograph(SMALL_SIDE, SMALL_SIDE, seed) for seed in range(DIFFERENT)]
     for number in range(count):
         path = folder / str(number % CLASSES) / f"{number:06}.jpg"
