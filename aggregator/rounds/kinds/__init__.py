@@ -9,6 +9,7 @@ from dataclasses import fields
 from typing import Any, Final
 
 from aggregator.leaves.messages import RoundTerms
+from aggregator.rates import FIXED
 from aggregator.rounds.kinds.base import RoundKind
 from aggregator.rounds.kinds.calibrate import CALIBRATE
 from aggregator.rounds.kinds.masked_solve import MASKED_SOLVE
@@ -61,5 +62,7 @@ def unread(job: Job, defaults: Mapping[str, Any]) -> list[str]:
     read = SHARED.union(*(kind.settings(job) for kind in of_job(job)))
     if not Method.parse(job.method).learns_steps:
         read |= {"calibrate_last"}  # `Job` requires it, and presets set it
+    if job.rates != FIXED and job.recipe != "fp32":  # the value of a preset that names no codec
+        read -= {"recipe"}  # the policy chooses each round's
     values = ((each, getattr(job, each.name)) for each in fields(job) if each.name not in read)
     return [each.name for each, value in values if value not in (each.default, defaults.get(each.name, each.default))]

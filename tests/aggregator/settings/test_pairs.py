@@ -185,6 +185,14 @@ def test_a_pair(pair: tuple[str, str], tmp_path: Path, tree, open_fleet: Opener)
     assert all(has_effect(feature, root) for feature in pair[: 1 if pair in WARN else 2])
 
 
+@pytest.mark.parametrize(
+    ("given", "unread"), [({"rates": "adaquantfl:16", "recipe": "sign"}, ["recipe"]), ({"preset": "fedaq"}, [])]
+)
+def test_a_recipe_has_no_effect_beside_a_bit_policy(given: dict[str, str], unread: list[str], tmp_path: Path) -> None:
+    job = config.load(environment={}, overrides={"state_dir": tmp_path, "job": {"architecture": NETWORK, **given}}).job
+    assert kinds.unread(job, defaults.NEW_FLEET) == unread
+
+
 def test_the_log_names_a_setting_without_effect(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     job = {"architecture": NETWORK, "preset": "fedzip", "training_passes": 5, "export_every": 2}
     with running(
