@@ -210,7 +210,7 @@ def _run(
         if outputs and outputs.sorter:
             for note in outputs.sorter.notes:
                 _warn(note)
-            print(printable(f"sorted {outputs.sorter.summary}"), file=sys.stderr)
+            _print_status(f"sorted {outputs.sorter.summary}")
     return INTERRUPTED if interrupted else int(tally.skipped > 0)
 
 
@@ -385,6 +385,15 @@ def _plain(one: Answer | Skipped) -> dict[str, Any]:
     }
 
 
+def _print_status(line: str) -> None:
+    if not sys.stderr.isatty():  # only a terminal needs `say`, which takes long to import
+        print(printable(line), file=sys.stderr)
+        return
+    from protocol.cli.terminal import say
+
+    say(line, stderr=True)
+
+
 def _print_summary(summary: Summary, *, as_json: bool) -> None:
     if as_json:
         facts = {
@@ -392,7 +401,7 @@ def _print_summary(summary: Summary, *, as_json: bool) -> None:
         }
         print(json.dumps({"summary": facts}), flush=True)
         return
-    print(printable(str(summary)), file=sys.stderr)
+    _print_status(str(summary))
     if summary.accuracy:
         from protocol.cli.terminal import class_table, console, say
 

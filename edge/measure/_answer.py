@@ -2,7 +2,7 @@
 
 from math import inf
 
-from edge.measure._marks import Mark, as_judged, daily_j, marks_of
+from edge.measure._marks import Mark, as_judged, daily_j, daily_j_text, marks_of
 from edge.measure.document import Document, Limits, Measured
 
 
@@ -41,7 +41,7 @@ def _name(subject: Measured) -> str:
 def _described(subject: Measured, limits: Limits) -> str:
     latency = as_judged(subject).latency
     assert latency is not None
-    figures = [f"{latency.p50_ms:.3g} ms", f"{daily_j(subject, limits) or 0:,.0f} J a day"]
+    figures = [f"{latency.p50_ms:.3g} ms", f"{daily_j_text(subject, limits) or 0} J a day"]
     if subject.facts.accuracy is not None:
         figures.append(f"{subject.facts.accuracy:.0%} accuracy")
     return f"{_name(subject)}: {', '.join(figures)}"

@@ -46,6 +46,12 @@ def daily_j(subject: Measured, limits: Limits) -> float | None:
     return subject.energy.net_mj / subject.facts.batch * limits.pictures_per_day / MJ_PER_J
 
 
+def daily_j_text(subject: Measured, limits: Limits) -> str:
+    """Round to three significant digits. The text is empty if the energy is not known."""
+    needed_j = daily_j(subject, limits)
+    return "" if needed_j is None else f"{float(f'{needed_j:.3g}'):,.10g}"
+
+
 def marks_of(subject: Measured, limits: Limits | None) -> list[Mark]:
     marks = [Mark.IN_USE] if subject.facts.in_use else []
     if subject.is_disturbed:

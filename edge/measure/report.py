@@ -11,10 +11,10 @@ from rich.console import Group, RenderableType
 
 from edge.measure._answer import answer_of
 from edge.measure._disturbance import MUCH_WAITING, disturbance  # noqa: F401 (a released name)
-from edge.measure._marks import accuracy_of, as_judged, daily_j, described_limits, marks_of, model_of
+from edge.measure._marks import accuracy_of, as_judged, daily_j_text, described_limits, marks_of, model_of
 from edge.measure.compare import Comparison, Verdict, within
 from edge.measure.conditions import Moment
-from edge.measure.document import Document, Measured
+from edge.measure.document import Document, Limits, Measured
 from edge.measure.per_call import CallEnergy
 from edge.meters.power import ROUGH
 from protocol.cli.terminal import Table, shown
@@ -24,6 +24,7 @@ from protocol.wire.messages import EnergySource
 COLOURS = {Verdict.FASTER: "green", Verdict.SLOWER: "red", Verdict.UNKNOWN: "yellow"}
 _TIMES = ("p50", "p90", "p99", "max", "CPU p50")
 _ABOVE_IDLE: Final = "above idle and in total"
+_Row = tuple[str, ...]
 
 
 def table(document: Document) -> RenderableType:
@@ -97,37 +98,52 @@ def _waiting(document: Document) -> Iterator[str]:
 
 
 def _title(document: Document) -> str:
-    threads = document.plan.threads
-    return f"{plural(threads, 'thread')}, {document.when[:16]}Z"
+    network = next((each.facts.network for each in document.subjects if each.facts.rung), "")
+    return ", ".join(filter(None, (network, plural(document.plan.threads, "thread"), f"{document.when[:16]}Z")))
 
 
-def _columns_and_rows(
-    document: Document, escape: Callable[[str], str] = str
-) -> tuple[tuple[str, ...], list[tuple[str, ...]]]:
-    """A ladder has the energy of a day and the speed-up in place of the slower calls, which `--json` has too."""
-    limits = document.limits
-    judged = document if limits is None else replace(document, subjects=tuple(map(as_judged, document.subjects)))
-    energy_columns = _energy_columns(judged)
+def _columns_and_rows(document: Document, escape: Callable[[str], str] = str) -> tuple[_Row, list[_Row]]:
+    if document.limits is None:
+        rows = [_model_cells(document, subject, escape) for subject in document.subjects]
+    else:
+        rows = [_rung_cells(document, document.limits, subject, escape) for subject in document.subjects]
     has_accuracy = any(map(accuracy_of, document.subjects))
-    rows = []
-    for measured, subject in zip(document.subjects, judged.subjects, strict=True):
-        times = list(_times(subject))
-        energies = [_number(None) if subject.energy is None else of(subject.energy) for of in energy_columns.values()]
-        remarks = ", ".join(marks_of(measured, limits))
-        accuracy = [accuracy_of(subject) or _number(None)] if has_accuracy else []
-        if limits is None:
-            cells = [*times, *energies, remarks]
-        else:
-            cells = [times[0], *energies, _joules(daily_j(subject, limits)), remarks, _speed_up(judged, subject)]
-        rows.append((subject.marked_label, subject.facts.pixels, *accuracy, *cells, escape(model_of(subject))))
-    first = ("what", "pixels", "accuracy") if has_accuracy else ("what", "pixels")
-    if limits is None:
-        return (*first, *_TIMES, *energy_columns, "remarks", "model"), rows
-    return (*first, _TIMES[0], *energy_columns, "J/day", "remarks", "speed-up", "model"), rows
+    columns = tuple(name for name in next(iter(rows), ()) if has_accuracy or name != "accuracy")
+    return columns, [tuple(row[name] for name in columns) for row in rows]
 
 
-def _joules(value: float | None) -> str:
-    return _number(None) if value is None else f"{float(f'{value:.3g}'):,.10g}"
+def _model_cells(document: Document, subject: Measured, escape: Callable[[str], str]) -> dict[str, str]:
+    return {
+        "what": subject.marked_label,
+        "pixels": subject.facts.pixels,
+        "accuracy": accuracy_of(subject) or _number(None),
+        **dict(zip(_TIMES, _times(subject), strict=True)),
+        **_energy_cells(document, subject),
+        "remarks": ", ".join(marks_of(subject, None)),
+        "model": escape(model_of(subject)),
+    }
+
+
+def _rung_cells(document: Document, limits: Limits, measured: Measured, escape: Callable[[str], str]) -> dict[str, str]:
+    """A rung's row fits a terminal of 80 columns. `--json` also has its slower calls."""
+    judged = replace(document, subjects=tuple(map(as_judged, document.subjects)))
+    subject = as_judged(measured)
+    has_batches = any(each.facts.batch > 1 for each in document.subjects)
+    return {
+        "rung": subject.marked_label if has_batches else subject.marked_label.replace(", batch 1", ""),
+        "accuracy": accuracy_of(subject) or _number(None),
+        _TIMES[0]: next(_times(subject)),
+        "speed-up": _speed_up(judged, subject),
+        **_energy_cells(judged, subject),
+        "J/day": daily_j_text(subject, limits) or _number(None),
+        "remarks": ", ".join(marks_of(measured, limits)),
+        "model": escape(model_of(subject)) if subject.facts.in_use else "",  # the other files are only for timing
+    }
+
+
+def _energy_cells(document: Document, subject: Measured) -> dict[str, str]:
+    columns = _energy_columns(document)
+    return {name: _number(None) if subject.energy is None else of(subject.energy) for name, of in columns.items()}
 
 
 def _speed_up(document: Document, subject: Measured) -> str:

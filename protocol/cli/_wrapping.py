@@ -9,7 +9,8 @@ from rich.text import Text
 _PROGRAM: Final = r"(?:bitfleet(?:-\w+)? [a-z-]+|(?:sudo|pip|pipx|uv|curl|docker|ffmpeg) \S+)"
 _COMMAND: Final = re.compile(rf"(?:^\s*|(?<=: ))\s*(?={_PROGRAM}(?: (?!is |are |has |needs )|$))")
 """Where a command begins that takes the rest of the message."""
-_WORD: Final = re.compile(rf"\S*'{_PROGRAM}[^']*'\S*|\S+")
+_QUANTITY: Final = r"\S*\d (?:%|m?s|min|h|[kMG]B|[mk]?J|Wh?)(?!\w)\S*"
+_WORD: Final = re.compile(rf"\S*'{_PROGRAM}[^']*'\S*|{_QUANTITY}|\S+")
 _ARGUMENT: Final = re.compile(r"""(?:'[^']*'|"[^"]*"|\S)+""")
 _CONTINUED: Final = " \\"
 
@@ -39,7 +40,7 @@ def _lines(text: Text, word: re.Pattern[str], width: int) -> list[Text]:
 
 
 def _spans(text: str, word: re.Pattern[str], width: int) -> list[tuple[int, int]]:
-    """A quoted command counts as one word, if it fits a line."""
+    """A quoted command, or a number with its unit, counts as one word if it fits a line."""
     spans = []
     for found in word.finditer(text):
         if word is _WORD and cell_len(found[0]) > width:

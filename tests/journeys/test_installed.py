@@ -108,7 +108,7 @@ def test_a_git_url_is_enough(clone: Path, built: Path, tmp_path: Path) -> None:
         "HF_HOME": os.environ.get("HF_HOME", "~/.cache/huggingface"),
         "ZIG_GLOBAL_CACHE_DIR": str(Path.home() / ".cache" / "zig"),
     }
-    user.does_the_whole_job(r"(?s)fp32@224, batch 1.*W8A8@224, batch 1[^\n]* in use[^\n]* model\.onnx.*W1A4@96")
+    user.does_the_whole_job(r"(?s)fp32@224 .*W8A8@224 [^\n]* in use[^\n]* model\.onnx.*W1A4@96")
     agent = built / "bitfleet" / f"bitfleet-edge_{VERSION}_arm64.deb"
     assert find(tmp_path / "card").read(agent.name) == agent.read_bytes()
     contents = user.types(f"dpkg-deb --contents {agent}")

@@ -17,8 +17,9 @@ from edge.measure._marks import Mark, marks_of
 from edge.measure.document import SCHEMA_FILE, Limits
 from edge.measure.history import costs_for_birth, entries_of, remember
 from edge.measure.plot import write_plot
-from edge.measure.report import summary
+from edge.measure.report import summary, table
 from edge.storage.files import MODELS_FOLDER
+from protocol.cli.terminal import console
 from protocol.errors import ProtocolError
 
 SMALLER = SPEC.replace("32x32", "16x16")
@@ -120,11 +121,22 @@ def test_the_table_the_plot_and_the_document_have_the_marks(tmp_path: Path) -> N
     run = document(
         floats, measured([5.0] * 3, rung="W8A8", file="version 7", in_use=True), limits=Limits(2000, 3, None)
     )
-    assert "| 1 | in use, fits | 4.0 | version 7, ResNet18 |" in summary(run)
+    assert "| W8A8 | 5 | 4.0 |" in summary(run)
+    assert "| 1 | in use, fits | version 7, ResNet18 |" in summary(run)
     write_plot(tmp_path / "ladder.svg", run)
     for text in (">budget<", "0.5 mJ modelled, in use, fits", "version 7, ResNet18", "for which the budget leaves 3 J"):
         assert text in (tmp_path / "ladder.svg").read_text()
     jsonschema.validate(json.loads(json.dumps(asdict(run))), json.loads(SCHEMA_FILE.read_bytes()))
+
+
+def test_each_rung_takes_one_line_of_a_narrow_terminal(monkeypatch, capsys) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    rungs = ["fp32@224", "W8A8@224", "W4A4@128"]
+    rows = [measured([12.34] * 3, f"{rung}, batch 1", rung=rung, file=f"{rung}.onnx", accuracy=0.8) for rung in rungs]
+    console().print(table(document(*rows, limits=Limits(200_000, 3, None))))
+    *_, floats, eight, four, _limits = capsys.readouterr().out.splitlines()
+    assert [line.split()[0] for line in (floats, eight, four)] == rungs
+    assert four.endswith("over budget")
 
 
 def test_the_next_birth_has_every_rung_of_this_network(tmp_path: Path) -> None:

@@ -144,6 +144,12 @@ def test_a_terminal_gets_whole_words_and_commands_that_can_be_copied(monkeypatch
     ]
 
 
+def test_a_number_stays_with_its_unit(monkeypatch: pytest.MonkeyPatch) -> None:
+    terminal = terminal_of(monkeypatch, 16)
+    say("range 89 to 96 %. It takes 10 ms, at 2 sites", stderr=True)
+    assert terminal.lines() == ["range 89 to", "96 %. It takes", "10 ms, at 2", "sites", ""]
+
+
 def test_a_spinner_stays_below_warnings_and_a_download_leaves_no_lines(monkeypatch: pytest.MonkeyPatch) -> None:
     terminal = terminal_of(monkeypatch, 80)
     with spinner(console(stderr=True), lambda: "working"):
