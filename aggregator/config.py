@@ -230,7 +230,7 @@ def load(
 
     Raises:
         ConfigError: a file cannot be read, a key is unknown or a value is wrong.
-        StateDirError, StoreError: the state directory cannot be read.
+        StateDirError, StoreError: the state folder cannot be read.
     """
     table = _read(path) if path else {}
     job = table.pop("job", {})

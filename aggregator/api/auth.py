@@ -88,7 +88,7 @@ def _require_role(request: Request, actor: Actor) -> None:
     if actor is ANONYMOUS:
         raise HTTPException(
             HTTPStatus.UNAUTHORIZED,
-            "expected header 'Authorization: Bearer …' with the token from the file admin-token in the state directory,"
+            "expected header 'Authorization: Bearer …' with the token from the file admin-token in the state folder,"
             f" or a user's token ({spell('user add')})",
             {"WWW-Authenticate": "Bearer"},
         )

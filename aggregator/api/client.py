@@ -162,11 +162,11 @@ def _error_detail(answer: urllib3.BaseHTTPResponse) -> str:
 
 
 def find(url: str | None, state: Path, environment: Mapping[str, str]) -> Client:
-    """Find the aggregator by option, environment and state directory, in this order.
+    """Find the aggregator by option, environment and state folder, in this order.
 
     Args:
         url: the option, or None.
-        state: the state directory, which holds the URL and token of a local aggregator.
+        state: the state folder, which holds the URL and token of a local aggregator.
         environment: `BITFLEET_URL`, `BITFLEET_TOKEN` and `BITFLEET_CA` (a file) are read.
 
     Raises:
@@ -196,7 +196,7 @@ def find(url: str | None, state: Path, environment: Mapping[str, str]) -> Client
 
 
 def _advice(state: Path, url: str) -> str:
-    """Advice for when nothing answers at the address in a state directory.
+    """Advice for when nothing answers at the address in a state folder.
 
     Raises:
         ClientError: another aggregator has that address.

@@ -62,7 +62,7 @@ def restore_backup(
     state: Annotated[
         Path,
         typer.Option(
-            help="New state directory. If it exists, it must be empty.",
+            help="New state folder. If it exists, it must be empty.",
             envvar="BITFLEET_STATE",
             default_factory=default_state_dir,
             show_default="~/.local/state/bitfleet",
@@ -70,7 +70,7 @@ def restore_backup(
     ],
     as_json: JsonOption = False,
 ) -> None:
-    """Restore a backup into an empty state directory; every file is checked first.
+    """Restore a backup into an empty state folder; every file is checked first.
 
     Devices continue with the restored fleet. Updates that they sent after the backup no longer count, and the next
     round starts from the restored model.

@@ -26,7 +26,7 @@ StateOption = Annotated[
     Path,
     typer.Option(
         "--state",
-        help="State directory of an aggregator on this machine; address and token are read from it.",
+        help="State folder of an aggregator on this machine; address and token are read from it.",
         envvar="BITFLEET_STATE",
         default_factory=likely_state_dir,
         show_default="the running aggregator's if there is only one, else ~/.local/state/bitfleet",
@@ -40,7 +40,7 @@ DevicesArgument = Annotated[list[str] | None, typer.Argument(help="Ids or names 
 
 
 def client(state: StateOption, url: UrlOption = None) -> Client:
-    """Return a client of the aggregator given by the options, the environment or the state directory.
+    """Return a client of the aggregator given by the options, the environment or the state folder.
 
     Raises:
         ClientError: there is none, or the token in the environment cannot be sent.

@@ -55,9 +55,7 @@ def plan(
     config: Annotated[Path | None, typer.Option(help="Plan with the settings in this TOML file.")] = None,
     state: Annotated[
         Path | None,
-        typer.Option(
-            help="Use the network, devices, pace and update size of the fleet running in this state directory."
-        ),
+        typer.Option(help="Use the network, devices, pace and update size of the fleet running in this state folder."),
     ] = None,
     job: Annotated[str, typer.Option(help="The job to use from --config or --state.")] = "main",
     as_json: JsonOption = False,

@@ -38,7 +38,7 @@ class ServiceOptions:
         Path | None,
         typer.Option(
             "--state",
-            help="State directory: keys, database and models of the fleet.",
+            help="State folder: keys, database and models of the fleet.",
             show_default="~/.local/state/bitfleet",
         ),
     ] = None
@@ -46,7 +46,7 @@ class ServiceOptions:
         str | None,
         typer.Option(
             help="URL of a PostgreSQL database, postgresql+psycopg://…. If it has a password, use BITFLEET_DATABASE.",
-            show_default="a SQLite file in the state directory",
+            show_default="a SQLite file in the state folder",
         ),
     ] = None
     leaves: Annotated[

@@ -25,7 +25,7 @@ PROBE: Final = "_probe"
 SERVER: Final = "server"
 REVOKED: Final = "revoked.pem"
 CERTIFICATES: Final = "tls"
-"""The folder's name in the state directory."""
+"""The folder's name in the state folder."""
 
 
 class Keyring:

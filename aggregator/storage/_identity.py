@@ -119,7 +119,7 @@ def _require_unused(folder: Path, database: str, allowed: int) -> None:
     if len(_stored_files(folder)) > allowed:
         raise StateDirError(
             f"{folder / state_dir.BLOBS} has files of a fleet, but database {database} has none of its rows:"
-            " name that fleet's database, or start a new one in another state directory"
+            " name that fleet's database, or start a new one in another state folder"
         )
 
 
@@ -156,7 +156,7 @@ def _named_files(connection: Connection, tables: Collection[str]) -> set[str]:
 
 def _mismatch(folder: Path, database: str, evidence: str, override: str = "") -> StateDirError:
     return StateDirError(
-        f"state directory {folder} does not belong to database {database} ({evidence}), so nothing was changed."
+        f"state folder {folder} does not belong to database {database} ({evidence}), so nothing was changed."
         " Give --state and --database of the same fleet; in a container, mount its volume. If one of them is lost,"
         f" restore a backup, or start a new fleet with an empty folder and an empty database{override}"
     )

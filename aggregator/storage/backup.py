@@ -87,9 +87,7 @@ def back_up(state: Path, target: Path, progress: Progress, on_damage: OnDamage =
     _reject_broken_link(state / state_dir.BLOBS)
     database = state_dir.database_of(state)
     if isinstance(database, Path) and not database.is_file():
-        raise BackupError(
-            f"state directory {state} holds no {state_dir.DATABASE}: expected an aggregator's state folder"
-        )
+        raise BackupError(f"{state} holds no {state_dir.DATABASE}: expected an aggregator's state folder")
     _remove_abandoned(target.parent)
     part = target.with_name(f".{target.name}.part")
     try:
@@ -227,7 +225,7 @@ def restore(
     """
     _reject_broken_link(state)
     if state.exists() and any(state.iterdir()):
-        raise BackupError(f"state directory {state} is not empty: move it, or restore into another folder")
+        raise BackupError(f"state folder {state} is not empty: move it, or restore into another folder")
     state = state.resolve()  # a link stays, and the files go to its disk
     fresh = state.with_name(f".{state.name}.restoring")
     shutil.rmtree(fresh, ignore_errors=True)

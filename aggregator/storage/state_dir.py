@@ -60,7 +60,7 @@ def default_state_dir() -> Path:
 
 
 def unusable(folder: Path, error: OSError) -> StateDirError:
-    return StateDirError(f"state directory {folder}: {of_file(error, folder)}")
+    return StateDirError(f"state folder {folder}: {of_file(error, folder)}")
 
 
 @contextmanager
@@ -82,7 +82,7 @@ def locked(folder: Path) -> Iterator[None]:
         except BlockingIOError as error:
             file.seek(0)
             raise StateDirError(
-                f"state directory {folder} is in use by process {file.read().strip() or 'unknown'};"
+                f"state folder {folder} is in use by process {file.read().strip() or 'unknown'};"
                 " stop that aggregator, or give this one its own --state"
             ) from error
         file.truncate(0)
@@ -101,7 +101,7 @@ def database_of(folder: Path, given: str = "") -> Path | str:
     noted = folder / DATABASE_URL
     if given and own.exists():
         raise StateDirError(
-            f"state directory {folder} has its database in {DATABASE}: to move it, write a backup and give"
+            f"state folder {folder} has its database in {DATABASE}: to move it, write a backup and give"
             " restore-backup an empty folder and --database"
         )
     return given or (noted.read_text(encoding="utf-8") if noted.exists() else own)
@@ -119,7 +119,7 @@ def reject_newer(folder: Path, schema: str) -> None:
         return  # it is new or damaged, which `Store` handles
     if found > int(schema):
         raise StateDirError(
-            f"state directory {folder} was written by a newer bitfleet ({_last_version(folder) or 'unknown version'},"
+            f"state folder {folder} was written by a newer bitfleet ({_last_version(folder) or 'unknown version'},"
             f" schema {found}), and this one reads schema {schema}: run the newer one again, or restore a backup from"
             " before the update"
         )

@@ -46,11 +46,11 @@ DeviceName = Annotated[
     str | None, typer.Option("--device", help="The device's name in the fleet; default: the hostname.")
 ]
 Aggregator = Annotated[
-    str | None, typer.Option("--aggregator", envvar="BITFLEET_AGGREGATOR", help="URL, like http://10.0.0.2:8700.")
+    str | None, typer.Option("--aggregator", envvar="BITFLEET_AGGREGATOR", help="URL, like https://10.0.0.2:8700.")
 ]
 Data = Annotated[
     Path | None,
-    typer.Option("--data", help="Pictures: a folder with a subfolder for each class, IDX files, or an .npz file."),
+    typer.Option("--data", help="Pictures: a folder with a subfolder for each class, a label file, or a zip file."),
 ]
 BudgetOption = Annotated[
     str | None,

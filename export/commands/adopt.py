@@ -26,7 +26,7 @@ def adopt_checkpoint(
     *,
     out: Annotated[Path, typer.Option("--out", help="The weights file to write.")],
     normalize: Annotated[
-        str, typer.Option("--normalize", help=f"How pictures were normalised in training: {EXAMPLE}.")
+        str, typer.Option("--normalize", help=f"How pictures were normalized in training: {EXAMPLE}.")
     ],
     input_shape: Annotated[
         str | None,
@@ -55,7 +55,7 @@ def adopt_checkpoint(
         bitfleet model adopt cifar.safetensors --normalize 0.5,0.5,0.5/0.25,0.25,0.25 --input 3x32x32 --out weights.bf
 
     Then export it with 'bitfleet model build --calibrate', or start a fleet with 'bitfleet serve --start'.
-    Exported models take raw pixels; the first layer normalises them. Results can differ from the original
+    Exported models take raw pixels; the first layer normalizes them. Results can differ from the original
     network's only along the edges of a picture; border share and border shift say by how much.
     """
     found = read_checkpoint(checkpoint)

@@ -24,7 +24,7 @@ class SqliteFile(Database):
         self._path = path
         self.engine = _writer(path) if writes else _reader(path)
         if writes:
-            self.advice = "; restore it from a backup, or start a new fleet in another state directory"
+            self.advice = "; restore it from a backup, or start a new fleet in another state folder"
 
     def __str__(self) -> str:
         return str(self._path)
@@ -61,7 +61,7 @@ def _writer(path: Path) -> Engine:
 
 def _reader(path: Path) -> Engine:
     if not path.is_file():
-        raise StoreError(f"database {path}: no such file; expected the state directory of an aggregator")
+        raise StoreError(f"database {path}: no such file; expected the state folder of an aggregator")
     uri = f"{path.absolute().as_uri()}?mode=ro"
     return create_engine(
         "sqlite://",

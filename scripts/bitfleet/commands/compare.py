@@ -32,15 +32,13 @@ def compare(
     *,
     data: Annotated[
         Path | None,
-        typer.Option(
-            help="Class folders, with or without train and test; IDX files; or .npz.", show_default="sample digits"
-        ),
+        typer.Option(help="Labelled pictures, with or without train and test.", show_default="sample digits"),
     ] = None,
     preset: Annotated[str, typer.Option(help="The systems, separated by commas.")] = ",".join(PUBLISHED),
     precisions: Annotated[
-        str, typer.Option(help="Run the systems that quantize at these instead of their own: W1A8,W4A8.")
+        str, typer.Option(help="Precisions for the systems that quantize, instead of their own: W1A8,W4A8.")
     ] = "",
-    seeds: Annotated[str, typer.Option(help="One run for each: 0,1,2.")] = "0",
+    seeds: Annotated[str, typer.Option(help="Comma-separated seeds, one run each: 0,1,2.")] = "0",
     baselines: BaselinesOption = False,
     plot: Annotated[Path, typer.Option(help="The chart, .svg or .png.")] = Path("compare.svg"),
     json_file: Annotated[Path | None, typer.Option("--json", help="Also write the table to this file.")] = None,
@@ -51,7 +49,7 @@ def compare(
     workers: Annotated[
         int, typer.Option(min=1, help="Cores to use; the results do not depend on it.", show_default="all")
     ] = os.cpu_count() or 1,
-    recipe: Annotated[str | None, typer.Option(help="Its codec.", rich_help_panel=OWN)] = None,
+    recipe: Annotated[str | None, typer.Option(help="Your system's codec.", rich_help_panel=OWN)] = None,
     merge: Annotated[str | None, typer.Option(help="Its merge rule.", rich_help_panel=OWN)] = None,
     rates: Annotated[str | None, typer.Option(help="Its bit policy.", rich_help_panel=OWN)] = None,
     precision: Annotated[str | None, typer.Option(help="Its precision, such as W4A4.", rich_help_panel=OWN)] = None,
@@ -63,10 +61,13 @@ def compare(
     ] = None,
     size: Annotated[
         int | None,
-        typer.Option(min=8, help="Pixels of a side; default: 96, or the data's from scratch.", rich_help_panel=FLEET),
+        typer.Option(
+            min=8, help="Input size in pixels; default: 96, or the data's from scratch.", rich_help_panel=FLEET
+        ),
     ] = None,
     devices: Annotated[
-        int | None, typer.Option(min=1, help="Default: 3, or up to 10 from scratch.", rich_help_panel=FLEET)
+        int | None,
+        typer.Option(min=1, help="Number of devices; default: 3, or up to 10 from scratch.", rich_help_panel=FLEET),
     ] = None,
     scratch: Annotated[
         bool,
@@ -75,16 +76,17 @@ def compare(
     width: Annotated[
         float | None,
         typer.Option(
-            help="Of the ResNet18; 1 is the published one.",
+            help="Width multiplier of the ResNet18.",
             show_default=str(FromScratch.width),
             rich_help_panel=SCRATCH,
         ),
     ] = None,
     sampled: Annotated[
-        int | None, typer.Option(min=1, help="Devices a round; default: all.", rich_help_panel=SCRATCH)
+        int | None, typer.Option(min=1, help="Devices per round; default: all.", rich_help_panel=SCRATCH)
     ] = None,
     rounds: Annotated[
-        int | None, typer.Option(min=1, show_default=str(FromScratch.rounds), rich_help_panel=SCRATCH)
+        int | None,
+        typer.Option(min=1, help="Rounds of training.", show_default=str(FromScratch.rounds), rich_help_panel=SCRATCH),
     ] = None,
     epochs: Annotated[
         int | None,
@@ -95,7 +97,10 @@ def compare(
     learning_rate: Annotated[
         float | None,
         typer.Option(
-            min=1e-9, help="Of the first round.", show_default=str(FromScratch.learning_rate), rich_help_panel=SCRATCH
+            min=1e-9,
+            help="Initial learning rate.",
+            show_default=str(FromScratch.learning_rate),
+            rich_help_panel=SCRATCH,
         ),
     ] = None,
 ) -> None:

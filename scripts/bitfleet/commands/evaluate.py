@@ -25,7 +25,7 @@ MISTAKES_SHOWN: Final = 10
 
 
 def evaluate(
-    pictures: Annotated[Path, typer.Argument(help="A folder with a folder for each class, or with train and test.")],
+    pictures: Annotated[Path, typer.Argument(help="Labelled pictures. If they have a test split, only that is used.")],
     *,
     model: Annotated[
         Path | None, typer.Option(help="An ONNX file of bitfleet.", show_default=f"{LEARNED}, or the agent's")

@@ -35,7 +35,9 @@ from protocol.costs.energy import MJ_PER_J
 
 
 def learn(
-    pictures: Annotated[Path, typer.Argument(help="A folder with a folder of pictures for each class.")],
+    pictures: Annotated[
+        Path, typer.Argument(help="A folder with a subfolder for each class, a label file, or a zip file.")
+    ],
     *,
     out: Annotated[Path | None, typer.Option(help="The ONNX file to write.", show_default=str(LEARNED))] = None,
     best: Annotated[
@@ -68,7 +70,7 @@ def learn(
     start: Annotated[
         Path | None,
         typer.Option(
-            help="A model that bitfleet wrote, to go on from; or other weights: a checkpoint, a folder, or a name on"
+            help="A model that bitfleet wrote, to continue from; or other weights: a checkpoint, a folder, or a name on"
             " huggingface.co."
         ),
     ] = None,

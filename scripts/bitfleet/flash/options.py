@@ -118,7 +118,9 @@ class Network:
     PANEL: ClassVar = "Wi-Fi"
 
     wifi: Annotated[str, typer.Option(help="Wi-Fi network name; prompts for the password.")] = ""
-    wifi_password: Annotated[str, typer.Option(envvar="BITFLEET_WIFI_PASSWORD", show_default=False)] = ""
+    wifi_password: Annotated[
+        str, typer.Option(envvar="BITFLEET_WIFI_PASSWORD", help="Its password.", show_default=False)
+    ] = ""
     country: Annotated[str, typer.Option(help="Two-letter country code; required for Wi-Fi.")] = ""
 
     def chosen(self) -> WiFi | None:

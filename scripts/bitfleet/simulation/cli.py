@@ -57,7 +57,7 @@ class Changes:
     start: Annotated[
         str | None, typer.Option(help="With --tier default: another pretrained network, as for `serve --start`.")
     ] = None
-    size: Annotated[int | None, typer.Option(help="Pixels of a side, for the tier's own network.")] = None
+    size: Annotated[int | None, typer.Option(help="Input size in pixels, for the tier's own network.")] = None
     precision: Annotated[
         str | None,
         typer.Option(
