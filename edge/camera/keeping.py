@@ -43,8 +43,9 @@ class Keeper:
     def wants(self, features_I: Float32, now_s: float, *, has_changed: bool, is_unsure: bool) -> bool:
         if now_s >= self._due_s or (is_unsure and now_s - self._kept_at_s >= UNSURE_EVERY_S):
             return True
-        if not has_changed:
-            return False
+        return has_changed and self.is_unlike_the_kept(features_I)
+
+    def is_unlike_the_kept(self, features_I: Float32) -> bool:
         features = self._learner.features
         known, x_NI = features.appearances(self._learner.library.all(self._question)[-COMPARED:])
         return not known or bool(distances(appearance(features_I[None], features.roots), x_NI).min() > features.alike)

@@ -13,6 +13,7 @@ from edge.camera.learning import Learner
 from edge.camera.library import NoSpace, Picture
 from edge.camera.model import Model, Outputs
 from edge.camera.smoothing import SURE, WINDOW, Answer, Smoother
+from edge.camera.sources.frames import IS_OLD
 from edge.camera.zoom import Zoom, within
 from edge.data.fit import fit_picture
 from edge.settings.camera import ALL, Box, Region
@@ -86,7 +87,10 @@ class Watched:
         is_unsure = self._is_unsure and (self._is_new or not self._was_unsure)
         self._is_new = False
         self._was_unsure = self._is_unsure
-        wanted = self.keeper.wants(outputs.features_I, now_s, has_changed=is_new, is_unsure=is_unsure)
+        if frame.info.get(IS_OLD):  # each start shows it again
+            wanted = is_new and self.keeper.is_unlike_the_kept(outputs.features_I)
+        else:
+            wanted = self.keeper.wants(outputs.features_I, now_s, has_changed=is_new, is_unsure=is_unsure)
         return wanted and self.keep(now_s) is not None
 
     def _keep_unseen(self, picture: Image.Image, now_s: float) -> bool:

@@ -16,6 +16,7 @@ from edge.camera.keeping import RETRY_S
 from edge.camera.learning import Learner
 from edge.camera.library import Library
 from edge.camera.smoothing import Smoother
+from edge.camera.sources.frames import IS_OLD
 from edge.camera.watching import Watcher
 from edge.camera.zoom import Zoom
 from edge.settings.camera import WHOLE, Region
@@ -42,6 +43,15 @@ def test_changed_and_hourly_pictures_are_kept_but_no_repeats(tmp_path: Path) -> 
         kept.append(len(learner.library.waiting()))
     assert kept == [1, 1, 2, 2, 2, 2, 3]
     assert (Use.ANSWERS, 5) in [(use, pictures) for use, _, pictures in learner.timesheet.take()]
+
+
+def test_the_old_picture_that_each_start_shows_is_kept_only_once(tmp_path: Path) -> None:
+    learner = learner_in(tmp_path)
+    frame = picture("red")
+    frame.info[IS_OLD] = True
+    for started_s in (0, 10, 4000):
+        Watcher(learner, WHOLE, is_continuous=False).see(frame, started_s)
+    assert len(learner.library.waiting()) == 1
 
 
 @pytest.mark.parametrize(("is_continuous", "kept"), [(False, 3), (True, 2)])
