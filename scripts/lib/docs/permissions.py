@@ -1,17 +1,11 @@
 """The tables of permissions, from the code that grants the rights."""
 
-import ast
-from collections import defaultdict
-from collections.abc import Mapping, Sequence
 from typing import Final
-
-from bitfleet.package.source import ROOT
 
 from aggregator.security.roles import ANONYMOUS, GIVEN, LEAST, Actor, Role
 from docs.markdown import table
 from protocol.wire.rights import DEVICE_RIGHTS
 
-BUTTONS: Final = ROOT / "aggregator" / "dashboard"
 DEVICES: Final = ("member", "pending device", "revoked device")
 """The states of a device, which never has a user's token."""
 WHO: Final = ("nobody", *(role.value for role in GIVEN), *DEVICES)
@@ -28,28 +22,8 @@ def may_request(who: str, route: str) -> bool:
     return actor.may(needed)
 
 
-def buttons() -> Mapping[str, Sequence[str]]:
-    """Return the web page's buttons, grouped by the route whose role they require."""
-    found: defaultdict[str, list[str]] = defaultdict(list)
-    for path in sorted(BUTTONS.glob("*.py")):
-        for node in ast.walk(ast.parse(path.read_bytes())):
-            match node:
-                case ast.Call(func=ast.Name("offer"), args=[_, ast.Constant(str(route)), ast.Constant(str(words)), *_]):
-                    if words not in found[route]:
-                        found[route].append(words)
-    return found
-
-
 def parts(_page: str) -> dict[str, str]:
-    return {"buttons": _buttons(), "mqtt": _mqtt()}
-
-
-def _buttons() -> str:
-    by_role: defaultdict[Role, set[str]] = defaultdict(set)
-    for route, labels in buttons().items():
-        by_role[LEAST[route]].update(labels)
-    rows = ([role.value, ", ".join(sorted(by_role[role]))] for role in GIVEN if role in by_role)
-    return table(["role", "buttons"], rows)
+    return {"mqtt": _mqtt()}
 
 
 def _mqtt() -> str:
