@@ -133,5 +133,6 @@ def _plot(file: Path, results: Sequence[Result]) -> None:
         points = {at: fmean(by_set.values()) for at, by_set in by_place.items() if by_set}
         axes.plot(list(points), list(points.values()), "o-", color=colour, label=title)
     axes.set_xticks(range(len(places)), places)
+    axes.set_ylim(0, 100)
     axes.legend(frameon=False, loc="lower right")
     file.write_text(plots.svg(figure), encoding="utf-8")
