@@ -84,7 +84,8 @@ def read_label_table(path: Path, pictures: PictureIndex, *, held_out: bool = Fal
     Raises:
         DataError: the file is unreadable, names no local picture, or has no clear class column.
     """
-    _reject_without_parsing(path, pictures.mention_in(path), pictures)
+    if _is_long(path):
+        _reject_without_parsing(path, pictures.mention_in(path), pictures)
     return _table_of(path, read_sheet(path, pictures), pictures, held_out=held_out, column=column)
 
 
@@ -92,10 +93,14 @@ def _reject_without_parsing(path: Path, mention: Mention, pictures: PictureIndex
     """Raise AbsentPictures if parsing what may be a million lines would only confirm that no picture is here."""
     if mention is not Mention.ABSENT or not all(map(str.isascii, pictures.names)):  # a code page may hide other names
         return
-    is_long_table = path.name.lower().endswith(TABLES) and path.stat().st_size > _LONG_TABLE_BYTES
+    is_long_table = path.name.lower().endswith(TABLES) and _is_long(path)
     # A table may also name its pictures in a column of ids, without their suffixes.
     if is_label_list(path) or (is_long_table and pictures.has_distinctive_names):
         raise AbsentPictures(f"{path}: expected names of pictures that are in its folder, but none of them is")
+
+
+def _is_long(path: Path) -> bool:
+    return path.is_file() and path.stat().st_size > _LONG_TABLE_BYTES
 
 
 def _table_of(path: Path, sheet: Sheet, pictures: PictureIndex, *, held_out: bool, column: str = "") -> LabelTable:

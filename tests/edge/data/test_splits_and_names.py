@@ -161,6 +161,11 @@ def test_a_long_table_may_name_its_pictures_by_id(tmp_path: Path, ids: tuple[str
     assert labelled_files(tmp_path).labels == ["cat", "fox"]
 
 
+def test_a_short_list_that_is_the_source_may_mention_a_suffix(tmp_path: Path) -> None:
+    written(tmp_path, ["1.jpg", "2.jpg"], {"train.txt": "# names without .jpg\n1 0\n2 1\n"})
+    assert labelled_files(tmp_path / "train.txt").labels == ["0", "1"]
+
+
 @pytest.mark.parametrize("name", ["@Recently-Snapshot", "@SynologyDrive", "~snapshot", "@GMT-2026.12.01-01.00.00"])
 def test_the_folders_of_a_nas_are_not_classes(tmp_path: Path, name: str) -> None:
     written(tmp_path, [*TRAIN, f"{name}/monday/cat/a1.jpg", "cat/@__thumb/a1.jpg"], {})
