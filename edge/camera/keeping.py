@@ -40,12 +40,15 @@ class Keeper:
             age_s = time.time() - (library.folder / library.all(self._question)[-1].name).stat().st_mtime
             self._due_s = now_s + HOUR_S - abs(age_s)
 
-    def wants(self, features_I: Float32, now_s: float, *, has_changed: bool, is_unsure: bool) -> bool:
-        if now_s >= self._due_s or (is_unsure and now_s - self._kept_at_s >= UNSURE_EVERY_S):
+    def wants(
+        self, features_I: Float32, now_s: float, *, has_changed: bool, is_unsure: bool, is_old: bool = False
+    ) -> bool:
+        """An old picture is shown again at each start, so it is kept only if no kept one resembles it."""
+        is_due = now_s >= self._due_s or (is_unsure and now_s - self._kept_at_s >= UNSURE_EVERY_S)
+        if is_due and not is_old:
             return True
-        return has_changed and self.is_unlike_the_kept(features_I)
-
-    def is_unlike_the_kept(self, features_I: Float32) -> bool:
+        if not has_changed:
+            return False
         features = self._learner.features
         known, x_NI = features.appearances(self._learner.library.all(self._question)[-COMPARED:])
         return not known or bool(distances(appearance(features_I[None], features.roots), x_NI).min() > features.alike)

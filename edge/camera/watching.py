@@ -87,10 +87,8 @@ class Watched:
         is_unsure = self._is_unsure and (self._is_new or not self._was_unsure)
         self._is_new = False
         self._was_unsure = self._is_unsure
-        if frame.info.get(IS_OLD):  # each start shows it again
-            wanted = is_new and self.keeper.is_unlike_the_kept(outputs.features_I)
-        else:
-            wanted = self.keeper.wants(outputs.features_I, now_s, has_changed=is_new, is_unsure=is_unsure)
+        is_old = bool(frame.info.get(IS_OLD))
+        wanted = self.keeper.wants(outputs.features_I, now_s, has_changed=is_new, is_unsure=is_unsure, is_old=is_old)
         return wanted and self.keep(now_s) is not None
 
     def _keep_unseen(self, picture: Image.Image, now_s: float) -> bool:

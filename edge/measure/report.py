@@ -106,7 +106,7 @@ def _columns_and_rows(document: Document, escape: Callable[[str], str] = str) ->
     if document.limits is None:
         rows = [_model_cells(document, subject, escape) for subject in document.subjects]
     else:
-        rows = [_rung_cells(document, document.limits, subject, escape) for subject in document.subjects]
+        rows = list(_rung_rows(document, document.limits, escape))
     has_accuracy = any(map(accuracy_of, document.subjects))
     columns = tuple(name for name in next(iter(rows), ()) if has_accuracy or name != "accuracy")
     return columns, [tuple(row[name] for name in columns) for row in rows]
@@ -124,21 +124,21 @@ def _model_cells(document: Document, subject: Measured, escape: Callable[[str], 
     }
 
 
-def _rung_cells(document: Document, limits: Limits, measured: Measured, escape: Callable[[str], str]) -> dict[str, str]:
+def _rung_rows(document: Document, limits: Limits, escape: Callable[[str], str]) -> Iterator[dict[str, str]]:
     """A rung's row fits a terminal of 80 columns. `--json` also has its slower calls."""
     judged = replace(document, subjects=tuple(map(as_judged, document.subjects)))
-    subject = as_judged(measured)
     has_batches = any(each.facts.batch > 1 for each in document.subjects)
-    return {
-        "rung": subject.marked_label if has_batches else subject.marked_label.replace(", batch 1", ""),
-        "accuracy": accuracy_of(subject) or _number(None),
-        _TIMES[0]: next(_times(subject)),
-        "speed-up": _speed_up(judged, subject),
-        **_energy_cells(judged, subject),
-        "J/day": daily_j_text(subject, limits) or _number(None),
-        "remarks": ", ".join(marks_of(measured, limits)),
-        "model": escape(model_of(subject)) if subject.facts.in_use else "",  # the other files are only for timing
-    }
+    for measured, subject in zip(document.subjects, judged.subjects, strict=True):
+        yield {
+            "rung": subject.marked_label if has_batches else subject.marked_label.replace(", batch 1", ""),
+            "accuracy": accuracy_of(subject) or _number(None),
+            _TIMES[0]: next(_times(subject)),
+            "speed-up": _speed_up(judged, subject),
+            **_energy_cells(judged, subject),
+            "J/day": daily_j_text(subject, limits) or _number(None),
+            "remarks": ", ".join(marks_of(measured, limits)),
+            "model": escape(model_of(subject)) if subject.facts.in_use else "",  # the other files are only for timing
+        }
 
 
 def _energy_cells(document: Document, subject: Measured) -> dict[str, str]:

@@ -51,11 +51,11 @@ class Arrival:
 def main() -> None:
     arguments = options(__doc__, quick="900 pictures and label files of 1 MB, no limits").parse_args()
     count, file_bytes = (900, 1_000_000) if arguments.quick else (21_000, 20_000_000)
-    figures = [*_arrival_figures(_follow(count), count), *_rejection_figures(file_bytes)]
+    figures = [*_arrival_figures(_measure_arrivals(count), count), *_rejection_figures(file_bytes)]
     finish(arguments, limited(figures, arguments), ("numpy", "pillow", "inotify-simple"))
 
 
-def _follow(count: int) -> list[Arrival]:
+def _measure_arrivals(count: int) -> list[Arrival]:
     folder = write_small_pictures(scratch() / "pictures", count)
     with ProcessFleet(scratch(), {"architecture": NETWORK, "min_devices": 2}) as fleet:  # it waits for a second device
         fleet.start_agent(DEVICE, data=str(folder), budget=3000)
@@ -106,16 +106,19 @@ def _rejection_figures(file_bytes: int) -> Iterator[Figure]:
         lines = file_bytes // len(line.format(name="gone0000000.jpg", label=0))
         rows = (line.format(name=f"gone{number:07}.jpg", label=number % CLASSES) for number in range(lines))
         (folder / name).write_text("".join(rows))
-        took_s, peak_mb = in_new_process(_reject, folder)
+        took_s, peak_mb = in_new_process(_measure_rejection, folder)
         note = f"{file_bytes / 1e6:.0f} MB, {lines:,} lines"
         yield measured(f"{kind}.cpu", took_s, "s", at_most(10), note)
         yield measured(f"{kind}.memory", peak_mb, "MB", at_most(1000), note)
 
 
-def _reject(folder: Path) -> tuple[float, float]:
+def _measure_rejection(folder: Path) -> tuple[float, float]:
     """Return the processor time until the folder is rejected, and the peak memory."""
-    began_s = time.process_time()
+    _, took_s = timed(_require_rejection, folder)
+    return took_s, resident_peak_mb()
+
+
+def _require_rejection(folder: Path) -> None:
     with suppress(DataError):
         open_source(folder)
         raise SystemExit(f"{folder} was accepted, although its label file names no picture there")
-    return time.process_time() - began_s, resident_peak_mb()
