@@ -10,6 +10,7 @@ from bitfleet.demo import results
 from bitfleet.demo.dealing import count, dealt
 from bitfleet.evaluation import Evaluation, Prediction
 from bitfleet.local.photo_fleet import Photographs
+from bitfleet.local.processes import ProcessFleet
 from PIL import Image
 
 from edge.data import DataError
@@ -69,3 +70,14 @@ def test_bad_results_are_stated() -> None:
         "b is over its budget: nothing fits.",
     ]
     assert bad.cells[2:5] == ("65 %", "60 %", "-")
+
+
+@pytest.mark.processes
+def test_a_private_fleet_ignores_the_owners_settings(tmp_path, monkeypatch) -> None:
+    for name in ("STATE", "EDGE_STATE", "EDGE_CONFIG", "DATABASE", "JOIN_TOKEN"):
+        monkeypatch.setenv(f"BITFLEET_{name}", str(tmp_path / "owner" / name))
+    job = {"architecture": "cnn4:width=0.25,input=1x28x28,classes=10"}
+    with ProcessFleet(tmp_path / "private", job, {"page": False}) as fleet:
+        fleet.start_agent("guest")
+        fleet.until(lambda: fleet.api.is_online("guest"), "the agent has joined", within_s=120)
+    assert not (tmp_path / "owner").exists()

@@ -8,7 +8,15 @@ from pathlib import Path
 from typing import Any, Final
 
 from aggregator.storage.records import Alternative, DeviceChoice
-from bitfleet.local.processes import NOTHING, Child, ProcessFailed, ProcessFleet, command_of, configure
+from bitfleet.local.processes import (
+    NOTHING,
+    Child,
+    ProcessFailed,
+    ProcessFleet,
+    command_of,
+    configure,
+    private_environment,
+)
 from edge.data.labelled_files import labelled_files
 from protocol.costs.budget import MAINS_J_PER_DAY
 
@@ -180,7 +188,7 @@ def link(folder: Path, photographs: Photographs) -> None:
 def infer(pictures: Path, *options: str | Path) -> list[Json]:
     """Run `bitfleet classify`; return one row per picture, followed by the summary."""
     command = [*command_of("bitfleet-edge"), "infer", pictures, *options, "--json"]
-    ran = subprocess.run(command, capture_output=True, text=True, check=False)
+    ran = subprocess.run(command, env=private_environment(), capture_output=True, text=True, check=False)
     if '{"summary"' not in ran.stdout:  # the exit status is also 1 if a damaged picture was skipped
         raise ProcessFailed(f"infer failed: {ran.stderr}")
     return [json.loads(line) for line in ran.stdout.splitlines()]

@@ -24,6 +24,10 @@ EXIT_WITH_PARENT: Final = Path(exit_with_parent.__file__)
 """Ends a child when this process dies, even by SIGKILL."""
 GRACE_S: Final = 8.0
 NOTHING: Final[Mapping[str, str]] = MappingProxyType({})
+MACHINE_VARIABLES: Final = frozenset(
+    {"BITFLEET_CACHE", "BITFLEET_EXPORT_CACHE", "BITFLEET_KERNEL", "BITFLEET_NORMAL_PRIORITY"}
+)
+"""Our only variables that do not describe a fleet or a device."""
 
 
 class ProcessFailed(SystemExit):
@@ -42,8 +46,14 @@ def command_of(program: str) -> list[str]:
     return [str(script)] if script.exists() else [sys.executable, "-P", "-m", program.removeprefix("bitfleet-")]
 
 
+def private_environment() -> dict[str, str]:
+    """Return the environment without the owner's settings, which would override those of a private fleet."""
+    inherited = os.environ.items()
+    return {name: value for name, value in inherited if name in MACHINE_VARIABLES or not name.startswith("BITFLEET_")}
+
+
 class Child:
-    """A child process that writes its output to `log`. `environment` adds to the inherited variables."""
+    """A child process that writes its output to `log`. `environment` adds to `private_environment`."""
 
     def __init__(self, name: str, command: Sequence[str], log: Path, environment: Mapping[str, str] = NOTHING) -> None:
         self.name = name
@@ -60,7 +70,7 @@ class Child:
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
-                env=os.environ | self._environment,
+                env=private_environment() | dict(self._environment),
                 start_new_session=True,  # a Ctrl-C reaches this process alone, which then ends all children in order
             )
 
