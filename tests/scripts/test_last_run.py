@@ -34,7 +34,6 @@ def home(tmp_path_factory):
 def _short_and_accepted(monkeypatch):
     """Whether a narrow random network gains from fine-tuning is chance."""
     monkeypatch.setenv("BITFLEET_CACHE", "off")
-    monkeypatch.setattr("socket.gethostname", lambda: "vm")  # it seeds the training
     monkeypatch.setattr(SearchCosts, "samples", 320)
     monkeypatch.setattr(candidates, "outcome_of", lambda _: Outcome.LEVEL)
 

@@ -3,6 +3,7 @@
 from dataclasses import replace
 from itertools import starmap
 from pathlib import Path
+from typing import Final
 
 from aggregator import classes, health
 from aggregator.classes import fold_orders
@@ -14,7 +15,6 @@ from aggregator.storage.tables import TOP_RUNG, Device, Export, Model
 from bitfleet.errors import Error
 from bitfleet.local.in_process import Aggregator, answer, compute
 from bitfleet.local.stand_in import key_of
-from edge.config import default_device
 from edge.cores import usable_cores
 from edge.daemon.birth import fitting
 from edge.daemon.tasks import BASE_FILE, Encoded, Site, _training_task
@@ -29,16 +29,18 @@ from protocol.wire.messages import Answers, Birth, Offer
 from protocol.wire.schema import MAX_MAP_BYTES
 from protocol.wire.tasks import TaskKind, kind_of
 
+DEFAULT_NAME: Final = "local"
+
 
 class LoneDevice:
-    """By default it has the name that an agent would take here, because the randomness of training follows from it."""
+    """The randomness of its training follows from its name, so the default name is the same on all machines."""
 
     def __init__(self, fleet: Aggregator, data: Path, folder: Path, birth: Birth, send: Send, name: str = "") -> None:
         self._fleet = fleet
         self._birth = birth
         self._send = send
         self._residuals = dict[tuple[str, str], Tensors]()
-        self.name = name or default_device()
+        self.name = name or DEFAULT_NAME
         self._site = Site(
             fleet=fleet.context.fleet.topics.fleet,
             name=self.name,

@@ -1,6 +1,7 @@
 """How much the result of `bitfleet learn --best` depends on chance, before and after its last run on all pictures."""
 
 from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager
 from itertools import groupby
 from pathlib import Path
 from statistics import fmean
@@ -28,10 +29,14 @@ class SeededRun(NamedTuple):
     validation: float | None
 
 
+def training_seed(seed: int) -> AbstractContextManager[object]:
+    """Vary the randomness of `learn`, which follows from the name of its device."""
+    return patch("bitfleet.local.lone_device.DEFAULT_NAME", f"seed-{seed}")
+
+
 def run_with_seed(data: Path, seed: int) -> SeededRun:
-    """The randomness of training follows from the machine's name, so each seed stands for another machine."""
     leaders = list[bitfleet.Model]()
-    with patch("socket.gethostname", return_value=f"seed-{seed}"):
+    with training_seed(seed):
         model = bitfleet.learn(data / "train", best=True, network=NETWORK, minutes=120, on_model=leaders.append)
     accuracies = [100 * leader.evaluate(data).accuracy for leader in leaders]
     pretrained, before, after, *_ = *accuracies, accuracies[-1], accuracies[-1]
