@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from functools import lru_cache
 from http import HTTPStatus
 from pathlib import Path
@@ -26,7 +27,7 @@ from aggregator.security.roles import ANONYMOUS
 from aggregator.storage.blobs import PATCH_SHARE, BlobError, BlobReader
 from aggregator.storage.store import Store
 from aggregator.storage.tables import Export, Model
-from protocol.classifier import feature_sums
+from protocol.classifier import _held_out_patch, feature_sums, held_out
 from protocol.codec.payload import MAX_HEADER_BYTES, VOTED, read_header
 from protocol.errors import RemoteProtocolError
 from protocol.model import patch
@@ -108,11 +109,15 @@ def blob(api: ApiDep, request: Request, digest: str, if_none_match: Annotated[st
 
 @blobs.get(f"{API}/blobs/{{digest}}/patch/{{base}}", response_class=Response, responses={200: _CONTENT, **MISSING})
 def blob_patch(api: ApiDep, digest: str, base: str) -> Response:
-    """Download the patch that turns the ONNX file `base` into another. Not found if they differ too much."""
+    """Download the patch from `base` to another ONNX file, or to other classifiers. Not found if too large."""
+    files = api.fleet.blobs
     try:
         with _ASSEMBLING:
-            found = _patch(api.fleet.store, api.fleet.blobs, digest, base)
-    except BlobError:
+            if _has_classifiers(files, digest):
+                found = _patch_of_classifiers(files, digest, base if _has_classifiers(files, base) else "")
+            else:
+                found = _patch(api.fleet.store, files, digest, base)
+    except (BlobError, RemoteProtocolError):
         found = None
     if found is None:
         raise HTTPException(HTTPStatus.NOT_FOUND, _NO_PATCH)
@@ -144,6 +149,19 @@ def _patch(store: Store, files: BlobReader, digest: str, base: str) -> bytes | N
     data = files.get(digest)
     made = patch.make(files.get(base), bytes.fromhex(base), data)
     return made if PATCH_SHARE * len(made) <= len(data) else None
+
+
+def _has_classifiers(files: BlobReader, digest: str) -> bool:
+    with suppress(OSError), files.path(digest).open("rb") as file:
+        return file.read(len(held_out.MAGIC)) == held_out.MAGIC
+    return False
+
+
+@lru_cache(maxsize=16)
+def _patch_of_classifiers(files: BlobReader, digest: str, base: str) -> bytes | None:
+    data = files.get(digest)
+    made = _held_out_patch.make(files.get(base) if base else b"", data)
+    return made if made and len(made) < len(data) else None
 
 
 @lru_cache(maxsize=1)

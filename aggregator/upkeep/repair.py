@@ -119,7 +119,8 @@ def _request_sums(context: JobContext) -> None:
         lost_plain = damaged.intersection(row.plain_digest for row in stored_sums.with_plain_sums(session))
     if lost_plain:  # they come again with the device's next sums
         with context.store.transaction() as session:
-            session.execute(update(DeviceSums).where(DeviceSums.plain_digest.in_(lost_plain)).values(plain_digest=""))
+            affected = update(DeviceSums).where(DeviceSums.plain_digest.in_(lost_plain))
+            session.execute(affected.values(plain_digest="", plain_base=""))
     for device, leaf, digest in found:
         log.warning("the feature sums of %s are missing or damaged, and are requested again", device or leaf)
         with context.store.transaction() as session:

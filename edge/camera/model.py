@@ -4,7 +4,6 @@ import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple, Self
 
@@ -19,6 +18,7 @@ from edge.inference.runtime import SLOTS_FILE, model_path, read_slots
 from edge.inference.session import ModelRefused, Opener, class_names_in, session_of
 from edge.machine.memory import release_memory
 from edge.storage import journal
+from edge.storage._held_out_files import read_if_intact
 from edge.storage.files import CAMERA_FOLDER, HELD_OUT_FILE, JOURNAL_FILE, MODELS_FOLDER, WORK_FOLDER, has_digest
 from protocol.classifier import held_out
 from protocol.classifier.confidence import factor_of
@@ -117,8 +117,7 @@ class Installed:
             classes = () if self._file else record.classes
             evaluation = record.judgement
             if evaluation is not None and evaluation.model == model.path.stem:
-                found = (self._state_dir / WORK_FOLDER / HELD_OUT_FILE).read_bytes()
-                data = found if sha256(found).hexdigest() == evaluation.held_out else b""
+                data = read_if_intact(self._state_dir / WORK_FOLDER / HELD_OUT_FILE, evaluation.held_out)
         return FleetClasses(classes, model.titles, decode_same(model.facts)), data
 
 

@@ -17,6 +17,7 @@ import numpy as np
 
 from edge.classifier._fold_sums import total_sums
 from edge.classifier._own_classifier import OwnLearner, unlabelled_features
+from edge.classifier._sent_sums import encode_upload
 from edge.classifier.copies import checked_for_copies
 from edge.classifier.evaluation import answers_of, evaluate, judged, score_of
 from edge.classifier.feature_cache import Features, cache_in, features_of, sums_of
@@ -31,15 +32,18 @@ from edge.data.parallel import on_threads
 from edge.data.source import StoredFiles, _StampedFiles, in_fleet
 from edge.inference.kernel_choice import chosen_session
 from edge.inference.session import ModelRefused
+from edge.storage._held_out_files import read_classifiers
 from edge.storage.arrays import Arrays, write_arrays
 from edge.training.task import Progress, Report, Send, Teaching, TrainerError, Turning, left_out, progress_sender, serve
 from protocol.classifier import turns
 from protocol.classifier.accuracy import APPLIES_TO
 from protocol.classifier.confidence import cross_validated_scale, usual_scale
-from protocol.classifier.feature_sums import encode
+from protocol.classifier.feature_sums import header_of, read
 from protocol.classifier.held_out import decode
 from protocol.errors import RemoteProtocolError
 from protocol.model.pooling import roots_of
+from protocol.wire.messages import StoredSums
+from protocol.wire.schema import from_map, unpack_map
 
 __all__ = ["ATTEMPTS", "answer", "answers_of", "judged", "scale_of", "score_of", "sums_of"]
 
@@ -66,15 +70,22 @@ def _sums(request: dict[str, Any], model: FeatureModel, found: "_Found", guessed
     backbone = bytes.fromhex(request["backbone"])
     sums = total_sums(features)
     scale = scale_of(features, model, len(request["fleet"] or sums.labels))
-    plain = b""
+    header = replace(header_of(sums.with_scale(scale), backbone, found.state), unturned=found.unturned)
+    plain = None
     if sums.turned and turning.plain_source not in {"", found.state.hex()}:
-        without_copies = replace(features, copies_NT=None, turns_N=None)
-        plain = encode(total_sums(without_copies).with_scale(scale), backbone, found.state)
-    probe = probe_of(features, model, request["fleet"]) if turning.probes and not found.unturned else b""
-    payload = encode(
-        sums.with_scale(scale), backbone, found.state, guessed, probe=probe, unturned=found.unturned, plain=plain
-    )
-    return {"payload": np.frombuffer(payload, np.uint8)}
+        without_copies = total_sums(replace(features, copies_NT=None, turns_N=None))
+        plain = header_of(without_copies.with_scale(scale), backbone, found.state), without_copies
+    model_labelled = read(guessed) if guessed else None
+    assert features.file is not None, "they come from `features_of`"
+    upload = encode_upload(features.file, _stored_sums(request), (header, sums), plain, model_labelled)
+    if turning.probes and not found.unturned:
+        upload = replace(upload, probe=probe_of(features, model, request["fleet"]))
+    return {"payload": np.frombuffer(upload.to_bytes(), np.uint8)}
+
+
+def _stored_sums(request: dict[str, Any]) -> StoredSums | None:
+    packed = bytes.fromhex(request.get("stored_sums") or "")
+    return from_map(StoredSums, unpack_map(packed)) if packed else None
 
 
 def answer(request: dict[str, Any], threads: int, send: Send) -> None:
@@ -98,7 +109,7 @@ def answer(request: dict[str, Any], threads: int, send: Send) -> None:
 
 def _run(request: dict[str, Any], model: FeatureModel, folder: Path, send: Send) -> tuple[Arrays, Report]:
     """Return the results, and a report without its times."""
-    held_out = decode(Path(request["held_out"]).read_bytes()) if request.get("held_out") else None
+    held_out = decode(read_classifiers(Path(request["held_out"]))) if request.get("held_out") else None
     report = Report(0, 0.0, 0.0, None, 0.0, 0.0, architecture=model.network.spec, precision=str(model.precision))
     try:
         found = _features(request, model, folder, send)

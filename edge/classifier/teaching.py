@@ -14,6 +14,7 @@ from edge.classifier.trainer import with_one
 from edge.data.fit import Colours
 from edge.data.source import StoredFiles
 from edge.data.unlabelled import unlabelled_files
+from edge.storage._held_out_files import read_classifiers
 from edge.storage.files import CAMERA_FOLDER
 from edge.training.task import Teaching
 from protocol.classifier import feature_sums, held_out, model_labelled
@@ -55,7 +56,7 @@ def model_labelled_sums(
     if not known:
         return b""
     taught_NI, codes_NI = (cache.find(known)[1]["values"] for cache in caches.values())
-    data = Path(teaching.held_out).read_bytes()
+    data = read_classifiers(Path(teaching.held_out))
     classifiers = held_out.decode(data)
     logits_NK = with_one(teacher.scale.real(taught_NI)) @ classifiers.whole().T
     sums = model_labelled.sums_of(cast("UInt8", codes_NI), logits_NK, classifiers.labels_K)

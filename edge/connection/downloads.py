@@ -19,6 +19,7 @@ import urllib3
 from edge.backoff import delays_s
 from edge.storage.files import write_atomic
 from edge.storage.weight_sources import read_intact
+from protocol.classifier import _held_out_patch
 from protocol.errors import RemoteProtocolError
 from protocol.model import patch, weight_patch
 from protocol.model.base_model import apply_step, cheapest, state_of
@@ -132,16 +133,29 @@ class Downloads:
 
     def patched(self, digest: bytes, size_bytes: int, base: Path) -> bytes | None:
         """Build a model file from the one in `base` and a patch (BF-159). None if that fails for any reason."""
-        url = f"{self._url_of(digest)}/patch/{base.stem}"
         with suppress(urllib3.exceptions.HTTPError, RemoteProtocolError, OSError):
-            with closing(
-                self._http.request("GET", url, timeout=_timeout(), retries=False, preload_content=False)
-            ) as answer:
-                received = answer.read(size_bytes, decode_content=False) if answer.status == HTTPStatus.OK else b""
-            self.received_bytes += len(received)
+            received = self._receive_patch(digest, size_bytes, base.stem)
             data = patch.apply(base.read_bytes(), received, size_bytes)
             return data if sha256(data).digest() == digest else None
         return None
+
+    def fetch_classifiers(self, digest: bytes, size_bytes: int, base: bytes) -> bytes:
+        """Return held-out classifiers, if possible from a patch of earlier ones (BF-293). Raises DownloadError."""
+        with suppress(urllib3.exceptions.HTTPError, RemoteProtocolError, MemoryError):
+            received = self._receive_patch(digest, size_bytes, sha256(base).hexdigest())
+            data = _held_out_patch.apply(base, received, size_bytes)
+            if sha256(data).digest() == digest:
+                return data
+        return take_file(self.fetch(digest, size_bytes))
+
+    def _receive_patch(self, digest: bytes, size_bytes: int, base: str) -> bytes:
+        """Return nothing if the aggregator has no such patch."""
+        url = f"{self._url_of(digest)}/patch/{base}"
+        answer = self._http.request("GET", url, timeout=_timeout(), retries=_ONCE_MORE, preload_content=False)
+        with closing(answer):
+            received = answer.read(size_bytes, decode_content=False) if answer.status == HTTPStatus.OK else b""
+        self.received_bytes += len(received)
+        return received
 
     def stored(self) -> dict[bytes, Path]:
         """The complete and undamaged blobs of the folder, by digest."""
@@ -196,6 +210,13 @@ class Downloads:
                 return
             self.received_bytes += len(block)
             yield block
+
+
+def take_file(path: Path) -> bytes:
+    """Read a downloaded blob, and delete its file."""
+    data = path.read_bytes()
+    path.unlink()
+    return data
 
 
 def _timeout() -> urllib3.Timeout:

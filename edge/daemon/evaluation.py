@@ -20,8 +20,9 @@ from edge.daemon.context import AgentContext, Models, Work
 from edge.daemon.local_update import compute
 from edge.data._site_pictures import Sample
 from edge.inference.runtime import model_path
-from edge.inference.session import PersonalClassifier
-from edge.storage.files import HELD_OUT_FILE, SCORED_FILE, has_digest
+from edge.inference.session import PersonalClassifier, metadata
+from edge.storage._held_out_files import fetch_classifiers, install_classifiers, read_if_intact
+from edge.storage.files import HELD_OUT_FILE, has_digest
 from edge.storage.journal import Evaluation
 from edge.training.process import FeaturesRequest
 from edge.training.task import Progress, TrainingResult
@@ -141,15 +142,13 @@ class Evaluator:
         self._context.fetcher.run(lambda: self._fetch(wanted), lambda future: self._on_fetched(wanted, future))
 
     def _fetch(self, wanted: Evaluation) -> None:
-        if has_digest(self._file, wanted.held_out):
+        if read_if_intact(self._file, wanted.held_out):
             return
-        if has_digest(scored := self._work.folder / SCORED_FILE, wanted.held_out):
-            link = self._file.with_suffix(".link")  # a task may be reading it
-            link.unlink(missing_ok=True)
-            link.hardlink_to(scored)
-            link.replace(self._file)
-        else:
-            self._models.downloads.fetch(bytes.fromhex(wanted.held_out), wanted.held_out_bytes).replace(self._file)
+        runtime = self._models.runtime
+        backbone = metadata(runtime.serving.session.native).get("backbone", "") if runtime.current else ""
+        digest = bytes.fromhex(wanted.held_out)
+        download = partial(self._models.downloads.fetch_classifiers, digest, wanted.held_out_bytes)
+        install_classifiers(fetch_classifiers(self._work.folder, backbone, wanted.held_out, download))
 
     def _on_fetched(self, wanted: Evaluation, future: Future[None]) -> None:
         try:

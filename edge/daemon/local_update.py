@@ -99,6 +99,7 @@ def _site(device: Device, work: Work, models: Models) -> Site:
         installed=partial(installed, models),
         residual=lambda offer: work.residuals.load(_trained(offer), offer.round),
         download_model=work.downloads.fetch_weights,
+        download_classifiers=work.downloads.fetch_classifiers,
     )
 
 

@@ -14,10 +14,11 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from edge.connection.downloads import DownloadError
+from edge.connection.downloads import DownloadError, take_file
 from edge.daemon.voting import masked_sums_of, masked_vote, vote
 from edge.data.unlabelled import unlabelled_files
-from edge.storage.files import HELD_OUT_FILE, SCORED_FILE, has_digest
+from edge.storage._held_out_files import fetch_classifiers
+from edge.storage.files import has_digest
 from edge.training.process import FeaturesRequest, TrainingRequest
 from edge.training.task import Teaching, TrainingResult, TrainingTask, Turning, read_tensors, write_tensors
 from protocol import networks
@@ -25,7 +26,7 @@ from protocol.codec.payload import Header, decode, encode_with_feedback
 from protocol.costs.energy import MOMENT_PICTURES
 from protocol.errors import ExpectedError, RemoteProtocolError
 from protocol.model.architecture import Tensors
-from protocol.wire.messages import DeclineReason, Offer
+from protocol.wire.messages import DeclineReason, Offer, Teacher
 from protocol.wire.signing import SigningKey
 from protocol.wire.tasks import TaskKind, base_content_of, content_of
 
@@ -35,7 +36,6 @@ FEATURES_SUFFIX: Final = ".features.onnx"
 """The suffix of a model file used only for features. The name starts with the backbone's and the file's digests."""
 FEATURES_FILES: Final = 4
 """How many such files are kept: one for each other rung of the default ladder, and for a backbone on trial."""
-TEACHER_FILE: Final = "teacher"
 TEACHER_PRECISION: Final = "W8A8"
 
 log = logging.getLogger(__name__)
@@ -61,6 +61,7 @@ class Site:
         installed: finds the model file that computes an offer's features, if the device has it.
         residual: what the codec dropped from the last update of the same weights.
         download_model: replaces `download` for model files.
+        download_classifiers: replaces it for held-out classifiers, and is also given earlier ones.
     """
 
     fleet: str
@@ -74,6 +75,7 @@ class Site:
     installed: Callable[[Offer], Path | None]
     residual: Callable[[Offer], Tensors]
     download_model: Callable[[bytes, int], Path] | None = None
+    download_classifiers: Callable[[bytes, int, bytes], bytes] | None = None
 
 
 class Encoded(NamedTuple):
@@ -157,7 +159,7 @@ def _encode_votes(site: Site, offer: Offer, result: TrainingResult) -> Encoded:
 
 def _fetch_features(site: Site, offer: Offer) -> FeaturesRequest:
     model = site.installed(offer) or _features_file(site, offer.backbone, offer.base, offer.base_bytes)
-    held_out = _held_out_file(site, offer.held_out, offer.held_out_bytes, SCORED_FILE) if offer.held_out else None
+    held_out = _held_out_file(site, offer) if offer.held_out else None
     result = site.folder / "sums.msgpack"
     return FeaturesRequest(
         model,
@@ -171,6 +173,7 @@ def _fetch_features(site: Site, offer: Offer) -> FeaturesRequest:
         teaching=_teaching(site, offer),
         turning=Turning(tuple(offer.turns), offer.most_turned, offer.probes, offer.plain_source.hex()),
         folds=offer.folds,
+        stored_sums=offer.stored_sums[0] if offer.stored_sums and not offer.helpers else None,
     )
 
 
@@ -182,19 +185,20 @@ def _teaching(site: Site, offer: Offer) -> Teaching | None:
     try:
         model = site.installed(replace(offer, backbone=teacher.backbone, precision=TEACHER_PRECISION))
         model = model or _features_file(site, teacher.backbone, teacher.model, teacher.model_bytes)
-        held_out = _held_out_file(site, teacher.held_out, teacher.held_out_bytes, TEACHER_FILE)
+        held_out = _held_out_file(site, teacher)
     except DownloadError as error:
         log.warning("unlabelled pictures are left out: %s", error)
         return None
     return Teaching(str(model.absolute()), str(held_out.absolute()), teacher.pictures, teacher.seconds)
 
 
-def _held_out_file(site: Site, digest: bytes, size_bytes: int, name: str) -> Path:
-    """Download held-out classifiers under a name, unless they are those of the installed model."""
-    installed = site.folder / HELD_OUT_FILE
-    if has_digest(installed, digest.hex()):
-        return installed
-    return site.download(digest, size_bytes).replace(site.folder / name)
+def _held_out_file(site: Site, wanted: Offer | Teacher) -> Path:
+    def download(base: bytes) -> bytes:
+        if site.download_classifiers is None:
+            return take_file(site.download(wanted.held_out, wanted.held_out_bytes))
+        return site.download_classifiers(wanted.held_out, wanted.held_out_bytes, base)
+
+    return fetch_classifiers(site.folder, wanted.backbone.hex(), wanted.held_out.hex(), download)
 
 
 def _features_file(site: Site, backbone: bytes, file: bytes, file_bytes: int) -> Path:

@@ -34,8 +34,7 @@ WORK_FOLDER: Final = "work"
 BACKGROUND_FOLDER: Final = f"{WORK_FOLDER}/background"
 """The downloads and the outbox of training in the background."""
 HELD_OUT_FILE: Final = "held_out"
-SCORED_FILE: Final = "scored"
-"""In the work folder: the held-out classifiers of the installed model, and those that a task has scored."""
+"""In the work folder: the held-out classifiers of the installed model (`_held_out_files`)."""
 FLEET_FOLDERS: Final = ("arriving", "downloads", MODELS_FOLDER, "outbox", "residuals", WORK_FOLDER)
 """Removed when the device leaves the fleet."""
 

@@ -31,6 +31,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final, Self
 
+import msgpack
 import psutil
 
 from edge.config import TrainerLimits
@@ -50,6 +51,8 @@ from edge.training.task import (
 from protocol.errors import ProtocolError
 from protocol.model.method import DEFAULT_METHOD, Method
 from protocol.model.precision import OF_AGENTS
+from protocol.wire.messages import StoredSums
+from protocol.wire.schema import to_map
 from protocol.wire.spending import Use
 
 TRAINABLE: Final = OF_AGENTS
@@ -136,7 +139,7 @@ class FeaturesRequest:
     evaluated instead: with `backbone` as a score, and otherwise as a confusion matrix. The device's own classifier is
     then written to `personal`. `fleet_pictures` is how many pictures those classifiers were solved from,
     or 0 if that is unknown. Features are cached in the result's folder. `lacks_energy` is as in `Birth`, and
-    `folds` as in `Offer`.
+    `folds` and `stored_sums` are as in `Offer`.
     """
 
     model: Path
@@ -152,6 +155,7 @@ class FeaturesRequest:
     lacks_energy: bool = False
     turning: Turning | None = None
     folds: int = 0
+    stored_sums: StoredSums | None = None
 
     @property
     def module(self) -> str:
@@ -167,6 +171,7 @@ class FeaturesRequest:
             "teaching": self.teaching and asdict(self.teaching),
         }
         others["folds"] = self.folds
+        others["stored_sums"] = self.stored_sums and msgpack.packb(to_map(self.stored_sums)).hex()
         others["lacks_energy"] = self.lacks_energy
         others["turning"] = self.turning and asdict(self.turning)
         return json.dumps({"backbone": self.backbone.hex(), **others, **names, **paths})

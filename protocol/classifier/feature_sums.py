@@ -21,6 +21,7 @@ import zlib
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from hashlib import sha256
 from typing import Any, Final, Self
 
@@ -56,6 +57,11 @@ CAPABILITY: Final = "feature-sums"
 _START: Final = "<BI"
 START_BYTES: Final = len(MAGIC) + struct.calcsize(_START)
 """The bytes before the header, which end with its length."""
+_ZLIB_HEADER: Final = b"\x78\x01"
+_LAST_BLOCK: Final = b"\x03\x00"
+"""An empty block that ends a stream (RFC 1951)."""
+_MIRRORED_ROWS: Final = 32
+"""Rows of P that are copied to its columns together, so that they stay in the processor's cache."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +86,7 @@ class SumsHeader:
         model_labelled_bytes: the size of the sums that follow these.
         turned: how many pictures have turned copies in the sums (`turns`).
         unturned: how many the device has left for a later task to turn.
+        digest: identifies their numbers, if a patch may start from them (`_sums_patch`).
     """
 
     backbone: bytes = key(1, Blob(32))
@@ -92,6 +99,7 @@ class SumsHeader:
     unturned: int = key(8, Int(0, MAX_PICTURES), default=0)
     probe_bytes: int = key(10, Int(0, MAX_PAYLOAD_BYTES), default=0)  # a conformance vector has 9 as unknown
     plain_bytes: int = key(11, Int(0, MAX_PAYLOAD_BYTES), default=0)
+    digest: bytes = key(12, Blob(32), default=b"")
 
 
 def by_label(rows: Iterable[Row]) -> Counter[int]:
@@ -188,6 +196,10 @@ class FeatureSums:
         """The classes that have at least one picture, in ascending order."""
         return tuple(sorted({label for label, _ in self.pictures}))
 
+    @property
+    def rows(self) -> tuple[Row, ...]:
+        return tuple(Row(label, fold, self.pictures[label, fold]) for label, fold in sorted(self.pictures))
+
     def of_label(self, label: int) -> int:
         """Count the pictures of one class."""
         return sum(count for (found, _), count in self.pictures.items() if found == label)
@@ -218,25 +230,27 @@ def encode(
     Raises:
         LocalProtocolError: there are no pictures, or too many.
     """
+    header = replace(
+        header_of(sums, backbone, source),
+        model_labelled_bytes=len(model_labelled),
+        unturned=unturned,
+        probe_bytes=len(probe),
+        plain_bytes=len(plain),
+    )
+    return encode_with_header(header, sums) + plain + probe + model_labelled
+
+
+def header_of(sums: FeatureSums, backbone: bytes, source: bytes) -> SumsHeader:
+    """Describe sums that nothing follows. Raises LocalProtocolError if there are no pictures."""
     if not sums.count:
         raise LocalProtocolError("sums over no pictures: expected at least one")
-    rows = tuple(Row(label, fold, sums.pictures[label, fold]) for label, fold in sorted(sums.pictures))
-    header = SumsHeader(
-        backbone,
-        source,
-        sums.inputs,
-        rows,
-        round(10 * sums.scale),
-        len(model_labelled),
-        sums.turned,
-        unturned,
-        len(probe),
-        len(plain),
-    )
-    values_N = np.concatenate(
-        [sums.products_II[_upper(sums.inputs)], *(sums.labelled[row.label, row.fold] for row in rows)]
-    )
-    return start(MAGIC, to_map(header)) + packed(values_N) + plain + probe + model_labelled
+    return SumsHeader(backbone, source, sums.inputs, sums.rows, round(10 * sums.scale), turned=sums.turned)
+
+
+def encode_with_header(header: SumsHeader, sums: FeatureSums) -> bytes:
+    triangle = (products_I[at:] for at, products_I in enumerate(sums.products_II))
+    values_N = np.concatenate([*triangle, *(sums.labelled[row.label, row.fold] for row in header.rows)])
+    return start(MAGIC, to_map(header)) + packed(values_N)
 
 
 def decode(data: bytes | memoryview) -> tuple[SumsHeader, FeatureSums]:
@@ -326,8 +340,28 @@ def read_start(data: bytes | memoryview, magic: bytes, most_bytes: int) -> tuple
 
 
 def packed(values_N: Int64) -> bytes:
-    planes = values_N.astype("<i8").view(np.uint8).reshape(-1, 8).T.tobytes()
-    return zlib.compress(planes)  # level 9 saves 0.3 % in three times as long
+    """Compress integers in byte planes. The upper planes are mostly zeros, whose blocks need not be made again."""
+    bytes_N8 = np.ascontiguousarray(values_N, "<i8").view(np.uint8).reshape(-1, 8)
+    used_bits = int(np.bitwise_or.reduce(values_N))
+    blocks = []
+    checksum = zlib.adler32(b"")
+    for at in range(8):
+        is_used = used_bits >> 8 * at
+        plane = bytes_N8[:, at].copy().data if is_used else bytes(len(values_N))
+        blocks.append(_deflated(plane) if is_used else _deflated_zeros(len(plane)))
+        checksum = zlib.adler32(plane, checksum)
+    return b"".join([_ZLIB_HEADER, *blocks, _LAST_BLOCK, checksum.to_bytes(4)])
+
+
+def _deflated(plane: bytes | memoryview) -> bytes:
+    """Return blocks that others may follow. Looking for more than runs would save 4 % in four times as long."""
+    stream = zlib.compressobj(wbits=-zlib.MAX_WBITS, memLevel=6, strategy=zlib.Z_RLE)
+    return stream.compress(plane) + stream.flush(zlib.Z_SYNC_FLUSH)
+
+
+@lru_cache(maxsize=8)
+def _deflated_zeros(count: int) -> bytes:
+    return _deflated(bytes(count))
 
 
 def unpacked(reader: Reader, count: int) -> Int64:
@@ -348,15 +382,15 @@ def unpacked(reader: Reader, count: int) -> Int64:
     return bytes_N8.view("<i8").reshape(-1).astype(np.int64, copy=False)
 
 
-def _upper(inputs: int) -> npt.NDArray[np.bool_]:
-    return ~np.tri(inputs, k=-1, dtype=bool)
-
-
 def symmetric(triangle_N: Int64, inputs: int) -> Int64:
     """Rebuild P, int64[I, I], from its upper triangle in row order."""
     products_II = np.empty((inputs, inputs), np.int64)
-    is_upper_II = _upper(inputs)
-    products_II[is_upper_II] = products_II.T[is_upper_II] = triangle_N
+    products_II[~np.tri(inputs, k=-1, dtype=bool)] = triangle_N
+    for first in range(0, inputs, _MIRRORED_ROWS):
+        rows = slice(first, first + _MIRRORED_ROWS)
+        corner_BB = np.triu(products_II[rows, rows])
+        products_II[rows, rows] = corner_BB + np.triu(corner_BB, 1).T
+        products_II[rows.stop :, rows] = products_II[rows, rows.stop :].T
     return products_II
 
 
@@ -378,10 +412,11 @@ def require_possible(sums: FeatureSums) -> None:
     is_outside_I = (squares_I < total_I) | (squares_I > MAX_FEATURE * total_I + slack)
     if is_outside_I.any() or int(sums.products_II.min()) < -slack:
         raise _impossible("squares are inconsistent with the sums")
-    spread_II = sums.products_II - np.outer(total_I / sums.count, total_I)
+    spread_II = np.outer(-total_I / sums.count, total_I)
+    spread_II += sums.products_II
     spread_II[np.diag_indices(sums.inputs)] += 1e-6 * max(1.0, float(squares_I.sum()))
     try:
-        np.linalg.cholesky(spread_II)  # a tenth of the time that eigenvalues take
+        np.linalg.cholesky(spread_II.T)  # a tenth of the time that eigenvalues take, and LAPACK reads by column
     except np.linalg.LinAlgError:
         raise _impossible("a variance below 0") from None
 

@@ -391,6 +391,16 @@ class Teacher:
 
 
 @dataclass(frozen=True, slots=True)
+class StoredSums:
+    """The digests of a device's sums that its patches may start from, each empty for none (BF-292)."""
+
+    flipped: bytes = key(1, DIGEST, default=b"")
+    plain: bytes = key(2, DIGEST, default=b"")
+    model_labelled: bytes = key(3, DIGEST, default=b"")
+    needs_whole: bool = key(4, Flag(), default=False)
+
+
+@dataclass(frozen=True, slots=True)
 class Offer:
     """Aggregator → one device: a training task, and how to encode its update.
 
@@ -424,6 +434,7 @@ class Offer:
         probes: whether feature sums are followed by a probe (`classifier.turn_probe`).
         plain_source: if given, sums with flipped copies are followed by those without, unless they have this `source`.
         folds: if set, a score is of the pictures in this many folds, and is followed by their grouping.
+        stored_sums: if there is a record, feature sums may be sent as patches.
     """
 
     task: str = key(1, TASK)
@@ -470,6 +481,7 @@ class Offer:
     probes: bool = key(42, Flag(), default=False)
     plain_source: bytes = key(43, DIGEST, default=b"")
     folds: int = key(44, Int(0, 8), default=0)
+    stored_sums: tuple[StoredSums, ...] = key(45, Sequence(Record(StoredSums), 1), default=())
 
     @property
     def newest(self) -> Step:
@@ -568,7 +580,8 @@ class ModelOffer:
     `precision` may name a rung (`protocol.model.rungs`). If `most_per_day` is set, even this model exceeds the budget,
     and a camera classifies at most that many pictures a day. `pictures` is as in `Offer`. An empty `backend` leaves
     that choice to the device. `budget` and `training_budget` are set by an operator, and replace the device's own.
-    The joules per megabyte are those of the job's radio.
+    The joules per megabyte are those of the job's radio. With `labels_held_back`, the device does not adapt the model
+    to its labels.
     """
 
     version: int = key(1, ROUND)
@@ -586,6 +599,7 @@ class ModelOffer:
     training_budget: str = key(13, BUDGET, default="")
     sent_j_per_mb: float = key(14, ENERGY, default=0.0)
     received_j_per_mb: float = key(15, ENERGY, default=0.0)
+    labels_held_back: bool = key(16, Flag(), default=False)
 
 
 @dataclass(frozen=True, slots=True)

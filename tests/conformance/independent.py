@@ -25,7 +25,7 @@ Tensors = dict[str, list[float]]
 Words = dict[tuple[int, int], int]
 
 WORD = 2**64 - 1
-CODES = {"incomplete", "malformed", "unsupported", "not-finite"}
+CODES = {"incomplete", "malformed", "unsupported", "not-finite", "wrong-base", "wrong-digest"}
 
 
 class Refused(Exception):
@@ -901,16 +901,11 @@ class Sums:
     @classmethod
     def read(cls, data: bytes) -> "Sums":
         """BF-129, BF-130."""
-        source = Bytes(data)
-        start(source, b"BFFS")
-        (length,) = struct.unpack("<I", source.take(4))
-        if length > 2**20:
-            raise Refused("malformed", f"a header of {length} bytes")
-        result, rows = cls.headed(source.take(length))
-        stream = unpacked(data[source.at :], 8 * (len(result.products) + len(rows) * result.features))
-        count = len(stream) // 8
-        planes = [stream[place * count : (place + 1) * count] for place in range(8)]
-        numbers = [int.from_bytes(bytes(number), "little", signed=True) for number in zip(*planes, strict=True)]
+        values, stream = header_and_stream(data, b"BFFS")
+        result, rows = cls.headed(values)
+        if not rows:
+            raise Refused("malformed", "no rows")
+        numbers = from_planes(stream, len(result.products) + len(rows) * result.features)
         result.products = numbers[: len(result.products)]
         for row, (label, fold, pictures) in enumerate(rows):
             first = len(result.products) + row * result.features
@@ -919,24 +914,45 @@ class Sums:
         return result
 
     @classmethod
-    def headed(cls, head: bytes) -> tuple["Sums", list[tuple[int, int, int]]]:
+    def headed(cls, values: dict[Any, Any]) -> tuple["Sums", list[tuple[int, int, int]]]:
         """Read the header of sums: class, fold and picture count of each row, without the values."""
-        values = map_of(head)
         backbone, source = of_type(values, 1, bytes), of_type(values, 2, bytes)
-        features, rows = of_type(values, 3, int), []
-        for row in of_type(values, 4, list):
-            if not isinstance(row, dict):
-                raise Refused("malformed", f"row {row!r}")
-            label, fold, pictures = (of_type(row, key, int) for key in (1, 2, 3))
-            rows.append((label, fold, pictures))
-            if not (0 <= label < 10_000 and 0 <= fold < 8 and 1 <= pictures <= 2**31):
-                raise Refused("malformed", f"row {row}")
+        features, rows = of_type(values, 3, int), rows_of_sums(of_type(values, 4, list))
         kinds = [row[:2] for row in rows]
-        if len(backbone) > 32 or len(source) > 32 or not 1 <= features <= 4096 or not rows:
+        if len(backbone) > 32 or len(source) > 32 or not 1 <= features <= 4096:
             raise Refused("malformed", f"header {values}")
         if kinds != sorted(set(kinds)):
             raise Refused("malformed", "rows in another order")
         return cls(backbone, source, features), rows
+
+    def digest(self) -> bytes:
+        """BF-290."""
+        numbers = [*self.products]
+        for kind, (pictures, totals) in sorted(self.rows.items()):
+            numbers += [*kind, pictures, *totals]
+        return sha256(b"".join(struct.pack("<I", number % 2**32) for number in numbers)).digest()
+
+    def patched(self, patch: bytes) -> "Sums":
+        """BF-290, BF-291."""
+        values, stream = header_and_stream(patch, b"BFFP")
+        result, rows = self.headed(values)
+        size, places = result.features, of_type(values, 21, list)
+        if size != self.features or len(places) > 512 or not all(place in range(size) for place in places):
+            raise Refused("malformed", f"places {places} of {size}")
+        numbers = signed_from_planes(stream, (len(places) + len(rows)) * size)
+        lines = [numbers[first : first + size] for first in range(0, len(numbers), size)]
+        change = from_columns(size, places, lines[: len(places)])
+        result.products = [before + more for before, more in zip(self.products, change, strict=True)]
+        removed = {row[:2] for row in rows_of_sums(of_type(values, 22, list))}
+        result.rows = {kind: row for kind, row in self.rows.items() if kind not in removed}
+        for (label, fold, pictures), line in zip(rows, lines[len(places) :], strict=True):
+            _, totals = result.rows.get((label, fold), (0, [0] * size))
+            result.rows[label, fold] = pictures, [total + more for total, more in zip(totals, line, strict=True)]
+        if not result.rows:
+            raise Refused("malformed", "no rows")
+        if result.digest() != values.get(12):
+            raise Refused("wrong-digest", result.digest().hex())
+        return result
 
     def check(self) -> None:
         """Reject sums that no set of pictures could produce."""
@@ -956,6 +972,53 @@ class Sums:
         squares = sum(matrix[i][i] + total * total / n for i, total in enumerate(totals))
         if any(map(any, matrix)) and not is_positive(matrix, 1e-6 * squares):
             raise Refused("malformed", "a variance below zero")
+
+
+def header_and_stream(data: bytes, magic: bytes) -> tuple[dict[Any, Any], bytes]:
+    """The layout of BF-129."""
+    source = Bytes(data)
+    start(source, magic)
+    (length,) = struct.unpack("<I", source.take(4))
+    if length > 2**20:
+        raise Refused("malformed", f"a header of {length} bytes")
+    return map_of(source.take(length)), data[source.at :]
+
+
+def rows_of_sums(maps: list[Any]) -> list[tuple[int, int, int]]:
+    rows = []
+    for row in maps:
+        if not isinstance(row, dict):
+            raise Refused("malformed", f"row {row!r}")
+        label, fold, pictures = (of_type(row, key, int) for key in (1, 2, 3))
+        rows.append((label, fold, pictures))
+        if not (0 <= label < 10_000 and 0 <= fold < 8 and 1 <= pictures <= 2**31):
+            raise Refused("malformed", f"row {row}")
+    return rows
+
+
+def from_planes(stream: bytes, count: int) -> list[int]:
+    planes = unpacked(stream, 8 * count)
+    return [int.from_bytes(planes[at::count], "little", signed=True) for at in range(count)]
+
+
+def signed_from_planes(stream: bytes, count: int) -> list[int]:
+    """BF-290."""
+    codes = (number & WORD for number in from_planes(stream, count))
+    return [-(code + 1) // 2 if code % 2 else code // 2 for code in codes]
+
+
+def from_columns(size: int, places: list[int], columns: list[list[int]]) -> list[int]:
+    """The upper triangle of D (BF-291)."""
+    p = 4_194_301
+    d = [[0] * size for _ in range(size)]
+    for at, (j, column) in enumerate(zip(places, columns, strict=True)):
+        e = [0 if i in places[:at] else (column[i] - d[i][j]) % p for i in range(size)]
+        if not e[j] or max(map(abs, column)) > p // 2:
+            raise Refused("malformed", f"column {j}")
+        inverse = pow(e[j], -1, p)
+        for i, k in product(range(size), repeat=2):
+            d[i][k] += e[i] * e[k] * inverse
+    return [(value + p // 2) % p - p // 2 for i, row in enumerate(d) for value in row[i:]]
 
 
 def masked_sums(found: Sums, classes: int, streams: list[bytes]) -> bytes:
@@ -1070,6 +1133,27 @@ def held_out(data: bytes) -> tuple[list[int], list[list[list[float]]]]:
     if not all(isfinite(value) for layer in layers for row in layer for value in row):
         raise Refused("not-finite", "a weight")
     return classes, layers
+
+
+def patched_held_out(base: bytes, patch: bytes) -> bytes:
+    """BF-293."""
+    values, stream = header_and_stream(patch, b"BFHP")
+    width, classes = of_type(values, 2, int) + 1, of_type(values, 3, list)
+    if of_type(values, 1, bytes) not in {b"", sha256(base).digest()}:
+        raise Refused("wrong-base", values[1].hex())
+    known, layers = held_out(base) if values[1] else ([], [])
+    numbers = signed_from_planes(stream, width * (1 + 8 * len(classes)))
+    if not all(0 <= exponent <= 39 for exponent in numbers[:width]):
+        raise Refused("malformed", "an exponent")
+    result = b"BFHO\x01" + struct.pack(f"<HH{len(classes)}H", width - 1, len(classes), *classes)
+    for fold, (k, label), i in product(range(8), enumerate(classes), range(width)):
+        step = 2.0 ** (numbers[i] - 24)
+        before = layers[fold][known.index(label)][i] if label in known else 0
+        value = step * (int(before // step) + numbers[width + 8 * (i * len(classes) + k) + fold])
+        if abs(value) > 65504 or struct.unpack("<e", struct.pack("<e", value)) != (value,):
+            raise Refused("malformed", f"{value} is no float16")
+        result += struct.pack("<e", value)
+    return result
 
 
 def answer(classes: list[int], layer: list[list[float]], features: list[float]) -> int:

@@ -570,7 +570,7 @@ def test_a_message_keeps_its_fields_and_the_newest_table_has_all_of_them() -> No
 
 def test_the_headers_are_as_the_table_says() -> None:
     """BF-010, BF-040, BF-129, BF-136: a new kind of content goes into a new file."""
-    assert len(_tables("headers")) == 8
+    assert len(_tables("headers")) == 9
 
 
 def test_error_codes_never_change() -> None:

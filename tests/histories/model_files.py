@@ -19,9 +19,11 @@ import pytest
 from histories.pictures import Picture, batch_of
 from histories.shortcuts import Memo
 
+from aggregator.rounds.kinds import solve
 from edge.inference.session import INPUT_NAME, OUTPUT_NAME, session_of
 from protocol import networks
-from protocol.classifier import feature_sums, held_out, ridge
+from protocol.classifier import feature_sums, held_out
+from protocol.classifier._held_out_patch import on_grid
 from protocol.classifier.feature_sums import FeatureSums
 from protocol.operators import onnx_file
 from protocol.wire.messages import ModelOffer, Offer
@@ -50,16 +52,14 @@ def _checksum(sums: FeatureSums) -> int:
 
 @contextmanager
 def watching_the_solver() -> Iterator[None]:
-    solve = ridge.solve
-
-    def watched(sums: FeatureSums, *arguments, **named) -> ridge.Solved:
-        solved = solve(sums, *arguments, **named)
-        digest = sha256(held_out.encode(solved.held_out)).digest()
+    def watched(classifiers: held_out.HeldOut, sums: FeatureSums, *arguments) -> held_out.HeldOut:
+        rounded = on_grid(classifiers, sums, *arguments)
+        digest = sha256(held_out.encode(rounded)).digest()
         _TOTALS[digest] = _Total(_checksum(sums), frozenset(sums.labels), sums.count)
-        return solved
+        return rounded
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ridge, "solve", watched)
+        patch.setattr(solve, "on_grid", watched)
         yield
 
 

@@ -4,6 +4,7 @@ import shutil
 from collections import Counter, defaultdict
 from collections.abc import Callable
 from copy import deepcopy
+from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
 
@@ -22,6 +23,7 @@ from aggregator.devices import liveness
 from aggregator.health import CHECK_EVERY_S, Problem
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.tables import MAIN
+from protocol.classifier._sums_upload import SumsUpload
 from protocol.wire.messages import TELEMETRY_S, Message, ModelOffer, Offer, RoundState
 
 FIRST_TICK_S = 4.0
@@ -168,7 +170,8 @@ class World:
 
     def on_summed(self, device: Device, offer: Offer, payload: bytes) -> None:
         self.provenance.note_sums(device.name, offer, payload, device.pictures)
-        self.sums_files[device.name] = sha256(payload).hexdigest()
+        stored = replace(SumsUpload.split(payload), plain=b"").to_bytes()
+        self.sums_files[device.name] = sha256(stored).hexdigest()
 
     def on_trained(self, device: Device, offer: Offer) -> None:
         if self.provenance.note_trained(device.name, offer):

@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from hashlib import sha256
 
 from aggregator import classes, ladder
@@ -20,6 +21,7 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, Device, DeviceSums, LeafSum, Model, Task, Update
 from aggregator.tasks import offer_of
 from protocol.classifier import feature_sums
+from protocol.classifier._sums_upload import SumsUpload
 from protocol.classifier.feature_sums import FeatureSums, SumsHeader
 from protocol.errors import Malformed, RemoteProtocolError
 from protocol.wire.messages import NO_PICTURES
@@ -96,15 +98,19 @@ def require_fitting(context: JobContext, data: bytes, wanted: str) -> FeatureSum
     Raises:
         RemoteProtocolError: they are for another backbone, or no pictures could produce them.
     """
-    header, _ = feature_sums.read_header(data)  # check first: the rest could unpack to gigabytes
+    require_fitting_header(context, feature_sums.read_header(data)[0], wanted)
+    return feature_sums.decode(data)[1]
+
+
+def require_fitting_header(context: JobContext, header: SumsHeader, wanted: str) -> None:
+    """Call this before unpacking what follows the header, which could take gigabytes."""
     names = classes.names_of(context)
     if header.backbone.hex() != wanted:
         raise Malformed(f"sums over the features of {header.backbone.hex()[:12]}: expected those of {wanted[:12]}")
     if header.inputs != feature_shape(context.network_of(wanted)).inputs:
         raise Malformed(f"sums over {header.inputs} features: expected those of {context.network_of(wanted).spec}")
-    if header.rows[-1].label >= len(names):
+    if header.rows and header.rows[-1].label >= len(names):
         raise Malformed(f"sums for class {header.rows[-1].label}: the fleet has {len(names)}")
-    return feature_sums.decode(data)[1]
 
 
 def check_plain(context: JobContext, data: bytes) -> None:
@@ -112,7 +118,8 @@ def check_plain(context: JobContext, data: bytes) -> None:
     if plain := feature_sums.plain_in(data):
         header, _ = feature_sums.read_header(data)
         own, _ = feature_sums.read_header(plain)
-        if own != SumsHeader(header.backbone, header.source, header.inputs, header.rows, own.scale_tenths):
+        same = SumsHeader(header.backbone, header.source, header.inputs, header.rows)
+        if replace(own, scale_tenths=0, digest=b"") != same:
             raise Malformed("sums without flipped copies: expected the same pictures, and nothing else")
         require_fitting(context, plain, header.backbone.hex())
 
@@ -137,13 +144,14 @@ def keep(session: JobSession, context: JobContext, received: Update | LeafSum, d
         return  # they were deleted while the sums were on their way
     is_outdated = not {each.label for each in header.rows}.isdisjoint(classes.ignored(session))
     is_outdated |= _hides_classes(session, names)
+    upload = SumsUpload.split(data)
     row = DeviceSums(
         job=context.name,
         device=device,
         leaf=leaf,
         backbone=header.backbone.hex(),
         source="" if is_outdated else header.source.hex(),
-        digest=received.digest,
+        digest=context.fleet.blobs.put(replace(upload, plain=b"").to_bytes() if upload.plain else data),
         pictures=received.samples,
         classes=len(names),
         received_at=received.received_at,
@@ -155,8 +163,14 @@ def keep(session: JobSession, context: JobContext, received: Update | LeafSum, d
         turned=header.turned,
         unturned=header.unturned,
         has_probe=offer is not None and offer.probes and not header.unturned,
+        plain_digest="",
+        flipped_base=header.digest.hex() if header.turned else "",
+        plain_base="" if header.turned else header.digest.hex(),
+        model_labelled_base=_base_digest(upload.model_labelled),
     )
-    row.plain_digest = _keep_plain(session, context, row, data) if row.turned else ""
+    old = session.get(DeviceSums, (device, leaf, row.backbone))
+    if row.turned:
+        _keep_plain(context, old, row, upload.plain)
     others = [other for other in stored_sums.of_sender(session, device, leaf) if other.backbone != row.backbone]
     for other in others:
         if other.doubt and other.source != row.source:
@@ -166,14 +180,18 @@ def keep(session: JobSession, context: JobContext, received: Update | LeafSum, d
     _delete_overtaken(session, row, others)
 
 
-def _keep_plain(session: JobSession, context: JobContext, new: DeviceSums, data: bytes) -> str:
-    """Return the digest of the same sums without copies: those that came with them, or else the earlier ones."""
-    if plain := feature_sums.plain_in(data):
-        return context.fleet.blobs.put(plain)
-    old = session.get(DeviceSums, (new.device, new.leaf, new.backbone))
-    if old is None or not new.source or (old.source, old.labels) != (new.source, new.labels):
-        return ""
-    return _plain_digest(old)
+def _keep_plain(context: JobContext, old: DeviceSums | None, new: DeviceSums, plain: bytes) -> None:
+    """Add the same sums without copies: those that came with them, or else the earlier ones."""
+    if plain:
+        new.plain_digest = context.fleet.blobs.put(plain)
+        new.plain_base = _base_digest(plain)
+    elif old and new.source and (old.source, old.labels) == (new.source, new.labels) and _plain_digest(old):
+        new.plain_digest = _plain_digest(old)
+        new.plain_base = old.plain_base
+
+
+def _base_digest(encoded: bytes) -> str:
+    return feature_sums.read_header(encoded)[0].digest.hex() if encoded else ""
 
 
 def _plain_digest(row: DeviceSums) -> str:
@@ -194,7 +212,7 @@ def plain_source(session: JobSession, device: str, backbone: str) -> bytes:
 def drop_copies(row: DeviceSums) -> None:
     """Replace sums with their plain ones."""
     row.digest = row.plain_digest
-    row.plain_digest = row.turns = ""
+    row.plain_digest = row.turns = row.flipped_base = row.model_labelled_base = ""
     row.turned = row.unturned = 0
     row.has_probe = row.is_damaged = False
 

@@ -18,7 +18,16 @@ from typing import Final, NamedTuple
 from aggregator import classes, ladder
 from aggregator.context import JobContext
 from aggregator.ladder import _inherited, candidates, next_network, version_state
-from aggregator.ladder.sums import budgeted, collected_sums, inputs, teaching, total_sums, wanted_sums, wanted_turns
+from aggregator.ladder.sums import (
+    _patches,
+    budgeted,
+    collected_sums,
+    inputs,
+    teaching,
+    total_sums,
+    wanted_sums,
+    wanted_turns,
+)
 from aggregator.ladder.sums.inputs import NO_SUMS
 from aggregator.ladder.sums.total_sums import Combine, Trusted
 from aggregator.ladder.sums.wanted_sums import WAIT_S
@@ -42,6 +51,7 @@ from aggregator.tasks.view import Due, FleetView, Part, Rejection, Step
 from export.errors import ExportError
 from protocol.classifier import confidence, feature_sums, held_out, model_labelled, ridge, turn_probe
 from protocol.classifier._conflicts import HoldOutCodes
+from protocol.classifier._held_out_patch import on_grid
 from protocol.classifier.estimates import MOST_SITES, at_new_site
 from protocol.classifier.feature_sums import FeatureSums
 from protocol.cli.heap import release_memory
@@ -196,6 +206,7 @@ class Solve(RoundKind):
             return found
         with context.store.reading() as session:
             found = budgeted.with_flags(found, budgeted.urgency_of_sums(session, base, [row.id for row in rows]))
+            found = _patches.with_stored_sums(session, base.backbone, found)
             return wanted_turns.with_turns(session, context, base, found, is_turning=terms_of(current).is_turning)
 
     def deadline(self, job: Job) -> tuple[float, float]:
@@ -310,6 +321,7 @@ class Solve(RoundKind):
         step, noise_NI = feature_scale(context, base)
         roots = total.shape.roots
         solved = ridge.solve(total.sums, step, roots)
+        solved = replace(solved, held_out=on_grid(solved.held_out, total.sums, step, roots))
         if base.is_top:
             new_site = base.new_site if _has_hardly_grown(base, total.sums) else total.at_new_site(base.new_site)
             return _Solution(total, solved, noise_NI, new_site)

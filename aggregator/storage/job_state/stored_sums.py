@@ -1,6 +1,6 @@
 """A job's feature sums: the newest of each device and leaf, for each backbone."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
 from typing import Final
 
@@ -11,7 +11,7 @@ from aggregator.storage import columns
 from aggregator.storage.job_state.stored_devices import IS_MEMBER, has_capability
 from aggregator.storage.queries import OWN_JOB, as_dict, as_list, as_rows, as_set, once_per_reading
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import MASKED, Device, DeviceSums
+from aggregator.storage.tables import MASKED, Device, DeviceSums, Round, Update
 from protocol.wire.messages import Status
 
 Labels = dict[str, int]
@@ -133,6 +133,22 @@ def of_sender(session: JobSession, device: str, leaf: str = "") -> Sequence[Devi
     """Load the sums of a device or a leaf for all backbones, newest first."""
     rows = select(DeviceSums).where(DeviceSums.of_job(session), DeviceSums.device == device, DeviceSums.leaf == leaf)
     return session.scalars(rows.order_by(DeviceSums.received_at.desc())).all()
+
+
+def of_devices(session: JobSession, backbone: str, names: Collection[str]) -> dict[str, DeviceSums]:
+    rows = select(DeviceSums).where(DeviceSums.of_job(session), DeviceSums.device.in_(names))
+    return {row.device: row for row in session.scalars(rows.where(DeviceSums.backbone == backbone))}
+
+
+def rejected_since_stored(session: JobSession, backbone: str, names: Collection[str]) -> set[str]:
+    """Name those of the devices whose newest sums for a backbone were rejected."""
+    sums = DeviceSums
+    is_stored = (sums.job == Device.job) & _IS_ITS_DEVICE & (sums.backbone == backbone)
+    is_since = (Update.device == Device.id) & (Update.received_at >= func.coalesce(sums.received_at, 0))
+    is_its_round = (Round.job == Update.job) & (Round.number == Update.round)
+    rejections = select(Update.task).join(Round, is_its_round).where(is_since, ~Update.accepted)
+    is_rejected = rejections.where(columns.ROUND_BACKBONE == backbone).exists()
+    return set(session.scalars(select(Device.id).outerjoin(sums, is_stored).where(Device.id.in_(names), is_rejected)))
 
 
 @as_list

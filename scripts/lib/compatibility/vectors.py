@@ -237,9 +237,9 @@ FILES: Final[Files] = {
     "3-payloads/payloads-6.json": payload_facts,
     **{f"3-payloads/{name}.bin": partial(data_of, name) for name in HEADERS},
     **{f"3-payloads/{name}.values.bin": partial(values_of, name) for name in HEADERS},
-    "4-messages/messages-16.json": partial(signed_messages, *OF_BACKENDS),
-    "tables/messages-27.json": messages,
-    "tables/headers-8.json": headers,
+    "4-messages/messages-17.json": partial(signed_messages, *OF_BACKENDS),
+    "tables/messages-28.json": messages,
+    "tables/headers-9.json": headers,
     "tables/refusals-2.json": refusals,
     **{f"tables/networks/{GROWN.get(name, name)}.json": partial(family, name) for name in FAMILIES},
 }

@@ -28,8 +28,9 @@ from fuzzing.compare import (
     require_same,
     whole,
 )
-from protocol.classifier import _grouping, feature_sums, held_out, turn_probe
+from protocol.classifier import _grouping, _held_out_patch, _sums_patch, feature_sums, held_out, turn_probe
 from protocol.classifier._grouping import Grouping
+from protocol.classifier._sums_upload import SumsUpload
 from protocol.codec.base import Coder
 from protocol.codec.bitpack import Bitpack
 from protocol.codec.golomb import Golomb
@@ -279,14 +280,12 @@ def device_set_seeds() -> Iterator[bytes]:
 
 
 def run_sums(data: bytes) -> None:
-    """Read `data` as it is, and again with its body compressed: mutating a compressed stream only corrupts it."""
     found = outcome(lambda: feature_sums.read_header(data))
     if found is None:
         require_same(other(lambda: independent.Sums.read(data)), None, "a header that only the plain decoder accepts")
         return
-    header, reader = found
-    rest = bytes(reader.rest())
-    for payload in (data, data[: len(data) - len(rest)] + zlib.compress(rest)):
+    header, _ = found
+    for payload in _as_is_and_compressed(data, feature_sums.MAGIC):
         ours = outcome(lambda payload=payload: feature_sums.decode(payload))  # type: ignore[misc]
         if header.inputs <= MOST_FEATURES:
             theirs = other(lambda payload=payload: independent.Sums.read(payload))  # type: ignore[misc]
@@ -395,6 +394,43 @@ def weight_patch_seeds() -> Iterator[bytes]:
             yield weight_patch.encode(_SOURCE, _PATCHED[:24], [(3, prediction)])
 
 
+def _as_is_and_compressed(data: bytes, magic: bytes) -> Iterator[bytes]:
+    """Mutating a compressed stream only corrupts it, so also compress what follows the header."""
+    yield data
+    if found := outcome(lambda: feature_sums.read_start(data, magic, feature_sums.MAX_HEADER_BYTES)):
+        rest = bytes(found[1].rest())
+        yield data.removesuffix(rest) + zlib.compress(rest)
+
+
+def _base_in(file: str) -> bytes:
+    return bytes.fromhex(kit.vectors(f"5-refused/{file}.json")[0]["base"])
+
+
+def run_sums_patch(data: bytes) -> None:
+    outcome(lambda: SumsUpload.split(data).to_bytes())
+    for each in _as_is_and_compressed(data, _sums_patch.MAGIC):
+        if read_patch := outcome(partial(_sums_patch.read, each)):
+            base = _base_in("patches-of-sums")
+            ours = outcome(partial(_sums_patch.apply, feature_sums.read(base)[1], [read_patch]))
+            theirs = other(partial(independent.Sums.read(base).patched, each))
+            require_same(ours and _sums_patch.digest_of(ours[1]), theirs and theirs.digest(), "patched sums")
+
+
+def run_held_out_patch(data: bytes) -> None:
+    base = _base_in("patches-of-held-out")
+    for each in _as_is_and_compressed(data, _held_out_patch.MAGIC):
+        if ours := outcome(partial(_held_out_patch.apply, base, each, 4096)):
+            require_same(ours, independent.patched_held_out(base, each), "patched classifiers")
+
+
+def patch_vector_seeds(file: str) -> Iterator[bytes]:
+    for data in map(bytes_of, [*kit.vectors(f"3-payloads/{file}.json"), *kit.vectors(f"5-refused/{file}.json")]):
+        yield data
+        with suppress(independent.Refused, zlib.error):
+            _, stream = independent.header_and_stream(data, data[:4])
+            yield data.removesuffix(stream) + zlib.decompress(stream)
+
+
 # --- partial sums ---
 
 
@@ -461,6 +497,8 @@ TARGETS: Final[dict[str, Target]] = {
     "score": Target(run_score, score_seeds),
     "patch": Target(run_patch, patch_seeds),
     "weight-patch": Target(run_weight_patch, weight_patch_seeds),
+    "sums-patch": Target(run_sums_patch, partial(patch_vector_seeds, "patches-of-sums")),
+    "held-out-patch": Target(run_held_out_patch, partial(patch_vector_seeds, "patches-of-held-out")),
     "partial-sum": Target(run_partial_sum, partial_sum_seeds),
     "vote-sum": Target(run_vote_sum, vote_sum_seeds),
 }

@@ -1,0 +1,76 @@
+"""Tell each device which of its sums are stored, and turn its patches into whole sums again (BF-292)."""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+
+from aggregator.context import JobContext
+from aggregator.ladder.sums import collected_sums
+from aggregator.storage.blobs import BlobError
+from aggregator.storage.job_state import stored_sums
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import Device, DeviceSums
+from aggregator.tasks.planning import Work
+from protocol.classifier import _sums_patch, feature_sums
+from protocol.classifier._sums_upload import SumsUpload, is_patch
+from protocol.classifier.feature_sums import FeatureSums
+from protocol.errors import Refusal, RemoteProtocolError
+from protocol.wire.messages import StoredSums
+
+
+def with_stored_sums(session: JobSession, backbone: str, work: Mapping[Device, Work]) -> dict[Device, Work]:
+    """Add `stored_sums` to the offers of devices that make patches. After a rejection, they ask for whole sums."""
+    able = [device for device in work if _sums_patch.CAPABILITY in device.info.codecs]
+    found = dict(work)
+    if not able:
+        return found
+    names = [device.id for device in able]
+    rows = stored_sums.of_devices(session, backbone, names)
+    rejected = stored_sums.rejected_since_stored(session, backbone, names)
+    for device in able:
+        stored = replace(_bases_in(rows.get(device.id)), needs_whole=device.id in rejected)
+        found[device] = replace(work[device], fields={**work[device].fields, "stored_sums": (stored,)})
+    return found
+
+
+def _bases_in(row: DeviceSums | None) -> StoredSums:
+    if row is None or row.is_damaged:
+        return StoredSums()
+    return StoredSums(
+        flipped=bytes.fromhex(row.flipped_base),
+        plain=bytes.fromhex(row.plain_base),
+        model_labelled=bytes.fromhex(row.model_labelled_base),
+    )
+
+
+def without_patches(session: JobSession, context: JobContext, device: str, backbone: str, data: bytes) -> bytes:
+    """Return the upload that a device would have sent with whole sums. Raises RemoteProtocolError."""
+    upload = SumsUpload.split(data)
+    if not any(map(is_patch, upload.sums)):
+        return data
+    row = session.get(DeviceSums, (device, "", backbone))
+    bases = _read_bases(context, row) if row else {}
+    labelled, plain, model_labelled = (_whole(context, backbone, bases, section) for section in upload.sums)
+    return SumsUpload(labelled, plain, upload.probe, model_labelled).to_bytes()
+
+
+def _read_bases(context: JobContext, row: DeviceSums) -> dict[bytes, bytes]:
+    """Return a device's own encoded sums, by the digest in their header."""
+    sections = list[bytes]()
+    for digest in filter(None, (row.digest, row.plain_digest)):
+        with suppress(BlobError):  # `aggregator.upkeep.repair` asks for them again
+            sections += SumsUpload.split(context.fleet.blobs.get(digest)).sums
+    return {feature_sums.read_header(section)[0].digest: section for section in sections if section}
+
+
+def _whole(context: JobContext, backbone: str, bases: Mapping[bytes, bytes], section: bytes) -> bytes:
+    if not is_patch(section):
+        return section
+    patch = _sums_patch.read(section)
+    collected_sums.require_fitting_header(context, patch.header, backbone)
+    if patch.base and patch.base not in bases:
+        raise RemoteProtocolError(
+            f"patch of the sums {patch.base.hex()[:12]}, which are not stored", Refusal.WRONG_BASE
+        )
+    base = feature_sums.read(bases[patch.base])[1] if patch.base else FeatureSums.none(patch.header.inputs)
+    return feature_sums.encode_with_header(*_sums_patch.apply(base, [patch]))

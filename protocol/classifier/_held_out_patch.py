@@ -1,0 +1,120 @@
+"""Patches, which turn one version's held-out classifiers into another's without loss (BF-293).
+
+A label changes every weight a little, and the low bits of a float16 at random. So the aggregator first rounds the
+weights to a grid (`on_grid`), and a patch has the number of steps by which each has moved. Model files are not rounded.
+
+Layout: as that of feature sums, with `BFHP` and a `_Header`. The stream has the exponent of the step of each feature
+and of the bias, and then the changes as [I + 1, K, F], all in zigzag code.
+"""
+
+from dataclasses import dataclass, replace
+from hashlib import sha256
+from typing import Final
+
+import numpy as np
+
+from protocol.classifier import feature_sums, held_out
+from protocol.classifier._sums_patch import packed_signed, unpacked_signed
+from protocol.classifier.feature_sums import COARSENESS_BITS, FOLDS, MAX_HEADER_BYTES, MAX_INPUTS, FeatureSums, Int64
+from protocol.classifier.held_out import HeldOut
+from protocol.errors import Malformed, Refusal, RemoteProtocolError
+from protocol.wire import schema
+from protocol.wire.messages import DIGEST, MAX_CLASSES
+
+MAGIC: Final = b"BFHP"
+STEPS_PER_DEVIATION: Final = 32
+"""A weight's error is then about 1 % of their standard deviation, and mostly cancels over the features."""
+MAX_BYTES: Final = 1 << 22
+"""Larger classifiers travel whole, since patching takes 25 times their size in memory. This is about 250 classes."""
+_UNIT: Final = 2.0**-24
+"""Every float16 is a multiple of this."""
+_MAX_EXPONENT: Final = 39
+"""The largest float16 is below 2⁴⁰ units."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Header:
+    """`base` is the SHA-256 of the earlier classifiers, or empty for none."""
+
+    base: bytes = schema.key(1, DIGEST)
+    inputs: int = schema.key(2, schema.Int(1, MAX_INPUTS))
+    labels: tuple[int, ...] = schema.key(3, schema.Sequence(schema.Int(0, MAX_CLASSES - 1), MAX_CLASSES))
+
+
+def on_grid(classifiers: HeldOut, sums: FeatureSums, step: float, roots: int) -> HeldOut:
+    """Round the weights, and keep the scores of the mean picture. The other arguments are as in `ridge.solve`.
+
+    The grid is a power of two, so it seldom changes, and float16 holds its points exactly.
+    """
+    layers_FKJ = classifiers.layers_FKJ.astype(np.float64)
+    for weights_FKG in np.split(layers_FKJ[..., :-1], [roots], axis=-1):
+        if weights_FKG.any():
+            deviation = np.sqrt(np.square(weights_FKG).mean())
+            grid = np.exp2(np.rint(np.log2(deviation / STEPS_PER_DEVIATION)))
+            weights_FKG[:] = grid * np.rint(weights_FKG / grid)
+    mean_I = np.sum(list(sums.labelled.values()), axis=0) / sums.count * step * (1 << COARSENESS_BITS)
+    layers_FKJ[..., -1] += (classifiers.layers_FKJ - layers_FKJ)[..., :-1] @ mean_I
+    halves_FKJ = layers_FKJ.astype(np.float16) + np.float16(0)  # a patch has no −0
+    return replace(classifiers, layers_FKJ=halves_FKJ.astype(np.float32))
+
+
+def make(base: bytes, result: bytes) -> bytes | None:
+    """Encode classifiers as a patch of others, or of none. None if they are too large, or have a −0.
+
+    Raises:
+        RemoteProtocolError: either is not what `held_out.encode` returns, or they have different features.
+    """
+    if len(result) > MAX_BYTES:
+        return None
+    classifiers = held_out.decode(result)
+    layers_FKJ = classifiers.layers_FKJ
+    if np.signbit(layers_FKJ[layers_FKJ == 0]).any():
+        return None
+    units_FKJ = _in_units(classifiers)
+    header = _Header(base and sha256(base).digest(), units_FKJ.shape[-1] - 1, tuple(classifiers.labels_K.tolist()))
+    bits_J = np.bitwise_or.reduce(units_FKJ, axis=(0, 1)) | (1 << _MAX_EXPONENT)
+    exponents_J = np.rint(np.log2(bits_J & -bits_J)).astype(np.int64)  # of the lowest bit that is set
+    changes_FKJ = (units_FKJ >> exponents_J) - (_base_units(base, header) >> exponents_J)
+    stream = packed_signed(np.concatenate([exponents_J, changes_FKJ.T.ravel()]))
+    return feature_sums.start(MAGIC, schema.to_map(header)) + stream
+
+
+def apply(base: bytes, patch: bytes, most_bytes: int) -> bytes:
+    """Return the encoded classifiers, whose numbers take at most `most_bytes`. The caller checks their digest.
+
+    Raises:
+        RemoteProtocolError: the patch is damaged, or needs another base.
+    """
+    head, reader = feature_sums.read_start(patch, MAGIC, MAX_HEADER_BYTES)
+    header = schema.from_map(_Header, head)
+    width = header.inputs + 1
+    count = FOLDS * len(header.labels) * width
+    if not 0 < 2 * count <= most_bytes:
+        raise Malformed(f"patch for classifiers of {2 * count} bytes: expected 1 to {most_bytes}")
+    if header.base not in {b"", sha256(base).digest()}:
+        raise RemoteProtocolError(f"patch of other classifiers, {header.base.hex()}", Refusal.WRONG_BASE)
+    exponents_J, changes_N = np.split(unpacked_signed(reader, width + count), [width])
+    if exponents_J.min() < 0 or exponents_J.max() > _MAX_EXPONENT:
+        raise Malformed(f"patch of classifiers: expected exponents from 0 to {_MAX_EXPONENT}")
+    changes_FKJ = changes_N.reshape(width, -1, FOLDS).T.astype(np.float64)
+    layers_FKJ = ((_base_units(base, header) >> exponents_J) + changes_FKJ) * (1 << exponents_J) * _UNIT
+    if np.abs(layers_FKJ).max() > np.finfo(np.float16).max or (layers_FKJ.astype(np.float16) != layers_FKJ).any():
+        raise Malformed("patch of classifiers: a value is not a float16")
+    return held_out.encode(HeldOut(np.array(header.labels), layers_FKJ.astype(np.float32)))
+
+
+def _in_units(classifiers: HeldOut) -> Int64:
+    return (classifiers.layers_FKJ / _UNIT).astype(np.int64)
+
+
+def _base_units(base: bytes, header: _Header) -> Int64:
+    """Return the base's values for the header's classes, and zeros for those that it lacks."""
+    units_FKJ = np.zeros((FOLDS, len(header.labels), header.inputs + 1), np.int64)
+    if header.base:
+        earlier = held_out.decode(base)
+        if earlier.layers_FKJ.shape[-1] != header.inputs + 1:
+            raise Malformed(f"patch of classifiers for {header.inputs} features: its base has others")
+        labels_K = np.array(header.labels)
+        is_known_K = np.isin(labels_K, earlier.labels_K)
+        units_FKJ[:, is_known_K] = _in_units(earlier)[:, np.searchsorted(earlier.labels_K, labels_K[is_known_K])]
+    return units_FKJ

@@ -1,0 +1,108 @@
+"""Patches of feature sums and of held-out classifiers are exact, and small (BF-290, BF-291, BF-293)."""
+
+import zlib
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from protocol.classifier import _held_out_patch, _low_rank, _sums_patch, feature_sums, held_out, ridge, turns
+from protocol.classifier._low_rank import MAX_RANK, MAX_VALUE
+from protocol.classifier._sums_upload import SumsUpload
+from protocol.classifier.feature_sums import FOLDS, FeatureSums
+from protocol.errors import Incomplete, Malformed
+
+INPUTS = 256
+CLASSES = 5
+LABELS_N = np.arange(400) % CLASSES
+
+
+def drawn_codes() -> np.ndarray:
+    rng = np.random.default_rng(0)
+    centres_KI = rng.uniform(60, 100, (CLASSES, INPUTS))
+    return rng.normal(centres_KI[LABELS_N], 30, (4, len(LABELS_N), INPUTS)).clip(0, 255).astype(np.uint8)
+
+
+CODES_VNI = drawn_codes()
+
+
+def sums_of(count: int, orientations: int = 1) -> FeatureSums:
+    return turns.sums_of(CODES_VNI[:orientations, :count], LABELS_N[:count], np.arange(count) % FOLDS)
+
+
+def patch_of(base: FeatureSums, sums: FeatureSums) -> bytes:
+    header = replace(feature_sums.header_of(sums, b"", b""), digest=_sums_patch.digest_of(sums))
+    return _sums_patch.make(base, _sums_patch.digest_of(base), header, sums)
+
+
+def classifiers_of(count: int) -> held_out.HeldOut:
+    sums = sums_of(count)
+    return _held_out_patch.on_grid(ridge.solve(sums, 0.1, INPUTS // 2).held_out, sums, 0.1, INPUTS // 2)
+
+
+@pytest.mark.parametrize("orientations", [1, 4])
+def test_a_picture_costs_a_column_for_each_orientation_however_many_others_there_are(orientations):
+    for count in (20, 399):
+        patch = patch_of(sums_of(count, orientations), sums_of(count + 1, orientations))
+        assert _sums_patch.read(patch).rank == orientations
+        assert len(patch) < 400 + INPUTS * (orientations + 1)
+
+
+def test_several_patches_are_applied_at_once():
+    states = [sums_of(count, 4) for count in (30, 31, 12, 15)]
+    patches = map(patch_of, states, states[1:])
+    _, found = _sums_patch.apply(states[0], [_sums_patch.read(each) for each in patches])
+    assert feature_sums.encode(found, b"", b"") == feature_sums.encode(states[-1], b"", b"")
+
+
+@pytest.mark.scenario
+def test_the_largest_rank_with_the_largest_values_is_exact_and_one_more_column_is_too_many():
+    upper_II = np.triu(np.random.default_rng(0).choice([-MAX_VALUE, MAX_VALUE], (MAX_RANK + 1, MAX_RANK + 1)))
+    matrix_II = upper_II + np.triu(upper_II, 1).T
+    assert _low_rank.spanning_columns(matrix_II) is None
+    columns = _low_rank.spanning_columns(matrix_II[1:, 1:])
+    np.testing.assert_array_equal(_low_rank.rebuild([columns]), matrix_II[1:, 1:])
+
+
+@pytest.mark.parametrize("matrix", [[[0, 1], [1, 0]], [[MAX_VALUE + 1, 0], [0, 0]], [[_low_rank.PRIME]]])
+def test_a_change_that_columns_cannot_express_has_no_patch(matrix):
+    assert _low_rank.spanning_columns(np.array(matrix)) is None
+
+
+@pytest.mark.parametrize("values", [[], [0, 0], [1, 300, 70_000], [-1, 5], [1 << 56]])
+def test_planes_are_one_ordinary_zlib_stream(values):
+    values_N = np.array(values, "<i8")
+    assert zlib.decompress(feature_sums.packed(values_N)) == values_N.view("u1").reshape(-1, 8).T.tobytes()
+
+
+def test_an_upload_is_split_into_sections_that_stand_alone():
+    plain = feature_sums.encode(sums_of(3), b"", b"")
+    data = feature_sums.encode(sums_of(3, 2), b"", b"", b"guessed", probe=b"probe", plain=plain)
+    upload = SumsUpload.split(data)
+    assert upload == SumsUpload(feature_sums.encode(sums_of(3, 2), b"", b""), plain, b"probe", b"guessed")
+    assert upload.to_bytes() == data
+    with pytest.raises(Incomplete):
+        SumsUpload.split(data[:200])
+
+
+def test_classifiers_after_a_label_take_a_fifth_of_their_size():
+    before, after = (held_out.encode(classifiers_of(count)) for count in (200, 201))
+    patch = _held_out_patch.make(before, after)
+    assert _held_out_patch.apply(before, patch, len(after)) == after
+    assert len(patch) < len(after) / 5
+    with pytest.raises(Malformed, match="expected 1 to 100"):
+        _held_out_patch.apply(before, patch, 100)
+
+
+@pytest.mark.parametrize("count", [5, 200])
+def test_the_grid_hardly_changes_the_scores_of_new_pictures_and_gives_no_weights_to_a_fold_without_a_class(count):
+    exact = ridge.solve(sums_of(count), 0.1, INPUTS // 2).held_out
+    rounded = classifiers_of(count)
+    pictures = 0.1 * CODES_VNI[0, 200:], np.arange(200) % FOLDS
+    assert np.abs(rounded.logits(*pictures) - exact.logits(*pictures)).max() < 0.01 * ridge.SHARPNESS
+    np.testing.assert_array_equal(rounded.has_weights_FK, exact.has_weights_FK)
+
+
+def test_classifiers_with_a_negative_zero_travel_whole():
+    data = held_out.encode(held_out.HeldOut(np.arange(2), np.full((FOLDS, 2, 3), -0.0, np.float32)))
+    assert _held_out_patch.make(b"", data) is None
