@@ -41,6 +41,7 @@ from edge.daemon.training_tasks import TrainingTasks
 from edge.daemon.uploader import Revoked, Uploader
 from edge.joining.join import join_command
 from edge.joining.locator import Moved
+from edge.machine.memory import release_memory
 from edge.machine.waiting import Watchdog
 from edge.policy.work import Demand, demand_of
 from edge.power.traffic import Allowance
@@ -367,6 +368,7 @@ class Agent:
                 self._tasks.on_trained(event)
             case Finished():
                 event.worker.finish(event)
+                release_memory()
             case partial():
                 event()
 
