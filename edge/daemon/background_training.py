@@ -11,8 +11,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
-from math import inf
-from typing import Final
+from math import ceil, inf
 
 from edge.daemon.context import AgentContext, BackgroundLane, Health, Models, Work
 from edge.daemon.gates import first_closed
@@ -22,8 +21,9 @@ from edge.daemon.tasks import TaskDeclined
 from edge.daemon.uploader import Uploader
 from edge.joining.locator import Locator
 from edge.meters.pausable import PausableMeter
+from edge.policy.credit import saving_s
 from edge.policy.offers import Admission, admit
-from edge.policy.snapshot import Run, Tasks
+from edge.policy.snapshot import Energy, Run, Tasks
 from edge.policy.work import Course, Demand, Turns, steer, steered
 from edge.storage.journal import Task
 from edge.storage.lifecycle import Lifecycle
@@ -31,10 +31,9 @@ from edge.storage.outbox import Entry
 from edge.training.task import Progress
 from protocol.cli.progress import ProgressLog
 from protocol.wire.messages import Offer, Outcome, Receipt
+from protocol.wire.tasks import SAVING_ENERGY
 
 log = logging.getLogger(__name__)
-
-HELD: Final = "training is paused until its budget has energy again"
 
 
 class BackgroundTraining:
@@ -177,7 +176,9 @@ class BackgroundTraining:
         self._course = steer(run, self._health.budgeting.energy)
         self._run = steered(run, self._course)
         if self._course is Course.HOLD:
-            reporter.training_note = HELD
+            reporter.training_note = _describe_pause(self._health.budgeting.energy)
+            if not run.is_held:
+                log.info("device %s, round %d: %s", self._device, offer.round, reporter.training_note)
         elif self._course is Course.FINISH and has_started:
             log.info("device %s, round %d: ends its training early, to keep its budget", self._device, offer.round)
         elif self._course is not Course.GO_ON:
@@ -247,3 +248,9 @@ class BackgroundTraining:
             self._journal.change(training=None)
         self._uploaded = entry.task
         self.uploader.start(entry)
+
+
+def _describe_pause(energy: Energy) -> str:
+    """Whole minutes, because each new text costs a message."""
+    minutes = ceil(saving_s(energy.credit) / 60) if energy.credit else 0
+    return f"{SAVING_ENERGY}, in about {minutes} min or more"

@@ -33,7 +33,7 @@ from protocol.privacy import masked_sums, votes
 from protocol.privacy.sealing import introduce
 from protocol.wire.messages import MAX_ANSWERS, REASON, Answers, Birth, Fault
 from protocol.wire.schema import MAX_MAP_BYTES, to_map
-from protocol.wire.tasks import BACKGROUND, KEEPS_BUDGET, SHARED, VALIDATION_ACCURACY
+from protocol.wire.tasks import BACKGROUND, ENDS_EARLY, KEEPS_BUDGET, SHARED, VALIDATION_ACCURACY
 
 _MIN_PACKET_BYTES = 1024
 """The smallest packet size that a birth can state. A broker with a lower limit is unusable anyway."""
@@ -88,7 +88,9 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
         **_helper(parts.device, parts.opened_rounds),
         **asdict(parts.updater.agent_info),
     )
-    birth = replace(birth, codecs=(*birth.codecs, KEEPS_BUDGET, weight_patch.CAPABILITY, *_own_classifier(parts)))
+    birth = replace(
+        birth, codecs=(*birth.codecs, KEEPS_BUDGET, ENDS_EARLY, weight_patch.CAPABILITY, *_own_classifier(parts))
+    )
     if record.backends:
         whole = replace(birth, backends=record.backends, backend=str(choice))
         birth = whole if _room_bytes(whole, packet_bytes) >= 0 else birth

@@ -17,6 +17,8 @@ LEARNING_UNTIL: Final = 0.1
 TRAINING_FROM: Final = 0.35
 TRAINING_UNTIL: Final = 0.25
 """The shares of a burst above which work starts, and at which it stops. Answers may use all, and so come first."""
+RESERVE: Final = 0.25
+"""A device that trains beside richer ones keeps this much more, since the result then waits for its sums and scores."""
 WAITING_KNOWN_S: Final = 600.0
 """A shorter time says little about what waiting takes in a day."""
 
@@ -148,8 +150,14 @@ def may_learn(credit: Credit | None, *, has_begun: bool = False) -> bool:
     return credit.left_j > LEARNING_FROM * burst_j or credit.learning_j > LEAST_SHARE * burst_j / 2
 
 
-def has_surplus(credit: Credit | None, *, has_begun: bool = False) -> bool:
+def has_surplus(credit: Credit | None, *, has_begun: bool = False, reserve: float = 0.0) -> bool:
     """Whether answers and learning leave energy for training, or for work that the fleet can do without."""
     if credit is None:
         return True
-    return credit.left_j > (TRAINING_UNTIL if has_begun else TRAINING_FROM) * credit.limit.burst_j
+    level = TRAINING_UNTIL if has_begun else TRAINING_FROM
+    return credit.left_j > (level + reserve) * credit.limit.burst_j
+
+
+def saving_s(credit: Credit) -> float:
+    """Return how long a paused training has to save up, if the device spends nothing else."""
+    return max(0.0, credit.refill_s - (1 - TRAINING_FROM) * credit.limit.burst_s)

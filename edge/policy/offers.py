@@ -73,8 +73,11 @@ def _must_queue(offer: Offer, tasks: Tasks) -> bool:
 
 
 def energy_retry_s(offer: Offer, energy: Energy) -> float:
-    """A delay after sums would hold up labels too. `Birth.lacks_energy` tells the aggregator when to ask again."""
-    if offer.backbone:
+    """A delay after sums would hold up labels too. `Birth.lacks_energy` tells the aggregator when to ask again.
+
+    A round that `may_wait` goes on without the device, so asking again costs the fleet nothing.
+    """
+    if offer.backbone or offer.may_wait:
         return 0.0
     if energy.credit is None or energy.training_budget_j is not None:
         return TRAINING_RETRY_S

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from enum import Enum, auto
 
-from edge.policy.credit import has_surplus
+from edge.policy.credit import RESERVE, has_surplus
 from edge.policy.snapshot import Energy, Installed
 from protocol.wire.messages import Cost, ModelOffer, Offer
 from protocol.wire.tasks import is_background, is_tuning
@@ -20,6 +20,12 @@ class Payment(Enum):
     """From what answers leave."""
     TRAINING = auto()
     """From what answers and learning leave, or from a training budget."""
+    SPARE_TRAINING = auto()
+    """The same with a reserve, for a round that richer devices can finish alone."""
+
+    @property
+    def is_training(self) -> bool:
+        return self in {Payment.TRAINING, Payment.SPARE_TRAINING}
 
 
 def of_task(offer: Offer, energy: Energy) -> Payment:
@@ -27,6 +33,8 @@ def of_task(offer: Offer, energy: Energy) -> Payment:
         return Payment.SETUP
     if offer.backbone:
         return Payment.LEARNING if offer.may_wait else Payment.OVERDRAFT
+    if offer.may_wait:
+        return Payment.SPARE_TRAINING
     has_battery = energy.credit is not None and energy.credit.limit.budget.includes_idle
     if is_tuning(offer) or has_battery or energy.training_budget_j is not None:
         return Payment.TRAINING
@@ -49,13 +57,14 @@ def of_model(offer: ModelOffer, installed: Installed | None, costs: Iterable[Cos
 def can_pay(payment: Payment, energy: Energy, *, has_begun: bool = False) -> bool:
     if payment is Payment.LEARNING:
         return not energy.is_lacking
-    if payment is not Payment.TRAINING:
+    if not payment.is_training:
         return True
     if energy.training_budget_j is not None:
         return energy.trained_j < energy.training_budget_j
-    return has_surplus(energy.credit, has_begun=has_begun)
+    reserve = RESERVE if payment is Payment.SPARE_TRAINING else 0.0
+    return has_surplus(energy.credit, has_begun=has_begun, reserve=reserve)
 
 
 def can_save_up(offer: Offer, energy: Energy) -> bool:
     """Whether a task can wait for energy. A training budget that is used up would not return within the round."""
-    return is_background(offer) and not energy.sleeps and energy.training_budget_j is None
+    return is_background(offer) and not (offer.may_wait or energy.sleeps) and energy.training_budget_j is None

@@ -59,8 +59,8 @@ class Course(Enum):
 
 def steer(run: Run, energy: Energy) -> Course:
     paid_from = payment.of_task(run.offer, energy)
-    if paid_from is Payment.TRAINING:
-        return _steer_training(run, energy)
+    if paid_from.is_training:
+        return _steer_training(run, paid_from, energy)
     return Course.STOP if stops_features(paid_from, energy, run.progress) else Course.GO_ON
 
 
@@ -69,12 +69,12 @@ def stops_features(paid_from: Payment, energy: Energy, progress: float) -> bool:
     return 0 < progress < 1 and not payment.can_pay(paid_from, energy)
 
 
-def _steer_training(run: Run, energy: Energy) -> Course:
+def _steer_training(run: Run, paid_from: Payment, energy: Energy) -> Course:
     is_lowered = energy.training_j_per_day < run.accepted_j_per_day
     is_late = run.was_held and run.left_s <= LAST_SHARE * run.offer.deadline_s
     if is_lowered or is_late:
         return Course.FINISH if run.progress else Course.STOP
-    if payment.can_pay(Payment.TRAINING, energy, has_begun=not run.is_held):
+    if payment.can_pay(paid_from, energy, has_begun=not run.is_held):
         return Course.GO_ON
     return Course.HOLD if payment.can_save_up(run.offer, energy) else Course.FINISH
 

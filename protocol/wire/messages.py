@@ -427,7 +427,7 @@ class Offer:
         background: whether this training outlasts its round, and runs next to feature sums and scores.
         rungs: if set, each step of a `+tune` task trains one of these, under its own part of the classifier.
         teachers: if there is one, feature sums are followed by those of the pictures that it has labelled.
-        may_wait: whether the device pays for these sums or this score only from what its budget leaves.
+        may_wait: whether the device does this only while its budget has energy to spare, and never saves up for it.
         is_setup: whether the device needs them once, to move to the rung that its budget allows.
         turns: a byte for each class, with the turns that sums, scores and training use (`classifier.turns`).
         most_turned: for how many pictures the device may compute turned copies that it does not have yet.

@@ -48,7 +48,7 @@ from protocol.wire.messages import (
     Telemetry,
 )
 from protocol.wire.spending import Use
-from protocol.wire.tasks import KEEPS_BUDGET, VALIDATION_ACCURACY, TaskKind, is_background, kind_of
+from protocol.wire.tasks import ENDS_EARLY, KEEPS_BUDGET, VALIDATION_ACCURACY, TaskKind, is_background, kind_of
 
 if TYPE_CHECKING:
     from histories.world import World
@@ -69,7 +69,7 @@ PICTURE_J = {rung.partition("@")[0]: mj / 1000 for rung, mj in ENERGY_MJ.items()
 def _usual_birth() -> Birth:
     costs = tuple(Cost(rung, mj, mj, EnergySource.MEASURED) for rung, mj in ENERGY_MJ.items())
     of_agent = abilities()
-    codecs = *(each for each in of_agent["codecs"] if each != VALIDATION_ACCURACY), KEEPS_BUDGET
+    codecs = *(each for each in of_agent["codecs"] if each != VALIDATION_ACCURACY), KEEPS_BUDGET, ENDS_EARLY
     return replace(BIRTH, codecs=codecs, precisions=of_agent["precisions"], costs=costs)
 
 

@@ -18,7 +18,6 @@ from support.commands.edge_support import DEVICE, NETWORK, PICTURES, TOPICS, Scr
 from support.servers.mqtt_client import eventually
 
 from edge.config import Config
-from edge.daemon.background_training import HELD
 from edge.daemon.training_tasks import FEATURES_RETRY_S
 from edge.data.load import open_source
 from edge.machine.account import Account
@@ -28,7 +27,7 @@ from protocol.model.initial import initial_tensors
 from protocol.model.precision import Precision
 from protocol.wire.messages import Birth, Decline, DeclineReason, Manifest, Offer, Outcome, Receipt, Telemetry
 from protocol.wire.spending import Use
-from protocol.wire.tasks import BACKGROUND, KEEPS_BUDGET
+from protocol.wire.tasks import BACKGROUND, ENDS_EARLY, KEEPS_BUDGET, SAVING_ENERGY
 
 pytestmark = pytest.mark.processes
 CLASSES = ("cat", "dog")
@@ -272,13 +271,13 @@ def test_a_training_pauses_without_energy_and_sends_what_it_has_when_its_budget_
         scene.train("tune", **ENDLESS)
         aggregator.wait_for(Telemetry, lambda said: said.task == "tune" and said.progress)
         _overdraw(scene)
-        held = aggregator.wait_for(Telemetry, lambda said: said.note == HELD)
+        held = aggregator.wait_for(Telemetry, lambda said: said.note.startswith(SAVING_ENERGY))
         assert held.budget_use.used_j > AMPLE_J
         scene.ask_sums("labels")
         scene.accept("labels")
         aggregator.offer_model(model, 1, budget="2000000 J a day")
         resumed = aggregator.wait_for(Telemetry, lambda said: said.budget_use.budget == "2000000 J a day")
-        assert resumed.note != HELD
+        assert SAVING_ENERGY not in resumed.note
         aggregator.wait_for(Telemetry, lambda said: said.task == "tune" and said.progress > held.progress)
         aggregator.offer_model(model, 1, training_budget="0 J a day")
         scene.accept("tune")
@@ -286,6 +285,21 @@ def test_a_training_pauses_without_energy_and_sends_what_it_has_when_its_budget_
         aggregator.wait_for(Birth, lambda birth: birth.budget == "mains" and birth.offered_training_budget)
         scene.train("again")
         assert aggregator.wait_for(Decline).reason is DeclineReason.THROTTLED
+
+
+def test_beside_richer_devices_a_training_sends_what_it_has_instead_of_pausing(scene: Scene) -> None:
+    """BF-233."""
+    aggregator = scene.aggregator
+    with scene.device.running(replace(scene.config, budget_j_per_day=AMPLE_J)):
+        assert ENDS_EARLY in aggregator.wait_for(Birth).codecs
+        scene.install(1)
+        scene.train("tune", may_wait=True, **ENDLESS)
+        aggregator.wait_for(Telemetry, lambda said: said.task == "tune" and said.progress)
+        _overdraw(scene)
+        scene.accept("tune")
+        scene.train("next", may_wait=True)
+        declined = aggregator.wait_for(Decline)
+        assert (declined.task, declined.reason, declined.retry_after_s) == ("next", DeclineReason.THROTTLED, 0)
 
 
 def test_a_restart_brings_no_energy_and_only_new_labels_pass_without_it(scene: Scene) -> None:
@@ -300,7 +314,7 @@ def test_a_restart_brings_no_energy_and_only_new_labels_pass_without_it(scene: S
     _overdraw(scene)
     with scene.device.running(config):
         aggregator.wait_for(Birth, lambda birth: birth.lacks_energy)
-        assert aggregator.wait_for(Telemetry, lambda said: said.note == HELD).lifecycle == "idle"
+        assert aggregator.wait_for(Telemetry, lambda said: said.note.startswith(SAVING_ENERGY)).lifecycle == "idle"
         offered = aggregator.offer_model(export(2), 2, held_out=aggregator.keep(b"classifiers"), held_out_bytes=11)
         scene.ask_sums("other-rung", may_wait=True)
         declined = aggregator.wait_for(Decline)

@@ -14,6 +14,7 @@ from protocol.wire.messages import Cost, EnergySource, ModelOffer, Offer, RoundS
 
 SCRATCH = Offer("scratch", 5, "cnn4", "W8A8", "fp32", b"", 1, "s", b"", 1000.0, 1, 8, 0.1, 0)
 TUNE = replace(SCRATCH, task="tune", method="oqfl+stored+tune", background=True)
+BESIDE_RICHER = replace(TUNE, may_wait=True)
 LABELS = replace(SCRATCH, task="labels", backbone=b"own")
 OTHER_RUNG = replace(LABELS, task="other", backbone=b"other", may_wait=True)
 
@@ -30,6 +31,8 @@ def energy(percent: float, budget: str = "2400", **changes) -> Energy:
         (OTHER_RUNG, Tasks(), energy(5), Admission.NO_ENERGY),
         (OTHER_RUNG, Tasks(LABELS), energy(30), Admission.QUEUE),
         (TUNE, Tasks(), energy(20), Admission.ACCEPT),
+        (BESIDE_RICHER, Tasks(), energy(55), Admission.NO_ENERGY),
+        (BESIDE_RICHER, Tasks(), energy(65), Admission.ACCEPT),
         (TUNE, Tasks(), energy(-1), Admission.NO_ENERGY),
         (TUNE, Tasks(), energy(30, sleeps=True), Admission.NO_ENERGY),
         (TUNE, Tasks(), energy(0, training_budget_j=9), Admission.ACCEPT),
@@ -49,6 +52,8 @@ def test_offers(offer: Offer, tasks: Tasks, left: Energy, expected: Admission) -
     [
         ({}, energy(30), Course.GO_ON),
         ({}, energy(20), Course.HOLD),
+        ({"offer": BESIDE_RICHER}, energy(55), Course.GO_ON),
+        ({"offer": BESIDE_RICHER}, energy(45), Course.FINISH),
         ({"is_held": True}, energy(30), Course.HOLD),
         ({"is_held": True}, energy(40), Course.GO_ON),
         ({"left_s": 100}, energy(40), Course.GO_ON),
@@ -85,6 +90,7 @@ def test_models(rung: str, labelled: int, expected: Payment) -> None:
 def test_a_device_in_debt_is_not_asked_to_train_until_it_could_have_saved_up() -> None:
     assert energy_retry_s(TUNE, energy(-200)) == pytest.approx(3 * 3600)
     assert energy_retry_s(OTHER_RUNG, energy(-200)) == 0
+    assert energy_retry_s(BESIDE_RICHER, energy(-200)) == 0
 
 
 def test_labels_that_miss_their_round_are_in_a_later_version() -> None:
