@@ -111,9 +111,13 @@ def _wait(session: JobSession, context: JobContext, rung: str, *, is_in_use: boo
 
 
 def _of_policy(context: JobContext, rung: str) -> Wait:
-    if (running := quantizing.under_way(context)) and running[0] == rung:
-        return Wait(Why.QUANTIZING, rung)  # the reasons are not renewed while a round is open
-    return context.reasons.get(rung) or Wait(Why.QUEUED, rung)
+    running = quantizing.as_wait(context)
+    if running and running.rung == rung:
+        return running  # the reasons are not renewed while a round is open
+    wait = context.reasons.get(rung)
+    if wait is None or (running and wait.why is Why.QUANTIZING):
+        return Wait(Why.QUEUED, rung)
+    return wait
 
 
 def _after_failure(context: JobContext, last: Round | None) -> Wait | None:
@@ -124,8 +128,8 @@ def _after_failure(context: JobContext, last: Round | None) -> Wait | None:
 
 
 def _before_first_model(context: JobContext, rung: str) -> Wait:
-    if quantizing.is_running(context):
-        return Wait(Why.QUANTIZING, rung) if rung == TOP_RUNG else Wait(Why.QUEUED, rung)
+    if running := quantizing.as_wait(context):
+        return running if rung == TOP_RUNG else Wait(Why.QUEUED, rung)
     if failure := quantizing.failure(context, rung):
         return Wait(Why.NOT_QUANTIZED, rung, detail=failure)
     return Wait(Why.NO_MODEL, rung, count=context.job.least)

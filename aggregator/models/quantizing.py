@@ -143,7 +143,14 @@ def under_way(context: JobContext) -> tuple[str, float] | None:
     return None if running is None else (running[1], state.fraction)
 
 
+def as_wait(context: JobContext) -> Wait | None:
+    """Like `under_way`, as a reason to wait."""
+    running = under_way(context)
+    return None if running is None else Wait(Why.QUANTIZING, running[0], done=running[1])
+
+
 def progress(context: JobContext, rung: str) -> str:
     """Say in a sentence that a rung is being quantized, or why that failed."""
-    why = Why.NOT_QUANTIZED if has_failed(context, rung) else Why.QUANTIZING
-    return str(Wait(why, rung, detail=failure(context, rung)))
+    if has_failed(context, rung):
+        return str(Wait(Why.NOT_QUANTIZED, rung, detail=failure(context, rung)))
+    return str(as_wait(context) or Wait(Why.QUANTIZING, rung))

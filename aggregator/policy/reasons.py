@@ -93,6 +93,7 @@ class Wait:
     detail: str = ""
     needed_j: float = 0.0
     left_j: float = 0.0
+    done: float = 0.0
 
     @property
     def devices(self) -> tuple[str, ...]:
@@ -114,6 +115,7 @@ class Wait:
             detail=self.detail,
             needed_j=self.needed_j,
             left_j=self.left_j,
+            done=self.done,
         )
         if self.why in {Why.ABSENT_SUMS, Why.GONE_DEVICES} and self.devices:
             return f"{sentence} {FORGET.format(device=self.devices[0])}"
@@ -136,7 +138,7 @@ _ROUTINE: Final = frozenset(
 )
 FORGET: Final = "If a device is gone for good: " + spell("forget {device}")
 SENTENCES: Final[Mapping[Why, str]] = {
-    Why.QUANTIZING: "The network is being quantized at {rung}, which can take a minute or more.",
+    Why.QUANTIZING: "The network is being quantized at {rung}: {done:.0%} done.",
     Why.NOT_QUANTIZED: "The network could not be quantized at {rung}: {detail}. This is tried again every minute.",
     Why.OLD_LEAF: "Fine-tuning and lower rungs wait for a newer release on {names}.",
     Why.ABSENT_SUMS: "The next model at {rung} waits for {names}, with pictures of {classes} that it would lack.",

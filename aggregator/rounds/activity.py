@@ -58,7 +58,8 @@ def _between_rounds(session: JobSession, context: JobContext) -> str:
         behind, running = _running(session, row)
         if behind:
             return f"Version {row.version} is on its way: {running} of {running + behind} devices run it."
-    return context.waits_for or "The next version is made when pictures, classes or devices change."
+    wait = quantizing.as_wait(context) or context.waits_for
+    return str(wait or "The next version is made when pictures, classes or devices change.")
 
 
 def _of_round(session: JobSession, context: JobContext, current: Round) -> str:
