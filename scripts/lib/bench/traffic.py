@@ -5,6 +5,7 @@
     scripts/bench/traffic SETS/meters --metered              all devices are on metered links
     scripts/bench/traffic SETS/meters --release OLD --json old.json
     scripts/bench/traffic SETS/meters --against old.json     fails unless a device receives at most 40 % as much
+    scripts/bench/traffic SETS/fruit --label                 what one more label costs, without fine-tuning
 
 Three real agents share the set's `train` pictures, and fine-tune W8A8 and W4A4@96 once each. A latency limit puts the
 third on W4A4@96. Relays count their HTTP and MQTT connections with all headers, but without TCP, IP and TLS.
@@ -28,18 +29,18 @@ from bitfleet.machine.evidence import Bound, Figure, at_most, averaged, measured
 from bitfleet.model import load
 
 from aggregator.storage.tables import TOP_RUNG
+from bench import traffic_label
 from bench.harness import console, finish, limited, options, release_in, scratch
 from bench.learning_fleet import METERED_MB
-from bench.traffic_fleet import CountedFleet
+from bench.traffic_fleet import UNREACHABLE_MS, CountedFleet
 
 DEVICES: Final = ("first", "second", "third")
+PROGRAMS: Final = ("aggregator", *DEVICES, traffic_label.LABELLER, traffic_label.OTHER)
 JOB: Final = {
     "min_devices": len(DEVICES),
     "training_share": 0.01,  # the rest after a training outlasts the benchmark
     "min_per_precision": 1,  # a fine-tuned lower rung may be the most accurate one for a while
 }
-UNREACHABLE_MS: Final = 0.01
-"""No rung meets this latency limit, so the device runs the fastest one on any machine."""
 RESTS: Final = 6
 """How often the fleet may seem at rest before both rungs are trained. A busy machine pauses between rounds."""
 MB: Final = 1e6
@@ -53,8 +54,10 @@ def main() -> None:
     parser.add_argument("--pixels", type=int, help="the top rung's input size, which changes no file's size")
     parser.add_argument("--downlink", help="the job's downlink, instead of the default")
     parser.add_argument("--metered", action="store_true", help="put the devices on metered links")
+    parser.add_argument("--label", action="store_true", help="measure single labels, a correction and a deletion")
+    parser.add_argument("--many", type=int, default=1000, metavar="N", help="then labels beside N pictures (1000)")
     parser.add_argument("--release", type=release_in, metavar="OLD", help="run the release in this folder")
-    parser.add_argument("--only", nargs="+", choices=DEVICES, help="run that release only on these devices")
+    parser.add_argument("--only", nargs="+", choices=PROGRAMS, help="run that release only on these")
     parser.add_argument("--against", type=Path, metavar="FILE", help="compare with this record")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep the fleet's files in this new folder")
     arguments = parser.parse_args()
@@ -62,7 +65,7 @@ def main() -> None:
         parser.error(f"{arguments.data}: expected the folders train and test, as scripts/bench/sets makes them")
     earlier = _least(arguments.against) if arguments.against else {}
     with console.status("the fleet learns"):
-        figures = list(_measured(arguments, earlier))
+        figures = list(_of_labels(arguments) if arguments.label else _measured(arguments, earlier))
     finish(arguments, limited(figures, arguments), ["numpy"])
 
 
@@ -71,10 +74,15 @@ def _least(record: Path) -> dict[str, float]:
     return {each.name: min(each.spread or [each.value]) for each in read(record)}
 
 
+def _of_labels(arguments: Namespace) -> Iterator[Figure]:
+    with _fleet(arguments, traffic_label.JOB) as fleet:
+        yield from traffic_label.label_costs(fleet, found_in(arguments.data / "train"), arguments.many)
+
+
 def _measured(arguments: Namespace, earlier: Mapping[str, float]) -> Iterator[Figure]:
     photographs = found_in(arguments.data / "train")
     limit_mb = METERED_MB if arguments.metered else 0
-    with _fleet(arguments) as fleet:
+    with _fleet(arguments, JOB) as fleet:
         for at, name in enumerate(DEVICES):
             share = {label: files[at :: len(DEVICES)] for label, files in photographs.items()}
             latency_ms = UNREACHABLE_MS if name == DEVICES[-1] else 0
@@ -102,10 +110,10 @@ def _measured(arguments: Namespace, earlier: Mapping[str, float]) -> Iterator[Fi
         yield measured(f"{rung}.accuracy", 100 * load(file).evaluate(arguments.data / "test").accuracy, "%", digits=1)
 
 
-def _fleet(arguments: Namespace) -> CountedFleet:
+def _fleet(arguments: Namespace, basic_job: Mapping[str, object]) -> CountedFleet:
     folder = (arguments.keep or scratch()).resolve()
     folder.mkdir(parents=True, exist_ok=True)
-    job = {**JOB, "precisions": [TOP_RUNG, "W4A4@96"]}
+    job = {**basic_job, "precisions": [TOP_RUNG, "W4A4@96"]}
     pixels = arguments.pixels
     if arguments.quick:
         job |= {"precisions": [TOP_RUNG, "W4A4@64"], "training_passes": 960, "gather_s": 0}
@@ -113,7 +121,7 @@ def _fleet(arguments: Namespace) -> CountedFleet:
     if arguments.downlink:
         job["downlink"] = arguments.downlink
     settings = {"start": str(resized_network(folder / "network", pixels))} if pixels else {}
-    older = arguments.only or ["aggregator", *DEVICES]
+    older = arguments.only or PROGRAMS
     releases = dict.fromkeys(older, str(arguments.release.resolve())) if arguments.release else {}
     return CountedFleet(folder, job, settings, releases)
 

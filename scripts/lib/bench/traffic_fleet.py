@@ -4,7 +4,7 @@ import json
 from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Final, Self
 from urllib.parse import urlsplit
 
 from bitfleet.local.photo_fleet import PhotoFleet
@@ -14,7 +14,10 @@ from bitfleet.local.traffic import Traffic
 from bench.traffic_relay import Http, Mqtt, Relay, Tally, by_kind
 from protocol.wire.messages import Offer
 from protocol.wire.signing import VerifyKey
-from protocol.wire.tasks import is_tuning
+from protocol.wire.tasks import TaskKind, is_tuning, kind_of
+
+UNREACHABLE_MS: Final = 0.01
+"""No rung meets this latency limit, so the device runs the fastest one on any machine."""
 
 
 class CountedFleet(PhotoFleet):
@@ -51,13 +54,18 @@ class CountedFleet(PhotoFleet):
         return super().start_agent(name, environment, aggregator=f"http://{relay.address}", **settings)
 
     def traffic(self) -> dict[str, Traffic]:
-        """Return each device's bytes. Call this after the fleet has stopped."""
+        """Return each device's bytes so far."""
         return by_kind(self._tallies, self._server_key())
 
     def trainings(self, name: str) -> list[Offer]:
         """List a device's offers of fine-tuning."""
         offers = self._tallies[name].offers(self._server_key())
         return list({each.task: each for each in offers if isinstance(each, Offer) and is_tuning(each)}.values())
+
+    def first_sums_bytes(self, name: str) -> int:
+        tally = self._tallies[name]
+        tasks = (each for each in tally.offers(self._server_key()) if isinstance(each, Offer))
+        return next(tally.sent[each.task] for each in tasks if kind_of(each) is TaskKind.SUM)
 
     def _environment(self, name: str) -> dict[str, str]:
         return {"PYTHONPATH": self._releases[name]} if name in self._releases else {}

@@ -56,7 +56,7 @@ def by_kind(tallies: dict[str, Tally], server_key: VerifyKey) -> dict[str, Traff
             kinds |= kinds_in(offer)
 
     def added(by_subject: Counter[str]) -> Counter[Kind]:
-        return sum((Counter({kinds[subject]: size}) for subject, size in by_subject.items()), Counter[Kind]())
+        return sum((Counter({kinds[subject]: size}) for subject, size in dict(by_subject).items()), Counter[Kind]())
 
     return {name: Traffic(added(tally.sent), added(tally.received)) for name, tally in tallies.items()}
 
