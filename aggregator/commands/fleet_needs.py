@@ -23,6 +23,7 @@ from protocol._plugins import Kind
 from protocol.cli._entry_points import load_installed
 from protocol.cli.terminal import shown
 from protocol.cli.text import plural, span
+from protocol.costs._label_traffic import LabelTraffic
 from protocol.costs.boards import OTHER
 from protocol.costs.channel import USUAL_KM
 from protocol.costs.energy import MJ_PER_J, TRAINING_PASSES, model_bytes, passes_of
@@ -58,9 +59,8 @@ DEVICE: Final = Cost("additional memory per device", 53.3, "kB", "service.rss_pe
 COSTS: Final = (MEMBER, INGEST, MERGE, TELEMETRY, AGGREGATOR, DEVICE)
 VERSION: Final = Cost("CPU time to make and offer a version", 9.53, "s", "default.10000.version", SOLVED_SOURCE)
 DELIVERY: Final = Cost("for each device that installs it", 12.2, "ms", "default.10000.delivery", SOLVED_SOURCE)
-PATCH: Final = Cost("fetched by a device, with ten classes", 171.0, "kB", "default.10000.down", SOLVED_SOURCE)
 PEAK: Final = Cost("memory of an aggregator with 10,000 devices", 401.0, "MB", "default.10000.rss", SOLVED_SOURCE)
-SOLVED_COSTS: Final = (VERSION, DELIVERY, PATCH, PEAK, TELEMETRY)
+SOLVED_COSTS: Final = (VERSION, DELIVERY, PEAK, TELEMETRY)
 SUMS_MS: Final = 120.0
 """To receive a device's sums and check their labels, as in the first round of that benchmark."""
 MEASURED_CLASSES: Final = 10
@@ -137,13 +137,14 @@ class PlannedFleet:
         cycle = 1 + job.calibrate_every
         down = str(Downlink.parse(job.downlink).recipe)
         version_bytes = model_bytes(job.network, job.precisions[0])
-        if job.solves:  # feature sums are counted as if they were masked, which is their largest form
+        if job.solves:  # each selected device has one new label
             classes = len(job.classes) or min(job.network.classes, MEASURED_CLASSES)
-            usual_bytes = lanes_of(feature_shape(job.network).inputs, classes).size_bytes
+            sizes = LabelTraffic(feature_shape(job.network).inputs, classes)
+            usual_bytes = lanes_of(sizes.features, classes).size_bytes if job.helpers else sizes.sums_bytes(1)
             base_bytes = 0
             epochs = 0
             cycle = 1
-            version_bytes = min(version_bytes, round(1e3 * PATCH.value * classes / MEASURED_CLASSES))
+            version_bytes = min(version_bytes, sizes.model_bytes + sizes.held_out_bytes)
         else:
             load_installed(Kind.CODEC)
             usual_bytes, base_bytes = (trial(job.architecture, each).payload_bytes for each in (job.recipe, down))

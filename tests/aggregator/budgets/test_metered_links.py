@@ -4,16 +4,21 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import LADDER, Ladder
 from support.fleets.shared_starts import built_once
+from support.fleets.solved_fleet import INPUTS
 
 from aggregator import health
 from aggregator.budgets.downloads import MODELS_SHARE, TRAINED_SHARE, Month, monthly_bytes
 from aggregator.storage.tables import Model
+from protocol.classifier import _sums_patch
+from protocol.costs._label_traffic import LabelTraffic
 from protocol.costs.budget import DAY_S
 from protocol.costs.energy import backbone_bytes
 from protocol.model import weight_patch
 
 RIGHT = {"W8A8": (90, 92), "W4A4": (86, 90), "W1A4": (50, 88)}
 FILE_BYTES = {str(rung): backbone_bytes(LADDER.network, rung) for rung in LADDER.precisions}
+SUMS_BYTES = LabelTraffic(INPUTS, 2).sums_bytes(100)
+"""What the device sends for a rung after its fine-tuning."""
 
 
 @pytest.fixture
@@ -57,11 +62,11 @@ def test_a_device_near_its_limit_does_not_move_back(ladder: Ladder) -> None:
 
 @pytest.mark.scenario
 def test_the_files_for_the_sums_of_other_devices_rungs_count(ladder: Ladder) -> None:
-    assert forecast(ladder, "W1A4") == 2 * FILE_BYTES["W1A4"]
+    assert forecast(ladder, "W1A4") == 2 * FILE_BYTES["W1A4"] + SUMS_BYTES
     ladder.join("b", pictures={})
     leave_for_models(ladder, 1e9)
-    assert forecast(ladder, "W1A4") == 2 * FILE_BYTES["W1A4"] + FILE_BYTES["W8A8"]
-    assert forecast(ladder, "W8A8") == 2 * FILE_BYTES["W8A8"]
+    assert forecast(ladder, "W1A4") == 2 * FILE_BYTES["W1A4"] + FILE_BYTES["W8A8"] + 2 * SUMS_BYTES
+    assert forecast(ladder, "W8A8") == 2 * FILE_BYTES["W8A8"] + SUMS_BYTES
 
 
 @pytest.mark.scenario
@@ -70,8 +75,8 @@ def test_an_agent_with_weight_patches_needs_a_part_of_each_file_once(ladder: Lad
     ladder.join("b", pictures={})
     ladder.fleet.devices["a"].say_birth(codecs=(*ladder.fleet.device("a").info.codecs, weight_patch.CAPABILITY))
     leave_for_models(ladder, 1e9)
-    assert forecast(ladder, "W8A8") == round(TRAINED_SHARE * FILE_BYTES["W8A8"])
-    assert forecast(ladder, "W1A4") == round(TRAINED_SHARE * (FILE_BYTES["W1A4"] + FILE_BYTES["W8A8"]))
+    assert forecast(ladder, "W8A8") == round(TRAINED_SHARE * FILE_BYTES["W8A8"]) + SUMS_BYTES
+    assert forecast(ladder, "W1A4") == round(TRAINED_SHARE * (FILE_BYTES["W1A4"] + FILE_BYTES["W8A8"])) + 2 * SUMS_BYTES
 
 
 @pytest.mark.scenario
@@ -84,6 +89,18 @@ def test_the_forecast_follows_the_last_month(ladder: Ladder) -> None:
     ladder.label("a", ant=range(52))
     ladder.rest()
     assert forecast(ladder, "W8A8") == quiet
+
+
+@pytest.mark.scenario
+@pytest.mark.parametrize("codecs", [(), (_sums_patch.CAPABILITY,)])
+def test_new_labels_count_in_both_directions_at_the_sizes_of_the_agent(ladder: Ladder, codecs: tuple[str]) -> None:
+    ladder.fleet.devices["a"].say_birth(codecs=(*ladder.fleet.device("a").info.codecs, *codecs))
+    quiet = forecast(ladder, "W8A8")
+    ladder.label("a", ant=range(53))
+    ladder.rest()
+    sizes = LabelTraffic(INPUTS, 2, has_patches=bool(codecs))
+    sent_bytes = sizes.sums_bytes(3)
+    assert forecast(ladder, "W8A8") == quiet + sent_bytes + sizes.model_bytes + sizes.held_out_bytes
 
 
 def test_without_fine_tuning_a_device_keeps_the_file_that_it_has(open_fleet: Opener) -> None:
