@@ -38,11 +38,20 @@ def problems(session: JobSession, context: JobContext) -> Iterator[Problem]:
     names = inputs.class_names(session)
     distinct = list(_without_mirrored(objections))
     for objection in distinct[:MOST_PROBLEMS]:
-        yield _problem(context, objection, [quoted(names.get(label, str(label))) for label in objection.labels])
+        problem = _problem(context, objection, [quoted(names.get(label, str(label))) for label in objection.labels])
+        yield replace(problem, summary=problem.summary + _describe_lost(session, objection, names))
     if more := [each.sender for each in distinct[MOST_PROBLEMS:]]:
         summary = f"The labels of {some_of(more)} conflict with those of other devices too"
         remedy = "Correct or accept the labels of the other devices first, to see the details."
         yield Problem(Kind.LABELS, Severity.WARNING, summary, remedy, devices=_devices(more))
+
+
+def _describe_lost(session: JobSession, objection: Objection, names: Mapping[int, str]) -> str:
+    labels = _label_check.lost_labels(session, objection.sender) if objection.is_held_back else set()
+    if objection.cause is Cause.HEAVY_CLASS:  # its finding says so already
+        labels.discard(objection.labels[0])
+    lost = [quoted(name) for label, name in names.items() if label in labels]
+    return f". Meanwhile, the model does not know {some_of(lost)}" if lost else ""
 
 
 def describe_unchecked(context: JobContext) -> str:

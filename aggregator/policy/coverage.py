@@ -21,12 +21,14 @@ class MissingData:
         classes: those of which too many are missing.
         holders: the devices and leaves that have the missing pictures of these classes.
         is_arriving: whether a device that is online is about to send some of them.
+        is_held_back: whether they are missing because the labels of their holders are held back.
     """
 
     missing: Mapping[str, int] = field(default_factory=dict)
     classes: tuple[str, ...] = ()
     holders: tuple[str, ...] = ()
     is_arriving: bool = False
+    is_held_back: bool = False
 
     @property
     def exceeds_tolerance(self) -> bool:

@@ -115,3 +115,5 @@ class Part:
     classifier_alone: bool = False
     checked_at: float = 0.0
     flips: bytes = b""
+    is_substitute: bool = False
+    """Whether these are earlier feature sums of a sender whose newest are held back."""

@@ -117,6 +117,13 @@ def _request_sums(context: JobContext) -> None:
         )
         found = [row for row in rows if row.digest in damaged and not row.digest.startswith(MASKED)]
         lost_plain = damaged.intersection(row.plain_digest for row in stored_sums.with_plain_sums(session))
+        held_back = stored_sums.held_back_sums(session)
+        accepted = {
+            digest for row in held_back for digest in (row.accepted_digest, row.accepted_plain_digest) if digest
+        }
+    if lost_accepted := damaged & accepted:  # their device no longer has them either
+        with context.store.transaction() as session:
+            stored_sums.drop_damaged_accepted(session, lost_accepted)
     if lost_plain:  # they come again with the device's next sums
         with context.store.transaction() as session:
             affected = update(DeviceSums).where(DeviceSums.plain_digest.in_(lost_plain))

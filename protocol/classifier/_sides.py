@@ -67,6 +67,11 @@ class Sides(Generic[Part]):
             return opposite
         return Verdicts({**opposite.conflicts, **first.conflicts}, first.refuted)
 
+    def admits(self, substitute: Part, held_back: Part, learned: FeatureSums) -> bool:
+        """Whether earlier sums of a part that is held back may be added to those that are learned."""
+        found = self.examiner.conflicts(self.load(substitute), learned, is_included=False)
+        return not _is_clear(self._gravest(held_back, found))
+
     def _sort_out(self, witnesses: Sequence[Part], suspects: Collection[Part]) -> Verdicts[Part]:
         """Remove the witnesses that conflict with the rest, and then admit the other suspects that do not."""
         found = self._among(witnesses, suspects)
@@ -108,8 +113,10 @@ class Sides(Generic[Part]):
         return found
 
     def _conflict(self, part: Part, total: FeatureSums, *, is_included: bool) -> Conflict | None:
-        """Return the gravest conflict. One that the owner has accepted comes last, and holds nothing back."""
-        found = self.examiner.conflicts(self.load(part), total, is_included=is_included)
+        return self._gravest(part, self.examiner.conflicts(self.load(part), total, is_included=is_included))
+
+    def _gravest(self, part: Part, found: Sequence[Conflict]) -> Conflict | None:
+        """A conflict that the owner has accepted comes last, and holds nothing back."""
         accepted = set(self.accepted.get(part, ()))
         for conflict in found:
             if not accepted.issuperset(conflict.labels):

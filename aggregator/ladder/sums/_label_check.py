@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 from itertools import chain
 
 from aggregator import classes, ladder
+from aggregator.ladder.sums import inputs
 from aggregator.models import versions
 from aggregator.policy._objections import Acceptances, Objection
 from aggregator.policy.reasons import LEAF
@@ -96,6 +97,18 @@ def open_objections(session: JobSession) -> list[Objection]:
             if is_graver and objection.sender in senders and not accepted.covers(objection):
                 found[objection.sender] = objection
     return list(found.values())
+
+
+def lost_labels(session: JobSession, sender: str) -> set[int]:
+    """List the classes that a rung in use lacks, because the sender's labels are held back."""
+    in_use = {row.backbone: row for row in versions.released(session).values() if ladder.is_in_use(session, row)}
+    same = classes.joined(session)
+    lost = set[int]()
+    for sums in stored_sums.held_back_sums(session):
+        if sender_of(sums.device, sums.leaf) == sender and sums.backbone in in_use:
+            own = {same.get(int(label), int(label)) for label in sums.labels}
+            lost |= own.difference(inputs.recorded_inputs(in_use[sums.backbone]).names or own)
+    return lost
 
 
 def accept(session: JobSession, sender: str) -> None:

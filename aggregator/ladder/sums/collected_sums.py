@@ -169,6 +169,8 @@ def keep(session: JobSession, context: JobContext, received: Update | LeafSum, d
         model_labelled_base=_base_digest(upload.model_labelled),
     )
     old = session.get(DeviceSums, (device, leaf, row.backbone))
+    if old is not None and old.checked_at and not (old.doubt or old.is_damaged):
+        _keep_accepted(old, row)  # otherwise, merging the row leaves the earlier ones in place
     if row.turned:
         _keep_plain(context, old, row, upload.plain)
     others = [other for other in stored_sums.of_sender(session, device, leaf) if other.backbone != row.backbone]
@@ -178,6 +180,14 @@ def keep(session: JobSession, context: JobContext, received: Update | LeafSum, d
             other.checked_at = 0.0
     session.merge(row)
     _delete_overtaken(session, row, others)
+
+
+def _keep_accepted(learned: DeviceSums, new: DeviceSums) -> None:
+    """Keep the sums that were learned until the new ones have passed their check (`_accepted_sums`)."""
+    new.accepted_digest = learned.digest
+    new.accepted_plain_digest = learned.plain_digest
+    new.accepted_turns = learned.turns if learned.turned else ""
+    new.accepted_labels = learned.labels
 
 
 def _keep_plain(context: JobContext, old: DeviceSums | None, new: DeviceSums, plain: bytes) -> None:

@@ -77,7 +77,7 @@ def total(context: JobContext, parts: Sequence[Part], labelled: FeatureSums) -> 
     if not context.job.unlabelled_pictures:
         return None
     usable = list[FeatureSums]()
-    of_devices = (part for part in parts if not part.leaf)
+    of_devices = (part for part in parts if not (part.leaf or part.is_substitute))
     for part in sorted(of_devices, key=lambda each: -each.received_at)[:MOST_DEVICES]:
         if data := feature_sums.model_labelled_in(context.fleet.blobs.get(part.digest)):
             header, sums = feature_sums.read(data)

@@ -7,18 +7,19 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial, reduce
 from operator import add, sub
 from typing import Final
 
 from aggregator.context import JobContext
-from aggregator.ladder.sums import _label_check
+from aggregator.ladder.sums import _accepted_sums, _label_check
 from aggregator.models.features import feature_shape
 from aggregator.policy._objections import Objection
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.job_state import stored_sums
 from aggregator.storage.store import JobSession
+from aggregator.storage.tables import DeviceSums
 from aggregator.tasks.view import Part
 from protocol.classifier import feature_sums
 from protocol.classifier._conflicts import Conflict, Examiner, HoldOutCodes
@@ -38,7 +39,8 @@ Combine = Callable[[FeatureSums], FeatureSums]
 class Trusted:
     """The total of `parts`. `verdicts` says of the parts that were checked whether they are held back.
 
-    `conflicts` has the reasons, and those that are only reported. `all_parts` includes the parts that are held back.
+    `conflicts` has the reasons, and those that are only reported. `all_parts` includes the parts that are held back,
+    and `parts` has their substitutes.
     """
 
     sums: FeatureSums
@@ -51,7 +53,7 @@ class Trusted:
 def trusted(
     context: JobContext, backbone: str, parts: Sequence[Part], combined: Combine, hold_out: HoldOutCodes | None = None
 ) -> Trusted:
-    """Add up at least one part, except those whose labels are held back. `combined` is `classes.combining`.
+    """Add up at least one part, with substitutes for those that are held back. `combined` is `classes.combining`.
 
     Raises:
         BlobError: sums are missing or damaged.
@@ -72,7 +74,25 @@ def trusted(
     included = [part for part in parts if part not in held_back]
     readmitted = [part for part in included if part.doubt]
     verdicts = {part: part in held_back for part in (*suspects, *found.conflicts, *readmitted)}
-    return Trusted(sides.add_up(included), included, verdicts, found.conflicts, parts)
+    learned = Trusted(sides.add_up(included), included, verdicts, found.conflicts, parts)
+    substitutes = (_substitute(context, backbone, sides, learned, part) for part in found.held_back)
+    counting = [*included, *filter(None, substitutes)]
+    return learned if counting == included else replace(learned, sums=sides.add_up(counting), parts=counting)
+
+
+def _substitute(context: JobContext, backbone: str, sides: Sides[Part], learned: Trusted, part: Part) -> Part | None:
+    """Return a sender's accepted sums, unless they have deleted pictures, or conflict with what is learned now."""
+    with context.store.reading() as session:
+        row = session.get(DeviceSums, (part.device, part.leaf, backbone))
+    if row is None or not (substitute := _accepted_sums.substitute_for(part, row)):
+        return None
+    if part not in learned.verdicts:  # they were checked with its last verdict
+        return substitute if context.fleet.blobs.is_intact(substitute.digest) else None
+    with suppress(BlobError):
+        is_complete = _accepted_sums.has_all_accepted_pictures(row, partial(read, context))
+        if is_complete and sides.admits(substitute, part, learned.sums):
+            return substitute
+    return None
 
 
 def _to_check(parts: Sequence[Part]) -> dict[Part, None]:
@@ -91,6 +111,10 @@ def note_verdicts(session: JobSession, context: JobContext, backbone: str, found
     verdicts = found.verdicts.items()
     doubts = {(part.device, part.leaf, part.digest): CONTRADICTS if is_wrong else "" for part, is_wrong in verdicts}
     stored_sums.note_doubts(session, backbone, doubts, context.fleet.clock())
+    substituted = {_sender(part) for part in found.parts if part.is_substitute}
+    judged = (part for part in found.all_parts if part.doubt or part in found.verdicts)
+    replaced = [(part.device, part.leaf, part.digest) for part in judged if _sender(part) not in substituted]
+    stored_sums.drop_accepted(session, backbone, replaced)
     unchecked = {_sender(part) for part in found.all_parts if part not in found.verdicts}
     _label_check.store_objections(session, backbone, _objections(found, context.fleet.clock()), unchecked)
 

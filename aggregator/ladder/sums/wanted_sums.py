@@ -9,7 +9,7 @@ from typing import Final
 
 from aggregator import classes, devices, tasks
 from aggregator.context import JobContext
-from aggregator.ladder.sums import budgeted, collected_sums, inputs, wanted_turns
+from aggregator.ladder.sums import _accepted_sums, budgeted, collected_sums, inputs, wanted_turns
 from aggregator.ladder.sums.inputs import NO_SUMS
 from aggregator.leaves.registry import AWAY_S
 from aggregator.merge import MAX_UPDATES
@@ -156,6 +156,9 @@ def gap(session: JobSession, context: JobContext, model: Model) -> MissingData:
     top = versions.current(session)
     if model.backbone == top.backbone:
         return MissingData()
+    released = session.once(versions.released).get(model.rung) if model.on_trial else None
+    if released and (lost := _accepted_sums.lost_by_replacing(session, released, model.backbone)).classes:
+        return lost
     by_name = collected_sums.naming(session)
     missing = {
         device or f"{LEAF}{leaf}": by_name(Counter(learned) - Counter(summed or {}))
@@ -180,8 +183,10 @@ def of_absent(session: JobSession, context: JobContext, model: Model) -> dict[st
 
 
 def gone(session: JobSession, context: JobContext) -> MissingData:
-    """Return what any new backbone would lack, because devices were revoked or have long been away."""
+    """Return what any new backbone would lack, because devices are held back, were revoked or have long been away."""
     top = versions.current(session)
+    if (lost := _accepted_sums.lost_by_replacing(session, top)).classes:
+        return lost
     seen_before = (context.fleet.clock() - GONE_S) // PACE_S * PACE_S  # rounded, so that the answer can be reused
     absent = stored_sums.learned_from_absent(session, top.backbone, seen_before)
     by_name = collected_sums.naming(session)

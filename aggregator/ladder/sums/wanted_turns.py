@@ -73,15 +73,15 @@ def _of_able(session: JobSession, model: Model) -> Sequence[DeviceSums]:
 
 def flips_in(row: DeviceSums | stored_sums.Stored) -> bytes:
     """Return the flips in these sums, by label."""
-    return _for_classes(row, bytes.fromhex(row.turns)) if row.turned else b""
+    return flips_of_classes(row.labels or {}, bytes.fromhex(row.turns)) if row.turned else b""
 
 
-def _for_classes(row: DeviceSums | stored_sums.Stored, by_label: bytes) -> bytes:
-    return bytes(flips if str(label) in row.labels else 0 for label, flips in enumerate(by_label))
+def flips_of_classes(labels: stored_sums.Labels, by_label: bytes) -> bytes:
+    return bytes(flips if str(label) in labels else 0 for label, flips in enumerate(by_label))
 
 
 def _lacks_copies(row: DeviceSums, plan: Plan) -> bool:
-    wanted = _for_classes(row, plan.in_sums)
+    wanted = flips_of_classes(row.labels, plan.in_sums)
     if has_other_flips(wanted, bytes.fromhex(row.turns)):
         return True
     return any(wanted) and row.unturned > LAGGING_SHARE * row.pictures

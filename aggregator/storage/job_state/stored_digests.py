@@ -37,8 +37,9 @@ def of_sums(session: JobSession, *, only_intact: bool = False) -> set[str]:
 
 
 @as_rows
-def _of_sums(*, only_intact: bool) -> Select[str, str]:
-    rows = select(DeviceSums.digest, DeviceSums.plain_digest).where(~DeviceSums.digest.startswith(MASKED))
+def _of_sums(*, only_intact: bool) -> Select[str, str, str, str]:
+    accepted = DeviceSums.accepted_digest, DeviceSums.accepted_plain_digest
+    rows = select(DeviceSums.digest, DeviceSums.plain_digest, *accepted).where(~DeviceSums.digest.startswith(MASKED))
     return rows.where(~DeviceSums.is_damaged) if only_intact else rows
 
 

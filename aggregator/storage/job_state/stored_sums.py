@@ -19,6 +19,12 @@ Labels = dict[str, int]
 Stored = Row[str, str, str, str, int, int, float, str, float, str, int, Labels | None]
 """The columns of `DeviceSums` that `usable_sums` reads. Loading 10,000 as objects would take ten times as long."""
 _IS_ITS_DEVICE: Final = Device.id == DeviceSums.device
+_NONE_ACCEPTED: Final[Mapping[str, object]] = {
+    "accepted_digest": "",
+    "accepted_plain_digest": "",
+    "accepted_turns": "",
+    "accepted_labels": {},
+}
 _OTHER: Final = aliased(DeviceSums)
 _IS_SAME_SENDER: Final = (
     (_OTHER.job == DeviceSums.job) & (_OTHER.device == DeviceSums.device) & (_OTHER.leaf == DeviceSums.leaf)
@@ -77,8 +83,15 @@ def has_learned(session: JobSession, backbone: str) -> bool:
 
 @as_rows
 def learned_labels(backbone: str) -> Select[str, Labels]:
-    """Return the device and the labels of each of the learned sums. A leaf's have no device."""
-    return select(DeviceSums.device, DeviceSums.labels).where(_is_learned(backbone))
+    """Return the device and the labels of each of the learned sums. A leaf's have no device.
+
+    Those of a sender that is held back are of its accepted sums, if it has any.
+    """
+    is_learned = DeviceSums.doubt == ""
+    labels = case((is_learned, DeviceSums.labels), else_=DeviceSums.accepted_labels).label("labels")
+    return select(DeviceSums.device, labels).where(
+        _is_usable(backbone), is_learned | (DeviceSums.accepted_digest != "")
+    )
 
 
 @as_dict
@@ -122,6 +135,11 @@ def summed_devices(backbone: str) -> Select[str]:
 @as_set
 def distrusted_devices() -> Select[str]:
     return select(DeviceSums.device).where(DeviceSums.doubt != "", DeviceSums.leaf == "")
+
+
+@as_list
+def held_back_sums() -> Select[DeviceSums]:
+    return select(DeviceSums).where(DeviceSums.doubt != "")
 
 
 @as_list
@@ -221,12 +239,26 @@ def invalidate_for_masks(session: JobSession) -> None:
 
 def note_doubts(session: JobSession, backbone: str, doubts: Mapping[tuple[str, str, str], str], now: float) -> None:
     """Store verdicts, which are given by device, leaf and digest. Sums that were replaced meanwhile get none."""
+    changes = {sent: {"doubt": doubt, "checked_at": now} for sent, doubt in doubts.items()}
+    _change_unless_replaced(session, backbone, changes)
+
+
+def drop_accepted(session: JobSession, backbone: str, newest: Collection[tuple[str, str, str]]) -> None:
+    """Drop the accepted sums behind these, which are given as in `note_doubts`."""
+    _change_unless_replaced(session, backbone, dict.fromkeys(newest, _NONE_ACCEPTED))
+
+
+def drop_damaged_accepted(session: JobSession, damaged: Collection[str]) -> None:
+    is_damaged = DeviceSums.accepted_digest.in_(damaged) | DeviceSums.accepted_plain_digest.in_(damaged)
+    session.execute(update(DeviceSums).where(is_damaged).values(**_NONE_ACCEPTED))
+
+
+def _change_unless_replaced(
+    session: JobSession, backbone: str, changes: Mapping[tuple[str, str, str], Mapping[str, object]]
+) -> None:
     sums = DeviceSums.__table__.c
     is_same = (sums.device == bindparam("of")) & (sums.leaf == bindparam("at")) & (sums.digest == bindparam("file"))
     change = update(DeviceSums.__table__).where(sums.job == session.job, sums.backbone == backbone, is_same)  # type: ignore[arg-type]
-    rows = [
-        {"of": device, "at": leaf, "file": digest, "doubt": doubt, "checked_at": now}
-        for (device, leaf, digest), doubt in doubts.items()
-    ]
+    rows = [{"of": device, "at": leaf, "file": digest, **values} for (device, leaf, digest), values in changes.items()]
     if rows:
         session.connection().execute(change, rows)

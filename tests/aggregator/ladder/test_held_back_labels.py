@@ -18,8 +18,10 @@ from aggregator.health import Kind
 from aggregator.ladder.sums import _label_check, total_sums
 from aggregator.models import _test_features, stored_accuracy
 from aggregator.storage.tables import Audit, DeviceSums, Model
+from aggregator.upkeep import repair
 from protocol.classifier import feature_sums
 from protocol.classifier.feature_sums import FOLDS, FeatureSums
+from protocol.wire.messages import ModelOffer
 
 pytestmark = pytest.mark.scenario
 SWAPPED = {"ant": "bee", "bee": "ant"}
@@ -174,6 +176,76 @@ def test_pictures_that_are_deleted_together_with_a_mistake_leave_the_model(fleet
     for each in (alone, fleet):
         round_of(each)
     assert layer(fleet) == layer(alone)
+
+
+@pytest.fixture
+def with_elks(fleet) -> Fleet:
+    """Only the second of two devices has pictures of one class."""
+    joined(fleet, "a", **pictures(0))
+    joined(fleet, "b", **pictures(1), elk=range(20))
+    round_of(fleet)
+    return fleet
+
+
+def change_second(fleet: Fleet, called: dict[str, str] | None, elks: range) -> None:
+    has(fleet.devices["b"], called, **pictures(1), elk=elks)
+    round_of(fleet)
+
+
+def test_the_accepted_sums_count_until_the_mistake_is_corrected(with_elks):
+    """BF-294."""
+    before = layer(with_elks)
+    for count in (20, 23):
+        change_second(with_elks, SWAPPED, range(count))
+        assert summaries(with_elks) == ["b and a disagree about 'ant' and 'bee': the labels of b are held back"]
+        assert layer(with_elks) == before
+        assert [each.take(ModelOffer)[-1].labels_held_back for each in with_elks.devices.values()] == [False, True]
+        with_elks.restart()
+        fleet_commands.prune(with_elks.shared)
+    change_second(with_elks, None, range(23))
+    assert with_elks.rows(Model)[-1].coverage["elk"] == 23
+    assert not with_elks.devices["b"].take(ModelOffer)[-1].labels_held_back
+    assert not any(row.accepted_digest for row in with_elks.rows(DeviceSums))
+
+
+@pytest.mark.parametrize("elks", [range(19), range(1, 21), range(1, 30), range(1, 90)])
+def test_a_deletion_ends_the_accepted_sums_however_many_pictures_come_and_status_names_the_class(with_elks, elks):
+    change_second(with_elks, SWAPPED, range(20))
+    change_second(with_elks, SWAPPED, elks)
+    assert with_elks.rows(Model)[-1].pictures == 80
+    assert summaries(with_elks)[0].endswith("held back. Meanwhile, the model does not know 'elk'")
+    assert not any(row.accepted_digest for row in with_elks.rows(DeviceSums))
+
+
+def test_forgetting_a_device_deletes_its_accepted_sums(with_elks):
+    change_second(with_elks, SWAPPED, range(20))
+    accepted = max(row.accepted_digest for row in with_elks.rows(DeviceSums))
+    fleet_commands.forget(with_elks.shared, "b")
+    assert accepted not in with_elks.shared.blobs
+
+
+@pytest.mark.parametrize("is_scrubbed", [False, True])
+def test_damaged_accepted_sums_do_not_stop_the_fleet(with_elks, is_scrubbed):
+    change_second(with_elks, SWAPPED, range(20))
+    with_elks.shared.blobs.path(max(row.accepted_digest for row in with_elks.rows(DeviceSums))).write_bytes(b"?")
+    if is_scrubbed:
+        repair.Scrubber(with_elks.shared).run()
+        with_elks.run()
+        assert not with_elks.shared.blobs.damaged
+    has(with_elks.devices["a"], **pictures(0, 21))
+    round_of(with_elks)
+    assert with_elks.rows(Model)[-1].pictures == 84
+    assert "does not know 'elk'" in summaries(with_elks)[0]
+
+
+def test_accepted_sums_do_not_count_against_a_majority_that_has_corrected_its_folders(fleet):
+    devices = [joined(fleet, name, SWAPPED, **pictures(at)) for at, name in enumerate("abc")]
+    round_of(fleet)
+    has(devices[0], **pictures(0))
+    has(devices[1], **pictures(1))
+    has(devices[2], SWAPPED, **pictures(2, 21))
+    round_of(fleet)
+    assert (held_back(fleet), fleet.rows(Model)[-1].pictures) == (["c"], 160)
 
 
 def test_forgetting_a_device_that_is_held_back_ends_the_problem(pair):
