@@ -28,6 +28,7 @@ from edge.machine.board import work_mj
 from edge.machine.stopwatch import MS_PER_S
 from edge.measure.pictures import batches_of, pictures_for
 from protocol import networks
+from protocol.classifier import _held_out_patch
 from protocol.costs.boards import BOARDS, SHORT_NAMES
 from protocol.costs.speed import predicted_ms
 from protocol.model import patch
@@ -100,8 +101,9 @@ def _inference(onnx: bytes, pictures: Path) -> Callable[[], object]:
 
 def _new_classifier(rung: str, before: Files, after: Files) -> Figure:
     patch_bytes = len(patch.make(before.onnx, sha256(before.onnx).digest(), after.onnx))
-    note = f"a patch of {patch_bytes} bytes, and the held-out classifiers"
-    return measured(f"{rung}.new_classifier", (patch_bytes + after.held_out_bytes) / 1e6, "MB", note=note)
+    held_out = _held_out_patch.make(before.held_out, after.held_out) or after.held_out
+    note = f"a patch of {patch_bytes} bytes, and that of the held-out classifiers"
+    return measured(f"{rung}.new_classifier", (patch_bytes + len(held_out)) / 1e6, "MB", note=note)
 
 
 def _predicted(rung: str) -> Iterator[Figure]:

@@ -20,7 +20,7 @@ class Files:
     """What a device downloads for a version: the model, and the held-out classifiers that evaluate it."""
 
     onnx: bytes
-    held_out_bytes: int
+    held_out: bytes
 
 
 def learned(pictures: Path, rungs: Sequence[str], pixels: int = 0) -> dict[str, Files]:
@@ -47,4 +47,4 @@ def _made(fleet: Aggregator, device: LoneDevice, rung: str) -> Files:
     if made is None:
         raise SystemExit(f"{rung} could not be made")
     version, file = made
-    return Files(fleet.blobs.get(file.digest), len(fleet.blobs.get(version.held_out)))
+    return Files(fleet.blobs.get(file.digest), fleet.blobs.get(version.held_out))
