@@ -12,7 +12,7 @@ from aggregator.ladder.sums import _label_check, inputs
 from aggregator.policy._objections import Objection
 from aggregator.policy.reasons import LEAF, some_of
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import MAIN
+from aggregator.storage.tables import MAIN, TOP_RUNG
 from protocol.classifier._conflicts import Cause
 from protocol.classifier.class_names import quoted
 from protocol.cli.spelling import spell
@@ -47,11 +47,13 @@ def problems(session: JobSession, context: JobContext) -> Iterator[Problem]:
 
 
 def _describe_lost(session: JobSession, objection: Objection, names: Mapping[int, str]) -> str:
-    labels = _label_check.lost_labels(session, objection.sender) if objection.is_held_back else set()
-    if objection.cause is Cause.HEAVY_CLASS:  # its finding says so already
-        labels.discard(objection.labels[0])
-    lost = [quoted(name) for label, name in names.items() if label in labels]
-    return f". Meanwhile, the model does not know {some_of(lost)}" if lost else ""
+    by_rung = _label_check.lost_labels(session, objection.sender) if objection.is_held_back else {}
+    named_already = objection.labels[:1] if objection.cause is Cause.HEAVY_CLASS else ()
+    for rung in sorted(by_rung, key=lambda each: each != TOP_RUNG):
+        labels = by_rung[rung].difference(named_already)
+        if lost := [quoted(name) for label, name in names.items() if label in labels]:
+            return f". Meanwhile, {'the model' if rung == TOP_RUNG else rung} does not know {some_of(lost)}"
+    return ""
 
 
 def describe_unchecked(context: JobContext) -> str:

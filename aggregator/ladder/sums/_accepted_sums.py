@@ -5,7 +5,7 @@ only for the backbones of their time, so a new backbone would lose them.
 """
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Final
 
@@ -13,9 +13,9 @@ import numpy as np
 
 from aggregator import ladder
 from aggregator.ladder.sums import collected_sums, wanted_turns
-from aggregator.policy.coverage import MissingData
+from aggregator.ladder.sums._label_check import sender_of
+from aggregator.policy.coverage import MissingData, Pictures
 from aggregator.policy.freshness import has_other_flips
-from aggregator.policy.reasons import LEAF
 from aggregator.storage.job_state import stored_sums
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import DeviceSums, Model
@@ -55,26 +55,35 @@ def has_all_accepted_pictures(row: DeviceSums, read: Callable[[str], FeatureSums
 
 def coverage_without_substitutes(session: JobSession, model: Model) -> dict[str, int]:
     """Count those of a version's pictures that any other backbone can learn too."""
-    substitutes = sum(_substitutes(session, model.backbone).values(), Counter[str]())
-    return dict(Counter(model.coverage) - substitutes)
+    return _without(model, _learned_from_held_back(session, model, model.backbone))
 
 
 def lost_by_replacing(session: JobSession, released: Model, backbone: str = "") -> MissingData:
     """Find the classes that a rung would lose with another backbone, by default a new one. Forgetting comes first."""
-    substitutes = _substitutes(session, released.backbone)
-    if not substitutes or ladder.is_withdrawn(session, released):
+    at_stake = _learned_from_held_back(session, released, backbone or released.backbone)
+    if not at_stake or ladder.is_withdrawn(session, released):
         return MissingData()
-    lost = released.coverage.keys() - coverage_without_substitutes(session, released).keys()
+    lost = released.coverage.keys() - _without(released, at_stake).keys()
     by_name = collected_sums.naming(session)
     for _, labels in stored_sums.learned_labels(session, backbone):
         lost -= by_name(labels).keys()
-    holders = sorted(sender for sender, pictures in substitutes.items() if not lost.isdisjoint(pictures))
+    holders = sorted(sender for sender, pictures in at_stake.items() if not lost.isdisjoint(pictures))
     return MissingData(classes=tuple(sorted(lost)), holders=tuple(holders), is_held_back=True)
 
 
-def _substitutes(session: JobSession, backbone: str) -> dict[str, Counter[str]]:
-    """Count the pictures in the accepted sums of senders that are held back, by class name."""
-    rows = (row for row in stored_sums.held_back_sums(session) if row.backbone == backbone)
-    return {
-        row.device or f"{LEAF}{row.leaf}": Counter(collected_sums.naming(session)(row.accepted_labels)) for row in rows
-    }
+def _learned_from_held_back(session: JobSession, model: Model, backbone: str) -> dict[str, Pictures]:
+    """Count what a version learns from each sender that is held back on some backbone."""
+    by_sender = dict[str, Pictures]()
+    for held_back in stored_sums.held_back_sums(session):
+        key = held_back.device, held_back.leaf, model.backbone
+        if held_back.backbone == backbone and (row := session.get(DeviceSums, key)):
+            labels = row.accepted_labels if row.doubt or not row.checked_at else row.labels
+            by_sender[sender_of(row.device, row.leaf)] = collected_sums.naming(session)(labels)
+    return by_sender
+
+
+def _without(model: Model, by_sender: Mapping[str, Pictures]) -> dict[str, int]:
+    rest = Counter(model.coverage)
+    for pictures in by_sender.values():
+        rest -= Counter(pictures)
+    return dict(rest)

@@ -99,15 +99,15 @@ def open_objections(session: JobSession) -> list[Objection]:
     return list(found.values())
 
 
-def lost_labels(session: JobSession, sender: str) -> set[int]:
-    """List the classes that a rung in use lacks, because the sender's labels are held back."""
+def lost_labels(session: JobSession, sender: str) -> dict[str, set[int]]:
+    """List the classes that each rung in use lacks, because the sender's labels are held back."""
     in_use = {row.backbone: row for row in versions.released(session).values() if ladder.is_in_use(session, row)}
     same = classes.joined(session)
-    lost = set[int]()
+    lost = dict[str, set[int]]()
     for sums in stored_sums.held_back_sums(session):
-        if sender_of(sums.device, sums.leaf) == sender and sums.backbone in in_use:
+        if sender_of(sums.device, sums.leaf) == sender and (model := in_use.get(sums.backbone)):
             own = {same.get(int(label), int(label)) for label in sums.labels}
-            lost |= own.difference(inputs.recorded_inputs(in_use[sums.backbone]).names or own)
+            lost[model.rung] = own.difference(inputs.recorded_inputs(model).names or own)
     return lost
 
 

@@ -54,6 +54,7 @@ def label_costs(fleet: CountedFleet, photographs: Photographs, many: int) -> Ite
 
 def _settle(fleet: CountedFleet) -> None:
     """A busy machine pauses between rounds, and may seem at rest."""
+    fleet.settled()
     before = None
     while before != (now := _work_bytes(fleet)):
         before = now
