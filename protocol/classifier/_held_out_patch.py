@@ -2,16 +2,20 @@
 
 A label changes every weight a little, and the low bits of a float16 at random. So the aggregator first rounds the
 weights to a grid (`on_grid`), and a patch has the number of steps by which each has moved. Model files are not rounded.
+Those changes mostly follow the new picture's features, so a product of two thin matrices predicts them.
 
 Layout: as that of feature sums, with `BFHP` and a `_Header`. The stream has the exponent of the step of each feature
-and of the bias, and then the changes as [I + 1, K, F], all in zigzag code.
+and of the bias, the factors as [R, I + 1] and [R, K, F], and what they leave of the changes as [I + 1, K, F], all in
+zigzag code.
 """
 
 from dataclasses import dataclass, replace
 from hashlib import sha256
+from itertools import accumulate
 from typing import Final
 
 import numpy as np
+import numpy.typing as npt
 
 from protocol.classifier import feature_sums, held_out
 from protocol.classifier._sums_patch import packed_signed, unpacked_signed
@@ -20,12 +24,19 @@ from protocol.classifier.held_out import HeldOut
 from protocol.errors import Malformed, Refusal, RemoteProtocolError
 from protocol.wire import schema
 from protocol.wire.messages import DIGEST, MAX_CLASSES
+from protocol.wire.reader import Reader
 
 MAGIC: Final = b"BFHP"
 STEPS_PER_DEVIATION: Final = 32
 """A weight's error is then about 1 % of their standard deviation, and mostly cancels over the features."""
-MAX_BYTES: Final = 1 << 22
-"""Larger classifiers travel whole, since patching takes 25 times their size in memory. This is about 250 classes."""
+MAX_BYTES: Final = 1 << 21
+"""Larger classifiers travel whole, since patching takes some 40 times their size in memory. It is 127 classes."""
+RANK: Final = 4
+"""Of the prediction: a picture and its flipped copies. It saves a quarter of the bytes."""
+_MAX_RANK: Final = 16
+_MAX_FACTOR: Final = 1 << 20
+_FACTOR_BITS: Final = 8
+"""The binary places of a product of factors."""
 _UNIT: Final = 2.0**-24
 """Every float16 is a multiple of this."""
 _MAX_EXPONENT: Final = 39
@@ -39,6 +50,7 @@ class _Header:
     base: bytes = schema.key(1, DIGEST)
     inputs: int = schema.key(2, schema.Int(1, MAX_INPUTS))
     labels: tuple[int, ...] = schema.key(3, schema.Sequence(schema.Int(0, MAX_CLASSES - 1), MAX_CLASSES))
+    rank: int = schema.key(4, schema.Int(0, _MAX_RANK), default=0)
 
 
 def on_grid(classifiers: HeldOut, sums: FeatureSums, step: float, roots: int) -> HeldOut:
@@ -75,8 +87,30 @@ def make(base: bytes, result: bytes) -> bytes | None:
     bits_J = np.bitwise_or.reduce(units_FKJ, axis=(0, 1)) | (1 << _MAX_EXPONENT)
     exponents_J = np.rint(np.log2(bits_J & -bits_J)).astype(np.int64)  # of the lowest bit that is set
     changes_FKJ = (units_FKJ >> exponents_J) - (_base_units(base, header) >> exponents_J)
-    stream = packed_signed(np.concatenate([exponents_J, changes_FKJ.T.ravel()]))
-    return feature_sums.start(MAGIC, schema.to_map(header)) + stream
+    changes_JM = changes_FKJ.T.reshape(len(exponents_J), -1)
+    ranks = (0, min(RANK, header.inputs)) if base else (0,)
+    return min((_encode(replace(header, rank=rank), exponents_J, changes_JM) for rank in ranks), key=len)
+
+
+def _encode(header: _Header, exponents_J: Int64, changes_JM: Int64) -> bytes:
+    left_RJ, right_RM = _factors(changes_JM, header.rank)
+    parts = exponents_J, left_RJ, right_RM, changes_JM - _predicted(left_RJ, right_RM)
+    return feature_sums.start(MAGIC, schema.to_map(header)) + packed_signed(np.concatenate(parts, axis=None))
+
+
+def _factors(changes_JM: Int64, rank: int) -> tuple[Int64, Int64]:
+    """Approximate the weights' changes by subspace iteration. The bias has a finer grid, and is left out."""
+    weights_JM = changes_JM.astype(np.float64)
+    weights_JM[-1] = 0
+    right_RM = weights_JM[np.argsort(-np.abs(weights_JM).sum(axis=1))[:rank]]
+    for _ in range(rank):
+        right_RM = np.linalg.qr(weights_JM.T @ (weights_JM @ right_RM.T))[0].T
+    left_RJ = (right_RM @ weights_JM.T).clip(-_MAX_FACTOR, _MAX_FACTOR)
+    return np.rint(left_RJ).astype(np.int64), np.rint(right_RM * (1 << _FACTOR_BITS)).astype(np.int64)
+
+
+def _predicted(left_RJ: Int64, right_RM: Int64) -> Int64:
+    return (left_RJ.T @ right_RM + (1 << _FACTOR_BITS - 1)) >> _FACTOR_BITS
 
 
 def apply(base: bytes, patch: bytes, most_bytes: int) -> bytes:
@@ -87,20 +121,31 @@ def apply(base: bytes, patch: bytes, most_bytes: int) -> bytes:
     """
     head, reader = feature_sums.read_start(patch, MAGIC, MAX_HEADER_BYTES)
     header = schema.from_map(_Header, head)
-    width = header.inputs + 1
-    count = FOLDS * len(header.labels) * width
+    count = FOLDS * len(header.labels) * (header.inputs + 1)
     if not 0 < 2 * count <= most_bytes:
         raise Malformed(f"patch for classifiers of {2 * count} bytes: expected 1 to {most_bytes}")
     if header.base not in {b"", sha256(base).digest()}:
         raise RemoteProtocolError(f"patch of other classifiers, {header.base.hex()}", Refusal.WRONG_BASE)
-    exponents_J, changes_N = np.split(unpacked_signed(reader, width + count), [width])
-    if exponents_J.min() < 0 or exponents_J.max() > _MAX_EXPONENT:
-        raise Malformed(f"patch of classifiers: expected exponents from 0 to {_MAX_EXPONENT}")
-    changes_FKJ = changes_N.reshape(width, -1, FOLDS).T.astype(np.float64)
+    exponents_J, changes_FKJ = _read_changes(reader, header)
     layers_FKJ = ((_base_units(base, header) >> exponents_J) + changes_FKJ) * (1 << exponents_J) * _UNIT
     if np.abs(layers_FKJ).max() > np.finfo(np.float16).max or (layers_FKJ.astype(np.float16) != layers_FKJ).any():
         raise Malformed("patch of classifiers: a value is not a float16")
     return held_out.encode(HeldOut(np.array(header.labels), layers_FKJ.astype(np.float32)))
+
+
+def _read_changes(reader: Reader, header: _Header) -> tuple[Int64, npt.NDArray[np.float64]]:
+    """Return the exponents [I + 1], and the changes [F, K, I + 1]."""
+    width = header.inputs + 1
+    outputs = FOLDS * len(header.labels)
+    *starts, count = accumulate([width, header.rank * width, header.rank * outputs, width * outputs])
+    exponents_J, left, right, rest = np.split(unpacked_signed(reader, count), starts)
+    if exponents_J.min() < 0 or exponents_J.max() > _MAX_EXPONENT:
+        raise Malformed(f"patch of classifiers: expected exponents from 0 to {_MAX_EXPONENT}")
+    if any(((factors < -_MAX_FACTOR) | (factors > _MAX_FACTOR)).any() for factors in (left, right)):
+        raise Malformed(f"patch of classifiers: a factor is beyond ±{_MAX_FACTOR}")
+    changes_JM = rest.reshape(width, outputs).astype(np.float64)  # so that nothing can overflow
+    changes_JM += _predicted(left.reshape(-1, width), right.reshape(-1, outputs))
+    return exponents_J, changes_JM.reshape(width, -1, FOLDS).T
 
 
 def _in_units(classifiers: HeldOut) -> Int64:

@@ -1142,14 +1142,19 @@ def patched_held_out(base: bytes, patch: bytes) -> bytes:
     if of_type(values, 1, bytes) not in {b"", sha256(base).digest()}:
         raise Refused("wrong-base", values[1].hex())
     known, layers = held_out(base) if values[1] else ([], [])
-    numbers = signed_from_planes(stream, width * (1 + 8 * len(classes)))
-    if not all(0 <= exponent <= 39 for exponent in numbers[:width]):
-        raise Refused("malformed", "an exponent")
+    rank, outputs = values.get(4, 0), 8 * len(classes)
+    lengths = [width] * (1 + rank) + [outputs] * (rank + width)
+    numbers = iter(signed_from_planes(stream, sum(lengths)))
+    n, *lines = ([next(numbers) for _ in range(length)] for length in lengths)
+    u, v, d = lines[:rank], lines[rank : 2 * rank], lines[2 * rank :]
+    if not all(0 <= exponent <= 39 for exponent in n) or any(abs(factor) > 2**20 for line in u + v for factor in line):
+        raise Refused("malformed", "an exponent or a factor")
     result = b"BFHO\x01" + struct.pack(f"<HH{len(classes)}H", width - 1, len(classes), *classes)
     for fold, (k, label), i in product(range(8), enumerate(classes), range(width)):
-        step = 2.0 ** (numbers[i] - 24)
+        m = 8 * k + fold
+        step = 2.0 ** (n[i] - 24)
         before = layers[fold][known.index(label)][i] if label in known else 0
-        value = step * (int(before // step) + numbers[width + 8 * (i * len(classes) + k) + fold])
+        value = step * (int(before // step) + (128 + sum(u[r][i] * v[r][m] for r in range(rank))) // 256 + d[i][m])
         if abs(value) > 65504 or struct.unpack("<e", struct.pack("<e", value)) != (value,):
             raise Refused("malformed", f"{value} is no float16")
         result += struct.pack("<e", value)

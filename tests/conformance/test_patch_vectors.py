@@ -2,7 +2,7 @@
 
 import independent
 import pytest
-from kit import Vector, every, vectors
+from kit import Vector, every, vectors, vectors_of_all
 
 from protocol.classifier import _held_out_patch, _sums_patch, feature_sums
 from protocol.classifier.feature_sums import FeatureSums
@@ -57,13 +57,13 @@ def test_invalid_patches_of_sums(vector: Vector) -> None:
     require_rejected(our_sums, their_sums, vector)
 
 
-@every(vectors("3-payloads/patches-of-held-out.json"))
+@every(vectors_of_all("3-payloads/patches-of-held-out"))
 def test_patches_of_classifiers(vector: Vector) -> None:
     base, patch = base_and_patch(vector)
     assert our_classifiers(base, patch).hex() == independent.patched_held_out(base, patch).hex() == vector["result"]
     require_prefixes_incomplete(our_classifiers, base, patch)
 
 
-@every(vectors("5-refused/patches-of-held-out.json"))
+@every(vectors_of_all("5-refused/patches-of-held-out"))
 def test_invalid_patches_of_classifiers(vector: Vector) -> None:
     require_rejected(our_classifiers, independent.patched_held_out, vector)

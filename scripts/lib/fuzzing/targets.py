@@ -424,7 +424,7 @@ def run_held_out_patch(data: bytes) -> None:
 
 
 def patch_vector_seeds(file: str) -> Iterator[bytes]:
-    for data in map(bytes_of, [*kit.vectors(f"3-payloads/{file}.json"), *kit.vectors(f"5-refused/{file}.json")]):
+    for data in map(bytes_of, [*kit.vectors_of_all(f"3-payloads/{file}"), *kit.vectors_of_all(f"5-refused/{file}")]):
         yield data
         with suppress(independent.Refused, zlib.error):
             _, stream = independent.header_and_stream(data, data[:4])

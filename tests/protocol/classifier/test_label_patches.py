@@ -90,6 +90,7 @@ def test_classifiers_after_a_label_take_a_fifth_of_their_size():
     patch = _held_out_patch.make(before, after)
     assert _held_out_patch.apply(before, patch, len(after)) == after
     assert len(patch) < len(after) / 5
+    assert feature_sums.read_start(patch, _held_out_patch.MAGIC, 1000)[0][4] == _held_out_patch.RANK
     with pytest.raises(Malformed, match="expected 1 to 100"):
         _held_out_patch.apply(before, patch, 100)
 
