@@ -100,6 +100,8 @@ def _encode(header: _Header, exponents_J: Int64, changes_JM: Int64) -> bytes:
 
 def _factors(changes_JM: Int64, rank: int) -> tuple[Int64, Int64]:
     """Approximate the weights' changes by subspace iteration. The bias has a finer grid, and is left out."""
+    if not rank:
+        return changes_JM.T[:0], changes_JM[:0]
     weights_JM = changes_JM.astype(np.float64)
     weights_JM[-1] = 0
     right_RM = weights_JM[np.argsort(-np.abs(weights_JM).sum(axis=1))[:rank]]

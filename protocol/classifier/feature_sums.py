@@ -60,8 +60,8 @@ START_BYTES: Final = len(MAGIC) + struct.calcsize(_START)
 _ZLIB_HEADER: Final = b"\x78\x01"
 _LAST_BLOCK: Final = b"\x03\x00"
 """An empty block that ends a stream (RFC 1951)."""
-_MIRRORED_ROWS: Final = 32
-"""Rows of P that are copied to its columns together, so that they stay in the processor's cache."""
+_BLOCK_ROWS: Final = 64
+"""Rows of P that are worked on together, so that they stay in the processor's cache."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -367,27 +367,33 @@ def _deflated_zeros(count: int) -> bytes:
 def unpacked(reader: Reader, count: int) -> Int64:
     """Decompress int64[count]. Memory use is bounded by `count`, whatever the stream contains."""
     stream = zlib.decompressobj()
+    rest: bytes | memoryview = reader.rest()
+    planes = list[bytes]()
     try:
-        planes = stream.decompress(reader.rest(), 8 * count + 1)
+        for size in (*[count] * 8, 1):  # the last byte would be one too many
+            planes.append(stream.decompress(rest, size) if size else b"")
+            rest = stream.unconsumed_tail if size else rest
     except zlib.error as error:
         raise Malformed(f"sums: {error}") from error
-    if len(planes) <= 8 * count and not stream.eof:
-        raise Incomplete(f"sums: {8 * count} bytes expected, {len(planes)} found")
-    if len(planes) != 8 * count or stream.unused_data:
+    found_bytes = sum(map(len, planes))
+    if found_bytes <= 8 * count and not stream.eof:
+        raise Incomplete(f"sums: {8 * count} bytes expected, {found_bytes} found")
+    if found_bytes != 8 * count or stream.unused_data:
         raise Malformed(f"sums: expected {8 * count} bytes in one zlib stream")
-    bytes_N8 = np.zeros((count, 8), np.uint8)
-    for at, plane_N in enumerate(np.frombuffer(planes, np.uint8).reshape(8, -1)):
-        if plane_N.any():  # most are zero
-            bytes_N8[:, at] = plane_N
-    return bytes_N8.view("<i8").reshape(-1).astype(np.int64, copy=False)
+    values_N = np.frombuffer(planes[0], np.uint8).astype("<i8")
+    zeros = bytes(count)
+    for at in range(1, 8):
+        if planes[at] != zeros:
+            values_N.view(np.uint8)[at::8] = np.frombuffer(planes[at], np.uint8)
+    return values_N.astype(np.int64, copy=False)
 
 
 def symmetric(triangle_N: Int64, inputs: int) -> Int64:
     """Rebuild P, int64[I, I], from its upper triangle in row order."""
     products_II = np.empty((inputs, inputs), np.int64)
     products_II[~np.tri(inputs, k=-1, dtype=bool)] = triangle_N
-    for first in range(0, inputs, _MIRRORED_ROWS):
-        rows = slice(first, first + _MIRRORED_ROWS)
+    for first in range(0, inputs, _BLOCK_ROWS):
+        rows = slice(first, first + _BLOCK_ROWS)
         corner_BB = np.triu(products_II[rows, rows])
         products_II[rows, rows] = corner_BB + np.triu(corner_BB, 1).T
         products_II[rows.stop :, rows] = products_II[rows, rows.stop :].T
@@ -415,10 +421,21 @@ def require_possible(sums: FeatureSums) -> None:
     spread_II = np.outer(-total_I / sums.count, total_I)
     spread_II += sums.products_II
     spread_II[np.diag_indices(sums.inputs)] += 1e-6 * max(1.0, float(squares_I.sum()))
-    try:
-        np.linalg.cholesky(spread_II.T)  # a tenth of the time that eigenvalues take, and LAPACK reads by column
-    except np.linalg.LinAlgError:
-        raise _impossible("a variance below 0") from None
+    if not is_positive_definite(spread_II):
+        raise _impossible("a variance below 0")
+
+
+def is_positive_definite(matrix_II: npt.NDArray[np.float64]) -> bool:
+    """Try to overwrite a symmetric matrix with its Cholesky factor. NumPy's own takes twice as long."""
+    for first in range(0, len(matrix_II), _BLOCK_ROWS):
+        rows = slice(first, first + _BLOCK_ROWS)
+        rest_BJ = matrix_II[rows, first:] - matrix_II[:first, rows].T @ matrix_II[:first, first:]
+        try:
+            corner_BB = np.linalg.cholesky(rest_BJ[:, : len(rest_BJ)])
+        except np.linalg.LinAlgError:
+            return False
+        matrix_II[rows, first:] = np.linalg.inv(corner_BB) @ rest_BJ
+    return True
 
 
 def _impossible(why: str) -> RemoteProtocolError:

@@ -6,7 +6,6 @@ only for the backbones of their time, so a new backbone would lose them.
 
 from collections import Counter
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from typing import Final
 
 import numpy as np
@@ -20,7 +19,7 @@ from aggregator.storage.job_state import stored_sums
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import DeviceSums, Model
 from aggregator.tasks.view import Part
-from protocol.classifier.feature_sums import FeatureSums
+from protocol.classifier.feature_sums import FeatureSums, is_positive_definite
 
 ROUNDING: Final = 1e-3
 """Far above the error of an eigenvalue, and far below the square of a feature."""
@@ -46,11 +45,9 @@ def has_all_accepted_pictures(row: DeviceSums, read: Callable[[str], FeatureSums
     """
     before = read(row.accepted_plain_digest or row.accepted_digest)
     after = read(row.plain_digest or row.digest)
-    if 0 <= after.count - before.count <= after.inputs // 2:
-        with suppress(np.linalg.LinAlgError):
-            np.linalg.cholesky(after.products_II - before.products_II + ROUNDING * np.eye(after.inputs))
-            return True
-    return False
+    has_few_more = 0 <= after.count - before.count <= after.inputs // 2
+    change_II = after.products_II - before.products_II
+    return has_few_more and is_positive_definite(change_II + ROUNDING * np.eye(after.inputs))
 
 
 def coverage_without_substitutes(session: JobSession, model: Model) -> dict[str, int]:

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from functools import partial, reduce
+from functools import lru_cache, partial, reduce
 from operator import add, sub
 from typing import Final
 
@@ -62,10 +62,11 @@ def trusted(
         history = _label_check.read_history(session, backbone)
         questions = _label_check.questions_by_label(session)
     suspects = _to_check(parts) | dict.fromkeys(filter(history.needs_review, parts))
+    read_sums = lru_cache(PAIR)(partial(read, context))  # new sums are added to the total, and then judged
     sides = Sides(
         standings={part: history.standing(part) for part in parts},
-        load=lambda part: combined(read(context, part.digest)),
-        add_up=lambda some: combined(_total(context, backbone, some)),
+        load=lambda part: combined(read_sums(part.digest)),
+        add_up=lambda some: combined(_total(context, backbone, some, read_sums)),
         examiner=Examiner(feature_shape(context.network_of(backbone)).roots, questions, hold_out),
         accepted={part: labels for part in parts if (labels := history.accepted_labels(part))},
     )
@@ -135,7 +136,9 @@ def read(context: JobContext, digest: str) -> FeatureSums:
     return feature_sums.read(context.fleet.blobs.get(digest))[1]
 
 
-def _total(context: JobContext, backbone: str, parts: Collection[Part]) -> FeatureSums:
+def _total(
+    context: JobContext, backbone: str, parts: Collection[Part], read_sums: Callable[[str], FeatureSums]
+) -> FeatureSums:
     """Add up sums, starting from the previous total if possible. The result is exact either way.
 
     All intact sums are added before an error is raised, so that one round finds every damaged file.
@@ -152,7 +155,7 @@ def _total(context: JobContext, backbone: str, parts: Collection[Part]) -> Featu
         total = None
     for digest, count in (wanted - held).items():
         with suppress(BlobError):
-            total = reduce(add, [*([total] if total else []), *[read(context, digest)] * count])
+            total = reduce(add, [*([total] if total else []), *[read_sums(digest)] * count])
             held[digest] += count
     if total is not None:
         totals[backbone] = held, total

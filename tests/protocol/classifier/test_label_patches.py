@@ -75,6 +75,13 @@ def test_planes_are_one_ordinary_zlib_stream(values):
     assert zlib.decompress(feature_sums.packed(values_N)) == values_N.view("u1").reshape(-1, 8).T.tobytes()
 
 
+@pytest.mark.parametrize("lowest", [-1e-3, 1e-3])
+def test_the_factorization_by_blocks_finds_one_negative_eigenvalue(lowest):
+    products_II = sums_of(300).products_II[:200, :200]
+    shift = lowest - np.linalg.eigvalsh(products_II)[0]
+    assert feature_sums.is_positive_definite(products_II + shift * np.eye(200)) == (lowest > 0)
+
+
 def test_an_upload_is_split_into_sections_that_stand_alone():
     plain = feature_sums.encode(sums_of(3), b"", b"")
     data = feature_sums.encode(sums_of(3, 2), b"", b"", b"guessed", probe=b"probe", plain=plain)
