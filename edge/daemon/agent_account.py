@@ -1,7 +1,8 @@
 """The agent's part of the device's account: its own processor time, its trainers', and the readings of its meter.
 
-A meter measures the whole board, but cannot tell who drew the power. So work is always modelled, and whatever else the
-meter has measured counts as idle. The sum is then what the meter says.
+A meter cannot tell who drew the power. So work is always modelled, and whatever else the meter has measured counts as
+idle. The sum is then what the meter says. A meter that covers only a part of the board can raise the modelled sum, but
+never lowers it.
 """
 
 import time
@@ -11,7 +12,7 @@ from typing import Final, Self
 from edge.machine.account import SAVE_EVERY_S, Account
 from edge.machine.process_account import ProcessAccount
 from edge.machine.processor_time import Timesheet
-from edge.meters.base import Meter, MeterError, Reading
+from edge.meters.base import Coverage, Meter, MeterError, Reading
 from protocol.wire.messages import EnergySource
 from protocol.wire.spending import Spending, Use
 
@@ -28,12 +29,13 @@ class AgentAccount(ProcessAccount):
         self._monotonic = monotonic
         self._reading: Reading | None = None
         self._read_due_s = 0.0
+        self._read_at_s = 0.0
         self._explained_mj = 0.0
-        """The value that `above_idle_mj` would have if all that the meter has measured were work."""
+        """What the modelled uses would add up to if they explained all that the meter has measured."""
 
     def __enter__(self) -> Self:
         self.settle()
-        self.account.save()  # from now on, other processes leave idle power to the meter
+        self.account.save()  # from now on, other processes leave idle power to a meter of the whole board
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -58,12 +60,24 @@ class AgentAccount(ProcessAccount):
         except MeterError:
             self._reading = None
             return
-        work_mj = self.account.totals().above_idle_mj
+        now_s = self._monotonic()
+        coverage = self._meter.description.coverage
+        modelled_mj = self._modelled_mj()
         if before is None or before.holes != self._reading.holes:
-            self._explained_mj = work_mj
+            self._explained_mj = modelled_mj
         else:
-            self._explained_mj += self._reading.total_mj - before.total_mj
-        # Work that another process saves late is taken from the next readings.
-        idle_mj = max(0.0, self._explained_mj - work_mj)
-        self._explained_mj -= idle_mj
-        self.account.add(Use.MEASURED_IDLE, idle_mj)
+            self._explained_mj += coverage.board_mj(self._reading.total_mj - before.total_mj, now_s - self._read_at_s)
+        self._read_at_s = now_s
+        idle_mj = max(0.0, self._explained_mj - modelled_mj)
+        if coverage is Coverage.PART:
+            self._explained_mj = modelled_mj + idle_mj
+            self.account.add(Use.IDLE, idle_mj)
+        else:
+            self._explained_mj -= idle_mj  # work that another process saves late is taken from the next readings
+            self.account.add(Use.MEASURED_IDLE, idle_mj)
+
+    def _modelled_mj(self) -> float:
+        totals = self.account.totals()
+        if self._meter.description.coverage is Coverage.PART:
+            return totals.above_idle_mj + totals.idle_mj
+        return totals.above_idle_mj

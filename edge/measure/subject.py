@@ -26,6 +26,7 @@ from edge.inference.session import (
 )
 from edge.machine.stopwatch import NS_PER_MS, Calls, repeat
 from edge.measure.pictures import batches_of, pictures_or_noise
+from edge.meters.base import ADDED_LATER as ADDED_LATER  # noqa: PLC0414 (part of this module's interface)
 from edge.training.process import TRAINABLE, TrainerChild
 from edge.training.task import TrainerError
 from protocol import networks
@@ -35,8 +36,6 @@ from protocol.errors import ExpectedError, ProtocolError
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Precision
 
-ADDED_LATER: Final = {"optional": True}
-"""Marks a field that older files lack."""
 FOREIGN: Final = "foreign:"
 """How the architecture of another program's model begins. Its file name stands in for the precision."""
 PATIENCE_S: Final = 600.0

@@ -6,6 +6,12 @@ from typing import Final, Protocol, Self
 
 from protocol.wire.messages import EnergySource
 
+ADDED_LATER: Final = {"optional": True}
+"""Marks a field that older files of measurements lack."""
+_REGULATOR_GAIN: Final = 1.145
+_UNREGULATED_MW: Final = 588.0
+"""A fit of an external meter to the power chip of a Raspberry Pi 5 (github.com/jfikar/RPi5-power)."""
+
 
 class MeterError(Exception):
     """A meter is missing or returned an impossible value. The message gives the details."""
@@ -28,12 +34,28 @@ class Accuracy(StrEnum):
     """No sensor: CPU time multiplied by the board's power per busy core. Idle power is ignored."""
 
 
+class Coverage(StrEnum):
+    """How much of the board's power passes through a meter."""
+
+    BOARD = "board"
+    REGULATORS = "regulators"
+    """Those of a Raspberry Pi 5, from which a published fit gives the whole board."""
+    PART = "part"
+    """An unknown share, such as a processor or a module."""
+
+    def board_mj(self, metered_mj: float, seconds: float) -> float:
+        """Return the energy of the whole board. For a `PART`, this is only a lower bound."""
+        if self is Coverage.REGULATORS:
+            return _REGULATOR_GAIN * metered_mj + _UNREGULATED_MW * seconds
+        return metered_mj
+
+
 @dataclass(frozen=True, slots=True)
 class Description:
     """The properties of a meter. Error and rate are 0 for the modelled meter.
 
     `error_percent` is the error of one reading, from the data sheet or the source cited in the meter's module.
-    `includes` says what the meter covers.
+    `includes` says in words what the meter covers. One that does not declare its `coverage` counts as a part.
     """
 
     name: str
@@ -41,6 +63,7 @@ class Description:
     error_percent: float
     rate_hz: float
     includes: str
+    coverage: Coverage = field(default=Coverage.PART, metadata=ADDED_LATER)
 
     @property
     def source(self) -> EnergySource:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from edge.machine.board import read_optional, read_text
-from edge.meters.base import Absent, Accuracy, Description
+from edge.meters.base import Absent, Accuracy, Coverage, Description
 from edge.meters.sampled import PowerMeter
 
 RATE_HZ: Final = 10.0
@@ -95,7 +95,8 @@ class HwmonSensor:
         self._sysfs = sysfs
         # A typical shunt resistor contributes 1 %. The chip's own error is smaller (see the data sheets in `ina`).
         includes = f"what flows through the shunt of the {chip}"
-        self.description = Description(f"hwmon {chip}", Accuracy.RAIL, 1.5, RATE_HZ, includes)
+        coverage = Coverage.PART if ":" in chip else Coverage.BOARD  # the other channels may feed other rails
+        self.description = Description(f"hwmon {chip}", Accuracy.RAIL, 1.5, RATE_HZ, includes, coverage)
         self._rail: Rail | None = None
 
     def open(self) -> None:

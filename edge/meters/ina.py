@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from edge.meters.base import Absent, Accuracy, Description, MeterError
+from edge.meters.base import Absent, Accuracy, Coverage, Description, MeterError
 from edge.meters.sampled import PowerMeter
 
 RATE_HZ: Final = 25.0
@@ -211,7 +211,7 @@ class InaSensor:
         self._bus: Bus | None = None
         where = f"bus {bus}, address {address:#04x}"
         includes = f"what flows through the shunt of the {chip.name} on {where}"
-        self.description = Description(chip.name, Accuracy.RAIL, chip.error_percent, RATE_HZ, includes)
+        self.description = Description(chip.name, Accuracy.RAIL, chip.error_percent, RATE_HZ, includes, Coverage.BOARD)
         self.max_mw = chip.max_a * chip.max_v * 1000.0
         self._name = f"meter {chip.name} on {where}"
 

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from edge.meters.base import Absent, Accuracy, Description, MeterError
+from edge.meters.base import Absent, Accuracy, Coverage, Description, MeterError
 from edge.meters.hwmon import HwmonSensor, Rail, chips, iio_rails, rails
 from edge.meters.sampled import PowerMeter
 
@@ -57,7 +57,7 @@ class JetsonSensor:
         self._sysfs = sysfs
         self._rails = self._find()
         includes = BOARDS[tuple(rail.label for rail in self._rails)]
-        self.description = Description(NAME, Accuracy.RAIL, ERROR_PERCENT, RATE_HZ, includes)
+        self.description = Description(NAME, Accuracy.RAIL, ERROR_PERCENT, RATE_HZ, includes, Coverage.PART)
 
     def open(self) -> None:
         """Find the rails again, since their numbers change when a driver is loaded again. Raises MeterError."""

@@ -29,7 +29,7 @@ from paho.mqtt.client import Client, MQTTMessage
 from paho.mqtt.enums import CallbackAPIVersion
 
 from edge.connection.mqtt import Address
-from edge.meters.base import Accuracy, Description, MeterError
+from edge.meters.base import Accuracy, Coverage, Description, MeterError
 from edge.meters.sampled import PowerMeter
 
 RATE_HZ: Final = 1.0
@@ -101,7 +101,7 @@ class PlugSensor:
         self._me = f"bitfleet-meter-{secrets.token_hex(4)}"
         self._dialect = DIALECTS[kind](topic, self._me)
         includes = f"the wall at plug {topic}, including supply losses and everything plugged in{RESOLUTION[kind]}"
-        self.description = Description(kind, Accuracy.WALL, ERROR_PERCENT, RATE_HZ, includes)
+        self.description = Description(kind, Accuracy.WALL, ERROR_PERCENT, RATE_HZ, includes, Coverage.BOARD)
         self._name = f"meter {kind}, plug {topic} at {self._address}"
         self._client: Client | None = None
         self._changed = threading.Condition()

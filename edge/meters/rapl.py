@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from edge.machine.board import read_optional
-from edge.meters.base import Absent, Accuracy, Description, MeterError
+from edge.meters.base import Absent, Accuracy, Coverage, Description, MeterError
 from edge.meters.hwmon import read_number
 from edge.meters.sampled import Differences, SampledMeter
 
@@ -55,7 +55,7 @@ class RaplSensor:
     def __init__(self, zones: tuple[Zone, ...]) -> None:
         self._zones = zones
         includes = f"{', '.join(zone.name for zone in zones)}; no disk, network, screen or supply"
-        self.description = Description(NAME, Accuracy.PACKAGE, ERROR_PERCENT, RATE_HZ, includes)
+        self.description = Description(NAME, Accuracy.PACKAGE, ERROR_PERCENT, RATE_HZ, includes, Coverage.PART)
 
     def open(self) -> None:
         pass

@@ -3,9 +3,9 @@
 `vcgencmd pmic_read_adc` prints the current and the voltage of each regulator's output. The numbers in parentheses do
 not show which belong together; the names do (`VDD_CORE_A`, `VDD_CORE_V`). Their products are summed.
 
-The sum excludes the 5 V for USB and HATs, and converter losses. One published fit against an external meter
-(github.com/jfikar/RPi5-power) is board = 1.145 · sum + 0.588 W. It is not applied, so that results are what the sensor
-measured. Raspberry Pi does not state an error; 10 % is the spread around that fit.
+The sum excludes the 5 V for USB and HATs, and converter losses. Readings are what the sensor measured, and the
+energy account converts them to the whole board by a published fit (`Coverage.board_mj`). Raspberry Pi does not state an
+error; 10 % is the spread around that fit.
 
 Each reading starts a process. That takes 1 ms of CPU time (2 ms elapsed) on a desktop and several times as long on a
 Pi, or 1 to 2 % of a core at `RATE_HZ`, which is kept up only during measurements. The user must be in the video
@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from edge.machine.board import DEVICE_TREE, board_name
-from edge.meters.base import Absent, Accuracy, Description, MeterError
+from edge.meters.base import Absent, Accuracy, Coverage, Description, MeterError
 from edge.meters.sampled import PowerMeter
 
 NAME: Final = "raspberry"
@@ -67,6 +67,7 @@ class RaspberrySensor:
         10.0,
         RATE_HZ,
         "the board's regulators; not 5 V to USB and HATs, nor converter losses",
+        Coverage.REGULATORS,
     )
 
     def __init__(self) -> None:

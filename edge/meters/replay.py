@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, Self, TypeGuard
 
-from edge.meters.base import Accuracy, Description, MeterError, Passive, Reading
+from edge.meters.base import Accuracy, Coverage, Description, MeterError, Passive, Reading
 from edge.meters.sampled import MAX_GAP_PERIODS, Trapezoid
 from protocol.cli.text_files import NotText, text_of
 
@@ -93,6 +93,7 @@ def _header(values: dict[str, Any]) -> Header:
         raise ValueError(f"version {version!r}, expected {VERSION}")
     meter = dict(values.pop("meter"))
     meter["accuracy"] = Accuracy(meter["accuracy"])
+    meter["coverage"] = Coverage(meter.get("coverage", Coverage.PART))
     header = Header(Description(**meter), **values)
     for name, value in (("rate_hz", header.meter.rate_hz), ("max_mw", header.max_mw)):
         if not 0.0 < value < math.inf:

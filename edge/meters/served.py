@@ -13,7 +13,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final, Self
 
-from edge.meters.base import Absent, Accuracy, Description, MeterError, Passive, Reading
+from edge.meters.base import Absent, Accuracy, Coverage, Description, MeterError, Passive, Reading
 
 ANSWER_S: Final = 5.0
 """Longer than any sensor takes for a reading."""
@@ -29,7 +29,8 @@ def describe(what: Description) -> dict[str, Any]:
 def described(answer: dict[str, Any]) -> Description:
     """The description in the first answer. Raises KeyError or ValueError if it has none."""
     numbers = float(answer["error_percent"]), float(answer["rate_hz"])
-    return Description(str(answer["name"]), Accuracy(answer["accuracy"]), *numbers, str(answer["includes"]))
+    coverage = Coverage(answer.get("coverage", Coverage.PART))  # an older sampler does not say
+    return Description(str(answer["name"]), Accuracy(answer["accuracy"]), *numbers, str(answer["includes"]), coverage)
 
 
 class ServedMeter(Passive):

@@ -2,9 +2,9 @@
 
     energy = CPU time × power of one busy core
 
-This power is in addition to the board's idle power. It is the difference between full load and idle, divided by the
-number of cores, although the first core to wake draws more than its share. The figures are published measurements at
-the power supply, without a display or USB devices.
+This power is in addition to the board's idle power. Unless one busy core was measured, it is the difference between
+full load and idle, divided by the number of cores, although the first core to wake draws more than its share. The
+figures are published measurements of the whole board, without a display or USB devices.
 
 Speeds are ncnn's for an int8 ResNet18 on one thread (github.com/Tencent/ncnn, benchmark/README.md). ONNX Runtime, for
 which no such figures are published, is assumed to be as fast. `protocol.costs.speed` adds what our kernels gain,
@@ -56,7 +56,7 @@ def _speed(resnet18_ms: float) -> float:
 
 
 _PI_4: Final = _measured(2.7, 6.4, 158, "cortex-a72")
-_PI_5: Final = _measured(3.1, 9.0, 36.4, "cortex-a76")
+_PI_5: Final = Board(2.2, 1.5, _speed(36.4), 3.1, "cortex-a76")
 BOARDS: Final = {
     # J. Aufranc, "A deep dive into Raspberry Pi Zero 2 W's power consumption", 2021; busy: A. Jacobs, 2021
     "Raspberry Pi Zero 2": _measured(0.6, 2.6, 479, "cortex-a53"),
@@ -65,14 +65,16 @@ BOARDS: Final = {
     "Raspberry Pi 3": _measured(1.4, 3.7, 365, "cortex-a53"),  # the time of a 3 B+, at 1.2 GHz instead of 1.4
     "Raspberry Pi 4": _PI_4,
     "Raspberry Pi Compute Module 4": _PI_4,
-    # J. Geerling, sbc-reviews, number 60; `stress-ng --matrix 0`
+    # Idle: J. Geerling, sbc-reviews, number 60. One core: github.com/manunicholasjacob/edge-breakeven-speedup, data/v2,
+    # for ResNet18 in ONNX Runtime, converted from the power chip to the whole board.
     "Raspberry Pi 5": _PI_5,
     "Raspberry Pi Compute Module 5": _PI_5,
-    # Idle: ARK Electronics, ark_jetson_kernel, docs/power.md, for an Orin NX module without its carrier board.
-    # The same is assumed for a Nano, and twice as much for an AGX. An NX is assumed to be as fast as a Nano.
-    "Orin Nano": _orin(4.6, 50.9),
-    "Orin NX": _orin(4.6, 50.9),
-    "AGX Orin": _orin(9.2, 55.6),
+    # Idle: github.com/ID-Robots/clawbox, pull request 277, a vendor's figure for a Nano with carrier board and SSD.
+    # An NX module alone takes 4.6 W (ARK Electronics, ark_jetson_kernel, docs/power.md); an AGX is assumed to take that
+    # much more. An NX is assumed to be as fast as a Nano.
+    "Orin Nano": _orin(7.0, 50.9),
+    "Orin NX": _orin(7.0, 50.9),
+    "AGX Orin": _orin(11.6, 55.6),
 }
 """Keys are parts of the model name in the device tree. The first match wins."""
 SHORT_NAMES: Final = {
@@ -98,6 +100,8 @@ def board_of(processor: str) -> Board:
     known = next((board for name, board in BOARDS.items() if name in processor), None)
     if known is not None:
         return known
+    if "Thor" in processor:  # we have no figures for it, and this is the closest board
+        return BOARDS["AGX Orin"]
     is_arm = processor.startswith(("aarch64", "arm", "Raspberry", "NVIDIA", "Jetson"))
     return OTHER_ARM if is_arm else OTHER
 

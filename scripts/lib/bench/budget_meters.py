@@ -32,7 +32,7 @@ from paho.mqtt.enums import CallbackAPIVersion
 from bench.harness import progress, scratch
 from edge.__main__ import main
 from edge.measure.document import read_document
-from edge.meters.base import Accuracy, Description
+from edge.meters.base import Accuracy, Coverage, Description
 from edge.meters.sampled import PowerMeter
 from export.passes import to_onnx
 from export.writer import attach_metadata
@@ -174,7 +174,7 @@ class Chip:
 
     def __init__(self, file: Path, rate_hz: float) -> None:
         self._file = file
-        self.description = Description("chip", Accuracy.RAIL, 100 * NOISE, rate_hz, "a simulated board")
+        self.description = Description("chip", Accuracy.RAIL, 100 * NOISE, rate_hz, "a simulated board", Coverage.BOARD)
 
     def open(self) -> None:
         pass

@@ -15,7 +15,7 @@ from edge.machine.account import ACCOUNT_FILE, DAY_S, HOUR_S, METER_LASTS_S, SAV
 from edge.machine.board import work_mj
 from edge.machine.process_account import ProcessAccount
 from edge.machine.processor_time import Timesheet
-from edge.meters.base import Accuracy, ModelledMeter
+from edge.meters.base import Accuracy, Coverage, ModelledMeter
 from edge.policy.credit import Limit
 from edge.storage.files import PAGE_BYTES
 from protocol.costs.budget import Budget
@@ -177,7 +177,7 @@ def test_a_process_counts_its_children_whether_they_run_or_have_ended(board: Boa
 
 def test_with_a_meter_the_total_is_what_it_measured_even_if_work_is_saved_late(board: Board) -> None:
     meter = ModelledMeter()
-    meter.description = replace(meter.description, accuracy=Accuracy.RAIL)
+    meter.description = replace(meter.description, accuracy=Accuracy.RAIL, coverage=Coverage.BOARD)
     with AgentAccount(board.process(), meter, lambda: board.now.awake_s) as agent:
         before = agent.totals()
         for late_mj in (0.0, 2e6, 0.0, 0.0, 0.0):
@@ -188,6 +188,25 @@ def test_with_a_meter_the_total_is_what_it_measured_even_if_work_is_saved_late(b
     spent = board.process().totals().since(before)
     assert (spent.idle_mj, spent.answers_mj) == (0.0, 2e6)
     assert spent.total_mj == pytest.approx(5e6, rel=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("coverage", "metered_w", "board_w"),
+    [(Coverage.BOARD, 1.63, 1.63), (Coverage.REGULATORS, 1.63, 2.454), (Coverage.PART, 1.63, 3), (Coverage.PART, 9, 9)],
+)
+def test_a_part_never_stands_for_the_whole_board(
+    board: Board, tmp_path: Path, coverage: Coverage, metered_w: float, board_w: float
+) -> None:
+    meter = ModelledMeter()
+    meter.description = replace(meter.description, accuracy=Accuracy.RAIL, coverage=coverage)
+    with AgentAccount(Account(tmp_path, idle_w=3, clock=lambda: board.now), meter, lambda: board.now.awake_s) as agent:
+        before = agent.totals()
+        for _ in range(12):
+            board.run(READ_EVERY_S)
+            meter.note_work(1000 * metered_w * READ_EVERY_S)
+            agent.settle()
+        spent = agent.totals().since(before)
+    assert spent.total_mj / 1000 / spent.seconds == pytest.approx(board_w, rel=0.01)
 
 
 LIMIT = Limit(Budget(joules=2400), 2400)

@@ -6,6 +6,7 @@ from protocol import networks
 from protocol.costs._ranges import predicted_range_ms
 from protocol.costs.boards import OTHER_ARM, board_of, idle_watts
 from protocol.costs.speed import predicted_ms
+from protocol.costs.training_time import pytorch_inferences
 from protocol.model.precision import FP32, Precision
 from protocol.model.rungs import parse_rung
 
@@ -75,7 +76,8 @@ def test_a_narrow_network_gains_nothing_from_our_kernels() -> None:
 
 def test_idle_power_follows_the_name_in_the_device_tree() -> None:
     assert idle_watts("Raspberry Pi 3 Model B Plus Rev 1.3") == 1.9
-    assert idle_watts("NVIDIA Jetson Orin NX Engineering Reference Developer Kit") == 4.6
+    assert idle_watts("NVIDIA Jetson Orin NX Engineering Reference Developer Kit") == 7.0
+    assert idle_watts("NVIDIA Jetson AGX Thor Developer Kit") == idle_watts("AGX Orin")
     assert idle_watts("aarch64") == OTHER_ARM.idle_w
 
 
@@ -87,3 +89,10 @@ def test_the_slow_end_of_a_range_is_the_published_time(name: str) -> None:
     assert span.high == pytest.approx(board.time_ms(RESNET18.multiply_adds))
     assert span.ratio > 1.4
     assert predicted_range_ms(board, RESNET18, FP32, "neon").ratio == 1
+
+
+def test_energy_on_a_pi_5_matches_published_measurements() -> None:
+    board = board_of("Raspberry Pi 5")
+    assert board.core_w * predicted_ms(board, RESNET18, parse_rung("fp32"), "neon-dot") == pytest.approx(287, rel=0.1)
+    training_mj = board.core_w * board.time_ms(RESNET18.multiply_adds) * pytorch_inferences(board)
+    assert training_mj == pytest.approx(340 * 5.9, rel=0.1)
