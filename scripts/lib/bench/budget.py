@@ -22,6 +22,8 @@ PARTS: Final = {
     "month": "whether any of 30 simulated days exceeds a budget",
     "account": "whether a device's account matches the kernel's count of its processor time",
     "kept": "whether real cameras, agents and trainers keep their budgets, by the kernel's count",
+    "rungs": "whether budgets lead three real devices to 8, 4 and 1 bits, and are then met",
+    "poor": "whether a poor device slows down the fine-tuning of two on mains power",
 }
 
 
@@ -32,6 +34,7 @@ def main() -> None:
     parser.add_argument(
         "--data", type=Path, metavar="FOLDER", help="for account and kept: class folders in train and test"
     )
+    parser.add_argument("--sites", type=Path, nargs=3, metavar="FOLDER", help="for rungs and poor: class folders")
     parser.add_argument("--minutes", type=int, default=30, help="for kept: how long the devices are measured")
     arguments = parser.parse_args()
     if arguments.minutes < 1:
@@ -39,6 +42,8 @@ def main() -> None:
     extra = {
         "bench.budget_account": {"data": arguments.data},
         "bench.budget_kept": {"data": arguments.data, "minutes": arguments.minutes},
+        "bench.budget_rungs": {"sites": arguments.sites},
+        "bench.budget_poor": {"sites": arguments.sites},
     }
     parts = [import_module(f"bench.budget_{name}") for name in arguments.part or PARTS]
     figures = [

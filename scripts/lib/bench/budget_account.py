@@ -15,7 +15,7 @@ from itertools import cycle
 from pathlib import Path
 from typing import Any, Final
 
-from bitfleet.local.photo_fleet import TRAINING_S, PhotoFleet, found_in, infer
+from bitfleet.local.photo_fleet import TRAINING_S, PhotoFleet, Photographs, found_in, infer
 from bitfleet.machine.evidence import Figure, at_most, measured
 from PIL import Image
 from sklearn.datasets import load_digits
@@ -121,3 +121,14 @@ def write_digits(folder: Path) -> Path:
         place.mkdir(parents=True, exist_ok=True)
         Image.fromarray((15 * pixels_HW).astype("uint8")).save(place / f"{number}.png")
     return folder
+
+
+def some_pictures(pictures: Photographs, count: int, first: int) -> Photographs:
+    """Return about `count` pictures, spread over each class from its picture number `first`."""
+    step = max(1, sum(map(len, pictures.values())) // count)
+    return {label: files[first::step] for label, files in pictures.items()}
+
+
+def in_turn(pictures: Photographs) -> list[tuple[str, Path]]:
+    """Return labelled pictures, with the classes in turn."""
+    return [pair for files in zip(*pictures.values(), strict=False) for pair in zip(pictures, files, strict=True)]

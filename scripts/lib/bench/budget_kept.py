@@ -39,7 +39,7 @@ from cameras import supervisor
 from cameras.moving_scene import MovingCamera, write_film
 from cameras.network_camera import rtsp_camera
 
-from bench.budget_account import ended_cpu_s, write_digits
+from bench.budget_account import ended_cpu_s, in_turn, some_pictures, write_digits
 from bench.harness import console, progress, scratch
 from edge.inference.runtime import SLOTS_FILE, read_slots
 from edge.machine.account import Account
@@ -148,7 +148,7 @@ def figures(*, quick: bool, minutes: int, data: Path | None = None) -> Iterator[
     minutes = 1 if quick else minutes
     data = data or write_digits(scratch() / "digits")
     labelled = found_in(data / "train")
-    unseen = _mixed(found_in(data / "test"))
+    unseen = in_turn(found_in(data / "test"))
     with ExitStack() as stack:
         with console.status("") as status:
             sources = _serve(stack, [file for _, file in unseen[:SHOTS]])
@@ -182,12 +182,14 @@ def _serve(stack: ExitStack, pictures: Sequence[Path]) -> dict[str, Json]:
 
 
 def _populate(fleet: PhotoFleet, labelled: Photographs, sources: dict[str, Json]) -> list[Device]:
-    fleet.join(LABELLER, _some(labelled, LABELLED, first=0), meter="none")
+    fleet.join(LABELLER, some_pictures(labelled, LABELLED, first=0), meter="none")
     devices = {
-        name: _join(fleet, name, _some(labelled, CAMERA_LABELLED, first), CAMERA_S, inferences_per_day=ANSWERS)
+        name: _join(fleet, name, some_pictures(labelled, CAMERA_LABELLED, first), CAMERA_S, inferences_per_day=ANSWERS)
         for first, name in enumerate(sources, start=2)
     }
-    devices["folder"] = _join(fleet, "folder", _some(labelled, LABELLED, first=1), FOLDER_S, inferences_per_day=ANSWERS)
+    devices["folder"] = _join(
+        fleet, "folder", some_pictures(labelled, LABELLED, first=1), FOLDER_S, inferences_per_day=ANSWERS
+    )
     fleet.wait(lambda: all(each.read().rung == LOWER for each in devices.values()), f"the devices run {LOWER}")
     for name, source in sources.items():
         settings = (devices[name].state / "edge.toml").read_text()
@@ -245,7 +247,7 @@ def _without_children() -> dict[str, str]:
 def _start_trainer(stack: ExitStack, tell: Callable[[str], object], labelled: Photographs, minutes: int) -> Device:
     job = JOB | {"deadline_s": 60 * max(2, minutes / 3)}  # so that rounds end within the window, but not all four
     fleet = stack.enter_context(PhotoFleet(scratch() / "kept-training", tell, job))
-    trainer = _join(fleet, "trainer", _some(labelled, LABELLED, first=0), TRAINER_S)
+    trainer = _join(fleet, "trainer", some_pictures(labelled, LABELLED, first=0), TRAINER_S)
     fleet.wait(lambda: trainer.read().version and _training_rounds(fleet), "the training begins")
     return trainer
 
@@ -322,14 +324,3 @@ def _processor_s(child: Child) -> float:
 
 def _joules(core_s: float) -> float:
     return core_s * board_of(processor()).core_w
-
-
-def _some(pictures: Photographs, count: int, first: int) -> Photographs:
-    """Return about `count` pictures, spread over each class from its picture number `first`."""
-    step = max(1, sum(map(len, pictures.values())) // count)
-    return {label: files[first::step] for label, files in pictures.items()}
-
-
-def _mixed(pictures: Photographs) -> list[tuple[str, Path]]:
-    """Return labelled pictures, with the classes in turn."""
-    return [pair for files in zip(*pictures.values(), strict=False) for pair in zip(pictures, files, strict=True)]
