@@ -1,41 +1,99 @@
-"""The smallest budget that works for a device, as every screen advises it."""
+"""The budgets that every screen advises: the smallest that works, and the one that avoids a large loss of accuracy.
 
-from collections.abc import Sequence
+Both follow from what each precision would cost a device, and never from the budget that it has.
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final
 
 from aggregator.allocation import allowance
 from aggregator.allocation.allowance import expected_waiting_j
 from aggregator.allocation.explain import at_least, figure
 from aggregator.allocation.limits import ENERGY
-from aggregator.storage.records import DeviceChoice
+from aggregator.storage.records import Alternative, DeviceChoice
 from aggregator.storage.tables import Device
+from export.prediction import Source
 from protocol.costs.budget import J_PER_WH, LEAST_LOOKS, smallest_budget_j
 from protocol.costs.energy import MJ_PER_J
-from protocol.model.rungs import needs_training, parse_rung
+
+PREDICTION_MARGIN: Final = 1.5
+"""A precision that a device has not run may take this many times its predicted energy. Small inputs and few bits
+save less than their arithmetic suggests."""
+
+
+@dataclass(frozen=True, slots=True)
+class Advice:
+    """A budget of `j_per_day` above idle power. With `idle_wh`, it is shown for the whole board."""
+
+    j_per_day: float
+    idle_wh: float = 0.0
+    is_predicted: bool = False
+
+    def __str__(self) -> str:
+        budget = as_budget(self.j_per_day, self.idle_wh)
+        return f"{budget} (predicted, with a margin)" if self.is_predicted else budget
+
+
+def smallest_budget(device: Device, choice: DeviceChoice | None = None) -> Advice | None:
+    """Return the smallest budget that works at a device's present charge, given its choice. None if none does."""
+    choice = choice or device.choice
+    inferences = choice.inferences_per_day
+    if allowance.paces_itself(device):
+        inferences = min(max(1, inferences), LEAST_LOOKS) if allowance.sleeps(device) else LEAST_LOOKS
+    return _cheapest_budget(device, choice, choice.alternatives, inferences)
+
+
+def _budget_without_loss(device: Device, choice: DeviceChoice, precision: str) -> Advice | None:
+    """Return the smallest budget for a rung that is close to the best. None unless the budget rules all of them out."""
+    chosen = choice.alternative(precision)
+    if chosen is None or not chosen.lost_points:
+        return None
+    accurate = [each for each in choice.alternatives if each.accuracy_source == "rated" and not each.lost_points]
+    if not all(each.exceeds for each in accurate):
+        return None
+    return _cheapest_budget(device, choice, accurate, choice.inferences_per_day)
+
+
+def _cheapest_budget(
+    device: Device, choice: DeviceChoice, needs: Iterable[Alternative], inferences: int
+) -> Advice | None:
+    """Return the budget for the cheapest of these precisions that nothing but energy stands against."""
+    info = device.info_or_blank
+    reachable = (each for each in needs if not each.is_doubtful and set(each.exceeds) <= {ENERGY})
+    cheapest = min(reachable, key=_with_margin_mj, default=None)
+    if cheapest is None or not info.budget_share:
+        return None
+    rounds_j = min((way.uplink_j + way.training_j for way in choice.ways), default=0.0)
+    needed_j = (_with_margin_mj(cheapest) + info.frame_mj) * inferences / MJ_PER_J + rounds_j
+    waiting_j = expected_waiting_j(device)
+    if allowance.keeps_budget(device):
+        needed_j = smallest_budget_j(waiting_j, needed_j)
+    is_predicted = cheapest.source == Source.PREDICTED or waiting_j != allowance.measured_waiting_j(device)
+    return Advice(needed_j / info.budget_share, _idle_j(device) / J_PER_WH, is_predicted)
+
+
+def _with_margin_mj(need: Alternative) -> float:
+    return PREDICTION_MARGIN * need.energy_mj if need.source == Source.PREDICTED else need.energy_mj
+
+
+def _idle_j(device: Device) -> float:
+    """Return the idle power that counts against a day's budget."""
+    return allowance.idle_j(device) if allowance.budget_of(device).includes_idle else 0.0
 
 
 def with_upkeep(device: Device, precision: str, choice: DeviceChoice) -> DeviceChoice:
-    """Add waiting, frames and learning to the smallest budget of a new choice, which covers only the network."""
-    answers_j = choice.smallest_j_per_day
-    if answers_j is None or not allowance.keeps_budget(device):
+    """Complete a new choice, which covers only the network, with what follows from the whole budget."""
+    advised = smallest_budget(device, choice) if choice.is_made else None
+    if advised is None:
         return choice
-    if _is_excused(device, precision, choice):
+    chosen = choice.alternative(precision) or Alternative()
+    looks_less_often = allowance.paces_itself(device) and list(chosen.exceeds) == [ENERGY]
+    if looks_less_often and (_adapts_sleep(device) or _has_at_least(device, advised)):
         choice |= DeviceChoice(feasible=True)
-    if device.info.camera:
-        wanted = max(1, choice.inferences_per_day)
-        looks = min(wanted, LEAST_LOOKS) if allowance.sleeps(device) else LEAST_LOOKS
-        answers_j = looks * (answers_j / wanted + device.info.frame_mj / MJ_PER_J)
-    return choice | DeviceChoice(smallest_j_per_day=smallest_budget_j(expected_waiting_j(device), answers_j))
-
-
-def _is_excused(device: Device, precision: str, choice: DeviceChoice) -> bool:
-    """Whether exceeding the budget is no alarm: a camera looks less often, or only predicted waiting is the cause."""
-    chosen = choice.alternative(precision)
-    if chosen is None or list(chosen.exceeds) != [ENERGY]:
-        return False
-    if device.info.camera:
-        return True
-    fits_without_waiting = (choice.smallest_j_per_day or 0.0) <= (allowance.above_idle_j(device) or 0.0)
-    return fits_without_waiting and not (allowance.measured_waiting_j(device) or choice.awaited(precision))
+    if _budget_without_loss(device, choice, precision):
+        choice |= DeviceChoice(has_large_loss=True)
+    return choice | DeviceChoice(smallest_j_per_day=advised.j_per_day)
 
 
 def fits_no_precision(device: Device) -> bool:
@@ -43,38 +101,52 @@ def fits_no_precision(device: Device) -> bool:
 
 
 def unmet_limits(device: Device) -> Sequence[str]:
-    """Name the limits that a device exceeds, unless a rung that fits is being prepared.
-
-    A rung that needs training does not count: nobody may afford that, or it may stay too inaccurate.
-    """
+    """Name the limits that a device exceeds, unless a rung that fits is being prepared, and is likely to be useful."""
     chosen = device.choice.alternative(device.precision)
     if chosen is None:
         return ()
     awaited = device.choice.awaited(device.precision)
-    return chosen.exceeds if awaited is None or needs_training(parse_rung(awaited.precision)) else ()
+    return chosen.exceeds if awaited is None or awaited.is_doubtful else ()
 
 
 def is_too_small(device: Device) -> bool:
     """Whether the device's budget is below the smallest that works."""
-    budget = allowance.budget_of(device)
-    adapts_sleep = budget.includes_idle and allowance.sleeps(device)
-    if adapts_sleep or not allowance.keeps_budget(device):
+    if allowance.budget_of(device).is_mains:
+        return False
+    if _adapts_sleep(device) or not allowance.keeps_budget(device):
         return fits_no_precision(device)
-    idle_j = allowance.idle_j(device) if budget.includes_idle else 0.0
-    return round(budget.j_per_day - idle_j - (allowance.needed_j(device) or 0.0), 6) < 0
+    advised = smallest_budget(device)
+    return advised is not None and not _has_at_least(device, advised)
+
+
+def _adapts_sleep(device: Device) -> bool:
+    return allowance.budget_of(device).includes_idle and allowance.sleeps(device)
+
+
+def _has_at_least(device: Device, advised: Advice) -> bool:
+    return round(allowance.budget_of(device).j_per_day - _idle_j(device) - advised.j_per_day, 6) >= 0
 
 
 def smallest(device: Device, spent_j: float = 0.0) -> str:
     """Format the smallest budget that works and covers `spent_j`, in the unit of the present one. Empty if unknown."""
-    idle_j = allowance.idle_j(device) if allowance.budget_of(device).includes_idle else 0.0
-    needed_j = allowance.needed_j(device)
-    if needed_j is None:
+    advised = smallest_budget(device)
+    if advised is None:
         return ""
-    return as_budget(max(needed_j, smallest_budget_j(0.0, spent_j - idle_j)), idle_j / J_PER_WH)
+    as_spent = Advice(smallest_budget_j(0.0, spent_j - _idle_j(device)), advised.idle_wh)
+    return str(max(advised, as_spent, key=lambda each: each.j_per_day))
 
 
 def as_budget(needed_j: float, idle_wh: float) -> str:
     return f"{at_least(idle_wh + needed_j / J_PER_WH)} Wh a day" if idle_wh else f"{at_least(needed_j)} J/day"
+
+
+def describe_loss(device: Device) -> str:
+    """Say how much accuracy a device's budget costs it, and which budget would not. Empty unless that is much."""
+    chosen = device.choice.alternative(device.precision)
+    advised = _budget_without_loss(device, device.choice, device.precision)
+    if chosen is None or advised is None:
+        return ""
+    return f"{chosen.precision} is {chosen.lost_points} points below the best rung; a budget of {advised} avoids that"
 
 
 def clauses(device: Device) -> list[str]:
@@ -82,14 +154,15 @@ def clauses(device: Device) -> list[str]:
     if allowance.budget_of(device).is_mains:
         return []
     found = []
-    advised = smallest(device) if allowance.keeps_budget(device) and is_too_small(device) else ""
     if waiting_j := expected_waiting_j(device):
         takes = "takes" if allowance.measured_waiting_j(device) else "is predicted to take"
-        found.append(f"waiting {takes} another {figure(waiting_j)} J/day")
+        found.append(f"the idle agent {takes} another {figure(waiting_j)} J/day")
     if device.info.frame_mj:
         found.append(f"each frame takes {figure(device.info.frame_mj)} mJ")
-    if advised:
+    if is_too_small(device) and (advised := smallest(device)):
         found.append(f"the smallest budget that works is {advised}")
+    if loss := describe_loss(device):
+        found.append(loss)
     if device.info.budget_share < 1:
         found.append(f"while its battery is low, it may spend only {device.info.budget_share:.0%} of any budget")
     return found

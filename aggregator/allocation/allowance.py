@@ -138,26 +138,13 @@ def for_model_j(device: Device) -> float | None:
     return None if limit_j is None else max(0.0, limit_j - frames_j(device))
 
 
-def overdrawn_j(device: Device) -> float:
-    """Return what would be missing in a day even if the network took nothing.
-
-    Of waiting, at most one more budget counts. Otherwise no saving would ever matter to a very small budget.
-    """
-    limit_j = above_idle_j(device) or 0.0
-    if paces_itself(device):
-        return max(0.0, frames_j(device) - (for_answers_j(device) or 0.0))
-    return min(max(0.0, expected_waiting_j(device) - limit_j), limit_j)
-
-
 def frames_j(device: Device) -> float:
     return device.info_or_blank.frame_mj * pictures_per_day(device) / MJ_PER_J
 
 
 def needed_j(device: Device) -> float | None:
-    """Return the smallest budget above idle that works at a device's present charge. None if none does."""
-    smallest_j = device.choice.smallest_j_per_day
-    share = device.info_or_blank.budget_share
-    return smallest_j / share if smallest_j and share else None
+    """Return `advice.smallest_budget` as of the device's last choice, in joules above idle. None if there is none."""
+    return device.choice.smallest_j_per_day
 
 
 def pictures_per_day(device: Device) -> int:
@@ -195,3 +182,17 @@ def left_j(device: Device) -> float | None:
     overhead_j = expected_waiting_j(device) if keeps_budget(device) else device.report.overhead_j_per_day
     fixed_j = waiting_j(device) if budget.includes_idle else overhead_j
     return max(0.0, device.info_or_blank.budget_share * budget.j_per_day - fixed_j - answers_j(device))
+
+
+# --- only for programs of earlier releases ---
+
+
+def overdrawn_j(device: Device) -> float:
+    """Return what would be missing in a day even if the network took nothing.
+
+    Of waiting, at most one more budget counts. Otherwise no saving would ever matter to a very small budget.
+    """
+    limit_j = above_idle_j(device) or 0.0
+    if paces_itself(device):
+        return max(0.0, frames_j(device) - (for_answers_j(device) or 0.0))
+    return min(max(0.0, expected_waiting_j(device) - limit_j), limit_j)

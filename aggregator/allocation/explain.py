@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from math import ceil, floor, log10
 
 from aggregator.allocation.limits import DOWNLOADS, ENERGY, LATENCY, MEMORY, Limits, contradiction
-from aggregator.allocation.options import ROOM, STAY, Member, Option
+from aggregator.allocation.options import RETURN_ROOM, ROOM, STAY, Member, Option
 
 _MEGABYTE = 1e6
 
@@ -65,7 +65,8 @@ def lacks_room(member: Member, better: Option) -> str:
     """Explain that a change would leave too little of the budget."""
     budget_j = member.limits.j_per_day or 0.0
     needs, leaves = apart(better.j_per_day, budget_j)
-    return f"{better.precision} needs {needs} of {leaves} J/day, a change must leave {ROOM:.0%}: not switching"
+    room = RETURN_ROOM if str(better.precision) in member.outgrown else ROOM
+    return f"{better.precision} needs {needs} of {leaves} J/day, a change must leave {room:.0%}: not switching"
 
 
 def saves_nothing(option: Option, narrower: Option) -> str:
@@ -94,15 +95,9 @@ def infeasible(member: Member, options: Sequence[Option], option: Option) -> str
     against = contradiction(limits, [each.needs for each in options])
     if against == (ENERGY,):
         limit = f"{figure(limits.j_per_day or 0.0)} J/day"
-        closest = f"{name} comes closest: {_sum(member, option)}"
         if member.has_upkeep:
-            saved_j = option.j_per_day - min(each.j_per_day for each in options)
-            if saved_j > 0:
-                closest = f"{name} takes {_sum(member, option)}, and a lower one would save only {figure(saved_j)}"
-            return f"nothing fits the {limit} that its budget leaves for the network; {closest}"
-        return (
-            f"nothing fits {limit}; {closest}, so the smallest budget that works is {at_least(option.j_per_day)} J/day"
-        )
+            limit = f"the {limit} that its budget leaves for the network"
+        return f"nothing fits {limit}; {name} comes closest: {_sum(member, option)}"
     stated = " and ".join(f"{limit} of at most {_amount(limit, limits.by_name[limit])}" for limit in against)
     contradict = f"{stated} contradict each other" if len(against) > 1 else f"nothing satisfies {stated}"
     needs = option.needs
@@ -113,7 +108,7 @@ def infeasible(member: Member, options: Sequence[Option], option: Option) -> str
 
 
 def smallest(limits: Limits, options: Sequence[Option]) -> float | None:
-    """Return the smallest budget in J/day that works with the other limits, or None if there is none."""
+    """Return the least J/day of an option within the other limits, or None. `advice` makes a budget of it."""
     others = Limits(None, limits.latency_ms, limits.memory_bytes)
     return min((option.j_per_day for option in options if not others.broken(option.needs)), default=None)
 

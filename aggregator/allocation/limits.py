@@ -58,14 +58,17 @@ def contradiction(limits: Limits, needs: Sequence[Mapping[str, float | None]]) -
     return ()
 
 
-def nearest(limits: Limits, needs: Sequence[Mapping[str, float | None]]) -> int:
-    """Return the index of the option that exceeds the fewest limits by the smallest factor. Ties go to the first."""
+def nearest(limits: Limits, needs: Sequence[Mapping[str, float | None]], tie: float = EQUAL) -> int:
+    """Return the index of the option that exceeds the fewest limits by the smallest factor.
+
+    Of those whose factor is within the fraction `tie` of that, the first wins.
+    """
     excess = [_excess(limits, each) for each in needs]
     least = min(excess)
     return next(
         index
         for index, (count, factor, broken) in enumerate(excess)
-        if (count, broken) == (least[0], least[2]) and factor <= least[1] * (1 + EQUAL)
+        if (count, broken) == (least[0], least[2]) and factor <= least[1] * (1 + tie)
     )
 
 

@@ -19,10 +19,10 @@ class Blocked(StrEnum):
 
 _SENTENCES: Final[Mapping[Blocked, str]] = {
     Blocked.UNMEASURED: "devices have not measured its accuracy yet",
-    Blocked.UNTRAINED: "a rung with so few bits must be fine-tuned first{detail}",
+    Blocked.UNTRAINED: "it is no better than guessing until it is fine-tuned{detail}",
     Blocked.BEHIND: "it has yet to learn the newest labels",
     Blocked.WITHDRAWN: "its fine-tuned layers were withdrawn, and are being replaced",
-    Blocked.INACCURATE: "it is too inaccurate on these pictures: {detail}",
+    Blocked.INACCURATE: "it is no better than guessing on these pictures",
     Blocked.SAVES_NOTHING: "it would take this device as long as a rung with more bits",
 }
 
@@ -41,6 +41,7 @@ class Objection:
 UNMEASURED: Final = Objection(Blocked.UNMEASURED)
 UNTRAINED: Final = Objection(Blocked.UNTRAINED)
 NEVER_TRAINED: Final = Objection(Blocked.UNTRAINED, ", and fine-tuning is turned off")
+GUESSING: Final = Objection(Blocked.INACCURATE)
 BEHIND: Final = Objection(Blocked.BEHIND)
 WITHDRAWN: Final = Objection(Blocked.WITHDRAWN)
 SAVES_NOTHING: Final = Objection(Blocked.SAVES_NOTHING)

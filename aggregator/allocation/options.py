@@ -13,13 +13,13 @@ from types import MappingProxyType
 from typing import Final
 
 from aggregator.allocation.accuracy import Expected
-from aggregator.allocation.limits import DOWNLOADS, ENERGY, LATENCY, MEMORY, Limits
+from aggregator.allocation.limits import DOWNLOADS, ENERGY, EQUAL, LATENCY, MEMORY, Limits
 from aggregator.allocation.ways import TrainingOption, learning
 from export.prediction import Source
 from protocol.costs.boards import board_of
-from protocol.costs.energy import MJ_PER_J, TRAINING_PASSES, backbone_bytes, inference_energy, model_bytes
-from protocol.costs.speed import ENGINE_STEP, FLOAT, relative_time, speed_up, work
-from protocol.costs.training_time import training_work
+from protocol.costs.energy import MJ_PER_J, backbone_bytes, inference_energy, model_bytes
+from protocol.costs.speed import ENGINE_STEP, relative_time, speed_up, work
+from protocol.costs.training_time import pytorch_inferences, training_work
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Precision
 from protocol.model.rungs import network_of, parse_rung
@@ -127,9 +127,10 @@ class Member:
         has_engine: whether it trains with the engine, and not with PyTorch.
         modelled_mj: the energy per inference that it derived from processor time, by precision.
         backends: the provider and threads that these figures are for, by precision.
-        has_upkeep: whether its budget pays for more than its options, so that only `advice` knows one that works.
+        has_upkeep: whether its budget pays for more than its options, such as the idle agent.
         download_bytes: on a metered link, the monthly downloads that keep each rung up to date.
-        overdrawn_j: what its upkeep alone takes beyond its budget in a day.
+        overdrawn_j: only for `worth_settling_for`.
+        outgrown: the precisions that it has left because their cost rose above its present budget.
     """
 
     name: str
@@ -152,6 +153,7 @@ class Member:
     has_upkeep: bool = False
     download_bytes: Mapping[str, int] = field(default_factory=dict)
     overdrawn_j: float = 0.0
+    outgrown: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -166,6 +168,7 @@ class Common:
         j_per_day: the energy limit of the whole fleet, if any.
         uplink_bytes: the limit on the total size of a round's updates, if any.
         least: the minimum number of devices, by precision.
+        tie: if nothing fits, options that exceed the limits by this fraction more count as equally close.
     """
 
     network: Architecture
@@ -176,6 +179,7 @@ class Common:
     j_per_day: float | None = None
     uplink_bytes: float | None = None
     least: Mapping[str, int] = field(default_factory=dict)
+    tie: float = EQUAL
 
     @cached_property
     def relative_times(self) -> Callable[[str], dict[str, float]]:
@@ -236,7 +240,7 @@ class Common:
     def predicted_training_mj(self, processor: str, *, has_engine: bool = False) -> float:
         """Predict the training energy per picture and epoch for a device that has never trained."""
         board = board_of(processor)
-        seconds = TRAINING_PASSES * self._training_work * FLOAT / board.multiply_adds_per_s
+        seconds = pytorch_inferences(board) * self._training_work / board.multiply_adds_per_s
         return seconds * (ENGINE_STEP if has_engine else 1) * board.core_w * MJ_PER_J
 
 
@@ -433,6 +437,20 @@ def has_room(option: Option, now: Option | None, limits: Limits) -> bool:
         return True
     return option.j_per_day <= (1 - ROOM) * budget
 
+
+RETURN_ROOM: Final = 0.2
+"""The share of its budget that a device must have to spare before it returns to a precision that it has outgrown.
+Timings on a busy board, and daily counts of pictures, vary by about a tenth in either direction."""
+
+
+def cautious_needs(member: Member, option: Option) -> dict[str, float | None]:
+    """Return an option's needs, with `RETURN_ROOM` if the device has outgrown it."""
+    if str(option.precision) not in member.outgrown:
+        return option.needs
+    return option.needs | {ENERGY: option.j_per_day / (1 - RETURN_ROOM)}
+
+
+# --- only for programs of earlier releases ---
 
 REAL_PART: Final = 0.1
 """If nothing fits, a device gives up a better option only to save this share of the energy that is missing."""

@@ -18,11 +18,11 @@ from aggregator.allocation.options import (
     Member,
     Option,
     bonus,
+    cautious_needs,
     has_room,
     options_of,
     same,
     standing,
-    worth_settling_for,
 )
 from aggregator.allocation.program import Choice, Infeasible, Solution, solve
 from aggregator.storage.records import Alternative, DeviceChoice, TrainingPlan
@@ -58,6 +58,7 @@ class _Case:
     allowed: list[Option]
     admitted: list[Option]
     """The allowed options that hysteresis also permits."""
+    tie: float
 
     @classmethod
     def of(cls, common: Common, member: Member) -> "_Case":
@@ -65,14 +66,15 @@ class _Case:
         allowed = [option for option in options if not member.limits.broken(option.needs)]
         last = standing(member)
         now = next((option for option in allowed if last is not None and same(option, last)), None)
-        admitted = [option for option in allowed if has_room(option, now, member.limits)]
-        return cls(member, options, allowed, admitted)
+        roomy = [option for option in allowed if has_room(option, now, member.limits)]
+        steady = [option for option in roomy if not member.limits.broken(cautious_needs(member, option))]
+        return cls(member, options, allowed, steady or roomy, common.tie)
 
     @property
     def nearest(self) -> Option:
-        """The option that exceeds the limits least, or a better one that hardly exceeds them more."""
-        closest = self.options[nearest(self.member.limits, [option.needs for option in self.options])]
-        return worth_settling_for(self.member, self.options, closest)
+        """The option that exceeds the limits least."""
+        needs = [cautious_needs(self.member, option) for option in self.options]
+        return self.options[nearest(self.member.limits, needs, self.tie)]
 
     def better(self, option: Option) -> Option | None:
         """The cheapest option of the next better precision."""

@@ -1,15 +1,16 @@
-"""Allocate on a ladder, where a device may run only rungs whose accuracy is measured and close to the best."""
+"""Allocate on a ladder, where a device may run only rungs whose accuracy is measured and better than guessing."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from math import inf
 from typing import Final
 
 from aggregator.allocation.accuracy import PRIOR_FP32, Expected
-from aggregator.allocation.explain import at_least, figure
+from aggregator.allocation.explain import figure
 from aggregator.allocation.limits import DOWNLOADS, ENERGY, EQUAL, MEMORY, nearest
 from aggregator.allocation.objections import (
     BEHIND,
+    GUESSING,
     NEVER_TRAINED,
     SAVES_NOTHING,
     UNMEASURED,
@@ -17,7 +18,7 @@ from aggregator.allocation.objections import (
     WITHDRAWN,
     Objection,
 )
-from aggregator.allocation.options import STAY, Common, Member, Option, has_room, options_of, worth_settling_for
+from aggregator.allocation.options import STAY, Common, Member, Option, has_room, options_of
 from aggregator.allocation.rules import Decision, alternative_of
 from aggregator.allocation.savings import savings
 from aggregator.storage.records import Alternative, DeviceChoice
@@ -28,6 +29,7 @@ from protocol.model.rungs import needs_training
 
 PENDING: Final = frozenset({UNMEASURED, UNTRAINED, BEHIND, WITHDRAWN})
 """Objections that go away by themselves when a device needs the rung."""
+_USELESS: Final = frozenset({GUESSING, UNTRAINED, NEVER_TRAINED})
 
 
 def expected(rungs: Sequence[Precision], measured: Mapping[str, float]) -> dict[str, Expected]:
@@ -58,29 +60,17 @@ def with_others(
     useless = _saving_nothing(common, member, options, objections)
     objections = {**objections, **dict.fromkeys(useless, SAVES_NOTHING)}
     barred = [each for each in options if objections.get(str(each.precision))]
-    useful = [each for each in options if objections.get(str(each.precision)) not in {SAVES_NOTHING, NEVER_TRAINED}]
     is_shared = common.j_per_day is not None or common.least
-    wanted = options if is_shared else _wanted(member, useful, barred, str(decision.option.precision))
+    wanted = options if is_shared else _wanted(member, options, objections, str(decision.option.precision))
     choice = _choice(decision) | DeviceChoice(
-        barred=[alternative_of(member, each) | _why(objections[str(each.precision)]) for each in barred],
+        barred=[alternative_of(member, each) | _why(each, objections[str(each.precision)]) for each in barred],
         wants=" ".join(str(each.precision) for each in wanted),
     )
-    next_rung = choice.next_rung
-    awaited = None if next_rung is None else next(each for each in barred if str(each.precision) == next_rung.precision)
-    unmeasured = [each for each in barred if objections[str(each.precision)] == UNMEASURED]
-    if choice.smallest_j_per_day and (awaited is None or not needs_training(awaited.precision)):
-        within_reach = [*unmeasured, awaited] if awaited else unmeasured  # a budget for such a rung has it made
-        possible = (each.j_per_day for each in within_reach if not needs_training(each.precision))
-        choice |= DeviceChoice(smallest_j_per_day=min([choice.smallest_j_per_day, *possible]))
     reason = decision.reason
-    if awaited is not None:
-        why = f"{awaited.precision} would fit, but {objections[str(awaited.precision)]}"
+    if awaited := choice.next_rung:
         if exceeded := member.limits.broken(decision.option.needs):
-            reason = f"{decision.option.precision} exceeds its {' and '.join(exceeded)}; {why}"
-        else:
-            reason = f"{reason}; {why}"
-        if ENERGY in exceeded and not member.has_upkeep:
-            reason += f"; a budget of {at_least(decision.option.j_per_day)} J/day would work now"
+            reason = f"{decision.option.precision} exceeds its {' and '.join(exceeded)}"
+        reason += f"; {awaited.precision} would fit, but {awaited.objection}"
     return replace(decision, reason=reason, inputs=choice.stored)
 
 
@@ -125,6 +115,18 @@ def as_measured(decision: Decision, measured: Mapping[str, float]) -> Decision:
     return replace(decision, inputs=choice.stored)
 
 
+def with_losses(decision: Decision, lost_points: Mapping[str, int]) -> Decision:
+    """Mark the rungs that are far less accurate than the best."""
+
+    def marked(need: Alternative) -> Alternative:
+        points = lost_points.get(need.precision)
+        return need | Alternative(lost_points=points) if points else need
+
+    choice = _choice(decision)
+    choice |= DeviceChoice(needs=list(map(marked, choice.needs)), barred=list(map(marked, choice.barred)))
+    return replace(decision, inputs=choice.stored)
+
+
 def with_passed_over(decision: Decision, member: Member, measured: Mapping[str, float]) -> Decision:
     """Say why a device that runs its first choice does not run a rung with a higher measured accuracy."""
     names = [name for name in map(str, member.precisions) if name in measured]
@@ -139,34 +141,36 @@ def _choice(decision: Decision) -> DeviceChoice:
     return DeviceChoice.view(dict(decision.inputs))
 
 
-def _why(objection: Objection) -> Alternative:
-    return Alternative(objection=str(objection), is_pending=objection in PENDING)
+def _why(option: Option, objection: Objection) -> Alternative:
+    is_pending = objection in PENDING
+    is_unproven = needs_training(option.precision) and objection in {UNMEASURED, UNTRAINED}
+    return Alternative(objection=str(objection), is_pending=is_pending, is_doubtful=is_unproven or not is_pending)
 
 
-def _wanted(member: Member, options: Sequence[Option], barred: Sequence[Option], runs: str) -> list[Option]:
-    """Return the highest rung that fits, or else the closest; and the next higher ones until one may be run.
+def _wanted(member: Member, options: Sequence[Option], objections: Mapping[str, Objection], runs: str) -> list[Option]:
+    """Return the rungs to make and keep up to date for a device: its preferences, down to one that it would move to.
 
-    If it fits so narrowly that the device would not change to it, the next lower one is wanted too.
     A device that has not run any model yet waits, because its costs are only a guess.
     """
-    if not (member.latency_ms and options):
+    worthwhile = [each for each in options if objections.get(str(each.precision)) != SAVES_NOTHING]
+    if not (member.latency_ms and worthwhile):
         return []
-    cheapest = min(range(len(options)), key=lambda at: options[at].energy_mj)
-    closest = nearest(member.limits, [each.needs for each in options]) if member.download_bytes else cheapest
-    closest = options.index(worth_settling_for(member, options, options[closest]))
-    place = next((at for at, each in enumerate(options) if not member.limits.broken(each.needs)), closest)
-    wanted = [options[place]]
-    if not has_room(wanted[0], options[cheapest], member.limits) and str(wanted[0].precision) != runs:
-        wanted[:0] = options[place + 1 : place + 2]
-    while place and wanted[-1] in barred and _is_doubtful(wanted[-1]):
-        place -= 1
-        wanted.append(options[place])
+    cheapest = min(worthwhile, key=lambda each: each.energy_mj)
+    wanted = []
+    for option in _by_preference(member, worthwhile):
+        wanted.append(option)
+        name = str(option.precision)
+        is_tight = not (member.limits.broken(option.needs) or has_room(option, cheapest, member.limits))
+        if name == runs or not (is_tight or objections.get(name) in _USELESS):
+            break
     return wanted
 
 
-def _is_doubtful(option: Option) -> bool:
-    """Whether a barred rung may stay so: it was measured, or has so few bits that it needs training."""
-    return option.accuracy.source == "rated" or needs_training(option.precision)
+def _by_preference(member: Member, options: Sequence[Option]) -> Iterator[Option]:
+    """Yield the rungs that fit from the top, and then the others from the closest."""
+    left = list(options)
+    while left:
+        yield left.pop(nearest(member.limits, [each.needs for each in left], tie=0.0))
 
 
 def with_trial(decision: Decision, common: Common, member: Member, top: Precision, untried: Sequence[str]) -> Decision:

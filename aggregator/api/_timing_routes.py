@@ -7,7 +7,7 @@ from typing import Annotated, Final
 
 from fastapi import APIRouter, Header, HTTPException, Response
 
-from aggregator.allocation import allowance
+from aggregator.allocation import advice, allowance
 from aggregator.api.auth import ApiDep
 from aggregator.api.blob_routes import _CONTENT, BINARY
 from aggregator.api.problems import documented
@@ -42,6 +42,7 @@ def timing_files(api: ApiDep, name: DeviceName, signature: _Signature) -> Respon
         has_budget=limit_j is not None,
         j_per_day=limit_j or 0.0,
         max_latency_ms=device.info_or_blank.max_latency_ms,
+        smallest_budget=advice.smallest(device),
     )
     return Response(api.sign_listing(listing), media_type=BINARY, headers={"Cache-Control": "no-store"})
 

@@ -93,6 +93,8 @@ class Effect(BaseModel):
     after: Choice | None
     better: Choice | None = Field(description="the cheapest more accurate precision, if only the budget excludes it")
     needs_j_per_day: float | None = Field(description="the smallest budget that works, if this one is smaller")
+    smallest_budget: str = Field(default="", description="the same in the budget's unit; it says if it is predicted")
+    loss: str = Field(default="", description="a large loss of accuracy, and the budget that avoids it")
     fits_answers: bool = Field(default=False, description="whether a precision fits the planned inferences")
     waiting_j_per_day: float = Field(default=0.0, description="what its processes take without work; 0 if unknown")
     is_waiting_measured: bool = Field(default=False, description="false while that is predicted from its board")

@@ -36,7 +36,7 @@ from aggregator.storage.tables import Device, Export, Model, Task
 from aggregator.tasks import mark_missed, quarantine
 from protocol.cli.text import plural
 from protocol.costs.budget import J_PER_WH, MAINS_J_PER_DAY, Budget
-from protocol.model.rungs import needs_training, parse_rung
+from protocol.model.rungs import parse_rung
 from protocol.wire.tasks import KEEPS_BUDGET
 
 LARGE_LOSS: Final = 0.1
@@ -272,13 +272,16 @@ def effect_on(session: JobSession, device: Device, before: Choice | None) -> Eff
     answers_j = awaited.j_per_day if awaited else allowance.answers_j(device)
     knows_idle = bool(device.report.idle_j_per_day) or not allowance.sleeps(device)
     knows_board = budget.includes_idle and device.has_info and knows_idle
+    advised = advice.smallest_budget(device) if advice.is_too_small(device) else None
     return Effect(
         device=device.id,
         pictures=device.info_or_blank.samples,
         before=before,
         after=choice_of(session, device),
         better=_choice(session, device, min(better, key=lambda need: need.j_per_day)) if better else None,
-        needs_j_per_day=allowance.needed_j(device) if advice.is_too_small(device) else None,
+        needs_j_per_day=advised.j_per_day if advised else None,
+        smallest_budget=str(advised or ""),
+        loss=advice.describe_loss(device),
         fits_answers=not advice.fits_no_precision(device),
         waiting_j_per_day=allowance.expected_waiting_j(device),
         is_waiting_measured=bool(allowance.measured_waiting_j(device)),
@@ -364,8 +367,7 @@ def _outcome(same: Sequence[Effect]) -> Iterator[str]:
         yield f"{before.precision} → {_weights(after)}, accuracy {accuracy}, {earlier} → {energy} J/day."
     if awaited := same[0].awaited:
         energy = _range(each.awaited for each in same)
-        done = "fine-tuned it well enough" if needs_training(parse_rung(awaited.precision)) else "measured it"
-        yield f"{_weights(awaited)} fits with {energy} J/day, and is used once devices have {done}."
+        yield f"{_weights(awaited)} fits with {energy} J/day, and is used once devices have measured it."
     if better:
         needed = at_least(max(each.better.j_per_day for each in same if each.better))
         gain = "" if better.accuracy is None else f" ({_accuracy(better)})"
@@ -387,22 +389,24 @@ def _warnings(effects: Sequence[Effect]) -> Iterator[str]:
     short = [each for each in effects if each.needs_j_per_day and not each.is_below_idle]
     for same in _grouped(short, lambda each: each.fits_answers):
         yield " ".join(_too_small(same))
-    if harmed := [each for each in effects if _loss(each.before, each.after) > LARGE_LOSS]:
+    if losing := [each for each in effects if each.loss]:
+        example = f" on {losing[0].device}," if len(losing) > 1 else ""
+        yield f"This budget costs {_names(losing)} much accuracy:{example} {losing[0].loss}."
+    if harmed := [each for each in effects if not each.loss and _loss(each.before, each.after) > LARGE_LOSS]:
         yield f"Accuracy falls by more than {100 * LARGE_LOSS:.0f} points on {_names(harmed)}."
 
 
 def _too_small(same: Sequence[Effect]) -> Iterator[str]:
     if same[0].fits_answers:
-        yield f"The budget of {_names(same)} leaves too little for waiting, labels and new models."
+        yield f"The budget of {_names(same)} leaves little to spare for labels and new models."
     else:
         yet = " yet" if all(each.awaited for each in same) else ""
         yield f"No precision fits the budget of {_names(same)}{yet}."
-    neediest = max(same, key=lambda each: each.needs_j_per_day or 0.0)
+    neediest = max(same, key=lambda each: (each.needs_j_per_day or 0.0) + J_PER_WH * (each.idle_wh_per_day or 0.0))
     if neediest.waiting_j_per_day:
         takes = "takes" if neediest.is_waiting_measured else "is predicted to take"
-        yield f"Waiting {takes} {figure(neediest.waiting_j_per_day)} J/day."
-    idle_wh = max(each.idle_wh_per_day or 0.0 for each in same)
-    yield f"The smallest budget that works is {advice.as_budget(neediest.needs_j_per_day or 0.0, idle_wh)}."
+        yield f"The idle agent {takes} {figure(neediest.waiting_j_per_day)} J/day."
+    yield f"The smallest budget that works is {neediest.smallest_budget}."
 
 
 def _loss(before: Choice | None, after: Choice | None) -> float:

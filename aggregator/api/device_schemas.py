@@ -157,6 +157,7 @@ class Live(DeviceStatus):
     display_name: str = ""
     status: str
     lifecycle: str
+    is_saving_energy: bool = Field(default=False, description="whether it has paused its training for that")
     task: str
     progress: float
     precision: str

@@ -157,9 +157,11 @@ def _best(session: JobSession, job: Job, rows: Mapping[str, Model], context: Job
 
     best = max(rows, key=merit)
     warnings = []
+    advice = "" if rows[best].trained else f". To fine-tune it: '{spell(f'model request {best} --train')}'"
     if best in objections:
-        advice = f". To fine-tune it: '{spell(f'model request {best} --train')}'"
-        warnings.append(f"the fleet gives {best} to no device: {objections[best]}{advice * (not rows[best].trained)}")
+        warnings.append(f"the fleet gives {best} to no device: {objections[best]}{advice}")
+    elif best in statuses and statuses[best].lost_points:
+        warnings.append(f"{best} is {statuses[best].lost_points} points below the best rung{advice}")
     warnings += assessed[best].describe(best)
     return ExportPlan(best, ExportState.READY, version=rows[best].version, warnings=tuple(warnings))
 

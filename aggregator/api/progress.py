@@ -1,14 +1,16 @@
 """What a pretrained fleet is working on, and how long that will take."""
 
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from statistics import median
-from typing import Final
+from typing import Final, NamedTuple
 
 from sqlalchemy import select
 
 from aggregator.context import JobContext
 from aggregator.ladder.training import paused_training, schedule
 from aggregator.models import quantizing, versions
+from aggregator.policy.reasons import NAMED
 from aggregator.storage import columns
 from aggregator.storage.job_state import stored_rounds
 from aggregator.storage.records import DeviceReport
@@ -16,6 +18,7 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, Device, Model, Pause, Round, RoundCode, RoundState, Task
 from aggregator.tasks import OPEN_TASKS, newest_round
 from aggregator.tasks.planning import resumes_at, terms_of
+from protocol.cli.spelling import spell
 from protocol.model._rung_names import with_pixels
 from protocol.wire.messages import Status
 
@@ -36,10 +39,11 @@ class Progress:
 
     Attributes:
         step: the round of a training, as in `Step 2 of 4.`; empty for other work.
-        done: the share of a training that is done, with its devices' progress in this round; None for other work.
+        done: the share of a training or of quantizing that is done; None for other work.
         is_timed: whether the work ends by itself.
         left_s: the estimated time until it does; None if there is no estimate.
         is_idle: whether there is nothing to do, or to wait for.
+        waits: sentences on what holds up a round, or goes on beside it.
     """
 
     title: str
@@ -48,6 +52,15 @@ class Progress:
     is_timed: bool = False
     left_s: float | None = None
     is_idle: bool = False
+    waits: tuple[str, ...] = ()
+
+
+class _Worker(NamedTuple):
+    """A device that works on a round, and its last report."""
+
+    name: str
+    seen_at: float
+    report: DeviceReport
 
 
 def read(session: JobSession, context: JobContext) -> Progress:
@@ -65,8 +78,8 @@ def read(session: JobSession, context: JobContext) -> Progress:
 def _between_rounds(session: JobSession, context: JobContext) -> Progress:
     if session.get(Pause, ()):
         return Progress("Paused")
-    if quantizing.is_running(context):
-        return Progress("Quantizing the network")
+    if running := quantizing.as_wait(context):
+        return Progress("Quantizing the network", done=running.done)
     if (
         context.waits_for
         or resumes_at(context)
@@ -83,22 +96,36 @@ def _of_round(session: JobSession, context: JobContext, current: Round) -> Progr
     name = with_pixels(rung, context.network_of(base.backbone))
     working = _working(session, current)
     began_at = _began_at(session, current)
-    own_s = max(((at - began_at) / share for at, share in working if share >= _LEAST_PROGRESS), default=None)
+    under_way = [each for each in working if each.report.progress >= _LEAST_PROGRESS]
+    own_s = max(((each.seen_at - began_at) / each.report.progress for each in under_way), default=None)
+    saving = [each for each in working if each.report.is_saving_energy and current.kind == RoundCode.TUNE]
+    waits = tuple(_waits(context, saving))
     usual_s = _usual_s(session, current, rung)
     round_s = usual_s if own_s is None else own_s
     elapsed_s = context.fleet.clock() - began_at
     left_s = None
-    if round_s is not None and elapsed_s <= _OVERDUE * round_s + _SLACK_S:
+    if round_s is not None and elapsed_s <= _OVERDUE * round_s + _SLACK_S and not saving:
         left_s = max(round_s - elapsed_s, 0.0)
     if current.kind != RoundCode.TUNE:
-        return Progress(_title(current, base, name), is_timed=True, left_s=left_s)
+        return Progress(_title(current, base, name), is_timed=True, left_s=left_s, waits=waits)
     place = schedule.of_round(current, base)
     rounds = place.rounds
     over = place.done
     if left_s is not None:
         left_s += (rounds - over - 1) * (usual_s or own_s or 0.0)
-    done = (over + min((share for _, share in working), default=0.0)) / rounds
-    return Progress(f"Fine-tuning {name}", f"Step {over + 1} of {rounds}.", done, is_timed=True, left_s=left_s)
+    done = (over + min((each.report.progress for each in working), default=0.0)) / rounds
+    return Progress(
+        f"Fine-tuning {name}", f"Step {over + 1} of {rounds}.", done, is_timed=True, left_s=left_s, waits=waits
+    )
+
+
+def _waits(context: JobContext, saving: Sequence[_Worker]) -> Iterator[str]:
+    for each in saving[:NAMED]:
+        yield f"{each.name} is at {each.report.progress:.0%} of this step: {each.report.note}."
+    if saving:
+        yield f"To go faster, add a device on mains power, or run: {spell('training-budget')} {saving[0].name} mains"
+    if running := quantizing.as_wait(context):
+        yield str(running)
 
 
 def _title(current: Round, base: Model, rung: str) -> str:
@@ -117,16 +144,17 @@ def _began_at(session: JobSession, row: Round) -> float:
     return (first or row).opened_at
 
 
-def _working(session: JobSession, current: Round) -> list[tuple[float, float]]:
-    """Return the time and progress of each working device's last report. The slowest sets the round's pace."""
-    rows = select(Task.id, Device.seen_at, Device.telemetry).join(Device, Task.device == Device.id)
+def _working(session: JobSession, current: Round) -> list[_Worker]:
+    """List the devices that have reported on their task. The slowest sets the round's pace."""
+    rows = select(Task.id, Device.id, Device.seen_at, Device.telemetry).join(Device, Task.device == Device.id)
     is_working = Task.state.in_(OPEN_TASKS) & (Device.status == Status.ONLINE.value)
     rounds = stored_rounds.select_with_pauses(current) if current.kind == RoundCode.TUNE else [current.number]
+    rows = rows.where(Task.round.in_(rounds), is_working).limit(_SAMPLE)
     found = []
-    for task, seen_at, telemetry in session.execute(rows.where(Task.round.in_(rounds), is_working).limit(_SAMPLE)):
+    for task, name, seen_at, telemetry in session.execute(rows):
         report = DeviceReport.view(telemetry)
         if report.task == task:
-            found.append((seen_at, report.progress))
+            found.append(_Worker(name, seen_at, report))
     return found
 
 

@@ -258,6 +258,7 @@ def live(session: JobSession, context: JobContext) -> list[device_schemas.Live]:
             row,
             **standing[row.id],
             lifecycle=row.report.lifecycle,
+            is_saving_energy=row.report.is_saving_energy,
             task=row.report.task,
             progress=row.report.progress,
             not_asked=excluded.get(row.id),

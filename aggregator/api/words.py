@@ -11,6 +11,7 @@ from protocol import networks
 from protocol.cli.spelling import spell
 from protocol.cli.text import span
 from protocol.model._rung_names import with_pixels
+from protocol.wire.messages import Status
 
 Json = dict[str, Any]
 PURPOSES: Final = {
@@ -31,6 +32,7 @@ USES: Final = {
 }
 """The uses in a device's account, and their purposes in the history."""
 _USE_LABELS: Final = {"answers": "inference", "learning": "features"}
+PAUSED_FOR_ENERGY: Final = "paused for energy"
 USED_MEANS: Final = (
     "“Used” is the share of a day's budget, over the last 24 hours or since the budget was set. It leaves out joining,"
     " and training that has its own budget. Idle power counts only against watt-hours."
@@ -165,6 +167,12 @@ def running(device: Json) -> str:
     if device.get("moving_to"):
         return f"{device['model_precision']}, moving to {device['moving_to']}"
     return device["precision"]
+
+
+def doing(device: Json) -> str:
+    if device["status"] == Status.OFFLINE:
+        return ""
+    return PAUSED_FOR_ENERGY if device.get("is_saving_energy") else str(device["lifecycle"])
 
 
 def outlook(progress: Json) -> str:

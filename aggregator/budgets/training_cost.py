@@ -30,7 +30,9 @@ from protocol.wire.tasks import KEEPS_BUDGET
 PASS_COST: Final = inferences_per_sample(networks.parse(networks.DEFAULT_NETWORK.imported))
 """`inferences_per_sample` of the default network."""
 GOOD_PART: Final = 0.5
-"""A device that cannot pay this share of a round before the deadline would mostly keep the others waiting."""
+"""A device that cannot pay this share of a round before the deadline adds too little to it."""
+AMPLE_ROUNDS: Final = 8
+"""A burst that pays for this many rounds lasts through a usual training, with its downloads and updates."""
 
 
 def accounts(session: JobSession, context: JobContext, rows: Collection[Device]) -> dict[str, Account]:
@@ -69,10 +71,39 @@ def total_j(session: JobSession, context: JobContext, rows: Sequence[Device], ru
 
 def is_slow(job: Job, device: Device, rung: str, account: Account, passes: int) -> bool:
     """Whether a device would pause for most of a round, since it earns its budget evenly through the day."""
-    if not account.is_leftover or KEEPS_BUDGET not in device.info.codecs:
+    if not _trains_on_credit(device, account):
         return False
     earned_j = account.limit_j * (BURST_S + job.deadline_s) / DAY_S
     return device.info.lacks_energy or earned_j < GOOD_PART * _cost(job, device, rung, account, passes).training_j
+
+
+def _trains_on_credit(device: Device, account: Account | None) -> bool:
+    return account is not None and account.is_leftover and KEEPS_BUDGET in device.info.codecs
+
+
+def short_of_credit(
+    job: Job, team: Sequence[Device], rung: str, accounts: Mapping[str, Account], passes: int
+) -> set[str]:
+    """Name the devices whose credit may well run out during a training."""
+    short = set[str]()
+    for row in team:
+        if _trains_on_credit(row, accounts.get(row.id)):
+            account = accounts[row.id]
+            burst_j = account.limit_j * BURST_S / DAY_S
+            if burst_j < AMPLE_ROUNDS * _cost(job, row, rung, account, passes).training_j:
+                short.add(row.id)
+    return short
+
+
+def not_waited_for(
+    job: Job, team: Sequence[Device], rung: str, accounts: Mapping[str, Account], passes: int
+) -> set[str]:
+    """Name the devices that must not pause to save up energy, because richer ones would wait for them."""
+    on_credit = {row.id for row in team if _trains_on_credit(row, accounts.get(row.id))}
+    if len(on_credit) < len(team):
+        return on_credit
+    short = short_of_credit(job, team, rung, accounts, passes)
+    return short if len(short) < len(team) else set()
 
 
 def unable_to_finish(

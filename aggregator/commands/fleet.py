@@ -19,6 +19,7 @@ from aggregator.api.words import (
     Json,
     ago,
     at,
+    doing,
     model_accuracy,
     model_title,
     not_asked,
@@ -55,7 +56,7 @@ _FEW_COLUMNS: Final[Columns] = {
     "device": "id",
     "name": "display_name",
     "status": presence,
-    "doing": lambda row: row["lifecycle"] if row["status"] != Status.OFFLINE else "",
+    "doing": doing,
     "progress": lambda row: f"{row['progress']:.0%}" if row["task"] and row["status"] != Status.OFFLINE else "",
     "precision": running,
     "budget used": lambda row: used(row.get("budget_used")),
@@ -143,6 +144,7 @@ def _summary(answer: Json, *, verbose: bool) -> list[str]:
     is_waiting = not (progress["is_idle"] or progress["is_timed"])
     now = answer["activity"] if is_waiting else ""
     lines.append(now or f"{progress['title']}. {outlook(progress)}".strip())
+    lines += progress.get("waits", ())
     left_out = [device for device in answer["live"] if device["not_fine_tuning"]]
     if verbose:
         lines += [] if is_waiting else [answer["activity"]]

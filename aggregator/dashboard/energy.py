@@ -6,9 +6,10 @@ from functools import partial
 from math import ceil, fsum
 from typing import Final
 
-from sqlalchemy import select
+from sqlalchemy import func, select
 
 from aggregator import devices
+from aggregator.allocation.explain import figure
 from aggregator.api import timeline
 from aggregator.api.accounts import AccountView, account_views
 from aggregator.api.history import HistoryDevice, HistoryFigures, HistoryPoint, HistoryView, Step, begin, history_view
@@ -35,13 +36,14 @@ from aggregator.health.overspending import TOLERANCE
 from aggregator.storage import columns
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
+from protocol.costs.budget import J_PER_WH, Budget
 from protocol.wire.messages import EnergySource
 
 STEP: Final = 20
 DAY_S: Final = 86400.0
 STEPS: Final[Mapping[str, tuple[Step, str, float]]] = {
     "hour": (Step.HOUR, "Last 2 days by hour", 2 * DAY_S),
-    "": (Step.DAY, "Last 4 weeks by day", 28 * DAY_S),
+    "day": (Step.DAY, "Last 4 weeks by day", 28 * DAY_S),
     "week": (Step.WEEK, "Last year by week", 364 * DAY_S),
 }
 """The values of the query parameter `by`."""
@@ -52,7 +54,8 @@ class View:
     """What the page shows."""
 
     def __init__(self, session: JobSession, context: PageContext) -> None:
-        step, _, span_s = STEPS.get(context.query.get("by", ""), STEPS[""])
+        self.period = _period(session, context)
+        step, _, span_s = STEPS[self.period]
         self.device = context.query.get("device", "")
         now = context.now
         self.history = history_view(
@@ -75,6 +78,16 @@ class View:
         self.budgets = [charts.Mark(each.at, each.text) for each in budgets if each.at >= self.history.since]
 
 
+def _period(session: JobSession, context: PageContext) -> str:
+    """Return the key in `STEPS`. By default, a fleet is shown by the hour while all its history fits that chart."""
+    chosen = context.query.get("by", "")
+    if chosen in STEPS:
+        return chosen
+    began_at = session.scalar(select(func.min(Device.joined_at))) or context.now
+    _, _, span_s = STEPS["hour"]
+    return "hour" if context.now - began_at < span_s else "day"
+
+
 def show(context: PageContext, view: View) -> None:
     query = context.query
     points = view.history.points
@@ -86,7 +99,7 @@ def show(context: PageContext, view: View) -> None:
             _last_day(view.accounts[0])
         elif view.accounts:
             _budgets(context, view.accounts)
-        tabs("Period", {name: title for name, (_, title, _) in STEPS.items()}, query, "by")
+        tabs("Period", {name: title for name, (_, title, _) in STEPS.items()}, {**query, "by": view.period}, "by")
         spent = _by_use(points)
         starts = _starts(view.history, context.zone)
         if not spent:
@@ -94,7 +107,7 @@ def show(context: PageContext, view: View) -> None:
             return
         whole_mj = _total_mj(points)
         measured_mj = _total_mj(points, EnergySource.MEASURED)
-        share = f"{words.joules(whole_mj)}, {measured_mj / whole_mj:.0%} of it measured, the rest estimated"
+        share = f"{words.joules(whole_mj)} with idle, {measured_mj / whole_mj:.0%} of it measured, the rest estimated"
         with card("How much energy do the devices use?" if not view.device else "How much energy does it use?", share):
             _energy_chart(spent, starts, view.budgets)
         with card("How much do they send and receive?" if not view.device else "How much does it send and receive?"):
@@ -126,10 +139,12 @@ def _last_day(account: AccountView) -> None:
         if joules
     }
     rows["Pictures"] = f"{account.pictures:,}" if account.has_account else "not counted by this agent"
-    rows["Budget"] = partial(_budget, account)
+    rows["Budget"] = account.budget
+    if account.budget_used is not None:
+        rows["Used"] = partial(_used, account)
     rows["Charge"] = charge(account.charge_percent, is_charging=account.is_charging)
     rows["Battery lasts"] = battery_life(account.days_left, account.battery_days)
-    with card("Where did the energy go in the last 24 hours?", words.joules(1e3 * account.total_j)):
+    with card("Where did the energy go in the last 24 hours?", f"{words.joules(1e3 * account.total_j)} with idle"):
         facts({name: text for name, text in rows.items() if text}, two=True)
         if account.budget_used is not None:
             say(USED_MEANS, "soft small gap", "p")
@@ -139,8 +154,8 @@ def _budgets(context: PageContext, accounts: Sequence[AccountView]) -> None:
     shown = context.shown(STEP)
     cells: list[Column[AccountView]] = [
         Column("Device", lambda row: choice(row.device, {**context.query, "device": row.device})),
-        Column("Last 24 hours, with idle", lambda row: words.joules(1e3 * row.total_j), number=True),
-        Column("Budget", _budget),
+        Column("Budget", lambda row: row.budget),
+        Column("Used", _used),
         Column("Charge", lambda row: charge(row.charge_percent, is_charging=row.is_charging) or words.NOTHING),
         Column("Battery lasts", lambda row: battery_life(row.days_left, row.battery_days) or words.NOTHING),
     ]
@@ -151,15 +166,20 @@ def _budgets(context: PageContext, accounts: Sequence[AccountView]) -> None:
             show_more(context.query, shown, STEP)
 
 
-def _budget(account: AccountView) -> None:
+def _used(account: AccountView) -> None:
+    """Show only what counts against the budget, in the budget's own unit."""
     share = account.budget_used
     if share is None:
-        say(account.budget)
-    elif share <= TOLERANCE:
-        say(f"{account.budget}, {used(share)} used")
+        say(words.NOTHING)
+        return
+    budget = Budget.parse(account.budget)
+    used_j = share * budget.j_per_day
+    amount = f"{figure(used_j / J_PER_WH)} Wh with idle" if budget.includes_idle else f"{figure(used_j)} J above idle"
+    if share <= TOLERANCE:
+        say(f"{amount} ({used(share)})")
     else:
-        say(f"{account.budget} ")
-        badge("refused", f"{used(share)} used")
+        say(f"{amount} ")
+        badge("refused", used(share))
 
 
 def _starts(history: HistoryView, zone: tzinfo) -> Sequence[float]:
@@ -192,7 +212,7 @@ def _devices(context: PageContext, rows: Sequence[HistoryDevice]) -> None:
     shown = context.shown(STEP)
     cells: list[Column[HistoryDevice]] = [
         Column("Device", lambda row: choice(row.device, {**context.query, "device": row.device})),
-        Column("Energy", lambda row: words.joules(_total_mj([row])), number=True),
+        Column("Total with idle", lambda row: words.joules(_total_mj([row])), number=True),
         Column("Inference", lambda row: words.joules(_spent_mj(row, "answers")), number=True),
         Column("Training", lambda row: words.joules(_spent_mj(row, "training")), number=True),
         Column("Sent", lambda row: words.size(row.sent_bytes), number=True),

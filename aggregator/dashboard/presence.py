@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from sqlalchemy import select
 
+from aggregator.api.words import PAUSED_FOR_ENERGY
 from aggregator.dashboard.parts import badge, box, link, say, when
 from aggregator.devices.liveness import back_at
 from aggregator.storage.columns import SYNC_S
@@ -56,6 +57,8 @@ def presences(session: JobSession, names: Iterable[str]) -> Mapping[str, Presenc
 def doing(report: DeviceReport) -> str:
     """Format an agent's last reported activity, such as `training 35%`."""
     progress = f" {report.progress:.0%}" if report.task else ""
+    if report.is_saving_energy:
+        return f"{PAUSED_FOR_ENERGY} at {report.progress:.0%}"
     return f"{report.lifecycle.lower()}{progress}" if report.lifecycle else "–"
 
 

@@ -81,7 +81,8 @@ _PUT_OFF: Final = {DriftKind.SUMS: "send feature sums", DriftKind.MODEL: "instal
 
 def problems(session: JobSession, context: JobContext, known: Sequence[Problem]) -> Iterator[Problem]:
     """Report the differences that stand still, except for devices that a `known` problem already names."""
-    named = {name for problem in known if problem.needs_attention for name in problem.devices}
+    causes = (problem for problem in known if problem.needs_attention and problem.kind is not Kind.AWAITS_RUNG)
+    named = {name for problem in causes for name in problem.devices}
     by_kind = defaultdict[DriftKind, dict[Difference, float]](dict)
     for difference, age_s in _overdue(session, context).items():
         if difference.device not in named:

@@ -12,7 +12,7 @@ from aggregator.devices.failures import Shortage, decline_reason, shortage_in
 from aggregator.health.facts import CLOCK_OFF_S, DeviceFacts, FleetFacts, GroupFacts, JobFacts
 from aggregator.health.pretrained import waiting_work
 from aggregator.health.problem import Kind, Problem, Severity
-from aggregator.health.unmet_limits import has_unmet_limit
+from aggregator.health.unmet_limits import unmet_limit
 from aggregator.health.wordings import CAMERA_REMEDY, FLEET_LIMIT, LIMIT_REMEDIES, MISSED_WAKE, WORDINGS, subject
 from aggregator.members.rollout import version_order
 from aggregator.rounds.moves import ACCEPTING
@@ -419,8 +419,8 @@ def _troubles_of_settings(device: DeviceFacts, known: FleetFacts) -> Iterator[_T
     if device.certificate_until:
         left = span(max(0.0, device.certificate_until - known.now))
         yield _Trouble(Kind.CERTIFICATE, (device.name,), f"it expires in {left}", until=device.certificate_until)
-    if has_unmet_limit(device, known):
-        yield _Trouble(Kind.BUDGET, (device.name,), device.reason)
+    if kind := unmet_limit(device, known):
+        yield _Trouble(kind, (device.name,), device.reason)
     if device.lacks_network:
         yield _Trouble(Kind.UNKNOWN_NETWORK, (device.name,))
     if device.contradicts:

@@ -1,4 +1,4 @@
-"""Budgets that are not kept, or cannot be. Waiting, new labels and a user's own answers are never refused."""
+"""Budgets that are not kept, cannot be kept, or cost much accuracy."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
@@ -65,6 +65,8 @@ def problems(session: JobSession, context: JobContext) -> Iterator[Problem]:
         yield _over_budget(session, cause, tuple(names), used_j.get(names[0], 0.0), now)
     if older := tuple(each.reading.name for each in budgeted if not each.reading.keeps_budget):
         yield _older_agents(older)
+    if budgeted:
+        yield from _large_losses(session)
     yield from _of_fleet(session, context)
 
 
@@ -113,7 +115,9 @@ def _over_budget(session: JobSession, cause: Cause, names: tuple[str, ...], used
         case Cause.ZERO:
             detail = "it still waits, learns its own labels, and runs inference for your programs"
         case Cause.WAITING:
-            detail = f"waiting alone takes {figure(device.report.use.waiting_j_per_day)} J a day above idle power"
+            detail = (
+                f"the idle agent alone takes {figure(device.report.use.waiting_j_per_day)} J a day above idle power"
+            )
         case Cause.WORK:
             amount = f"{used_j / budget.j_per_day:.0%}" if budget.j_per_day else f"{figure(used_j)} J"
             detail = f"it has used {amount}{_largest_use(session, device, now)}"
@@ -122,8 +126,7 @@ def _over_budget(session: JobSession, cause: Cause, names: tuple[str, ...], used
         summary = f"{subject(names)} exceed their energy budgets: for example, {device.id} has {budget}, and {detail}"
     remedy = _REMEDIES[cause]
     if smallest := advice.smallest(device, used_j if cause is Cause.WORK else 0.0):
-        verb = "works" if allowance.measured_waiting_j(device) else "is predicted to work"
-        remedy += f" For {device.id}, a budget of {smallest} {verb}."
+        remedy += f" For {device.id}, a budget of {smallest} works."
     command = spell("energy", device.id)
     return Problem(Kind.OVER_BUDGET, Severity.WARNING, summary, remedy, command, "set_budget", devices=names)
 
@@ -148,6 +151,20 @@ def _older_agents(names: tuple[str, ...]) -> Problem:
     summary = f"{subject(names)} cannot keep {whose}: an agent of an earlier release only runs a model that fits"
     command = spell("agents devices")
     return Problem(Kind.OLD_AGENT, Severity.WARNING, summary, "Update the agent.", command, devices=names)
+
+
+def _large_losses(session: JobSession) -> Iterator[Problem]:
+    losing = select(Device.id).where(devices.belongs(session), columns.HAS_LARGE_LOSS.is_(True))
+    names = tuple(session.scalars(losing.order_by(Device.id)))
+    if not names:
+        return
+    loss = advice.describe_loss(session.get_one(Device, names[0]))
+    summary = f"{names[0]} loses much accuracy to its budget: {loss}"
+    if len(names) > 1:
+        summary = f"{subject(names)} lose much accuracy to their budgets: on {names[0]}, {loss}"
+    remedy = "Raise the budget, or classify fewer pictures. Fine-tuning may also narrow the gap."
+    command = spell("explain", names[0])
+    yield Problem(Kind.LOW_ACCURACY, Severity.WARNING, summary, remedy, command, "set_budget", devices=names)
 
 
 def _of_fleet(session: JobSession, context: JobContext) -> Iterator[Problem]:

@@ -64,6 +64,7 @@ class Kind(StrEnum):
     CLOCK = "clock"
     CERTIFICATE = "certificate"
     BUDGET = "budget"
+    AWAITS_RUNG = "awaits-rung"
     OVER_BUDGET = "over-budget"
     ROLLOUT = "agent-rollout"
     TRAINING_BUDGET = "training-budget"
@@ -101,5 +102,5 @@ class Problem:
 
     @property
     def needs_attention(self) -> bool:
-        """Whether this rules out "all is well". A pause does, and so does waiting for devices to reconnect."""
-        return self.severity is not Severity.INFO or self.kind in {Kind.PAUSED, Kind.RECONNECTING}
+        """Whether this rules out "all is well". So do a pause, and waiting for devices or for a rung that fits."""
+        return self.severity is not Severity.INFO or self.kind in {Kind.PAUSED, Kind.RECONNECTING, Kind.AWAITS_RUNG}

@@ -4,6 +4,7 @@ from typing import Final
 
 from aggregator.allocation.limits import ENERGY
 from aggregator.health.facts import DeviceFacts, FleetFacts, JobFacts
+from aggregator.health.problem import Kind
 from aggregator.policy.reasons import Why
 from protocol.model.rungs import needs_training, parse_rung
 
@@ -23,12 +24,14 @@ _NOT_TRAINED: Final = frozenset(
 )
 
 
-def has_unmet_limit(device: DeviceFacts, known: FleetFacts) -> bool:
+def unmet_limit(device: DeviceFacts, known: FleetFacts) -> Kind | None:
+    """Return the problem of a device whose precision exceeds a limit."""
     if device.feasible is not False:
-        return False
+        return None
     if device.name in known.over_budget and list(device.exceeds) == [ENERGY]:
-        return False  # that problem says more
-    return not any(job.name == device.job and _prepares(job, device.awaits) for job in known.jobs)
+        return None  # that problem says more
+    is_prepared = any(job.name == device.job and _prepares(job, device.awaits) for job in known.jobs)
+    return Kind.AWAITS_RUNG if is_prepared else Kind.BUDGET
 
 
 def _prepares(job: JobFacts, rung: str) -> bool:

@@ -146,9 +146,15 @@ WORDINGS: Final[Mapping[Kind, Wording]] = {
         "log_of_device",
     ),
     Kind.BUDGET: Wording(
-        "exceeds a limit at every precision",
-        "exceed a limit at every precision",
+        "exceeds a limit at every available precision",
+        "exceed a limit at every available precision",
         command=spell("explain {device}"),
+    ),
+    Kind.AWAITS_RUNG: Wording(
+        "exceeds a limit until its rung is ready",
+        "exceed a limit until their rungs are ready",
+        remedy="The rung is being prepared, and the device moves to it automatically.",
+        severity=Severity.INFO,
     ),
     Kind.TRAINING_BUDGET: Wording(
         "has paused training",

@@ -9,8 +9,7 @@ from typing import Final
 from aggregator import devices
 from aggregator.allocation import advice, allowance, backends, rungs
 from aggregator.allocation.accuracy import Expected, expected
-from aggregator.allocation.limits import Limits
-from aggregator.allocation.objections import NEVER_TRAINED, UNMEASURED, UNTRAINED, Objection
+from aggregator.allocation.limits import ENERGY, Limits
 from aggregator.allocation.options import Common, Member, Previous, filter_measurements, latencies, modelled
 from aggregator.allocation.rules import FLEET_ENERGY, FLEET_UPLINK, POLICIES, Decision
 from aggregator.allocation.ways import TrainingOption, trial
@@ -32,7 +31,6 @@ from protocol.costs.boards import board_of
 from protocol.costs.energy import MJ_PER_J, passes_of
 from protocol.costs.training_memory import ENGINE
 from protocol.model.precision import FP32, Precision
-from protocol.model.rungs import needs_training, parse_rung
 from protocol.wire.messages import EnergySource
 from protocol.wire.tasks import is_private
 
@@ -130,7 +128,7 @@ def apply(choices: Choices) -> list[Device]:
     for device, choice in choices:
         precision, reason, basis = _columns(choice)
         before = (device.precision, device.reason, device.choice.stored)
-        basis = advice.with_upkeep(device, precision, basis)
+        basis = advice.with_upkeep(device, precision, _with_outgrown(device, precision, basis))
         if (precision, basis.stored) != (device.precision, device.choice.stored):
             device.precision = precision
             device.choice = basis
@@ -140,6 +138,31 @@ def apply(choices: Choices) -> list[Device]:
             device.reason = reason
             changed.append(device)
     return changed
+
+
+def _with_outgrown(device: Device, precision: str, choice: DeviceChoice) -> DeviceChoice:
+    """Record the precisions that a device has outgrown under its budget. Another budget starts afresh."""
+    budget = allowance.budget_of(device)
+    if budget.is_mains or not precision:
+        return choice
+    outgrown = set[str]()
+    if _has_same_budget(device):
+        outgrown.update(device.choice.outgrown)
+        did_fit = not _is_over_budget(device.choice, device.precision)
+        moves_closer = precision != device.precision and _is_over_budget(choice, precision)
+        if _is_over_budget(choice, device.precision) and (did_fit or moves_closer):
+            outgrown.add(device.precision)
+    return choice | DeviceChoice(budget=str(budget), outgrown=sorted(outgrown))
+
+
+def _is_over_budget(choice: DeviceChoice, precision: str) -> bool:
+    need = choice.alternative(precision)
+    return need is not None and ENERGY in need.exceeds
+
+
+def _has_same_budget(device: Device) -> bool:
+    """Whether its last choice was made for the budget that it has now."""
+    return device.choice.budget == str(allowance.budget_of(device))
 
 
 def _columns(choice: Decision | str) -> tuple[str, str, DeviceChoice]:
@@ -178,12 +201,13 @@ def _on_ladder(
 ) -> Choices:
     """Choose among the rungs that devices may run. One that has none of the job's runs the top rung."""
     statuses = status.of_rungs(session, job)
-    objections = {runs: _objections(job, statuses, runs) for runs in {row.precision for row in rows}}
+    objections = {runs: status.objections_for(statuses, runs) for runs in {row.precision for row in rows}}
     measured = {name: each.rating.accuracy for name, each in statuses.items() if each.rating}
+    lost_points = {name: each.lost_points for name, each in statuses.items()}
     listed = [each for each in job.precisions if str(each) in statuses or each == FP32]
     listed.sort(key=lambda each: each == FP32 or not statuses[str(each)].leads)
     accuracy = rungs.expected(listed if TOP in listed else [TOP, *listed], status.credited(statuses))
-    common = _common(job, [*rows, *others], others, least, accuracy)
+    common = replace(_common(job, [*rows, *others], others, least, accuracy), tie=0.0)
     members = {}
     for row in (row for row in rows if devices.knows_network(job, row) and devices.runnable(row, [TOP])):
         own = objections[row.precision]
@@ -200,20 +224,11 @@ def _on_ladder(
         decision = rungs.with_trial(decision, common, member, TOP, backends.untried(row.birth, str(TOP)))
         decision = rungs.with_savings(decision, common, member, TOP, runnable)
         decision = rungs.with_passed_over(decision, member, measured)
+        decision = rungs.with_losses(decision, lost_points)
         decided[row.id] = rungs.as_measured(decision, measured)
         if row.info.camera and devices.knows_rungs(row):
             decided[row.id] = rungs.with_pace(decided[row.id], member, allowance.for_answers_j(row), row.info.frame_mj)
     return [(row, decided.get(row.id) or _describe_none(job, row, [TOP])) for row in rows]
-
-
-def _objections(job: Job, statuses: Mapping[str, status.RungStatus], runs: str) -> dict[str, Objection]:
-    """If fine-tuning is turned off, no device waits for a rung that needs it."""
-    found = status.objections_for(statuses, runs)
-    for name, objection in found.items():
-        is_raw = needs_training(parse_rung(name)) and not statuses[name].is_trained
-        if is_raw and objection in {UNMEASURED, UNTRAINED} and not job.training_share:
-            found[name] = NEVER_TRAINED
-    return found
 
 
 def why_none(session: JobSession, job: Job, row: Device) -> NoPrecision:
@@ -312,7 +327,7 @@ def _member(session: JobSession, job: Job, row: Device, precisions: Sequence[Pre
         kernels=info.kernels,
         backends=names,
         has_upkeep=allowance.keeps_budget(row),
-        overdrawn_j=allowance.overdrawn_j(row),
+        outgrown=[name for name in row.choice.outgrown if name != row.precision and _has_same_budget(row)],
         has_engine=ENGINE in row.info.codecs,
         modelled_mj=modelled(costs) if devices.knows_rungs(row) else {},  # others count time spent waiting for a core
     )

@@ -62,7 +62,7 @@ def is_derived_since(row: Model | None, training: Round) -> bool:
 
 
 def awaits_training(session: JobSession, rung: str) -> bool:
-    """Whether devices may not run a rung untrained. They may once training has turned out to make it worse."""
+    """Whether an untrained rung can expect much from fine-tuning: it has few bits, and no attempt has failed."""
     if not needs_training(parse_rung(rung)):
         return False
     outcomes = {terms_of(last).outcome for last in schedule.last_rounds(session, rung, 1) if not last.is_withdrawn}

@@ -2,9 +2,18 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from math import sqrt
 from typing import Final, NamedTuple
 
-from aggregator.allocation.objections import BEHIND, UNMEASURED, UNTRAINED, WITHDRAWN, Blocked, Objection
+from aggregator.allocation.objections import (
+    BEHIND,
+    GUESSING,
+    NEVER_TRAINED,
+    UNMEASURED,
+    UNTRAINED,
+    WITHDRAWN,
+    Objection,
+)
 from aggregator.ladder import few_bits, is_withdrawn, requests
 from aggregator.models import scores, stored_accuracy
 from aggregator.models.falls import FALL_POINTS, Drop, Rating
@@ -19,7 +28,6 @@ from aggregator.settings.job import Job
 from aggregator.storage.entries import _START_RUNG
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, Model
-from protocol.model.rungs import needs_training, parse_rung
 
 LEAD_POINTS: Final = 2.0
 """A smaller lead of one rung over another comes and goes with a few labels, and every move costs a download."""
@@ -32,6 +40,7 @@ class RungStatus:
     Rungs may be measured by different devices. `ranked` is the top rung's accuracy, plus the difference between the two
     on the devices that have measured both. `validation_lead` is the same difference in the mean validation score.
     A rung that `leads` ranks above the top rung, which was only derived from it.
+    `lost_points` is its distance from the best rung if that is large and beyond chance, and otherwise 0.
     """
 
     rating: Rating | None
@@ -42,6 +51,7 @@ class RungStatus:
     ranked: Rating | None = None
     validation_lead: float = 0.0
     leads: bool = False
+    lost_points: int = 0
 
 
 class _Measured(NamedTuple):
@@ -69,7 +79,7 @@ def of_rungs(session: JobSession, job: Job) -> dict[str, RungStatus]:
         is_trained = rung is not None and bool(rung.row.trained)
         drop = _paired(rungs[best.precision], rung) if best and rung else None
         needs_no_score = name == TOP_RUNG or (name == leader and rung is not None and drop is None)
-        objection = None if needs_no_score else _objection(session, name, drop, is_trained=is_trained)
+        objection = None if needs_no_score else _objection(session, job, rung, drop)
         if rung is None:
             statuses[name] = RungStatus(None, objection)
         else:
@@ -82,6 +92,7 @@ def of_rungs(session: JobSession, job: Job) -> dict[str, RungStatus]:
                 ranked.get(name),
                 _validation_lead(rung, rungs[TOP_RUNG]),
                 leads=name == leader,
+                lost_points=round(drop.points) if drop and drop.exceeds(FALL_POINTS) else 0,
             )
     return statuses
 
@@ -156,7 +167,7 @@ def objections_for(found: Mapping[str, RungStatus], runs: str) -> dict[str, Obje
     top = found[TOP_RUNG]
     own = found.get(runs)
     objections = {name: each.blocked_reason for name, each in found.items() if each.blocked_reason}
-    if own is not None and own.blocked_reason and _may_stay(runs, own, top):
+    if own is not None and own.blocked_reason and _may_stay(own, top):
         del objections[runs]
     elif own is None or own.blocked_reason:
         own = top
@@ -171,13 +182,12 @@ def objections_for(found: Mapping[str, RungStatus], runs: str) -> dict[str, Obje
     return objections
 
 
-def _may_stay(name: str, own: RungStatus, top: RungStatus) -> bool:
+def _may_stay(own: RungStatus, top: RungStatus) -> bool:
     """Whether a device keeps a rung that nobody may move to: it only awaits new scores, or the top rung lags."""
     if not own.coverage:
         return False
-    is_usable = own.is_trained or not needs_training(parse_rung(name))
     is_top_behind = not covers(top.coverage, own.coverage) or (top.is_withdrawn and not own.is_withdrawn)
-    return (own.blocked_reason == UNMEASURED and is_usable) or is_top_behind
+    return own.blocked_reason == UNMEASURED or is_top_behind
 
 
 def credited(found: Mapping[str, RungStatus]) -> dict[str, float]:
@@ -201,12 +211,19 @@ def _is_real(lead: Drop, validation_lead: float) -> bool:
     return lead.exceeds(0) or (lead.points >= LEAD_POINTS and validation_lead > 0)
 
 
-def _objection(session: JobSession, rung: str, drop: Drop | None, *, is_trained: bool) -> Objection | None:
-    if drop is None:
+def _objection(session: JobSession, job: Job, rung: _Measured | None, drop: Drop | None) -> Objection | None:
+    """A rung that guesses is withheld only if another is clearly better, and so worth exceeding a budget."""
+    if rung is None or drop is None:
         return UNMEASURED
-    if drop.exceeds(FALL_POINTS):
-        when = "after" if is_trained else "before"
-        return Objection(
-            Blocked.INACCURATE, f"{drop.points:.0f} points below {drop.before.precision} {when} fine-tuning"
-        )
-    return UNTRAINED if not is_trained and few_bits.awaits_training(session, rung) else None
+    row = rung.row
+    if _beats_guessing(drop.after, row.coverage) or not drop.exceeds(0):
+        return None
+    if row.trained or not few_bits.awaits_training(session, row.rung):
+        return GUESSING
+    return UNTRAINED if job.training_share else NEVER_TRAINED
+
+
+def _beats_guessing(rating: Rating, pictures: Pictures) -> bool:
+    """Whether an accuracy is over a standard error above that of always naming the most common class."""
+    guessed = max(pictures.values(), default=0) / max(1, sum(pictures.values()))
+    return rating.accuracy > guessed + sqrt(guessed * (1 - guessed) / rating.pictures)

@@ -11,6 +11,7 @@ from typing import Any, Final, Never, Self, dataclass_transform
 
 from protocol.wire.messages import Answers, Backend, Birth, Cost, EnergySource, Fault, StageResult, Telemetry
 from protocol.wire.spending import BudgetUse, Spending
+from protocol.wire.tasks import SAVING_ENERGY
 
 Json = dict[str, Any]
 _EMPTY: Final[Mapping[str, Any]] = MappingProxyType({})
@@ -118,7 +119,6 @@ _IRRELEVANT_TO_CHOICE: Final = frozenset(
         "stages",
         "score",
         "validation_accuracy",
-        "sync_s",
     }
 )
 
@@ -250,6 +250,11 @@ class DeviceReport(Record):
         return BudgetUse(**self.budget_use)
 
     @property
+    def is_saving_energy(self) -> bool:
+        """Whether it has paused its training for that."""
+        return self.note.startswith(SAVING_ENERGY)
+
+    @property
     def has_account(self) -> bool:
         """Whether its last telemetry had an account."""
         return bool(self.account_at) and self.account_at == self.received_at
@@ -264,6 +269,8 @@ class Alternative(Record):
         accuracy_source: `rated` if `accuracy` was measured, or `prior`.
         exceeds: the names of the limits that it breaks.
         objection: why no device may run it; `is_pending` if that is expected to change.
+        is_doubtful: whether it may well stay barred, so that no advice rests on it.
+        lost_points: how far its accuracy is below the best rung's, if that is a large loss.
     """
 
     precision: str = ""
@@ -278,6 +285,8 @@ class Alternative(Record):
     exceeds: Sequence[str] = ()
     objection: str = ""
     is_pending: bool = False
+    is_doubtful: bool = False
+    lost_points: int = 0
 
 
 class Saving(Record):
@@ -307,6 +316,8 @@ class DeviceChoice(Record):
 
     Attributes:
         feasible: whether it stays within its `limits`. `smallest_j_per_day` is the least budget that works.
+        budget: the one that it was chosen for. The precisions that it has `outgrown` have exceeded that budget.
+        has_large_loss: whether a larger budget would give it a far more accurate rung.
         uses: its share of each of the fleet's limits.
         history_mj: the measured energy of an inference that is believed, by precision. `doubts` explains the others.
         needs: the precisions that it could run.
@@ -320,6 +331,9 @@ class DeviceChoice(Record):
     feasible: bool = True
     limits: Mapping[str, float] | None = None
     smallest_j_per_day: float | None = None
+    budget: str = ""
+    outgrown: Sequence[str] = ()
+    has_large_loss: bool = False
     inferences_per_day: int = 0
     recipe: str = ""
     epochs: int = 0

@@ -15,7 +15,10 @@ def answer_of(document: Document) -> str:
     smallest_batch = min(each.facts.batch for each in rungs)
     rungs = [each for each in rungs if each.facts.batch == smallest_batch]
     basis = " Judged by processor time, since the board was busy." if any(each.is_disturbed for each in rungs) else ""
-    return _choice(rungs, limits) + basis
+    advice = ""
+    if limits.smallest_budget and limits.j_per_day is not None:
+        advice = f" By the agent's own timings, the smallest budget that works is {limits.smallest_budget}."
+    return _choice(rungs, limits) + basis + advice
 
 
 def _choice(rungs: list[Measured], limits: Limits) -> str:

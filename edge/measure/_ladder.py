@@ -88,7 +88,8 @@ def ladder_of_fleet(settings: Config, membership: Membership, parent: Path) -> L
             raise NoLadder(f"aggregator {url}: {error}") from error
     j_per_day = listing.j_per_day if listing.has_budget else None
     accuracies = {each.rung: each.accuracy for each in listing.files if each.accuracy >= 0}
-    return Ladder(files, Limits(listing.pictures_per_day, j_per_day, listing.max_latency_ms or None), accuracies)
+    limits = Limits(listing.pictures_per_day, j_per_day, listing.max_latency_ms or None, listing.smallest_budget)
+    return Ladder(files, limits, accuracies)
 
 
 def _listing(http: urllib3.PoolManager, url: str, state_dir: Path, membership: Membership) -> LadderListing:

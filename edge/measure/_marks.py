@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from enum import StrEnum
+from math import ceil, floor
 
 from edge.measure.document import Limits, Measured
 from edge.measure.per_call import CallEnergy, Latency
@@ -47,9 +48,11 @@ def daily_j(subject: Measured, limits: Limits) -> float | None:
 
 
 def daily_j_text(subject: Measured, limits: Limits) -> str:
-    """Round to three significant digits. The text is empty if the energy is not known."""
+    """Round to three significant digits, or up to whole joules. The text is empty if the energy is not known."""
     needed_j = daily_j(subject, limits)
-    return "" if needed_j is None else f"{float(f'{needed_j:.3g}'):,.10g}"
+    if needed_j is None:
+        return ""
+    return f"{ceil(needed_j):,}" if needed_j >= 100 else f"{needed_j:.3g}"
 
 
 def marks_of(subject: Measured, limits: Limits | None) -> list[Mark]:
@@ -75,6 +78,6 @@ def described_limits(limits: Limits) -> str:
     day = f"A day has {limits.pictures_per_day:,} pictures"
     budget = "and there is no budget"
     if limits.j_per_day is not None:
-        budget = f"for which the budget leaves {limits.j_per_day:,.0f} J"
+        budget = f"for which the budget leaves {floor(limits.j_per_day):,} J"
     latency = "" if limits.max_latency_ms is None else f" A picture may take {limits.max_latency_ms:g} ms."
     return f"{day}, {budget}.{latency}"

@@ -115,6 +115,8 @@ class Limits:
     pictures_per_day: int
     j_per_day: float | None
     max_latency_ms: float | None
+    smallest_budget: str = field(default="", metadata=ADDED_LATER)
+    """What the device's aggregator advises; empty without a fleet."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -38,6 +38,7 @@ class LadderListing:
     Attributes:
         j_per_day: what the budget leaves for `pictures_per_day` inferences, if it `has_budget`.
         max_latency_ms: 0 for no limit.
+        smallest_budget: the smallest that works, as the aggregator words it; empty if it is unknown.
     """
 
     files: tuple[TimingFile, ...] = key(1, Sequence(Record(TimingFile), 64))
@@ -45,6 +46,7 @@ class LadderListing:
     has_budget: bool = key(3, Flag())
     j_per_day: float = key(4, Real(0, 1e15))
     max_latency_ms: float = key(5, Real(0, 1e9))
+    smallest_budget: str = key(6, Text(128), "")
 
 
 def request_bytes(aggregator: VerifyKey, device: str) -> bytes:

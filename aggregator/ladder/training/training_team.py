@@ -10,6 +10,7 @@ from typing import Final
 
 from aggregator import devices
 from aggregator.budgets import training_cost
+from aggregator.budgets.training_budget import Account
 from aggregator.context import JobContext
 from aggregator.ladder.sums import budgeted
 from aggregator.ladder.training import schedule
@@ -25,7 +26,7 @@ from protocol.model.method import TUNE as CAPABILITY
 from protocol.model.method import Method
 from protocol.model.precision import Precision
 from protocol.model.rungs import network_of, parse_rung, precision_of
-from protocol.wire.tasks import SHARED
+from protocol.wire.tasks import ENDS_EARLY, SHARED
 
 log = logging.getLogger("bitfleet.aggregator")
 
@@ -72,13 +73,10 @@ def choose(view: FleetView, able: Sequence[Device], rung: str) -> Team:
     affording = partial(training_cost.affording, job, rung=rung, accounts=accounts, passes=passes)
     bystanders = {name for name in _bystanders(view, rung) & accounts.keys() if accounts[name].is_leftover}
     concerned = affording([row for row in able if row.id not in bystanders])
-    limited = (row for row in concerned if row.id in accounts)
-    slow = {
-        row.id for row in limited if training_cost.is_slow(job, row, rung, accounts[row.id], passes(len(concerned)))
-    }
     ladders = _ladders(view.context)
     leaves = {name: count for name, each in ladders.items() if (count := each.trainers.get(rung))}
     willing = {name: count for name, count in leaves.items() if rung not in ladders[name].last_resort}
+    slow = _too_slow(job, concerned, rung, accounts, has_others=bool(willing or view.context.fleet.root))
     best = Team(rung, affording([row for row in concerned if row.id not in slow]), willing)
     for team in (best, Team(rung, concerned, willing, is_last_resort=True)):
         if team.count >= job.least:
@@ -86,6 +84,19 @@ def choose(view: FleetView, able: Sequence[Device], rung: str) -> Team:
             return _with_reasons(team, able, reasons)
     anyone = affording(able)
     return _with_reasons(Team(rung, anyone, leaves, is_last_resort=len(anyone) > len(best.devices)), able, {})
+
+
+def _too_slow(
+    job: Job, rows: Sequence[Device], rung: str, accounts: Mapping[str, Account], *, has_others: bool
+) -> set[str]:
+    """Name those that would add little, or pause while richer ones wait. `has_others` may be at another aggregator."""
+    passes = schedule.usual_passes(job, max(1, len(rows)))
+    limited = [row for row in rows if row.id in accounts]
+    slow = {row.id for row in limited if training_cost.is_slow(job, row, rung, accounts[row.id], passes)}
+    short = training_cost.short_of_credit(job, rows, rung, accounts, passes)
+    if len(short) == len(rows):
+        return short if has_others else slow
+    return slow | {row.id for row in limited if row.id in short and ENDS_EARLY not in row.info.codecs}
 
 
 def _with_reasons(team: Team, able: Sequence[Device], reasons: Mapping[str, LeftOut]) -> Team:

@@ -9,6 +9,7 @@ With `mqat`, the top rung's training also serves lower rungs, which get its laye
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from math import log
 from statistics import median_low
 from typing import Any, Final
@@ -42,7 +43,7 @@ from aggregator.tasks.view import FleetView, Rejection, Step
 from protocol import _plugins
 from protocol.codec.recipe import Recipe
 from protocol.model.precision import join
-from protocol.wire.tasks import BACKGROUND
+from protocol.wire.tasks import BACKGROUND, ENDS_EARLY
 
 RATE: Final = 0.15
 """Adam's rate for a `learning_rate` of 1, as a fraction of the weights' range."""
@@ -74,11 +75,12 @@ class Tune(WeightKind):
         row = step.model
         rung = step.rung
         sharing = training_start.sharing(context, row) if row.released and row.is_top else {}
+        carrying = _without_poor(context, step)
         with context.store.reading() as session:
             pictures = versions.current(session).pictures
             known = classes.known(session)
             if row.released:
-                place = schedule.first(session, job, rung, pictures, _device_count(step), len(sharing))
+                place = schedule.first(session, job, rung, pictures, _device_count(carrying), len(sharing))
                 names = list(sharing) if len(sharing) > 1 else []
             else:
                 place = schedule.following(session, row)
@@ -94,7 +96,7 @@ class Tune(WeightKind):
             rungs=names,
             start=context.models.write(start) if row.released else row.digest,
             architecture=start.architecture,
-            most_steps=_most_steps(context, step, place),
+            most_steps=_most_steps(context, carrying, place),
             trained_pictures=pictures,
             trained_classes=len(known.classes) if known else 0,
             first_round=number,
@@ -123,6 +125,9 @@ class Tune(WeightKind):
         precision = _precisions(terms)
         with context.store.reading() as session:
             turns = plan_of(session, context).allowed
+            accounts = training_cost.accounts(session, context, rows)
+        share = schedule.usual_passes(job, len(rows))
+        optional = training_cost.not_waited_for(job, rows, terms.rung, accounts, share)
         coding = Coding.of(job, number, current.coding)
         model = training_base.make(context, current, base, precision, coding.downlink)
         is_patched = model.begins_chain and job.rates == FIXED  # other rates have budgeted for one broadcast
@@ -140,6 +145,8 @@ class Tune(WeightKind):
         work = dict[Device, Work]()
         for row in rows:
             own = fields | {"background": bool(terms.first_round) and BACKGROUND in row.info.codecs}
+            if row.id in optional and ENDS_EARLY in row.info.codecs:
+                own["may_wait"] = True
             work[row] = Work(precision, model, coding.recipe(row), len(rows) > 1 and not is_patched, own)
         return work
 
@@ -241,8 +248,21 @@ def _resumed(context: JobContext, step: Step, paused: Round) -> RoundTerms:
     terms = replace(terms_of(paused), leaves=dict(step.leaves), only_merges=step.only_merges)
     if step.only_merges:
         return terms
-    affordable = _most_steps(context, step, schedule.of_round(paused, step.model))
+    affordable = _most_steps(context, _without_poor(context, step), schedule.of_round(paused, step.model))
     return replace(terms, most_steps=min(terms.most_steps, affordable))
+
+
+def _without_poor(context: JobContext, step: Step) -> Step:
+    """Return the step whose devices share a round's work. What poor ones manage beside them comes on top."""
+    job = context.job
+    with context.store.reading() as session:
+        accounts = training_cost.accounts(session, context, step.devices)
+    share = schedule.usual_passes(job, _device_count(step))
+    short = training_cost.short_of_credit(job, step.devices, step.rung, accounts, share)
+    rich = [row for row in step.devices if row.id not in short or ENDS_EARLY not in row.info.codecs]
+    able = training_cost.affording(job, rich, step.rung, accounts, partial(schedule.usual_passes, job))
+    can_take_over = len(short) < len(step.devices) and len(able) == len(rich)
+    return replace(step, devices=rich) if can_take_over else step
 
 
 def _device_count(step: Step) -> int:

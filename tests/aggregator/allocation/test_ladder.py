@@ -1,4 +1,4 @@
-"""Devices run the most accurate rung that fits their budget, and never one whose accuracy is unknown or poor."""
+"""Devices run the most accurate rung that fits their budget, and never one whose accuracy is unknown or mere chance."""
 
 from dataclasses import replace
 from io import StringIO
@@ -67,14 +67,14 @@ def test_a_device_moves_down_only_after_the_rung_was_measured(ladder: Ladder) ->
 
 
 @pytest.mark.scenario
-def test_a_rung_far_below_the_best_is_not_offered_and_explain_names_the_precision(ladder: Ladder) -> None:
+def test_a_rung_that_guesses_is_not_offered_and_explain_names_the_precision(ladder: Ladder) -> None:
     request_rung(ladder.fleet.context, "W1A4")
     ladder.budget("a", 25)
     ladder.rest()
     assert ladder.runs("a") == "W4A4"
     assert "W1A4" not in {offer.precision for offer in ladder.models["a"]}
     told = explained(ladder, "a")
-    assert "Not offered: W1A4@8 (it is too inaccurate on these pictures: 40 points below W8A8@8" in told
+    assert "Not offered: W1A4@8 (it is no better than guessing" in told
     assert "███│" in told
     assert "W4A4@8 takes 2.5× less energy than W8A8@8 (measured), all from fewer bits." in told
     assert "downloads" not in told
@@ -104,7 +104,8 @@ def test_no_device_moves_while_harder_pictures_lower_one_rung_after_another(ladd
     ladder.right["W8A8"] = (90,)
     ladder.label("a", cat=range(60))
     ladder.rest()
-    assert ladder.runs("a") == "W8A8"
+    assert ladder.runs("a") == "W4A4"
+    assert "34 points below the best rung" in ladder.fleet.device("a").reason
 
 
 @pytest.mark.parametrize(("validation_lead", "ranked"), [(0.1, 0.7), (-0.1, 0.64)])

@@ -90,8 +90,7 @@ class TestOfOneDevice:
         decision = one(policy, member(10.0))
         assert (names([decision]), decision.feasible) == (["W1A8"], False)
         assert decision.reason == (
-            "nothing fits 10 J/day; W1A8 comes closest: 75,000 inferences × 1 mJ (measured) = 75 J/day,"
-            " so the smallest budget that works is 75 J/day"
+            "nothing fits 10 J/day; W1A8 comes closest: 75,000 inferences × 1 mJ (measured) = 75 J/day"
         )
         assert decision.inputs["smallest_j_per_day"] == 75.0
 

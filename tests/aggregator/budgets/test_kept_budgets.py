@@ -13,7 +13,9 @@ from aggregator.api import device_changes, fleet_commands, queries
 from aggregator.api.accounts import account_views
 from aggregator.api.bulk_schemas import ChangeAnswer, SetBudget
 from aggregator.commands.export import _over_limits
-from aggregator.health import Kind, Problem
+from aggregator.dashboard import energy
+from aggregator.dashboard.virtual_dom import drawn
+from aggregator.health import Kind, Problem, Severity
 from aggregator.health.differences import GRACE_S
 from aggregator.monitoring.home_assistant import state_of
 from aggregator.monitoring.metrics import Metrics
@@ -77,12 +79,13 @@ def used_everywhere(ladder: Ladder) -> set[float | None]:
 @pytest.mark.smoke
 def test_the_smallest_budget_covers_waiting_even_if_a_rung_fits_the_answers(ladder: Ladder) -> None:
     (warning,) = set_budget(ladder, 60).warnings
-    assert warning.endswith("Waiting is predicted to take 800 J/day. The smallest budget that works is 1050 J/day.")
-    assert ladder.fleet.device("a").reason.endswith("the smallest budget that works is 1050 J/day")
+    advised = "smallest budget that works is 1050 J/day (predicted, with a margin)"
+    assert warning.endswith(f"The idle agent is predicted to take 800 J/day. The {advised}.")
+    assert ladder.fleet.device("a").reason.endswith(advised)
     assert not set_budget(ladder, 1050).warnings
     report(ladder, waiting_j=360)
     (warning,) = set_budget(ladder, 499).warnings
-    assert warning.endswith("Waiting takes 360 J/day. The smallest budget that works is 500 J/day.")
+    assert warning.endswith("The idle agent takes 360 J/day. The smallest budget that works is 500 J/day.")
     assert not set_budget(ladder, 500).warnings
     assert set_budget(ladder, "240.1Wh").warnings[0].endswith("241 Wh a day.")
 
@@ -90,7 +93,7 @@ def test_the_smallest_budget_covers_waiting_even_if_a_rung_fits_the_answers(ladd
 @pytest.mark.scenario
 def test_export_warns_of_a_file_over_the_budget_although_the_fleet_raises_no_alarm(ladder: Ladder) -> None:
     announce(ladder, **CAMERA)
-    set_budget(ladder, 1500)
+    set_budget(ladder, 1700)
     assert ladder.fleet.device("a").choice.feasible
     with ladder.fleet.context.store.reading() as session:
         assert _over_limits(session)["a"].startswith("its file does not fit")
@@ -125,34 +128,14 @@ def test_the_forecast_counts_the_idle_agent_and_so_names_the_rung_that_comes(lad
 
 
 @pytest.mark.scenario
-@pytest.mark.parametrize(
-    ("birth", "waiting_j", "rung"),
-    [
-        ({"inferences_per_day": 10}, 1760, "W8A8"),
-        ({}, 1760, "W4A4"),
-        (CAMERA | {"frame_mj": 2500.0}, 1000, "W8A8"),
-        (CAMERA, 1000, "W4A4"),
-    ],
-)
-def test_a_device_moves_down_only_to_save_a_real_part_of_what_is_missing(
-    ladder: Ladder, birth: dict[str, Any], waiting_j: float, rung: str
-) -> None:
+@pytest.mark.parametrize("birth", [{"inferences_per_day": 10}, CAMERA | {"frame_mj": 2500.0}])
+def test_if_nothing_fits_a_device_gets_the_cheapest_useful_rung(ladder: Ladder, birth: dict[str, Any]) -> None:
     announce(ladder, **birth)
-    report(ladder, waiting_j=waiting_j)
-    assert set_budget(ladder, 1600).warnings or rung == "W4A4"
+    report(ladder, waiting_j=1500)
+    assert set_budget(ladder, 1500).warnings
     ladder.rest()
-    assert ladder.runs("a") == rung
-    assert (ladder.rung("W4A4").version is None) == (rung == "W8A8"), "a rung is not made for nothing"
-
-
-@pytest.mark.scenario
-def test_a_device_returns_to_its_rung_only_if_the_saving_has_become_clearly_small(ladder: Ladder) -> None:
-    set_budget(ladder, 1600)
-    for waiting_j, rung in [(2300, "W8A8"), (1700, "W4A4"), (2300, "W4A4"), (3000, "W8A8")]:
-        report(ladder, waiting_j=waiting_j)
-        ladder.rest()
-        assert ladder.runs("a") == rung
-    assert "a lower one would save only 60" in ladder.fleet.device("a").reason
+    assert ladder.runs("a") == "W4A4"
+    assert [each.kind for each in alarms(ladder)] == [Kind.BUDGET]
 
 
 @pytest.mark.scenario
@@ -178,7 +161,7 @@ def test_used_is_the_devices_own_figure_while_that_is_recent_and_for_this_budget
     assert metrics.get_sample_value("bitfleet_highest_budget_used_ratio") == 0.25
     set_budget(ladder, 200)
     assert used_everywhere(ladder) == {None}
-    assert not alarms(ladder)
+    assert Kind.OVER_BUDGET not in {each.kind for each in alarms(ladder)}
     report(ladder, 100)
     assert used_everywhere(ladder) == {0.5}
     ladder.fleet.clock.pass_(HOUR_S + 1)
@@ -197,13 +180,14 @@ def test_the_whole_account_is_compared_with_the_budget(ladder: Ladder) -> None:
 
 
 @pytest.mark.scenario
-def test_waiting_is_a_problem_only_once_it_is_measured(ladder: Ladder) -> None:
+def test_an_idle_agent_above_the_budget_is_one_problem_whether_predicted_or_measured(ladder: Ladder) -> None:
     set_budget(ladder, 200)
     report(ladder)
-    assert not alarms(ladder)
+    (problem,) = alarms(ladder)
+    assert "the idle agent is predicted to take" in problem.summary
     report(ladder, 5, 360)
     (problem,) = alarms(ladder)
-    assert "waiting alone takes 360 J a day" in problem.summary
+    assert "the idle agent alone takes 360 J a day" in problem.summary
     assert problem.remedy.endswith("a budget of 500 J/day works.")
 
 
@@ -240,11 +224,12 @@ def test_an_older_agent_is_a_problem_only_with_a_budget(ladder: Ladder) -> None:
 
 
 @pytest.mark.scenario
-def test_a_rung_that_is_being_prepared_is_no_alarm(ladder: Ladder) -> None:
+def test_a_rung_that_is_being_prepared_is_only_a_notice_but_not_all_is_well(ladder: Ladder) -> None:
     set_budget(ladder, 860)
     while ladder.runs("a") != "W4A4":
-        assert not alarms(ladder)
+        assert [(each.kind, each.severity) for each in alarms(ladder)] == [(Kind.AWAITS_RUNG, Severity.INFO)]
         ladder.step()
+    assert not alarms(ladder)
 
 
 @pytest.mark.scenario
@@ -286,3 +271,17 @@ def test_the_fleets_ledger_is_compared_with_its_limit(open_fleet: Opener) -> Non
     report(ladder, account=Spending(120, training_mj=2e6, idle_mj=9e6))
     (problem,) = alarms(ladder)
     assert problem.summary.startswith("The fleet exceeds its limit of 1,000 J a day")
+
+
+@pytest.mark.scenario
+@pytest.mark.parametrize(
+    ("budget", "used_j", "text"), [(3000, 90, "90 J above idle (3%)"), ("300Wh", 54e4, "150 Wh with idle (50%)")]
+)
+def test_the_energy_page_shows_only_what_counts_against_a_budget(
+    ladder: Ladder, budget: float | str, used_j: float, text: str
+) -> None:
+    set_budget(ladder, budget)
+    report(ladder, used_j, account=Spending(60, idle_mj=9e6))
+    with ladder.fleet.context.store.reading() as session:
+        (account,) = account_views(session, [session.get_one(Device, "a")], ladder.fleet.clock.wall())
+    assert text in str(drawn(lambda: energy._used(account)))

@@ -105,7 +105,7 @@ def test_absent_devices_are_named_and_the_work_goes_on_later(ladder: Ladder, htt
 
 @pytest.mark.scenario
 def test_a_poor_rung_comes_with_a_warning_and_a_better_one_is_preferred(ladder: Ladder, http: httpx.Client) -> None:
-    assert "points below W8A8 before fine-tuning" in from_server(http, "--rung", "W1A4")["warnings"][0]
+    assert "no better than guessing" in from_server(http, "--rung", "W1A4")["warnings"][0]
     assert from_server(http, "--board", "pi4")["rung"] == "W8A8"
     ladder.right["W4A4"] = (100,)
     from_server(http, "--rung", "W4A4")

@@ -142,5 +142,5 @@ def test_without_fine_tuning_nobody_waits_for_a_rung_that_needs_it(ladder: Ladde
     ladder.join_on_budget("a", 1.0)
     ladder.rest()
     assert ladder.runs("a") == "W4A4"
-    assert ladder.rung("W1A4").version is None
+    assert not ladder.fleet.device("a").choice.alternative("W1A4").is_pending
     assert "turned off" in ladder.fleet.device("a").choice.alternative("W1A4").objection

@@ -362,8 +362,9 @@ def test_one_bit_training_that_diverges_stops_in_its_first_round(open_fleet: Ope
     ladder.loss_of = lambda _device, _offer: 7.5
     ladder.budget("a", 25)
     ladder.until_training()
-    ladder.fleet.run()
-    assert "fine-tuning of W1A4 has diverged" in notes(ladder)
+    while "fine-tuning of W1A4 has diverged" not in notes(ladder):  # W4A4 is made meanwhile, as W1A4 only guesses
+        assert len(ladder.trainings()) == 1
+        assert ladder.step()
 
 
 def test_a_device_is_listed_between_joining_and_connecting(open_fleet: Opener) -> None:
