@@ -362,9 +362,10 @@ def test_one_bit_training_that_diverges_stops_in_its_first_round(open_fleet: Ope
     ladder.loss_of = lambda _device, _offer: 7.5
     ladder.budget("a", 25)
     ladder.until_training()
-    while "fine-tuning of W1A4 has diverged" not in notes(ladder):  # W4A4 is made meanwhile, as W1A4 only guesses
-        assert len(ladder.trainings()) == 1
-        assert ladder.step()
+    for _ in range(3):  # W4A4 is made meanwhile, since W1A4 only guesses
+        ladder.step()
+    assert "fine-tuning of W1A4 has diverged" in notes(ladder)
+    assert not any(row.trained for row in ladder.fleet.rows(Model))
 
 
 def test_a_device_is_listed_between_joining_and_connecting(open_fleet: Opener) -> None:
