@@ -60,8 +60,7 @@ def with_downloads(session: JobSession, job: Job, row: Device, member: Member, f
     month = replace(month, trainings=max(1, month.trainings) if job.training_share else 0)
     # Devices with the same limit would leave a rung together. What changes in this session counts at the next choice.
     kept = {name for name, most_mb in session.once(_largest_limits).items() if most_mb > limit_mb} & file_bytes.keys()
-    has_patches = _sums_patch.CAPABILITY in row.info.codecs
-    sizes = LabelTraffic(feature_shape(job.network).inputs, month.classes, has_patches)
+    sizes = traffic_of(job, row, month.classes)
     own_labels = session.once(_labels_by_device).get(row.id, _OwnLabels())
     forecast = {}
     for name, size in file_bytes.items():
@@ -77,6 +76,10 @@ def with_downloads(session: JobSession, job: Job, row: Device, member: Member, f
             forecast[name] += size  # the move itself, so that a device near its limit does not go back and forth
     limits = replace(member.limits, download_bytes=MODELS_SHARE * limit_mb * 1e6)
     return replace(member, limits=limits, download_bytes=forecast)
+
+
+def traffic_of(job: Job, row: Device, classes: int = 0) -> LabelTraffic:
+    return LabelTraffic(feature_shape(job.network).inputs, classes, _sums_patch.CAPABILITY in row.info.codecs)
 
 
 def monthly_bytes(

@@ -10,6 +10,7 @@ from sqlalchemy import func, select
 from aggregator.allocation.backends import reported
 from aggregator.allocation.explain import at_least, figure
 from aggregator.budgets import round_bits, training_budget
+from aggregator.budgets.downloads import traffic_of
 from aggregator.budgets.round_bits import Bits, RoundCost
 from aggregator.budgets.training_budget import COST_KNOWN_S, Account
 from aggregator.context import JobContext
@@ -169,7 +170,7 @@ def _lacking_j(job: Job, device: Device, rung: str, account: Account, passes: in
 def _cost(job: Job, device: Device, rung: str, account: Account, passes: int) -> RoundCost:
     """Estimate a round's energy from that of the device's inferences, or from its last training if that took more.
 
-    A budget for everything must also cover what follows the last round: new layers, and all features again.
+    A budget for everything must also cover what follows the last round: new layers, all features, and their sums.
     """
     network = network_of(parse_rung(rung), job.network)
     top_j = _top_mj(device) / MJ_PER_J
@@ -177,7 +178,9 @@ def _cost(job: Job, device: Device, rung: str, account: Account, passes: int) ->
     top_pass_j = max(inferences_per_sample(job.network) * top_j, account.pass_j)
     pass_j = top_pass_j * training_work(network) / training_work(job.network)
     download_j = job.link.down_mj(network.parameters) / MJ_PER_J
-    afterwards_j = download_j + device.info.samples * inference_j if account.is_leftover else 0.0
+    sums_bytes = traffic_of(job, device).sums_bytes(device.info.samples)
+    radio_j = download_j + job.link.up_mj(sums_bytes) / MJ_PER_J
+    afterwards_j = radio_j + device.info.samples * inference_j if account.is_leftover else 0.0
     return RoundCost(
         training_j=min(passes, job.epochs * device.info.samples) * pass_j,
         reserve_j=download_j + afterwards_j,

@@ -15,6 +15,7 @@ from aggregator.allocation.objections import (
     Objection,
 )
 from aggregator.ladder import few_bits, is_withdrawn, requests
+from aggregator.ladder.sums._accepted_sums import coverage_without_substitutes
 from aggregator.models import scores, stored_accuracy
 from aggregator.models.falls import FALL_POINTS, Drop, Rating
 from aggregator.models.scores import Scores
@@ -87,7 +88,7 @@ def of_rungs(session: JobSession, job: Job) -> dict[str, RungStatus]:
                 _shown(session, rung),
                 objection,
                 is_trained,
-                rung.row.coverage,
+                coverage_without_substitutes(session, rung.row),
                 is_withdrawn(session, rung.row),
                 ranked.get(name),
                 _validation_lead(rung, rungs[TOP_RUNG]),

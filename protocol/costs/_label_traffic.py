@@ -6,8 +6,8 @@ from typing import Final
 from protocol.classifier.feature_sums import FOLDS
 
 PICTURE_BYTES_PER_FEATURE: Final = 8.0
-"""A picture in the patches of the sums with flips and without."""
-BYTES_PER_PRODUCT: Final = 3.7
+"""A picture in the patches of the sums with flips and without. A single one takes less, and one of many as much."""
+BYTES_PER_PRODUCT: Final = 3.8
 """A value of P in both of those sums, when they are whole."""
 MODEL_BYTES_PER_WEIGHT: Final = 2.2
 """The patch of a model file, for each weight of its classifier."""

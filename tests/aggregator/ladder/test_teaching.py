@@ -139,6 +139,8 @@ def test_labels_do_not_wait_for_a_teacher_that_cannot_be_downloaded(school: Scho
             released = versions.released(session)
         if digest == released[TOP_RUNG].held_out and released[TOP_RUNG].scores:
             raise DownloadError("the network is down")
+        for scored in device._site.folder.glob("*.classifiers"):  # they would serve as the teacher's
+            scored.unlink()
         return download(digest)
 
     monkeypatch.setattr(device, "_download", without_classifiers)
