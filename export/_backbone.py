@@ -138,6 +138,7 @@ def replace_classifier(
     if tested is not None:
         logits_NL = reference.classify(tested.features_NI)
         report = replace(report, predictions_N=logits_NL.argmax(axis=1), logits_NL=logits_NL)
+        report = replace(report, features_NI=tested.features_NI)
         job = replace(job, labels_N=tested.labels_N)
     export = _finish(job, bare, reference, report)
     return export, replace(backbone, digest=export.digest, graph_bytes=len(bare))

@@ -16,8 +16,8 @@ from export._positions import positions_from
 from export.errors import ExportError
 from export.graph import build, is_signed_recode
 from export.weights import Weights
-from export.writer import PREFIX
 from protocol import networks
+from protocol.classifier._metadata import facts_in
 from protocol.errors import ProtocolError
 from protocol.model._transformer import Transformer
 from protocol.model.architecture import INPUT, INPUT_STEP, NORM_EPSILON, Kind, Layer, Norm, Role
@@ -25,7 +25,6 @@ from protocol.model.initial import INITIAL_REACH
 from protocol.model.nested import MAGIC as NESTED
 from protocol.model.nested import Nested
 from protocol.model.precision import MAX_WEIGHT_CODE, Float32, Precision, activation_range, max_code, step_of
-from protocol.operators import onnx_file
 from protocol.targets.exact_file import Array, ExactFile
 
 MAX_BYTES: Final = 1 << 30
@@ -67,11 +66,6 @@ def _one_model(data: bytes) -> bytes:
         return data
     nested = Nested.parse(data)
     return nested.cut(max(nested.rests, key=lambda precision: (precision.weight_bits, precision.activation_bits)))
-
-
-def facts_in(data: bytes) -> dict[str, str]:
-    pairs = onnx_file.metadata(data).items()
-    return {key.removeprefix(PREFIX): value for key, value in pairs if key.startswith(PREFIX)}
 
 
 def read_back(data: bytes) -> ExportedModel:

@@ -8,6 +8,7 @@ from typing import Final
 from export.errors import ExportError
 from export.writer import LOGITS, OPSET, PICTURES, PREFIX, RUNTIME, RUNTIME_FOR_BITS
 from protocol.classifier import _regions
+from protocol.classifier._metadata import parse_class_names
 from protocol.classifier.confidence import CENTRES, CLASS_LIMITS, SCALE, UNKNOWN, Centres
 from protocol.cli.text import printable
 from protocol.model.architecture import Architecture
@@ -77,14 +78,10 @@ def read_class_names(facts: Mapping[str, str]) -> tuple[str, ...]:
     Raises:
         ExportError: the entry is not a list of names.
     """
-    text = facts.get(CLASS_NAMES, "[]")
-    try:
-        names = json.loads(text)
-    except (ValueError, RecursionError):
-        names = None
-    if not isinstance(names, list) or not all(isinstance(name, str) for name in names):
-        raise ExportError(f"metadata {CLASS_NAMES} = {text[:80]!r}: expected a JSON list of names")
-    return tuple(names)
+    names = parse_class_names(facts)
+    if names is None:
+        raise ExportError(f"metadata {CLASS_NAMES} = {facts[CLASS_NAMES][:80]!r}: expected a JSON list of names")
+    return names
 
 
 def runtimes(precision: Precision) -> str:

@@ -24,6 +24,8 @@ from onnx import FunctionProto, ModelProto, NodeProto, TensorProto, ValueInfoPro
 
 from export.errors import ExportError
 from protocol import operators
+from protocol.classifier._metadata import PREFIX as PREFIX  # noqa: PLC0414 (its old place)
+from protocol.classifier._metadata import without_prefix
 from protocol.cli.spelling import spell
 from protocol.codec.layout import MAGIC as WEIGHTS
 from protocol.model.architecture import INPUT, Architecture
@@ -44,7 +46,6 @@ PICTURES: Final = "pictures"
 LOGITS: Final = "logits"
 BATCH: Final = "N"
 
-PREFIX: Final = "bitfleet."
 """The prefix of all our metadata keys."""
 
 
@@ -260,4 +261,4 @@ def attach_metadata(model: bytes, metadata: Mapping[str, str], doc_string: str =
 
 def read_metadata(model: ModelProto) -> dict[str, str]:
     """Return the entries that `attach_metadata` wrote. Files from other tools have none."""
-    return {item.key.removeprefix(PREFIX): item.value for item in model.metadata_props if item.key.startswith(PREFIX)}
+    return without_prefix({item.key: item.value for item in model.metadata_props})

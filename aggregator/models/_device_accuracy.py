@@ -17,24 +17,24 @@ def describe_on(device: Device, row: Model, of_fleet: ModelAccuracy) -> str:
     if not device.info_or_blank.samples:
         return f"not known on this device, which has no labels; the fleet's is {of_fleet.text}"
     own = _own_accuracy(device, row, of_fleet)
-    return f"{own.text} here; the fleet's is {of_fleet.text}" if own else of_fleet.text
+    if own is None:
+        return f"not measured on this device yet; the fleet's is {of_fleet.text}"
+    return own.text if own.text == of_fleet.text else f"{own.text} here; the fleet's is {of_fleet.text}"
 
 
 def _own_accuracy(device: Device, row: Model, of_fleet: ModelAccuracy) -> ModelAccuracy | None:
-    """Return what a device has measured on its own pictures with the classifier that it runs.
-
-    None if it has not reported that, or if the fleet's figure does not come from several devices anyway.
-    """
+    """Return what a device has measured on its own pictures with the classifier that it runs, if anything."""
     info = device.info_or_blank
     pictures = sum(each.pictures for each in info.answers)
-    if not pictures or info.rated != row.held_out or of_fleet.devices <= 1:
+    if not pictures or info.rated != row.held_out:
         return None
     right = sum(each.pictures for each in info.answers if each.label == each.answer)
     is_grouped = info.held_back in APPLIES_TO and info.groups > 0
+    basis = Basis(info.held_back) if is_grouped else Basis.SIMILAR
     return ModelAccuracy(
         version=row.version,
         value=right / pictures,
-        basis=Basis(info.held_back) if is_grouped else Basis.SIMILAR,
+        basis=Basis.SEEN if of_fleet.basis is Basis.SEEN else basis,
         pictures=pictures,
         measured=pictures,
         groups=info.groups if is_grouped else pictures,

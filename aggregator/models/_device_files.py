@@ -11,6 +11,7 @@ from aggregator.storage.job_state import stored_sums
 from aggregator.storage.store import JobSession, StoreReader
 from aggregator.storage.tables import Device, DeviceSums, Model
 from protocol.classifier import _site, _site_file, _unknown, feature_sums, held_out
+from protocol.classifier._metadata import facts_in
 from protocol.cli.spelling import spell
 from protocol.errors import ProtocolError
 
@@ -77,13 +78,14 @@ def _adapted(blobs: BlobReader, device: Device, row: Model, sent: DeviceSums, co
     _, sums = feature_sums.read(blobs.get(sent.digest))
     if not _site.has_other_sites(sums.count, row.pictures):
         return None
-    facts = _site_file.metadata(common)
+    facts = facts_in(common)
     adapter = _site.Adapter.for_file(facts, held_out.decode(blobs.get(row.held_out)))
-    labels_K, stored_KJ = _site_file.changed_outputs(adapter.fleet, adapter.adapted(sums), facts)
+    info = device.info_or_blank
+    layer_KJ = adapter.fleet.whole() if _site.KEEPS_COMMON in info.codecs else adapter.adapted(sums)
+    labels_K, stored_KJ = _site_file.changed_outputs(adapter.fleet, layer_KJ, facts)
     rule = _unknown.for_sums(facts, sums)
     if not (len(labels_K) or rule):
         return None
-    info = device.info_or_blank
     answers = [(each.label, each.answer, each.pictures) for each in info.answers if info.rated == row.held_out]
     added = {**rule, _site_file.LEARNED_FROM: _site_file.Source.LABELS.value}
     return _site_file.with_classifier(common, labels_K, stored_KJ, added | _site_file.owner_facts(device.id, answers))

@@ -29,8 +29,10 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, Model
 from protocol.classifier import _grouping
 from protocol.classifier._grouping import Grouping
+from protocol.classifier._linear import REPORTED_UNKNOWN
 from protocol.classifier.accuracy import APPLIES_TO, CURE, NOT_KNOWN, Accuracy, ClassAccuracy
 from protocol.classifier.class_names import listed
+from protocol.classifier.confidence import UNKNOWN
 from protocol.wire.messages import HeldBack
 
 MOST_DEVICES: Final = 1000
@@ -329,7 +331,7 @@ class _Names:
         self.all = tuple(dict.fromkeys(self._names.values()))
 
     def of(self, label: int) -> str:
-        return self._names.get(self._same.get(label, label), str(label))
+        return self._names.get(self._same.get(label, label), UNKNOWN if label == REPORTED_UNKNOWN else str(label))
 
     def accuracy(self, answers: Counter[tuple[int, int]]) -> Accuracy:
         named = Counter[tuple[str, str]]()

@@ -18,7 +18,7 @@ import numpy.typing as npt
 
 from edge.camera.model import Outputs
 from edge.camera.similarity import appearance, distances
-from edge.inference.answers import softmax
+from protocol.classifier._linear import LinearClassifier, softmax
 from protocol.classifier._site import Adapter
 from protocol.classifier.confidence import UNKNOWN, fitted_scale, spans_folds, usual_scale
 from protocol.classifier.feature_sums import FOLDS, Int64
@@ -29,8 +29,6 @@ from protocol.model.precision import Float32
 
 Mask = npt.NDArray[np.bool_]
 
-CLEARLY: Final = 3
-"""Not used here. Programs that were written for earlier releases may import it."""
 NEIGHBOURS: Final = 3
 FAMILIAR_PERCENT: Final = 97
 """A picture is unknown if it looks less like its nearest labelled pictures than this share of the labelled ones look
@@ -84,9 +82,9 @@ class Familiar:
         layout_limit = LAYOUT_TIMES * float(np.percentile(layouts_N, LAYOUT_PERCENT)) if uses_layout else inf
         return cls(x_NI, float(np.percentile(looks_N, FAMILIAR_PERCENT)), has_enough_K, roots, layout_limit)
 
-    def strangers(self, x_NI: Float32, answers_N: Int64) -> Mask:
+    def strangers(self, x_NI: Float32) -> Mask:
         looks_N, layouts_N = map(_nearest, _differences(x_NI, self.x_MI, self.roots))
-        return ((looks_N > self.limit) | (layouts_N > self.layout_limit)) & self.classes_K[answers_N]
+        return (looks_N > self.limit) | (layouts_N > self.layout_limit)
 
 
 def _differences(x_NI: Float32, others_MI: Float32, roots: int) -> tuple[Float32, Float32]:
@@ -144,21 +142,25 @@ class Classifier:
     def answers(self) -> tuple[str, ...]:
         return (*self.classes, UNKNOWN)
 
-    def classify(self, outputs: Outputs) -> Float32:
-        """Return the probability of each of `answers`."""
-        if self.layer_KJ is None:
-            named = {at: self.classes.index(name) for at, name in enumerate(self.outputs) if name}
-            p_M = softmax(outputs.logits_O[None, list(named)] / self.factor)[0]
-            return np.bincount(list(named.values()), p_M, len(self.answers)).astype(np.float32)
-        return self.classify_features(outputs.features_I[None])[0]
+    def logits(self, outputs: Outputs) -> Float32:
+        """Return float32[1, K]. The probabilities of a model's outputs with the same class add up."""
+        if self.layer_KJ is not None:
+            return self._logits_of(outputs.features_I[None])
+        logits_O = outputs.logits_O[: len(self.outputs)] / self.factor
+        is_class_KO = np.array(self.classes)[:, None] == np.array(self.outputs)
+        return np.asarray(np.logaddexp.reduce(np.where(is_class_KO, logits_O, -np.inf), axis=1)[None])
 
     def classify_features(self, x_NI: Float32) -> Float32:
         """Return float32[N, len(answers)]. Requires `layer_KJ`."""
-        assert self.layer_KJ is not None
-        layer_KJ = self.layer_KJ.astype(np.float32)
-        p_NK = softmax(x_NI @ layer_KJ[:, :-1].T + layer_KJ[:, -1])
-        unknown_N = self.familiar.strangers(x_NI, p_NK.argmax(axis=1)) if self.familiar else np.zeros(len(x_NI), bool)
+        p_NK = softmax(self._logits_of(x_NI))
+        unknown_N = np.zeros(len(x_NI), bool)
+        if self.familiar:
+            unknown_N = self.familiar.strangers(x_NI) & self.familiar.classes_K[p_NK.argmax(axis=1)]
         return np.column_stack([p_NK * ~unknown_N[:, None], unknown_N])
+
+    def _logits_of(self, x_NI: Float32) -> Float32:
+        assert self.layer_KJ is not None
+        return LinearClassifier(self.classes, layer_OJ=self.layer_KJ).logits(x_NI)
 
 
 def fit(

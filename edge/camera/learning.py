@@ -2,7 +2,7 @@
 
 import logging
 import time
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
@@ -21,6 +21,7 @@ from edge.camera.names import Corrections, FleetClasses, Names
 from edge.camera.network import FETCHING, Fetcher
 from edge.camera.review import History, Review
 from edge.camera.similarity import redundant_first
+from edge.camera.smoothing import SURE
 from edge.data import captures
 from edge.data.groups import Groups, groups_of
 from edge.inference.session import ModelRefused
@@ -28,8 +29,9 @@ from edge.machine.memory import release_memory
 from edge.machine.processor_time import Timesheet
 from edge.storage.files import CAMERA_FOLDER, WORK_FOLDER
 from protocol.classifier import _unknown
+from protocol.classifier._linear import LinearClassifier, Predictions
 from protocol.classifier._unsorted import is_left_unlabelled
-from protocol.classifier.class_names import simplified
+from protocol.classifier.class_names import positions, simplified
 from protocol.model.precision import Float32, UInt8
 from protocol.wire.spending import Use
 
@@ -46,6 +48,8 @@ SAVING_SCANNING: Final = 0.0001
 """The same two on a device that saves energy."""
 RELOAD_S: Final = 60.0
 """The pause before a model that failed is loaded again."""
+RECENT_ANSWERS: Final = 1000
+"""The page says how many of this many frames got no class."""
 NO_MODEL: Final = "waiting for the fleet's network: is the agent running with the same state folder?"
 
 
@@ -66,16 +70,16 @@ class Knowledge:
     number: int = field(default_factory=count().__next__, init=False)
     rule: _unknown.Rule | None = None
 
-    def classify(self, outputs: Outputs, model: Model) -> Float32:
-        """Return the probability of each answer of the `classifier`, which must exist."""
+    def predict(self, outputs: Outputs, model: Model, min_confidence: float = SURE) -> Predictions:
+        """Answer for one frame with a class of the `classifier`, which must exist."""
         assert self.classifier is not None
-        probabilities_K = self.classifier.classify(outputs)
+        logits_1K = self.classifier.logits(outputs)
+        names = positions(logits_1K.size)
+        features_1I = outputs.features_I[None]
         familiar = self.classifier.familiar
-        was_compared = familiar is not None and familiar.classes_K[probabilities_K[:-1].argmax()]
-        if self.rule and not was_compared and self.rule.strangers(_codes(model, outputs.features_I[None]))[0]:
-            probabilities_K[:-1] = 0
-            probabilities_K[-1] = 1
-        return probabilities_K
+        if familiar is not None and familiar.classes_K[logits_1K.argmax()]:
+            return LinearClassifier(names, familiar).decide(logits_1K, features_1I, None, min_confidence)
+        return LinearClassifier(names, self.rule).decide(logits_1K, _codes(model, features_1I), None, min_confidence)
 
 
 _NOTHING: Final = Knowledge()
@@ -126,6 +130,7 @@ class Learner:
         self.problem = self._load_problem = NO_MODEL
         self.asked: Collection[str] = ("",)
         self._knowledge: dict[str, Knowledge] = {}
+        self._answers: dict[str, deque[int]] = {}
         self._paths: list[Path] = []
         self._lessons: dict[str, _Lesson] = {}
         self._learned: dict[str, _Lesson] = {}
@@ -146,6 +151,12 @@ class Learner:
 
     def of(self, question: str = "") -> Knowledge:
         return self._knowledge.get(simplified(question), _NOTHING)
+
+    def note_answer(self, question: str, answer: int) -> None:
+        self._answers.setdefault(simplified(question), deque(maxlen=RECENT_ANSWERS)).append(answer)
+
+    def recent_answers(self, question: str) -> list[int]:
+        return list(self._answers.get(simplified(question), ()))
 
     def history(self, question: str) -> History:
         key = simplified(question).encode(errors="replace")

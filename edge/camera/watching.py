@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Final
 
+import numpy as np
 from PIL import Image
 
 from edge.camera.changes import Changes, is_blank
@@ -12,11 +13,12 @@ from edge.camera.keeping import Keeper
 from edge.camera.learning import Learner
 from edge.camera.library import NoSpace, Picture
 from edge.camera.model import Model, Outputs
-from edge.camera.smoothing import SURE, WINDOW, Answer, Smoother
+from edge.camera.smoothing import WINDOW, Answer, Smoother
 from edge.camera.sources.frames import IS_OLD
 from edge.camera.zoom import Zoom, within
 from edge.data.fit import fit_picture
 from edge.settings.camera import ALL, Box, Region
+from protocol.classifier._linear import UNKNOWN_ANSWER
 from protocol.wire.spending import Use
 
 SIDE: Final = 256
@@ -150,8 +152,11 @@ class Watched:
             self.answer = None
             self._is_unsure = False
             return
-        probabilities_K = known.classify(outputs, model)
-        self._is_unsure = bool(probabilities_K[:-1].max() < SURE)
+        (answer,), (best,), (of_classes_K,) = known.predict(outputs, model)
+        self._learner.note_answer(self.region.question, int(answer))
+        self._is_unsure = bool(answer != best)
+        is_unknown = answer == UNKNOWN_ANSWER
+        probabilities_K = np.append(of_classes_K * (not is_unknown), is_unknown)
         self.answer = self._smoother.add(classifier.answers, probabilities_K, classifier.factor, is_alone=is_alone)
 
 

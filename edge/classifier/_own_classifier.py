@@ -34,14 +34,18 @@ MOST_FLOAT_PICTURES: Final = 1000
 """A float model has no sums, so it learns from a sample. This many take a few seconds on a small board."""
 
 
-@dataclass(frozen=True)
+@dataclass
 class OwnLearner:
-    """`features` is None on a device without labels. `fleet_pictures` is as in `FeaturesRequest`."""
+    """`features` is None on a device without labels. `fleet_pictures` is as in `FeaturesRequest`.
+
+    With `keeps_common`, only the rule for `unknown` is adapted.
+    """
 
     model: FeatureModel
     held_out: HeldOut
     features: Features | None
     fleet_pictures: int = 0
+    keeps_common: bool = False
 
     @property
     def wants_unlabelled(self) -> bool:
@@ -66,12 +70,13 @@ class OwnLearner:
     def classifier(self, unlabelled_UI: UInt8 | Float32 | None = None) -> PersonalClassifier:
         """It replaces no output if the common file's classifier is the device's."""
         adapter = self._adapter
-        layer_KJ = adapter.adapted(self._own) if self._corrects else adapter.fleet.whole()
-        rule = self._rule_for_labelled()
+        layer_KJ = adapter.adapted(self._own) if self._corrects and not self.keeps_common else adapter.fleet.whole()
+        rule = self.rule_for_labelled
         source = Source.LABELS
         if unlabelled_UI is not None and len(unlabelled_UI) >= _site.LEAST_UNLABELLED:
             own = self._own if isinstance(self._own, Rows) else self._plain_rows
-            if (change_KJ := adapter.guessed_change(own, self._in_unit(unlabelled_UI))) is not None:
+            change_KJ = None if self.keeps_common else adapter.guessed_change(own, self._in_unit(unlabelled_UI))
+            if change_KJ is not None:
                 layer_KJ = layer_KJ + change_KJ
                 source = Source.GUESSES
             if wider := self._rule_for_unlabelled(rule, unlabelled_UI):
@@ -79,9 +84,10 @@ class OwnLearner:
                 source = Source.GUESSES
         labels_K, stored_KJ = _site_file.changed_outputs(adapter.fleet, layer_KJ, self.model.facts)
         facts = {**rule, _site_file.LEARNED_FROM: source.value}
-        return PersonalClassifier(self.model.features, labels_K, stored_KJ, facts)
+        return PersonalClassifier(self.model.features, labels_K, stored_KJ, facts, keeps_common=self.keeps_common)
 
-    def _rule_for_labelled(self) -> dict[str, str]:
+    @cached_property
+    def rule_for_labelled(self) -> dict[str, str]:
         """Return the metadata that keeps the site's usual pictures from being called unknown."""
         if self.features is None or not self._corrects or self.model.precision.is_float:
             return {}

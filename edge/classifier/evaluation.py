@@ -16,8 +16,10 @@ from edge.classifier.feature_model import FeatureModel, Scale
 from edge.classifier.stages import Comparison, questions_of
 from edge.data.dataset import Labels, Numbers
 from edge.storage.arrays import Arrays
-from protocol.classifier import _grouping
+from protocol.classifier import _grouping, _unknown
 from protocol.classifier._grouping import Grouping
+from protocol.classifier._linear import REPORTED_UNKNOWN, UNKNOWN_ANSWER, LinearClassifier, count_results
+from protocol.classifier.class_names import positions
 from protocol.classifier.estimates import without_own
 from protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
 from protocol.classifier.held_out import HeldOut, Score, encode_score
@@ -46,13 +48,28 @@ def _by_question(features: Features, held_out: HeldOut, folds: int, names: Seque
         yield from ((classifiers, *block) for block in part.blocks())
 
 
+def _held_out_answers(
+    blocks: Iterator[_Block], scale: Scale, rule: _unknown.Rule | None = None
+) -> Iterator[tuple[Labels, Labels]]:
+    """Yield the answers and the labels of each block."""
+    for held_out, values_BI, labels_B, folds_B in blocks:
+        classifier = LinearClassifier(positions(len(held_out.labels_K)), rule)
+        answers_B, best_B, _ = classifier.decide(held_out.logits(scale.real(values_BI), folds_B), values_BI)
+        yield np.where(answers_B == UNKNOWN_ANSWER, REPORTED_UNKNOWN, held_out.labels_K[best_B]), labels_B
+
+
 def answers_of(
-    features: Features, scale: Scale, held_out: HeldOut, folds: int = FOLDS, names: Sequence[str] = ()
+    features: Features,
+    scale: Scale,
+    held_out: HeldOut,
+    folds: int = FOLDS,
+    names: Sequence[str] = (),
+    rule: _unknown.Rule | None = None,
 ) -> npt.NDArray[np.int64]:
     """Return the confusion counts int64[M, 3] of the `judged` pictures. `names` are the fleet's classes."""
     counts = Counter[tuple[int, int]]()
-    for each, values_BI, labels_B, folds_B in _by_question(features, held_out, folds, names):
-        counts.update(zip(labels_B.tolist(), each.answers(scale.real(values_BI), folds_B).tolist(), strict=True))
+    for answers_B, labels_B in _held_out_answers(_by_question(features, held_out, folds, names), scale, rule):
+        counts.update(zip(labels_B.tolist(), answers_B.tolist(), strict=True))
     return np.array([(*kind, count) for kind, count in sorted(counts.items())], np.int64).reshape(-1, 3)
 
 
@@ -76,6 +93,21 @@ def _unseen(
     roots = roots_of(model.network)
     sums = own.sums if own else total_sums(features)
     return without_own(held_out, sums, of_fold, share, step, roots, rows=few_rows_of(features))
+
+
+def choose_classifier(own: OwnLearner, unseen: HeldOut | None = None, names: Sequence[str] = ()) -> HeldOut:
+    """Let a device keep the common classifier if that wins its validation. Return the winner's held-out classifiers."""
+    features = own.features
+    assert features is not None
+
+    def count_correct(held_out: HeldOut) -> int:
+        blocks = _held_out_answers(_by_question(features, held_out, own.model.folds, names), own.model.scale)
+        return sum(count_results(*block).correct for block in blocks)
+
+    common = unseen or _unseen(features, own.model, own.held_out, own.fleet_pictures, own)
+    adapted = own.cross_validated(common)
+    own.keeps_common = adapted is not common and count_correct(adapted) < count_correct(common)
+    return common if own.keeps_common else adapted
 
 
 def _stages(request: dict[str, Any], model: FeatureModel, features: Features, held_out: HeldOut) -> Arrays:
@@ -116,7 +148,8 @@ def evaluate(
         if not model.is_trained:  # the rung may be fine-tuned before the device runs it
             _stages(request, model, features, unseen)
         return {"payload": encoded, "accuracy": accuracy}
-    running = own.cross_validated(unseen) if own else unseen
-    answers = answers_of(features, model.scale, running, model.folds, request["fleet"])
+    running = choose_classifier(own, unseen, request["fleet"]) if own else unseen
+    rule = _unknown.parse(model.facts | (own.rule_for_labelled if own else {}))
+    answers = answers_of(features, model.scale, running, model.folds, request["fleet"], rule)
     tensors: Arrays = {"answers": answers, "score": encoded, "accuracy": accuracy}
     return tensors | _stages(request, model, features, running)

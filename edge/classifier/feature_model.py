@@ -26,6 +26,7 @@ from edge.inference.session import (
     session_of,
 )
 from edge.machine.binaries import installed_version
+from protocol.classifier._metadata import facts_in, parse_step_and_zero
 from protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Float32, Precision, UInt8
@@ -81,7 +82,7 @@ class Scale:
         """Read the scale from a file's metadata. Raises ModelRefused if it is missing or invalid."""
         scale = said.get("features", "")
         try:
-            step, zero = map(np.float32, scale.split(" "))
+            step, zero = map(np.float32, parse_step_and_zero(said))
         except ValueError as error:
             raise ModelRefused(f"its metadata has features = {scale!r}: expected step and zero of {name}") from error
         return cls(step, zero)
@@ -107,7 +108,7 @@ class FeatureModel:
             with path.open("rb") as file:  # mapped, so that it stays readable if the agent deletes it
                 fcntl.flock(file, fcntl.LOCK_SH)  # lasts as long as the mapping, and keeps `write_over` away
                 self._data = cast("bytes", mmap(file.fileno(), 0, access=ACCESS_READ))
-            self.facts = {name.removeprefix("bitfleet."): each for name, each in onnx_file.metadata(self._data).items()}
+            self.facts = facts_in(self._data)
         except (ValueError, LookupError) as error:
             raise ModelRefused("expected an ONNX file that bitfleet wrote") from error
         self.network, self.precision = identify(self.facts)

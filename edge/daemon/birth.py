@@ -122,7 +122,8 @@ def _own_classifier(parts: AgentParts) -> tuple[str, ...]:
         return ()
     runtime = parts.models.runtime
     own = runtime.serving.session.personal if runtime.current else None
-    return (_site.CAPABILITY, _site.HAS_GUESSES) if own and own.has_guesses else (_site.CAPABILITY,)
+    states = {_site.HAS_GUESSES: own.has_guesses, _site.KEEPS_COMMON: own.keeps_common} if own else {}
+    return (_site.CAPABILITY, *(state for state, applies in states.items() if applies))
 
 
 def _room_bytes(birth: Birth, packet_bytes: int) -> int:

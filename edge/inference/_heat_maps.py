@@ -32,6 +32,7 @@ from edge.inference.session import (
     session_of,
 )
 from edge.inference.sources import Read
+from protocol.classifier._linear import LinearClassifier
 from protocol.model._transformer import Transformer
 from protocol.model.architecture import InputShape, Kind, Layer, Shape, crop_of
 from protocol.model.pooling import cell_weights, cells
@@ -78,7 +79,7 @@ class HeatMapper:
         self._zero = SIGNED_ZERO if self._pool.signed and not precision.is_float else 0
         try:
             constants = onnx_file.Model(onnx).constants
-            self._weight_KI, self._bias_K = _classifier_of(constants, network.layers[-1].name)
+            classifier = LinearClassifier.from_file(onnx)
             self._gain = 1.0 if precision.is_float else _gain_of(constants, self._pool, network.by_name)
             if isinstance(self._pool, Transformer):
                 onnx = with_last_values(onnx, (TOKENS, ATTENTION))
@@ -87,8 +88,9 @@ class HeatMapper:
         except (ValueError, LookupError) as error:
             raise ModelRefused("no heat maps for this file: expected it as bitfleet wrote it") from error
         if self._personal is not None:
-            self._weight_KI[self._personal.labels_K] = self._personal.layer_KJ[:, :-1]
-            self._bias_K[self._personal.labels_K] = self._personal.layer_KJ[:, -1]
+            classifier = classifier.with_outputs(self._personal.labels_K, self._personal.layer_KJ, {})
+        self._weight_KI = classifier.layer_OJ[:, :-1]
+        self._bias_K = classifier.layer_OJ[:, -1] + self._zero * self._weight_KI.sum(axis=1)
         self._session = session_of(onnx, threads)
 
     def divide(self, picture_CHW: UInt8, output: int) -> Division:
@@ -133,16 +135,6 @@ class HeatMapper:
         signs_CP = np.concatenate([patches_CP, -patches_CP]).clip(0)
         of_token_P = _shared(parts_I[: len(signs_CP)], signs_CP * attention_P)
         return of_token_P + self._of_means(patches_CP, weight_I[len(signs_CP) :])
-
-
-def _classifier_of(constants: dict[str, onnx_file.Tensor], name: str) -> tuple[Values, Values]:
-    """Return the weights [K, I] for the features as they are stored, and the biases [K]."""
-    weight = constants[f"{name}.weight"].array().astype(np.float64)
-    bias_K = constants[f"{name}.bias"].array().astype(np.float64)
-    if f"{name}.logit_scale" not in constants:
-        return weight, bias_K
-    scale_K = constants[f"{name}.logit_scale"].array()
-    return (weight * scale_K).T, bias_K * scale_K
 
 
 def _gain_of(constants: dict[str, onnx_file.Tensor], pool: Layer, layers: Mapping[str, Layer]) -> float:

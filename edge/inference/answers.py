@@ -4,6 +4,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import lru_cache
 from itertools import islice
 from typing import Final
 
@@ -16,11 +17,13 @@ from edge.inference.session import Pictures
 from edge.inference.sources import Item
 from edge.machine.memory import MEGABYTE, memory
 from edge.machine.stopwatch import NS_PER_MS
+from protocol.classifier._linear import UNKNOWN_ANSWER, LinearClassifier
+from protocol.classifier._linear import softmax as softmax  # noqa: PLC0414 (its old place)
+from protocol.classifier._test_labels import NO_CLASS
 from protocol.classifier.accuracy import Accuracy
-from protocol.classifier.class_names import match, positions
+from protocol.classifier.class_names import match, positions, same_names
 from protocol.classifier.confidence import UNKNOWN
 from protocol.cli.text import plural
-from protocol.model.precision import Float32
 
 NamesOf = Callable[[int], tuple[str, ...] | None]
 """Returns the class names for a given number of classes, or None if they are unknown."""
@@ -40,7 +43,8 @@ class Guess:
 class Answer:
     """The most probable classes of one picture. The latency is that of its whole batch.
 
-    `label` is the class given by the picture's folder, if any. `classes` lists all of the model's classes.
+    `label` is the class given by the picture's folder, if any, and the first guess answers its question.
+    `classes` lists all of the model's classes.
     `is_unknown` means that the picture resembles none of them, so that the guesses are probably all wrong.
     `item` can read the picture again.
     """
@@ -105,23 +109,24 @@ class Classifier:
             return
         pictures_NCHW = np.stack(pictures)
         started_ns = time.perf_counter_ns()
-        logits_NC, is_unknown_N = serving.session.answer(pictures_NCHW)
+        logits_NC, stored = serving.session.logits_and_features(pictures_NCHW)
         latency_ms = (time.perf_counter_ns() - started_ns) / NS_PER_MS
-        labels = serving.session.class_names or self.names_of(serving.slot.network.classes)
-        if labels:
-            logits_NC = logits_NC[:, [index for index, label in enumerate(labels) if label]]
-            labels = tuple(filter(None, labels))
-        classes = labels or positions(serving.slot.network.classes)
-        for item, probabilities_C, is_unknown in zip(items, softmax(logits_NC), is_unknown_N.tolist(), strict=True):
-            best = np.argsort(-probabilities_C, kind="stable")[: self.top].tolist()
-            guesses = (Guess(labels[index] if labels else index, float(probabilities_C[index])) for index in best)
-            yield Answer(item.name, tuple(guesses), latency_ms, serving.slot, item.label, classes, is_unknown, item)
+        names = serving.session.class_names or self.names_of(serving.slot.network.classes)
+        outputs = names or positions(serving.slot.network.classes)
+        labels_N = np.array([_output_named(item.label, outputs) for item in items])
+        predictions = LinearClassifier(outputs, serving.session.centres).decide(logits_NC, stored, labels_N)
+        classes = tuple(filter(None, outputs))
+        for item, answer, best, probabilities_O in zip(items, *predictions, strict=True):
+            others = (at for at in np.argsort(-probabilities_O, kind="stable").tolist() if outputs[at] and at != best)
+            top = [int(best), *islice(others, self.top)][: self.top]
+            guesses = tuple(Guess(names[at] if names else at, float(probabilities_O[at])) for at in top)
+            is_unknown = bool(answer == UNKNOWN_ANSWER)
+            yield Answer(item.name, guesses, latency_ms, serving.slot, item.label, classes, is_unknown, item)
 
 
-def softmax(logits_NC: Float32) -> Float32:
-    """exp(l) / Σ exp(l) over the classes; the largest l is subtracted first, so that nothing overflows."""
-    exponentials_NC = np.exp(logits_NC - logits_NC.max(axis=1, keepdims=True))
-    return exponentials_NC / exponentials_NC.sum(axis=1, keepdims=True)
+@lru_cache
+def _output_named(label: str, outputs: tuple[str, ...]) -> int:
+    return same_names((label,), outputs).get(label, NO_CLASS) if label else NO_CLASS
 
 
 @dataclass(frozen=True, slots=True)

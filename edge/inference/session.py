@@ -3,7 +3,6 @@
 The library uses 16 MB, so it is only imported for the first model, which may take days to arrive.
 """
 
-import json
 import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -20,6 +19,7 @@ from edge.machine.memory import release_memory
 from edge.storage.arrays import DamagedArrays, read_arrays, write_arrays
 from protocol import networks, operators
 from protocol.classifier import _site_file, _unknown
+from protocol.classifier._metadata import facts_in, parse_class_names, without_prefix
 from protocol.errors import ExpectedError, ProtocolError
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Float32, Precision
@@ -40,8 +40,6 @@ INPUT_NAME: Final = "pictures"
 OUTPUT_NAME: Final = "logits"
 INPUT_TYPE: Final = "tensor(uint8)"
 OUTPUT_TYPE: Final = "tensor(float)"
-_PREFIX: Final = "bitfleet."
-"""The prefix of the exporter's metadata keys."""
 _LOG_NOTHING: Final = 4
 """Errors are raised as exceptions, and logged once where they are caught."""
 _NO_MEMORY: Final = ("bad_alloc", "Failed to allocate memory")
@@ -58,6 +56,8 @@ class PersonalClassifier:
         layer_KJ: the weights float32[K, I], followed by a bias column.
         facts: the metadata that it adds to the file's, or replaces.
         labelled, unlabelled: identify the pictures that it was learned from (`edge.data._site_pictures`).
+        keeps_common: whether validation has spoken against replacing any logits.
+        is_provisional: whether it was carried over from the previous version, and has yet to be learned again.
     """
 
     reads: str
@@ -66,6 +66,8 @@ class PersonalClassifier:
     facts: Mapping[str, str] = field(default_factory=dict)
     labelled: str = ""
     unlabelled: tuple[int, ...] = ()
+    keeps_common: bool = False
+    is_provisional: bool = False
 
     @classmethod
     def read(cls, path: Path) -> Self | None:
@@ -73,22 +75,28 @@ class PersonalClassifier:
         try:
             arrays, values = read_arrays(path)
             origin = values.get("facts", {}), values.get("labelled", ""), tuple(values.get("unlabelled", ()))
-            return cls(values["reads"], arrays["labels"], arrays["layer"], *origin)
+            state = values.get("keeps_common", False), values.get("is_provisional", False)
+            return cls(values["reads"], arrays["labels"], arrays["layer"], *origin, *state)
         except (OSError, DamagedArrays, KeyError):
             return None
 
     def write(self, path: Path) -> None:
         values = {"reads": self.reads, "facts": self.facts, "labelled": self.labelled, "unlabelled": self.unlabelled}
-        write_arrays(path, {"labels": self.labels_K, "layer": self.layer_KJ}, values, lasting=True)
+        state = {"keeps_common": self.keeps_common, "is_provisional": self.is_provisional}
+        write_arrays(path, {"labels": self.labels_K, "layer": self.layer_KJ}, values | state, lasting=True)
 
     @property
     def has_guesses(self) -> bool:
         """Whether it has learned from unlabelled pictures."""
         return self.facts.get(_site_file.LEARNED_FROM) == _site_file.Source.GUESSES
 
+    @property
+    def changes_answers(self) -> bool:
+        return bool(len(self.labels_K) or _unknown.entries(self.facts))
+
     def in_file(self, model: bytes) -> bytes:
         """Return the common file with this classifier. Raises Unsupported if that has no 8-bit classifier."""
-        if not (len(self.labels_K) or _unknown.entries(self.facts)):
+        if not self.changes_answers:
             return model
         return _site_file.with_classifier(model, self.labels_K, self.layer_KJ, self.facts)
 
@@ -162,10 +170,15 @@ class Session:
 
     def answer(self, pictures_NCHW: Pictures) -> tuple[Float32, npt.NDArray[np.bool_]]:
         """Like `infer`, but check the logits, and mark the pictures that resemble no class, if the model can tell."""
+        logits_NC, stored = self.logits_and_features(pictures_NCHW)
+        return logits_NC, self.centres.strangers(stored) if self.centres else np.zeros(len(logits_NC), bool)
+
+    def logits_and_features(self, pictures_NCHW: Pictures) -> tuple[Float32, Any]:
+        """Like `infer`, but check the logits. The stored features are None unless the rule for `unknown` needs them."""
         logits_NC, stored = self._run(pictures_NCHW, with_features=bool(self.centres or self.personal))
         if fault := _fault_of(logits_NC, (len(pictures_NCHW), self.network.classes)):
             raise InferenceFailed(f"the model gave {fault}")
-        return logits_NC, self.centres.strangers(stored) if self.centres else np.zeros(len(logits_NC), bool)
+        return logits_NC, stored if self.centres else None
 
     def _run(self, pictures_NCHW: Pictures, *, with_features: bool) -> tuple[Float32, Any]:
         expected = self.network.input_shape
@@ -185,7 +198,7 @@ class Session:
 def with_features(model: bytes, personal: PersonalClassifier | None = None) -> bytes:
     """Make the features an output of a model file, if a personal classifier or the test for `unknown` reads them."""
     with suppress(ValueError, LookupError, ModelRefused):  # ONNX Runtime gives the better message
-        facts = {name.removeprefix(_PREFIX): value for name, value in onnx_file.metadata(model).items()}
+        facts = facts_in(model)
         if "target" not in facts and (personal is not None or _unknown.parse(facts) is not None):
             network, precision = identify(facts)
             name = personal.reads if personal else network.at(precision).layers[-1].inputs[0]
@@ -285,8 +298,7 @@ def _with_threads() -> WeakSet[Any]:
 
 def metadata(session: Any) -> dict[str, str]:
     """Return the exporter's metadata without the prefix. It is empty for files from other programs."""
-    said = session.get_modelmeta().custom_metadata_map
-    return {name.removeprefix(_PREFIX): value for name, value in said.items() if name.startswith(_PREFIX)}
+    return without_prefix(session.get_modelmeta().custom_metadata_map)
 
 
 def identify(said: dict[str, str]) -> tuple[Architecture, Precision]:
@@ -301,12 +313,8 @@ def identify(said: dict[str, str]) -> tuple[Architecture, Precision]:
 
 def class_names_in(said: dict[str, str], network: Architecture) -> tuple[str, ...] | None:
     """Read the class names from `metadata`. Returns None if there are none, or if they do not fit the network."""
-    try:
-        names = json.loads(said.get("class_names", "null"))
-    except ValueError:
-        return None
-    fits = isinstance(names, list) and len(names) <= network.classes and all(isinstance(name, str) for name in names)
-    return tuple(names) if fits and any(names) else None
+    names = parse_class_names(said) or ()
+    return names if any(names) and len(names) <= network.classes else None
 
 
 def _check_signature(session: Any, network: Architecture) -> None:

@@ -15,7 +15,6 @@ Self-Training", ECCV 2018.
 Classifiers [K, J] are for real-valued features, and have the scale `SHARPNESS`.
 """
 
-import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -26,6 +25,7 @@ import numpy as np
 
 from protocol import networks
 from protocol.classifier import ridge
+from protocol.classifier._metadata import parse_class_names, parse_step_and_zero
 from protocol.classifier.estimates import class_shares
 from protocol.classifier.feature_sums import COARSENESS_BITS, FeatureSums, Int64
 from protocol.classifier.held_out import HeldOut
@@ -37,6 +37,8 @@ from protocol.model.pooling import roots_of
 CAPABILITY: Final = "own-classifier"
 HAS_GUESSES: Final = "own-guesses"
 """A device lists these among its codecs if it adapts the classifier, and while that has used unlabelled pictures."""
+KEEPS_COMMON: Final = "common-classifier"
+"""It lists this while its validation speaks against adapting."""
 FEW_PICTURES: Final = 20
 """With this many pictures λ is doubled, since their variance says little about that of the site."""
 LACKING_BONUS: Final = 0.05
@@ -79,11 +81,11 @@ class Adapter:
     @classmethod
     def for_file(cls, facts: Mapping[str, str], held_out: HeldOut) -> Self:
         """Adapt the classifier of a model file with this metadata, to pictures in the unit of feature sums."""
-        names = json.loads(facts.get("class_names", "null")) or []
+        names = parse_class_names(facts) or ()
         fleet = held_out.corrected(facts)
         if names:
             fleet = fleet.only([label for label, name in enumerate(names) if name])
-        unit = float(facts["features"].split(" ")[0]) * (1 << COARSENESS_BITS)
+        unit = parse_step_and_zero(facts)[0] * (1 << COARSENESS_BITS)
         roots = roots_of(networks.parse(facts["architecture"]))
         return cls(fleet, unit, roots, labels_by_question(names), decode_same(facts))
 

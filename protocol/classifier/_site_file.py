@@ -10,6 +10,7 @@ from typing import Final
 
 import numpy as np
 
+from protocol.classifier._metadata import PREFIX, facts_in, parse_step_and_zero
 from protocol.classifier.confidence import factor_of
 from protocol.classifier.feature_sums import Int64
 from protocol.classifier.held_out import HeldOut
@@ -24,7 +25,6 @@ ACCURACY: Final = "device_accuracy"
 """The keys in a model file's metadata. The accuracy is `correct/pictures`."""
 _OF_COMMON_FILE: Final = ("accuracy", "class_accuracy", "learned_accuracy", "pictures_checked", "checked_on")
 """What was measured with the fleet's classifier."""
-_PREFIX: Final = "bitfleet."
 _CONSTANTS: Final = ("classifier.weight", "classifier.bias", "classifier.logit_scale")
 _MOST_BIAS: Final = 1 << 23
 """With the products, it stays a whole number in float32."""
@@ -45,10 +45,14 @@ def changed_outputs(fleet: HeldOut, layer_KJ: Float64, facts: Mapping[str, str])
 
 def for_stored_features(layer_KJ: Float64, facts: Mapping[str, str]) -> Float32:
     """Convert a classifier of `_site` to one that gives the logits of a file with this metadata from its features."""
-    step, zero = map(float, facts["features"].split(" "))
+    step, zero = parse_step_and_zero(facts)
     stored_KJ = layer_KJ * factor_of(facts)
     stored_KJ[:, :-1] *= step
     stored_KJ[:, -1] -= stored_KJ[:, :-1].sum(axis=1) * zero
+    return rounded_as_in_file(stored_KJ)
+
+
+def rounded_as_in_file(stored_KJ: Float64) -> Float32:
     codes_KJ, scale_K = _quantized(stored_KJ)
     return np.asarray(codes_KJ * scale_K[:, None], np.float32)
 
@@ -66,10 +70,6 @@ def owner_facts(device: str, answers: Iterable[tuple[int, int, int]]) -> dict[st
     return {DEVICE: device, **accuracy}
 
 
-def metadata(model: bytes) -> dict[str, str]:
-    return {key.removeprefix(_PREFIX): value for key, value in onnx_file.metadata(model).items()}
-
-
 def with_classifier(model: bytes, labels_K: Int64, stored_KJ: Float32, added: Mapping[str, str]) -> bytes:
     """Replace these outputs of a common file with a result of `for_stored_features`, and add metadata.
 
@@ -83,11 +83,11 @@ def with_classifier(model: bytes, labels_K: Int64, stored_KJ: Float32, added: Ma
         raise Unsupported("this model's classifier is not stored in 8 bits, so it cannot be replaced")
     weight_IO, bias_O, scale_O = arrays
     codes_KJ, scale_K = _quantized(stored_KJ.astype(np.float64))
-    known = metadata(model)
-    zero = float(known["features"].split(" ")[1])
+    known = facts_in(model)
+    _, zero = parse_step_and_zero(known)
     weight_IO[:, labels_K] = codes_KJ[:, :-1].T
     bias_O[labels_K] = codes_KJ[:, -1] + zero * codes_KJ[:, :-1].sum(axis=1)
     scale_O[labels_K] = scale_K
     kept = {key: value for key, value in known.items() if key not in _OF_COMMON_FILE}
     constants = map(onnx_file.Tensor.of, _CONSTANTS, arrays)
-    return onnx_file.edited(model, constants, {_PREFIX + key: value for key, value in {**kept, **added}.items()})
+    return onnx_file.edited(model, constants, {PREFIX + key: value for key, value in {**kept, **added}.items()})

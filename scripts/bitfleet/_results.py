@@ -113,9 +113,7 @@ class Results:
         first = self._runs[0]
         seeds = plural(len({run.seed for run in self._runs}), "seed")
         rounds = f", as the mean of the last {first.averaged_rounds} rounds" if first.averaged_rounds > 1 else ""
-        accuracy = (
-            f"accuracy is top-1 on {first.test_pictures:,} test pictures{rounds}; the interval covers those and {seeds}"
-        )
+        accuracy = f"accuracy on {first.test_pictures:,} test pictures{rounds}; the interval covers those and {seeds}"
         return [accuracy, *UNITS, *(f"note: {printable(note)}" for note in self.notes)]
 
     def __rich_console__(self, *_: object) -> Iterator[RenderableType]:

@@ -9,7 +9,10 @@ from functools import cached_property
 from html import escape
 from typing import Any
 
+import numpy as np
+
 from protocol.classifier import accuracy
+from protocol.classifier._linear import UNKNOWN_ANSWER, Counts, count_results
 from protocol.classifier.confidence import UNKNOWN
 from protocol.cli.text import printable, spreadsheet_cell
 
@@ -59,7 +62,13 @@ class Evaluation:
 
     @property
     def right(self) -> int:
-        return sum(each.is_right for each in self.predictions)
+        return self._counts.correct
+
+    @cached_property
+    def _counts(self) -> Counts:
+        outputs = {name: at for at, name in enumerate(self.classes)}
+        answers_N = np.array([outputs.get(each.answer, UNKNOWN_ANSWER) for each in self.predictions])
+        return count_results(answers_N, np.array([outputs.get(each.label) for each in self.predictions]))
 
     @property
     def accuracy(self) -> float:
@@ -120,7 +129,8 @@ class Evaluation:
 
     def __str__(self) -> str:
         low, high = self.range
-        return f"{accuracy.Accuracy(self.pictures, self.right)}; range {100 * low:.0f} to {100 * high:.0f} %"
+        unknown = f"; {self._counts.unknown:,} unknown" if self._counts.unknown else ""
+        return f"{accuracy.Accuracy(self.pictures, self.right)}; range {100 * low:.0f} to {100 * high:.0f} %{unknown}"
 
     def __repr__(self) -> str:
         return f"<bitfleet.Evaluation {self}>"

@@ -18,7 +18,7 @@ from PIL import Image
 from bitfleet._own_packages import is_agent_only
 from bitfleet.errors import Error, as_error, hiding_file
 from bitfleet.evaluation import Evaluation, Prediction
-from bitfleet.selection import Splits, open_splits, select
+from bitfleet.selection import Splits, evaluate_split, open_splits
 from edge.data.dataset import DataError
 from edge.data.fit import fit_picture
 from edge.data.picture_file import read_image, read_picture
@@ -90,7 +90,7 @@ class Answer:
     confidence: float
     is_unknown: bool
     probabilities: Mapping[str, float]
-    """By class, the most probable first."""
+    """By class, the best first. Those of each question add up to 1."""
 
     def __str__(self) -> str:
         return self.label if self.is_unknown else f"{self.label} {self.confidence:.1%}"
@@ -412,23 +412,14 @@ def load(path: StrPath, *, threads: int = 1) -> Model:
 
 def evaluate(model: Model, splits: Splits, progress: OnProgress) -> Evaluation:
     """Like `Model.evaluate`, for a source that is open already. Raises DataError too."""
-    progress("choosing the test pictures", None)
-    selection = select(splits, model.classes)
-    predictions = list[Prediction]()
-    notes = list(selection.notes)
-    for done, item in enumerate(selection.items(), 1):
-        found = model._answer(item)  # noqa: SLF001
-        if isinstance(found, Skipped):
-            notes.append(found.reason)
-        else:
-            predictions.append(Prediction(item.name, item.label, str(found.best.label), found.best.confidence))
-        progress("evaluating", done / len(selection.labels))
-    if not predictions:
-        raise DataError(f"{splits.test.source}: no test picture is readable; the last: {notes[-1]}")
-    tested = {each.label for each in predictions}
-    if untested := [name for name in model.classes if name not in tested]:
-        notes.append(f"there is no test picture of {listed(untested)}")
-    return Evaluation(model.classes, tuple(predictions), tuple(notes))
+
+    def predict(item: Item) -> Prediction:
+        answer = model._answer(item)  # noqa: SLF001
+        if isinstance(answer, Skipped):
+            raise DataError(answer.reason)
+        return Prediction(item.name, item.label, str(answer.best.label), answer.best.confidence)
+
+    return evaluate_split(splits, model.classes, predict, progress)
 
 
 def path_of(path: object) -> Path:

@@ -1,7 +1,7 @@
 """Choose the pictures that a model is evaluated on: those of its classes that it has not learned from."""
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -9,6 +9,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from bitfleet.evaluation import Evaluation, Prediction
 from edge.data.dataset import DataError, Numbers, _OnlyTestPictures
 from edge.data.fit import Colours
 from edge.data.load import open_source
@@ -66,6 +67,31 @@ def open_splits(source: Path) -> Splits:
     except _OnlyTestPictures:
         return Splits(test, None)
     return Splits(test, None if test.state(None) == training.state(None) else training)
+
+
+def evaluate_split(
+    splits: Splits,
+    classes: tuple[str, ...],
+    predict: Callable[[Item], Prediction],
+    progress: Callable[[str, float | None], object],
+) -> Evaluation:
+    """Collect the predictions for the selected pictures. `predict` raises DataError for an unreadable one."""
+    progress("choosing the test pictures", None)
+    selection = select(splits, classes)
+    predictions = list[Prediction]()
+    notes = list(selection.notes)
+    for done, item in enumerate(selection.items(), 1):
+        try:
+            predictions.append(predict(item))
+        except DataError as error:
+            notes.append(str(error))
+        progress("evaluating", done / len(selection.labels))
+    if not predictions:
+        raise DataError(f"{splits.test.source}: no test picture is readable; the last: {notes[-1]}")
+    tested = {each.label for each in predictions}
+    if untested := [name for name in classes if name not in tested]:
+        notes.append(f"there is no test picture of {listed(untested)}")
+    return Evaluation(classes, tuple(predictions), tuple(notes))
 
 
 def select(splits: Splits, classes: tuple[str, ...]) -> Selection:

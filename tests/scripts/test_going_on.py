@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 
 import bitfleet
 import pytest
@@ -16,7 +15,6 @@ from bitfleet.commands._model_file import ModelFile
 from bitfleet.commands.learn import learn
 from bitfleet.learning import birth_of
 from bitfleet.local import _search
-from bitfleet.local._cached_test import _Runner
 from bitfleet.local._fleets import fleet_settings
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
@@ -280,21 +278,16 @@ def test_only_new_pictures_go_through_the_backbone(home, work, tmp_path) -> None
     assert work["pictures"] == 52
 
 
-def test_known_test_pictures_get_the_same_predictions_without_the_backbone(home, work, tmp_path, monkeypatch) -> None:
+def test_known_test_pictures_get_the_same_predictions_without_the_backbone(home, work, tmp_path) -> None:
     data = tmp_path / "pictures"
     pictures_of(data / "train", count=10)
     link(data / "test", {kind: photographs(kind)[10:14] for kind in KINDS})
     file = bitfleet.learn(data, start=home / "small", **QUICK).export(tmp_path / "model.onnx")
     link(data / "train", {"flower": photographs("flower")[14:18]})
-    with monkeypatch.context() as patch:
-        initialize = _Runner.__init__
-        patch.setattr(_Runner, "__init__", lambda self, session, *rest: initialize(self, _without_run(session), *rest))
-        model = bitfleet.learn(data, start=file, **QUICK)
+    assert work["pictures"] == 30 + 12
+    model = bitfleet.learn(data, start=file, **QUICK)
+    assert work["pictures"] == 30 + 12 + 4
     assert model.evaluation.predictions == model.evaluate(data).predictions
-
-
-def _without_run(session) -> SimpleNamespace:
-    return SimpleNamespace(get_outputs=session.get_outputs)
 
 
 def test_a_search_goes_on_where_it_was_interrupted(home, work, tmp_path, monkeypatch) -> None:

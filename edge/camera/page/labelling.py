@@ -26,7 +26,8 @@ def accuracy(request: Request) -> Json:
     question = request.question
     review = learner.of(question).review
     before = learner.history(question).last_week(time.time())
-    return {"html": views.accuracy(review, before, +_counts(request), request.url_of)}
+    recent = learner.recent_answers(question)
+    return {"html": views.accuracy(review, before, +_counts(request), request.url_of, recent)}
 
 
 def _counts(request: Request) -> Counter[str]:

@@ -8,6 +8,7 @@ from typing import Final
 from edge.camera.library import Picture
 from edge.camera.page.rows import Row
 from edge.camera.review import Confusion, Review
+from protocol.classifier._linear import UNKNOWN_ANSWER, UNSURE_ANSWER
 from protocol.classifier.accuracy import NOT_KNOWN, Accuracy
 from protocol.classifier.class_names import listed, quoted
 from protocol.cli.text import plural, printable
@@ -45,9 +46,17 @@ def _row(title: str, pictures: Sequence[Picture], url_of: UrlOf, suggestion: str
     )
 
 
-def accuracy(review: Review | None, last_week: Accuracy | None, labels: Counter[str], url_of: UrlOf) -> str:
+def accuracy(
+    review: Review | None, last_week: Accuracy | None, labels: Counter[str], url_of: UrlOf, recent: Sequence[int] = ()
+) -> str:
     counts = ", ".join(f"{quoted(name)} {count:,}" for name, count in labels.most_common())
     lines = [f"Labelled: {counts}."] if labels else []
+    if recent:
+        unsure, unknown = (recent.count(answer) / len(recent) for answer in (UNSURE_ANSWER, UNKNOWN_ANSWER))
+        lines.append(
+            f"Of the last {plural(len(recent), 'frame')}, {unsure:.0%} were unsure and {unknown:.0%} unknown. The"
+            " camera names no class for those, whereas validation always counts the most likely one."
+        )
     if review is None:
         lines.append("Label two classes, from several visits each, to see how accurate the predictions are.")
         return _paragraphs(lines)

@@ -8,7 +8,8 @@ from pathlib import Path
 
 from bitfleet.model import Model
 from export._learned import LearnedFrom
-from export._read_back import exported_facts, facts_in
+from export._read_back import exported_facts
+from protocol.classifier._metadata import facts_in
 
 
 class ModelFile:

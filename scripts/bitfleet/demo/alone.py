@@ -13,6 +13,7 @@ from edge.data.dataset import DataError
 from edge.data.picture_file import read_picture
 from export.blas import one_thread
 from protocol.classifier import ridge
+from protocol.classifier._linear import LinearClassifier
 from protocol.classifier.feature_sums import FeatureSums
 from protocol.model.pooling import roots_of
 from protocol.model.precision import UInt8
@@ -30,8 +31,9 @@ def accuracy_alone(file: Path, own: Photographs, tested: Evaluation) -> float:
     with one_thread():
         sums = FeatureSums.of(np.stack([codes_I for _, codes_I in learned]), labels_N, np.zeros_like(labels_N))
         layer_KJ = ridge.solve(sums, float(model.scale.step), roots_of(model.network)).layer_KJ
-        scores_MK = test_MI @ layer_KJ[:, :-1].T + layer_KJ[:, -1]
-    return float((names_K[scores_MK.argmax(axis=1)] == true_M).mean())
+    names = names_K.tolist()
+    labels_M = np.array([names.index(name) if name in names else -1 for name in true_M])
+    return LinearClassifier(tuple(names), layer_OJ=layer_KJ).test(test_MI, labels_M).accuracy
 
 
 def _readable(model: FeatureModel, photographs: Photographs) -> Iterator[tuple[str, UInt8]]:

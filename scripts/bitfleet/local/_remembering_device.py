@@ -7,16 +7,26 @@ import json
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
+from hashlib import sha256
 from pathlib import Path
 
+import numpy as np
+
+from bitfleet.evaluation import Evaluation, Prediction
 from bitfleet.local._work_cache import LEARNED, features_key, start_features, work_key
 from bitfleet.local.lone_device import LoneDevice
+from bitfleet.model import OnProgress
+from bitfleet.selection import Splits, evaluate_split
 from edge.classifier.feature_cache import MAGIC, cache_in
 from edge.classifier.feature_model import FeatureModel
 from edge.daemon.tasks import STEPS, Encoded
 from edge.data.load import open_source
+from edge.data.source import STAMP_BYTES
+from edge.inference.sources import Item
 from edge.training.process import FeaturesRequest, TrainingRequest
 from edge.training.task import Report, TrainingResult, read_result
+from protocol.classifier._linear import UNKNOWN_ANSWER, LinearClassifier
+from protocol.classifier.confidence import UNKNOWN
 from protocol.wire.messages import Offer
 from protocol.wire.tasks import kind_of
 
@@ -43,7 +53,7 @@ class RememberingDevice(LoneDevice):
 
     def _compute(self, request: TrainingRequest | FeaturesRequest, threads: int) -> TrainingResult:
         if isinstance(request, FeaturesRequest):
-            with self._features_kept(request):
+            with self._features_kept(FeatureModel(request.model), request.result.parent, str(request.data)):
                 return super()._compute(request, threads)
         key = _training_key(request)
         if (stored := LEARNED.get(key)) is not None:
@@ -54,18 +64,44 @@ class RememberingDevice(LoneDevice):
             LEARNED.put(key, request.result.read_bytes())
         return result
 
+    def test_file(self, digest: str, splits: Splits, progress: OnProgress) -> Evaluation:
+        """Evaluate one of the fleet's files like `Model.evaluate`. Only new pictures go through its backbone."""
+        model = FeatureModel(self._download(digest))
+        classifier = LinearClassifier.from_file(model.path.read_bytes())
+        folder = self._site.folder / "test"
+        folder.mkdir(exist_ok=True)
+        stamps = set[bytes]()
+
+        def predict(item: Item) -> Prediction:
+            picture_CHW = item.read(model.network.input_shape)
+            stamp = sha256(picture_CHW.tobytes()).digest()[:STAMP_BYTES]
+            stamps.add(stamp)
+            if stamp not in cache.rows:
+                cache.add([stamp], picture_CHW[None], model)
+            stored_1I = cache.find([stamp])[1]["values"]
+            labels_1 = np.array([classifier.names.index(item.label)])
+            (answer,), _, (probabilities_O,) = classifier.decide(classifier.logits(stored_1I), stored_1I, labels_1)
+            if answer == UNKNOWN_ANSWER:
+                return Prediction(item.name, item.label, UNKNOWN, 0.0)
+            return Prediction(item.name, item.label, classifier.names[answer], float(probabilities_O[answer]))
+
+        with self._features_kept(model, folder, f"test {splits.test.source}"):
+            cache = cache_in(folder, model)
+            evaluation = evaluate_split(splits, tuple(filter(None, classifier.names)), predict, progress)
+            cache.forget_all_but(stamps)
+        return evaluation
+
     @contextmanager
-    def _features_kept(self, request: FeaturesRequest) -> Iterator[None]:
-        """Fill the fleet's feature file from the cache, and save it afterwards, even after Ctrl-C.
+    def _features_kept(self, model: FeatureModel, folder: Path, pictures: str) -> Iterator[None]:
+        """Fill a folder's feature file from the cache, and save it afterwards, even after Ctrl-C.
 
         Each record names its picture by path, size and time, so that the task itself finds those that have changed.
         """
-        model = FeatureModel(request.model)
-        file = cache_in(request.result.parent, model)
+        file = cache_in(folder, model)
         head = MAGIC + model.key
-        key = features_key(model.facts, str(request.data))
+        key = features_key(model.facts, pictures)
         if not file.rows:
-            records = LEARNED.get(key) or start_features(self._fleet.context.start, model.facts, str(request.data))
+            records = LEARNED.get(key) or start_features(self._fleet.context.start, model.facts, pictures)
             file.path.write_bytes(head + (records or b""))
         try:
             yield

@@ -3,7 +3,6 @@
 import json
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
-from pathlib import Path
 from typing import Final
 
 from aggregator.ladder.turns import words as turn_words
@@ -13,9 +12,8 @@ from aggregator.storage.tables import Export
 from aggregator.storage.tables import Model as Version
 from bitfleet.errors import Error
 from bitfleet.evaluation import Evaluation
-from bitfleet.local._cached_test import evaluate_cached
+from bitfleet.local._remembering_device import RememberingDevice
 from bitfleet.local.in_process import Aggregator
-from bitfleet.local.lone_device import LoneDevice
 from bitfleet.local.steps import Steps
 from bitfleet.local.task_costs import TaskCosts
 from bitfleet.model import LEARNED_ACCURACY, Accuracy, Model, Training
@@ -49,7 +47,7 @@ class RungMaker:
     """Runs the fleet until it has the rungs that are asked for."""
 
     fleet: Aggregator
-    device: LoneDevice
+    device: RememberingDevice
     steps: Steps
     splits: Splits | None
     costs: TaskCosts = field(default_factory=TaskCosts)
@@ -111,10 +109,19 @@ class RungMaker:
         validated = self.validate(rung)
         learned = LearnedFrom(self.device.source.hex(), version.coverage, validated.figure if validated else None)
         onnx = attach_metadata(self.fleet.blobs.get(file.digest), learned.facts())
-        model = _finished(onnx, _accuracy(validated), self.splits, self.steps, self.fleet.context.start)
+        model = _finished(onnx, _accuracy(validated), self._test(file), self.steps)
         with self.fleet.context.store.reading() as session:
             model.turns = turn_words.of_job(session, self.fleet.context)
         return model
+
+    def _test(self, file: Export) -> Evaluation | None:
+        if self.splits is None:
+            return None
+        try:
+            return self.device.test_file(file.digest, self.splits, self.steps.progress)
+        except DataError as error:
+            self.steps.warn(f"the test pictures are not used: {error}")
+            return None
 
     def trainings(self, models: Mapping[str, Model]) -> tuple[Training, ...]:
         """List the fine-tuning runs. The last of each rung in `models` says how the test accuracy has changed."""
@@ -134,12 +141,7 @@ class RungMaker:
     def _test_change(self, rung: str, after: Evaluation | None) -> str:
         """Compare a rung's results on the test pictures with those of its pretrained form, if it has left that."""
         file = self.device.before_fine_tuning(rung)
-        if file is None or after is None or self.splits is None:
-            return ""
-        onnx = self.fleet.blobs.get(file.digest)
-        try:
-            before = evaluate_cached(onnx, self.splits, self.steps.progress, self.fleet.context.start)
-        except DataError:  # they were readable a moment ago
+        if file is None or after is None or (before := self._test(file)) is None:
             return ""
         return f"On the test pictures: {before.accuracy:.0%} before fine-tuning, {after.accuracy:.0%} after"
 
@@ -159,14 +161,8 @@ def _describe(offer: Offer) -> str:
     return f"{doing} at {offer.precision}, round {offer.round}"
 
 
-def _finished(onnx: bytes, accuracy: Accuracy, splits: Splits | None, steps: Steps, start: Path | None) -> Model:
-    """Evaluate a file on the test split, and return a model whose file states its accuracy."""
-    tested = None
-    if splits is not None:
-        try:
-            tested = evaluate_cached(onnx, splits, steps.progress, start)
-        except DataError as error:
-            steps.warn(f"the test pictures are not used: {error}")
+def _finished(onnx: bytes, accuracy: Accuracy, tested: Evaluation | None, steps: Steps) -> Model:
+    """Return a model whose file states its accuracy."""
     stated = asdict(accuracy)
     if tested is not None:
         for note in tested.notes:

@@ -5,7 +5,7 @@ Its aggregator has the same records as a real one, but sees no downloads and has
 
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
 from pydantic import ConfigDict
@@ -50,13 +50,14 @@ class Traffic:
 
 @dataclass(frozen=True)
 class FleetResult:
-    """A finished fleet. `files` has the ONNX file of each rung."""
+    """A finished fleet. `files` has the ONNX file of each rung, and `own_accuracy` a value for each device."""
 
     __pydantic_config__: ClassVar = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
 
     rounds: list[RoundResult]
     summary: list[SystemResult]
     files: dict[str, bytes]
+    own_accuracy: dict[str, list[float | None]] = field(default_factory=dict)
 
 
 class FleetLog:
@@ -95,15 +96,15 @@ class FleetLog:
         self.traffic[first.round] = Traffic(len(offers), parameters, up_bytes, down_bytes, radio_j)
         return self.traffic[first.round]
 
-    def test_new_versions(self, test: Callable[[bytes, str], float]) -> None:
-        """Call `test` with the file and the rung of each released version that has no accuracy yet."""
+    def test_new_versions(self, test: Callable[[bytes], float]) -> None:
+        """Call `test` with the file of each released version that has no accuracy yet."""
         released = select(Export, Model.trained).join(Model).where(Model.released, Model.held_out != "")
         with self._context.store.reading() as session:
             files = session.execute(released.order_by(Model.version)).all()
         for file, trained in files:
             by_version = self.accuracy[file.precision]
             if file.version not in by_version:
-                by_version[file.version] = test(self._aggregator.blobs.get(file.digest), file.precision)
+                by_version[file.version] = test(self._aggregator.blobs.get(file.digest))
             if not trained:
                 self._accuracy_before[file.precision] = by_version[file.version]
 

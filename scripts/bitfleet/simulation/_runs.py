@@ -41,24 +41,33 @@ def run_of_outcome(system: str, outcome: Outcome, folder: Path) -> Run:
     """Read all that the run needs from `folder`, which may be temporary."""
     setup = outcome.setup
     file_at: Callable[[str], bytes]
+    own = dict[str, list[float | None]]()
     if setup.start:
         fleet = CheckpointFolder(folder, setup).fleet_result()
         rounds = [replace(each, system=system) for each in fleet.rounds]
         summary = [replace(each, system=system) for each in fleet.summary]
+        own = fleet.own_accuracy
         file_at = fleet.files.__getitem__
     else:
         rounds = list(_rounds(system, outcome))
         summary = list(_summary(system, outcome, rounds))
         file_at = partial(model_file, final_model(setup, folder), setup.method, tuple(outcome.classes))
-    clients = [row for name, each in outcome.clients.items() for row in clients_of(system, setup, name, each)]
+    clients = [
+        row
+        for name, each in outcome.clients.items()
+        for row in clients_of(system, setup, name, each, own.get(name, ()))
+    ]
     return Run(system, setup.seed, rounds, summary, clients, len(gather(setup).test), file_at, setup.last)
 
 
-def clients_of(system: str, setup: Setup, precision: str, accuracies: Sequence[float | None]) -> Iterator[ClientResult]:
+def clients_of(
+    system: str, setup: Setup, precision: str, accuracies: Sequence[float | None], own: Sequence[float | None] = ()
+) -> Iterator[ClientResult]:
     deal = gather(fleet_of(setup) if setup.clients else setup)
     for at, accuracy in enumerate(accuracies, 0 if setup.alone == POOLED else setup.alone):
         tested = len(deal.own_tests[at]) if deal.own_tests else 0
-        yield ClientResult(system, precision, setup.seed, deal.name_of(at), len(deal.parts[at]), tested, accuracy)
+        row = ClientResult(system, precision, setup.seed, deal.name_of(at), len(deal.parts[at]), tested, accuracy)
+        yield replace(row, own_accuracy=own[at] if own else None)
 
 
 def _rounds(system: str, outcome: Outcome) -> Iterator[RoundResult]:

@@ -44,7 +44,8 @@ class ClientResult:
     Attributes:
         pictures: its training pictures.
         test_pictures: its own. With 0, `accuracy` is that of the shared ones, weighted by the client's mix of classes.
-        accuracy: None if nothing could be tested.
+        accuracy: that of the common model. None if nothing could be tested.
+        own_accuracy: that of the classifier that the client adapts and runs. None from scratch, and for baselines.
     """
 
     system: str
@@ -54,6 +55,7 @@ class ClientResult:
     pictures: int
     test_pictures: int
     accuracy: float | None
+    own_accuracy: float | None = None
 
 
 class Totals(TypedDict):

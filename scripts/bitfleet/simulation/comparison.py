@@ -133,11 +133,12 @@ def client_cells(rows: Sequence[ClientResult]) -> list[list[str]]:
         return []
     systems = defaultdict[tuple[str, str], dict[str, list[float]]](dict)
     for row in rows:
-        if row.accuracy is not None:
-            systems[row.system, row.precision].setdefault(row.client, []).append(row.accuracy)
+        for system, accuracy in ((row.system, row.accuracy), (f"{row.system}, own classifier", row.own_accuracy)):
+            if accuracy is not None:
+                systems[system, row.precision].setdefault(row.client, []).append(accuracy)
     cells = [["accuracy by client", "runs", *names]]
-    for system, clients in systems.items():
-        cells.append([*system, *(_percent(fmean(clients[name]) if name in clients else None) for name in names)])
+    for titles, clients in systems.items():
+        cells.append([*titles, *(_percent(fmean(clients[name]) if name in clients else None) for name in names)])
     return cells
 
 

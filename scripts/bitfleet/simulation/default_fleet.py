@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final
@@ -19,31 +20,31 @@ from aggregator.merge.robust import Merging
 from aggregator.models import versions
 from aggregator.settings.job import Job
 from aggregator.settings.presets import PRESETS
-from aggregator.storage.tables import TOP_RUNG
+from aggregator.storage.tables import TOP_RUNG, Model
 from bitfleet.demo.ladder_fleet import resized_network
-from bitfleet.local.in_process import Aggregator, answer
+from bitfleet.local.in_process import Aggregator, answer, compute
 from bitfleet.local.stand_in import BIRTH, key_of
 from bitfleet.local.steps import Steps
 from bitfleet.simulation import checkpoint
 from bitfleet.simulation._clients import is_own
 from bitfleet.simulation._fleet_log import FleetResult
 from bitfleet.simulation._method_copies import CodecState
-from bitfleet.simulation.evaluation import Marks, is_correct
+from bitfleet.simulation.evaluation import Marks
 from bitfleet.simulation.fine_tuning import Fleet, settings_of, title_of
 from bitfleet.simulation.partition import describe_test, gather
 from bitfleet.simulation.pool import Workers
 from bitfleet.simulation.setup import Setup, SimulationError
 from edge.classifier.feature_cache import SUFFIX
 from edge.daemon.tasks import Site
+from edge.inference.session import PersonalClassifier
 from edge.storage.temporary import temporary_folder
-from edge.training.process import TRAINABLE
+from edge.training.process import TRAINABLE, FeaturesRequest
 from edge.training.task import Report, TrainerError
-from export import ort
-from export.compare import logits
-from export.pictures import resized
-from protocol import networks
+from export._backbone import compute_features
 from protocol._plugins import codec_stages
 from protocol.classifier import feature_sums
+from protocol.classifier._linear import LinearClassifier
+from protocol.classifier._test_labels import NO_CLASS
 from protocol.classifier._unsorted import is_unsorted
 from protocol.classifier.class_names import simplified
 from protocol.costs.budget import MAINS_J_PER_DAY
@@ -51,7 +52,7 @@ from protocol.costs.training_memory import ENGINE
 from protocol.model import rungs
 from protocol.model.architecture import Tensors
 from protocol.model.method import STORED, TUNE
-from protocol.model.precision import OF_AGENTS
+from protocol.model.precision import OF_AGENTS, UInt8
 from protocol.wire.messages import Birth, Cost, EnergySource, Offer
 from protocol.wire.tasks import TaskKind, is_tuning, kind_of
 
@@ -186,6 +187,20 @@ class _Devices:
         self.up_bytes.append(sum(len(payload) for payload, _, _ in results.values()))
         return self.up_bytes[-1]
 
+    def own_accuracies(self, version: Model, file: bytes) -> list[float | None]:
+        """Let each device adapt a version's classifier, and test the result. Empty for a fleet of one."""
+        if self._setup.devices == 1:
+            return []
+        with self._aggregator.context.store.reading() as session:
+            known = classes.known(session)
+        offered = self._aggregator.blobs.get(version.held_out), known.names if known else (), version.pictures
+        shared = self._pool.share(file)
+        tests = [
+            self._pool.submit(_own_accuracy, shared, self._setup, name, self._memories.get(name, _Memory()), *offered)
+            for name in map(str, range(self._setup.devices))
+        ]
+        return [future.result() for future in tests]
+
 
 def run(
     setup: Setup, pool: Workers, on_round: Callable[[str], None], check: Callable[[], None]
@@ -204,10 +219,8 @@ def run(
         devices = _Devices(setup, aggregator, pool)
         fleet = Fleet(aggregator, devices.work, Steps(lambda step, _: on_round(step)), check)
 
-        def test(file: bytes, rung: str) -> float:
-            with context.store.reading() as session:
-                titles = classes.for_models(session) or ()
-            marks_N = pool.submit(_correct_answers, pool.share(file), setup, rung, titles).result()
+        def test(file: bytes) -> float:
+            marks_N = pool.submit(_correct_answers, pool.share(file), setup).result()
             marks[sha256(file).digest()] = marks_N
             return float(marks_N.mean())
 
@@ -223,6 +236,7 @@ def run(
             on_round(title_of(offers))
         fleet.log.test_new_versions(test)
         result = fleet.log.result(setup.evaluate, len(names))
+        own_accuracy = {rung: devices.own_accuracies(*fleet.log.made(rung)) for rung in setup.evaluate}
         with context.store.reading() as session:
             model = context.models.read(versions.current(session).digest)
     traffic = fleet.log.traffic
@@ -235,7 +249,7 @@ def run(
         correct={rung: marks[sha256(file).digest()].astype(int).tolist() for rung, file in result.files.items()},
         wall_s=time.monotonic() - began_s,
     )
-    return state, result
+    return state, replace(result, own_accuracy=own_accuracy)
 
 
 # --- in the workers ---
@@ -248,18 +262,22 @@ def _shares(setup: Setup) -> list[tuple[int, tuple[str, ...]]]:
     return [(len(part), tuple(np.unique(names_K[deal.train.labels_N[part]]).tolist())) for part in deal.parts]
 
 
+def _restore_device(folder: Path, setup: Setup, name: str, memory: _Memory) -> Path:
+    """Write a device's cached features and its pictures, and return the file of the pictures."""
+    for file_name, content in memory.features.items():
+        (folder / file_name).write_bytes(content)
+    deal = gather(setup)
+    own = deal.train.take(deal.parts[int(name)])
+    np.savez(folder / "data.npz", pictures=own.pictures_NCHW, labels=np.array(own.class_names)[own.labels_N])
+    return folder / "data.npz"
+
+
 def _answer(
     base: bytes, setup: Setup, name: str, offer: Offer, held_out: bytes, memory: _Memory
 ) -> tuple[bytes, Report, _Memory]:
     """Do a task as the agent does, but in this process."""
-    deal = gather(setup)
-    own = deal.train.take(deal.parts[int(name)])
     with temporary_folder() as folder:
-        data = folder / "data.npz"
-        np.savez(data, pictures=own.pictures_NCHW, labels=np.array(own.class_names)[own.labels_N])
-
-        for file_name, content in memory.features.items():
-            (folder / file_name).write_bytes(content)
+        data = _restore_device(folder, setup, name, memory)
 
         def download(digest: bytes, _: int) -> Path:
             (folder / digest.hex()).write_bytes(base if digest == offer.base else held_out)
@@ -281,11 +299,31 @@ def _answer(
     return payload, report, _Memory(encoded.residual, features, codec.data)
 
 
-def _correct_answers(model: bytes, setup: Setup, rung: str, titles: tuple[str, ...]) -> Marks:
+def _own_accuracy(
+    model: bytes, setup: Setup, name: str, memory: _Memory, held_out: bytes, names: tuple[str, ...], pictures: int
+) -> float | None:
+    with temporary_folder() as folder:
+        data = _restore_device(folder, setup, name, memory)
+        (folder / "model").write_bytes(model)
+        (folder / "held-out").write_bytes(held_out)
+        request = FeaturesRequest(folder / "model", data, folder / "result", None, names, fleet_pictures=pictures)
+        compute(replace(request, held_out=folder / "held-out", personal=folder / "own"), lambda _: None)
+        own = PersonalClassifier.read(folder / "own")
+    return gather(setup).accuracies(_correct_answers(model, setup, own).astype(np.float64))[int(name)]
+
+
+def _correct_answers(model: bytes, setup: Setup, own: PersonalClassifier | None = None) -> Marks:
     """Run a device's model file on the test pictures. Those of a class that the fleet lacks are mistakes."""
+    classifier = LinearClassifier.from_file(model)
+    if own is not None:
+        classifier = classifier.with_outputs(own.labels_K, own.layer_KJ, own.facts)
     test = gather(setup).test
-    network = rungs.network_of(rungs.parse_rung(rung), networks.parse(setup.network))
-    outputs = {simplified(title): at for at, title in enumerate(titles)}
-    output_K = np.array([outputs.get(simplified(name), -1) for name in test.class_names])
-    logits_NL = logits(ort.session(model), resized(test.pictures_NCHW, network.input_shape))
-    return is_correct(logits_NL, output_K[test.labels_N])
+    outputs = {simplified(name): at for at, name in enumerate(classifier.names)}
+    labels_N = np.array([outputs.get(simplified(name), NO_CLASS) for name in test.class_names])[test.labels_N]
+    stored_NI = _test_features(model, setup)
+    return np.equal(classifier.decide(classifier.logits(stored_NI), stored_NI, labels_N).answers_N, labels_N)
+
+
+@lru_cache(maxsize=1)
+def _test_features(model: bytes, setup: Setup) -> UInt8:
+    return np.concatenate(list(compute_features(model, gather(setup).test.pictures_NCHW)))

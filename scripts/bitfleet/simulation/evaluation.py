@@ -13,7 +13,7 @@ import numpy.typing as npt
 from aggregator.merge.global_model import GlobalModel
 from bitfleet.simulation.partition import gather
 from bitfleet.simulation.setup import Setup, SimulationError
-from edge.data.dataset import Labels, Pictures
+from edge.data.dataset import Pictures
 from export import ort
 from export.arithmetic import require_supported
 from export.check import export_model
@@ -21,6 +21,7 @@ from export.compare import BATCH, logits
 from export.errors import ExportError
 from export.passes import to_onnx
 from export.pictures import synthetic
+from protocol.classifier._linear import LinearClassifier
 from protocol.model.method import Method
 from protocol.model.precision import Float32, Precision
 
@@ -57,16 +58,13 @@ def correct_answers(setup: Setup, file: bytes, precision: Precision, test_slice:
         logits_NL = logits(ort.session(to_onnx(network.network, precision, network.tensors(precision))), pictures_NCHW)
     else:
         logits_NL = _of_trainer(network, precision, method, pictures_NCHW, processor)
-    return is_correct(logits_NL, test.labels_N[test_slice])
+    labels_N = test.labels_N[test_slice]
+    classifier = LinearClassifier((*test.class_names, *map(str, range(len(test.class_names), logits_NL.shape[1]))))
+    return np.equal(classifier.decide(logits_NL, None, labels_N).answers_N, labels_N)
 
 
 def count_correct(setup: Setup, file: bytes, precision: Precision, test_slice: slice, processor: str) -> int:
     return int(correct_answers(setup, file, precision, test_slice, processor).sum())
-
-
-def is_correct(logits_NL: Float32, labels_N: Labels) -> Marks:
-    """Define accuracy for all simulations: the most likely class is the answer, however unsure the model is."""
-    return np.equal(logits_NL.argmax(axis=1), labels_N)
 
 
 def model_file(model: GlobalModel, method: str, classes: tuple[str, ...], name: str) -> bytes:

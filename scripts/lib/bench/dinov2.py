@@ -29,6 +29,7 @@ from edge.data.picture_file import read_picture
 from export import ort
 from export.writer import PICTURES
 from protocol.classifier import ridge
+from protocol.classifier._linear import LinearClassifier
 from protocol.classifier.feature_sums import FeatureSums, Int64
 from protocol.model.pooling import roots_of
 from protocol.model.precision import UInt8
@@ -124,7 +125,8 @@ def _two_processors(data: Path) -> Iterator[Figure]:
     def predictions(codes_NI: UInt8) -> Int64:
         sums = FeatureSums.of(codes_NI, train.labels_N, np.zeros_like(train.labels_N))
         layer_KJ = ridge.solve(sums, float(model.scale.step), roots_of(model.network)).layer_KJ
-        return (test_MI @ layer_KJ[:, :-1].T + layer_KJ[:, -1]).argmax(axis=1)
+        classifier = LinearClassifier(tuple(classes), layer_OJ=layer_KJ)
+        return classifier.decide(classifier.logits(test_MI), None).answers_N
 
     before_M, after_M = map(predictions, (here_NI, mixed_NI))
     before, after = (100 * float(np.mean(answers_M == test.labels_N)) for answers_M in (before_M, after_M))

@@ -14,20 +14,21 @@ from pathlib import Path
 from typing import Self
 
 import numpy as np
-import numpy.typing as npt
 
 from aggregator.models.noise import _pictures as pictures_of_noise
 from bench.learning_fleet import file_of_fleet
 from bench.learning_runs import Run
 from bench.learning_site_trials import Site, SiteSet, Trial
 from edge.classifier._own_classifier import OwnLearner
+from edge.classifier.evaluation import choose_classifier
 from edge.classifier.feature_cache import Features
 from edge.classifier.feature_model import FeatureModel
 from edge.data import DataError
 from edge.data.groups import Groups, groups_of
 from edge.data.picture_file import read_picture
 from export.files import write_together
-from protocol.classifier import _unknown, confidence, ridge
+from protocol.classifier import confidence, ridge
+from protocol.classifier._linear import LinearClassifier
 from protocol.classifier._site import MOST_UNLABELLED
 from protocol.classifier._site_file import for_stored_features
 from protocol.classifier.feature_sums import FeatureSums, Int64
@@ -55,8 +56,9 @@ class SiteScore:
     best_class: float
 
     @classmethod
-    def of(cls, is_right_M: npt.NDArray[np.bool_], is_unknown_M: npt.NDArray[np.bool_]) -> Self:
-        return cls(100 * float(np.mean(is_right_M & ~is_unknown_M)), 100 * float(np.mean(is_right_M)))
+    def measure(cls, classifier: LinearClassifier, codes_MI: UInt8, labels_M: Int64) -> Self:
+        both = classifier, replace(classifier, unknown=None)
+        return cls(*(100 * each.test(codes_MI, labels_M).accuracy for each in both))
 
 
 class SiteModels:
@@ -80,24 +82,21 @@ class SiteModels:
         labels_N = self._pictures.labels_A[np.concatenate(list(labelled.values()))]
         truth_M = self._pictures.labels_A[trial.tested_M]
         if len(set(labels_N)) < ridge.LEAST_CLASSES:  # it is credited with always naming its one class
-            score = SiteScore.of(truth_M == labels_N[0], np.zeros(len(truth_M), bool))
+            percent = 100 * float(np.mean(truth_M == labels_N[0]))
+            score = SiteScore(percent, percent)
             return score, score
         backbone = self._backbone(self._run, labelled) if self._run.trains else self._pretrained
         solved, model = self._solved(backbone, list(labelled.values()))
         learner = OwnLearner(model, solved.held_out, self._features(backbone, trial.labelled_L), len(labels_N))
+        if learner.features is not None:
+            choose_classifier(learner)
         unlabelled_UI = backbone.codes_AI[trial.unlabelled_U[:MOST_UNLABELLED]]
         own = learner.classifier(unlabelled_UI if learner.wants_unlabelled else None)
         codes_MI = backbone.codes_AI[trial.tested_M]
-
-        def tested(labels_K: Int64, stored_KJ: Float32, facts: Mapping[str, str]) -> SiteScore:
-            logits_MK = codes_MI @ stored_KJ[:, :-1].T + stored_KJ[:, -1]
-            rule = _unknown.parse(facts)
-            is_unknown_M = rule.strangers(codes_MI) if rule else np.zeros(len(truth_M), bool)
-            return SiteScore.of(labels_K[logits_MK.argmax(axis=1)] == truth_M, is_unknown_M)
-
-        common = solved.labels_K, for_stored_features(solved.layer_KJ, model.facts)
-        adapted = (own.labels_K, own.layer_KJ) if len(own.labels_K) else common
-        return tested(*common, model.facts), tested(*adapted, {**model.facts, **own.facts})
+        stored_KJ = for_stored_features(solved.layer_KJ, model.facts)
+        common = LinearClassifier.from_weights(solved.labels_K, stored_KJ, model.facts)
+        adapted = common.with_outputs(own.labels_K, own.layer_KJ, own.facts)
+        return SiteScore.measure(common, codes_MI, truth_M), SiteScore.measure(adapted, codes_MI, truth_M)
 
     def _solved(self, backbone: Backbone, by_device: Sequence[Int64]) -> tuple[ridge.Solved, FeatureModel]:
         """Solve the common classifier as the aggregator does. The model has the metadata that goes with it."""

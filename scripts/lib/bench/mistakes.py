@@ -28,6 +28,7 @@ from edge.classifier.feature_model import FeatureModel
 from edge.data.load import open_source
 from protocol.classifier import ridge
 from protocol.classifier._conflicts import Examiner, HoldOutCodes
+from protocol.classifier._linear import LinearClassifier
 from protocol.classifier._sides import Sides, Standing, Verdicts
 from protocol.classifier.feature_sums import FeatureSums, Int64
 from protocol.model.pooling import roots_of
@@ -176,8 +177,8 @@ class Trial:
 
     def _accuracy(self, parts: Sequence[FeatureSums], test: Pictures) -> float:
         solved = ridge.solve(reduce(add, parts), 1.0, self._roots)
-        scores_NK = test.codes_NI @ solved.layer_KJ[:, :-1].T + solved.layer_KJ[:, -1]
-        return 100 * float(np.mean(solved.labels_K[scores_NK.argmax(axis=1)] == test.labels_N))
+        classifier = LinearClassifier.from_weights(solved.labels_K, solved.layer_KJ)
+        return 100 * classifier.test(test.codes_NI, test.labels_N).accuracy
 
 
 def main() -> None:

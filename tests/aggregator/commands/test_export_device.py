@@ -26,7 +26,8 @@ from edge.inference.session import PersonalClassifier
 from edge.training.process import FeaturesRequest
 from edge.training.task import read_result
 from export.card import card
-from protocol.classifier import _site, _site_file
+from protocol.classifier import _site
+from protocol.classifier._metadata import facts_in
 from protocol.operators import onnx_file
 from protocol.wire.messages import Offer
 
@@ -98,7 +99,7 @@ class Site:
         (digest,) = (row.digest for row in self.fleet.rows(Export) if row.version == version.version)
         model = self.fleet.shared.blobs.get(digest)
         runtime = Runtime(self.state / "models")
-        runtime.install(model, ModelSlot(digest, version.version, _site_file.metadata(model)["architecture"], "W8A8"))
+        runtime.install(model, ModelSlot(digest, version.version, facts_in(model)["architecture"], "W8A8"))
         self.run(
             model_path(self.state / "models", digest),
             held_out=self.download(version.held_out),
@@ -188,7 +189,7 @@ def test_the_camera_answers_with_the_agents_classifier_until_a_label_changes(sit
         while learner.step(now_s):
             pass
         classifier = replace(learner.of().classifier, familiar=None)
-        return [int(classifier.classify(learner.model.run(each)).argmax()) for each in NEW_NCHW]
+        return [int(classifier.logits(learner.model.run(each)).argmax()) for each in NEW_NCHW]
 
     assert camera_answers(0.0) == running_N.tolist()
     for file in (site.data / "ant").iterdir():

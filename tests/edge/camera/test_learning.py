@@ -21,6 +21,7 @@ from edge.classifier.feature_model import Extractor, FeatureModel
 from edge.data.fit import fit_picture
 from edge.data.load import open_source
 from edge.storage.files import WORK_FOLDER
+from protocol.classifier._linear import UNKNOWN_ANSWER
 from protocol.classifier.accuracy import Accuracy
 from protocol.classifier.held_out import HeldOut
 
@@ -45,7 +46,8 @@ def fleet_of(pictures: Labelled) -> HeldOut:
 
 def answer_of(learner: Learner, colour: str) -> str:
     outputs = learner.model.run(fit_picture(picture(colour, 3), learner.model.input_shape))
-    return learner.of().classifier.answers[learner.of().classifier.classify(outputs).argmax()]
+    (at,) = learner.of().predict(outputs, learner.model, min_confidence=0).answers_N
+    return "unknown" if at == UNKNOWN_ANSWER else learner.of().classifier.classes[at]
 
 
 @pytest.mark.parametrize("seed", range(3))

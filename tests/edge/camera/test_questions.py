@@ -24,6 +24,7 @@ from edge.data.fit import fit_picture
 from edge.data.load import open_source
 from edge.settings.camera import CameraConfig, Region
 from protocol.classifier import held_out, ridge
+from protocol.classifier._linear import UNKNOWN_ANSWER
 from protocol.classifier.questions import decode_same, encode_same
 
 pytestmark = pytest.mark.quick
@@ -48,7 +49,8 @@ def camera(tmp_path: Path):
 def answer(learner: Learner, question: str, colour: str) -> str:
     outputs = caught_up(learner).model.run(fit_picture(picture(colour, 9), learner.model.input_shape))
     classifier = learner.of(question).classifier
-    return classifier.answers[classifier.classify(outputs).argmax()]
+    (at,) = learner.of(question).predict(outputs, learner.model, min_confidence=0).answers_N
+    return "unknown" if at == UNKNOWN_ANSWER else classifier.classes[at]
 
 
 def folders(camera: Camera) -> dict[str, int]:

@@ -1,5 +1,6 @@
 """A camera with few labels uses the model's own test for `unknown`."""
 
+from collections import Counter
 from pathlib import Path
 
 import numpy as np
@@ -9,11 +10,13 @@ from camera_support import caught_up, fill, model_bytes, picture
 from edge.camera.learning import Learner
 from edge.camera.library import Library
 from edge.camera.model import Model
+from edge.camera.page import views
 from edge.camera.watching import Watcher
 from edge.data.fit import fit_picture
 from edge.settings.camera import WHOLE
 from export.writer import attach_metadata
 from protocol.classifier import confidence
+from protocol.classifier._linear import UNKNOWN_ANSWER
 from protocol.classifier.feature_sums import FOLDS, FeatureSums
 
 
@@ -41,7 +44,7 @@ def test_a_strange_view_is_unknown_until_it_has_a_label(tmp_path: Path) -> None:
     def are_unknown() -> list[bool]:
         model = caught_up(learner).model
         outputs = (model.run(fit_picture(picture(each, 25), model.input_shape)) for each in ("red", "blue", "green"))
-        return [bool(learner.of().classify(each, model)[-1]) for each in outputs]
+        return [learner.of().predict(each, model).answers_N[0] == UNKNOWN_ANSWER for each in outputs]
 
     assert are_unknown() == [False, True, True]
     fill(learner.library, labelled=True, red=3, blue=3)
@@ -50,3 +53,5 @@ def test_a_strange_view_is_unknown_until_it_has_a_label(tmp_path: Path) -> None:
     for now_s, (colour, expected) in enumerate({"blue": "blue", "green": "unknown"}.items()):
         watcher.see(picture(colour, 25), now_s)
         assert watcher.answers[""].seen == expected
+    page = views.accuracy(None, None, Counter(), str, learner.recent_answers(""))
+    assert "Of the last 2 frames, 0% were unsure and 50% unknown" in page

@@ -13,9 +13,9 @@ import numpy as np
 import pytest
 from bitfleet.local.steps import Steps
 from bitfleet.samples import load_digits
-from bitfleet.simulation.fine_tuning import open_fleet
 from bitfleet.simulation.partition import load_both
 from reproduce.published import quick
+from reproduce.published.local_fleet import open_fleet
 from sqlalchemy import select
 
 from aggregator.api._round_figures import result_of

@@ -11,7 +11,6 @@ import bitfleet
 from bitfleet.local.steps import Steps
 from bitfleet.package import source
 from bitfleet.simulation._fleet_log import Traffic
-from bitfleet.simulation.fine_tuning import LocalFleet, open_fleet
 
 from aggregator.ladder import candidates, requests
 from aggregator.merge.global_model import GlobalModel
@@ -22,6 +21,7 @@ from edge.data import Dataset
 from protocol.model.precision import Precision
 from reproduce import latents
 from reproduce.published import encodings
+from reproduce.published.local_fleet import LocalFleet, open_fleet
 from reproduce.published.noise import NoisyDevice
 
 TRAIN: Final = "train"
