@@ -8,7 +8,9 @@ Pictures of one subject vary mostly along a few directions, so a picture's *resi
 The limit is the hard part. Pictures of other days show the usual residual, but nothing in the training pictures shows
 that of another camera, and those of a fixed camera may hardly vary. So the limit also leaves room in proportion to the
 residual of noise, which shows how far apart this backbone puts unrelated pictures. `scripts/bench/unknown` tests both.
-Fine-tuning may move noise itself within that limit. The direction towards noise then adds to the residual.
+Fine-tuning pulls the training pictures onto a few directions, which later pictures do not keep to. The limit then also
+leaves room in proportion to the whole variance, and may contain noise.
+The direction towards noise adds to the residual as far as it takes to keep noise outside.
 
 Shapes: I features, D directions, N pictures, and C or M cells. A cell has the pictures of one class in one fold.
 """
@@ -35,6 +37,10 @@ DIRECTIONS: Final = 16
 """Twice as many catch about as many unrelated pictures."""
 TIMES_USUAL: Final = 2.1
 """The least limit, in mean residuals. About 2 % of the photographs of other days are further away."""
+FINE_TUNED_SHARE: Final = 0.8
+"""The least limit after fine-tuning, as a share of the variance. Later pictures of fixed cameras reach about 0.7."""
+FEW_PICTURES: Final = 120
+"""With this many, that at most doubles the limit. The more there are, the less fine-tuning learns them by heart."""
 OF_RANDOM_PIXELS: Final = 2
 """The first pictures of noise. The others are smoother."""
 _NOISE_MARGIN: Final = 1.6
@@ -64,7 +70,9 @@ class Region:
     limit: float
 
     @classmethod
-    def of(cls, sums: FeatureSums, roots: int, noise_NI: UInt8, noise_share: float) -> Self:
+    def of(
+        cls, sums: FeatureSums, roots: int, noise_NI: UInt8, noise_share: float, *, is_fine_tuned: bool = False
+    ) -> Self:
         """Leave out the layout, so that it does not matter where things are."""
         spread = _Spread.of(sums, roots or sums.inputs)
         weights_I = spread.weights()
@@ -74,16 +82,19 @@ class Region:
         # The centre is that of rounded codes. If pictures hardly vary, each feature may be off by half a unit.
         of_rounding = float(np.square(weights_I * (_UNIT / 2)).sum())
         limit = max(TIMES_USUAL * max(spread.usual_residual(), of_rounding), noise_share * to_noise)
-        return replace(region, limit=round(limit)).excluding(noise_NI[:OF_RANDOM_PIXELS].mean(axis=0))
+        most_widening = 1 + FEW_PICTURES / sums.count if is_fine_tuned else 1
+        widening = float(np.clip(FINE_TUNED_SHARE * spread.variances().sum() / limit, 1, most_widening))
+        region = replace(region, limit=round(widening * limit))
+        return region.excluding(noise_NI[:OF_RANDOM_PIXELS].mean(axis=0), widening * (1 + _MOST_GAIN) - 1)
 
-    def excluding(self, codes_I: Float64) -> Self:
+    def excluding(self, codes_I: Float64, most_gain: float = _MOST_GAIN) -> Self:
         """Count the direction towards these codes more, if that is needed to keep them well outside."""
         v_I = self.weights_I * (codes_I[: len(self.centre_I)] - self.centre_I)
         v_I -= (self.factors * (self.directions_DI @ v_I)) @ self.directions_DI
         residual = float(v_I @ v_I)
         if not 0 < residual < _NOISE_MARGIN * self.limit:
             return self
-        gain = min(_NOISE_MARGIN * self.limit / residual - 1, _MOST_GAIN)
+        gain = min(_NOISE_MARGIN * self.limit / residual - 1, most_gain)
         towards_1I, (factor,) = _quantized(v_I[None])
         directions_DI = np.vstack([self.directions_DI, towards_1I])
         return replace(self, directions_DI=directions_DI, factors=(*self.factors, -gain * factor))
@@ -178,10 +189,13 @@ class _Spread:
         classes_C = np.unique(labels_C, return_inverse=True)[1]
         return cls(means_CI, pictures_C, classes_C, folds_C, (scatter_II / sums.count).astype(np.float32))
 
+    def variances(self) -> Float64:
+        centred_CI = self.means_CI - np.average(self.means_CI, axis=0, weights=self.pictures_C)
+        return np.asarray(self.within_II.diagonal() + np.average(centred_CI**2, axis=0, weights=self.pictures_C))
+
     def weights(self) -> UInt8:
         """Give more weight to the features that vary little."""
-        centred_CI = self.means_CI - np.average(self.means_CI, axis=0, weights=self.pictures_C)
-        variance_I = self.within_II.diagonal() + np.average(centred_CI**2, axis=0, weights=self.pictures_C)
+        variance_I = self.variances()
         common = _COMMON_VARIANCE * variance_I.mean() + _ROUNDING_VARIANCE
         deviation_I = np.sqrt((1 - _COMMON_VARIANCE) * variance_I + common)
         return np.asarray(np.ceil(254 * deviation_I.min() / deviation_I), np.uint8)

@@ -175,25 +175,26 @@ def _away_from(noise_NI: UInt8, means_KI: Float64, limits_K: Float64, spread: fl
 
 
 def encode(
-    sums: FeatureSums, roots: int, more: Mapping[str, str] | None = None, noise_NI: UInt8 | None = None, spec: str = ""
+    sums: FeatureSums,
+    roots: int,
+    more: Mapping[str, str] | None = None,
+    noise_NI: UInt8 | None = None,
+    spec: str = "",
+    *,
+    is_fine_tuned: bool = False,
 ) -> bytes:
     """Return the metadata for the model files of a classifier solved from these sums, and `more`, as JSON.
 
     `noise_NI` are the codes of the network `spec` for `aggregator.models.noise`. Without them, there are only centres.
     """
     scale = sums.scale or usual_scale(len(sums.labels))
-    rule = _rule_facts(sums, roots, noise_NI, spec)
-    return json.dumps({SCALE: f"{scale:.1f}"} | rule | dict(more or {})).encode()
-
-
-def _rule_facts(sums: FeatureSums, roots: int, noise_NI: UInt8 | None, spec: str) -> dict[str, str]:
     centres = Centres.of(sums, roots, None if noise_NI is None else noise_NI[: _regions.OF_RANDOM_PIXELS])
-    if centres is None:
-        return {}
-    if noise_NI is None:
-        return centres.facts()
-    region = _regions.Region.of(sums, roots, noise_NI, (pretrained_of(spec) or DEFAULT_NETWORK).noise_share)
-    return centres.facts() | {_regions.KEY: _regions.encode([region])}
+    rule = centres.facts() if centres else {}
+    if centres and noise_NI is not None:
+        noise_share = (pretrained_of(spec) or DEFAULT_NETWORK).noise_share
+        region = _regions.Region.of(sums, roots, noise_NI, noise_share, is_fine_tuned=is_fine_tuned)
+        rule[_regions.KEY] = _regions.encode([region])
+    return json.dumps({SCALE: f"{scale:.1f}"} | rule | dict(more or {})).encode()
 
 
 def decode(data: bytes) -> dict[str, str]:

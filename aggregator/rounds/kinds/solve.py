@@ -37,6 +37,8 @@ from aggregator.models.base_models import BaseModel
 from aggregator.models.features import feature_scale, feature_shape
 from aggregator.policy.pretrained import can_release
 from aggregator.policy.reasons import Ending
+from aggregator.pretrained import credit
+from aggregator.pretrained._own_model import START_FINE_TUNED
 from aggregator.rounds import committing, gate
 from aggregator.rounds.kinds.base import Checked, Collect, RoundKind, Sum, Tally
 from aggregator.rounds.moves import changed, move
@@ -280,6 +282,8 @@ class Solve(RoundKind):
             base = session.get_one(Model, current.base_version)
             weights = backbone.weights_of(session, base, context.fleet.blobs.damaged)
             of_turns = wanted_turns.facts(session, context, base, total.flips)
+            origin = credit.of_backbone(session, base.backbone)
+            is_fine_tuned = backbone.is_trained(session, base) or START_FINE_TUNED in origin
         if kept is not None:
             _keep_inherited(context, base, weights, total, kept)
             return None
@@ -298,7 +302,11 @@ class Solve(RoundKind):
         digest = version_files.write_weights(context, weights, solved, total.shape.outputs)
         classifiers = blobs.put(held_out.encode(solved.held_out))
         spec = context.network_of(base.backbone).spec
-        facts = blobs.put(confidence.encode(sums, total.shape.roots, {**taught, **of_turns}, noise_NI, spec))
+        facts = blobs.put(
+            confidence.encode(
+                sums, total.shape.roots, {**taught, **of_turns}, noise_NI, spec, is_fine_tuned=is_fine_tuned
+            )
+        )
         found = Model(pictures=sums.count, confidence=facts, new_site=new_site)
         with move(context, RoundState.VALIDATING) as (session, moved):
             total.record(session, moved)

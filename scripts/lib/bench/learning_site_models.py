@@ -106,7 +106,9 @@ class SiteModels:
         model = copy(backbone.model)
         roots = roots_of(model.network)
         of_backbone = {key: model.facts[key] for key in ("architecture", "features")}
-        of_sums = confidence.encode(sums, roots, noise_NI=backbone.noise_NI, spec=model.network.spec)
+        of_sums = confidence.encode(
+            sums, roots, noise_NI=backbone.noise_NI, spec=model.network.spec, is_fine_tuned=model.is_trained
+        )
         model.facts = of_backbone | confidence.decode(of_sums)
         return ridge.solve(sums, float(model.scale.step), roots), model
 

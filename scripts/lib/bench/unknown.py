@@ -7,21 +7,28 @@
 Each limit follows from a set's training pictures alone. A pretrained network is exported once for all sets, and the
 aggregator's code fits each set's rule to that file's features, without flips. Sets from the same source do not count
 as others. Figures that end in `centres` are those of the test that earlier releases read from the same metadata.
+Fine-tuning is always run and kept here, even where a fleet would see no need for it.
 """
 
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean, median
 from typing import Final, NamedTuple
+from unittest.mock import patch
 
 import bitfleet
 import numpy as np
 from bitfleet.machine.evidence import Bound, Figure, at_least, at_most, measured
 
 from aggregator.models.noise import _pictures as noise_pictures
+from aggregator.policy import candidates, training
+from aggregator.policy.reasons import Wait
+from aggregator.policy.snapshot import RungState, Snapshot
+from bench.best_seeds import training_seed
 from bench.harness import finish, limited, options, progress, scratch
 from bench.sets import SITE_SOURCES, SOURCES
 from edge.classifier._fold_sums import total_sums
@@ -68,6 +75,7 @@ def main() -> None:
     parser.add_argument("--sites", type=Path, nargs="+", default=[], metavar="FOLDER", help="sets only to fine-tune on")
     parser.add_argument("--pretrained", nargs="+", default=[], metavar="NETWORK:RUNG", help=", ".join(PRETRAINED))
     parser.add_argument("--fine-tuned", nargs="+", default=[], metavar="SET:NETWORK:RUNG", help="fine-tune these")
+    parser.add_argument("--seeds", type=int, default=1, help="fine-tune each this many times")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep models and features here, and use them again")
     arguments = parser.parse_args()
     sets = {each.name: each.resolve() for each in arguments.data}
@@ -83,7 +91,9 @@ def main() -> None:
     by_network = defaultdict[str, list[Result]](list)
     for title in arguments.fine_tuned:
         name, network, _ = title.split(":")
-        by_network[network] += trial.results(trial.model(title), [name])
+        for seed in range(arguments.seeds):
+            (result,) = trial.results(trial.model(title, seed), [name])
+            by_network[network].append(replace(result, name=f"{name}/{seed}"))
     for network, results in by_network.items():
         figures += _figures(f"{network}:fine-tuned", results)
     finish(arguments, limited(figures, arguments), ("numpy", "onnxruntime"))
@@ -97,14 +107,15 @@ class Trial:
     pooled: Mapping[str, Path]
     folder: Path
 
-    def model(self, title: str) -> FeatureModel:
+    def model(self, title: str, seed: int = 0) -> FeatureModel:
         """Learn the model `[SET:]NETWORK:RUNG`, unless it was kept. Only one with a set is fine-tuned."""
         *tuned_on, network, rung = title.split(":")
-        file = self.folder / f"{title.replace(':', '-')}.onnx"
+        file = self.folder / f"{title.replace(':', '-')}-{seed}.onnx"
         if not file.exists():
             pictures = self._part(tuned_on[0] if tuned_on else min(self.sets), "train")
             flips = None if tuned_on else "none"
-            bitfleet.learn(pictures, network=network, rung=rung, train=bool(tuned_on), flips=flips).export(file)
+            with training_seed(seed), _always_fine_tuning():
+                bitfleet.learn(pictures, network=network, rung=rung, train=bool(tuned_on), flips=flips).export(file)
         model = FeatureModel(file)
         if tuned_on and not model.is_trained:
             raise SystemExit(f"{title}: fine-tuning did not pass validation; choose another set")
@@ -150,6 +161,16 @@ class Trial:
         return folder
 
 
+@contextmanager
+def _always_fine_tuning() -> Iterator[None]:
+    def why_not_begin(fleet: Snapshot, rung: RungState, _: object) -> Wait | None:
+        return training._why_not_again(fleet, rung, is_useless=False)  # noqa: SLF001
+
+    accepting = patch.object(candidates, "outcome_of", return_value=candidates.Outcome.LEVEL)
+    with accepting, patch.object(training, "_why_not_begin", why_not_begin):
+        yield
+
+
 def _pooled(sites: Path) -> Path:
     """Return a set with links to the pictures of all sites."""
     folder = scratch() / "pooled" / sites.name
@@ -180,11 +201,19 @@ def _shares(rule: _unknown.Rule | None, shown: Sequence[UInt8]) -> Shares:
 def _figures(title: str, results: Sequence[Result]) -> Iterator[Figure]:
     own = {each.name: each.shares.own for each in results}
     others = {each.name: each.shares.others for each in results}
-    yield _mean(f"{title}.others", others, at_least(80))
-    if confirming := {name: share for name, share in others.items() if name not in CHOSEN_ON}:
+    is_fine_tuned = title.endswith("fine-tuned")  # its own pictures come first
+    yield _mean(f"{title}.others", others, None if is_fine_tuned else at_least(80))
+    if confirming := {name: share for name, share in others.items() if name.split("/")[0] not in CHOSEN_ON}:
         yield _mean(f"{title}.others.confirming", confirming)
     yield _mean(f"{title}.own", own, at_most(2))
-    yield measured(f"{title}.own.worst", max(own.values()), "%", at_most(5), max(own, key=own.__getitem__), digits=1)
+    yield measured(
+        f"{title}.own.worst",
+        max(own.values()),
+        "%",
+        at_most(3 if is_fine_tuned else 5),
+        max(own, key=own.__getitem__),
+        digits=1,
+    )
     yield _mean(f"{title}.noise", {each.name: each.shares.noise for each in results})
     yield _mean(f"{title}.others.centres", {each.name: each.by_centres.others for each in results})
     yield _mean(f"{title}.own.centres", {each.name: each.by_centres.own for each in results})
