@@ -13,12 +13,14 @@ from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from edge.connection.downloads import DownloadError
 from edge.daemon.context import AgentContext, Models, Work
 from edge.daemon.local_update import compute
 from edge.data._site_pictures import Sample
+from edge.inference._carrying_over import carry_over
 from edge.inference.runtime import model_path
 from edge.inference.session import PersonalClassifier, metadata
 from edge.storage._held_out_files import fetch_classifiers, install_classifiers, read_if_intact
@@ -26,9 +28,12 @@ from edge.storage.files import HELD_OUT_FILE, has_digest
 from edge.storage.journal import Evaluation
 from edge.training.process import FeaturesRequest
 from edge.training.task import Progress, TrainingResult
+from protocol import networks
 from protocol.classifier import _site, _site_file
+from protocol.classifier._metadata import facts_in
 from protocol.classifier.gain import Gain, stages_in
 from protocol.cli.text import plural
+from protocol.wire.messages import ModelOffer
 
 log = logging.getLogger(__name__)
 
@@ -36,6 +41,8 @@ RETRY_S: Final = 600.0
 """The delay before retrying a failed download, and between two checks of the downloaded file."""
 TIMEOUT_S: Final = 1800.0
 """The time limit per model version. The next version continues from the cached features."""
+_ADAPT_FIRST_S: Final = 120.0
+"""How long a new backbone may wait for the device's own classifier. Tasks wait meanwhile."""
 _LOOK_EVERY_S: Final = 60.0
 """How often a device with few labels looks for new unlabelled pictures."""
 _LOOKING_SHARE: Final = 0.002
@@ -92,7 +99,39 @@ class Evaluator:
 
     @property
     def _wanted(self) -> Evaluation | None:
-        return self._installed if self.is_pending or self._has_new_pictures else None
+        judgement = self._installed
+        is_provisional = judgement and judgement.answers is None and self._own and self._own.is_provisional
+        return judgement if self.is_pending or self._has_new_pictures or is_provisional else None
+
+    @property
+    def _own(self) -> PersonalClassifier | None:
+        runtime = self._models.runtime
+        config = self._device.config
+        return runtime.serving.session.personal if runtime.current and config.personal and config.data else None
+
+    def adapt_offered(self, offer: ModelOffer, file: Path | bytes, *, lacks_energy: bool) -> PersonalClassifier | None:
+        """Return the classifier to install with a file, so that answers do not change twice. Runs on the worker."""
+        own = self._own
+        if own is None or not (own.changes_answers and offer.held_out):
+            return None
+        try:
+            data = file if isinstance(file, bytes) else file.read_bytes()
+            installed = model_path(self._models.folder, self._models.runtime.digest.hex())
+            carried = carry_over(own, installed.read_bytes(), data)
+            return carried if carried or lacks_energy else self._adapt_first(offer, data)
+        except Exception as error:  # noqa: BLE001 (library errors too; the evaluation adapts it later)
+            log.warning("device %s: cannot adapt version %d yet: %s", self._device.name, offer.version, error)
+            return None
+
+    def _adapt_first(self, offer: ModelOffer, data: bytes) -> PersonalClassifier | None:
+        held_out = self._fetch_classifiers(facts_in(data), offer.held_out.hex(), offer.held_out_bytes)
+        file = self._work.folder / "offered.onnx"
+        try:
+            file.write_bytes(data)
+            request = self._request(file, offer.architecture, held_out, offer.pictures)
+            return self._learn(request, _ADAPT_FIRST_S)[1]
+        finally:
+            file.unlink(missing_ok=True)
 
     def look_for_unlabelled(self, *, lacks_energy: bool) -> None:
         """Start to check whether the unlabelled pictures are still those that the device's classifier knows."""
@@ -132,7 +171,7 @@ class Evaluator:
     def download(self) -> None:
         """Start downloading the held-out classifiers if they are missing or damaged. A camera needs them too."""
         record = self._context.journal.record
-        is_needed = record.samples or self._has_new_pictures
+        is_needed = record.samples or self._wanted
         wanted = record.judgement if is_needed and not self.running else None
         if wanted is None or self._context.fetcher.busy:
             return
@@ -145,10 +184,12 @@ class Evaluator:
         if read_if_intact(self._file, wanted.held_out):
             return
         runtime = self._models.runtime
-        backbone = metadata(runtime.serving.session.native).get("backbone", "") if runtime.current else ""
-        digest = bytes.fromhex(wanted.held_out)
-        download = partial(self._models.downloads.fetch_classifiers, digest, wanted.held_out_bytes)
-        install_classifiers(fetch_classifiers(self._work.folder, backbone, wanted.held_out, download))
+        facts = metadata(runtime.serving.session.native) if runtime.current else {}
+        install_classifiers(self._fetch_classifiers(facts, wanted.held_out, wanted.held_out_bytes))
+
+    def _fetch_classifiers(self, facts: dict[str, str], digest: str, size_bytes: int) -> Path:
+        download = partial(self._models.downloads.fetch_classifiers, bytes.fromhex(digest), size_bytes)
+        return fetch_classifiers(self._work.folder, facts.get("backbone", ""), digest, download)
 
     def _on_fetched(self, wanted: Evaluation, future: Future[None]) -> None:
         try:
@@ -185,32 +226,36 @@ class Evaluator:
         or ModelRefused if the model does not run with it.
         """
         slot = self._models.runtime.require_current()
-        config = self._device.config
-        assert config.data is not None
-        personal = self._work.folder / "personal"
-        personal.unlink(missing_ok=True)
-        if not has_digest(model_path(self._models.folder, wanted.model), wanted.model):
+        file = model_path(self._models.folder, wanted.model)
+        if not has_digest(file, wanted.model):
             raise ModelDamaged
-        request = FeaturesRequest(
-            model_path(self._models.folder, wanted.model),
-            config.data,
-            self._work.folder / "answers.msgpack",
-            config.classes or slot.network.classes,
-            self._device.journal.record.classes,
-            held_out=self._file,
-            personal=personal if config.personal else None,
-            fleet_pictures=self._device.journal.record.fleet_pictures,
-            lacks_energy=lacks_energy,
-        )
-        result = compute(self._work, request, TIMEOUT_S, self._on_progress).result
-        own = PersonalClassifier.read(personal)
-        if own is not None:
-            owner = _site_file.owner_facts(self._device.name, result.tensors["answers"].tolist())
-            own = replace(own, facts={**own.facts, **owner})
+        request = self._request(file, slot.architecture, self._file, self._device.journal.record.fleet_pictures)
+        result, own = self._learn(replace(request, lacks_energy=lacks_energy), TIMEOUT_S)
         self._models.runtime.personalize(own)
         if own is not None and own.has_guesses:
             log.info("device %s: has adapted the model to its unlabelled pictures", self._device.name)
         return result
+
+    def _request(self, file: Path, architecture: str, held_out: Path, fleet_pictures: int) -> FeaturesRequest:
+        config = self._device.config
+        assert config.data is not None
+        classes = config.classes or networks.parse(architecture).classes
+        result = self._work.folder / "answers.msgpack"
+        names = self._device.journal.record.classes
+        return FeaturesRequest(
+            file, config.data, result, classes, names, held_out=held_out, fleet_pictures=fleet_pictures
+        )
+
+    def _learn(self, request: FeaturesRequest, timeout_s: float) -> tuple[TrainingResult, PersonalClassifier | None]:
+        personal = self._work.folder / "personal"
+        personal.unlink(missing_ok=True)
+        request = replace(request, personal=personal if self._device.config.personal else None)
+        result = compute(self._work, request, timeout_s, self._on_progress).result
+        own = PersonalClassifier.read(personal)
+        if own is not None:
+            owner = _site_file.owner_facts(self._device.name, result.tensors["answers"].tolist())
+            own = replace(own, facts={**own.facts, **owner})
+        return result, own
 
     def _on_progress(self, progress: Progress) -> None:
         self.progress = progress.fraction
@@ -228,6 +273,9 @@ class Evaluator:
                 return
             log.warning("device %s: cannot evaluate the model: %s", self._device.name, error)
             answers = []
+            if self._own is not None and self._own.is_provisional:  # its pictures may be gone
+                with suppress(OSError):
+                    self._models.runtime.personalize(None)
             self._look_due_s = self._monotonic() + RETRY_S
             self._context.journal.note(stages=())
         else:

@@ -6,6 +6,7 @@ Only a patch is fetched if the device has a similar model. Only rounds that trai
 import logging
 import re
 import time
+from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
@@ -16,7 +17,7 @@ from edge.daemon._retiming import Retiming
 from edge.daemon.backends import Backends
 from edge.daemon.context import AgentContext, Models
 from edge.inference.runtime import ModelSlot, model_path
-from edge.inference.session import ModelRefused
+from edge.inference.session import ModelRefused, PersonalClassifier
 from edge.measure.pictures import pictures_for
 from edge.measure.quick import _log_remarks, measure_pictures
 from edge.meters.base import Meter
@@ -37,6 +38,9 @@ RETRY_S: Final = 30.0
 """The pause after a failed download, which doubles up to `REMEASURE_S`."""
 VERIFY_S: Final = 60.0
 """How often the installed file is hashed. Tasks check it too, before they read it."""
+
+Adapt = Callable[[ModelOffer, Path | bytes], PersonalClassifier | None]
+"""Returns the device's own classifier for an offered file."""
 
 
 class ModelUpdate:
@@ -103,7 +107,7 @@ class ModelUpdate:
     def ready(self) -> bool:
         return self._downloaded is not None
 
-    def start(self, energy: Energy) -> None:
+    def start(self, energy: Energy, adapt: Adapt) -> None:
         """Install the downloaded model. The agent must be idle and the worker free."""
         assert self._downloaded is not None
         offer, file = self._downloaded
@@ -111,7 +115,7 @@ class ModelUpdate:
         self.is_measuring = True
         costs = {cost.precision: cost for cost in self._known_costs(offer)}
         known = None if has_surplus(energy.credit) else costs.get(offer.precision)
-        install = partial(self._install_and_compare, offer, file, known)
+        install = partial(self._install_and_compare, offer, file, known, adapt)
         self._context.worker.run(install, partial(self._on_installed, offer))
 
     def _changes_network(self, offer: ModelOffer) -> bool:
@@ -122,11 +126,11 @@ class ModelUpdate:
         """The rungs of another network may have the same names, but their costs do not apply."""
         return () if self._changes_network(offer) else self._context.journal.record.costs
 
-    def _install_and_compare(self, offer: ModelOffer, file: Path | bytes, known: Cost | None) -> Cost:
+    def _install_and_compare(self, offer: ModelOffer, file: Path | bytes, known: Cost | None, adapt: Adapt) -> Cost:
         if self._changes_network(offer):  # first, so that a kill cannot leave the old costs with the new model
             self._measured.clear()
             self._backends.forget()
-        cost = self.install(offer, file, known)
+        cost = self.install(offer, file, known, adapt(offer, file))
         if known is None or self._backends.choice.provider != CPU:  # an accelerator needs an engine for new layers
             self._backends.measure(self._models.downloads.stop)
         return cost
@@ -177,7 +181,9 @@ class ModelUpdate:
             return downloads.fetch_weights(offer.digest, offer.model_bytes)
         return downloads.fetch(offer.digest, offer.model_bytes)
 
-    def install(self, offer: ModelOffer, file: Path | bytes, known: Cost | None = None) -> Cost:
+    def install(
+        self, offer: ModelOffer, file: Path | bytes, known: Cost | None = None, own: PersonalClassifier | None = None
+    ) -> Cost:
         """Install the downloaded model and return the cost of one inference, which is measured unless it is `known`.
 
         Raises ModelRefused or RemoteProtocolError if the model does not run or fails its self-test. The previous model
@@ -185,7 +191,7 @@ class ModelUpdate:
         """
         slot = ModelSlot(offer.digest.hex(), offer.version, offer.architecture, offer.precision)
         try:
-            self._models.runtime.install(file if isinstance(file, bytes) else file.read_bytes(), slot)
+            self._models.runtime.install(file if isinstance(file, bytes) else file.read_bytes(), slot, own)
         except MemoryError as error:
             raise ModelRefused(f"model version {slot.version}: not enough memory for its file") from error
         if isinstance(file, Path) and offer.held_out:

@@ -1,6 +1,7 @@
 """Asks the policy what the agent works on, starts and steers that work, and books its energy."""
 
 from dataclasses import dataclass
+from functools import partial
 
 from edge.daemon.agent_update import AgentUpdate
 from edge.daemon.background_training import BackgroundTraining
@@ -121,7 +122,8 @@ class Scheduler:
             case Next.AGENT_UPDATE:
                 self.agent_update.start()
             case Next.MODEL:
-                self.model_update.start(self.health.budgeting.energy)
+                energy = self.health.budgeting.energy
+                self.model_update.start(energy, partial(self.evaluator.adapt_offered, lacks_energy=energy.is_lacking))
             case Next.TASK:
                 self.tasks.start()
             case Next.EVALUATION:

@@ -147,8 +147,8 @@ class Runtime:
     def previous(self) -> ModelSlot | None:
         return self._previous
 
-    def install(self, data: bytes, slot: ModelSlot) -> None:
-        """Make `data` the current model if it passes its self-test.
+    def install(self, data: bytes, slot: ModelSlot, personal: PersonalClassifier | None = None) -> None:
+        """Make `data` the current model, together with the device's own classifier, if it passes its self-test.
 
         Raises ModelRefused if it fails, has the wrong digest, or was rolled back before. Nothing changes in that case.
         After an OSError the current model stays in use, but the previous one may be lost.
@@ -161,9 +161,11 @@ class Runtime:
         if found != slot.digest:
             raise ModelRefused(f"model version {slot.version}: SHA-256 {found}, expected {slot.digest}")
         release_memory()  # loading takes several times the file's size
-        serving = self._proven(data, slot)
+        serving = self._proven(data, slot, personal)
         self._folder.mkdir(parents=True, exist_ok=True)
         self._write(self._path(slot), data)
+        if personal is not None:
+            personal.write(self._path(slot).with_suffix(PERSONAL_SUFFIX))
         # A model offered again under a new version is the same model: keep the older one to roll back to.
         previous = self._previous if self.current and self.current.digest == slot.digest else self.current
         self._switch(serving, previous)
@@ -310,8 +312,8 @@ class Runtime:
             raise ModelRefused(f"model {path}: damaged, its SHA-256 does not match its name")
         return self._proven(data, slot)
 
-    def _proven(self, data: bytes, slot: ModelSlot) -> Serving:
-        personal = PersonalClassifier.read(self._path(slot).with_suffix(PERSONAL_SUFFIX))
+    def _proven(self, data: bytes, slot: ModelSlot, personal: PersonalClassifier | None = None) -> Serving:
+        personal = personal or PersonalClassifier.read(self._path(slot).with_suffix(PERSONAL_SUFFIX))
         try:
             session = self._opener(with_features(data, personal), self._threads)
             return Serving(slot, verified_session(session, slot.network, self._batch, personal))

@@ -21,6 +21,7 @@ from edge.camera.library import Library
 from edge.classifier.feature_tasks import answer
 from edge.commands.app import app as agent_app
 from edge.data.load import open_source
+from edge.inference._carrying_over import carry_over
 from edge.inference.runtime import ModelSlot, Runtime, model_path
 from edge.inference.session import PersonalClassifier
 from edge.training.process import FeaturesRequest
@@ -195,3 +196,27 @@ def test_the_camera_answers_with_the_agents_classifier_until_a_label_changes(sit
     for file in (site.data / "ant").iterdir():
         file.rename(site.data / "bee" / f"was-ant-{file.name}")
     assert camera_answers(1e6) != running_N.tolist()
+
+
+def test_a_device_keeps_the_common_classifier_if_that_wins_its_validation(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(_site.Adapter, "_all_adapted", lambda _, _own, starts_SKJ: -starts_SKJ)
+    runtime = site.adapt()
+    assert runtime.serving.session.personal.keeps_common
+    site.announce(_site.CAPABILITY, _site.KEEPS_COMMON)
+    common_NC = plain_logits(site.export()[0])
+    np.testing.assert_array_equal(runtime.infer(NEW_NCHW)[:, :3], common_NC)
+    np.testing.assert_array_equal(plain_logits(site.export("--device", "site-0")[0]), common_NC)
+
+
+def test_a_device_without_energy_keeps_its_change_and_gets_the_fleets_labels(site: Site, tmp_path: Path) -> None:
+    before = site.adapt()
+    old_file = site.export()[0].read_bytes()
+    Site.join(site.fleet, 2, tmp_path, 10)
+    round_of(site.fleet)
+    new_file = site.export()[0].read_bytes()
+    carried = carry_over(before.serving.session.personal, old_file, new_file)
+    adapted_NC = site.adapt().infer(NEW_NCHW)[:, :3]
+    carried_NC = plain_logits(carried.in_file(new_file))
+    assert np.abs(carried_NC - adapted_NC).mean() < np.abs(plain_logits(new_file) - adapted_NC).mean() / 2
+    learned_NC = plain_logits(new_file) - plain_logits(old_file)
+    assert np.corrcoef((carried_NC - before.infer(NEW_NCHW)[:, :3]).ravel(), learned_NC.ravel())[0, 1] > 0.9

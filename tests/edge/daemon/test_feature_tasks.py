@@ -505,4 +505,13 @@ def test_a_device_without_labels_adapts_to_its_pictures(folder: Path, aggregator
         birth = aggregator.wait_for(Birth, lambda birth: _site.HAS_GUESSES in birth.codecs)
         assert (birth.answers, birth.score, birth.stages) == ((), b"", ()), "guesses never count towards accuracy"
         assert "pictures" not in {fault.part for fault in birth.faults}
-    assert Runtime.restore(folder / "models")[0].serving.session.personal.has_guesses
+        for version, precision in ((2, "W8A8"), (3, "W4A8")):  # the same backbone, and another one
+            digest = offer_model(aggregator, judges, version, precision).digest
+            first = aggregator.wait_for(Birth, lambda birth, digest=digest: birth.model_digest == digest)
+            assert _site.HAS_GUESSES in first.codecs, "the classifier is installed with its file"
+            eventually(lambda: not own_classifier(folder).is_provisional, "it is learned again")
+    assert own_classifier(folder).has_guesses
+
+
+def own_classifier(folder: Path):
+    return Runtime.restore(folder / "models")[0].serving.session.personal

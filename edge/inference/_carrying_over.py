@@ -1,0 +1,33 @@
+"""Carry a device's own classifier over to the next version on the same backbone. That needs no pictures."""
+
+from dataclasses import replace
+
+import numpy as np
+
+from edge.inference.session import PersonalClassifier
+from protocol.classifier import _regions, _site_file, _unknown
+from protocol.classifier._linear import LinearClassifier
+from protocol.classifier._metadata import facts_in
+from protocol.classifier.confidence import factor_of
+
+
+def carry_over(own: PersonalClassifier, old_file: bytes, new_file: bytes) -> PersonalClassifier | None:
+    """Add to the new file what the device has added to the old one. None if their features differ.
+
+    Keeping the old weights instead would hide the fleet's new labels from a device without the energy to adapt.
+    """
+    old_facts = facts_in(old_file)
+    new_facts = facts_in(new_file)
+    if any(key not in old_facts or old_facts[key] != new_facts.get(key) for key in ("backbone", "precision")):
+        return None
+    new = LinearClassifier.from_file(new_file)
+    is_kept_K = np.isin(own.labels_K, [at for at, name in enumerate(new.names) if name])
+    labels_K = own.labels_K[is_kept_K]
+    change_KJ = own.layer_KJ[is_kept_K] - LinearClassifier.from_file(old_file).layer_OJ[labels_K]
+    layer_KJ = new.layer_OJ[labels_K] + change_KJ * factor_of(new_facts) / factor_of(old_facts)
+    facts = {key: own.facts[key] for key in (_site_file.LEARNED_FROM, _site_file.DEVICE) if key in own.facts}
+    of_site = _unknown.regions_in(own.facts)[len(_unknown.regions_in(old_facts)) :]
+    if of_site and new.unknown is not None:
+        facts[_regions.KEY] = _regions.encode([*_unknown.regions_in(new_facts), *of_site])
+    stored_KJ = _site_file.rounded_as_in_file(layer_KJ)
+    return replace(own, labels_K=labels_K, layer_KJ=stored_KJ, facts=facts, is_provisional=True)
