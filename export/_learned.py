@@ -1,4 +1,4 @@
-"""What `learn` notes in a file about the pictures behind it. Nothing in it tells what a picture shows."""
+"""What a file says about the pictures behind it. Nothing in it tells what a picture shows."""
 
 import json
 from collections.abc import Mapping
@@ -13,7 +13,7 @@ class LearnedFrom:
     """The pictures that a model has learned from.
 
     Attributes:
-        digest: that of the files' names, sizes and times.
+        digest: that of the files' names, sizes and times. Empty for a fleet.
         pictures: their number, by class.
         validation: the accuracy by which `learn` compares models, if it is known.
     """

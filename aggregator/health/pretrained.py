@@ -11,14 +11,14 @@ from aggregator.storage.tables import TOP_RUNG
 from protocol.cli.spelling import spell
 
 _FOR_START: Final = (
-    f"Add the model's pictures with '{spell('serve')} --data', label five of each class, or remove a class with"
+    f"Add the model's pictures with '{spell('serve')} --data', label each class, or remove a class with"
     f" '{spell('classes')} --remove'."
 )
 _WAITS: Final[Mapping[Why, tuple[Severity, str]]] = {
     Why.ABSENT_SUMS: (Severity.WARNING, "Connect them, or forget a device that is gone for good."),
     Why.GONE_DEVICES: (Severity.WARNING, "Connect them, or forget a device that is gone for good."),
     Why.OLD_LEAF: (Severity.WARNING, "Install the root's release on every leaf."),
-    Why.START_LACKS_PICTURES: (Severity.WARNING, _FOR_START),
+    Why.START_LACKS_PICTURES: (Severity.INFO, _FOR_START),
     Why.NOT_QUANTIZED: (Severity.WARNING, "Check the aggregator's log."),
     Why.TOO_MANY_FAILURES: (Severity.WARNING, "Fix the cause of the last failure."),
     Why.LACKS_ENERGY: (Severity.INFO, "Wait, or raise the budget."),

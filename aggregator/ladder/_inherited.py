@@ -1,15 +1,15 @@
 """A job that starts from a file that bitfleet wrote inherits its quantized backbone, its classes and its classifier.
 
-A file has no feature sums, so its classifier cannot be extended, only solved again. That would erase every class that
-the devices have no pictures of. The job therefore keeps the classifier until they have pictures of all its classes.
+The classifier is stored for good, and is an input of every version on that backbone while the devices have fewer
+pictures than it had (`protocol.classifier._start`).
 """
 
 import json
 import logging
+from base64 import b64decode, b64encode
 from collections import Counter
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from math import ceil
 from typing import Any, Final
 
@@ -17,31 +17,40 @@ import numpy as np
 
 from aggregator import classes
 from aggregator.context import JobContext
-from aggregator.ladder import requests
+from aggregator.ladder import assignment, requests
 from aggregator.ladder.sums import inputs
 from aggregator.merge.global_model import GlobalModel
-from aggregator.models import backbone, exports, version_files
+from aggregator.models import backbone, exports, version_files, versions
 from aggregator.policy.snapshot import Training
 from aggregator.pretrained._own_model import OwnModel
 from aggregator.settings.initial_model import model_of
-from aggregator.storage.entries import _START_RUNG, _START_TRAINING, _StartTraining
+from aggregator.storage.blobs import BlobError
+from aggregator.storage.entries import _START_CLASSIFIERS, _START_RUNG, _START_TRAINING, _StartTraining, _StoredStart
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, Model, QuantizedBackbone, Round, RoundCode, RoundState
+from aggregator.storage.tables import FINISHED, TOP_RUNG, Model, QuantizedBackbone, Round, RoundCode, RoundState
 from aggregator.tasks import committed, newest_round
 from export._learned import LearnedFrom
 from protocol import networks
 from protocol.classifier import _unknown, confidence, held_out, ridge
-from protocol.classifier.feature_sums import FOLDS, FeatureSums
+from protocol.classifier._start import StartClassifier
+from protocol.classifier.feature_sums import FeatureSums
 
-NEEDED_PICTURES: Final = 5
-"""Of each class, before the classifier is solved again. One from fewer pictures is far less accurate."""
-NOTE: Final = "the fleet starts with the classes and the classifier of its start file"
+ASSUMED_PICTURES: Final = 30
+"""Of each class, for a file that does not say. The manual advises about as many."""
+NOTE: Final = "the fleet takes the classes and the classifier of its start file"
 
 log = logging.getLogger("bitfleet.aggregator")
 
 
 def begin(context: JobContext, *, with_classes: bool) -> None:
-    """At startup, give a job that has had no round yet what its start file has, besides the weights of version 0."""
+    """At startup, give a job what its start file has, besides the weights of version 0."""
+    _read_start_file(context, with_classes=with_classes)
+    with suppress(BlobError):  # `repair` reports it
+        _adopt_released(context)
+        release(context)
+
+
+def _read_start_file(context: JobContext, *, with_classes: bool) -> None:
     with context.store.reading() as session:
         has_begun = newest_round(session) is not None
         has_classes = classes.known(session) is not None
@@ -59,9 +68,7 @@ def begin(context: JobContext, *, with_classes: bool) -> None:
     model = model_of(start.read().weights)
     _store_backbone(context, start, model)
     if takes_classes:
-        _release_top_rung(context, start, model)
-        if start.precision.activation_bits < 8 and set(model.profiles) <= set(map(str, context.job.lower_rungs)):
-            _release_own_rung(context, start, model)
+        _store_classifier(context, start, model)
 
 
 def _store_backbone(context: JobContext, start: OwnModel, model: GlobalModel) -> None:
@@ -79,47 +86,115 @@ def _store_backbone(context: JobContext, start: OwnModel, model: GlobalModel) ->
             session.merge(QuantizedBackbone(job=context.name, backbone=origin.backbone, precision=rung, digest=digest))
 
 
-def _release_top_rung(context: JobContext, start: OwnModel, model: GlobalModel) -> None:
-    with context.store.reading() as session:
-        origin = backbone.origin(session)
-    row = Model(version=1, rung=TOP_RUNG, backbone=origin.backbone, precisions=context.job.top_precisions)
-    _add_classifier(context, start, model, row, origin.digest)
-    with _recorded(context, row) as session:
-        if start.is_fine_tuned and (learned := LearnedFrom.parse(start.facts)):
-            rungs = TOP_RUNG, *model.profiles
-            pictures = sum(learned.pictures.values())
-            _START_TRAINING.put(session, _StartTraining(origin.backbone, rungs, pictures, len(start.classes)))
-
-
-def _release_own_rung(context: JobContext, start: OwnModel, model: GlobalModel) -> None:
+def _store_classifier(context: JobContext, start: OwnModel, model: GlobalModel) -> None:
     """Layers that were trained with narrow activations lose accuracy at W8A8, so devices get the file's own rung."""
-    (rung,) = model.profiles
-    with context.store.transaction() as session:
-        digest = backbone.quantized(session, backbone.origin(session).backbone)[rung]
-        key = backbone.key_of(context.models.read(digest), rung)
-        session.merge(QuantizedBackbone(job=context.name, backbone=key, precision=rung, digest=digest))
-        _START_RUNG.put(session, rung)
-    requests.request_rung(context, rung)
-    row = Model(version=2, rung=rung, backbone=key, precisions=[rung], trained=0)
-    _add_classifier(context, start, model, row, digest)
-    file = exports.keep(context, version_files.read_classifier(context, row.digest), row.version, rung, row)
-    with _recorded(context, row) as session:
-        exports.register(session, context, row.version, [file])
-
-
-def _add_classifier(context: JobContext, start: OwnModel, model: GlobalModel, row: Model, weights: str) -> None:
-    """Complete a new version from the digest of its backbone's `weights`, and the classifier of the file's `model`."""
-    facts = _scale_of(start)
-    if backbone.precision_at(row).activation_bits == start.precision.activation_bits:  # others have other features
-        facts |= _unknown.entries(start.facts)
+    learned = LearnedFrom.parse(start.facts)
+    counts = learned.pictures if learned else {}
+    pictures = {label: max(1, counts.get(name, ASSUMED_PICTURES)) for label, name in enumerate(start.classes)}
+    scale = _scale_of(start)
+    with_rule = scale | _unknown.entries(start.facts)
     layer_KJ = backbone.classifier_of(model)[np.flatnonzero(list(map(bool, start.names)))]
-    solved = _as_solved(dict(enumerate(layer_KJ / confidence.factor_of(facts))))
-    needs = {label: _needed(start, name) for label, name in enumerate(start.classes)}
-    row.digest = version_files.write_weights(context, weights, solved, context.job.network.classes)
-    row.held_out = context.fleet.blobs.put(held_out.encode(solved.held_out))
-    row.confidence = context.fleet.blobs.put(json.dumps(facts).encode())
-    row.sums = inputs.NO_SUMS
-    row.inputs = Kept(solved, needs, ()).record(dict(enumerate(start.classes)))
+    rows = _encoded_rows(layer_KJ / confidence.factor_of(scale), pictures)
+    bits = start.precision.activation_bits
+    (rung,) = model.profiles
+    has_own_rung = bits < 8 and rung in map(str, context.job.lower_rungs)
+    with context.store.transaction() as session:
+        origin = backbone.origin(session).backbone
+        stored = {origin: _StoredStart(origin, TOP_RUNG, rows, pictures, with_rule if bits == 8 else scale)}
+        if has_own_rung:
+            key = backbone.key_of(context.models.read(backbone.quantized(session, origin)[rung]), rung)
+            stored[key] = _StoredStart(origin, rung, rows, pictures, with_rule)
+            _START_RUNG.put(session, rung)
+        _START_CLASSIFIERS.put(session, stored)
+        if start.is_fine_tuned and learned:
+            _START_TRAINING.put(session, _StartTraining(origin, (TOP_RUNG, rung), sum(counts.values()), len(pictures)))
+    if has_own_rung:
+        requests.request_rung(context, rung)
+
+
+def _adopt_released(context: JobContext) -> None:
+    """An earlier release kept the start's classifier only in the versions that had it unchanged."""
+    stored = {}
+    with context.store.reading() as session:
+        for row in versions.released(session).values() if context.job.solves else ():
+            if "needs" in row.inputs and not _START_CLASSIFIERS.get(session):
+                labels = list(map(int, row.inputs["needs"]))
+                training = _START_TRAINING.get(session)
+                pictures = dict.fromkeys(
+                    labels, ceil(training.pictures / len(labels)) if training else ASSUMED_PICTURES
+                )
+                rows = _encoded_rows(backbone.classifier_of(context.models.read(row.digest)), labels)
+                facts = confidence.decode(context.fleet.blobs.get(row.confidence))
+                stored[row.backbone] = _StoredStart(backbone.origin(session).backbone, row.rung, rows, pictures, facts)
+    if stored:
+        with context.store.transaction() as session:
+            _START_CLASSIFIERS.put(session, stored)
+
+
+def _encoded_rows(layer_OJ: Any, labels: Iterable[int]) -> dict[int, str]:
+    return {label: b64encode(layer_OJ[label].astype("<f4").tobytes()).decode() for label in labels}
+
+
+def start_classifiers(session: JobSession) -> dict[str, StartClassifier]:
+    """Return the start's classifier for today's class list, by backbone. Empty once the fleet has another network."""
+    starts = {}
+    for key, stored in (_START_CLASSIFIERS.get(session) or {}).items():
+        names = inputs.class_names(session)
+        same = classes.joined(session)
+        rows = dict[int, Any]()
+        pictures = Counter[int]()
+        for old, text in stored.rows.items():
+            if (label := same.get(old, old)) in names:
+                rows[label] = rows.get(label, 0) + np.frombuffer(b64decode(text), "<f4")
+                pictures[label] += stored.pictures[old]
+        if len(rows) >= ridge.LEAST_CLASSES and stored.origin == backbone.origin(session).backbone:
+            starts[key] = StartClassifier(rows, pictures, stored.facts)
+    return starts
+
+
+def start_for(session: JobSession, base: Model, sums: FeatureSums) -> StartClassifier | None:
+    """Return the start's classifier, if a version from these sums needs it.
+
+    None if other backbones have learned pictures that are gone: the model is withdrawn first, then `release` follows.
+    """
+    starts = start_classifiers(session)
+    start = starts.get(base.backbone)
+    if start is None or start.is_replaced_by(sums):
+        return None
+    has_others = any(row.backbone not in starts for row in versions.released(session).values())
+    return None if len(sums.labels) < ridge.LEAST_CLASSES and has_others else start
+
+
+def release(context: JobContext) -> None:
+    """If a job has no model, release its start's classifier as it is."""
+    with context.store.reading() as session:
+        starts = start_classifiers(session)
+        last = newest_round(session)
+        if not starts or versions.current(session).held_out or (last and last.state not in FINISHED):
+            return
+        stored = _START_CLASSIFIERS.get(session) or {}
+        origin = backbone.origin(session)
+        weights = backbone.quantized(session, origin.backbone) | {TOP_RUNG: origin.digest}
+        names = inputs.class_names(session)
+    for version, (key, start) in enumerate(starts.items(), (last.number if last else 0) + 1):
+        rung = stored[key].rung
+        solved = start.alone()
+        row = Model(version=version, rung=rung, backbone=key, trained=0, sums=inputs.NO_SUMS)
+        row.precisions = context.job.top_precisions if row.is_top else [rung]
+        row.digest = version_files.write_weights(context, weights[rung], solved, context.job.network.classes)
+        row.held_out = context.fleet.blobs.put(held_out.encode(solved.held_out))
+        row.confidence = context.fleet.blobs.put(json.dumps(start.facts).encode())
+        row.inputs = inputs.to_record(names, start.rows, b"") | lacking_record(start, names, ())
+        files = []
+        if not row.is_top:
+            with context.store.transaction() as session:
+                session.merge(QuantizedBackbone(job=context.name, backbone=key, precision=rung, digest=weights[rung]))
+            files.append(exports.keep(context, version_files.read_classifier(context, row.digest), version, rung, row))
+        with _recorded(context, row) as session:
+            exports.register(session, context, version, files)
+    with context.store.transaction() as session:
+        assignment.offer_rungs(session, context)
+    context.has_exports = False
 
 
 @contextmanager
@@ -144,58 +219,13 @@ def _scale_of(start: OwnModel) -> dict[str, str]:
     return {confidence.SCALE: str(scale)} if 0 < scale < np.inf else {}
 
 
-def _needed(start: OwnModel, name: str) -> int:
-    """A class that the file has learned from very few pictures needs no more than those."""
-    learned = LearnedFrom.parse(start.facts)
-    if learned is None or name not in learned.pictures:
-        return NEEDED_PICTURES
-    return max(1, min(NEEDED_PICTURES, ceil(learned.pictures[name] / 2)))
-
-
-def _as_solved(rows: Mapping[int, Any]) -> ridge.Solved:
-    """The classifier has seen no fold of any device, so it stands for all its held-out classifiers."""
-    labels_K = np.array(sorted(rows), np.int64)
-    layer_KJ = np.array([rows[label] for label in sorted(rows)], np.float64)
-    layers_FKJ = np.stack([layer_KJ * (FOLDS - 1) / FOLDS] * FOLDS).astype(np.float32)
-    return ridge.Solved(labels_K, layer_KJ, held_out.HeldOut(labels_K, layers_FKJ))
-
-
-@dataclass(frozen=True)
-class Kept:
-    """An inherited classifier, the pictures that it `needs` by label, and the labels that the sums have too few of."""
-
-    solved: ridge.Solved
-    needs: Mapping[int, int]
-    lacking: tuple[int, ...]
-
-    def record(self, names: Mapping[int, str]) -> dict[str, Any]:
-        """Return `Model.inputs`."""
-        needs = {str(label): pictures for label, pictures in self.needs.items()}
-        return inputs.to_record(names, self.needs, b"") | {"needs": needs, "lacks": [names[at] for at in self.lacking]}
-
-
-def kept(context: JobContext, base: Model, sums: FeatureSums) -> Kept | None:
-    """Return a version's classifier for today's class list, if it is inherited and these sums cannot replace it."""
-    if not base.is_inherited:
-        return None
-    with context.store.reading() as session:
-        names = inputs.class_names(session)
-        same = classes.joined(session)
-    labels = {int(old): same.get(int(old), int(old)) for old in base.inputs["needs"]}
-    labels = {old: new for old, new in labels.items() if new in names}
-    needs = Counter[int]()
-    for old, new in labels.items():
-        needs[new] = max(needs[new], base.inputs["needs"][str(old)])
-    lacking = tuple(label for label, pictures in needs.items() if sums.of_label(label) < pictures)
-    if not lacking or len(needs) < ridge.LEAST_CLASSES:
-        return None
-    layer_OJ = backbone.classifier_of(version_files.read_classifier(context, base.digest))
-    rows = {label: sum(layer_OJ[old] for old, new in labels.items() if new == label) for label in needs}
-    return Kept(_as_solved(rows), needs, lacking)
+def lacking_record(start: StartClassifier, names: Mapping[int, str], labels: Collection[int]) -> dict[str, Any]:
+    """Return what `Model.inputs` says of an inherited classifier, if the fleet has pictures of these labels."""
+    return {"lacks": [names[label] for label in start.rows if label not in labels and label in names]}
 
 
 def lacking_classes(top: Model) -> tuple[str, ...]:
-    """Name the classes that keep the devices' labels from being learned. Empty until there are labels."""
+    """Name the classes that only the start has. Empty until there are labels."""
     return tuple(top.inputs["lacks"]) if top.is_inherited and top.sums != inputs.NO_SUMS else ()
 
 

@@ -50,14 +50,14 @@ def read(view: FleetView, *, trains: bool = True) -> Snapshot:
     found = Snapshot(
         rungs=[_rung(view, rung, released, candidates, is_wanted=rung in wanted) for rung in (*lower, TOP_RUNG)],
         find_trainers=cache(partial(_trainers, view)),
-        pictures=top.pictures,
+        pictures=top.fleet_pictures,
         classes=len(known.classes) if known else 0,
         training_share=context.job.training_share,
         least_trainers=context.job.least,
         old_leaves=tuple(f"{LEAF}{name}" for name in old_leaves),
         is_quantizing=quantizing.is_running(context),
         other_work_in=_other_work_in(view, {row.backbone for row in carriers}),
-        is_inherited=top.is_inherited,
+        is_inherited=top.is_inherited and not top.coverage,
         lacking_classes=_inherited.lacking_classes(top),
     )
     if not (trains and found.training_share and top.held_out):
@@ -94,6 +94,7 @@ def _rung(
         last_training=_last_training(view, rung, row),
         shares_training=shares_training,
         lacks_shared_layers=shares_training and shared_layers.are_untried(view.session, released[TOP_RUNG], row),
+        has_start=row is not None and row.is_inherited,
         has_teacher=teacher is not None,
         is_superseded=is_moving or (row is not None and few_bits.is_discarded(view.session, row)),
     )

@@ -104,7 +104,7 @@ def _other_work(fleet: Snapshot, *, is_idle: bool, trains: bool) -> Iterator[Act
     top = fleet.top.released
     if top is None or not top.has_classifier:
         return
-    if fleet.is_inherited:  # any other version would lack some of its classes
+    if fleet.is_inherited or fleet.lacking_classes:  # any other backbone would lack some of its classes
         why = Why.START_LACKS_PICTURES if fleet.lacking_classes else Why.START_UNCHANGED
         yield Wait(why, classes=fleet.lacking_classes)
         return

@@ -78,6 +78,7 @@ class Why(StrEnum):
     OFF_HOURS = "off-hours"
     START_UNCHANGED = "start-unchanged"
     START_LACKS_PICTURES = "start-lacks-pictures"
+    START_KNOWS_MORE = "start-knows-more"
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,6 +135,7 @@ _ROUTINE: Final = frozenset(
         Why.JUST_FAILED,
         Why.SHARES_TRAINING,
         Why.START_UNCHANGED,
+        Why.START_KNOWS_MORE,
     }
 )
 FORGET: Final = "If a device is gone for good: " + spell("forget {device}")
@@ -188,9 +190,10 @@ SENTENCES: Final[Mapping[Why, str]] = {
     Why.OFF_HOURS: "Rounds run during the hours {detail} and resume in {span}.",
     Why.START_UNCHANGED: "The fleet runs its start model. Other rungs and fine-tuning need pictures of its classes.",
     Why.START_LACKS_PICTURES: (
-        "New labels are not learned yet: that would erase {classes} from the start model, as the fleet has too few"
-        " pictures of them."
+        "Only the start model knows {classes}. Other rungs and fine-tuning need pictures of all its classes, and"
+        " learning needs those of two."
     ),
+    Why.START_KNOWS_MORE: "{rung} is fine-tuned once the fleet has about as many pictures as its start model had.",
 }
 
 

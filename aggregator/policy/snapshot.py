@@ -98,6 +98,7 @@ class RungState:
         is_quantized: whether the pretrained network exists at its precision; if that has failed, `failure` says why.
         shares_training: whether it is trained together with the top rung, if any device can train that.
         lacks_shared_layers: whether it has yet to try the top rung's trained layers.
+        has_start: whether the classifier of the job's start file is an input of its released version.
         has_teacher: whether it has yet to be made from the trained four-bit rung. `is_quantized` then refers to that.
         is_superseded: whether it is to be made again, from another network or in place of an earlier release's weights.
     """
@@ -115,6 +116,7 @@ class RungState:
     shares_training: bool = False
     lacks_shared_layers: bool = False
     has_teacher: bool = False
+    has_start: bool = False
     is_superseded: bool = False
 
 
@@ -153,8 +155,8 @@ class Snapshot:
         old_leaves: the leaves whose release cannot work on the ladder.
         other_work_in: the last round that did something else than bring labels to a model in use.
         held_s: how much longer training waits after an operator has aborted it.
-        is_inherited: whether the top rung still has the classifier of the job's start file.
-        lacking_classes: those of that classifier that keep the devices' labels from being learned.
+        is_inherited: whether the top rung has nothing but the classifier of the job's start file.
+        lacking_classes: those of that classifier that the devices have no pictures of.
     """
 
     rungs: Sequence[RungState]

@@ -28,6 +28,8 @@ def next_round(fleet: Snapshot, rung: RungState) -> Train | Merge | Wait:  # noq
         return found
     if not rung.is_wanted:
         return Wait(Why.NOT_NEEDED, rung.name)
+    if rung.has_start:  # its classifier would not fit other layers
+        return Wait(Why.START_KNOWS_MORE, rung.name)
     if rung.released is None or not rung.released.score.pictures:
         return Wait(Why.NOT_MEASURED, rung.name)
     if rung.released.is_withdrawn or (rung.candidate is not None and not rung.candidate.is_in_training):

@@ -12,7 +12,7 @@ from aggregator import devices, ladder
 from aggregator._background import Lane
 from aggregator.context import JobContext
 from aggregator.errors import CommandRefused, Fault
-from aggregator.ladder import _kept_backbones, assignment, candidates, forgetting, requests, stages
+from aggregator.ladder import _inherited, _kept_backbones, assignment, candidates, forgetting, requests, stages
 from aggregator.ladder.candidates import _export_backbone
 from aggregator.leaves.messages import ModelFile
 from aggregator.merge.global_model import ModelError
@@ -101,10 +101,11 @@ def _resume_withdrawal(context: JobContext, last: Round) -> bool:
 
 
 def withdraw_model(context: JobContext, origin: int, why: str) -> None:
-    """Replace all rungs with the network that has no classes, because their pictures were deleted."""
+    """Replace all rungs with the network that has no classes, or with the start model. Their pictures were deleted."""
     with context.store.reading() as session:
         old = session.get_one(Model, origin)
     _release_again(context, old, old, why, Ending.RESTORED)
+    _inherited.release(context)
 
 
 def _restore_kept_backbone(context: JobContext) -> bool:

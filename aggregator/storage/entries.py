@@ -104,6 +104,17 @@ class _Withdrawal:
 
 
 @dataclass(frozen=True, slots=True)
+class _StoredStart:
+    """A `StartClassifier` on one rung, with float32 rows in Base64. `origin` is the key of the job's first backbone."""
+
+    origin: str
+    rung: str
+    rows: dict[int, str]
+    pictures: dict[int, int]
+    facts: dict[str, str]
+
+
+@dataclass(frozen=True, slots=True)
 class _StartTraining:
     """The fine-tuning that a job's start file has had, and the `rungs` of the first `backbone` that it counts for."""
 
@@ -139,6 +150,8 @@ CREDIT: Final = Entry[dict[str, str]]("pretrained:")
 _START_RUNG: Final = Entry[str]("start-rung:", str, str)
 """The lower rung that its start file was, if the top rung computes other features from the same weights."""
 _START_TRAINING: Final = _validated("start-training:", TypeAdapter(_StartTraining))
+_START_CLASSIFIERS: Final = _validated("start-classifiers:", TypeAdapter(dict[str, _StoredStart]))
+"""The classifier of its start file, by the key of each backbone that it fits."""
 NEXT_NETWORK: Final = _validated("next-network:", TypeAdapter(NextNetwork))
 PAST_MOVES: Final = Entry[list[tuple[int, dict[str, str]]]]("moves:")
 """The first version after each change of network, oldest first, with the `CREDIT` that applied until then."""

@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import bitfleet
+import numpy as np
 import pytest
 from bitfleet.commands._model_file import ModelFile
 from bitfleet.commands.learn import learn
@@ -26,6 +27,7 @@ from support.inputs.foreign_networks import write_dinov2, write_network
 from support.inputs.photographs import photographs
 
 from aggregator import classes, config, health
+from aggregator.api import fleet_commands
 from aggregator.config import ConfigError
 from aggregator.models import evaluation, versions
 from aggregator.models.versions import JobMismatch
@@ -39,6 +41,7 @@ from edge.training.engine import trainer
 from export._learned import LearnedFrom
 from export._read_back import exported_facts
 from export.writer import attach_metadata
+from protocol.classifier._linear import LinearClassifier
 from protocol.wire.tasks import TaskKind, kind_of
 
 pytestmark = pytest.mark.scenario
@@ -128,25 +131,64 @@ def test_devices_run_a_start_with_narrow_activations_as_it_is(home, tmp_path) ->
         assert rung_of(fleet, "empty") == "W4A4"
 
 
-def test_labels_wait_until_they_would_erase_no_class(home, tmp_path) -> None:
-    link(tmp_path / "door", {"flower": photographs("flower")[:6], "visitor": photographs("person")[10:16]})
+def test_labels_are_learned_beside_the_classes_that_only_the_start_has(home, tmp_path) -> None:
+    link(tmp_path / "door", {"flower": photographs("flower")[:6], "visitor": photographs("parcel")[10:16]})
     with fleet_from(home / "model.onnx", tmp_path) as fleet:
         devices = join(fleet, tmp_path / "door")
         fleet.settle(devices)
-        assert_same_answers(model_of(fleet), bitfleet.load(home / "model.onnx"))
-        assert "would erase pagoda, person" in problems(fleet)
+        answers = model_of(fleet).classify([photographs(kind)[0] for kind in KINDS] + [photographs("parcel")[10]])
+        assert [each.label for each in answers] == [*KINDS, "visitor"]
+        assert "Only the start model knows pagoda, person" in problems(fleet)
 
         classes.change_class(fleet.context, "person", remove=True)
         classes.change_class(fleet.context, "pagoda", new_name="temple")
         fleet.settle(devices)
-        assert model_of(fleet).classes == ("flower", "temple")
-        assert "would erase temple from" in problems(fleet)
+        assert model_of(fleet).classes == ("flower", "temple", "visitor")
+        assert "Only the start model knows temple." in problems(fleet)
 
         devices |= join(fleet, pictures_of(tmp_path / "owner", KINDS[:2]))
         devices["owner"].want("W8A8@24")
         fleet.settle(devices)
         assert model_of(fleet).classes == model_of(fleet, "W8A8@24").classes == ("flower", "temple", "visitor")
-        assert "would erase" not in problems(fleet)
+        assert "start model" not in problems(fleet)
+
+
+@pytest.mark.parametrize("rung", [TOP_RUNG, "W4A4@24"])
+@pytest.mark.parametrize("count", [3, 9], ids=["few labels", "more than the start had"])
+def test_the_start_returns_when_the_labels_are_gone(rung, count, home, tmp_path) -> None:
+    start = bitfleet.learn(home / "pictures", start=home / "small", rung=rung, **QUICK)
+    file = start.export(tmp_path / "start.onnx")
+    link(tmp_path / "door", {kind: photographs(kind)[10 : 10 + count] for kind in KINDS})
+    with fleet_from(file, tmp_path, precisions=["W8A8", "W4A4", "W4A4@16"]) as fleet:
+        fleet.join("empty", replace(BIRTH, samples=0, **abilities()))
+        devices = join(fleet, tmp_path / "door")
+        if count > 8:
+            devices["door"].want("W4A4@16")
+        fleet.settle(devices)
+        assert fleet.made(start.precision)[0].is_inherited == (count < 8)
+        assert bool(fleet.made("W4A4@16")) == (count > 8)
+    with fleet_from(None, tmp_path, precisions=["W8A8", "W4A4", "W4A4@16"]) as fleet:
+        fleet_commands.forget(fleet.context.fleet, "door")
+        assert fleet.next_offers() == {}
+        assert rung_of(fleet, "empty") == start.precision
+        assert_same_answers(model_of(fleet, start.precision), start)
+        assert fleet.made("W4A4@16") is None
+
+
+def test_only_other_rungs_are_fine_tuned_while_the_start_knows_more(home, tmp_path) -> None:
+    learned = LearnedFrom("", dict.fromkeys(KINDS, 500), None)
+    start = changed(home / "model.onnx", tmp_path / "large.onnx", **learned.facts())
+    with fleet_from(start, tmp_path, training_share=1.0, training_passes=160) as fleet:
+        devices = join(fleet, mixed_pictures(tmp_path / "owner"))
+        devices["owner"].want(TOP_RUNG)
+        devices["owner"].want("W4A4@24")
+        offers = [each["owner"] for each in fleet.settle(devices)]
+        assert {each.precision for each in offers if kind_of(each) is TaskKind.TUNE} == {"W4A4"}
+        assert fleet.context.reasons[TOP_RUNG].why is Why.START_KNOWS_MORE
+        files = start.read_bytes(), model_of(fleet)._onnx
+        before, after = (LinearClassifier.from_file(each).layer_OJ[:, :-1] for each in files)
+        assert 0.01 < np.linalg.norm(after - before) / np.linalg.norm(before) < 0.15, "26 pictures beside 500"
+        assert LearnedFrom.parse(exported_facts(model_of(fleet).export(tmp_path / "next.onnx"))) == learned
 
 
 def test_a_fine_tuned_start_is_neither_validated_nor_fine_tuned_on_its_own_pictures(home, tmp_path) -> None:

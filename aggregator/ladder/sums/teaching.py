@@ -96,6 +96,6 @@ def _is_current(session: JobSession, held_out: str, labelled: FeatureSums) -> bo
     if teacher.made_at <= (entries.SUMS_DELETED_AT.get(session) or 0.0):
         return False
     today = collected_sums.coverage_of(session, labelled)
-    if teacher.coverage.keys() != today.keys() or labelled.count > MOST_GROWTH * teacher.pictures:
+    if teacher.coverage.keys() != today.keys() or labelled.count > MOST_GROWTH * teacher.fleet_pictures:
         return False
     return all(count <= today[name] for name, count in teacher.coverage.items())

@@ -16,6 +16,7 @@ from aggregator.merge import MAX_UPDATES
 from aggregator.models import backbone, versions
 from aggregator.policy.coverage import MissingData, gap_of
 from aggregator.policy.reasons import LEAF
+from aggregator.storage.entries import _START_CLASSIFIERS
 from aggregator.storage.job_state import stored_devices, stored_rounds, stored_sums, stored_tasks
 from aggregator.storage.job_state.stored_tasks import OpenTask
 from aggregator.storage.store import JobSession
@@ -143,11 +144,12 @@ def has_changed(session: JobSession, context: JobContext, model: Model) -> bool:
     if context.fleet.root is not None:
         return now != (stored_rounds.last_added_sums(session, model.backbone) or NO_SUMS)
     rejected = stored_rounds.last_rejected_sums(session, model.backbone, model.version)
-    is_unrecorded = not model.sums and now != NO_SUMS
+    ignores_sums = "needs" in model.inputs  # an earlier release has kept the start model unchanged
+    is_unrecorded = (not model.sums or ignores_sums) and now != NO_SUMS
     is_new = now != rejected if rejected else freshness.needs_solving or is_unrecorded
     if now == NO_SUMS:  # only the top rung is withdrawn for that
         is_withdrawable = bool(model.held_out) and is_main(model) and not context.job.helpers
-        return is_new and (is_withdrawable or model.is_inherited)
+        return is_new and (is_withdrawable or model.backbone in (_START_CLASSIFIERS.get(session) or ()))
     return is_new or (bool(model.held_out) and not context.fleet.blobs.damaged.isdisjoint(model.files))
 
 

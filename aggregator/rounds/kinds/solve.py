@@ -4,9 +4,11 @@ A round ends when all selected devices have answered, or after `WAIT_S` once non
 later go into the next version. A device's sums are kept until it sends new ones, deletes its pictures or is forgotten.
 """
 
+import json
 import logging
 import math
 import random
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -50,10 +52,12 @@ from aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, 
 from aggregator.tasks import planning, was_put_off
 from aggregator.tasks.planning import Work, terms_of
 from aggregator.tasks.view import Due, FleetView, Part, Rejection, Step
+from export._learned import LearnedFrom
 from export.errors import ExportError
 from protocol.classifier import confidence, feature_sums, held_out, model_labelled, ridge, turn_probe
 from protocol.classifier._conflicts import HoldOutCodes
 from protocol.classifier._held_out_patch import on_grid
+from protocol.classifier._start import StartClassifier
 from protocol.classifier.estimates import MOST_SITES, at_new_site
 from protocol.classifier.feature_sums import FeatureSums
 from protocol.cli.heap import release_memory
@@ -151,7 +155,7 @@ class FeatureTotal(Sum):
 class _Solution(NamedTuple):
     """What a round finds in the background. `solved` is None if there are fewer than two classes.
 
-    `facts` say what model-labelled pictures have changed in it. `kept` takes the place of `solved`.
+    `facts` say what model-labelled pictures have changed in it. `start` is what it was averaged with.
     """
 
     total: FeatureTotal
@@ -159,7 +163,7 @@ class _Solution(NamedTuple):
     noise_NI: UInt8 | None = None
     new_site: float | None = None
     facts: Mapping[str, str] = {}
-    kept: _inherited.Kept | None = None
+    start: StartClassifier | None = None
 
 
 class Solve(RoundKind):
@@ -277,41 +281,33 @@ class Solve(RoundKind):
     def finish(self, context: JobContext, current: Round, collect: Collect) -> Rejection | None:
         """Solve the classifier, and attach it to the base."""
         solution = context.in_background(current.number, lambda: self._solve(context, current, collect))
-        total, solved, noise_NI, new_site, taught, kept = solution
+        total, solved, _, new_site, taught, start = solution
         with context.store.reading() as session:
             base = session.get_one(Model, current.base_version)
             weights = backbone.weights_of(session, base, context.fleet.blobs.damaged)
-            of_turns = wanted_turns.facts(session, context, base, total.flips)
-            origin = credit.of_backbone(session, base.backbone)
-            is_fine_tuned = backbone.is_trained(session, base) or START_FINE_TUNED in origin
-        if kept is not None:
-            _keep_inherited(context, base, weights, total, kept)
-            return None
         if solved is None:
             return _without_classes(context, current, base, total)
         release_memory()
         sums = total.sums
         blobs = context.fleet.blobs
         log.info(
-            "the classifier%s was solved from %s in %d classes, on %s",
+            "the classifier%s was solved from %s in %d classes, on %s%s",
             "" if base.is_top else f" of {base.rung}",
             plural(sums.count, "picture"),
             len(solved.labels_K),
             plural(len(total.parts), "device"),
+            ", and from the start model" if start else "",
         )
         digest = version_files.write_weights(context, weights, solved, total.shape.outputs)
         classifiers = blobs.put(held_out.encode(solved.held_out))
-        spec = context.network_of(base.backbone).spec
-        facts = blobs.put(
-            confidence.encode(
-                sums, total.shape.roots, {**taught, **of_turns}, noise_NI, spec, is_fine_tuned=is_fine_tuned
-            )
-        )
-        found = Model(pictures=sums.count, confidence=facts, new_site=new_site)
+        facts = blobs.put(_file_facts(context, base, solution))
+        found = Model(pictures=0 if start else sums.count, confidence=facts, new_site=new_site)
         with move(context, RoundState.VALIDATING) as (session, moved):
             total.record(session, moved)
             found.sums = terms_of(moved).sums
-            found.inputs = inputs.to_record(total.names, sums.labels, total.flips)
+            found.inputs = inputs.to_record(total.names, solved.labels_K.tolist(), total.flips)
+            if start:
+                found.inputs |= _inherited.lacking_record(start, total.names, sums.labels)
             found.coverage = collected_sums.coverage_of(session, sums)
             if taught:
                 moved.note = f"{base.rung} has also learned from {taught[model_labelled.COUNT]} model-labelled pictures"
@@ -321,15 +317,20 @@ class Solve(RoundKind):
 
     def _solve(self, context: JobContext, current: Round, collect: Collect) -> _Solution:
         collect(total := self.new_sum(context, current))
+        sums = total.sums
         with context.store.reading() as session:
             base = session.get_one(Model, current.base_version)
-        kept = _inherited.kept(context, base, total.sums)
-        if kept is not None or len(total.sums.labels) < ridge.LEAST_CLASSES:
-            return _Solution(total, None, kept=kept)
+            start = _inherited.start_for(session, base, sums)
+        if len(total.sums.labels) < ridge.LEAST_CLASSES:
+            return _Solution(total, start.alone() if start else None, start=start)
         step, noise_NI = feature_scale(context, base)
         roots = total.shape.roots
         solved = ridge.solve(total.sums, step, roots)
+        if start:
+            solved = start.averaged_with(solved, total.sums)
         solved = replace(solved, held_out=on_grid(solved.held_out, total.sums, step, roots))
+        if start:
+            return _Solution(total, solved, start=start)
         if base.is_top:
             new_site = base.new_site if _has_hardly_grown(base, total.sums) else total.at_new_site(base.new_site)
             return _Solution(total, solved, noise_NI, new_site)
@@ -354,7 +355,7 @@ class Solve(RoundKind):
             committing.keep(context, made)
             return None
         if base.is_top:
-            _drop_unused_classes(context, top, made)
+            _drop_unused_classes(context, _labels(context, top) - _labels(context, made))
         return committing.release(context, current, made, base, lambda: _must_pass(context, current, base))
 
     def ready_devices(self, view: FleetView) -> int:
@@ -403,16 +404,23 @@ def _has_hardly_grown(base: Model, sums: FeatureSums) -> bool:
     return int(math.log(base.pictures, NEW_SITE_GROWTH)) == int(math.log(sums.count, NEW_SITE_GROWTH))
 
 
-def _keep_inherited(context: JobContext, base: Model, weights: str, total: FeatureTotal, kept: _inherited.Kept) -> None:
-    """Propose the start file's classifier again. The version records the sums, so that they are not asked for twice."""
-    digest = version_files.write_weights(context, weights, kept.solved, total.shape.outputs)
-    classifiers = context.fleet.blobs.put(held_out.encode(kept.solved.held_out))
-    with move(context, RoundState.VALIDATING) as (session, moved):
-        total.record(session, moved)
-        made = Model(confidence=base.confidence, sums=terms_of(moved).sums, inputs=kept.record(total.names))
-        moved.note = "the classifier of the start file is kept"
-        moved.candidate = digest
-        moved.terms = moved.terms | {"held_out": classifiers, "solved": made.solved}
+def _file_facts(context: JobContext, base: Model, solution: _Solution) -> bytes:
+    """Encode the metadata of a version's files. Their numbers of pictures let them start another fleet."""
+    total = solution.total
+    start = solution.start
+    with context.store.reading() as session:
+        facts = {**solution.facts, **wanted_turns.facts(session, context, base, total.flips)}
+        pictures = collected_sums.coverage_of(session, total.sums)
+        origin = credit.of_backbone(session, base.backbone)
+        is_fine_tuned = backbone.is_trained(session, base) or START_FINE_TUNED in origin
+    if start:
+        of_start = Counter({name: start.pictures.get(label, 0) for label, name in total.names.items()})
+        facts |= LearnedFrom("", dict(of_start | Counter(pictures)), None).facts()
+        is_learned = len(total.sums.labels) >= ridge.LEAST_CLASSES
+        return json.dumps({**(start.facts_with(total.sums) if is_learned else start.facts), **facts}).encode()
+    facts |= LearnedFrom("", pictures, None).facts()
+    spec = context.network_of(base.backbone).spec
+    return confidence.encode(total.sums, total.shape.roots, facts, solution.noise_NI, spec, is_fine_tuned=is_fine_tuned)
 
 
 def _without_classes(context: JobContext, current: Round, base: Model, total: FeatureTotal) -> Rejection:
@@ -429,12 +437,16 @@ def _without_classes(context: JobContext, current: Round, base: Model, total: Fe
         found = "pictures of 1 class" if total.sums.labels else "no labelled pictures"
         why = f"{found}: expected at least two classes, to tell them apart"
         return Rejection(why, ending=Ending.TOO_FEW_CLASSES)
-    classes.drop_unused(context, _labels(context, base) - set(total.sums.labels))
+    _drop_unused_classes(context, _labels(context, base) - set(total.sums.labels))
     return Rejection(TOO_FEW, back_to=origin, ending=Ending.TOO_FEW_CLASSES)
 
 
-def _drop_unused_classes(context: JobContext, before: Model, made: Model) -> None:
-    classes.drop_unused(context, _labels(context, before) - _labels(context, made))
+def _drop_unused_classes(context: JobContext, gone: set[int]) -> None:
+    """The classes of a start model stay, so that it can return."""
+    if gone:
+        with context.store.reading() as session:
+            gone = gone.difference(*(start.rows for start in _inherited.start_classifiers(session).values()))
+    classes.drop_unused(context, gone)
 
 
 def _labels(context: JobContext, row: Model) -> set[int]:

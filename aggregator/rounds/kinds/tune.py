@@ -77,7 +77,7 @@ class Tune(WeightKind):
         sharing = training_start.sharing(context, row) if row.released and row.is_top else {}
         carrying = _without_poor(context, step)
         with context.store.reading() as session:
-            pictures = versions.current(session).pictures
+            pictures = versions.current(session).fleet_pictures
             known = classes.known(session)
             if row.released:
                 place = schedule.first(session, job, rung, pictures, _device_count(carrying), len(sharing))

@@ -122,16 +122,16 @@ class Trial:
         return model
 
     def results(self, model: FeatureModel, names: Iterable[str]) -> list[Result]:
-        others = self._features(model, self._others())
+        others = self.features(model, self._others())
         sources_N = np.array([_source_of(name) for name in sorted(self.sets)])[others.labels_N]
         shape = model.network.input_shape
-        noise_NI = _run(model, np.random.default_rng(0).integers(0, 256, (NOISE_PICTURES, *shape), np.uint8))
-        for_limit_NI = _run(model, noise_pictures(shape))
+        noise_NI = run_backbone(model, np.random.default_rng(0).integers(0, 256, (NOISE_PICTURES, *shape), np.uint8))
+        for_limit_NI = run_backbone(model, noise_pictures(shape))
         results = []
         for name in names:
             facts = self._facts(model, name, for_limit_NI)
-            own_NI = _codes(self._features(model, self._part(name, "test")))
-            shown = (own_NI, _codes(others)[sources_N != _source_of(name)], noise_NI)
+            own_NI = codes_of(self.features(model, self._part(name, "test")))
+            shown = (own_NI, codes_of(others)[sources_N != _source_of(name)], noise_NI)
             rules = (_unknown.parse(facts), confidence.Centres.parse(facts))
             results.append(Result(name, facts, *(_shares(rule, shown) for rule in rules)))
         return results
@@ -142,10 +142,10 @@ class Trial:
     def _facts(self, model: FeatureModel, name: str, noise_NI: UInt8) -> Mapping[str, str]:
         if model.is_trained and isinstance(_unknown.parse(model.facts), _unknown.Regions):
             return model.facts
-        sums = total_sums(self._features(model, self._part(name, "train")))
+        sums = total_sums(self.features(model, self._part(name, "train")))
         return confidence.decode(confidence.encode(sums, roots_of(model.network), None, noise_NI, model.network.spec))
 
-    def _features(self, model: FeatureModel, pictures: Path) -> Features:
+    def features(self, model: FeatureModel, pictures: Path) -> Features:
         cache = self.folder / model.path.stem / "-".join(pictures.parts[-2:])
         cache.mkdir(parents=True, exist_ok=True)
         return features_of(open_source(pictures, held_out=pictures.name == "test").grouped(cache), model, cache)
@@ -186,11 +186,11 @@ def _source_of(name: str) -> str:
     return source.repository if source else name
 
 
-def _codes(features: Features) -> UInt8:
+def codes_of(features: Features) -> UInt8:
     return np.array(features.records["values"][features.rows_N])
 
 
-def _run(model: FeatureModel, pictures_NCHW: UInt8) -> UInt8:
+def run_backbone(model: FeatureModel, pictures_NCHW: UInt8) -> UInt8:
     return np.concatenate([model.extractor.stored(each[None]) for each in pictures_NCHW]).astype(np.uint8)
 
 

@@ -143,3 +143,17 @@ def test_a_damaged_region_leaves_the_centres(facts, change):
     (record,) = json.loads(facts[_regions.KEY])
     for text in (json.dumps([record | change]), "{", "7", "[7]"):
         assert isinstance(_unknown.parse(facts | {_regions.KEY: text}), Centres)
+
+
+def test_after_fine_tuning_later_pictures_have_room_beside_the_main_directions():
+    """The training pictures lie close to their classes' directions, and noise lies between the classes."""
+    sums = sums_of(subject(0, 30, varies=0.5), subject(1, 30, varies=0.5))
+    between_I = (subject(0, 100).mean(axis=0) + subject(1, 100).mean(axis=0)) / 2
+    noise_NI = (0.6 * between_I + 0.4 * NOISE_NI).astype(np.uint8)
+    usual, wider = (
+        confidence.decode(confidence.encode(sums, 0, noise_NI=noise_NI, is_fine_tuned=each)) for each in (False, True)
+    )
+    assert unknown(usual, 0, days=8) > 0.5
+    assert unknown(wider, 0, days=8) < 0.03
+    assert unknown(wider, 2) == 1
+    assert _unknown.parse(wider).strangers(noise_NI).all()
