@@ -20,7 +20,14 @@ _NOT_MADE: Final = frozenset(
     }
 )
 _NOT_TRAINED: Final = frozenset(
-    {Why.TRAINING_OFF, Why.TOO_FEW_PICTURES, Why.GONE_DEVICES, Why.TOO_MANY_FAILURES, Why.NO_TRAINER}
+    {
+        Why.TRAINING_OFF,
+        Why.TOO_FEW_PICTURES,
+        Why.GONE_DEVICES,
+        Why.HELD_BACK_LABELS,
+        Why.TOO_MANY_FAILURES,
+        Why.NO_TRAINER,
+    }
 )
 
 

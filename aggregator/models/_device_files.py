@@ -81,7 +81,7 @@ def _adapted(blobs: BlobReader, device: Device, row: Model, sent: DeviceSums, co
     facts = facts_in(common)
     adapter = _site.Adapter.for_file(facts, held_out.decode(blobs.get(row.held_out)))
     info = device.info_or_blank
-    layer_KJ = adapter.fleet.whole() if _site.KEEPS_COMMON in info.codecs else adapter.adapted(sums)
+    layer_KJ = adapter.fleet.whole() if sent.doubt or _site.KEEPS_COMMON in info.codecs else adapter.adapted(sums)
     labels_K, stored_KJ = _site_file.changed_outputs(adapter.fleet, layer_KJ, facts)
     rule = _unknown.for_sums(facts, sums)
     if not (len(labels_K) or rule):

@@ -208,7 +208,7 @@ def _absent(rung: RungState, version: Version) -> Iterator[Wait]:
     if gap.is_arriving:
         return
     if away := tuple(name for name in gap.holders if name not in version.energy.sums):
-        yield Wait(Why.ABSENT_SUMS, rung.name, away, gap.classes)
+        yield Wait(Why.HELD_BACK_LABELS if gap.is_held_back else Why.ABSENT_SUMS, rung.name, away, gap.classes)
     yield from _for_sums(rung, version, gap.holders)
 
 

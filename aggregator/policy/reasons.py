@@ -54,6 +54,7 @@ class Why(StrEnum):
     UP_TO_DATE = "up-to-date"
     RESTING = "resting"
     GONE_DEVICES = "gone-devices"
+    HELD_BACK_LABELS = "held-back-labels"
     TOO_MANY_FAILURES = "too-many-failures"
     JUST_FAILED = "just-failed"
     NO_TRAINER = "no-trainer"
@@ -161,6 +162,9 @@ SENTENCES: Final[Mapping[Why, str]] = {
     Why.UP_TO_DATE: "{rung} is fine-tuned again when there is a new class, or the number of pictures has changed much.",
     Why.RESTING: "{rung} is fine-tuned again in {span} (training_share).",
     Why.GONE_DEVICES: "Fine-tuning of {rung} waits for {names}, with pictures of {classes} that the result would lack.",
+    Why.HELD_BACK_LABELS: (
+        "New layers for {rung} would lack {classes}, and wait until the labels of {names} are corrected or accepted."
+    ),
     Why.TOO_MANY_FAILURES: "Fine-tuning pauses for a day, since {count} rounds have failed; the last: {detail}.",
     Why.JUST_FAILED: "A fine-tuning round has just failed, and is tried again in a minute.",
     Why.NO_TRAINER: "Fine-tuning of {rung} waits for {devices} that can train it: {detail}.",

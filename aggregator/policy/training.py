@@ -42,7 +42,8 @@ def next_round(fleet: Snapshot, rung: RungState) -> Train | Merge | Wait:  # noq
     if fleet.is_quantizing:  # a device is waiting for the new rung, and training would slow that down
         return Wait(Why.BEING_TRIED, rung.name)
     if fleet.gone.exceeds_tolerance:
-        return Wait(Why.GONE_DEVICES, rung.name, fleet.gone.holders, fleet.gone.classes)
+        why = Why.HELD_BACK_LABELS if fleet.gone.is_held_back else Why.GONE_DEVICES
+        return Wait(why, rung.name, fleet.gone.holders, fleet.gone.classes)
     if len(fleet.failures) >= MOST_FAILURES:
         return Wait(Why.TOO_MANY_FAILURES, count=len(fleet.failures), detail=fleet.failures[-1])
     base = rung.candidate or rung.released

@@ -1,6 +1,6 @@
 """Check incoming updates in the following order, and store one verdict for each.
 
-    task, nonce, round, base → size → chunks → digest → patches → header → decode → finite → norm → journal → receipt
+    task, nonce, round, base → size → chunks → digest → header → decode → finite → norm → journal → receipt
 
 (`handlers` checks topic, device, signature and replay before.) A manifest that fails is answered and the task stays
 open. An upload that fails gets a verdict, which is stored and repeated if the manifest comes again. An accepted update
@@ -15,7 +15,6 @@ from typing import Final
 
 from aggregator.budgets import energy_ledger
 from aggregator.context import FleetContext, JobContext
-from aggregator.ladder.sums import _patches
 from aggregator.rounds import ACCEPTING, kinds
 from aggregator.rounds.kinds.base import RoundKind
 from aggregator.storage import history, outbox
@@ -187,8 +186,6 @@ def finish(session: JobSession, context: JobContext, task: Task, upload: Upload)
             return
         kind = _require_open(session, context, task)
         offer = offer_of(task)
-        if offer.stored_sums:
-            data = _patches.without_patches(session, context, task.device, offer.backbone.hex(), data)
         checked = kind.check(context, offer, upload.manifest, data)
         if offer.helpers:
             require_boxes(upload.manifest.seeds, len(offer.helpers), task.device)
@@ -197,9 +194,10 @@ def finish(session: JobSession, context: JobContext, task: Task, upload: Upload)
             raise
         _reject(session, context, task, upload.manifest, error)
     else:
-        if offer.helpers or not kind.keeps_sums:  # otherwise `keep` stores each section
+        if not checked.to_keep:
             context.fleet.blobs.put(data, upload.manifest.digest.hex())
-        kind.keep(session, context, _accept(session, context, task, upload.manifest, *checked), data)
+        accepted = _accept(session, context, task, upload.manifest, checked.whole_bytes, checked.norm)
+        kind.keep(session, context, accepted, checked.to_keep or data)
 
 
 def _accept(

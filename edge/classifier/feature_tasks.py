@@ -124,8 +124,11 @@ def _run(request: dict[str, Any], model: FeatureModel, folder: Path, send: Send)
     report = replace(report, samples=len(features), classes=found.class_names, source=found.state.hex())
     if held_out is None:
         return _sums(request, model, found, _model_labelled(request, model, folder, send)), report
-    own = OwnLearner(model, held_out, features, request["fleet_pictures"]) if request.get("personal") else None
-    tensors = evaluate(request, model, features, held_out, own)
+    is_held_back = request.get("labels_held_back", False)
+    own = None
+    if request.get("personal"):
+        own = OwnLearner(model, held_out, features, request["fleet_pictures"], keeps_common=is_held_back)
+    tensors = evaluate(request, model, features, held_out, None if is_held_back else own)
     if own is not None:
         _write_own(request, own, found.labelled, folder, send)
     report = replace(report, held_out_accuracy=float(tensors.pop("accuracy")))

@@ -22,7 +22,7 @@ from edge.meters.base import Accuracy
 from edge.storage.opened_rounds import OpenedRounds
 from edge.training.process import TRAINABLE, can_train, has_engine
 from protocol._plugins import codec_stages
-from protocol.classifier import _site, feature_sums, model_labelled, turns
+from protocol.classifier import _site, _sums_patch, feature_sums, model_labelled, turns
 from protocol.codec.recipe import STAGES
 from protocol.costs.backends import CPU
 from protocol.costs.training_memory import ENGINE, TORCH_MEMORY_BYTES
@@ -89,7 +89,15 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
         **asdict(parts.updater.agent_info),
     )
     birth = replace(
-        birth, codecs=(*birth.codecs, KEEPS_BUDGET, ENDS_EARLY, weight_patch.CAPABILITY, *_own_classifier(parts))
+        birth,
+        codecs=(
+            *birth.codecs,
+            KEEPS_BUDGET,
+            ENDS_EARLY,
+            weight_patch.CAPABILITY,
+            _sums_patch.CAPABILITY,
+            *_own_classifier(parts),
+        ),
     )
     if record.backends:
         whole = replace(birth, backends=record.backends, backend=str(choice))

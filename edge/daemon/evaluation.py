@@ -129,7 +129,7 @@ class Evaluator:
         try:
             file.write_bytes(data)
             request = self._request(file, offer.architecture, held_out, offer.pictures)
-            return self._learn(request, _ADAPT_FIRST_S)[1]
+            return self._learn(replace(request, labels_held_back=offer.labels_held_back), _ADAPT_FIRST_S)[1]
         finally:
             file.unlink(missing_ok=True)
 
@@ -229,8 +229,10 @@ class Evaluator:
         file = model_path(self._models.folder, wanted.model)
         if not has_digest(file, wanted.model):
             raise ModelDamaged
-        request = self._request(file, slot.architecture, self._file, self._device.journal.record.fleet_pictures)
-        result, own = self._learn(replace(request, lacks_energy=lacks_energy), TIMEOUT_S)
+        record = self._device.journal.record
+        request = self._request(file, slot.architecture, self._file, record.fleet_pictures)
+        request = replace(request, lacks_energy=lacks_energy, labels_held_back=record.labels_held_back)
+        result, own = self._learn(request, TIMEOUT_S)
         self._models.runtime.personalize(own)
         if own is not None and own.has_guesses:
             log.info("device %s: has adapted the model to its unlabelled pictures", self._device.name)

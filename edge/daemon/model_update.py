@@ -253,7 +253,13 @@ class ModelUpdate:
         held_out = offer.held_out.hex()
         judgement = Evaluation(offer.digest.hex(), held_out, offer.held_out_bytes) if held_out else None
         costs = self._costs_with(cost)
-        self._context.move(Lifecycle.IDLE, costs=costs, judgement=judgement, fleet_pictures=offer.pictures)
+        self._context.move(
+            Lifecycle.IDLE,
+            costs=costs,
+            judgement=judgement,
+            fleet_pictures=offer.pictures,
+            labels_held_back=offer.labels_held_back,
+        )
         self._backends.apply()
         self._context.announce()
 

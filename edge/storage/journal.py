@@ -91,6 +91,7 @@ class Record:
         member: the membership that this state belongs to (`Membership.identity`), if any.
         aggregator: the URL at which the device joined, using the token with `token_digest`.
         leaf: if set, the URL to use instead, because the device was sent to a leaf or the aggregator has moved.
+        labels_held_back: that of the installed model's offer.
         training_budget, sent_j_per_mb, received_j_per_mb: those of the last `ModelOffer`.
         labelled_in: the first version that can have the device's newest labels.
     """
@@ -135,6 +136,7 @@ class Record:
     score: str = ""
     validation_accuracy: float = 0.0
     scored_source: str = ""
+    labels_held_back: bool = False
 
     def home(self, aggregator: str) -> str:
         """Return the URL that the device actually uses if its settings name this aggregator."""

@@ -138,8 +138,8 @@ class FeaturesRequest:
     `backbone` identifies the layers that compute the features. If `held_out` names a file of classifiers, the model is
     evaluated instead: with `backbone` as a score, and otherwise as a confusion matrix. The device's own classifier is
     then written to `personal`. `fleet_pictures` is how many pictures those classifiers were solved from,
-    or 0 if that is unknown. Features are cached in the result's folder. `lacks_energy` is as in `Birth`, and
-    `folds` and `stored_sums` are as in `Offer`.
+    or 0 if that is unknown. Features are cached in the result's folder. `lacks_energy` is as in `Birth`,
+    `folds` and `stored_sums` as in `Offer`, and `labels_held_back` as in `ModelOffer`.
     """
 
     model: Path
@@ -156,6 +156,7 @@ class FeaturesRequest:
     turning: Turning | None = None
     folds: int = 0
     stored_sums: StoredSums | None = None
+    labels_held_back: bool = False
 
     @property
     def module(self) -> str:
@@ -172,6 +173,7 @@ class FeaturesRequest:
         }
         others["folds"] = self.folds
         others["stored_sums"] = self.stored_sums and msgpack.packb(to_map(self.stored_sums)).hex()
+        others["labels_held_back"] = self.labels_held_back
         others["lacks_energy"] = self.lacks_energy
         others["turning"] = self.turning and asdict(self.turning)
         return json.dumps({"backbone": self.backbone.hex(), **others, **names, **paths})

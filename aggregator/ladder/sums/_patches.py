@@ -9,13 +9,13 @@ from aggregator.ladder.sums import collected_sums
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.job_state import stored_sums
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, DeviceSums
+from aggregator.storage.tables import Device, DeviceSums, Task
 from aggregator.tasks.planning import Work
 from protocol.classifier import _sums_patch, feature_sums
 from protocol.classifier._sums_upload import SumsUpload, is_patch
 from protocol.classifier.feature_sums import FeatureSums
 from protocol.errors import Refusal, RemoteProtocolError
-from protocol.wire.messages import StoredSums
+from protocol.wire.messages import Offer, StoredSums
 
 
 def with_stored_sums(session: JobSession, backbone: str, work: Mapping[Device, Work]) -> dict[Device, Work]:
@@ -43,19 +43,26 @@ def _bases_in(row: DeviceSums | None) -> StoredSums:
     )
 
 
-def without_patches(session: JobSession, context: JobContext, device: str, backbone: str, data: bytes) -> bytes:
-    """Return the upload that a device would have sent with whole sums. Raises RemoteProtocolError."""
+def whole_upload(context: JobContext, offer: Offer, data: bytes) -> bytes:
+    """Return the upload that a device would have sent without patches.
+
+    Raises:
+        RemoteProtocolError: a patch fails, or any of the sums are impossible or do not fit the fleet.
+    """
     upload = SumsUpload.split(data)
-    if not any(map(is_patch, upload.sums)):
-        return data
-    row = session.get(DeviceSums, (device, "", backbone))
-    bases = _read_bases(context, row) if row else {}
-    labelled, plain, model_labelled = (_whole(context, backbone, bases, section) for section in upload.sums)
-    return SumsUpload(labelled, plain, upload.probe, model_labelled).to_bytes()
+    has_patches = any(map(is_patch, upload.sums))
+    bases = _read_bases(context, offer) if has_patches else {}
+    backbone = offer.backbone.hex()
+    labelled, plain, model_labelled = (each and _whole(context, backbone, bases, each) for each in upload.sums)
+    return SumsUpload(labelled, plain, upload.probe, model_labelled).to_bytes() if has_patches else data
 
 
-def _read_bases(context: JobContext, row: DeviceSums) -> dict[bytes, bytes]:
+def _read_bases(context: JobContext, offer: Offer) -> dict[bytes, bytes]:
     """Return a device's own encoded sums, by the digest in their header."""
+    with context.store.reading() as session:
+        row = session.get(DeviceSums, (session.get_one(Task, offer.task).device, "", offer.backbone.hex()))
+    if row is None:
+        return {}
     sections = list[bytes]()
     for digest in filter(None, (row.digest, row.plain_digest)):
         with suppress(BlobError):  # `aggregator.upkeep.repair` asks for them again
@@ -65,6 +72,7 @@ def _read_bases(context: JobContext, row: DeviceSums) -> dict[bytes, bytes]:
 
 def _whole(context: JobContext, backbone: str, bases: Mapping[bytes, bytes], section: bytes) -> bytes:
     if not is_patch(section):
+        collected_sums.require_fitting(context, section, backbone)
         return section
     patch = _sums_patch.read(section)
     collected_sums.require_fitting_header(context, patch.header, backbone)
@@ -73,4 +81,6 @@ def _whole(context: JobContext, backbone: str, bases: Mapping[bytes, bytes], sec
             f"patch of the sums {patch.base.hex()[:12]}, which are not stored", Refusal.WRONG_BASE
         )
     base = feature_sums.read(bases[patch.base])[1] if patch.base else FeatureSums.none(patch.header.inputs)
-    return feature_sums.encode_with_header(*_sums_patch.apply(base, [patch]))
+    header, sums = _sums_patch.apply(base, [patch])
+    feature_sums.require_possible(sums)
+    return feature_sums.encode_with_header(header, sums)

@@ -121,7 +121,7 @@ def check_plain(context: JobContext, data: bytes) -> None:
         same = SumsHeader(header.backbone, header.source, header.inputs, header.rows)
         if replace(own, scale_tenths=0, digest=b"") != same:
             raise Malformed("sums without flipped copies: expected the same pictures, and nothing else")
-        require_fitting(context, plain, header.backbone.hex())
+        require_fitting_header(context, own, header.backbone.hex())
 
 
 def has_no_labels(session: JobSession, device: Device) -> bool:

@@ -65,9 +65,10 @@ def check(context: JobContext, teachers: Sequence[Teacher], wanted: str, data: b
     """Raise RemoteProtocolError if model-labelled sums follow a device's sums, and are not what was asked for."""
     if not (guessed := feature_sums.model_labelled_in(data)):
         return
-    source = feature_sums.read_header(guessed)[0].source
-    most = sum(each.pictures for each in teachers if each.held_out == source)
-    pictures = collected_sums.require_fitting(context, guessed, wanted).count / model_labelled.COPIES
+    header, _ = feature_sums.read_header(guessed)
+    collected_sums.require_fitting_header(context, header, wanted)
+    most = sum(each.pictures for each in teachers if each.held_out == header.source)
+    pictures = sum(row.pictures for row in header.rows) / model_labelled.COPIES
     if pictures > most:
         raise Malformed(f"sums over {pictures:g} model-labelled pictures: expected at most {most} from this teacher")
 

@@ -92,10 +92,14 @@ Collect = Callable[[Sum], None]
 
 
 class Checked(NamedTuple):
-    """An update's size without compression, and its norm if it has one."""
+    """An update's size without compression, and its norm if it has one.
+
+    If there is something `to_keep`, the kind's `keep` stores that, and the payload is not stored.
+    """
 
     whole_bytes: int
     norm: float = 0.0
+    to_keep: bytes = b""
 
 
 class RoundKind(ABC):

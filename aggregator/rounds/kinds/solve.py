@@ -226,13 +226,14 @@ class Solve(RoundKind):
         return candidates.why_outdated(context, current)
 
     def check(self, context: JobContext, offer: Offer, manifest: Manifest, data: bytes) -> Checked:
-        sums = collected_sums.require_fitting(context, data, offer.backbone.hex())
-        if sums.count != manifest.samples:
-            raise Malformed(f"sums over {sums.count} pictures: the manifest says {manifest.samples}")
+        data = _patches.whole_upload(context, offer, data)
+        header, _ = feature_sums.read_header(data)
+        if (pictures := sum(row.pictures for row in header.rows)) != manifest.samples:
+            raise Malformed(f"sums over {pictures} pictures: the manifest says {manifest.samples}")
         turn_probe.found_in(data)
         collected_sums.check_plain(context, data)
         teaching.check(context, offer.teachers, offer.backbone.hex(), data)
-        return Checked(4 * (sums.products_II.size + sums.inputs * len(sums.labelled)))
+        return Checked(4 * header.inputs * (header.inputs + len(header.rows)), to_keep=data)
 
     def check_sum(self, context: JobContext, terms: RoundTerms, data: bytes) -> None:
         if data:

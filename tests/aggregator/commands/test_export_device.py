@@ -220,3 +220,13 @@ def test_a_device_without_energy_keeps_its_change_and_gets_the_fleets_labels(sit
     assert np.abs(carried_NC - adapted_NC).mean() < np.abs(plain_logits(new_file) - adapted_NC).mean() / 2
     learned_NC = plain_logits(new_file) - plain_logits(old_file)
     assert np.corrcoef((carried_NC - before.infer(NEW_NCHW)[:, :3]).ravel(), learned_NC.ravel())[0, 1] > 0.9
+
+
+def test_the_file_of_a_device_is_not_adapted_to_labels_that_are_held_back(site: Site) -> None:
+    """BF-294."""
+    before = plain_logits(site.export()[0])
+    for old, new in (("ant", "moving"), ("bee", "ant"), ("moving", "bee")):
+        (site.data / old).rename(site.data / new)
+    site.announce(_site.CAPABILITY, source=open_source(site.data).state(None))
+    round_of(site.fleet)
+    np.testing.assert_array_equal(plain_logits(site.export("--device", "site-0")[0]), before)

@@ -33,7 +33,7 @@ from edge.storage.journal import Journal
 from edge.training.process import FeaturesRequest
 from edge.training.task import read_result
 from export.check import export_model
-from protocol.classifier import _site, held_out, ridge
+from protocol.classifier import _site, _sums_patch, held_out, ridge
 from protocol.classifier.feature_sums import CAPABILITY, FeatureSums, SumsHeader, decode
 from protocol.classifier.gain import stages_in
 from protocol.classifier.held_out import HeldOut
@@ -55,6 +55,7 @@ from protocol.wire.messages import (
     ModelOffer,
     Offer,
     StageResult,
+    StoredSums,
     Telemetry,
 )
 from protocol.wire.schema import MAX_MAP_BYTES, to_map
@@ -511,6 +512,45 @@ def test_a_device_without_labels_adapts_to_its_pictures(folder: Path, aggregator
             assert _site.HAS_GUESSES in first.codecs, "the classifier is installed with its file"
             eventually(lambda: not own_classifier(folder).is_provisional, "it is learned again")
     assert own_classifier(folder).has_guesses
+
+
+@pytest.mark.processes
+def test_a_label_travels_as_a_patch_after_a_restart(folder: Path, aggregator: ScriptedAggregator) -> None:
+    """BF-292."""
+    stored = StoredSums()
+    sums = FeatureSums.none(expected(folder, model_of(0)).inputs)
+    spare = min((folder / "pictures" / FLEET[0]).iterdir())
+    for task in ("first", "second"):
+        with agent(folder, *options(folder, aggregator)):
+            assert _sums_patch.CAPABILITY in aggregator.wait_for(Birth).codecs
+            ask(aggregator, model_of(0), task, stored_sums=(stored,))
+            aggregator.take_payload()
+        found = _sums_patch.read(aggregator.payload)
+        header, sums = _sums_patch.apply(sums, [found])
+        assert header.digest == _sums_patch.digest_of(expected(folder, model_of(0)))
+        stored = StoredSums(plain=header.digest)
+        shutil.copy(spare, spare.with_stem(task))
+    assert found.rank == 1
+
+
+@pytest.mark.processes
+def test_a_device_does_not_adapt_to_labels_that_are_held_back(folder: Path, aggregator: ScriptedAggregator) -> None:
+    """BF-294. The fleet knows the device's classes under each other's names."""
+    rng = np.random.default_rng(0)
+    for path in sorted((folder / "pictures").glob("*/*.png")):
+        brightness = 100 * FLEET.index(path.parent.name)
+        Image.fromarray(rng.integers(brightness, brightness + 40, (32, 32), np.uint8)).save(path)
+    step = float(Extractor(model_of(1), NETWORK, W8A8)._scale.step)
+    with agent(folder, *options(folder, aggregator)):
+        aggregator.wait_for(Birth)
+        ask(aggregator, model_of(0), "sums")
+        judges = ridge.solve(take_sums(aggregator)[2], step).held_out
+        for version, is_held_back in ((1, True), (2, False)):
+            data = held_out.encode(HeldOut(judges.labels_K, np.roll(judges.layers_FKJ, 1, axis=1)))
+            blob = {"held_out": aggregator.keep(data), "held_out_bytes": len(data), "pictures": 500}
+            digest = aggregator.offer_model(model_of(version), version, labels_held_back=is_held_back, **blob).digest
+            aggregator.wait_for(Birth, lambda birth, digest=digest: birth.model_digest == digest and birth.answers)
+            assert len(own_classifier(folder).labels_K) == (0 if is_held_back else len(FLEET))
 
 
 def own_classifier(folder: Path):
