@@ -160,7 +160,8 @@ def clauses(device: Device) -> list[str]:
     if device.info.frame_mj:
         found.append(f"each frame takes {figure(device.info.frame_mj)} mJ")
     if is_too_small(device) and (advised := smallest(device)):
-        found.append(f"the smallest budget that works is {advised}")
+        purpose = "with room for labels and new models, " if device.choice.feasible else ""
+        found.append(f"{purpose}the smallest budget that works is {advised}")
     if loss := describe_loss(device):
         found.append(loss)
     if device.info.budget_share < 1:

@@ -11,6 +11,8 @@ from edge.policy.snapshot import Energy, Foreground, Ready, Run
 
 LAST_SHARE: Final = 0.15
 """A training that its budget has slowed down ends when this share of its time is left, so that its update counts."""
+NEARLY_DONE: Final = 0.9
+"""A training that runs out of energy after this share sends what it has. A pause takes minutes."""
 LONGEST_PAUSE_S: Final = 60.0
 """After yielding for this long, training takes every second turn. Steady labels could otherwise stop it for good."""
 
@@ -76,7 +78,8 @@ def _steer_training(run: Run, paid_from: Payment, energy: Energy) -> Course:
         return Course.FINISH if run.progress else Course.STOP
     if payment.can_pay(paid_from, energy, has_begun=not run.is_held):
         return Course.GO_ON
-    return Course.HOLD if payment.can_save_up(run.offer, energy) else Course.FINISH
+    is_worth_a_pause = run.progress < NEARLY_DONE and payment.can_save_up(run.offer, energy)
+    return Course.HOLD if is_worth_a_pause else Course.FINISH
 
 
 def steered(run: Run, course: Course) -> Run:

@@ -100,6 +100,7 @@ def test_only_a_member_gets_the_ladder_and_its_own_limits(fleet: PhotoFleet, tmp
     fleet.set_budget("yard", 90_000)
     ladder = ladder_of_fleet(settings, membership, tmp_path)
     assert 0 < ladder.limits.j_per_day <= 90_000
+    assert "J/day" in ladder.limits.smallest_budget
     whole = ladder.files["fp32"].read_bytes()
     ladder.files["fp32"].write_bytes(whole[:100])
     assert ladder_of_fleet(settings, membership, tmp_path).files["fp32"].read_bytes() == whole

@@ -260,11 +260,17 @@ def test_a_limit_picks_a_lower_rung(home: Path, limit) -> None:
 @pytest.mark.usefixtures("steady")
 @pytest.mark.parametrize(
     ("max_ms", "message"),
-    [(1, "the cheapest, W1A4 at 16 pixels, takes 2 ms"), (3, "Fine-tuning may help"), (0, "more than 0")],
+    [(1, "the cheapest, W1A4 at 16 pixels, takes 2 ms"), (0, "more than 0")],
 )
 def test_a_limit_that_cannot_be_met_is_an_error(home: Path, max_ms, message) -> None:
     with pytest.raises(bitfleet.Error, match=message):
         bitfleet.learn(home / "pictures", start=home / "small", max_ms=max_ms)
+
+
+@pytest.mark.scenario
+@pytest.mark.usefixtures("steady")
+def test_a_limit_may_lead_to_one_bit_without_fine_tuning(home: Path) -> None:
+    assert bitfleet.learn(home / "pictures", start=home / "small", max_ms=3).precision == "W1A4"
 
 
 @pytest.mark.scenario

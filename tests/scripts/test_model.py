@@ -127,7 +127,7 @@ def test_a_rung_is_taken_and_does_not_depend_on_the_test_folder(home: Path, ladd
     link(tmp_path / "set/test", {name: photographs(name)[:2] for name in KINDS})
     lowest = ladder.rungs[-1].name
     found = bitfleet.learn(tmp_path / "set", start=home / "small", board="pi4", rung=lowest)
-    assert f"a fleet would not use {lowest}" in caplog.text
+    assert f"a fleet would not use {lowest}" not in caplog.text, "few bits alone are no objection"
     assert "all test pictures are copies" in caplog.text
     assert found.evaluation is None
     assert found.classify(files := list(photographs("parcel"))) == ladder.others[lowest].classify(files)

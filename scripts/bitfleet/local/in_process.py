@@ -98,7 +98,7 @@ class Aggregator:
         return self._offers
 
     def made(self, rung: str) -> tuple[Model, Export] | None:
-        """Return a rung's version and file, even if it is too inaccurate for the fleet. None if it was not made."""
+        """Return a rung's version and file, even if the fleet withholds it. None if it was not made."""
         with self.context.store.reading() as session:
             released = versions.released(session)
             version = released.get(rung, released[TOP_RUNG])

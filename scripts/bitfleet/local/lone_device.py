@@ -131,11 +131,14 @@ class LoneDevice:
             version = stored_models.released_before(session, rung, made[0].trained_in[0])
             return None if version is None else session.get(Export, (version, rung))
 
-    def objection(self, rung: str) -> str:
-        """Say why a fleet would not give this rung to a device. Empty if it would."""
+    def weakness(self, rung: str) -> str:
+        """Say why a fleet would withhold this rung, or warn about it. Empty if it would do neither."""
         context = self._fleet.context
         with context.store.reading() as session:
-            return str(status.of_rungs(session, context.job)[rung].blocked_reason or "")
+            found = status.of_rungs(session, context.job)[rung]
+        if found.blocked_reason:
+            return f"a fleet would not use {rung}: {found.blocked_reason}"
+        return f"{rung} is {found.lost_points} points below the best rung" if found.lost_points else ""
 
     def _obstacle(self) -> str:
         context = self._fleet.context

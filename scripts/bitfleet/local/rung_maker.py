@@ -61,6 +61,8 @@ class RungMaker:
             raise NoFit(
                 f"no rung that fits is good enough: {row.reason}{'' if self._trains else '. Fine-tuning may help'}"
             )
+        if weakness := self.device.weakness(row.precision):
+            self.steps.warn(weakness)
         return row.precision
 
     def insist_on(self, rung: str) -> str:
@@ -69,12 +71,12 @@ class RungMaker:
         return rung
 
     def make(self, rung: str) -> bool:
-        """Make a rung whatever it costs, with a warning if a fleet would not use it. Return whether that worked."""
+        """Make a rung whatever it costs, with a warning if it is weak. Return whether that worked."""
         self.device.want(rung)
         self.work()
         self.device.assigned()  # explains why no model at all can be made
-        if objection := self.device.objection(rung):
-            self.steps.warn(f"a fleet would not use {rung}: {objection}")
+        if weakness := self.device.weakness(rung):
+            self.steps.warn(weakness)
         return self.device.made(rung) is not None
 
     def made(self, rung: str) -> tuple[Version, Export]:

@@ -26,11 +26,11 @@ from bitfleet.local.processes import ProcessFleet, cpu_s
 from bitfleet.machine.evidence import Figure, at_most, measured
 
 from bench.harness import finish, in_new_process, limited, options, progress, resident_peak_mb, scratch, timed, wait
-from bench.idle import NETWORK
 from bench.sizes import CLASSES, write_small_pictures
 from edge.data import DataError
 from edge.data.load import open_source
 
+NETWORK: Final = "resnet18:width=0.25,stem=3x3,input=1x32x32,classes=10"
 DEVICE: Final = "watcher"
 EVERY_S: Final = 5
 ARRIVALS: Final = 8

@@ -2,6 +2,7 @@
 
 import random
 from itertools import groupby
+from threading import Event
 
 import pytest
 from support.fleets.fleet import Opener
@@ -10,10 +11,11 @@ from support.fleets.shared_starts import built_once
 
 from aggregator import health
 from aggregator.allocation import advice
-from aggregator.api import device_changes, queries
+from aggregator.api import device_changes, progress, queries
 from aggregator.api.bulk_schemas import ChangeAnswer, SetBudget
 from aggregator.health import Kind, Problem
 from aggregator.ladder.requests import request_rung
+from aggregator.models.calibrating import quantize
 from protocol.wire.messages import Cost, EnergySource
 
 pytestmark = pytest.mark.scenario
@@ -120,6 +122,30 @@ def test_advice_for_a_rung_that_is_not_made_holds_although_the_prediction_was_lo
     ladder.rest()
     assert ladder.runs("a") == "W4A4"
     assert not alarms(ladder)
+
+
+def test_the_status_says_which_rung_is_being_made_and_how_far_that_is(open_fleet: Opener, monkeypatch) -> None:
+    def halfway(task, report):
+        report(1, 2)
+        is_halfway.set()
+        may_finish.wait()
+        return quantize(task, report)
+
+    ladder = open_ladder(open_fleet, (96, 92, 70))
+    is_halfway = Event()
+    may_finish = Event()
+    monkeypatch.setattr("aggregator.models.calibrating.quantize", halfway)
+    set_budget(ladder, WAITING_J + 60)
+    ladder.fleet.run()
+    assert is_halfway.wait(60)
+    request_rung(ladder.fleet.context, "W1A4")
+    ladder.fleet.run()
+    with ladder.fleet.context.store.reading() as session:
+        beside_round = progress.read(session, ladder.fleet.context).waits
+    said = *beside_round, ladder.activity("W1A4").text
+    may_finish.set()
+    ladder.rest()
+    assert said == ("The network is being quantized at W4A4: 50% done.", "W1A4 waits for its turn.")
 
 
 def test_a_rung_below_one_that_guesses_is_tried_too(open_fleet: Opener) -> None:

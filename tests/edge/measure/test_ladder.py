@@ -150,3 +150,10 @@ def test_the_next_birth_has_every_rung_of_this_network(tmp_path: Path) -> None:
     costs = costs_for_birth(tmp_path, (), installed, "W8A8@16")
     assert {cost.precision: cost.latency_ms for cost in costs} == {"W8A8": 5.0, "W8A8@16": 2.0}
     assert costs_for_birth(tmp_path, (), SPEC.replace("width=0.0625", "width=0.25")) == ()
+
+
+def test_the_last_line_repeats_the_aggregators_smallest_budget() -> None:
+    limits = Limits(1000, 0.1, None, "1050 J/day")
+    last = summary(document(measured([5.0] * 3, rung="W8A8"), limits=limits)).splitlines()[-1]
+    assert last.startswith("No rung fits.")
+    assert last.endswith("the smallest budget that works is 1050 J/day.")

@@ -52,6 +52,7 @@ def test_offers(offer: Offer, tasks: Tasks, left: Energy, expected: Admission) -
     [
         ({}, energy(30), Course.GO_ON),
         ({}, energy(20), Course.HOLD),
+        ({"progress": 1.0}, energy(20), Course.FINISH),
         ({"offer": BESIDE_RICHER}, energy(55), Course.GO_ON),
         ({"offer": BESIDE_RICHER}, energy(45), Course.FINISH),
         ({"is_held": True}, energy(30), Course.HOLD),
