@@ -32,7 +32,7 @@ from edge.storage.files import (
 )
 from edge.storage.journal import Journal
 from edge.updating.slots import Launch
-from protocol.cli.heap import share_one_heap
+from protocol.cli.heap import keep_small
 from protocol.cli.text import OneLine
 from protocol.cli.urls import without_login
 
@@ -48,7 +48,7 @@ def serve(settings: Config, token: str | None = None, *, once: bool = False) -> 
         JoinError, MembershipError, Revoked, TrustError: the user has to act.
         AlreadyRunning, OSError: the state folder is in use, or cannot be used.
     """
-    share_one_heap()
+    keep_small()  # before any thread starts: `release_memory` cannot shrink the end of a thread's own heap
     _log_to_stderr()
     notify(READY)  # early, because joining may take days and the rest of the boot waits for this
     if not limits_memory():

@@ -15,12 +15,6 @@ def keep_small() -> None:
     """
     if (option := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
         option(_M_MMAP_THRESHOLD, _LARGE_BYTES)
-    share_one_heap()
-
-
-def share_one_heap() -> None:
-    """Call this before threads start. `release_memory` cannot shrink the end of a thread's own heap."""
-    if (option := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
         option(_M_ARENA_MAX, 1)
 
 
