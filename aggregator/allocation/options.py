@@ -128,7 +128,7 @@ class Member:
         modelled_mj: the energy per inference that it derived from processor time, by precision.
         backends: the provider and threads that these figures are for, by precision.
         has_upkeep: whether its budget pays for more than its options, such as the idle agent.
-        download_bytes: on a metered link, the monthly downloads that keep each rung up to date.
+        download_bytes: on a metered link, the monthly downloads and feature sums that keep each rung up to date.
         overdrawn_j: only for `worth_settling_for`.
         outgrown: the precisions that it has left because their cost rose above its present budget.
     """

@@ -216,7 +216,7 @@ def _table(choice: DeviceChoice, accuracies: dict[str, str], named: Callable[[st
         "expected accuracy": lambda need: accuracies.get(need.precision, ""),
         "ms": lambda need: "" if need.latency_ms is None else f"{need.latency_ms:.3g}",
         "memory": lambda need: "" if need.memory_bytes is None else size(need.memory_bytes),
-        "downloads/month": lambda need: "" if need.download_bytes is None else size(need.download_bytes),
+        "traffic/month": lambda need: "" if need.download_bytes is None else size(need.download_bytes),
         "exceeds": lambda need: ", ".join(need.exceeds),
     }
     if choice.is_on_ladder and (most_j := max(need.j_per_day for need in needs)):

@@ -395,9 +395,7 @@ def _options(view: View, choice: DeviceChoice) -> None:
         Column("Exceeds", lambda need: ", ".join(need.exceeds) or NOTHING, wide=True),
     ]
     if any(need.download_bytes is not None for need in needs):
-        columns.insert(
-            -1, Column("Downloads per month", lambda need: words.size(need.download_bytes or 0), number=True)
-        )
+        columns.insert(-1, Column("Traffic per month", lambda need: words.size(need.download_bytes or 0), number=True))
     table(needs, columns, chosen)
 
 

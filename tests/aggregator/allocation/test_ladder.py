@@ -77,7 +77,7 @@ def test_a_rung_that_guesses_is_not_offered_and_explain_names_the_precision(ladd
     assert "Not offered: W1A4@8 (it is no better than guessing" in told
     assert "███│" in told
     assert "W4A4@8 takes 2.5× less energy than W8A8@8 (measured), all from fewer bits." in told
-    assert "downloads" not in told
+    assert "traffic" not in told
 
 
 @pytest.mark.scenario
@@ -237,7 +237,7 @@ def test_explain_and_the_page_show_savings_and_metered_downloads(ladder: Ladder)
         view = device_page.View(device, None, {}, [], None, ladder_view(session, ladder.fleet.job), 0.0)
     for text in (explained(ladder, "a"), str(drawn(lambda: device_page._precision(view)))):
         assert "all from fewer bits" in text
-        assert "downloads" in text.lower()
+        assert "traffic" in text.lower()
 
 
 def test_an_accuracy_axis_ends_at_100_percent() -> None:
