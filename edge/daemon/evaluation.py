@@ -20,7 +20,7 @@ from edge.connection.downloads import DownloadError
 from edge.daemon.context import AgentContext, Models, Work
 from edge.daemon.local_update import compute
 from edge.data._site_pictures import Sample
-from edge.inference._carrying_over import carry_over
+from edge.inference._carrying_over import carry_over, keep_unchanged
 from edge.inference.runtime import model_path
 from edge.inference.session import PersonalClassifier, metadata
 from edge.storage._held_out_files import fetch_classifiers, install_classifiers, read_if_intact
@@ -117,7 +117,8 @@ class Evaluator:
         try:
             data = file if isinstance(file, bytes) else file.read_bytes()
             installed = model_path(self._models.folder, self._models.runtime.digest.hex())
-            carried = carry_over(own, installed.read_bytes(), data)
+            carry = carry_over if lacks_energy or own.is_provisional else keep_unchanged
+            carried = carry(own, installed.read_bytes(), data)
             return carried if carried or lacks_energy else self._adapt_first(offer, data)
         except Exception as error:  # noqa: BLE001 (library errors too; the evaluation adapts it later)
             log.warning("device %s: cannot adapt version %d yet: %s", self._device.name, offer.version, error)

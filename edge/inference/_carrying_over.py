@@ -11,6 +11,19 @@ from protocol.classifier._metadata import facts_in
 from protocol.classifier.confidence import factor_of
 
 
+def keep_unchanged(own: PersonalClassifier, old_file: bytes, new_file: bytes) -> PersonalClassifier | None:
+    """Answer as before, for the moment that adapting takes. None if the files' features or classes differ."""
+    old_facts = facts_in(old_file)
+    if not _have_same_features(old_facts, facts_in(new_file), "class_names"):
+        return None
+    return replace(own, facts={**_unknown.entries(old_facts), **own.facts}, is_provisional=True)
+
+
+def _have_same_features(old_facts: dict[str, str], new_facts: dict[str, str], *more_keys: str) -> bool:
+    keys = ("backbone", "precision", *more_keys)
+    return "backbone" in old_facts and all(old_facts.get(key) == new_facts.get(key) for key in keys)
+
+
 def carry_over(own: PersonalClassifier, old_file: bytes, new_file: bytes) -> PersonalClassifier | None:
     """Add to the new file what the device has added to the old one. None if their features differ.
 
@@ -18,7 +31,7 @@ def carry_over(own: PersonalClassifier, old_file: bytes, new_file: bytes) -> Per
     """
     old_facts = facts_in(old_file)
     new_facts = facts_in(new_file)
-    if any(key not in old_facts or old_facts[key] != new_facts.get(key) for key in ("backbone", "precision")):
+    if not _have_same_features(old_facts, new_facts):
         return None
     new = LinearClassifier.from_file(new_file)
     is_kept_K = np.isin(own.labels_K, [at for at, name in enumerate(new.names) if name])

@@ -21,7 +21,7 @@ from edge.camera.library import Library
 from edge.classifier.feature_tasks import answer
 from edge.commands.app import app as agent_app
 from edge.data.load import open_source
-from edge.inference._carrying_over import carry_over
+from edge.inference._carrying_over import carry_over, keep_unchanged
 from edge.inference.runtime import ModelSlot, Runtime, model_path
 from edge.inference.session import PersonalClassifier
 from edge.training.process import FeaturesRequest
@@ -214,6 +214,8 @@ def test_a_device_without_energy_keeps_its_change_and_gets_the_fleets_labels(sit
     Site.join(site.fleet, 2, tmp_path, 10)
     round_of(site.fleet)
     new_file = site.export()[0].read_bytes()
+    kept = keep_unchanged(before.serving.session.personal, old_file, new_file)
+    np.testing.assert_allclose(plain_logits(kept.in_file(new_file)), before.infer(NEW_NCHW)[:, :3], atol=1e-3)
     carried = carry_over(before.serving.session.personal, old_file, new_file)
     adapted_NC = site.adapt().infer(NEW_NCHW)[:, :3]
     carried_NC = plain_logits(carried.in_file(new_file))
