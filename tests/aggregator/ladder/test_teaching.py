@@ -2,7 +2,9 @@
 
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -23,7 +25,8 @@ from edge.camera.model import fleet_classifiers
 from edge.classifier.feature_model import FeatureModel
 from edge.connection.downloads import DownloadError
 from edge.storage.files import NEW_PICTURES
-from protocol.classifier import feature_sums, model_labelled
+from protocol.classifier import _sums_patch, feature_sums, model_labelled
+from protocol.classifier._sums_upload import SumsUpload
 from protocol.classifier.feature_sums import FeatureSums
 from protocol.errors import RemoteProtocolError
 from protocol.wire.messages import Teacher
@@ -102,6 +105,24 @@ def test_they_change_the_lower_classifier_but_neither_its_accuracy_nor_its_pictu
     of_camera = fleet_classifiers(school.fleet.blobs.get(taught.held_out), KINDS, facts).whole()
     of_file = backbone.classifier_of(school.fleet.context.models.read(taught.digest))[: len(KINDS)]
     assert np.abs(of_camera - of_file).max() < 0.01 * np.abs(of_file).max()
+
+
+@pytest.mark.scenario
+def test_their_sums_travel_as_patches_too(school: School, monkeypatch) -> None:
+    """BF-290, BF-292."""
+    device = school.join("a", unlabelled=UNLABELLED)
+    data = school.folder / "a/pictures"
+    upload = Mock(wraps=school.fleet.upload)
+    monkeypatch.setattr(school.fleet, "upload", upload)
+    for labelled in (1, 2):
+        picture = min((data / "unlabelled").iterdir())
+        picture.rename(data / KINDS[0] / picture.name)
+        birth = birth_of(data)
+        device._birth = replace(birth, codecs=(*birth.codecs, _sums_patch.CAPABILITY))
+        school.fleet.announce("a", device._birth)
+        assert school.model_labelled() == [0, len(UNLABELLED) - labelled]
+    *_, payload = (call.args[2] for call in upload.call_args_list if call.args[1].teachers)
+    assert _sums_patch.read(SumsUpload.split(payload).model_labelled).rank == 1
 
 
 @pytest.mark.scenario
