@@ -42,5 +42,6 @@ def labelled_pictures(session: JobSession, context: JobContext) -> LabelledPictu
         positions_K = np.arange(len(labels_K))
     if not len(positions_K):
         return None
-    key = sha256(hold_out.fingerprint.encode() + positions_K.tobytes() + labels_K.tobytes()).hexdigest()
+    counting = b"unknown is wrong"  # so that no version is compared with one that an earlier release has tested
+    key = sha256(counting + hold_out.fingerprint.encode() + positions_K.tobytes() + labels_K.tobytes()).hexdigest()
     return LabelledPictures(key, hold_out, positions_K, labels_K)

@@ -90,7 +90,7 @@ def test_a_new_class_is_reported_as_the_cause_and_can_be_accepted(open_fleet: Op
 
 @pytest.fixture(params=["holdout", "devices"])
 def rated(open_fleet: Opener, request: pytest.FixtureRequest) -> Fleet:
-    """Version 1 counts as perfect, and no later one can get more than half right."""
+    """Version 1 counts as perfect, and later ones call its black test pictures unknown."""
     fleet = solved(open_fleet, HoldOut(np.zeros((20, 1, 8, 8), np.uint8), np.arange(20) % 2), gate=request.param)
     with fleet.context.store.transaction() as session:
         session.execute(update(Export).where(Export.version == 1).values(accuracy=1.0))
@@ -111,7 +111,7 @@ def test_the_gate_holds_back_a_newcomer_but_never_blocks(rated: Fleet, change: s
     joined(rated, "d", ant=range(100, 120), bee=range(100, 120))
     round_of(rated)
     assert rated.version() == 1
-    assert problems(rated)[Kind.HELD_BACK].endswith("from 100.0% to 50.0% at W8A8: d added or changed pictures")
+    assert problems(rated)[Kind.HELD_BACK].endswith("from 100.0% to 0.0% at W8A8: d added or changed pictures")
     CHANGES[change](rated)
     round_of(rated)
     assert rated.version() == 3

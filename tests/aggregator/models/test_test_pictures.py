@@ -16,11 +16,18 @@ from aggregator.models import _test_features, stored_accuracy
 from aggregator.storage.tables import Export, Model
 from export import ort
 from export.writer import LOGITS
+from protocol.classifier import confidence
 
 NAMES_N = np.repeat(["ant", "bee", "cat"], 30)
 PICTURES_NCHW = np.random.default_rng(0).integers(0, 256, (90, 1, 8, 8), np.uint8)
 HOLD_OUT = HoldOut(PICTURES_NCHW, None, NAMES_N)
 PATIENCE_S = 60
+
+
+@pytest.fixture(autouse=True)
+def _nothing_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Scripted devices invent their features, so every real picture would be."""
+    monkeypatch.setattr(confidence, "LEAST_PICTURES", 10**6)
 
 
 @pytest.fixture
@@ -161,3 +168,11 @@ def test_messages_are_handled_while_features_are_computed(fleet: Fleet, monkeypa
         assert woken.acquire(timeout=PATIENCE_S)
         fleet.run()
     assert fleet.rows(Export)[-1].pictures == 70, "the export for the earlier pictures was not used"
+
+
+@pytest.mark.scenario
+def test_unknown_pictures_count_as_wrong(fleet: Fleet, monkeypatch) -> None:
+    assert fleet.rows(Export)[-1].accuracy > 0.3
+    monkeypatch.setattr(confidence, "LEAST_PICTURES", 20)
+    add_label(fleet)
+    assert fleet.rows(Export)[-1].accuracy == 0

@@ -20,6 +20,7 @@ from sqlalchemy import select
 
 from aggregator.api._round_figures import result_of
 from aggregator.models import evaluation
+from aggregator.policy import candidates
 from aggregator.storage.tables import Round
 
 DIGITS = load_digits(3)
@@ -135,7 +136,8 @@ def test_a_built_in_method_gives_the_same_model_as_an_object(key):
 
 
 @pytest.mark.scenario
-def test_a_pretrained_fleet_has_rows_and_the_same_model_with_objects(pretrained):
+def test_a_pretrained_fleet_has_rows_and_the_same_model_with_objects(pretrained, monkeypatch):
+    monkeypatch.setattr(candidates, "outcome_of", lambda _: candidates.Outcome.LEVEL)  # chance, with random weights
     by_name = bitfleet.simulate((TRAIN, TEST), recipe="sign", merge="median", **pretrained)
     objects = {
         "recipe": Wrapped(bitfleet.Codec.builtin("sign")),
