@@ -15,6 +15,7 @@ from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.unmet_limits import unmet_limit
 from aggregator.health.wordings import CAMERA_REMEDY, FLEET_LIMIT, LIMIT_REMEDIES, MISSED_WAKE, WORDINGS, subject
 from aggregator.members.rollout import version_order
+from aggregator.policy.reasons import Why
 from aggregator.rounds.moves import ACCEPTING
 from aggregator.storage.tables import MAIN, RoundState
 from protocol.cli.spelling import spell
@@ -156,6 +157,8 @@ def _too_few(known: FleetFacts, job: JobFacts) -> Iterator[Problem]:
     absent = _absent(known, job)
     needed = plural(job.min_devices, "device")
     ready = max(0, job.members - absent.total() - len(job.unable)) + (job.at_leaves or 0)
+    if any(wait.why is Why.START_UNCHANGED for wait in job.waits):  # it needs no pictures to run
+        ready += absent.pop(_NO_PICTURES, 0)
     if ready >= job.min_devices:
         return
     if job.unable:

@@ -225,8 +225,8 @@ def lacking_record(start: StartClassifier, names: Mapping[int, str], labels: Col
 
 
 def lacking_classes(top: Model) -> tuple[str, ...]:
-    """Name the classes that only the start has. Empty until there are labels."""
-    return tuple(top.inputs["lacks"]) if top.is_inherited and top.sums != inputs.NO_SUMS else ()
+    """Name the classes that only the start has."""
+    return tuple(top.inputs["lacks"]) if top.is_inherited else ()
 
 
 def last_training(session: JobSession, rung: str) -> Training | None:

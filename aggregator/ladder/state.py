@@ -28,6 +28,7 @@ from aggregator.storage.job_state import stored_devices, stored_rounds, stored_s
 from aggregator.storage.tables import FINISHED, TOP_RUNG, Device, Model, Round
 from aggregator.tasks.planning import terms_of
 from aggregator.tasks.view import FleetView
+from protocol.classifier.ridge import LEAST_CLASSES
 from protocol.cli.spelling import spell
 from protocol.model.rungs import needs_training, parse_rung
 
@@ -57,7 +58,7 @@ def read(view: FleetView, *, trains: bool = True) -> Snapshot:
         old_leaves=tuple(f"{LEAF}{name}" for name in old_leaves),
         is_quantizing=quantizing.is_running(context),
         other_work_in=_other_work_in(view, {row.backbone for row in carriers}),
-        is_inherited=top.is_inherited and not top.coverage,
+        is_inherited=top.is_inherited and len(top.coverage) < LEAST_CLASSES,
         lacking_classes=_inherited.lacking_classes(top),
     )
     if not (trains and found.training_share and top.held_out):

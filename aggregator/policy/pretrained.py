@@ -105,7 +105,7 @@ def _other_work(fleet: Snapshot, *, is_idle: bool, trains: bool) -> Iterator[Act
     if top is None or not top.has_classifier:
         return
     if fleet.is_inherited or fleet.lacking_classes:  # any other backbone would lack some of its classes
-        why = Why.START_LACKS_PICTURES if fleet.lacking_classes else Why.START_UNCHANGED
+        why = Why.START_UNCHANGED if fleet.is_inherited else Why.START_LACKS_PICTURES
         yield Wait(why, classes=fleet.lacking_classes)
         return
     if fleet.old_leaves:

@@ -192,10 +192,9 @@ SENTENCES: Final[Mapping[Why, str]] = {
     Why.DISK_FULL: "No round can begin, because the aggregator's disk is nearly full (keep_free_mb).",
     Why.RECONNECTING: "The aggregator has just connected to its broker and is waiting to hear from its devices.",
     Why.OFF_HOURS: "Rounds run during the hours {detail} and resume in {span}.",
-    Why.START_UNCHANGED: "The fleet runs its start model. Other rungs and fine-tuning need pictures of its classes.",
+    Why.START_UNCHANGED: "The fleet runs its start model, and learns once it has labelled pictures of two classes.",
     Why.START_LACKS_PICTURES: (
-        "Only the start model knows {classes}. Other rungs and fine-tuning need pictures of all its classes, and"
-        " learning needs those of two."
+        "Only the start model knows {classes}. Other rungs and fine-tuning need pictures of all its classes."
     ),
     Why.START_KNOWS_MORE: "{rung} is fine-tuned once the fleet has about as many pictures as its start model had.",
 }

@@ -112,7 +112,8 @@ def test_a_device_without_pictures_gets_the_model_at_once(home, tmp_path) -> Non
         assert fleet.next_offers() == {}
         assert rung_of(fleet, "empty") == TOP_RUNG
         assert_same_answers(model_of(fleet), bitfleet.load(home / "model.onnx"))
-        assert "start model" not in problems(fleet)
+        assert "runs its start model" in problems(fleet)
+        assert "round" not in problems(fleet)
     with fleet_from(home / "model.onnx", tmp_path) as fleet:
         assert fleet.made(TOP_RUNG)[0].version == 1
     with pytest.raises(JobMismatch, match="keeps its own model"):
