@@ -99,6 +99,7 @@ class Effect(BaseModel):
     waiting_j_per_day: float = Field(default=0.0, description="what its processes take without work; 0 if unknown")
     is_waiting_measured: bool = Field(default=False, description="false while that is predicted from its board")
     awaited: Choice | None = Field(default=None, description="a rung that fits, but that has to be measured first")
+    closer_rung: str = Field(default="", description="the same for the closest rung, if none fits")
     pictures_per_day: int | None = Field(default=None, description="how many inferences are planned")
     idle_wh_per_day: float | None = Field(default=None, description="modelled; only if the budget is in watt-hours")
     is_below_idle: bool = Field(default=False, description="whether idle power alone exceeds the budget")

@@ -286,6 +286,7 @@ def effect_on(session: JobSession, device: Device, before: Choice | None) -> Eff
         waiting_j_per_day=allowance.expected_waiting_j(device),
         is_waiting_measured=bool(allowance.measured_waiting_j(device)),
         awaited=_awaited(device, awaited) if awaited else None,
+        closer_rung=device.choice.closer_rung(device.precision),
         pictures_per_day=device.choice.inferences_per_day if awaited else allowance.answers_per_day(device),
         idle_wh_per_day=allowance.idle_j(device) / J_PER_WH if knows_board else None,
         is_below_idle=allowance.is_below_idle(device),
@@ -340,7 +341,7 @@ def _grouped(effects: Iterable[Effect], key: Callable[[Effect], Hashable]) -> It
 
 
 def _transition(effect: Effect) -> Hashable:
-    return tuple(
+    return effect.closer_rung, tuple(
         each and (each.job, each.precision) for each in (effect.before, effect.after, effect.better, effect.awaited)
     )
 
@@ -368,6 +369,8 @@ def _outcome(same: Sequence[Effect]) -> Iterator[str]:
     if awaited := same[0].awaited:
         energy = _range(each.awaited for each in same)
         yield f"{_weights(awaited)} fits with {energy} J/day, and is used once devices have measured it."
+    if closer := same[0].closer_rung:
+        yield f"{closer} comes closer to the limits, and is used once devices have found it useful."
     if better:
         needed = at_least(max(each.better.j_per_day for each in same if each.better))
         gain = "" if better.accuracy is None else f" ({_accuracy(better)})"

@@ -244,7 +244,11 @@ def _part(device: Json, choice: DeviceChoice) -> list[Text]:
     elif not choice.feasible:
         least = device.get("smallest_budget")
         would = f"; the smallest budget that works is {least}" if least and least not in device["reason"] else ""
-        lines.append(Text("its limits cannot be met", "red") + shown(would))
+        chosen = choice.alternative(device["precision"])
+        limits = " and ".join(chosen.exceeds) if chosen and chosen.exceeds else "fleet's limits"
+        lines.append(Text("its limits cannot be met", "red") + shown(f": it exceeds its {limits}{would}"))
+        if closer := choice.closer_rung(device["precision"]):
+            lines.append(shown(f"It changes to {closer}, which comes closer, once devices have found that useful."))
     return lines
 
 

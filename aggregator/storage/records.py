@@ -379,5 +379,13 @@ class DeviceChoice(Record):
         rung = self.next_rung
         return rung if chosen is not None and chosen.exceeds and rung is not None and rung.is_pending else None
 
+    def closer_rung(self, precision: str) -> str:
+        """Name the rung that is being prepared because nothing fits, and that comes closer than `precision`."""
+        chosen = self.alternative(precision)
+        if chosen is None or not chosen.exceeds or self.awaited(precision):
+            return ""
+        pending = {each.precision for each in self.barred if each.is_pending}
+        return next((name for name in self.wants.split() if name in pending), "")
+
     def alternative(self, precision: str) -> Alternative | None:
         return next((each for each in self.alternatives if each.precision == precision), None)

@@ -148,6 +148,13 @@ def test_the_status_says_which_rung_is_being_made_and_how_far_that_is(open_fleet
     assert said == ("The network is being quantized at W4A4: 50% done.", "W1A4 waits for its turn.")
 
 
+def test_if_nothing_fits_the_forecast_names_the_rung_that_comes(open_fleet: Opener) -> None:
+    ladder = open_ladder(open_fleet, (96, 92, 70))
+    assert "W1A4 comes closer" in set_budget(ladder, 50).summary[0]
+    ladder.rest()
+    assert ladder.runs("a") == "W1A4"
+
+
 def test_a_rung_below_one_that_guesses_is_tried_too(open_fleet: Opener) -> None:
     ladder = open_ladder(open_fleet, (96, GUESSING, 70))
     set_budget(ladder, WAITING_J + 60)
