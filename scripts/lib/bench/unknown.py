@@ -43,7 +43,7 @@ from protocol.model.precision import UInt8
 
 PRETRAINED: Final = ("resnet18:W8A8", "resnet18:W4A4@96", "mobilenetv2:W8A8", "dinov2:W8A8")
 CHOSEN_ON: Final = frozenset({"goods", "fruit", "trail", "waste", "bees", "meters", "parking"})
-"""The sets on which the rule's constants were chosen. The others confirm them."""
+"""The sets on which the rule's constants were chosen. The others confirm them, except after fine-tuning."""
 OTHER_PICTURES: Final = 20
 """Of each other set."""
 NOISE_PICTURES: Final = 8
@@ -203,7 +203,8 @@ def _figures(title: str, results: Sequence[Result]) -> Iterator[Figure]:
     others = {each.name: each.shares.others for each in results}
     is_fine_tuned = title.endswith("fine-tuned")  # its own pictures come first
     yield _mean(f"{title}.others", others, None if is_fine_tuned else at_least(80))
-    if confirming := {name: share for name, share in others.items() if name.split("/")[0] not in CHOSEN_ON}:
+    confirming = {name: share for name, share in others.items() if name not in CHOSEN_ON}
+    if confirming and not is_fine_tuned:
         yield _mean(f"{title}.others.confirming", confirming)
     yield _mean(f"{title}.own", own, at_most(2))
     yield measured(
