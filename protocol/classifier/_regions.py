@@ -37,8 +37,8 @@ DIRECTIONS: Final = 16
 """Twice as many catch about as many unrelated pictures."""
 TIMES_USUAL: Final = 2.1
 """The least limit, in mean residuals. About 2 % of the photographs of other days are further away."""
-FINE_TUNED_SHARE: Final = 0.8
-"""The least limit after fine-tuning, as a share of the variance. Later pictures of fixed cameras reach about 0.7."""
+FINE_TUNED_SHARE: Final = 1.0
+"""The least limit after fine-tuning, as a share of the variance. Later pictures of fixed cameras reach about 0.9."""
 FEW_PICTURES: Final = 120
 """With this many, that at most doubles the limit. The more there are, the less fine-tuning learns them by heart."""
 OF_RANDOM_PIXELS: Final = 2

@@ -140,10 +140,10 @@ class Trial:
         return {**self.sets, **self.pooled}[name] / part
 
     def _facts(self, model: FeatureModel, name: str, noise_NI: UInt8) -> Mapping[str, str]:
-        if model.is_trained and isinstance(_unknown.parse(model.facts), _unknown.Regions):
-            return model.facts
         sums = total_sums(self.features(model, self._part(name, "train")))
-        return confidence.decode(confidence.encode(sums, roots_of(model.network), None, noise_NI, model.network.spec))
+        roots = roots_of(model.network)
+        encoded = confidence.encode(sums, roots, None, noise_NI, model.network.spec, is_fine_tuned=model.is_trained)
+        return confidence.decode(encoded)
 
     def features(self, model: FeatureModel, pictures: Path) -> Features:
         cache = self.folder / model.path.stem / "-".join(pictures.parts[-2:])
