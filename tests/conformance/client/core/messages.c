@@ -42,6 +42,9 @@ static const struct field HELPER = {.kind = MAP, .of = HELPER_FIELDS};
 static const struct field TEACHER_FIELDS[] = {
     {0}, {DIGEST}, {DIGEST}, {INTEGER_IN(1, POWER(30))}, {DIGEST}, {INTEGER_IN(1, POWER(30))}, {COUNT}, {SECONDS}, {0}};
 static const struct field TEACHER = {.kind = MAP, .of = TEACHER_FIELDS};
+static const struct field STORED_SUMS_FIELDS[] = {
+    {0}, {DIGEST, LATER}, {DIGEST, LATER}, {DIGEST, LATER}, {A_FLAG, LATER}, {0}};
+static const struct field STORED_SUMS = {.kind = MAP, .of = STORED_SUMS_FIELDS};
 static const struct field RUNG = {TEXT_TO(32)};
 static const struct field FAULT = {.kind = MAP, .of = FAULT_FIELDS};
 static const struct field ANSWERS_FIELDS[] = {{0}, {INTEGER_IN(0, 9999)}, {INTEGER_IN(0, 9999)}, {COUNT}, {0}};
@@ -166,6 +169,7 @@ static const struct field OFFER_FIELDS[] = {
     [OFFER_PROBES] = {A_FLAG, LATER},
     [OFFER_PLAIN_SOURCE] = {DIGEST, LATER},
     [OFFER_FOLDS] = {INTEGER_IN(0, 8), LATER},
+    [OFFER_STORED_SUMS] = {LIST_TO(1, &STORED_SUMS), LATER},
     {0},
 };
 static const struct field DECLINE_FIELDS[] = {
@@ -209,6 +213,7 @@ static const struct field MODEL_OFFER_FIELDS[] = {
     [MODEL_OFFER_TRAINING_BUDGET] = {TEXT_TO(64), LATER},
     [MODEL_OFFER_SENT_J_PER_MB] = {ENERGY, LATER},
     [MODEL_OFFER_RECEIVED_J_PER_MB] = {ENERGY, LATER},
+    [MODEL_OFFER_LABELS_HELD_BACK] = {A_FLAG, LATER},
     {0},
 };
 static const struct field AGENT_OFFER_FIELDS[] = {
