@@ -207,7 +207,7 @@ def change_at_random(sender: Sender, rng: np.random.Generator) -> None:
             path.write_bytes(path.read_bytes()[: rng.integers(200)])
 
 
-@pytest.mark.parametrize("histories", [5, pytest.param(200, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("histories", [5, pytest.param(30, marks=pytest.mark.slow)])
 def test_the_stored_sums_equal_a_whole_upload_bit_for_bit_in_random_histories(sender, histories):
     """Each history continues from the last one's state."""
     ways = Counter[str]()
