@@ -4,6 +4,7 @@ import csv
 import errno
 import json
 import shutil
+import sys
 import tracemalloc
 from pathlib import Path
 
@@ -188,9 +189,11 @@ def test_a_folder_is_read_without_a_list_of_its_pictures(tmp_path) -> None:
         (tmp_path / str(number // 100)).mkdir(exist_ok=True)
         (tmp_path / f"{number // 100}/{number}.jpg").touch()
     stored([tmp_path / "0"])  # its imports take memory too
+    # pathlib interns names. With new ones, Python may rebuild its table of all interned strings, which takes megabytes.
+    _names = [sys.intern(path.name) for path in tmp_path.rglob("*")]
     tracemalloc.start()
     source = stored([tmp_path])
     assert sum(item.label == item.file.parent.name for item in source.items) == source.total == 5000
     _, peak_bytes = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert peak_bytes < 1_500_000
+    assert peak_bytes < 300_000
