@@ -56,7 +56,7 @@ def _trained_values(context: JobContext, row: Round, devices: int) -> int:
     """Count the parameters of all devices of a round. 0 if it does not train."""
     if row.kind not in _TRAINING:
         return 0
-    return devices * networks.parse(terms_of(row).architecture or context.job.architecture).parameters
+    return devices * networks.parse(terms_of(row).update_architecture or context.job.architecture).parameters
 
 
 def _down_bytes(session: JobSession, context: JobContext, row: Round) -> int | None:

@@ -1,5 +1,6 @@
-"""Sparse updates and steps for fine-tuning over metered links: a few directions of each layer (`protocol.codec.klt`).
+"""Sparse updates and steps for metered links: a few directions of each layer (`protocol.codec.klt`).
 
+They are for runs that must train all weights, as with an older agent. Updates of centres are smaller as they are.
 Updates have error feedback. Without it they are smaller, but a fleet that reads digits loses about five points.
 """
 
@@ -9,9 +10,9 @@ from typing import Any, Final
 
 import numpy as np
 
+from aggregator.budgets._centres import has_default_coding
 from aggregator.merge.global_model import GlobalModel
 from aggregator.merge.robust import Merging
-from aggregator.settings.defaults import NEW_FLEET
 from aggregator.settings.job import Job
 from aggregator.storage.tables import Device
 from protocol.codec.recipe import Recipe
@@ -34,9 +35,8 @@ def should_send_sparse(job: Job, devices: Sequence[Device]) -> bool:
 
     Robust merge rules compare updates with each other, so they need all in one coding.
     """
-    is_default = not job.recipes and (job.recipe, job.downlink) == (NEW_FLEET["recipe"], NEW_FLEET["downlink"])
     is_suitable = job.network.parameters >= LEAST_PARAMETERS and Merging.parse(job.merge).is_plain
-    return is_default and is_suitable and any(row.info.metered_mb_per_month for row in devices)
+    return has_default_coding(job) and is_suitable and any(row.info.metered_mb_per_month for row in devices)
 
 
 def with_sparse_recipes(coding: Mapping[str, Any], job: Job, rung: str, start: GlobalModel) -> dict[str, Any]:

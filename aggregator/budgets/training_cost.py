@@ -9,7 +9,7 @@ from sqlalchemy import func, select
 
 from aggregator.allocation.backends import reported
 from aggregator.allocation.explain import at_least, figure
-from aggregator.budgets import round_bits, training_budget
+from aggregator.budgets import _centres, round_bits, training_budget
 from aggregator.budgets.downloads import traffic_of
 from aggregator.budgets.round_bits import Bits, RoundCost
 from aggregator.budgets.training_budget import COST_KNOWN_S, Account
@@ -25,6 +25,8 @@ from protocol.costs.backends import CPU
 from protocol.costs.budget import BURST_S, DAY_S
 from protocol.costs.energy import MJ_PER_J
 from protocol.costs.training_time import inferences_per_sample, training_work
+from protocol.model._trained_weights import centres_of
+from protocol.model.method import Method
 from protocol.model.rungs import network_of, parse_rung
 from protocol.wire.tasks import KEEPS_BUDGET
 
@@ -57,7 +59,8 @@ def _last_passes_j(session: JobSession, context: JobContext, names: Collection[s
     for task, samples, energy_mj in session.execute(rows):
         offer = offer_of(task)
         passes = min(offer.most_steps * offer.batch or inf, offer.epochs * samples)
-        size = training_work(networks.parse(offer.architecture)) / training_work(context.job.network)
+        work = training_work(networks.parse(offer.architecture), centres=Method.parse(offer.method).centres)
+        size = work / training_work(context.job.network)
         found[task.device] = energy_mj / MJ_PER_J / max(1, passes) / size
     return found
 
@@ -176,7 +179,9 @@ def _cost(job: Job, device: Device, rung: str, account: Account, passes: int) ->
     top_j = _top_mj(device) / MJ_PER_J
     inference_j = top_j * network.multiply_adds / job.network.multiply_adds
     top_pass_j = max(inferences_per_sample(job.network) * top_j, account.pass_j)
-    pass_j = top_pass_j * training_work(network) / training_work(job.network)
+    centres = _centres.all_support_centres([device]) and _centres.wants_centres(job, rung, is_constrained=True)
+    trained = centres_of(network.spec) if centres else network
+    pass_j = top_pass_j * training_work(network, centres=centres) / training_work(job.network)
     download_j = job.link.down_mj(network.parameters) / MJ_PER_J
     sums_bytes = traffic_of(job, device).sums_bytes(device.info.samples)
     radio_j = download_j + job.link.up_mj(sums_bytes) / MJ_PER_J
@@ -184,8 +189,8 @@ def _cost(job: Job, device: Device, rung: str, account: Account, passes: int) ->
     return RoundCost(
         training_j=min(passes, job.epochs * device.info.samples) * pass_j,
         reserve_j=download_j + afterwards_j,
-        up_j=job.link.up_mj(network.parameters // 8) / MJ_PER_J,
-        down_j=job.link.down_mj(network.parameters // 8) / MJ_PER_J,
+        up_j=job.link.up_mj(trained.parameters // 8) / MJ_PER_J,
+        down_j=job.link.down_mj(trained.parameters // 8) / MJ_PER_J,
     )
 
 

@@ -3,7 +3,7 @@
 from typing import Final
 
 from aggregator import ladder
-from aggregator.budgets import training_limit
+from aggregator.budgets import _centres, training_limit
 from aggregator.context import JobContext
 from aggregator.ladder import assignment, candidates, freshness, stages, version_state, wanted_scores
 from aggregator.ladder.stages import Stage
@@ -119,6 +119,10 @@ def report(view: FleetView, changed_at_top: int) -> LeafLadder:
         wanted=sorted(wanted - {""}),
         trainers={name: each.count for name, each in teams.items()},
         last_resort=[name for name, each in teams.items() if each.is_last_resort],
+        supporting_centres=[name for name, each in teams.items() if _centres.all_support_centres(each.devices)],
+        constrained=[
+            name for name, each in teams.items() if training_team.is_constrained(session, view.context, each.devices)
+        ],
         round_j={
             name: training_team.round_j(view.session, view.context, each) for name, each in teams.items() if has_limit
         },

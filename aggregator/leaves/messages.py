@@ -9,6 +9,7 @@ from typing import Any, Final
 from pydantic import TypeAdapter
 
 from protocol.classifier.gain import Gain
+from protocol.model._trained_weights import trained_network
 
 FORMAT: Final = 1
 """The format version of the exchange. A root and its leaves must use the same one."""
@@ -108,6 +109,11 @@ class RoundTerms:
     outcome: str = ""
     rungs: list[str] = field(default_factory=list)
     is_turning: bool = False
+
+    @property
+    def update_architecture(self) -> str:
+        """The network that the updates of a fine-tuning round name. Empty in other kinds of round."""
+        return self.architecture and trained_network(self.architecture, self.method).spec
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,6 +230,8 @@ class LeafLadder:
         trainers: how many devices could train each rung now.
         withdrawn: the training rounds that used devices which it has forgotten since.
         last_resort: the rungs whose `trainers` should only train if no others can.
+        supporting_centres: the rungs whose `trainers` all support `+centres`.
+        constrained: the rungs whose `trainers` include one with a budget or a metered link.
         round_j, committed_j: with `fleet_j_per_day`, a round's cost by rung, and `training_limit.committed_j`.
     """
 
@@ -235,6 +243,8 @@ class LeafLadder:
     last_resort: list[str] = field(default_factory=list)
     round_j: dict[str, float] = field(default_factory=dict)
     committed_j: float = 0.0
+    supporting_centres: list[str] = field(default_factory=list)
+    constrained: list[str] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,8 +24,10 @@ from aggregator.storage.queries import once_per_reading
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, Export, Model, QuantizedBackbone
 from protocol import networks
-from protocol.model.architecture import MOMENTS, Role
+from protocol.model._trained_weights import is_trained as is_trained_tensor
+from protocol.model.architecture import Role, TensorSpec
 from protocol.model.initial import derive_profile
+from protocol.model.method import DEFAULT_METHOD, Method
 from protocol.model.precision import FP32, Precision, step_of
 from protocol.model.rungs import parse_rung, precision_of
 
@@ -190,15 +192,18 @@ def learned(model: GlobalModel, names: tuple[str, ...] | None) -> tuple[str, ...
     return tuple(found[: max(at for at, name in enumerate(found) if name) + 1]) if any(found) else None
 
 
-def with_frozen(model: GlobalModel, base: GlobalModel) -> GlobalModel:
-    """Restore what training must not change, whatever devices sent: the first and last layer, and all moments."""
+def with_frozen(model: GlobalModel, base: GlobalModel, method: str = DEFAULT_METHOD) -> GlobalModel:
+    """Restore what training must not change, whatever devices sent: the first and last layer, and frozen roles."""
     frozen = {model.network.layers[0].name, model.network.layers[-1].name}
-    shared = {
-        spec.name: (base if spec.owner in frozen else model).shared[spec.name] for spec in shared_specs(base.network)
-    }
+    parsed = Method.parse(method)
+
+    def source(spec: TensorSpec) -> GlobalModel:
+        return model if spec.owner not in frozen and is_trained_tensor(spec, parsed) else base
+
+    shared = {spec.name: source(spec).shared[spec.name] for spec in shared_specs(base.network)}
     profiles = {
         name: {
-            spec.name: (base if spec.owner in frozen or spec.role in MOMENTS else model).profiles[name][spec.name]
+            spec.name: source(spec).profiles[name][spec.name]
             for spec in profile_specs(base.network, Precision.parse(name))
         }
         for name in base.profiles

@@ -16,6 +16,7 @@ from aggregator.storage.blobs import BlobError
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import BaseStep, Model, Round
 from protocol.codec.recipe import Recipe
+from protocol.model.architecture import Architecture
 from protocol.model.precision import parse_several
 from protocol.wire.messages import MAX_STEPS, Step
 
@@ -51,11 +52,12 @@ def make(
     *,
     anew: bool = False,
     whole: Recipe | None = None,
+    trained: Architecture | None = None,
 ) -> BaseModel:
     """Encode the base model of round `number` for the precisions `names`. Repeated calls give the same result.
 
     With `anew`, the model does not descend from the previous base, so a new chain of steps begins. `whole` is the
-    recipe of its first step.
+    recipe of its first step. Later steps change only the weights of the `trained` network, if that is given.
     """
     precisions = parse_several(names)
     if not downlink.by_steps:
@@ -66,7 +68,7 @@ def make(
         is_held = newest is not None and _was_measured(session, newest, number)
     if newest is None or not (is_held or newest.round == number):
         before, state = _device_state(context, None if anew else newest)
-        payload, after = next_step(master, precisions, state, downlink.recipe, seed, whole)
+        payload, after = next_step(master, precisions, state, downlink.recipe, seed, whole, trained)
         newest = BaseStep(
             precision=names,
             round=number,

@@ -11,10 +11,13 @@ from typing import Final, Self
 
 import numpy as np
 
+from aggregator.merge._trained_part import part_of
 from aggregator.merge.global_model import GlobalModel, base_payload
 from protocol.codec.payload import Content, Header, decode, encode, header_seed
 from protocol.codec.recipe import Recipe
 from protocol.errors import Unsupported
+from protocol.model._trained_weights import trained_part
+from protocol.model.architecture import Architecture
 from protocol.model.base_model import apply_step, state_of
 from protocol.model.precision import Precision, join
 
@@ -77,6 +80,7 @@ def next_step(
     recipe: Recipe,
     seed: int,
     whole: Recipe | None = None,
+    trained: Architecture | None = None,
 ) -> tuple[bytes, bytes]:
     """Encode the step from a state towards the model. Return the payload and the resulting state.
 
@@ -87,11 +91,12 @@ def next_step(
         recipe: encodes the changes.
         seed: equal arguments give equal bytes.
         whole: encodes the model if there is no state; by default `first`.
+        trained: the network of the weights that change, if those are not all.
     """
     if state is None:
         payload = base_payload(model, precisions, str(whole or first(recipe)), seed)
         return payload, state_of(payload)
-    payload = _changes(model, precisions, state, recipe, seed)
+    payload = _changes(part_of(model, trained or model.network), precisions, state, recipe, seed)
     return payload, apply_step(state, payload)
 
 
@@ -102,5 +107,5 @@ def _changes(model: GlobalModel, precisions: Sequence[Precision], state: bytes, 
     tensors = model.tensors(*precisions)
     held = decode(state).tensors
     for spec in (*header.layout.weights, *header.layout.deltas):
-        tensors[spec.name] = tensors[spec.name] - held.pop(spec.name)
+        tensors[spec.name] = tensors[spec.name] - trained_part(held.pop(spec.name), spec.shape)
     return encode(header, tensors, np.random.default_rng(seed))

@@ -202,6 +202,9 @@ class Job:
         method = Method.parse(self.method)
         precisions = ", ".join(map(str, self.precisions))
         _require("method", self.method, method.base in EXPORTABLE, "fp32, qat, oqfl or mqat, or +kure")
+        can_freeze = self.solves and self.network.norm is Norm.BATCH and self.rates == FIXED
+        words = f"no +centres, which needs a pretrained fleet with norm=batch, and rates = {FIXED!r}"
+        _require("method", self.method, can_freeze or not method.centres, words)
         measured = method.learns_steps or self.calibrate_last
         _require("calibrate_last", self.calibrate_last, measured, f"true with method {self.method}")
         distinct = 0 < len(set(self.precisions)) == len(self.precisions)
@@ -433,6 +436,11 @@ class Job:
         return (bool(every) and number % (every + 1) == 0) or (
             bool(self.rounds) and self.trained_by(number) > self.rounds
         )
+
+    @property
+    def common_method(self) -> str:
+        """The method without its choice of weights, which older agents and leaves would reject."""
+        return self.method.removesuffix("+all").removesuffix("+centres")
 
     def _measures_all(self, number: int) -> bool:
         """Whether every device measures every precision on the full model in round `number`.

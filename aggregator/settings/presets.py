@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
-from protocol.model.method import Method
+from protocol.model.method import DEFAULT_METHOD, Method
 from protocol.model.precision import Precision
 
 if TYPE_CHECKING:  # the command line imports this module for its help
@@ -51,14 +51,18 @@ class Preset:
 
     @property
     def pretrained_job(self) -> dict[str, Any]:
-        """Like `job`, for a pretrained fleet. Where the system is plain averaging, the fleet keeps its defaults."""
+        """Like `job`, for a pretrained fleet. Where the system is plain averaging, the fleet keeps its defaults.
+
+        All weights train, as they do in the published systems.
+        """
         plain = Preset("").job
         table = self.job | {
             "rates": self.pretrained_rates or self.rates,
             "recipe": self.pretrained_recipe or self.recipe,
             "downlink": self.pretrained_downlink or self.downlink,
         }
-        return {key: value for key, value in table.items() if value != plain.get(key)}
+        own = {key: value for key, value in table.items() if value != plain.get(key)}
+        return own | {"method": f"{own.get('method', DEFAULT_METHOD)}+all"}
 
     def objection(self, job: "Job", given: Collection[str]) -> str:
         """Say why the preset cannot work in a pretrained job, whose user has set the keys `given`. Empty if it can."""

@@ -11,7 +11,7 @@ from aggregator.settings.job import DEVICES, Job
 
 def to_plain(job: Job) -> dict[str, Any]:
     """Convert the settings to JSON types."""
-    return {item.name: _plain(getattr(job, item.name)) for item in fields(job)}
+    return {item.name: _plain(getattr(job, item.name)) for item in fields(job)} | {"method": job.common_method}
 
 
 def from_plain(settings: Mapping[str, Any]) -> Job:

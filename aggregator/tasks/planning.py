@@ -102,7 +102,7 @@ def make_tasks(context: JobContext, current: Round, work: Mapping[Device, Work])
             learning_rate=learning_rate,
             seed=seed_of(job, number, device.id),
             calibrate_steps=False,
-            method=job.method,
+            method=job.common_method,
             table=job.network.digest,
             codec_seed=_codec_seed(job, number, own.recipe),
             steps=base.steps,

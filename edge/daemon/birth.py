@@ -26,7 +26,7 @@ from protocol.classifier import _site, _sums_patch, feature_sums, model_labelled
 from protocol.codec.recipe import STAGES
 from protocol.costs.backends import CPU
 from protocol.costs.training_memory import ENGINE, TORCH_MEMORY_BYTES
-from protocol.model import rungs, weight_patch
+from protocol.model import _trained_weights, rungs, weight_patch
 from protocol.model.method import STORED, TUNE
 from protocol.operators import kernels
 from protocol.privacy import masked_sums, votes
@@ -142,9 +142,9 @@ def abilities() -> dict[str, Any]:
     """Return the birth fields that depend only on this machine and its software."""
     training: tuple[str, ...] = ()
     if has_engine():
-        training = ENGINE, TUNE, BACKGROUND, SHARED
+        training = ENGINE, TUNE, BACKGROUND, SHARED, _trained_weights.CAPABILITY
     elif can_train() and usable_memory_bytes() >= TORCH_MEMORY_BYTES:
-        training = TUNE, BACKGROUND, SHARED
+        training = TUNE, BACKGROUND, SHARED, _trained_weights.CAPABILITY
     tasks = votes.CAPABILITY, feature_sums.CAPABILITY, masked_sums.CAPABILITY, rungs.CAPABILITY, STORED
     known = *STAGES, *codec_stages(), *rungs.LISTED_FAMILIES
     return {

@@ -30,7 +30,15 @@ from protocol.model.rungs import parse_rung, precision_of
 from protocol.wire.chunks import DEFAULT_CHUNK_BYTES
 from protocol.wire.messages import DeclineReason, Manifest, Offer
 from protocol.wire.spending import Use
-from protocol.wire.tasks import TaskKind, is_background, is_private, is_tuning, kind_of, trains_classifier_alone
+from protocol.wire.tasks import (
+    TaskKind,
+    is_background,
+    is_private,
+    is_tuning,
+    kind_of,
+    trains_classifier_alone,
+    update_architecture,
+)
 
 log = logging.getLogger(__name__)
 
@@ -170,4 +178,4 @@ def _store(work: Work, offer: Offer, trained: Trained, encoded: Encoded) -> Entr
 
 def _trained(offer: Offer) -> str:
     """Name the weights that an offer trains. Rungs of one input size have the same network, but other weights."""
-    return f"{offer.architecture} {offer.precision}" if Method.parse(offer.method).tune else offer.architecture
+    return f"{update_architecture(offer)} {offer.precision}" if Method.parse(offer.method).tune else offer.architecture

@@ -13,6 +13,7 @@ import numpy as np
 
 from edge.training.session import Learner
 from edge.training.task import TrainerError, Work
+from protocol.model._trained_weights import trained_part
 from protocol.model.architecture import Role
 from protocol.model.precision import Float32
 
@@ -78,4 +79,5 @@ def _first_steps(work: Work, learner: Learner) -> tuple[float, Float32]:
         learner.calibrate(pictures_NCHW)
     loss = fmean(learner.step(pictures_NCHW, work.dataset.labels_N[batch_N]).loss for _ in range(STEPS))
     weights = {name: value for name, value in learner.tensors().items() if name.endswith(f".{Role.WEIGHT}")}
-    return loss, np.concatenate([(weights[name] - work.base[name]).ravel() for name in weights])
+    changes = (weight - trained_part(work.base[name], weight.shape) for name, weight in weights.items())
+    return loss, np.concatenate([change.ravel() for change in changes])

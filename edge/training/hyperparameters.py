@@ -20,6 +20,8 @@ At four bits, twice this rate helps on digits, but spoils the features for every
 """
 MOST_RAISED_RATE: Final = 0.015
 """Signs diverge at 0.04. Aggregators of earlier releases offer a rate that they have raised already."""
+CENTRES_RATE: Final = 5.0
+"""The factor on Adam's rate for weights if only centres train, which then have to move further."""
 WEIGHT_DECAY: Final = 5e-4
 STEP_RATE: Final = 0.1
 """The relative learning rate of log steps. A large change in a step would change every code of its channel or group."""
@@ -42,12 +44,12 @@ def adam_rate(learning_rate: float, step: int) -> float:
     return learning_rate * warm_up * sqrt(1 - SQUARES_MOMENTUM**step) / (1 - MOMENTUM**step)
 
 
-def relative_rate(bits: int, learning_rate: float) -> float:
+def relative_rate(bits: int, learning_rate: float, *, centres: bool = False) -> float:
     """Return the factor on Adam's rate for weights of this many bits."""
     wanted = FEW_BITS_RATES.get(bits, 1.0)
-    if wanted * learning_rate <= MOST_RAISED_RATE:
-        return wanted
-    return max(1.0, MOST_RAISED_RATE / learning_rate)
+    if wanted * learning_rate > MOST_RAISED_RATE:
+        wanted = max(1.0, MOST_RAISED_RATE / learning_rate)
+    return CENTRES_RATE * wanted if centres else wanted
 
 
 def group_of(spec: TensorSpec, architecture: Architecture, precisions: Iterable[Precision]) -> int:

@@ -30,6 +30,7 @@ from protocol import networks
 from protocol.classifier import turns
 from protocol.classifier.feature_sums import HELD_OUT_FOLDS, fold_of
 from protocol.costs.training_memory import MEASURE_BATCH
+from protocol.model._trained_weights import trained_network, trained_part
 from protocol.model.architecture import MOMENTS, Architecture, Norm, Tensors
 from protocol.model.method import Method
 from protocol.model.precision import Float32, parse_several
@@ -84,7 +85,7 @@ class Learner(Protocol):
         """Score the network as it would be deployed."""
 
     def tensors(self) -> Tensors:
-        """Return all tensors in the table's shapes and order. The learner is not used afterwards."""
+        """Return the tensors of the trained network, in its shapes and order. The learner is not used afterwards."""
 
 
 def train_with(
@@ -103,14 +104,17 @@ def train_with(
     began_cpu_s = time.process_time()
     architecture = networks.parse(task.architecture)
     check_fit(architecture, dataset)
+    if (method := Method.parse(task.method)).centres and not method.tune:
+        raise TrainerError(f"method {method}: +centres is only for fine-tuning a pretrained network")
     session = _Session(task, dataset, learner_for())
     score = session.run(progress)
     session.measure_moments()
     held_out_accuracy = session.evaluate(session.held_out_N).accuracy if len(session.held_out_N) else None
     update = session.learner.tensors()
-    for spec in architecture.tensors(*parse_several(task.precision)):
+    trained = trained_network(task.architecture, task.method)
+    for spec in trained.tensors(*parse_several(task.precision)):
         if spec.role not in MOMENTS:
-            update[spec.name] -= base[spec.name]
+            update[spec.name] -= trained_part(base[spec.name], spec.shape)
     report = Report(
         samples=len(session.training_N),
         loss=score.loss,
@@ -118,7 +122,7 @@ def train_with(
         held_out_accuracy=held_out_accuracy,
         wall_s=time.perf_counter() - began_s,
         cpu_s=time.process_time() - began_cpu_s,
-        architecture=task.architecture,
+        architecture=trained.spec,
         precision=task.precision,
     )
     return TrainingResult(update, report)

@@ -14,6 +14,7 @@ from functools import lru_cache
 from math import ceil, prod
 from typing import Final
 
+from protocol.model._trained_weights import trained_network
 from protocol.model.architecture import INPUT, Architecture, Kind, Layer, Norm
 from protocol.model.method import Method
 from protocol.model.precision import Precision
@@ -223,7 +224,7 @@ def plan(network: Architecture, precisions: tuple[Precision, ...], method: Metho
     if independent:
         most = max(1, PIECE_PIXELS // pixels)
         if method.base != "qat":  # its steps follow the extremes of whole batches
-            saved_bytes = _weight_bytes(network, trained) if method.tune and not needs_gradients else 0
+            saved_bytes = _weight_bytes(network, method, trained) if method.tune and not needs_gradients else 0
             is_one_piece = batch * training <= PIECE_BYTES + saved_bytes
             piece = min(batch, most, batch if is_one_piece else max(1, PIECE_BYTES // training))
         measured_piece = max(1, min(MEASURE_BATCH, most, (FROZEN_PIECE_BYTES if frozen else PIECE_BYTES) // measuring))
@@ -232,8 +233,10 @@ def plan(network: Architecture, precisions: tuple[Precision, ...], method: Metho
     return Plan(trained, frozen, piece, measured_piece, buffer_bytes, keeps_gradients)
 
 
-def _weight_bytes(network: Architecture, owners: frozenset[str]) -> int:
-    return sum(4 * prod(layer.weight_shape) for layer in network.layers if layer.weight_shape and layer.name in owners)
+def _weight_bytes(network: Architecture, method: Method, owners: frozenset[str]) -> int:
+    """Return the size of the weights that train."""
+    layers = trained_network(network.spec, str(method)).layers if method.centres else network.layers
+    return sum(4 * prod(layer.weight_shape) for layer in layers if layer.weight_shape and layer.name in owners)
 
 
 @lru_cache(maxsize=64)
@@ -242,7 +245,7 @@ def peak_bytes(network: Architecture, precisions: tuple[Precision, ...], method:
     planned = plan(network, precisions, method, batch)
     weights = {layer.name: 4 * prod(layer.weight_shape) for layer in network.layers if layer.weight_shape}
     whole = sum(weights.values())
-    trained = _weight_bytes(network, planned.trained)
+    trained = _weight_bytes(network, method, planned.trained)
     scratch = max(weights.values()) * (2 if network.norm is Norm.GROUP else 1)
     # NumPy computes PReLU and signs, and shows float activations to the search for steps, outside the layout.
     largest = 4 * max(prod(layer.out_shape) for layer in network.layers)

@@ -22,14 +22,15 @@ def pytorch_inferences(board: Board) -> float:
     return _PYTORCH_INFERENCES.get(board.core, TRAINING_PASSES * FLOAT)
 
 
-def training_work(network: Architecture) -> float:
-    """Return how many multiply-adds of the default network take as long to train as this network."""
+def training_work(network: Architecture, *, centres: bool = False) -> float:
+    """Return how many multiply-adds of the default network take as long to train as this network, or its centres."""
     pretrained = pretrained_of(network.spec) or DEFAULT_NETWORK
     cost = pretrained.training_cost
     if cost is None:
         return network.multiply_adds
     area = prod(network.input_shape[1:]) / pretrained.pixels**2
-    return network.multiply_adds * cost.per_multiply_add * (1 - cost.fixed_share + cost.fixed_share / area)
+    whole = network.multiply_adds * cost.per_multiply_add * (1 - cost.fixed_share + cost.fixed_share / area)
+    return cost.centres_share * whole if centres else whole
 
 
 def inferences_per_sample(network: Architecture) -> float:

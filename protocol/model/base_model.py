@@ -18,6 +18,7 @@ import numpy as np
 
 from protocol.codec.payload import Content, Header, Payload, decode, encode
 from protocol.errors import LocalProtocolError, Malformed
+from protocol.model._trained_weights import centres_of, trained_part
 from protocol.wire.messages import Step
 
 
@@ -37,7 +38,7 @@ def apply_step(state: bytes, step: bytes) -> bytes:
 
     Args:
         state: the current state.
-        step: a payload of deltas, or a payload of weights, which replaces the state.
+        step: a payload of deltas, perhaps only of centres, or a payload of weights, which replaces the state.
 
     Raises:
         RemoteProtocolError: a payload is invalid, the models differ, or a value goes out of range.
@@ -47,13 +48,15 @@ def apply_step(state: bytes, step: bytes) -> bytes:
         return _written(payload)
     _require(payload.header, Content.DELTA)
     before = decode(state)
-    if (before.header.architecture, before.header.precision) != (payload.header.architecture, payload.header.precision):
+    fitting = before.header.architecture, centres_of(before.header.architecture).spec
+    if payload.header.architecture not in fitting or payload.header.precision != before.header.precision:
         raise Malformed(
             f"step of {payload.header.architecture} at {payload.header.precision}: expected"
             f" {before.header.architecture} at {before.header.precision}"
         )
     for spec in (*payload.header.layout.weights, *payload.header.layout.deltas):  # frees each summand right away
-        before.tensors[spec.name] = before.tensors[spec.name] + payload.tensors.pop(spec.name)
+        before.tensors[spec.name] = before.tensors[spec.name].copy()
+        trained_part(before.tensors[spec.name], spec.shape)[:] += payload.tensors.pop(spec.name)
     return _written(Payload(before.header, before.tensors | payload.tensors))
 
 

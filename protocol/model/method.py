@@ -19,6 +19,9 @@ because statistics from the few pictures on a device would undo their training.
 layer and the classifier. It holds out two folds of pictures to evaluate the result
 (`protocol.classifier.feature_sums`). Aggregators of earlier releases ask for `+body` or `+last` (only the last stage)
 instead, with SGD and random crops.
+
+`+centres` trains only the centre of each filter (`protocol.model._trained_weights`). In an offer, a method without it
+trains all weights. In a job's settings the fleet then chooses, unless the method ends in `+all`.
 """
 
 from collections.abc import Sequence
@@ -31,7 +34,7 @@ from protocol.model.precision import FP32, Precision
 METHODS: Final = ("fp32", "qat", "oqfl", "apqn", "mqat", "fbq")
 DEFAULT_METHOD: Final = "oqfl"
 ALIASES: Final = {"kure": "fp32+kure", "best": "mqat+kure"}
-_OPTIONS: Final = ("kure", "stored", "body", "last", "tune")
+_OPTIONS: Final = ("kure", "stored", "body", "last", "tune", "centres", "all")
 STORED: Final = "stored-moments"
 """A device that supports `+stored`, `+body` and `+last` lists this among its codecs."""
 TUNE: Final = "tune"
@@ -48,13 +51,15 @@ class Method:
     body: bool = False
     last: bool = False
     tune: bool = False
+    centres: bool = False
+    all: bool = False
 
     @classmethod
     def parse(cls, text: str) -> Self:
         """Parse a method name.
 
         Raises:
-            Unsupported: the name is unknown.
+            Unsupported: the name is unknown, or its options contradict each other.
         """
         first, *rest = text.split("+")
         base, *options = [*ALIASES.get(first, first).split("+"), *rest]
@@ -62,7 +67,10 @@ class Method:
             known = ", ".join([*METHODS, *ALIASES])
             more = " ".join(f"+{each}" for each in _OPTIONS)
             raise Unsupported(f"method {text[:48]!r}: expected one of {known}, then any of {more}, in this order")
-        return cls(base, **dict.fromkeys(options, True))
+        method = cls(base, **dict.fromkeys(options, True))
+        if method.centres and not method.allows_centres:
+            raise Unsupported(f"method {text!r}: +centres needs oqfl or mqat, without +kure, +body, +last or +all")
+        return method
 
     def __str__(self) -> str:
         return "+".join([self.base, *(each for each in _OPTIONS if getattr(self, each))])
@@ -71,6 +79,11 @@ class Method:
     def leaves_classifier(self) -> bool:
         """Whether only layers before the classifier are trained."""
         return self.body or self.last or self.tune
+
+    @property
+    def allows_centres(self) -> bool:
+        """Whether most weights may be frozen. The steps of `qat` and the term of `+kure` follow from all of them."""
+        return self.base in {"oqfl", "mqat"} and not (self.kure or self.body or self.last or self.all)
 
     @property
     def learns_steps(self) -> bool:

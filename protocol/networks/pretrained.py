@@ -68,11 +68,13 @@ class TrainingCost:
         per_multiply_add: the time of a step at the top rung per multiply-add, relative to the default network's.
         fixed_share: the part of that step which does not depend on the size of the pictures.
         inferences: training on a picture takes about the energy of this many inferences, at the top rung.
+        centres_share: the time of a step that trains only the centres of filters, relative to one for all weights.
     """
 
     per_multiply_add: float
     fixed_share: float
     inferences: float
+    centres_share: float = 1.0
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -147,7 +147,7 @@ RESNET18: Final = PretrainedNetwork(
     # With narrow activations, rounding alone moves features by 0.02.
     likeness=Likeness(at_eight_bits=0.008, with_narrow_activations=0.03),
     inference_cost=_INFERENCE_COST,
-    training_cost=TrainingCost(per_multiply_add=1.0, fixed_share=0.0, inferences=6.0),
+    training_cost=TrainingCost(per_multiply_add=1.0, fixed_share=0.0, inferences=6.0, centres_share=0.77),
 )
 
 

@@ -2,13 +2,13 @@
 
 import re
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from functools import lru_cache
 from typing import Final
 
 from protocol.errors import Malformed, Unsupported
-from protocol.model.architecture import Architecture, Norm, Shape
+from protocol.model.architecture import Architecture, Kind, Layer, Norm, Shape
 from protocol.networks.builder import Builder
 
 MIN_WIDTH: Final = 0.01
@@ -18,6 +18,8 @@ MIN_EDGE: Final = 8
 MAX_EDGE: Final = 1024
 MAX_INPUT_CHANNELS: Final = 16
 """These limits bound the memory a peer can make us allocate. 16 times the size of ResNet18 is too large for a Pi."""
+_CENTRES_OPTION: Final = ",filters=centres"
+"""Ends the spec of the network that has only the centres of another's filters (`protocol.model._trained_weights`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,13 +145,14 @@ def register(family: Family) -> Family:
 _SPEC: Final = re.compile(
     r"(?P<family>[a-z0-9-]{1,32}):width=(?P<width>\d(?:\.\d{1,6})?)(?:,stem=(?P<stem>\dx\d(?:s\d)?))?"
     r",input=(?P<c>\d{1,3})x(?P<h>\d{1,5})x(?P<w>\d{1,5}),classes=(?P<classes>\d{1,6})"
-    r"(?:,zero=(?P<zero>\d{1,3}))?(?:,crop=(?P<crop>\d{1,3}))?(?P<group>,norm=group)?(?P<nested>,codes=nested)?",
+    r"(?:,zero=(?P<zero>\d{1,3}))?(?:,crop=(?P<crop>\d{1,3}))?(?P<group>,norm=group)?(?P<nested>,codes=nested)?"
+    rf"(?P<centres>{_CENTRES_OPTION})?",
     re.ASCII,
 )
 
 
 _REQUIRED: Final = ("width", "input", "classes")
-_OPTIONS: Final = ("width", "stem", "input", "classes", "zero", "crop", "norm", "codes")
+_OPTIONS: Final = ("width", "stem", "input", "classes", "zero", "crop", "norm", "codes", "filters")
 """The options in the order that a spec must list them."""
 
 
@@ -176,9 +179,17 @@ def parse(spec: str) -> Architecture:
         zero=int(match["zero"] or 0),
         crop=int(match["crop"] or 0),
     )
+    if match["centres"]:
+        network = replace(network, spec=network.spec + _CENTRES_OPTION, layers=tuple(map(_centre_only, network.layers)))
     if network.spec != spec:
         raise Malformed(f"architecture {spec[:80]!r}: not canonical, expected {network.spec!r}")
     return network
+
+
+def _centre_only(layer: Layer) -> Layer:
+    """Depthwise filters stay whole, because their centre is a single weight."""
+    is_centred = layer.kind is Kind.CONV and layer.kernel == 2 * layer.padding + 1
+    return replace(layer, kernel=1, padding=0) if is_centred and layer.groups == 1 else layer
 
 
 def variant(network: Architecture, *, input_shape: Shape | None = None, classes: int | None = None) -> Architecture:

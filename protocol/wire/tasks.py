@@ -5,6 +5,7 @@ from typing import Final
 
 from protocol.codec.payload import Content
 from protocol.errors import RemoteProtocolError
+from protocol.model._trained_weights import trained_network
 from protocol.model.method import Method
 from protocol.wire.messages import Offer
 
@@ -76,6 +77,11 @@ def is_private(offer: Offer) -> bool:
 def base_content_of(offer: Offer) -> Content:
     """Return what the base model holds. Sums and scores start from a model file instead."""
     return Content.HEAD if offer.features else Content.WEIGHTS
+
+
+def update_architecture(offer: Offer) -> str:
+    """Return the network that the update names, which has the weights that train."""
+    return trained_network(offer.architecture, offer.method).spec
 
 
 def content_of(offer: Offer) -> Content:

@@ -674,7 +674,7 @@ MOMENTS = {"mean", "variance"}
 EDGES = r"[1-9]\d{0,2}x[1-9]\d{0,4}x[1-9]\d{0,4}"
 ARCHITECTURE = re.compile(
     rf"[a-z0-9-]+:width=(?:[1-9]|\d\.\d{{0,5}}[1-9])(?:,stem=\dx\d)?,input={EDGES},classes=[1-9]\d{{0,5}}"
-    r"(?:,zero=[1-9]\d{0,2})?(?:,crop=[1-9]\d{0,2})?(?:,norm=group)?(?:,codes=nested)?",
+    r"(?:,zero=[1-9]\d{0,2})?(?:,crop=[1-9]\d{0,2})?(?:,norm=group)?(?:,codes=nested)?(?:,filters=centres)?",
     re.ASCII,
 )
 PRECISION = re.compile(r"fp32|W(\d{1,2})A(\d{1,2})", re.ASCII)
@@ -820,16 +820,26 @@ def halves_together(source: Bytes, sizes: list[int]) -> list[list[float]]:
 # --- states ---
 
 
+def stepped(before: list[float], changes: list[float]) -> list[float]:
+    """Add a tensor's changes. If they are fewer, each goes to the middle of a square of weights (BF-300, BF-302)."""
+    area = len(before) // len(changes)
+    after = list(before)
+    after[area // 2 :: area] = sums(before[area // 2 :: area], changes)
+    return after
+
+
 def state_after(state: bytes, step: bytes, tables: dict[str, Table]) -> bytes:
     """Apply a step to the previous state, if there is one (BF-029)."""
     architecture, _, precisions, content, _, _ = header(Bytes(step))
     after = payload(step, tables)
     if content == 1:
-        if header(Bytes(state))[0:3:2] != (architecture, precisions):
+        of_step = architecture
+        architecture, _, held_precisions, _, _, _ = header(Bytes(state))
+        if of_step not in {architecture, f"{architecture},filters=centres"} or held_precisions != precisions:
             raise Refused("malformed", "a step of another model")
         before = payload(state, tables)
         rows = rows_of(table_of(architecture, tables), precisions, content, 0)
-        after = before | after | {name: sums(before[name], after[name]) for name, _, _ in rows}
+        after = before | after | {name: stepped(before[name], after[name]) for name, _, _ in rows}
     elif content != 0:
         raise Refused("malformed", f"a step of content {content}")
     rows = rows_of(table_of(architecture, tables), precisions, 0, 0)

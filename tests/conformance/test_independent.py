@@ -143,7 +143,7 @@ def test_votes(vector: Vector) -> None:
 
 @pytest.mark.parametrize("vector", vectors_of_all("3-payloads/states"), ids=lambda vector: ", ".join(vector["steps"]))
 def test_states(vector: Vector) -> None:
-    """BF-029."""
+    """BF-029, BF-302."""
     state = b""
     for name, digest in zip(vector["steps"], vector["states"], strict=True):
         state = independent.state_after(state, payload_bytes({"file": name}), TABLES)

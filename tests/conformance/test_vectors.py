@@ -228,7 +228,7 @@ def test_a_payload_of_votes_has_their_bits(vector: Vector) -> None:
 
 @pytest.mark.parametrize("vector", vectors_of_all("3-payloads/states"), ids=lambda vector: ", ".join(vector["steps"]))
 def test_steps_lead_from_state_to_state(vector: Vector) -> None:
-    """BF-028, BF-029, BF-110."""
+    """BF-028, BF-029, BF-110, BF-302."""
     state = b""
     for name, digest in zip(vector["steps"], vector["states"], strict=True):
         state = apply_step(state, payload_bytes({"file": name}))

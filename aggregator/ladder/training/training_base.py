@@ -9,6 +9,7 @@ from aggregator.settings.downlink import Downlink
 from aggregator.storage.job_state import stored_rounds
 from aggregator.storage.tables import Model, Round
 from aggregator.tasks.planning import seed_of, terms_of
+from protocol import networks
 from protocol.codec.recipe import Recipe
 
 FIRST: Final = Recipe.parse("ef+uniform:8")
@@ -16,16 +17,26 @@ FIRST: Final = Recipe.parse("ef+uniform:8")
 
 
 def make(context: JobContext, current: Round, base: Model, names: str, downlink: Downlink) -> BaseModel:
-    """Devices keep only the base of their last round, so only the job's newest chain can go on."""
-    start = terms_of(current).start
+    """Devices keep only the base of their last round, so only the job's newest chain can go on.
+
+    Another method begins a new chain, since older agents cannot follow steps of centres.
+    """
+    terms = terms_of(current)
     with context.store.reading() as session:
         newest = stored_rounds.newest_base_step(session)
         sent_in = session.get(Round, newest.round) if newest and newest.precision == names else None
+        if sent_in is not None and terms_of(sent_in).method != terms.method:
+            sent_in = None
         trained_in = None if base.released else session.get(Round, base.version)
-        is_repeated = sent_in is not None and sent_in.number != current.number and terms_of(sent_in).start == start
+        is_repeated = (
+            sent_in is not None and sent_in.number != current.number and terms_of(sent_in).start == terms.start
+        )
         if newest and is_repeated and downlink.by_steps and context.fleet.blobs.is_intact(newest.state):
             return base_models.stored(session, newest, is_new=False)
     goes_on = sent_in is not None and trained_in is not None and terms_of(sent_in).start == terms_of(trained_in).start
     seed = seed_of(context.job, current.number, names)
-    model = context.models.read(start)
-    return base_models.make(context, current.number, names, model, seed, downlink, anew=not goes_on, whole=FIRST)
+    model = context.models.read(terms.start)
+    trained = networks.parse(terms.update_architecture)
+    return base_models.make(
+        context, current.number, names, model, seed, downlink, anew=not goes_on, whole=FIRST, trained=trained
+    )

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final
 
 from aggregator import devices
-from aggregator.budgets import training_cost
+from aggregator.budgets import _centres, training_cost
 from aggregator.budgets.training_budget import Account
 from aggregator.context import JobContext
 from aggregator.ladder.sums import budgeted
@@ -21,7 +21,7 @@ from aggregator.storage import entries
 from aggregator.storage.job_state import stored_sums
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, Device
-from aggregator.tasks.view import FleetView
+from aggregator.tasks.view import FleetView, Step
 from protocol.model.method import TUNE as CAPABILITY
 from protocol.model.method import Method
 from protocol.model.precision import Precision
@@ -148,15 +148,41 @@ def round_j(session: JobSession, context: JobContext, team: Team) -> float:
     return training_cost.total_j(session, context, invited, team.rung, passes) + at_leaves_j
 
 
-def method_of(job: Job, *, is_shared: bool = False) -> str:
+def method_of(job: Job, *, is_shared: bool = False, centres: bool = False) -> str:
     """Return the method of a training. Steps are learned unless the job has `qat`."""
     given = Method.parse(job.method)
     alone = "qat" if given.base == "qat" else "oqfl"
-    return str(Method("mqat" if is_shared else alone, kure=given.kure, stored=True, tune=True))
+    return str(Method("mqat" if is_shared else alone, kure=given.kure, stored=True, tune=True, centres=centres))
 
 
-def why_unable(job: Job, device: Device, rung: str) -> str:
-    """Say why a device cannot train a rung. Empty if it can."""
+def is_constrained(session: JobSession, context: JobContext, rows: Sequence[Device]) -> bool:
+    """Whether a budget limits the training of one of these devices, or one is on a metered link."""
+    is_metered = any(row.info.metered_mb_per_month for row in rows)
+    return bool(is_metered or context.job.fleet_j_per_day or training_cost.accounts(session, context, rows))
+
+
+def trains_centres(session: JobSession, context: JobContext, step: Step, method_before: str) -> bool:
+    """Decide for a round, given the method of the round before it in the same run.
+
+    A run keeps its method while its devices can, because a change makes them download the base model again.
+    """
+    job = context.job
+    ladders = [each for name, each in _ladders(context).items() if name in step.leaves]
+    leaves_support = all(step.rung in each.supporting_centres for each in ladders)
+    if not (leaves_support and _centres.all_support_centres(step.devices)):
+        return False
+    has_limits = any(step.rung in each.constrained for each in ladders) or is_constrained(
+        session, context, step.devices
+    )
+    if not method_before:
+        return _centres.wants_centres(job, step.rung, is_constrained=has_limits)
+    lacks_memory = any(why_unable(job, row, step.rung, centres=False) for row in step.devices)
+    is_allowed = _centres.wants_centres(job, step.rung, is_constrained=True)
+    return is_allowed and (lacks_memory or Method.parse(method_before).centres)
+
+
+def why_unable(job: Job, device: Device, rung: str, *, centres: bool | None = None) -> str:
+    """Say why a device cannot train a rung, by default with the weights that it would train alone. Empty if it can."""
     if not (device.info_or_blank.trains and devices.knows_rungs(device)):
         return "its agent is too old" if device.info_or_blank.trains else "it has no trainer"
     if CAPABILITY not in device.info.codecs:
@@ -164,8 +190,13 @@ def why_unable(job: Job, device: Device, rung: str) -> str:
     is_shared = rung == TOP_RUNG and len(job.sharing_rungs) > 1
     if is_shared and SHARED not in device.info.codecs:
         return "its agent is too old to fine-tune several rungs together"
+    supports_centres = _centres.all_support_centres([device])
+    if centres is None:
+        centres = supports_centres and _centres.wants_centres(job, rung, is_constrained=False)
+    if centres and not supports_centres:
+        return "its agent is too old to fine-tune only the centres of filters"
     precisions = distinct_precisions(map(str, job.sharing_rungs) if is_shared else [rung])
-    method = method_of(job, is_shared=is_shared)
+    method = method_of(job, is_shared=is_shared, centres=centres)
     return devices.lacks_memory(device, network_of(parse_rung(rung), job.network), precisions, method, job.batch)
 
 

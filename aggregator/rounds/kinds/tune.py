@@ -22,6 +22,7 @@ from aggregator.ladder.training import paused_training, schedule, training_base,
 from aggregator.ladder.training.schedule import Schedule
 from aggregator.ladder.turns.decisions import plan_of
 from aggregator.leaves.messages import RoundTerms
+from aggregator.merge._trained_part import part_of, with_part
 from aggregator.merge.global_model import GlobalModel
 from aggregator.merge.robust import Merging
 from aggregator.models import backbone, versions
@@ -40,8 +41,11 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Update
 from aggregator.tasks.planning import Coding, Work, terms_of
 from aggregator.tasks.view import FleetView, Rejection, Step
-from protocol import _plugins
+from protocol import _plugins, networks
 from protocol.codec.recipe import Recipe
+from protocol.model._trained_weights import trained_network
+from protocol.model.architecture import Architecture
+from protocol.model.method import Method
 from protocol.model.precision import join
 from protocol.wire.tasks import BACKGROUND, ENDS_EARLY
 
@@ -82,15 +86,20 @@ class Tune(WeightKind):
             if row.released:
                 place = schedule.first(session, job, rung, pictures, _device_count(carrying), len(sharing))
                 names = list(sharing) if len(sharing) > 1 else []
+                method_before = ""
             else:
                 place = schedule.following(session, row)
-                names = terms_of(session.get_one(Round, row.version)).rungs
+                before = terms_of(session.get_one(Round, row.version))
+                names = before.rungs
+                method_before = before.method
+            centres = training_team.trains_centres(session, context, step, method_before)
+        method = training_team.method_of(job, is_shared=bool(names), centres=centres)
         start = training_start.of(context, row, sharing) if row.released else context.models.read(row.digest)
         terms = RoundTerms(
             learning_rate=job.learning_rate * RATE * place.rate,
-            steps=list(_codec_steps(context, row, start)),
+            steps=list(_codec_steps(context, row, start, trained_network(start.architecture, method))),
             leaves=dict(step.leaves),
-            method=training_team.method_of(job, is_shared=bool(names)),
+            method=method,
             ladder=True,
             rung=rung,
             rungs=names,
@@ -116,11 +125,13 @@ class Tune(WeightKind):
             current.note += f", together with {', '.join(others)}"
 
     def work_for(self, context: JobContext, current: Round, base: Model, rows: Sequence[Device]) -> dict[Device, Work]:
-        if not rows or _hanging_plugin(context.job):
-            return {}
         job = context.job
         number = current.number
         terms = terms_of(current)
+        centres = Method.parse(terms.method).centres
+        rows = [row for row in rows if not training_team.why_unable(job, row, terms.rung, centres=centres)]
+        if not rows or _hanging_plugin(job):
+            return {}
         start = context.models.read(terms.start)
         precision = _precisions(terms)
         with context.store.reading() as session:
@@ -184,7 +195,9 @@ class Tune(WeightKind):
         return paused_training.without_updates(left)
 
     def new_sum(self, context: JobContext, current: Round) -> WeightSum:
-        return WeightSum(context, current, context.models.read(terms_of(current).start))
+        terms = terms_of(current)
+        start = context.models.read(terms.start)
+        return WeightSum(context, current, part_of(start, networks.parse(terms.update_architecture)))
 
     def finish(self, context: JobContext, current: Round, collect: Collect) -> Rejection | None:
         if divergence := _divergence(context, current):
@@ -195,8 +208,10 @@ class Tune(WeightKind):
 
         def merge() -> tuple[WeightSum, GlobalModel, bytes]:
             collect(total := self.new_sum(context, current))
-            model, memory = weights.stepped(context, current, total.base, total.model())
-            return total, backbone.with_frozen(model, total.base), memory
+            part, memory = weights.stepped(context, current, total.base, total.model())
+            terms = terms_of(current)
+            part = backbone.with_frozen(part, total.base, terms.method)
+            return total, with_part(context.models.read(terms.start), part), memory
 
         weights.propose(context, *_background.result_of(context, _background.Lane.WEIGHTS, current.number, merge))
         return None
@@ -234,7 +249,7 @@ def _coding(context: JobContext, current: Round, step: Step, place: Schedule) ->
     rounds_left = place.rounds - place.done
     chosen = training_cost.bits_of(job, step.devices, step.rung, accounts, terms.most_steps * job.batch, rounds_left)
     coding = round_bits.coding(job, chosen)
-    if _sparse_coding.should_send_sparse(job, step.devices):
+    if not Method.parse(terms.method).centres and _sparse_coding.should_send_sparse(job, step.devices):
         return _sparse_coding.with_sparse_recipes(coding, job, step.rung, context.models.read(terms.start))
     return coding
 
@@ -317,10 +332,12 @@ def _precisions(terms: RoundTerms) -> str:
     return join(training_team.distinct_precisions(terms.rungs or [terms.rung]))
 
 
-def _codec_steps(context: JobContext, row: Model, start: GlobalModel) -> tuple[float, ...]:
+def _codec_steps(context: JobContext, row: Model, start: GlobalModel, trained: Architecture) -> tuple[float, ...]:
     """Return the steps to announce, if the recipe needs them. There are none for the first round."""
     if row.released or not Recipe.parse(context.job.recipe).takes_steps:
         return ()
     with context.store.reading() as session:
         before = terms_of(session.get_one(Round, row.version)).start
-    return announced(context.models.read(before), start) if before in context.fleet.blobs else ()
+    if before not in context.fleet.blobs:
+        return ()
+    return announced(part_of(context.models.read(before), trained), part_of(start, trained))

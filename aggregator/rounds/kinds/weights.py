@@ -30,7 +30,7 @@ from protocol.codec.payload import CodedPayload, Content, Header, fp32_bytes, re
 from protocol.codec.recipe import Recipe
 from protocol.errors import Malformed, Refusal, RemoteProtocolError
 from protocol.wire.messages import Manifest, Offer
-from protocol.wire.tasks import content_of
+from protocol.wire.tasks import content_of, update_architecture
 
 SETTINGS: Final = frozenset(
     {"method", "epochs", "batch", "learning_rate", "recipe", "downlink", "rates", "per_round", "fleet_uplink_bytes"}
@@ -141,7 +141,7 @@ class WeightKind(RoundKind):
 
     def check_sum(self, context: JobContext, terms: RoundTerms, data: bytes) -> None:
         total = from_bytes(data)
-        architecture = terms.architecture or context.job.architecture
+        architecture = terms.update_architecture or context.job.architecture
         if total.architecture != architecture:
             raise Malformed(f"sum of network {total.architecture}: expected {architecture}")
         if total.vote != context.job.vote:
@@ -159,7 +159,7 @@ def checked_header(offer: Offer, data: bytes) -> Header:
     """Read an update's header. Raises RemoteProtocolError unless it is what the offer asked for."""
     header, _ = read_header(data)
     for found, expected, what, refusal in (
-        (header.architecture, offer.architecture, "architecture", Refusal.WRONG_SHAPE),
+        (header.architecture, update_architecture(offer), "architecture", Refusal.WRONG_SHAPE),
         (header.precision, offer.precision, "precision", Refusal.WRONG_PRECISION),
         (header.recipe, offer.recipe, "recipe", Refusal.WRONG_RECIPE),
         (str(header.seed), str(offer.codec_seed), "seed", Refusal.WRONG_RECIPE),

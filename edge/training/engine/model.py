@@ -7,13 +7,16 @@ from typing import Final
 import numpy as np
 
 from edge.training.engine.workspace import pages
-from edge.training.task import check_step, tensor_for
-from protocol.model.architecture import LOG_STEPS, MOMENTS, Architecture, Kind, Layer, Role, Tensors
+from edge.training.task import TrainerError, check_step, tensor_for
+from protocol.model._trained_weights import centres_of, is_trained
+from protocol.model.architecture import LOG_STEPS, Architecture, Kind, Layer, Norm, Role, Tensors
+from protocol.model.method import DEFAULT_METHOD, Method
 from protocol.model.precision import Float32, Precision
 from protocol.model.rungs import network_of, precision_of
 from protocol.model.weights import require_nested
 
 PANEL: Final = 16
+_ALL_WEIGHTS: Final = Method(DEFAULT_METHOD)
 
 
 class Model:
@@ -23,6 +26,7 @@ class Model:
         specs: `architecture.tensors(*precisions)`.
         values: the tensors of `specs` by name. Weights are `packed`.
         trained: the names of the tensors that the optimizer changes.
+        trained_layers: the layers by name, with the shapes of the weights that train.
 
     Raises:
         TrainerError: a tensor is missing or has the wrong shape.
@@ -35,7 +39,10 @@ class Model:
         precisions: tuple[Precision, ...],
         tensors: Mapping[str, Float32],
         owners: frozenset[str],
+        method: Method = _ALL_WEIGHTS,
     ) -> None:
+        if method.centres and architecture.norm is Norm.GROUP:
+            raise TrainerError(f"method {method}: expected norm=batch, because standardizing changes all weights")
         for precision in precisions:
             if architecture.nested and precision.weight_bits < 32:
                 require_nested(precision.weight_bits)
@@ -49,7 +56,19 @@ class Model:
             self.values[spec.name] = (
                 packed(given, architecture.by_name[spec.owner]) if is_weight else given.astype("f4")
             )
-        self.trained = {spec.name for spec in self.specs if spec.owner in owners and spec.role not in MOMENTS}
+        self.trained = {spec.name for spec in self.specs if spec.owner in owners and is_trained(spec, method)}
+        self.trained_layers = (centres_of(architecture.spec) if method.centres else architecture).by_name
+        self._weight_layers = {spec.name: spec.owner for spec in self.specs if spec.role is Role.WEIGHT}
+
+    def trained_part(self, name: str) -> Float32:
+        """Return a tensor, or a view of its centres if only they train. That is a `packed` weight of 1×1 filters."""
+        values = self.values[name]
+        owner = self._weight_layers.get(name)
+        if owner is None or self.trained_layers[owner] == self.architecture.by_name[owner]:
+            return values
+        inputs, rows, columns = filter_shape(self.architecture.by_name[owner])
+        first = rows * columns // 2 * inputs
+        return values[:, first : first + inputs]
 
     def check_steps(self) -> None:
         for spec in self.specs:
@@ -57,12 +76,13 @@ class Model:
                 check_step(spec.plain_name, self.values[spec.name])
 
     def take_tensors(self) -> Tensors:
-        """Return all tensors in the table's shapes. The model gives them up one by one, which saves a copy of it."""
+        """Return the tensors of the trained network. The model gives them up one by one, which saves a copy of it."""
         tensors: Tensors = {}
         for spec in self.specs:
-            value = self.values.pop(spec.name)
+            value = self.trained_part(spec.name)
+            del self.values[spec.name]
             is_weight = spec.role is Role.WEIGHT
-            tensors[spec.name] = unpacked(value, self.architecture.by_name[spec.owner]) if is_weight else value
+            tensors[spec.name] = unpacked(value, self.trained_layers[spec.owner]) if is_weight else value
         return tensors
 
 

@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import reduce
 from math import inf
 from typing import Any
@@ -286,10 +287,14 @@ class Pass:
                 # The padding is −step. The sums are linear in inputs and padding, so the padding has the rest.
                 yield signs.step_name, np.array([_dot(gradient, self._own(layer, Buffer.SUMS)) - _dot(back, x.real())])
         if weight.name in self._profile.model.trained:
-            _kernels.weight_gradient(room, window, x, gradient, weight.scratch())
-            yield from weight.pass_back(weight.scratch())
+            trained_window = self._window(layer, self._profile.model.trained_layers[layer.name])
+            _kernels.weight_gradient(room, trained_window, x, gradient, weight.gradient_memory())
+            yield from weight.pass_back(weight.gradient_memory())
 
-    def _window(self, layer: Layer) -> Window:
+    def _window(self, layer: Layer, filters: Layer | None = None) -> Window:
+        """`filters` is the same layer with other filters, perhaps for another input size."""
+        if filters is not None and filters.kernel != layer.kernel:
+            layer = replace(layer, kernel=filters.kernel, padding=filters.padding)
         (channels, height, width), (_, rows, columns) = (*layer.in_shape, 1, 1)[:3], filter_shape(layer)
         outputs = layer.out_shape[0]
         by_channel = layer.groups > 1 or layer.kind is Kind.MAXPOOL

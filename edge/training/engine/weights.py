@@ -34,6 +34,7 @@ class Weight:
         values = profile.model.values
         self.name = profile.name(layer.name, Role.WEIGHT)
         self._raw_PXL = values[self.name]
+        self._trained_PXL = profile.model.trained_part(self.name)
         self._standard = self._standardization() if profile.architecture.standardizes(layer) else None
         self.bits = profile.precision.bits_of(pinned=layer.pinned)
         self.unit_O: Float32 | None = None
@@ -75,8 +76,12 @@ class Weight:
         return self._latent() if self.unit_O is None else self._codes_times(self.unit_O)
 
     def scratch(self) -> Float32:
-        """Return the memory of the levels, which also holds their gradient once they have been used."""
+        """Return the memory of the levels."""
         return self._space.like(self._raw_PXL, "levels")
+
+    def gradient_memory(self) -> Float32:
+        """Return the memory for the gradient of the levels that train. It is that of the levels, once they are used."""
+        return self._space.like(self._trained_PXL, "levels")
 
     def magnitudes(self) -> Float64:
         """Return Σ|w| and max|w| of each output's latents, float64[2, O]."""
@@ -97,9 +102,8 @@ class Weight:
         if self.unit_O is not None:
             sums_2O = np.empty((2, len(raw_PXL) * PANEL))
             step_O = padded(self._step_O)
-            _kernels.pass_weights(
-                room, self._latent(), step_O, padded(self._scale_O), self._grid, gradient_PXL, sums_2O
-            )
+            latent_PXL = np.ascontiguousarray(self._trained_PXL) if self._standard is None else self._latent()
+            _kernels.pass_weights(room, latent_PXL, step_O, padded(self._scale_O), self._grid, gradient_PXL, sums_2O)
             along_code_O, along_error_O = sums_2O[:, : self._outputs] / sqrt(raw_PXL.shape[1] * max_code(self.bits))
             yield self._step_name, along_error_O * self._scale_O * self._step_O
             yield self._scale_name, along_code_O * self.unit_O

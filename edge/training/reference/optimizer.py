@@ -29,6 +29,7 @@ from edge.training.hyperparameters import (
     relative_rate,
 )
 from edge.training.reference.model import Model
+from protocol.model._trained_weights import centres_of, trained_part
 from protocol.model.architecture import Role
 
 __all__ = ["MOMENTUM", "STEP_RATE", "WEIGHT_DECAY", "Adam", "Group", "Optimizer", "optimizer_for"]
@@ -102,16 +103,20 @@ def optimizer_for(model: Model, learning_rate: float, longest: float = math.inf)
 class Adam:
     """The plain version of `edge.training.engine.optimizer.Adam`, which has the papers and the reasons (BF-157)."""
 
-    def __init__(self, model: Model, learning_rate: float) -> None:
+    def __init__(self, model: Model, learning_rate: float, *, centres: bool = False) -> None:
         self._learning_rate = learning_rate
+        trained = centres_of(model.architecture.spec) if centres else model.architecture
+        shapes = {spec.name: spec.shape for spec in trained.tensors(*model.precisions)}
         self._values = {name: value for name, value in model.values.items() if value.requires_grad}
-        self._speeds = {name: torch.zeros_like(value) for name, value in self._values.items()}
-        self._squares = {name: torch.zeros_like(value) for name, value in self._values.items()}
+        self._speeds = {
+            name: torch.zeros_like(trained_part(value, shapes[name])) for name, value in self._values.items()
+        }
+        self._squares = {name: torch.zeros_like(speed) for name, speed in self._speeds.items()}
         self._limits = model.architecture.largest_log_steps(*model.precisions)
         self._ranges = dict[str, float]()
         for layer in model.architecture.layers:
             if layer.weight_shape:
-                factor = relative_rate(model.own.weight_bits(layer.name), learning_rate)
+                factor = relative_rate(model.own.weight_bits(layer.name), learning_rate, centres=centres)
                 self._ranges[f"{layer.name}.{Role.WEIGHT}"] = factor * model.own.weight_range(layer)
         self._steps = 0
 
@@ -128,8 +133,9 @@ class Adam:
             if value.grad is None:
                 continue
             if name in self._ranges:
-                direction = _centred_(self._direction(name, _centred_(value.grad)))
-                value.sub_(direction, alpha=rate * self._ranges[name])
+                shape = tuple(self._speeds[name].shape)
+                direction = _centred_(self._direction(name, _centred_(trained_part(value.grad, shape))))
+                trained_part(value, shape).sub_(direction, alpha=rate * self._ranges[name])
             else:
                 value.sub_(self._direction(name, value.grad), alpha=rate * SIDE_RATE)
             if name in self._limits:

@@ -30,6 +30,7 @@ from edge.training.session import LONGEST_GRADIENT, LONGEST_TUNING_GRADIENT, Sco
 from edge.training.task import Progress, TrainingResult, TrainingTask, Work, answer_with, serve
 from protocol import networks
 from protocol.costs.training_memory import MEASURE_BATCH
+from protocol.model._trained_weights import trained_network, trained_part
 from protocol.model.architecture import Layer, Role, Tensors
 from protocol.model.method import Method
 from protocol.model.precision import Float32, parse_several
@@ -75,6 +76,8 @@ class TorchLearner:
         self._rungs = list(map(self.model.network_for, rungs_of(task, self.model.architecture, self.model.precisions)))
         self._rng = np.random.default_rng([task.seed, 1])  # draws the same rungs as the engine
         self._tunes = method.tune
+        self._centres = method.centres
+        self._trained = trained_network(task.architecture, task.method)
         self._learning_rate = task.learning_rate
         self._longest = longest_gradient(method)
 
@@ -82,7 +85,7 @@ class TorchLearner:
     def _optimizer(self) -> Optimizer | Adam:
         """Made by the first step, because a task that only measures needs no momentum."""
         if self._tunes:
-            return Adam(self.model, self._learning_rate)
+            return Adam(self.model, self._learning_rate, centres=self._centres)
         return optimizer_for(self.model, self._learning_rate, self._longest)
 
     @torch.no_grad()
@@ -125,7 +128,9 @@ class TorchLearner:
         return _score(float(functional.cross_entropy(logits, labels)), logits, labels)
 
     def tensors(self) -> Tensors:
-        return self.model.tensors()
+        tensors = self.model.tensors()
+        specs = self._trained.tensors(*self.model.precisions)
+        return {spec.name: np.ascontiguousarray(trained_part(tensors[spec.name], spec.shape)) for spec in specs}
 
     def _terms(self, pictures_NCHW: Pictures, labels_N: Tensor) -> Iterator[Term]:
         """If rungs share the training, each step trains one of them, at its own size and on its own outputs."""

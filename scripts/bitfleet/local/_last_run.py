@@ -19,6 +19,7 @@ from aggregator.storage.tables import Model, QuantizedBackbone, Round
 from bitfleet.local.rung_maker import RungMaker
 from edge.training.task import TrainerError
 from export.errors import ExportError
+from protocol.model._trained_weights import trained_part
 from protocol.model.architecture import Tensors
 from protocol.model.precision import Precision
 from protocol.wire.messages import Offer
@@ -72,7 +73,9 @@ def _offer(first_run: Sequence[Offer], number: int) -> Offer:
 
 
 def _updated(model: GlobalModel, precision: Precision, update: Tensors) -> GlobalModel:
-    shared = {name: values + update[name] for name, values in model.shared.items()}
+    shared = {name: values.copy() for name, values in model.shared.items()}
+    for name, values in shared.items():
+        trained_part(values, update[name].shape)[:] += update[name]
     profile = {name: values + update[name] for name, values in model.profiles[str(precision)].items()}
     return GlobalModel(model.architecture, shared, {str(precision): profile})
 

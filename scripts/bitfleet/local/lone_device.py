@@ -27,7 +27,7 @@ from protocol.classifier.gain import stages_in
 from protocol.model.architecture import Tensors
 from protocol.wire.messages import Answers, Birth, Offer
 from protocol.wire.schema import MAX_MAP_BYTES
-from protocol.wire.tasks import TaskKind, kind_of
+from protocol.wire.tasks import TaskKind, kind_of, update_architecture
 
 DEFAULT_NAME: Final = "local"
 
@@ -51,7 +51,7 @@ class LoneDevice:
             download=lambda digest, _: self._download(digest.hex()),
             base_model=lambda offer: fleet.blobs.get(offer.base.hex()),
             installed=lambda _: None,
-            residual=lambda offer: self._residuals.get((offer.architecture, offer.precision), {}),
+            residual=lambda offer: self._residuals.get((update_architecture(offer), offer.precision), {}),
         )
         fleet.join(self.name, birth)
         with fleet.context.store.reading() as session:
@@ -65,7 +65,7 @@ class LoneDevice:
         """Do a task, by default on all cores, and return the bytes of its update."""
         encoded, report = self._answer(offer, threads or usable_cores())
         if encoded.residual:
-            self._residuals[offer.architecture, offer.precision] = encoded.residual
+            self._residuals[update_architecture(offer), offer.precision] = encoded.residual
         if kind_of(offer) is TaskKind.SUM and (source := bytes.fromhex(report.source)) != self._birth.source:
             # The pictures have changed, and the aggregator would ask for the old ones again and again.
             self._birth = replace(self._birth, source=source, samples=report.samples, classes=sendable(report.classes))

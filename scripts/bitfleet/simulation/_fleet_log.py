@@ -27,6 +27,7 @@ from protocol.codec.recipe import Recipe
 from protocol.costs.energy import MJ_PER_J, inference_energy
 from protocol.model.rungs import network_of, parse_rung, precision_of
 from protocol.wire.messages import Offer
+from protocol.wire.tasks import update_architecture
 
 
 @dataclass(frozen=True)
@@ -91,7 +92,7 @@ class FleetLog:
             patch = Source(file).patch_for(self._aggregator.blobs.get(first.newest.digest.hex()))
             down_bytes = min(down_bytes, len(offers) * len(patch))
             down_mj = CHANNEL.down_mj(down_bytes, [job.distance_km])
-        parameters = networks.parse(first.architecture).parameters
+        parameters = networks.parse(update_architecture(first)).parameters
         radio_j = (up_mj + down_mj) / MJ_PER_J
         self.traffic[first.round] = Traffic(len(offers), parameters, up_bytes, down_bytes, radio_j)
         return self.traffic[first.round]

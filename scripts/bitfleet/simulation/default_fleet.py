@@ -49,7 +49,7 @@ from protocol.classifier._unsorted import is_unsorted
 from protocol.classifier.class_names import simplified
 from protocol.costs.budget import MAINS_J_PER_DAY
 from protocol.costs.training_memory import ENGINE
-from protocol.model import rungs
+from protocol.model import _trained_weights, rungs
 from protocol.model.architecture import Tensors
 from protocol.model.method import STORED, TUNE
 from protocol.model.precision import OF_AGENTS, UInt8
@@ -134,6 +134,7 @@ def _birth(job: Job, rung: str, samples: int, names: tuple[str, ...]) -> Birth:
             STORED,
             TUNE,
             ENGINE,
+            _trained_weights.CAPABILITY,
         ),
         precisions=TRAINABLE,
         costs=tuple(Cost(each, mj, mj, EnergySource.MEASURED) for each, mj in energies_mj.items()),

@@ -24,6 +24,7 @@ from protocol.classifier import feature_sums
 from protocol.codec import payload
 from protocol.codec.payload import Content, Header, decode, encode
 from protocol.errors import Refusal
+from protocol.model._trained_weights import centres_of
 from protocol.model.architecture import Norm
 from protocol.model.network_table import network_table
 from protocol.model.precision import Precision, parse_several
@@ -48,13 +49,10 @@ Files = Mapping[str, Callable[[], Vector | bytes]]
 
 NETWORK: Final = cnn4(width=0.125, input_shape=(1, 8, 8), classes=3)
 """1,699 parameters, which keeps a payload of every recipe small."""
-DENSE: Final = "fedzip-cnn:width=0.25,input=1x8x8,classes=3"
-"""Its hidden layer has 32 rows."""
+CENTRES: Final = centres_of(NETWORK.spec).spec
 HEADERS: Final[dict[str, Header]] = {
-    "klt-0.3": Header(NETWORK.spec, "klt:0.3", "W4A8", Content.DELTA, 40, seed=7),
-    "ef+klt-1": Header(NETWORK.spec, "ef+klt:1", "W4A8", Content.DELTA, 40, seed=7),
-    "klt-dense": Header(DENSE, "klt:0.3", "fp32", Content.DELTA, 0),
-    "head-klt": Header(NETWORK.spec, "klt:0.1", "W4A8", Content.HEAD, 0),
+    "centres-sign": Header(CENTRES, "sign", "W4A8", Content.DELTA, 40),
+    "centres-half": Header(CENTRES, "half", "W4A8", Content.DELTA, 0),
 }
 
 T = TypeVar("T")
@@ -167,6 +165,10 @@ def family(name: str) -> Vector:
     return {"requirement": "BF-060, BF-061, BF-068", "vectors": [table(spec) for spec in specs]}
 
 
+def centres() -> Vector:
+    return {"requirement": "BF-300", "vectors": [table(CENTRES)]}
+
+
 def messages() -> Vector:
     """Every message: its type number, and its fields with key, kind and bounds."""
     vectors = [
@@ -234,13 +236,14 @@ GROWN: Final = {"binary18": "binary18-2", "fedzip-cnn": "fedzip-cnn-2"}
 
 
 FILES: Final[Files] = {
-    "3-payloads/payloads-6.json": payload_facts,
+    "3-payloads/payloads-7.json": payload_facts,
     **{f"3-payloads/{name}.bin": partial(data_of, name) for name in HEADERS},
     **{f"3-payloads/{name}.values.bin": partial(values_of, name) for name in HEADERS},
     "4-messages/messages-17.json": partial(signed_messages, *OF_BACKENDS),
     "tables/messages-28.json": messages,
     "tables/headers-9.json": headers,
     "tables/refusals-2.json": refusals,
+    "tables/networks/centres.json": centres,
     **{f"tables/networks/{GROWN.get(name, name)}.json": partial(family, name) for name in FAMILIES},
 }
 

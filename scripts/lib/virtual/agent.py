@@ -35,6 +35,7 @@ from protocol.wire.messages import (
     Telemetry,
 )
 from protocol.wire.signing import VerifyKey
+from protocol.wire.tasks import update_architecture
 from protocol.wire.topics import Topics
 from virtual.ledger import Ledger
 
@@ -215,12 +216,13 @@ class VirtualAgent:
 def update_for(offer: Offer, samples: int) -> bytes:
     """An update that depends on the offer and the number of samples alone."""
     rng = np.random.default_rng(offer.seed)
-    tensors = invented_tensors(networks.parse(offer.architecture), parse_several(offer.precision), rng)
+    architecture = update_architecture(offer)
+    tensors = invented_tensors(networks.parse(architecture), parse_several(offer.precision), rng)
     if offer.clip:
         header = Header(offer.architecture, offer.recipe, offer.precision, Content.VOTES, pictures=0)
         return votes.encode(header, votes.cast(header, tensors, offer.clip, offer.vote_step, rng.bytes))
     content = Content.DELTA if offer.epochs else Content.PROFILES
-    header = Header(offer.architecture, offer.recipe, offer.precision, content, samples, offer.codec_seed)
+    header = Header(architecture, offer.recipe, offer.precision, content, samples, offer.codec_seed)
     return encode(header, tensors, rng, offer.codec_steps)
 
 

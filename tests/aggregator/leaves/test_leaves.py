@@ -47,6 +47,7 @@ from aggregator.storage import history
 from aggregator.storage.tables import Device, DeviceSums, Export, LeafSum, Model, Round, Token
 from aggregator.upkeep import repair, retention
 from protocol.classifier import feature_sums
+from protocol.model import _trained_weights
 from protocol.wire.enrolment import join_bytes
 from protocol.wire.messages import ModelOffer, Status
 from protocol.wire.signing import SigningKey
@@ -170,6 +171,23 @@ def test_leaves_train_the_backbone_of_one_aggregator(tree, open_fleet):
     assert ({step.loss for step in training.steps}, training.results[0].after, training.cost) == ({0.5}, 0.9, None)
     assert not any(row.refusal for row in root.rows(LeafSum))
     assert {row.state for fleet in grown.fleets.values() for row in fleet.rows(Round)} == {"announced"}
+
+
+@pytest.mark.parametrize("current", ["ab", "a"])
+def test_leaves_train_only_centres_if_all_their_devices_can(tree, current):
+    job = replace(LADDER, precisions=LADDER.precisions[:1], method="oqfl+centres")
+    grown = tree("north", "east", devices=2, rounds=0, job=job)
+    root, north, east = grown.fleets.values()
+    ladders = {fleet: Ladder(fleet, {"W8A8": (80, 90)}) for fleet in (north, east)}
+    grown.answer = lambda device: ladders[device.fleet].answer(device)
+    for name, fleet in {"a": north, "b": east}.items():
+        device = ladders[fleet].join(name)
+        if name in current:
+            device.say_birth(codecs=(*device.birth["codecs"], _trained_weights.CAPABILITY))
+    grown.until(lambda: any(row.trained for row in root.rows(Model)))
+    methods = {offer.method for ladder in ladders.values() for offer in ladder.trainings()}
+    assert methods == {"oqfl+stored+tune+centres" if current == "ab" else "oqfl+stored+tune"}
+    assert not any(row.refusal for row in root.rows(LeafSum))
 
 
 def test_leaves_share_the_devices_that_measure_a_version(tree, monkeypatch):

@@ -18,6 +18,7 @@ from edge.training.reference.methods import method_for
 from edge.training.reference.model import Model as TorchModel
 from protocol import networks
 from protocol.costs.training_memory import layout, trained_owners
+from protocol.model._trained_weights import trained_part
 from protocol.model.architecture import LOG_STEPS, Architecture, Role, Tensors
 from protocol.model.initial import initial_tensors
 from protocol.model.method import Method
@@ -42,6 +43,7 @@ CASES = [
     (PHOTOGRAPHS, "fp32", "fp32+stored+last"),
     (PHOTOGRAPHS, "fp32", "fp32+stored+body"),
     (PHOTOGRAPHS, "W4A8", "oqfl+stored"),
+    (PHOTOGRAPHS, "W4A4", "oqfl+stored+tune+centres"),
     (BINARY, "fp32", "fp32"),
     (BINARY, "W1A1", "oqfl"),
     (BINARY, "W3A3", "oqfl"),
@@ -80,7 +82,7 @@ def compare(spec: str, precision_name: str, method_name: str, count: int = 5, se
     pictures = rng.integers(0, 256, (count, *network.input_shape), dtype=np.uint8)
     gradient_NK = rng.standard_normal((count, network.classes), np.float32)
     model, places = (
-        Model(network, (precision,), lively(network, precision, rng), owners),
+        Model(network, (precision,), lively(network, precision, rng), owners, method),
         layout(network, precision, owners, stored=method.stored),
     )
     profile, space = Profile(model, precision), Workspace(1, count * places.size, 1 << 20)
@@ -97,6 +99,7 @@ def compare(spec: str, precision_name: str, method_name: str, count: int = 5, se
     if places.fused:  # a pass that is watched does not fuse its forward kernels
         assert np.array_equal(Pass(profile, space, places, stored=True).forward(pictures), logits_NK)
 
+    trained_layers, model.trained_layers = model.trained_layers, network.by_name
     reference = TorchModel(network, (precision,), model.take_tensors())
     normalise = method_for(method, reference, 0).normaliser(reference.own)
 
@@ -117,9 +120,9 @@ def compare(spec: str, precision_name: str, method_name: str, count: int = 5, se
         by_role[each.role] += [np.linalg.norm(expected[each.name])] if each.name in expected else []
     for each in (each for each in reference.specs if each.name in expected):
         is_weight = each.role is Role.WEIGHT
-        gradient = unpacked(found[each.name], network.by_name[each.owner]) if is_weight else found[each.name]
+        gradient = unpacked(found[each.name], trained_layers[each.owner]) if is_weight else found[each.name]
         scale = 0.0 if is_weight else max(by_role[each.role]) if each.role in LOG_STEPS else np.mean(by_role[each.role])
-        assert error(gradient, expected[each.name], scale) < TOLERANCE, each.name
+        assert error(gradient, trained_part(expected[each.name], gradient.shape), scale) < TOLERANCE, each.name
 
 
 @pytest.mark.smoke

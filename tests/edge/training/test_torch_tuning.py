@@ -20,7 +20,9 @@ from edge.training.reference import optimizer
 from edge.training.reference.trainer import TorchLearner
 from edge.training.task import TrainerError, TrainingTask, Work
 from protocol import networks
+from protocol.model._trained_weights import trained_part
 from protocol.model.initial import initial_tensors
+from protocol.model.method import Method
 from protocol.model.precision import parse_several
 
 pytestmark = pytest.mark.usefixtures("rough_steps")
@@ -37,7 +39,8 @@ def work_for(digits: Dataset, spec: str, precision: str, method: str = "oqfl", r
     base = initial_tensors(network, first, 2)
     for other in others:
         base |= {f"{other}/{name}": value for name, value in initial_tensors(network, other, 2).items()}
-    task = TrainingTask(spec, precision, 1, 8, 0.0015, 5, method=f"{method}+stored+tune", rungs=rungs)
+    method = str(replace(Method.parse(method), stored=True, tune=True))
+    task = TrainingTask(spec, precision, 1, 8, 0.0015, 5, method=method, rungs=rungs)
     return Work(task, base, digits, Path(), threads=1)
 
 
@@ -48,6 +51,8 @@ def work_for(digits: Dataset, spec: str, precision: str, method: str = "oqfl", r
         (SMALL, "W1A32", "oqfl", ()),
         (SMALL, "W4A32", "oqfl+kure", ()),
         (SHARED, "W8A32+W4A32", "mqat+kure", ("W8A32", "W4A32@12")),
+        (LAYOUT, "W4A32", "oqfl+centres", ()),
+        (SHARED, "W8A32+W4A32", "mqat+centres", ("W8A32", "W4A32@12")),
     ],
 )
 def test_each_tensor_moves_as_in_the_engine(
@@ -64,7 +69,8 @@ def test_each_tensor_moves_as_in_the_engine(
     assert (found.right, found.loss) == (expected.right, pytest.approx(expected.loss, rel=1e-2))
     found, expected = (each.tensors() for each in learners)
     for name, value in expected.items():
-        assert np.linalg.norm(found[name] - value) <= 0.05 * np.linalg.norm(value - work.base[name]) + 1e-7, name
+        change = value - trained_part(work.base[name], value.shape)
+        assert np.linalg.norm(found[name] - value) <= 0.05 * np.linalg.norm(change) + 1e-7, name
 
 
 @pytest.fixture

@@ -48,7 +48,7 @@ from protocol.wire.messages import (
     Status,
 )
 from protocol.wire.signing import SigningKey
-from protocol.wire.tasks import TaskKind, base_content_of, content_of, kind_of
+from protocol.wire.tasks import TaskKind, base_content_of, content_of, kind_of, update_architecture
 from protocol.wire.topics import Topics
 
 JOB = Job(architecture=SHALLOW.spec, rounds=1, deadline_s=100.0, extension_s=20.0, min_devices=1, recipe="sign")
@@ -152,8 +152,9 @@ class ScriptedDevice:
         base = decode(self.fleet.shared.blobs.get(offer.base.hex()))
         assert base.header.content is base_content_of(offer)
         content = content_of(replace(offer, clip=0.0))
-        fields = Header(offer.architecture, offer.recipe, offer.precision, content, self.samples, offer.codec_seed)
-        precisions, network = parse_several(offer.precision), networks.parse(offer.architecture)
+        architecture = update_architecture(offer)
+        fields = Header(architecture, offer.recipe, offer.precision, content, self.samples, offer.codec_seed)
+        precisions, network = parse_several(offer.precision), networks.parse(architecture)
         tensors = delta_tensors(*precisions, seed=offer.seed, network=network)
         spoil(tensors)
         return encode(replace(fields, **header), tensors, np.random.default_rng(offer.seed))

@@ -5,6 +5,7 @@ import torch
 from edge.training.reference.methods.algorithms import Affine, Kurtosis, Learned, MinMax, Noise, Several, TrainingMethod
 from edge.training.reference.model import Model
 from protocol.costs.training_memory import trained_owners
+from protocol.model._trained_weights import is_trained
 from protocol.model.method import Method
 
 __all__ = ["TrainingMethod", "method_for"]
@@ -23,6 +24,9 @@ def method_for(method: Method, model: Model, seed: int) -> TrainingMethod:
     """Create a task's training method for `model`. `seed` seeds the method's random choices."""
     trained = trained_owners(model.architecture, method)
     model.fix(spec.owner for spec in model.specs if spec.owner not in trained)
+    for spec in model.specs:
+        if not is_trained(spec, method):
+            model.values[spec.name].requires_grad_(False)
     base = _BASES[method.base](model, torch.Generator().manual_seed(seed % (1 << 63)))
     whole = Kurtosis(base) if method.kure else base
     base.keeps_moments = whole.keeps_moments = method.stored

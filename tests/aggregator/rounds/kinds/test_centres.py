@@ -1,0 +1,179 @@
+"""Fine-tuning that trains only the centres of filters: when a fleet does so, and what its rounds then accept."""
+
+from dataclasses import replace
+from hashlib import sha256
+
+import numpy as np
+import pytest
+from support.fleets.fleet import ONE_CHUNK, Opener
+from support.fleets.ladder_fleet import LADDER, Ladder
+
+from aggregator.budgets import _centres
+from aggregator.merge.global_model import GlobalModel
+from aggregator.settings import shared_job
+from aggregator.settings.presets import PRESETS
+from aggregator.storage.tables import Model, Round
+from protocol import networks
+from protocol.model._trained_weights import CAPABILITY, centres_of
+from protocol.model.base_model import apply_step, cheapest
+from protocol.model.method import Method
+from protocol.wire.messages import Offer
+
+RIGHT = {"W8A8": (80, 85, 90), "W4A4": (70, 80), "W1A4": (60,)}
+RESNET = "resnet18:width=0.0625,stem=3x3,input=1x8x8,classes=12"
+DEFAULT = replace(LADDER, architecture=RESNET, downlink="delta:eden:2")
+CENTRES = {"method": "oqfl+centres", "downlink": "delta:eden:2"}
+
+
+def join_current(ladder: Ladder, name: str, **birth) -> None:
+    """Add a device whose agent supports centres."""
+    device = ladder.join(name, **birth)
+    device.say_birth(codecs=(*device.birth["codecs"], CAPABILITY))
+
+
+def fleet_of(open_fleet: Opener, current: str, older: str = "", **job) -> Ladder:
+    ladder = Ladder.of(open_fleet, RIGHT, older, **CENTRES | job)
+    for name in current:
+        join_current(ladder, name)
+    return ladder
+
+
+def trained_centres(ladder: Ladder, name: str) -> list[bool]:
+    return [Method.parse(offer.method).centres for offer in ladder.trainings(name)]
+
+
+def start_of_round(ladder: Ladder) -> GlobalModel:
+    return ladder.fleet.context.models.read(ladder.fleet.rows(Round)[-1].terms["start"])
+
+
+def follow_steps(ladder: Ladder, offer: Offer, held: dict[bytes, bytes]) -> None:
+    """Reach an offer's base as a device would that has the states `held`."""
+    steps = cheapest(offer.steps, offer.base, offer.base_bytes, held)
+    state = held.get(steps[0].before, b"")
+    for step in steps:
+        state = apply_step(state, ladder.fleet.shared.blobs.get(step.digest.hex()))
+    assert sha256(state).digest() == offer.base
+    held[offer.base] = state
+
+
+def test_centres_are_a_seventh_of_the_default_network() -> None:
+    """BF-300."""
+    whole = networks.resnet18_layout(stem="7x7", input_shape=(3, 96, 96))
+    centres = centres_of(whole.spec)
+    assert centres.spec == f"{whole.spec},filters=centres"
+    assert centres.by_name["layer2.0.conv1"].weight_shape == (128, 64, 1, 1)
+    assert [layer.out_shape for layer in centres.layers] == [layer.out_shape for layer in whole.layers]
+    assert whole.parameters // centres.parameters == 7
+
+
+@pytest.mark.parametrize(
+    ("changes", "rung", "is_constrained", "expected"),
+    [
+        ({}, "W4A4", False, True),
+        ({}, "W8A8", False, False),
+        ({}, "W1A4", False, False),
+        ({}, "W8A8", True, True),
+        ({"method": "mqat"}, "W8A8", True, True),
+        ({"merge": "median"}, "W4A4", False, True),
+        ({"method": "oqfl+centres", "recipe": "sign"}, "W8A8", False, True),
+        ({"method": "oqfl+all"}, "W4A4", True, False),
+        ({"method": "qat"}, "W4A4", True, False),
+        ({"method": "oqfl+kure"}, "W4A4", True, False),
+        ({"recipe": "plugin:ternary"}, "W4A4", True, False),
+        ({"architecture": LADDER.architecture}, "W4A4", True, False),
+    ],
+)
+def test_which_rungs_train_only_centres(changes: dict, rung: str, is_constrained: bool, expected: bool) -> None:
+    assert _centres.wants_centres(replace(DEFAULT, **changes), rung, is_constrained=is_constrained) == expected
+
+
+@pytest.mark.parametrize("name", PRESETS)
+def test_presets_train_all_weights(name: str) -> None:
+    job = replace(DEFAULT, method=PRESETS[name].pretrained_job["method"])
+    assert not _centres.wants_centres(job, "W4A4", is_constrained=True)
+    assert "+all" not in shared_job.to_plain(job)["method"], "older leaves would reject it"
+
+
+@pytest.mark.parametrize("changes", [{"classifier": "trained"}, {"rates": "fedaq:60%"}])
+def test_centres_are_rejected_where_they_cannot_work(changes: dict) -> None:
+    with pytest.raises(ValueError, match=r"no \+centres"):
+        replace(DEFAULT, method="oqfl+centres", **changes)
+
+
+@pytest.mark.smoke
+@pytest.mark.parametrize("job", [{}, {"merge": "median"}, {"optimizer": "fedavgm:0.5"}, {"recipe": "stosign"}])
+def test_only_centres_change(open_fleet: Opener, job: dict) -> None:
+    """BF-301. The scripted updates have changes for the steps of weights too."""
+    ladder = fleet_of(open_fleet, "abc", **job)
+    ladder.until_training()
+    before = start_of_round(ladder)
+    while len(ladder.trainings("a")) < 3:
+        assert ladder.step()
+    after = start_of_round(ladder)
+    ladder.rest()
+    assert ladder.released().trained
+    assert {offer.method for _, offer in ladder.offers} == {"oqfl", "oqfl+stored+tune+centres"}
+    name = [layer.name for layer in before.network.layers if layer.kernel == 3][1]
+    has_changed_KK = (after.shared[f"{name}.weight"] != before.shared[f"{name}.weight"]).any(axis=(0, 1))
+    assert has_changed_KK.tolist() == [[False] * 3, [False, True, False], [False] * 3]
+    step = f"{name}.weight_log_step"
+    assert np.array_equal(after.profiles["W8A8"][step], before.profiles["W8A8"][step])
+
+
+@pytest.mark.scenario
+def test_an_update_of_all_weights_is_rejected(open_fleet: Opener) -> None:
+    """BF-301."""
+    ladder = fleet_of(open_fleet, "a")
+    ladder.until_training()
+    ladder.fleet.run_and_quantize()
+    device = ladder.fleet.devices["a"]
+    offer = device.offer()
+    device.upload(offer, device.train(replace(offer, method="oqfl+stored+tune")), chunk_bytes=ONE_CHUNK)
+    assert device.receipt().refusal == "wrong-shape"
+
+
+@pytest.mark.scenario
+def test_a_device_that_missed_steps_catches_up(open_fleet: Opener) -> None:
+    ladder = fleet_of(open_fleet, "a")
+    ladder.rest()
+    first, _, _, last = ladder.trainings()[:4]
+    held = {}
+    follow_steps(ladder, first, held)
+    follow_steps(ladder, last, held)
+    assert len(cheapest(last.steps, last.base, last.base_bytes, {first.base})) == 3
+
+
+@pytest.mark.scenario
+def test_an_older_agent_that_joins_makes_the_run_train_all_weights(open_fleet: Opener) -> None:
+    ladder = fleet_of(open_fleet, "a")
+    ladder.until_training()
+    ladder.join("old")
+    ladder.rest()
+    assert trained_centres(ladder, "a")[0]
+    assert set(trained_centres(ladder, "old")) == {False}
+    assert [step.before for step in ladder.trainings("old")[0].steps] == [b""], "it cannot follow steps of centres"
+    assert ladder.released().trained
+
+
+@pytest.mark.scenario
+def test_an_upgrade_takes_effect_with_the_next_run(open_fleet: Opener) -> None:
+    """The second run begins from a backbone whose weights were all fine-tuned."""
+    ladder = fleet_of(open_fleet, "", "a", passes_per_picture=3.0, training_share=1.0)
+    ladder.right = {"W8A8": (60, 90, 95)}
+    ladder.until_training()
+    device = ladder.fleet.devices["a"]
+    device.say_birth(codecs=(*device.birth["codecs"], CAPABILITY))
+    ladder.rest()
+    assert trained_centres(ladder, "a")[:8] == 4 * [False] + 4 * [True]
+    assert max(row.trained for row in ladder.fleet.rows(Model) if row.released) >= 8
+
+
+@pytest.mark.scenario
+@pytest.mark.parametrize("birth", [{}, {"metered_mb_per_month": 10_000.0}, {"training_budget_j_per_day": 1e6}])
+def test_a_metered_link_or_a_budget_freezes_the_weights_of_the_top_rung(open_fleet: Opener, birth: dict) -> None:
+    ladder = fleet_of(open_fleet, "a", method="oqfl", architecture=RESNET)
+    join_current(ladder, "b", **birth)
+    ladder.until_training()
+    assert {(Method.parse(offer.method).centres, offer.recipe) for offer in ladder.trainings()} == {
+        (bool(birth), "eden:1")
+    }
