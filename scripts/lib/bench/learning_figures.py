@@ -132,6 +132,8 @@ def _costs(prefix: str, outcomes: Mapping[Run, Outcome]) -> Iterator[Figure]:
 
     yield mean(f"{prefix}passes", values(lambda each: each.passes), "pictures", "that a fleet was asked to train on")
     yield mean(f"{prefix}time", values(lambda each: each.cpu_s), "s", "of processor time for that, on all devices")
+    if trained := {run: 1e3 * each.fleet_cpu_s / each.passes for run, each in outcomes.items() if each.fleet_cpu_s}:
+        yield mean(f"{prefix}fleet_time", trained, "ms", "of processor time a sample, with merging and validation")
     yield mean(f"{prefix}sent", values(lambda each: each.payload_bytes / 1e6), "MB", "in all updates of a fleet")
     yield mean(f"{prefix}received", values(lambda each: each.step_bytes / 1e6), "MB", "in all steps between rounds")
     most_bits = max(each.bits_per_weight for each in outcomes.values())

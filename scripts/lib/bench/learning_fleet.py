@@ -42,7 +42,7 @@ from export.files import write_together
 from protocol import networks
 from protocol.classifier import turns
 from protocol.wire.messages import Cost, EnergySource, Offer
-from protocol.wire.tasks import is_tuning
+from protocol.wire.tasks import is_tuning, update_architecture
 
 METERED_MB: Final = 10_000.0
 """A month's limit that is too high to affect the choice of rungs."""
@@ -202,7 +202,14 @@ def _rounds(fleet: Aggregator, devices: Mapping[str, LoneDevice], outcome: Outco
     def work(offers: Mapping[str, Offer]) -> int:
         return sum(_work(devices[name], offer, outcome) for name, offer in offers.items())
 
-    return Fleet(fleet, work, Steps(None)).rounds(once=False)
+    began_s = time.process_time()
+    for offers in Fleet(fleet, work, Steps(None)).rounds(once=False):
+        if outcome.passes:
+            outcome.fleet_cpu_s += time.process_time() - began_s
+        yield offers
+        began_s = time.process_time()
+    if outcome.passes:
+        outcome.fleet_cpu_s += time.process_time() - began_s
 
 
 def _work(device: LoneDevice, offer: Offer, outcome: Outcome) -> int:
@@ -213,7 +220,7 @@ def _work(device: LoneDevice, offer: Offer, outcome: Outcome) -> int:
         outcome.passes += offer.most_steps * offer.batch
         outcome.payload_bytes += payload_bytes
         outcome.step_bytes += offer.newest.payload_bytes if offer.newest.before else 0
-        bits = 8 * payload_bytes / networks.parse(offer.architecture).parameters
+        bits = 8 * payload_bytes / networks.parse(update_architecture(offer)).parameters
         outcome.bits_per_weight = max(outcome.bits_per_weight, bits)
     return payload_bytes
 

@@ -76,6 +76,8 @@ class Outcome:
     held_back_losses: dict[str, list[float]] = field(default_factory=dict)
     passes: int = 0
     cpu_s: float = 0.0
+    fleet_cpu_s: float = 0.0
+    """Of the aggregator and all devices, from the first task of fine-tuning until the last result is validated."""
     payload_bytes: int = 0
     step_bytes: int = 0
     bits_per_weight: float = 0.0

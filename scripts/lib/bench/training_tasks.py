@@ -45,6 +45,7 @@ class Case:
     method: str
     pictures: int
     epochs: int = 1
+    batch: int = NEW_FLEET["batch"]
 
 
 @dataclass(frozen=True)
@@ -65,11 +66,11 @@ UPDATE: Final = Case(SMALL.format(0.25), "W8A8", "oqfl", 400, NEW_FLEET["epochs"
 
 def memory_figures() -> Iterator[Figure]:
     for name, (case, limit) in progress(MEMORY.items(), "memory"):
-        engine = _cost(case, engine=True)
-        torch = _cost(case, engine=False)
+        engine = cost_of(case, engine=True)
+        torch = cost_of(case, engine=False)
         table = networks.parse(case.network)
         precisions = (Precision.parse(case.precision),)
-        predicted_mb = peak_bytes(table, precisions, Method.parse(case.method), NEW_FLEET["batch"]) / 1e6
+        predicted_mb = peak_bytes(table, precisions, Method.parse(case.method), case.batch) / 1e6
         note = f"{case.network}, {case.method}, {case.pictures} pictures; predicted {predicted_mb:.0f} MB without"
         note += (
             f" pictures; with PyTorch {torch.peak_mb:.0f} MB and {torch.cpu_s / engine.cpu_s:.1f} times the CPU time"
@@ -79,7 +80,7 @@ def memory_figures() -> Iterator[Figure]:
 
 def update_figures(*, quick: bool) -> Iterator[Figure]:
     turns = [
-        (_cost(UPDATE, engine=True), _cost(UPDATE, engine=False))
+        (cost_of(UPDATE, engine=True), cost_of(UPDATE, engine=False))
         for _ in progress(range(1 if quick else TURNS), "updates")
     ]
     engine_s, torch_s = ([cost.cpu_s for cost in costs] for costs in zip(*turns, strict=True))
@@ -89,7 +90,7 @@ def update_figures(*, quick: bool) -> Iterator[Figure]:
     yield measured("update.time", median(shares), "ratio", MAX_UPDATE, note, values=shares)
 
 
-def _cost(case: Case, *, engine: bool) -> Cost:
+def cost_of(case: Case, *, engine: bool) -> Cost:
     """Do what the agent does for a task: decode the base, start a trainer, and encode its result."""
     rng = np.random.default_rng(0)
     folder = Path(mkdtemp(dir=scratch()))
@@ -99,7 +100,7 @@ def _cost(case: Case, *, engine: bool) -> Cost:
         case.network,
         case.precision,
         case.epochs,
-        NEW_FLEET["batch"],
+        case.batch,
         1e-3,
         0,
         method=case.method,
@@ -113,7 +114,9 @@ def _cost(case: Case, *, engine: bool) -> Cost:
         (child,) = (each for each in psutil.Process().children() if request.module in each.cmdline())
         child_s = sum(child.cpu_times()[:2])
         status = Path(f"/proc/{child.pid}/status").read_text()
-    header = Header(case.network, NEW_FLEET["recipe"], case.precision, Content.DELTA, result.report.samples)
+    header = Header(
+        result.report.architecture, NEW_FLEET["recipe"], case.precision, Content.DELTA, result.report.samples
+    )
     encode_with_feedback(header, result.tensors, {}, rng)
     peak_mb = int(status.partition("VmHWM:")[2].split()[0]) * 1024 / 1e6
     return Cost(time.process_time() - began_s + child_s, peak_mb)

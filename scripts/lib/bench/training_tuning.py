@@ -1,29 +1,43 @@
-"""Part of `scripts/bench/training`: the time of a sample when ResNet18's default rungs are fine-tuned."""
+"""Part of `scripts/bench/training`: the time and memory that fine-tuning takes on the default rungs of ResNet18."""
 
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from statistics import median
 from typing import Final
 
-from bitfleet.machine.evidence import Figure, typical
+from bitfleet.machine.evidence import Figure, measured, typical
 
 from bench.harness import ratios
 from bench.training_mobilenet import BATCH, METHOD, RESNET
 from bench.training_steps import BASELINE, Row, measure
+from bench.training_tasks import Case, cost_of
 
 RUNGS: Final = {"W8A8": ("W8A8", 224), "W4A4@96": ("W4A4", 96)}
 """The precision and the pixels of the top rung, and of the one that most benchmarks use."""
+CENTRES: Final = f"{METHOD}+centres"
+PICTURES: Final = 100
 
 
 def step_figures(repeats: int, release: Path | None) -> Iterator[Figure]:
     for rung, (precision, pixels) in RUNGS.items():
         spec = RESNET.format(pixels)
         engine = Row(f"engine {precision}", spec, METHOD)
+        centres = Row(engine.name, spec, CENTRES)
         others = {"torch": Row(BASELINE, spec, METHOD)}
         if release:
             others["release"] = Row(engine.name, spec, METHOD, release=release)
-        measure([engine, *others.values()], BATCH, repeats)
+        measure([engine, centres, *others.values()], BATCH, repeats)
         yield typical(f"tuning.{rung}.sample", [each / BATCH for each in engine.step_ms], "ms", note="of CPU time")
         for name, other in others.items():
             note = f"which takes {median(other.step_ms) / BATCH:.1f} ms"
             yield typical(f"tuning.{rung}.over_{name}", ratios(engine.step_ms, other.step_ms), "ratio", note=note)
+        shares = ratios(centres.step_ms, engine.step_ms)
+        yield typical(f"tuning.{rung}.centres.time", shares, "ratio", note="of a step that trains all weights")
+        yield from _memory_figures(rung, Case(spec, precision, METHOD, PICTURES, batch=BATCH))
+
+
+def _memory_figures(rung: str, case: Case) -> Iterator[Figure]:
+    for name, method in (("all", METHOD), ("centres", CENTRES)):
+        peak_mb = cost_of(replace(case, method=method), engine=True).peak_mb
+        yield measured(f"tuning.{rung}.{name}.memory", peak_mb, "MB", note=f"with {PICTURES} pictures", digits=0)
