@@ -21,7 +21,7 @@ class RoundResult:
         loss: mean cross-entropy on the training pictures.
         accuracy: that of the version that the round released, from 0 to 1.
         accuracy_basis: "test-pictures", or how the devices have validated it.
-        bits_up: per parameter and device, in rounds that train. `bits_down` likewise.
+        bits_up: per trained parameter and device, in rounds that train. `bits_down` likewise.
         modelled_radio_mj: for sending and receiving.
         compute_mj: what real devices report for their work. `compute_source` is "measured" or "modelled".
     """

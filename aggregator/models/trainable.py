@@ -19,22 +19,25 @@ SPREAD: Final = 122 / 128
 _ON_LEVEL: Final = 1e-3
 
 
-def trainable(network: Architecture, precision: Precision, tensors: Tensors) -> Tensors:
+def trainable(network: Architecture, precision: Precision, tensors: Tensors, *, centres: bool = False) -> Tensors:
     """Give all channels of a layer one step, and spread weights within their levels.
 
     Codecs have one scale per tensor, so their noise would drown the channels with small steps. Weights that all start
     in the middle of a level would change nothing for a while, and then flip together.
+
+    If only `centres` will train, every weight is spread anew. Devices then get the codes of frozen weights exactly,
+    although their base has only eight bits, and no later step corrects it.
     """
     if network.nested or network.norm is not Norm.BATCH:
         return tensors
     found = dict(tensors)
     for layer in network.layers[1:]:
         if layer.norm:
-            found |= _of_layer(network, layer, precision, tensors)
+            found |= _of_layer(network, layer, precision, tensors, centres=centres)
     return found
 
 
-def _of_layer(network: Architecture, layer: Layer, precision: Precision, tensors: Tensors) -> Tensors:
+def _of_layer(network: Architecture, layer: Layer, precision: Precision, tensors: Tensors, *, centres: bool) -> Tensors:
     coded = coded_weight(network, layer, precision, tensors)
     weight, mean, variance, log_step = (
         f"{layer.name}.{role}" for role in (Role.WEIGHT, Role.MEAN, Role.VARIANCE, Role.WEIGHT_LOG_STEP)
@@ -42,7 +45,7 @@ def _of_layer(network: Architecture, layer: Layer, precision: Precision, tensors
     levels_OX = tensors[weight].reshape(len(coded.step_O), -1) / coded.step_O[:, None]
     codes_OX = coded.codes_OX.reshape(levels_OX.shape).astype(np.float32)
     # At eight bits, a weight's place within its level is not worth the download.
-    if coded.bits == 8 or np.abs(levels_OX - codes_OX).max() < _ON_LEVEL:
+    if centres or coded.bits == 8 or np.abs(levels_OX - codes_OX).max() < _ON_LEVEL:
         levels_OX = _spread(codes_OX, coded.bits)
     gain_O = np.clip(np.median(coded.step_O) / coded.step_O, 1 / MOST_GAIN, MOST_GAIN)
     gain_O = np.maximum(gain_O, np.sqrt(NORM_EPSILON / (tensors[variance] + NORM_EPSILON)))  # keeps variances ≥ 0

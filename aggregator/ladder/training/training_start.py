@@ -51,7 +51,7 @@ def sharing(context: JobContext, top: Model) -> dict[str, Model]:
     return found
 
 
-def of(context: JobContext, row: Model, rungs: Mapping[str, Model]) -> GlobalModel:
+def of(context: JobContext, row: Model, rungs: Mapping[str, Model], *, centres: bool = False) -> GlobalModel:
     """Return the model with which the training of a released version begins. `rungs` is empty, or from `sharing`."""
     rungs = rungs or {row.rung: row}
     with context.store.reading() as session:
@@ -61,8 +61,8 @@ def of(context: JobContext, row: Model, rungs: Mapping[str, Model]) -> GlobalMod
     labels_K = np.concatenate([at * outputs + labels_K for at, (labels_K, _) in enumerate(heads)])
     layer_KJ = np.concatenate([layer_KJ for _, layer_KJ in heads])
     model = backbone.with_classifier(context.models.read(integers), labels_K, layer_KJ, len(heads) * outputs)
-    if not row.trained:
-        model = _trainable(model, backbone.precision_at(row))
+    if not row.trained or (centres and len(rungs) == 1):  # rungs that share weights need their places within levels
+        model = _trainable(model, backbone.precision_at(row), centres=centres)
     trained = {str(precision_of(parse_rung(each))) for each in rungs}  # other profiles would not follow the weights
     model = replace(model, profiles={name: each for name, each in model.profiles.items() if name in trained})
     for each, own in rungs.items():
@@ -82,9 +82,9 @@ def with_precision(context: JobContext, model: GlobalModel, precision: Precision
     return replace(model, profiles={**model.profiles, str(precision): profile})
 
 
-def _trainable(model: GlobalModel, precision: Precision) -> GlobalModel:
+def _trainable(model: GlobalModel, precision: Precision, *, centres: bool) -> GlobalModel:
     network = model.network
-    tensors = trainable(network, precision, model.tensors(precision))
+    tensors = trainable(network, precision, model.tensors(precision), centres=centres)
     shared = {spec.name: tensors[spec.name] for spec in shared_specs(network)}
     profile = {spec.name: tensors[spec.name] for spec in profile_specs(network, precision)}
     return GlobalModel(network.spec, shared, {str(precision): profile})

@@ -171,10 +171,9 @@ def trains_centres(session: JobSession, context: JobContext, step: Step, method_
     leaves_support = all(step.rung in each.supporting_centres for each in ladders)
     if not (leaves_support and _centres.all_support_centres(step.devices)):
         return False
-    has_limits = any(step.rung in each.constrained for each in ladders) or is_constrained(
-        session, context, step.devices
-    )
     if not method_before:
+        at_leaves = any(step.rung in each.constrained for each in ladders)
+        has_limits = at_leaves or is_constrained(session, context, step.devices)
         return _centres.wants_centres(job, step.rung, is_constrained=has_limits)
     lacks_memory = any(why_unable(job, row, step.rung, centres=False) for row in step.devices)
     is_allowed = _centres.wants_centres(job, step.rung, is_constrained=True)

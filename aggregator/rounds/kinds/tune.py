@@ -94,7 +94,10 @@ class Tune(WeightKind):
                 method_before = before.method
             centres = training_team.trains_centres(session, context, step, method_before)
         method = training_team.method_of(job, is_shared=bool(names), centres=centres)
-        start = training_start.of(context, row, sharing) if row.released else context.models.read(row.digest)
+        if row.released:
+            start = training_start.of(context, row, sharing, centres=centres)
+        else:
+            start = context.models.read(row.digest)
         terms = RoundTerms(
             learning_rate=job.learning_rate * RATE * place.rate,
             steps=list(_codec_steps(context, row, start, trained_network(start.architecture, method))),

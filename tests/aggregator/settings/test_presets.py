@@ -34,7 +34,10 @@ def with_preset(open_fleet: Opener, preset: str, names: str) -> Ladder:
 )
 def test_a_preset_changes_only_what_its_system_is_about(preset: str, changed: set[str]) -> None:
     usual = vars(usual_job({}))
-    assert {name for name, value in vars(usual_job({"preset": preset})).items() if value != usual[name]} == changed
+    job = usual_job({"preset": preset})
+    assert job.method.endswith("+all")
+    settings = vars(job) | {"method": job.common_method}
+    assert {name for name, value in settings.items() if value != usual[name]} == changed
 
 
 @pytest.mark.scenario

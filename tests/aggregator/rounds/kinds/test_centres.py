@@ -9,14 +9,20 @@ from support.fleets.fleet import ONE_CHUNK, Opener
 from support.fleets.ladder_fleet import LADDER, Ladder
 
 from aggregator.budgets import _centres
+from aggregator.ladder.training import training_base
 from aggregator.merge.global_model import GlobalModel
+from aggregator.models.trainable import trainable
 from aggregator.settings import shared_job
 from aggregator.settings.presets import PRESETS
 from aggregator.storage.tables import Model, Round
 from protocol import networks
+from protocol.codec.payload import Content, Header, decode, encode
 from protocol.model._trained_weights import CAPABILITY, centres_of
 from protocol.model.base_model import apply_step, cheapest
+from protocol.model.initial import initial_tensors
 from protocol.model.method import Method
+from protocol.model.precision import Precision
+from protocol.model.weights import coded_weight
 from protocol.wire.messages import Offer
 
 RIGHT = {"W8A8": (80, 85, 90), "W4A4": (70, 80), "W1A4": (60,)}
@@ -118,6 +124,24 @@ def test_only_centres_change(open_fleet: Opener, job: dict) -> None:
     assert has_changed_KK.tolist() == [[False] * 3, [False, True, False], [False] * 3]
     step = f"{name}.weight_log_step"
     assert np.array_equal(after.profiles["W8A8"][step], before.profiles["W8A8"][step])
+
+
+@pytest.mark.parametrize("name", ["W4A4", "W1A4"])
+def test_devices_get_the_codes_of_frozen_weights(name: str) -> None:
+    """A few weights far outside the grid would make the eight bits of a base model too coarse."""
+    network = networks.parse(RESNET)
+    precision = Precision.parse(name)
+    layer = network.by_name["layer4.0.conv2"]
+    tensors = initial_tensors(network, precision, 0)
+    tensors[f"{layer.name}.weight"][:, 0, 0, 0] *= 20
+    codes_OX = coded_weight(network, layer, precision, tensors).codes_OX
+    header = Header(RESNET, str(training_base.FIRST), name, Content.WEIGHTS, 0)
+
+    def wrong_share(*, centres: bool) -> float:
+        sent = encode(header, trainable(network, precision, tensors, centres=centres), np.random.default_rng(0))
+        return np.mean(coded_weight(network, layer, precision, decode(sent).tensors).codes_OX != codes_OX)
+
+    assert wrong_share(centres=True) < 0.003 < wrong_share(centres=False)
 
 
 @pytest.mark.scenario
