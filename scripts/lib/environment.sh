@@ -1,12 +1,12 @@
 # Sourced by the scripts. Creates the virtual environment if it is missing, and repairs it after an interruption.
 #
 #   environment EXTRAS                     installs bitfleet with these extras in .venv; sets $PYTHON
-#   flower                                 creates a separate environment for Flower; sets BITFLEET_FLOWER
+#   flower [with-torch]                    creates a separate environment for Flower; sets BITFLEET_FLOWER
 #   converters                             likewise for the converters of accelerators; sets BITFLEET_CONVERTERS
 #   return_to_caller                       goes back to where the script was started; sets $ROOT to the checkout
 #
 # BITFLEET_VENV         another place for the environment
-# BITFLEET_FLOWER       a virtual environment that has Flower already
+# BITFLEET_FLOWER       a virtual environment that has Flower already, and for with-torch also PyTorch and Pillow
 # BITFLEET_TORCH        another torch requirement, for example torch==2.9.1 on a board
 # BITFLEET_TORCH_INDEX  fallback index for PyTorch's CPU builds; default: PyTorch's own index
 
@@ -54,12 +54,17 @@ flower() {
         return
     fi
     export BITFLEET_FLOWER=$PWD/.venv-flower
+    local PYTHON="$BITFLEET_FLOWER/bin/python"
     if [ ! -e "$BITFLEET_FLOWER/ready" ]; then
-        local PYTHON="$BITFLEET_FLOWER/bin/python"
         virtual_environment "$BITFLEET_FLOWER"
         say "installing Flower for comparison in $BITFLEET_FLOWER (once)"
         quietly pip_install 'flwr==1.41.*' msgpack
         touch "$BITFLEET_FLOWER/ready"
+    fi
+    if [ "${1:-}" = with-torch ] && [ ! -e "$BITFLEET_FLOWER/ready-with-torch" ]; then
+        install_torch
+        quietly pip_install pillow
+        touch "$BITFLEET_FLOWER/ready-with-torch"
     fi
 }
 

@@ -13,6 +13,10 @@ flower | merge | private)
     environment demo
     flower
     ;;
+fedavg)
+    environment demo
+    flower with-torch
+    ;;
 targets)
     environment demo
     converters

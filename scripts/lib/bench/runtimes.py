@@ -43,7 +43,12 @@ def openvino(model: bytes) -> Infer:
 
 
 def quantized(model: bytes, network: Architecture) -> bytes:
-    """ONNX Runtime's static quantization of our fp32 file, as its documentation recommends it for x86."""
+    """Quantize our fp32 file with ONNX Runtime, on synthetic pictures."""
+    return quantized_on(model, synthetic(network).pictures_NCHW[:CALIBRATION])
+
+
+def quantized_on(model: bytes, pictures_NCHW: Pictures, *, reduce_range: bool = False) -> bytes:
+    """ONNX Runtime's static quantization of an fp32 file, as its documentation recommends it for x86."""
     from onnxruntime.quantization import (  # noqa: PLC0415 (slow to load)
         CalibrationDataReader,
         QuantFormat,
@@ -53,7 +58,7 @@ def quantized(model: bytes, network: Architecture) -> bytes:
 
     class Reader(CalibrationDataReader):  # type: ignore[misc]
         def __init__(self) -> None:
-            self.rows = iter([{PICTURES: row[None]} for row in synthetic(network).pictures_NCHW[:CALIBRATION]])
+            self.rows = iter([{PICTURES: row[None]} for row in pictures_NCHW])
 
         def get_next(self) -> dict[str, Pictures] | None:
             return next(self.rows, None)
@@ -69,6 +74,7 @@ def quantized(model: bytes, network: Architecture) -> bytes:
             Reader(),
             quant_format=QuantFormat.QDQ,
             per_channel=True,
+            reduce_range=reduce_range,
             activation_type=QuantType.QUInt8,
             weight_type=QuantType.QInt8,
         )

@@ -1,4 +1,4 @@
-"""Starts Flower's programs: `server.py` and a `client.py` for each device, `merge.py` or `secure.py`."""
+"""Starts Flower's programs: `server.py` and a client for each device, `merge.py` or `secure.py`."""
 
 import json
 import os
@@ -8,6 +8,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from threading import Thread
 from typing import Any, Final, Self
 
 import numpy as np
@@ -20,6 +21,7 @@ from protocol.model.architecture import Tensors
 
 HOST: Final = "127.0.0.1"
 ENVIRONMENT: Final = "BITFLEET_FLOWER"
+OFFLINE: Final = {"FLWR_TELEMETRY_ENABLED": "0", "FLWR_DISABLE_UPDATE_CHECK": "1"}
 MAX_OFF: Final = 1e-4
 """The allowed error. Flower sums in float32, and rounds masked values to 22 bits of their range."""
 
@@ -28,7 +30,8 @@ def start(program: str, *arguments: object, **streams: Any) -> subprocess.Popen[
     """Start a program of this folder with the Python that has Flower."""
     python = Path(os.environ.get(ENVIRONMENT, ".venv-flower")).absolute() / "bin" / "python"
     command = [python, Path(__file__).with_name(f"{program}.py"), *arguments]
-    environment = os.environ | {"PYTHONPATH": str(ROOT), "FLWR_TELEMETRY_ENABLED": "0", "OMP_NUM_THREADS": "1"}
+    path = os.pathsep.join([str(ROOT), str(ROOT / "scripts" / "lib")])
+    environment = os.environ | OFFLINE | {"PYTHONPATH": path, "OMP_NUM_THREADS": "1"}
     return subprocess.Popen(list(map(str, command)), env=environment, text=True, **streams)
 
 
@@ -65,11 +68,11 @@ class Rounds:
 
 
 def play(
-    initial: Tensors, rounds: int, plans: Sequence[Path | None], folder: Path, player: Player
+    initial: Tensors, rounds: int, plans: Sequence[Path | None], folder: Path, player: Player, client: str = "client"
 ) -> list[dict[str, Any]]:
     """Run rounds of plain averaging from `initial`; returns what `server.py` reported for every round.
 
-    Each client trains as its plan says (`client.py`), or sends back what it got. The averaged arrays go to `folder`, as
+    The program `client` trains as its plan says, or sends back what it got. The averaged arrays go to `folder`, as
     `round-1.npz` and so on; `player` tracks the processes and rounds.
     """
     np.savez(folder / "initial.npz", **initial)  # type: ignore[arg-type]
@@ -78,8 +81,10 @@ def play(
         job = (address, folder / "initial.npz", rounds, len(plans), folder)
         server = start("server", *job, stdout=subprocess.PIPE, stderr=log)
         _wait_for(address, server, folder / "log")
-        clients = [start("client", address, *([plan] if plan else []), stdout=log, stderr=log) for plan in plans]
-        player.roots += [server.pid, *(client.pid for client in clients)]
+        clients = [start(client, address, *([plan] if plan else []), stdout=log, stderr=log) for plan in plans]
+        player.roots += [server.pid, *(each.pid for each in clients)]
+        for each in clients:
+            Thread(target=_end_on_failure, args=(each, server), daemon=True).start()
         try:
             assert server.stdout is not None
             reports = []
@@ -93,6 +98,12 @@ def play(
                 process.terminate()
                 process.wait()
     return reports
+
+
+def _end_on_failure(client: subprocess.Popen[str], server: subprocess.Popen[str]) -> None:
+    """The server would wait a day for a client that fails before it connects."""
+    if client.wait():
+        server.terminate()
 
 
 def _wait_for(address: str, server: subprocess.Popen[str], log: Path) -> None:
