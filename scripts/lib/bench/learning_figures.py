@@ -10,10 +10,15 @@ from typing import Final
 from bitfleet.machine.evidence import Bound, Figure, at_least, at_most, measured
 from scipy.special import stdtrit
 
+from aggregator.budgets._centres import wants_centres
+from aggregator.config import usual_job
 from bench.learning_runs import Outcome, Run, Score
+from protocol.networks import DEFAULT_NETWORK
 
 MOST_BITS: Final = {"resnet18": at_most(1.1), "mobilenetv2": at_most(1.9)}
-"""Per weight of an update. Values per channel take more than one bit, and MobileNetV2 has many channels."""
+"""Per trained weight of an update. Values per channel take more than one bit, and MobileNetV2 has many channels."""
+MOST_BITS_OF_CENTRES: Final = at_most(1.3)
+"""The same values per channel go with a seventh of the weights."""
 MOST_LOSS: Final = at_most(3)
 """The points that fine-tuning may cost a set."""
 MOST_LOSS_BY_SET: Final = {"parking": at_most(7), "tiles": at_most(7), "solar": at_most(5)}
@@ -137,8 +142,16 @@ def _costs(prefix: str, outcomes: Mapping[Run, Outcome]) -> Iterator[Figure]:
     yield mean(f"{prefix}sent", values(lambda each: each.payload_bytes / 1e6), "MB", "in all updates of a fleet")
     yield mean(f"{prefix}received", values(lambda each: each.step_bytes / 1e6), "MB", "in all steps between rounds")
     most_bits = max(each.bits_per_weight for each in outcomes.values())
-    bound = MOST_BITS.get(next(iter(outcomes)).network)
-    yield measured(f"{prefix}bits", most_bits, "bits", bound, "per weight, in the largest update", digits=2)
+    run = next(iter(outcomes))
+    bound = MOST_BITS_OF_CENTRES if _trains_centres(run) else MOST_BITS.get(run.network)
+    yield measured(f"{prefix}bits", most_bits, "bits", bound, "per trained weight, in the largest update", digits=2)
+
+
+def _trains_centres(run: Run) -> bool:
+    if run.network != DEFAULT_NETWORK.name:
+        return False
+    job = usual_job(run.job)
+    return any(wants_centres(job, rung, is_constrained=bool(run.metered)) for rung in run.rungs)
 
 
 def paired(name: str, ours: Mapping[str, float], theirs: Mapping[str, float], note: str) -> Figure:
