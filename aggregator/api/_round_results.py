@@ -1,12 +1,10 @@
 """What each round has achieved and cost, as one flat row. Real and simulated fleets have the same rows."""
 
-import csv
-import io
 from collections.abc import Iterable
 from dataclasses import astuple, dataclass, fields
 from typing import Final
 
-from protocol.cli.text import spreadsheet_cell
+from protocol.cli._tables import csv_text
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,9 +51,4 @@ def bits_per_value(payload_bytes: int | None, values: int) -> float | None:
 
 def rounds_as_csv(rounds: Iterable[RoundResult]) -> str:
     """Write a line for each round. A name that looks like a formula is prefixed with `'`."""
-    text = io.StringIO()
-    writer = csv.writer(text)
-    writer.writerow(COLUMNS)
-    for each in rounds:
-        writer.writerow(spreadsheet_cell(cell) if isinstance(cell, str) else cell for cell in astuple(each))
-    return text.getvalue()
+    return csv_text([COLUMNS, *map(astuple, rounds)])

@@ -1,8 +1,6 @@
 """Audit log entries as readable text, and as CSV that is safe to open in a spreadsheet."""
 
 import ast
-import csv
-import io
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from enum import StrEnum
@@ -10,7 +8,8 @@ from typing import Any, Final
 
 from aggregator.api.words import Json, size, some_of
 from aggregator.settings.mains import MAINS_J_PER_DAY
-from protocol.cli.text import FORMULA, span, spreadsheet_cell  # noqa: F401 (FORMULA was defined here)
+from protocol.cli._tables import csv_text
+from protocol.cli.text import FORMULA, span  # noqa: F401 (FORMULA was defined here)
 
 ACTIONS: Final = {
     "abort_round": "aborted the round",
@@ -144,14 +143,10 @@ def _parsed(text: str) -> Any:
 
 def as_csv(entries: Iterable[Json]) -> bytes:
     """One line per entry and device, in UTF-8 with the byte order mark that Excel needs."""
-    text = io.StringIO()
-    writer = csv.writer(text, quoting=csv.QUOTE_ALL)
-    writer.writerow(CSV_COLUMNS)
+    rows: list[tuple[str, ...]] = [CSV_COLUMNS]
     for entry in entries:
         at = datetime.fromtimestamp(entry["at"], UTC).isoformat(timespec="seconds")
         common = (str(entry["id"]), at, entry["who"], entry["role"], entry["action"], verb(entry["action"]))
         described = details(entry["detail"])
-        for name in objects(entry) or [""]:
-            cells = (*common, name, entry["outcome"], described)
-            writer.writerow(map(spreadsheet_cell, cells))
-    return text.getvalue().encode("utf-8-sig")
+        rows += [(*common, name, entry["outcome"], described) for name in objects(entry) or [""]]
+    return csv_text(rows).encode("utf-8-sig")

@@ -30,12 +30,12 @@ from export.card_facts import FLEET_ACCURACY, FLEET_VALIDATION, INDEX, accuracy_
 from export.commands.console import show
 from export.commands.target import write_for
 from export.errors import ExportError
-from export.files import write_together
+from export.files import keep_model, write_together
 from export.targets import form_for
 from export.usage import read_class_names
 from export.writer import parse, read_metadata
 from protocol.cli.progress import ProgressLog
-from protocol.cli.terminal import say
+from protocol.cli.terminal import say, say_note
 from protocol.model.rungs import parse_rung
 
 POLL_S: Final = 1.0
@@ -115,6 +115,7 @@ def write(found: Fetched, out: Path, target: str | None, pictures: Path | None, 
     card_file = file.with_suffix(".card.md")
     for_target = write_for(target, found.model, file.with_stem(f"{file.stem}-{target}"), pictures) if target else None
     file.parent.mkdir(parents=True, exist_ok=True)
+    keep_model(file, say_note)
     write_together({file: found.model, card_file: card(found.model).encode()} | _updated_index(file, found.model))
     metadata = read_metadata(parse(found.model))
     accuracy = metadata.get(FLEET_ACCURACY) or metadata.get("accuracy")

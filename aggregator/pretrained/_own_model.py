@@ -34,18 +34,23 @@ class OwnModel:
     @classmethod
     def at(cls, path: Path | None) -> Self | None:
         """None unless bitfleet wrote this file. Raises StartError if it did, and no job can start from it."""
-        facts = exported_facts(path) if path else {}
-        if path is None or not facts:
+        model = cls.described(path) if path else None
+        if model and (objection := model._objection()):  # noqa: SLF001
+            raise StartError(f"start = {str(path)!r}: {objection}")
+        return model
+
+    @classmethod
+    def described(cls, path: Path) -> Self | None:
+        """Like `at`, but raises StartError only if the metadata is malformed."""
+        facts = exported_facts(path)
+        if not facts:
             return None
         try:
             network = networks.parse(facts["architecture"].replace(",codes=nested", ""))
             names = read_class_names(facts)[: network.classes]
-            model = cls(path, network, Precision.parse(facts.get("precision", "")), names, facts)
+            return cls(path, network, Precision.parse(facts.get("precision", "")), names, facts)
         except (ProtocolError, ExportError) as error:
             raise StartError(f"start = {str(path)!r}: {error}") from error
-        if objection := model._objection():
-            raise StartError(f"start = {str(path)!r}: {objection}")
-        return model
 
     def _objection(self) -> str:
         if "target" in self.facts:

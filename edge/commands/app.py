@@ -44,11 +44,13 @@ from edge.inference.runtime import Runtime
 from edge.inference.session import UNTESTED
 from edge.joining.membership import device_key, load_membership
 from edge.meters.choose import Look, probe_meters
+from edge.storage._earlier import keep_earlier
 from edge.storage.files import MEMBERSHIP_FILE, MODELS_FOLDER, WORK_FOLDER, act_as_owner, exclusive_lock, write_atomic
 from protocol._plugins import Kind, codec_stages
+from protocol.cli._earlier import is_export
 from protocol.cli._entry_points import load_installed
 from protocol.cli.spelling import spell
-from protocol.cli.terminal import Cell, Table, console, say, shown
+from protocol.cli.terminal import Cell, Table, console, say, say_note, shown
 from protocol.wire.identity import Identity
 
 COLOURS: Final = {Verdict.PASS: "green", Verdict.WARN: "yellow", Verdict.FAIL: "red"}
@@ -296,6 +298,8 @@ def save_model(
     """
     runtime, _ = Runtime.restore(settings_of(config, state).state_dir / MODELS_FOLDER, batch=UNTESTED)
     require_classes(runtime.serving)
+    if out.is_file() and not is_export(out.read_bytes()):
+        keep_earlier(out, say_note)
     write_atomic(out, runtime.own_file(), mode=0o644)
     say(f"wrote {out}: model version {runtime.serving.slot.version} at {runtime.serving.slot.precision}")
 

@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
+from protocol.cli._tables import unescape_cell
+
 DELIMITERS: Final = ",;\t|"
 _SAMPLE_LINES: Final = 100
 
@@ -15,7 +17,7 @@ def numbered_rows(text: str, delimiter: str = "") -> Iterator[tuple[int, list[st
     """Yield the line number and trimmed cells of each non-empty row. Raises csv.Error."""
     rows = csv.reader(io.StringIO(text), delimiter=delimiter or _delimiter(text), skipinitialspace=True)
     for row in rows:
-        if any(cells := [cell.strip() for cell in row]):
+        if any(cells := [unescape_cell(cell).strip() for cell in row]):
             yield rows.line_num, cells
 
 

@@ -13,11 +13,11 @@ import numpy.typing as npt
 import typer
 
 from export.errors import ExportError
-from export.files import write_together
+from export.files import keep_model, write_together
 from export.pictures import Pictures, chosen
 from protocol.classifier.accuracy import Accuracy
 from protocol.cli.spelling import spell
-from protocol.cli.terminal import Table, class_table, console, progress_bar, say
+from protocol.cli.terminal import Table, class_table, console, progress_bar, say, say_note
 from protocol.errors import ProtocolError
 from protocol.model.architecture import Architecture
 
@@ -119,4 +119,5 @@ def about(path: Path) -> Iterator[None]:
 def save(path: Path, data: bytes) -> None:
     """Write a file atomically, creating its folder if needed."""
     path.parent.mkdir(parents=True, exist_ok=True)
+    keep_model(path, say_note)
     write_together({path: data})

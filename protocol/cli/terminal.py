@@ -68,6 +68,11 @@ def say(text: Cell, *, label: str = "", style: str = "", stderr: bool = False) -
         printer.print(line, soft_wrap=True)
 
 
+def say_note(text: str) -> None:
+    """Print a note on standard error, where it cannot disturb JSON."""
+    say(text, label="note", stderr=True)
+
+
 @contextmanager
 def progress_bar(what: str) -> Iterator[Callable[[int, int], None]]:
     """Show a progress bar on standard error if it is a terminal and the work takes longer than `PATIENCE_S`.

@@ -18,8 +18,11 @@ VIRAMA: Final = 9
 _WORD: Final = r"[^\W_]+(?:(?:-|(?<=\d)\.(?=\d))[^\W_]+)*"
 _WORDS: Final = re.compile(f"(?:{_WORD}(?:,? {_WORD})*)?")
 """Text that no Markdown renderer can interpret as markup, a link, a mention or an emoji code."""
-FORMULA: Final = re.compile(r'(^|;)(?=[\s"]*[-=+@\uff0d\uff1d\uff0b\uff20])')
-"""Where a spreadsheet would see a formula begin. In many locales it splits cells at semicolons."""
+FORMULA: Final = re.compile(r"""(^|;)(?='*[\s"]*[-=+@\uff0d\uff1d\uff0b\uff20])""")
+"""Where a spreadsheet would see a formula begin. In many locales it splits cells at semicolons.
+
+Text that already has a `'` there matches too, so that the escaping can be undone.
+"""
 
 
 def printable(text: str) -> str:

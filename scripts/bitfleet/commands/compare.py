@@ -20,6 +20,7 @@ from bitfleet.simulation.cli import (
     FreshOption,
     seeds_of,
     write_file,
+    write_rounds,
 )
 from protocol.cli.terminal import console, say
 
@@ -153,7 +154,7 @@ def compare(
     if json_file:
         write_file(json_file, results.as_json().encode())
     if csv_file:
-        write_file(csv_file, results.as_csv().encode())
+        write_rounds(csv_file, results)
 
 
 def _listed(names: str) -> list[str]:

@@ -14,6 +14,8 @@ To resume after an interruption, run the same command again.
 
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, ClassVar, Final
@@ -29,8 +31,9 @@ from bitfleet.machine.extension import in_checkout
 from bitfleet.simulation import Interrupted, SimulationError
 from bitfleet.simulation.report import plot, table
 from bitfleet.simulation.setup import Tier
+from edge.storage._earlier import write_table
 from edge.storage.files import write_atomic
-from protocol.cli.terminal import console
+from protocol.cli.terminal import console, say_note
 
 FOLDER: Final = in_checkout("simulations")
 CsvOption = Annotated[Path | None, typer.Option("--csv", help="Write a row for each round to this file.")]
@@ -224,7 +227,7 @@ def simulate(
     if json_file:
         write_file(json_file, results.as_json().encode())
     if csv_file:
-        write_file(csv_file, results.as_csv().encode())
+        write_rounds(csv_file, results)
     if plot_file and (tier is Tier.DEFAULT or baselines):
         results.plot(plot_file)
     elif plot_file:
@@ -238,8 +241,19 @@ def seeds_of(seeds: str) -> list[int]:
 
 
 def write_file(path: Path, data: bytes) -> None:
-    try:
+    with _writing(path):
         write_atomic(path, data, mode=0o644)
+
+
+def write_rounds(path: Path, results: "bitfleet.Results") -> None:
+    with _writing(path):
+        write_table(path, results.as_csv(), say_note)
+
+
+@contextmanager
+def _writing(path: Path) -> Iterator[None]:
+    try:
+        yield
     except OSError as error:
         raise SimulationError(f"{path}: cannot be written: {error.strerror}; the outcomes are kept") from error
 
