@@ -37,7 +37,7 @@ class Listing:
         assert source.labels_N is not None
         self._class_names = source.class_names
         self.left_out = tuple(source.left_out)
-        self._remarks = tuple(source.remarks)
+        self._remarks = (*source.remarks, *source.doubts)
         self._folders: dict[str, _Folder] = {}
         self.unreadable = dict(unreadable)
         labels = source.labels_N.tolist()
@@ -86,7 +86,7 @@ class Listing:
         return _state_of(self._class_names, stamps, self._labels(), are_files=True)
 
     def overview(self) -> tuple[str, ...]:
-        """Return what `LabelledPictures.overview` would."""
+        """Return what `LabelledPictures.overview` would, and the doubts."""
         return _classes_line(self._class_names, self._labels()), *self._remarks
 
     def _labels(self) -> Labels:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, Self
 from zlib import crc32
 
-from edge.data.class_folders import is_picture, is_visible
+from edge.data.class_folders import is_picture, is_visible, split_column
 from edge.data.unlabelled import unlabelled_files
 from protocol.classifier._site import LEAST_UNLABELLED, MOST_UNLABELLED
 
@@ -28,11 +28,12 @@ class Sample(NamedTuple):
 
         On a device without labels, the pictures directly in `source` count too.
         """
-        if not source.is_dir():
+        folder, _ = split_column(source)
+        if not folder.is_dir():
             return cls()
         files = unlabelled_files(source, fleet)
         if not has_labels:
-            files += (file for file in sorted(source.iterdir()) if is_visible(file.name) and is_picture(file.name))
+            files += (file for file in sorted(folder.iterdir()) if is_visible(file.name) and is_picture(file.name))
         newest = sorted(files, key=_modified_ns)[-NEWEST:] if len(files) > NEWEST else files
         return cls(sorted(newest, key=_key)[:MOST_UNLABELLED] if len(newest) >= LEAST_UNLABELLED else ())
 

@@ -127,6 +127,16 @@ def _record(path: Path | None, key: bytes) -> npt.NDArray[Any]:
     return record
 
 
+def _time_taken(path: Path) -> str:
+    """Return the local time for a table: that of the EXIF data, or in the name, or else that of the file."""
+    times_N = np.array([_exif_time(path), time_in(path.name)])
+    for taken_s in times_N[are_possible(times_N)].tolist():
+        return f"{datetime.fromtimestamp(taken_s, UTC):%Y-%m-%d %H:%M:%S}"
+    with suppress(OSError, OverflowError):
+        return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(path.stat().st_mtime))
+    return ""
+
+
 def _exif_time(path: Path) -> float:
     try:
         with quietly(), Image.open(path) as picture:

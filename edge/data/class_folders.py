@@ -3,17 +3,22 @@
 The folders of one level have two readings: each is a class, or one of them holds the classes and the others are further
 parts of a data set. The second explains the files if every folder is named like such a part, or if the classes repeat
 in another part. If a split holds classes but nothing explains its neighbours, the layout is in doubt.
+
+`CLASS/STATION/1.jpg` and `STATION/CLASS/1.jpg` look alike. The upper level is taken, unless the source is written as
+`FOLDER#subfolders`.
 """
 
 import os
 import re
 import unicodedata
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import islice, pairwise
+from itertools import chain, islice, pairwise
 from pathlib import Path
 from typing import Final
 
+from protocol.classifier._unsorted import CARD_FOLDER, is_camera_folder, is_unsorted
 from protocol.classifier.class_names import simplified
 from protocol.classifier.questions import SEPARATOR
 
@@ -87,6 +92,13 @@ _NEGATIONS: Final = frozenset({"no", "non", "not", "without"})
 _NAMED_AFTER_CLASS: Final = (re.compile(r"(.+)-!-\d+\.\w+"), re.compile(r"([^\W\d]+)\.\d+\.\w+"))
 """Teachable Machine's `cat-!-7.jpg`, and Kaggle's `cat.7.jpg`."""
 _DATE: Final = re.compile(r"(19|20)\d\d\b|20\d{6}|day[-_ ]?\d", re.IGNORECASE)
+_ON_CARD: Final = re.compile(rf"(^|/){CARD_FOLDER}/(\d{{3}}[^/]+|camera|screenshots)$", re.IGNORECASE)
+"""The folders that cameras and phones make there, whether or not they follow the standard."""
+SUBFOLDERS: Final = "subfolders"
+"""After a folder's name and `#`, it says that the classes are one level further down."""
+HEAT_MAP_MARK: Final = ".heat-maps"
+"""An empty file in each folder that `classify` has drawn heat maps into."""
+_HEAT_MAP: Final = re.compile(r".*_heat_[a-z]{8}\.jpg")
 
 
 def pictures_of(folder: Path, on_error: Callable[[OSError], object] | None = None) -> Iterator[Path]:
@@ -95,7 +107,9 @@ def pictures_of(folder: Path, on_error: Callable[[OSError], object] | None = Non
 
 
 def split_column(source: Path) -> tuple[Path, str]:
-    """Split `labels.csv#species` into a label file and its column. Other sources have no column."""
+    """Split `labels.csv#species` into a label file and its column, and `survey#subfolders` likewise."""
+    if source.name.endswith(f"#{SUBFOLDERS}") and not source.exists():
+        return Path(str(source).rpartition("#")[0]), SUBFOLDERS
     for mark in re.finditer("#", str(source)):
         file = Path(mark.string[: mark.start()])
         if file.name.lower().endswith(LABEL_FILES) and file.is_file():
@@ -109,8 +123,9 @@ def is_picture(name: str) -> bool:
 
 
 def files_below(folder: Path, on_error: Callable[[OSError], object] | None = None) -> Iterator[str]:
-    """Yield names such as `cat/2026/1.png`, folder by folder in sorted order, skipping hidden and system files.
+    """Yield names such as `cat/2026/1.png`, folder by folder in sorted order, without hidden and system files.
 
+    Our own heat maps are left out too.
     A symlink to a folder is followed only if its target is not read anyway, which avoids duplicates and loops.
     """
     here = Path(os.path.realpath(folder))
@@ -131,7 +146,10 @@ def files_below(folder: Path, on_error: Callable[[OSError], object] | None = Non
     for place, folders, files in os.walk(folder, onerror=on_error, followlinks=True):
         folders[:] = [name for name in sorted(folders) if is_visible(name) and is_new(Path(place, name))]
         below = Path(place).relative_to(folder).as_posix()
-        yield from (name if below == "." else f"{below}/{name}" for name in sorted(files) if is_visible(name))
+        visible = filter(is_visible, sorted(files))
+        if HEAT_MAP_MARK in files:
+            visible = filter(lambda name: not _HEAT_MAP.fullmatch(name), visible)
+        yield from (name if below == "." else f"{below}/{name}" for name in visible)
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,8 +160,10 @@ class Layout:
         classes: the files of each class, sorted by class name.
         place: the folder that holds the classes; empty for the source itself.
         unused: the folders that are other parts of the set.
-        unlabelled: the folders beside the classes whose name says that they have none.
+        unlabelled: the folders beside the classes whose name says that they have none, and copies of cards.
         rival: a class folder that could be the split with the real classes; `is_ambiguous` if that is as likely.
+        subfolders: the names that repeat inside the class folders, if these could just as well be the classes.
+        are_cards: whether all class folders are copies of cards, and so may be stations.
     """
 
     classes: dict[str, list[str]] = field(default_factory=dict)
@@ -152,6 +172,8 @@ class Layout:
     unlabelled: tuple[str, ...] = ()
     rival: str = ""
     is_ambiguous: bool = False
+    subfolders: tuple[str, ...] = ()
+    are_cards: bool = False
 
     @property
     def has_classes(self) -> bool:
@@ -176,6 +198,16 @@ class _Folder:
     @property
     def may_hold_classes(self) -> bool:
         return bool(self.inner) and (self.part is not None or self.name.lower() in COLLECTIONS)
+
+    @property
+    def is_unlabelled(self) -> bool:
+        return is_unlabelled(self.name) or _ON_CARD.search(self.path) is not None
+
+    @property
+    def is_card(self) -> bool:
+        """Whether it is the copy of a card, with all its pictures in `DCIM`."""
+        below = (file[len(self.path) :].lower() for file in self.files if file.lower().endswith(PICTURES))
+        return CARD_FOLDER in self.inner and all(file.startswith(f"/{CARD_FOLDER}/") for file in below)
 
     @property
     def is_part(self) -> bool:
@@ -219,6 +251,20 @@ def layout_of(names: Iterable[str], *, held_out: bool = False, depth: int = 0) -
     return replace(inside, place=inside.place or chosen.path, unused=others + inside.unused)
 
 
+def with_inner_classes(layout: Layout) -> Layout:
+    """Take the class folders for stations, and the folders inside them for the classes."""
+    depth = layout.place.count("/") + 2 if layout.place else 1
+    classes: dict[str, list[str]] = {}
+    unlabelled = dict.fromkeys(layout.unlabelled)
+    for name in chain.from_iterable(layout.classes.values()):
+        above = name.split("/")[:-1]
+        if len(above) > depth and is_unlabelled(above[depth]):
+            unlabelled["/".join(above[: depth + 1])] = None
+        elif len(above) > depth:
+            classes.setdefault(unicodedata.normalize("NFC", above[depth]), []).append(name)
+    return Layout(dict(sorted(classes.items())), layout.place, layout.unused, tuple(unlabelled))
+
+
 def _holders(folders: Sequence[_Folder], depth: int) -> list[_Folder]:
     """Return the folders that hold classes, if that reading explains all folders of this level."""
     if len(folders) == 1 and not is_unlabelled(folders[0].name):
@@ -253,12 +299,18 @@ def _repeats(folders: Sequence[_Folder]) -> list[_Folder]:
 
 
 def _as_classes(folders: Sequence[_Folder], unused: Sequence[_Folder]) -> Layout:
-    classes = [folder for folder in folders if not is_unlabelled(folder.name)]
+    classes = [folder for folder in folders if not folder.is_unlabelled]
+    are_cards = all(folder.is_card or is_unsorted(folder.name) for folder in classes)
+    if not are_cards:
+        classes = [folder for folder in classes if not folder.is_card]
+    names = {folder.name for folder in classes}
     layout = Layout(
         {folder.name: folder.files for folder in classes},
         place=folders[0].path.rpartition("/")[0] if folders else "",
         unused=tuple(folder.path for folder in unused),
-        unlabelled=tuple(folder.path for folder in folders if is_unlabelled(folder.name)),
+        unlabelled=tuple(folder.path for folder in folders if folder.name not in names),
+        subfolders=_shared_subfolders(classes),
+        are_cards=are_cards and sum(folder.is_card for folder in classes) > 1,
     )
     for folder in classes:
         is_split = folder.part in TRAINING or folder.name.lower() == "dataset"
@@ -268,6 +320,20 @@ def _as_classes(folders: Sequence[_Folder], unused: Sequence[_Folder]) -> Layout
             is_ambiguous |= any(other.part in HELD_OUT for other in classes)
             return replace(layout, rival=folder.path, is_ambiguous=is_ambiguous)
     return layout
+
+
+def _shared_subfolders(classes: Sequence[_Folder]) -> tuple[str, ...]:
+    """Return the names that several classes have for a subfolder, if most classes have one of them."""
+    counts = Counter(name for folder in classes for name in folder.inner)
+    shared = {name for name, count in counts.items() if count > 1 and _could_be_label(name)}
+    sharing = sum(not shared.isdisjoint(folder.inner) for folder in classes)
+    labels = sum(map(_could_be_label, counts))
+    return tuple(sorted(shared)) if labels > 1 and 2 * sharing > len(classes) else ()
+
+
+def _could_be_label(name: str) -> bool:
+    is_of_camera = is_camera_folder(name.upper().replace(" ", "_"))  # the name has been simplified
+    return not (is_of_camera or _DATE.match(name) or is_unlabelled(name) or name in {*TRAINING, *HELD_OUT})
 
 
 def _could_be_class(name: str) -> bool:

@@ -8,14 +8,17 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import accumulate, islice
 from pathlib import Path
+from shlex import quote
 from typing import Final
 from unicodedata import normalize
 
+from edge.data._set_aside import is_sorted
 from edge.data._splits import Splits
 from edge.data.class_folders import (
     ANNOTATIONS,
     HELD_OUT,
     PICTURES,
+    SUBFOLDERS,
     TRAINING,
     VIDEOS,
     Layout,
@@ -23,6 +26,7 @@ from edge.data.class_folders import (
     by_file_name,
     files_below,
     is_picture,
+    is_unlabelled,
     is_visible,
     layout_of,
     outside,
@@ -30,12 +34,14 @@ from edge.data.class_folders import (
     part_order,
     pictures_of,
     split_column,
+    with_inner_classes,
 )
 from edge.data.dataset import DataError
 from edge.data.label_columns import is_one_to_one
 from edge.data.label_table import LabelTable, counted, read_label_table
 from edge.data.picture_names import PictureIndex
 from edge.data.table_choice import EXAMPLE, MAX_TABLES, _splits_beside, choose_table, unlabelled_note  # noqa: F401 (released names)
+from protocol.classifier._unsorted import is_unsorted
 from protocol.classifier.class_names import listed, quoted, simplified
 
 MAX_FILES: Final = 2_000_000
@@ -55,6 +61,7 @@ class LabelledFiles:
         notes: messages about what was skipped.
         remarks: how the source was read, where that is not obvious: other splits, spellings and doubts.
         follows_folders: whether another picture in one of these folders would simply get that folder's class.
+        doubts: which reading was taken where the folders allow another, and how to choose that one.
     """
 
     paths: list[Path]
@@ -63,6 +70,7 @@ class LabelledFiles:
     notes: list[str] = field(default_factory=list)
     remarks: list[str] = field(default_factory=list)
     follows_folders: bool = False
+    doubts: list[str] = field(default_factory=list)
 
 
 def labelled_files(source: Path, *, held_out: bool = False) -> LabelledFiles:
@@ -70,7 +78,8 @@ def labelled_files(source: Path, *, held_out: bool = False) -> LabelledFiles:
 
     Args:
         source: a folder with class folders or a label table, or the path of a table whose pictures are in the same or a
-            sibling folder. `labels.csv#species` also names the column with the classes.
+            sibling folder. `labels.csv#species` also names the column with the classes, and
+            `survey#subfolders` the level.
         held_out: use the held-out split if the pictures are split into train/ and val/ or test/.
 
     Raises:
@@ -90,6 +99,8 @@ def labelled_files(source: Path, *, held_out: bool = False) -> LabelledFiles:
         notes += unlabelled_note(source, pictures, [given])
         return _from_table(folder, given, _splits_beside(source, folder, files, index), notes, [], held_out=held_out)
     layout = layout_of(pictures, held_out=held_out)
+    if column:
+        layout = with_inner_classes(layout)
     choice = choose_table(folder, files, pictures, layout, held_out=held_out)
     notes += choice.notes
     remarks = choice.remarks
@@ -103,13 +114,12 @@ def labelled_files(source: Path, *, held_out: bool = False) -> LabelledFiles:
         _reject_ambiguous(folder, layout)
         _reject_splits(folder, layout.classes, files)
         classes = layout.classes
-        remarks += _remarks(folder, layout)
+        remarks += () if column else _remarks(folder, layout)
     labels = {name: label for label, names in classes.items() for name in names}
     notes += _outside_classes(folder, layout, [name for name in pictures if name not in labels])
     found = _merged(folder, choice.splits.select(labels, remarks, held_out=held_out), list(classes), notes, remarks)
-    return replace(
-        found, follows_folders=not (by_name or choice.splits.files) and len(found.class_names) == len(classes)
-    )
+    follows_folders = not (by_name or choice.splits.files) and len(found.class_names) == len(classes)
+    return replace(found, follows_folders=follows_folders, doubts=[] if by_name else list(_doubts(folder, layout)))
 
 
 def _report_videos(
@@ -201,6 +211,22 @@ def _remarks(folder: Path, layout: Layout) -> Iterator[str]:
     empty = [name for name in sorted(filter(is_visible, subfolders)) if normalize("NFC", name) not in used]
     if layout.classes and empty:
         yield f"{folder / layout.place}: {counted(empty, 'folder', 'without pictures of its own')}"
+
+
+def _doubts(folder: Path, layout: Layout) -> Iterator[str]:
+    classes = [name for name in layout.classes if not is_unsorted(name)]
+    if layout.subfolders and not is_sorted(folder):
+        yield (
+            f"{folder}: the folders {listed(classes)} are taken as the classes. If their subfolders are the classes"
+            f" ({listed(layout.subfolders)}), give {quote(f'{folder}#{SUBFOLDERS}')} as the source"
+        )
+    if cards := [place for place in layout.unlabelled if not is_unlabelled(place.rpartition("/")[2])]:
+        yield f"{folder}: {listed(cards)}: taken as unlabelled. For a class, move its pictures out of DCIM"
+    if layout.are_cards:
+        yield (
+            f"{folder}: the folders {listed(classes)} are taken as the classes. If they are stations, move some"
+            " pictures into class folders beside them"
+        )
 
 
 def _reject_ambiguous(folder: Path, layout: Layout) -> None:

@@ -58,7 +58,7 @@ def open_source(source: Path, *, held_out: bool = False) -> "LabelledPictures":
         source = unpacked(source)
     if source.is_dir():
         reader: Reader = open_idx if has_idx(source) else open_folder
-    elif is_label_file:
+    elif is_label_file or file.is_dir():
         reader = open_folder
     elif source.is_file() and is_npz(source):
         reader = open_npz

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from itertools import islice
 from pathlib import Path
 
-from edge.data.class_folders import files_below, is_picture, layout_of
+from edge.data.class_folders import files_below, is_picture, layout_of, split_column, with_inner_classes
 from edge.data.labelled_files import MAX_FILES
 from edge.storage.files import NEW_PICTURES
 from protocol.classifier._unsorted import is_left_unlabelled
@@ -13,10 +13,11 @@ from protocol.classifier._unsorted import is_left_unlabelled
 def unlabelled_files(source: Path, fleet: Sequence[str] = ()) -> list[Path]:
     """List them by name. Those of a test split are left out, like its labelled pictures.
 
-    A folder such as `to sort` counts too, unless it is one of the `fleet`'s classes.
+    A folder such as `to sort` or `DCIM` counts too, unless it is one of the `fleet`'s classes.
     """
+    source, level = split_column(source)
     names = list(filter(is_picture, islice(files_below(source), MAX_FILES)))
-    layout = layout_of(names)
+    layout = with_inner_classes(layout_of(names)) if level else layout_of(names)
     folders = tuple(f"{place}/" for place in layout.unlabelled)
     unsorted = (inside for label, inside in layout.classes.items() if is_left_unlabelled(label, fleet))
     waiting = source / NEW_PICTURES

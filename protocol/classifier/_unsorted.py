@@ -1,4 +1,4 @@
-"""The usual names for a folder of pictures that nobody has labelled yet.
+"""The usual names for a folder of pictures that nobody has labelled yet, and the names that cameras give theirs.
 
 As a class, such a folder would take pictures from all others. But `unsorted` may also be a kind of waste, and `inbox` a
 place, so these names are classes in a fleet that has them already, or whose operator adds them.
@@ -21,12 +21,21 @@ _NAMES: Final = (
     f"new({_NOUNS})",
 )
 _UNSORTED: Final = re.compile(f"({_NOUNS})?({'|'.join(_NAMES)})({_NOUNS})?")
+CARD_FOLDER: Final = "dcim"
+_NUMBERED: Final = re.compile(r"[1-9]\d\d[A-Z_][0-9A-Z_]{4}")
+"""The folders inside it, such as `100MEDIA` and `101_BTCF`, by the Design rule for Camera File system (DCF)."""
+
+
+def is_camera_folder(name: str) -> bool:
+    """Also matches the copies that file managers make, such as `DCIM 2` and `100MEDIA (1)`."""
+    original = re.sub(r"[ _-]+\(?\d+\)?$", "", name)
+    return original.lower() == CARD_FOLDER or any(map(_NUMBERED.fullmatch, (name, original)))
 
 
 def is_unsorted(name: str) -> bool:
     """Only letters count, so that `_To-Sort`, `00 inbox` and `New folder (2)` match too."""
     letters = "".join(filter(str.isalpha, simplified(name)))
-    return _UNSORTED.fullmatch(letters) is not None
+    return is_camera_folder(name) or _UNSORTED.fullmatch(letters) is not None
 
 
 def is_left_unlabelled(name: str, fleet: Sequence[str]) -> bool:

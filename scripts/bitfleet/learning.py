@@ -33,6 +33,7 @@ from edge.daemon.birth import abilities
 from edge.daemon.pictures import TRY_S
 from edge.data.dataset import DataError
 from edge.data.load import open_source
+from edge.data.source import LabelledPictures
 from edge.training.process import NO_TRAINER, can_train
 from export.blas import one_thread
 from protocol.classifier._unsorted import is_unsorted
@@ -108,7 +109,10 @@ def learn(
     steps = Steps(progress)
     with as_error(), one_thread(), ExitStack() as stack:
         named = None if network is None else pretrained_named(str(network)).name
-        birth = replace(birth_of(data), budget_j_per_day=budget or 0.0, max_latency_ms=max_ms or 0.0)
+        source = open_source(data)
+        for doubt in source.doubts:
+            steps.warn(doubt)
+        birth = replace(_birth_of(source), budget_j_per_day=budget or 0.0, max_latency_ms=max_ms or 0.0)
         birth = replace(birth, training_budget_j_per_day=MAINS_J_PER_DAY)  # the budget is for the model, not this PC
         birth = replace(birth, inferences_per_day=inferences)
         for name in filter(is_unsorted, birth.classes):
@@ -184,7 +188,11 @@ def new_network(network: str | None = None) -> bytes:
 
 def birth_of(data: Path) -> Birth:
     """Describe this machine and its pictures, as an agent would."""
-    source = open_source(data)
+    return _birth_of(open_source(data))
+
+
+def _birth_of(source: LabelledPictures) -> Birth:
+    data = source.source
     labels_N = source.counted(None, TRY_S).labels_N
     names = tuple(source.class_names)
     if not names:

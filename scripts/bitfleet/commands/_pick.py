@@ -4,7 +4,7 @@ import json
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
-from itertools import chain, islice
+from itertools import islice
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -17,15 +17,16 @@ from bitfleet.local.status_line import status_line
 from edge.camera._picking import worth_labelling
 from edge.classifier.feature_model import FeatureModel
 from edge.data import DataError
-from edge.data.class_folders import by_class, files_below, is_picture
-from edge.data.labelled_files import MAX_FILES
+from edge.data._set_aside import is_sorted
+from edge.data.class_folders import PICTURES, pictures_of, split_column
+from edge.data.labelled_files import MAX_FILES, labelled_files
 from edge.data.picture_file import read_picture
 from edge.data.unlabelled import unlabelled_files
 from edge.inference.runtime import NoModel, Runtime, model_path
 from edge.inference.session import ModelRefused
 from edge.storage.files import MODELS_FOLDER
 from protocol.cli.entry import lacking
-from protocol.cli.terminal import console, say
+from protocol.cli.terminal import console, say, say_note
 from protocol.cli.text import plural, printable
 from protocol.model.precision import Float32
 
@@ -42,7 +43,7 @@ class _Pictures:
 
 
 def pick(
-    folder: Annotated[Path, typer.Argument(help="Unlabelled pictures, or class folders beside one named unlabelled.")],
+    folder: Annotated[Path, typer.Argument(help="Unlabelled pictures, alone or beside class folders.")],
     *,
     count: Annotated[int, typer.Option(min=1, max=MOST_PICKED, help="How many pictures to pick.")] = 15,
     model: Annotated[
@@ -74,21 +75,46 @@ def pick(
     for name in picked:
         print(printable(name))
     of_all = plural(len(unlabelled.files), "unlabelled picture")
-    say(f"{len(picked)} of {of_all}. Move each into the folder of its class.", label="picked", stderr=True)
+    advice = f"Move each into the folder of its class, as in {split_column(folder)[0] / 'CLASS'}."
+    say(f"{len(picked)} of {of_all}. {advice}", label="picked", stderr=True)
 
 
-def _files(folder: Path) -> tuple[list[Path], list[Path]]:
-    """List the unlabelled pictures and the labelled ones. Subfolders are classes only beside unlabelled pictures."""
+def _files(source: Path) -> tuple[list[Path], list[Path]]:
+    """List the unlabelled pictures and the labelled ones, as `learn` reads them.
+
+    If that leaves no unlabelled picture, the subfolders are not classes, unless `classify` has sorted them.
+    """
+    folder, _ = split_column(source)
     if not folder.is_dir():
         raise Error(f"{folder}: expected a folder of pictures")
-    names = list(filter(is_picture, islice(files_below(folder), MAX_FILES)))
-    in_subfolders = [folder / name for name in chain.from_iterable(by_class(names).values())]
-    unlabelled = unlabelled_files(folder) + [folder / name for name in names if "/" not in name]
-    if unlabelled:
-        return unlabelled, sorted(set(in_subfolders).difference(unlabelled))
-    if not names:
+    pictures = list(islice(pictures_of(folder), MAX_FILES))
+    if not pictures:
         raise Error(f"{folder} has no pictures")
-    return [folder / name for name in names], []
+    unlabelled = unlabelled_files(source)
+    labelled = set(_labelled_files(source)).difference(unlabelled)
+    loose = (file for file in pictures if file.parent == folder and file.name.lower().endswith(PICTURES))
+    unlabelled += (file for file in loose if file not in labelled)
+    if unlabelled:
+        if labelled:
+            say_note(f"{plural(len(labelled), 'picture')} with a label, such as {min(labelled)}")
+        return unlabelled, sorted(labelled)
+    if is_sorted(folder):
+        raise Error(f"{folder}: all its pictures are in class folders, so there is nothing to pick")
+    if labelled:
+        say_note(f"all pictures are taken as unlabelled. If some are labelled, move the others to {folder}/unlabelled")
+    return pictures, []
+
+
+def _labelled_files(source: Path) -> list[Path]:
+    """A camera's log may look like a faulty label file, which must not hide the pictures."""
+    try:
+        found = labelled_files(source)
+    except DataError as error:
+        say(str(error), label="warning", style="yellow", stderr=True)
+        return []
+    for doubt in found.doubts:
+        say_note(doubt)
+    return found.paths
 
 
 def _spread(files: Sequence[Path]) -> list[Path]:
