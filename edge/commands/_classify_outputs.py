@@ -1,6 +1,5 @@
 """The files that `bitfleet classify` writes: a table, sorted copies of the pictures, and heat maps."""
 
-import csv
 import io
 import os
 from collections.abc import Iterator, Sequence
@@ -8,15 +7,20 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
-from typing import Final, TextIO
+from typing import BinaryIO, Final
 
 from edge.data import DataError
+from edge.data._set_aside import is_sorted
+from edge.data.captures import _time_taken
+from edge.data.class_folders import HEAT_MAP_MARK, is_unlabelled
 from edge.inference._heat_maps import HeatMapper, draw, read_for_drawing
-from edge.inference._sorting import Sorter, has_fat_names, safe_name, tag_of
+from edge.inference._sorting import Sorter, has_fat_names, open_sorter, safe_name, tag_of
 from edge.inference.answers import Answer, Skipped
+from edge.storage._earlier import Notify, keep_table, note_unedited
 from edge.storage.files import write_atomic
+from protocol.cli._tables import csv_bytes, csv_text
 from protocol.cli.os_errors import naming
-from protocol.cli.text import spreadsheet_cell
+from protocol.cli.spelling import spell
 
 PASSED_OVER: Final = "passed over: not a picture"
 
@@ -39,14 +43,30 @@ class Wanted:
         for option, output in {"--csv": self.csv, "--sort": self.sort, "--heat-maps": self.heat_maps}.items():
             if output is None:
                 continue
-            if source := next((each for each in sources if _is_within(each, output)), None):
-                raise DataError(f"{option} {output}: {source} is read from there, and stays as it is: choose another")
+            read = (each for each in sources if _is_within(each, output))
+            if source := next(
+                (each for each in read if option != "--sort" or not _is_unlabelled_in(each, output)), None
+            ):
+                advice = f"choose another{sorting_again(output) if option == '--sort' else ''}"
+                raise DataError(f"{option} {output}: {source} is read from there, and stays as it is: {advice}")
             if option != "--csv" and output.exists() and not output.is_dir():
                 raise DataError(f"{option} {output}: is a file: expected a folder")
             if option != "--sort" and self.sort and _is_within(output, self.sort):
                 raise DataError(f"{option} {output}: would be learned from with {self.sort}: choose a place outside it")
         if self.sort and (archive := next((each for each in sources if each.suffix == ".npz"), None)):
             raise DataError(f"--sort: {archive} is an archive: expected picture files, or use --csv")
+
+
+def sorting_again(folder: Path | None) -> str:
+    """Return advice to append to an error, if the folder has been sorted before."""
+    if folder is None or not is_sorted(folder):
+        return ""
+    return f". To sort what was set aside again: {spell('classify', folder / 'unlabelled', '--sort', folder)}"
+
+
+def _is_unlabelled_in(source: Path, folder: Path) -> bool:
+    below = os.path.relpath(os.path.realpath(source), os.path.realpath(folder))
+    return any(map(is_unlabelled, Path(below).parts))
 
 
 def _is_within(path: Path, folder: Path) -> bool:
@@ -65,6 +85,7 @@ class HeatMapFolder:
         self._mapper = mapper
         self._names = names
         folder.mkdir(parents=True, exist_ok=True)
+        (folder / HEAT_MAP_MARK).touch()
         self._is_fat = has_fat_names(folder)
 
     def add(self, answer: Answer) -> Path:
@@ -82,61 +103,102 @@ class HeatMapFolder:
         return file
 
 
+class Table:
+    """Is written line by line, so that it is useful while a stream runs, and after an error."""
+
+    def __init__(self, path: Path, file: BinaryIO, columns: Sequence[str]) -> None:
+        self._path = path
+        self._file = file
+        self._columns = columns
+        self._is_ascii = True
+        self.add({name: name for name in columns})
+
+    def add(self, row: dict[str, str]) -> None:
+        line = csv_text([[row.get(column, "") for column in self._columns]])
+        with naming(self._path):
+            if self._is_ascii and not line.isascii() and self._path.is_file():
+                self._is_ascii = False
+                whole = csv_bytes(self._path.read_bytes().decode() + line)  # it now needs a byte order mark
+                self._file.seek(0)
+                self._file.write(whole)
+            else:
+                self._file.write(line.encode())
+            self._file.flush()
+
+
+@dataclass(frozen=True)
 class Outputs:
     """Writes each picture's files as soon as it has its answer."""
 
-    def __init__(self, wanted: Wanted, table: TextIO | None, heat_maps: HeatMapFolder | None) -> None:
-        self._wanted = wanted
-        self._heat_maps = heat_maps
-        self.sorter = Sorter(wanted.sort, wanted.min_confidence, link=wanted.link) if wanted.sort else None
-        self._table = table and csv.DictWriter(table, _columns(wanted))
-        self._write_row({name: name for name in _columns(wanted)})
+    table: Table | None
+    sorter: Sorter | None
+    heat_maps: HeatMapFolder | None
 
     def add(self, one: Answer | Skipped) -> dict[str, str]:
         """Return the files that the picture has got, by the names of their columns."""
         if isinstance(one, Skipped):
             self._write_row({"picture": one.picture, "note": f"skipped: {one.reason}"})
             return {}
+        row = _row_of(one) if self.table else {}
         files = {}
-        if self.sorter:
-            files["sorted_to"] = str(self.sorter.add(one))
-        if self._heat_maps:
-            files["heat_map"] = str(self._heat_maps.add(one))
-        self._write_row(_row_of(one) | files)
+        if self.heat_maps:
+            files["heat_map"] = str(self.heat_maps.add(one))
+        if self.sorter:  # last, because it may move the picture
+            files["sorted_to"] = str(self.sorter.add(one) or "")
+        self._write_row(row | files)
         return files
 
     def pass_over(self, file: Path) -> None:
         self._write_row({"picture": str(file), "note": PASSED_OVER})
 
     def _write_row(self, row: dict[str, str]) -> None:
-        if self._table:
-            with naming(self._wanted.csv):
-                self._table.writerow({column: spreadsheet_cell(text) for column, text in row.items()})
+        if self.table:
+            self.table.add(row)
 
 
 @contextmanager
-def open_outputs(wanted: Wanted, heat_maps: HeatMapFolder | None) -> Iterator[Outputs]:
-    """The table is written line by line, so that it is useful while a stream runs, and after an error."""
+def open_outputs(
+    wanted: Wanted, sources: Sequence[Path], heat_maps: HeatMapFolder | None, notify: Notify
+) -> Iterator[Outputs]:
     with ExitStack() as stack:
-        table = wanted.csv.open("w", buffering=1, encoding="utf-8", newline="") if wanted.csv else None
-        if table:
-            stack.callback(_close, table)
-        yield Outputs(wanted, table, heat_maps)
+        sorter = None
+        if wanted.sort:
+            sorter = stack.enter_context(open_sorter(wanted.sort, wanted.min_confidence, sources, link=wanted.link))
+        table = stack.enter_context(_open_table(wanted.csv, _columns(wanted), notify)) if wanted.csv else None
+        yield Outputs(table, sorter, heat_maps)
 
 
-def _close(table: TextIO) -> None:
-    with suppress(OSError):  # it would repeat the error of the last line, without the file's name
-        table.close()
+@contextmanager
+def _open_table(path: Path, columns: Sequence[str], notify: Notify) -> Iterator[Table]:
+    keep_table(path, notify)
+    file = path.open("wb")
+    try:
+        yield Table(path, file, columns)
+    finally:
+        with suppress(OSError):  # it would repeat the error of the last line, without the file's name
+            file.close()
+        note_unedited(path)
 
 
 def _columns(wanted: Wanted) -> list[str]:
     ranks = (f"{column}_{rank}" for rank in range(2, wanted.top + 1) for column in ("class", "confidence"))
     files = {"sorted_to": wanted.sort, "heat_map": wanted.heat_maps}
-    return ["picture", "class", "confidence", *ranks, *(name for name in files if files[name]), "note"]
+    return [
+        "picture",
+        "class",
+        "confidence",
+        *ranks,
+        *(name for name in files if files[name]),
+        "note",
+        "folder",
+        "time",
+    ]
 
 
 def _row_of(answer: Answer) -> dict[str, str]:
     row = {"picture": answer.picture}
+    if file := answer.item and answer.item.file:
+        row |= {"folder": str(file.parent), "time": _time_taken(file)}
     guesses = [answer.best] if answer.is_unknown else answer.guesses
     for rank, guess in enumerate(guesses, 1):
         suffix = f"_{rank}" if rank > 1 else ""

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, replace
 from functools import cache, partial
+from itertools import filterfalse
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -41,6 +42,7 @@ from protocol.wire.spending import Use
 
 if TYPE_CHECKING:
     from edge.commands._classify_outputs import HeatMapFolder, Outputs
+    from edge.inference._sorting import Sorter
 
 INTERRUPTED: Final = 128 + signal.SIGINT
 WORTH_AN_ENGINE: Final = 100
@@ -75,7 +77,8 @@ def infer(
     provider: Provider = None,
     csv: Annotated[Path | None, typer.Option("--csv", help="Also write a row for each file to this table.")] = None,
     sort: Annotated[
-        Path | None, typer.Option("--sort", help="Copy the pictures into this folder, with a folder for each class.")
+        Path | None,
+        typer.Option("--sort", help="Copy the pictures into class folders here, and sort again what was set aside."),
     ] = None,
     link: Annotated[bool, typer.Option("--link", help="With --sort: make hard links instead of copies.")] = False,
     min_confidence: Annotated[
@@ -119,7 +122,7 @@ def infer(
 
         wanted = Wanted(csv, sort, heat_maps, link, _MIN_CONFIDENCE if min_confidence is None else min_confidence, top)
         wanted.check(pictures or [])
-    source = _source(pictures or [], frames, written)
+    source = _source(pictures or [], frames, written, sort)
     if precision is not None and model is None:
         raise DataError(f"--precision {precision}: chooses from a nested file; expected one with --model")
     with _models(settings, model, precision, batch, source.total, watch=watch) as models:
@@ -129,7 +132,9 @@ def infer(
         if heat_maps:
             drawn = _heat_map_folder(heat_maps, classifier, _file_of(models(), settings, model, precision))
         with (
-            open_outputs(wanted, drawn) if wanted else nullcontext() as outputs,
+            open_outputs(wanted, pictures or [], drawn, partial(_warn, label="note"))
+            if wanted
+            else nullcontext() as outputs,
             _counting(settings.state_dir, installed=model is None) as count,
         ):
             code = _run(classifier, source, count, outputs, as_json=as_json)
@@ -189,9 +194,11 @@ def _run(
     tally = Tally()
     interrupted = False
     passed_over = 0
+    sorter = outputs.sorter if outputs else None
+    items = filterfalse(sorter.has_placed, source.items) if sorter else source.items
     try:
         with _interruptible(), _ignore_broken_pipe(), _bar(source) as advance:
-            for answered in classifier.answers(source.items):
+            for answered in classifier.answers(items):
                 tally.add(answered)
                 count(sum(isinstance(one, Answer) for one in answered))
                 for one in answered:
@@ -200,6 +207,8 @@ def _run(
                         _print_answer(one, files, as_json=as_json)
                 advance(len(answered))
             passed_over = _pass_over(source, outputs)
+        if sorter:
+            _sort_again(classifier, sorter, count)
     except KeyboardInterrupt:
         interrupted = True
     finally:
@@ -207,11 +216,23 @@ def _run(
             _print_summary(replace(tally.summary(), passed_over=passed_over), as_json=as_json)
         for note in source.colours.notes:
             _warn(note)
-        if outputs and outputs.sorter:
-            for note in outputs.sorter.notes:
+        if sorter:
+            for note in sorter.notes:
                 _warn(note)
-            _print_status(f"sorted {outputs.sorter.summary}")
+            _print_status(f"sorted {sorter.summary}")
     return INTERRUPTED if interrupted else int(tally.skipped > 0)
+
+
+def _sort_again(classifier: Classifier, sorter: "Sorter", count: Callable[[int], None]) -> None:
+    """Sort what earlier models have set aside. It is not of this source, so it gets no lines and no rows."""
+    waiting = sorter.waiting(classifier.models().slot.digest)
+    with _interruptible(), _bar(waiting) as advance:
+        for answered in classifier.answers(waiting.items):
+            answers = [one for one in answered if isinstance(one, Answer)]
+            count(len(answers))
+            for answer in answers:
+                sorter.add(answer)
+            advance(len(answered))
 
 
 def _pass_over(source: Source, outputs: "Outputs | None") -> int:
@@ -231,7 +252,7 @@ def _pass_over(source: Source, outputs: "Outputs | None") -> int:
     return counts.total()
 
 
-def _source(pictures: list[Path], frames: str | None, written: list[Path]) -> Source:
+def _source(pictures: list[Path], frames: str | None, written: list[Path], sort: Path | None) -> Source:
     if frames is not None:
         frame_format = FrameFormat.parse(frames)
         if len(pictures) > 1:
@@ -247,8 +268,10 @@ def _source(pictures: list[Path], frames: str | None, written: list[Path]) -> So
         )
     source = stored(pictures, written)
     if source.total == 0:
+        from edge.commands._classify_outputs import sorting_again
+
         _pass_over(source, None)
-        raise DataError(f"no pictures in {', '.join(map(str, pictures))}")
+        raise DataError(f"no pictures in {', '.join(map(str, pictures))}{sorting_again(sort)}")
     return source
 
 

@@ -1,37 +1,39 @@
 """Copy classified pictures into a folder for each class, in the layout that `bitfleet learn` reads.
 
     FOLDER/cat/IMAG0001.JPG
-    FOLDER/unlabelled/unknown/IMAG0002.JPG
-    FOLDER/unlabelled/unsure/IMAG0001_kqzvhtmb.JPG      another picture had the name
+    FOLDER/cat/north/IMAG0001_kqzvhtmb.JPG          from the station `north`; another picture had the name
+    FOLDER/unlabelled/unknown/cat/IMAG0002.JPG
+    FOLDER/unlabelled/unsure/fox/IMAG0003.JPG       set aside, under its best guess
 
 A name is used once in all these folders, so that the owner can move pictures between them without replacing any. A
-picture that is in one of them already is left there, so sorting again keeps the owner's corrections.
+picture is copied only once, and is moved again only while it is where a model has set it aside (`_sort_record`).
 """
 
 import errno
-import filecmp
 import os
 import re
 import shutil
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
-from hashlib import file_digest
-from itertools import count
+from contextlib import contextmanager, suppress
+from enum import Enum, auto
+from itertools import count, takewhile
 from pathlib import Path
 from string import ascii_lowercase
 from typing import Final
-from unicodedata import normalize
 
 from edge.data import DataError
-from edge.data.class_folders import is_unlabelled, is_visible
+from edge.data._identity import identity_of
+from edge.data._set_aside import SET_ASIDE, UNKNOWN_FOLDER, UNSURE_FOLDER
+from edge.data.class_folders import COLLECTIONS, HELD_OUT, TRAINING, is_unlabelled, is_visible, layout_of
+from edge.inference._sort_record import Entry, SortRecord, State, folded, open_record
 from edge.inference.answers import Answer
-from protocol.classifier.class_names import quoted
-from protocol.cli.os_errors import naming
+from edge.inference.sources import Item, Source, examples_below, stored
+from edge.storage._earlier import copy_atomic
+from protocol.classifier._unsorted import is_unsorted
+from protocol.classifier.class_names import quoted, simplified
 from protocol.cli.text import plural
 
-UNKNOWN_FOLDER: Final = "unlabelled/unknown"
-UNSURE_FOLDER: Final = "unlabelled/unsure"
 MAX_STEM_BYTES: Final = 200
 """A name may have 255 bytes. The rest is for a tag and a suffix."""
 TAG_LETTERS: Final = 8
@@ -42,47 +44,79 @@ _SPARE_BYTES: Final = 1 << 20
 """With this much space left after a file, it was the folder that was full, and not the disk."""
 
 
-class Sorter:
-    """Sorts into one folder. Answers below `min_confidence` are unsure. With `link`, hard links save the space."""
+class _Outcome(Enum):
+    COPIED = auto()
+    UNSURE = auto()
+    UNKNOWN = auto()
+    MOVED = auto()
+    """From the unlabelled pictures into a class folder."""
+    LEFT = auto()
+    DELETED = auto()
 
-    def __init__(self, folder: Path, min_confidence: float, *, link: bool) -> None:
+
+class Sorter:
+    """Sorts into one folder. Answers below `min_confidence` are unsure. With `link`, hard links save the space.
+
+    The folders between `origin` and a picture may name its station.
+    """
+
+    def __init__(self, folder: Path, record: SortRecord, min_confidence: float, origin: Path, *, link: bool) -> None:
         self._folder = folder
+        self._record = record
         self._min_confidence = min_confidence
+        self._origin = origin
         self._link = link
-        folder.mkdir(parents=True, exist_ok=True)
+        self._real_folder = Path(os.path.realpath(folder))
+        self._base = folder / _place_of_classes(folder)
         self._is_fat = has_fat_names(folder)
-        self._places = {UNKNOWN_FOLDER, UNSURE_FOLDER, *(each.name for each in folder.iterdir() if each.is_dir())}
         self._class_folders: dict[str, str] = {}
-        self._added = Counter[str]()
-        self._present = 0
+        self._not_stations = {*COLLECTIONS, *TRAINING, *HELD_OUT}
+        self._outcomes = Counter[_Outcome]()
         self._unlinked = 0
 
-    def add(self, answer: Answer) -> Path:
-        """Return where the picture now is. Raises OSError, or DataError if it is not a file."""
-        original = answer.item.file if answer.item else None
-        if original is None:
+    def add(self, answer: Answer) -> Path | None:
+        """Return where the picture now is, unless the owner has deleted it. Raises OSError or DataError."""
+        file = answer.item.file if answer.item else None
+        if file is None:
             raise DataError(f"--sort: {answer.picture} is not a file: expected picture files, or use --csv")
-        place = self._place_for(answer)
-        for name in self._names_for(original):
-            taken = [
-                self._folder / each / name for each in self._places if os.path.lexists(f"{self._folder}/{each}/{name}")
-            ]
-            if not taken:
-                self._store(original, self._folder / place / name)
-                self._added[place] += 1
-                return self._folder / place / name
-            if copy := next((file for file in taken if _is_copy(file, original)), None):
-                self._present += 1
-                return copy
-        raise AssertionError("the names never end")
+        if str(answer.guesses[0].label) not in self._class_folders:
+            self._make_class_folders(answer.classes)
+        inside = self._entry_of(file)
+        identity = inside.identity if inside else identity_of(file)
+        entry = self._record.find(identity)
+        if entry is None:
+            return self._copy_in(file, identity, answer)
+        if entry.state is State.SET_ASIDE or (entry.state is State.UNSORTED and inside):
+            return self._sort_again(entry, answer)
+        self._outcomes[_Outcome.LEFT if entry.path else _Outcome.DELETED] += 1
+        return self._folder / entry.path if entry.path else None
+
+    def has_placed(self, item: Item) -> bool:
+        """Whether this run has put the file there, as happens if the source is the folder's unlabelled pictures."""
+        entry = self._entry_of(item.file) if item.file else None
+        return entry is not None and self._record.is_new(entry)
+
+    def waiting(self, model_digest: str) -> Source:
+        """Return the pictures that were set aside, and that this model has not seen yet."""
+        sorted_by = self._sorted_by(model_digest)
+        files = (self._folder / entry.path for entry in self._record.waiting(sorted_by))
+        items = (item for file in files for item in stored([file]).items)
+        return Source(items, self._record.count_waiting(sorted_by))
 
     @property
     def summary(self) -> str:
-        unknown = self._added[UNKNOWN_FOLDER]
-        unsure = self._added[UNSURE_FOLDER]
-        text = f"{plural(self._added.total() - unknown - unsure, 'picture')} into the class folders of {self._folder}"
-        text += f"; {unsure:,} into {UNSURE_FOLDER}, and {unknown:,} into {UNKNOWN_FOLDER}"
-        return f"{text}; {self._present:,} left where they were already" if self._present else text
+        counts = self._outcomes
+        parts = [
+            f"{plural(counts[_Outcome.COPIED], 'picture')} into the class folders of {self._base}",
+            f"{counts[_Outcome.UNSURE]:,} into {UNSURE_FOLDER}, and {counts[_Outcome.UNKNOWN]:,} into {UNKNOWN_FOLDER}",
+        ]
+        others = {
+            _Outcome.MOVED: "moved from the unlabelled ones into class folders",
+            _Outcome.LEFT: "left where they were already",
+            _Outcome.DELETED: "not copied again, because you deleted or edited them",
+        }
+        parts += [f"{counts[outcome]:,} {words}" for outcome, words in others.items() if counts[outcome]]
+        return "; ".join(parts)
 
     @property
     def notes(self) -> Iterator[str]:
@@ -92,55 +126,131 @@ class Sorter:
         if self._unlinked:
             yield f"{plural(self._unlinked, 'picture')} copied: links need one file system, and not FAT32 or exFAT"
 
-    def _place_for(self, answer: Answer) -> str:
-        if str(answer.guesses[0].label) not in self._class_folders:
-            self._make_class_folders(answer.classes)
+    def _entry_of(self, file: Path) -> Entry | None:
+        """None for a file outside the folder."""
+        path = Path(os.path.realpath(file.parent), file.name)
+        if not path.is_relative_to(self._real_folder):
+            return None
+        return self._record.at(path.relative_to(self._real_folder).as_posix())
+
+    def _copy_in(self, original: Path, identity: bytes, answer: Answer) -> Path:
+        folders = Path(os.path.relpath(original.parent, self._origin)).parts
+        target = self._free_path(self._place_for(answer, folders), original, identity)
+        with self._placing(target, identity, answer):
+            self._store(original, target)
+        self._outcomes[self._outcome_of(answer)] += 1
+        return target
+
+    def _sort_again(self, entry: Entry, answer: Answer) -> Path:
+        file = self._folder / entry.path
+        folders = entry.path.split("/")[:-1]
+        if set_aside := SET_ASIDE.search(entry.path):
+            folders = entry.path[set_aside.end() :].split("/")[1:-1]  # below the earlier guess
+        target = self._place_for(answer, folders) / file.name
+        if target == file:
+            self._record.confirm(entry, self._sorted_by(answer.slot.digest))
+        else:
+            if os.path.lexists(target):
+                target = self._free_path(target.parent, file, entry.identity)
+            with self._placing(target, entry.identity, answer, entry):
+                _move(file, target)
+        self._outcomes[_Outcome.MOVED if self._outcome_of(answer) is _Outcome.COPIED else _Outcome.LEFT] += 1
+        return target
+
+    @contextmanager
+    def _placing(self, target: Path, identity: bytes, answer: Answer, moved: Entry | None = None) -> Iterator[None]:
+        target.parent.mkdir(parents=True, exist_ok=True)
+        path = target.relative_to(self._folder).as_posix()
+        with self._record.placing(identity, path, self._sorted_by(answer.slot.digest), moved):
+            yield
+
+    def _sorted_by(self, model_digest: str) -> str:
+        return f"{model_digest[:16]} {self._min_confidence}"
+
+    def _outcome_of(self, answer: Answer) -> _Outcome:
         if answer.is_unknown:
-            return UNKNOWN_FOLDER
-        if answer.best.confidence < self._min_confidence:
-            return UNSURE_FOLDER
-        return self._class_folders[str(answer.best.label)]
+            return _Outcome.UNKNOWN
+        return _Outcome.UNSURE if answer.best.confidence < self._min_confidence else _Outcome.COPIED
+
+    def _place_for(self, answer: Answer, folders: Sequence[str]) -> Path:
+        """Of the `folders` that the picture was in, those of its station are kept."""
+        above = {_Outcome.UNKNOWN: UNKNOWN_FOLDER, _Outcome.UNSURE: UNSURE_FOLDER}.get(self._outcome_of(answer), "")
+        station = (safe_name(name, is_fat=self._is_fat) for name in folders if self._could_be_station(name))
+        return self._base.joinpath(above, self._class_folders[str(answer.guesses[0].label)], *station)
+
+    def _could_be_station(self, name: str) -> bool:
+        has_other_meaning = simplified(name) in self._not_stations or is_unsorted(name) or is_unlabelled(name)
+        return is_visible(name) and not has_other_meaning
 
     def _make_class_folders(self, classes: Sequence[str]) -> None:
         """Make the empty ones too, for the owner's corrections. Classes that can keep their names come first."""
         wanted = {label: self._folder_name(label) for label in classes if label not in self._class_folders}
-        taken = set(map(_folded, self._class_folders.values()))
+        taken = set(map(folded, self._class_folders.values()))
         for label in sorted(wanted, key=lambda each: wanted[each] != each):
             name = wanted[label]
-            while _folded(name) in taken:
+            while folded(name) in taken:
                 name += "_"
-            (self._folder / name).mkdir(exist_ok=True)
-            taken.add(_folded(name))
+            (self._base / name).mkdir(exist_ok=True)
+            taken.add(folded(name))
             self._class_folders[label] = name
-            self._places.add(name)
+            self._not_stations |= {simplified(label), simplified(name)}
 
     def _folder_name(self, label: str) -> str:
         name = safe_name(label, is_fat=self._is_fat)
         return f"class {name}" if is_unlabelled(name) else name
 
-    def _names_for(self, original: Path) -> Iterator[str]:
+    def _free_path(self, place: Path, original: Path, identity: bytes) -> Path:
+        paths = (place / name for name in self._names_for(original, identity) if not self._record.has_name(name))
+        return next(path for path in paths if not os.path.lexists(path))
+
+    def _names_for(self, original: Path, identity: bytes) -> Iterator[str]:
         """Yield the original's name, and then names that depend on its content."""
         stem = safe_name(original.stem, is_fat=self._is_fat)
         suffix = original.suffix and safe_name(f"x{original.suffix}", is_fat=self._is_fat)[1:]
         yield f"{stem}{suffix}"
-        with original.open("rb") as file:
-            tag = tag_of(file_digest(file, "sha256").digest())
+        tag = tag_of(identity)
         yield f"{stem}_{tag}{suffix}"
-        yield from (f"{stem}_{tag}_{number}{suffix}" for number in count(2))  # the owner has edited the copy
+        yield from (f"{stem}_{tag}_{number}{suffix}" for number in count(2))
 
     def _store(self, original: Path, target: Path) -> None:
-        target.parent.mkdir(parents=True, exist_ok=True)
         if self._link:
             with suppress(OSError):
                 target.hardlink_to(original.resolve())
                 return
         try:
-            _copy(original, target)
+            copy_atomic(original, target)
         except OSError as error:
             if error.errno == errno.ENOSPC and self._is_fat and _has_room(target.parent, original):
                 raise DataError(f"{target.parent}: FAT32 allows no more files in it: sort onto another disk") from error
             raise
         self._unlinked += self._link
+
+
+@contextmanager
+def open_sorter(folder: Path, min_confidence: float, sources: Sequence[Path], *, link: bool) -> Iterator[Sorter]:
+    folder.mkdir(parents=True, exist_ok=True)
+    origin = os.path.commonpath([os.path.abspath(path if path.is_dir() else path.parent) for path in sources])  # noqa: PTH100 (links keep their names)
+    with open_record(folder) as record:
+        yield Sorter(folder, record, min_confidence, Path(origin), link=link)
+
+
+def _place_of_classes(folder: Path) -> str:
+    """Return where `learn` looks for the classes, such as `train`. A single class with stations is not such a place."""
+    layout = layout_of(examples_below(folder)[0])
+    subfolders = sum(path.is_dir() and is_visible(path.name) for path in folder.iterdir())
+    return layout.place if layout.unused or subfolders == 1 else ""
+
+
+def _move(file: Path, target: Path) -> None:
+    """Take the picture's tags along, and remove its folder if that is left empty."""
+    file.rename(target)
+    for old, new in ((file.name, target.name), (file.stem, target.stem)):
+        sidecar = file.with_name(f"{old}.xmp")
+        if sidecar.exists() and not target.with_name(f"{new}.xmp").exists():
+            sidecar.rename(target.with_name(f"{new}.xmp"))
+    with suppress(OSError):
+        for folder in takewhile(lambda above: SET_ASIDE.search(above.as_posix()), file.parents):
+            folder.rmdir()
 
 
 def safe_name(text: str, *, is_fat: bool) -> str:
@@ -163,31 +273,6 @@ def has_fat_names(folder: Path) -> bool:
     except OSError as error:
         return error.errno in {errno.EINVAL, errno.ENOENT, errno.EILSEQ}
     return False
-
-
-def _folded(name: str) -> str:
-    """Cards and Macs ignore case and the encoding of accents."""
-    return normalize("NFC", name).casefold()
-
-
-def _is_copy(file: Path, original: Path) -> bool:
-    return file.is_file() and (file.samefile(original) or filecmp.cmp(file, original, shallow=False))
-
-
-def _copy(original: Path, target: Path) -> None:
-    """Copy completely or not at all. The file keeps its time, by which `learn` tells days apart."""
-    partial = target.with_name(f".{os.getpid()}.partial")
-    status = original.stat()
-    try:
-        with naming(target):
-            shutil.copyfile(original, partial)
-            with suppress(PermissionError):  # only the user who mounted a card may set its times
-                os.utime(partial, ns=(status.st_atime_ns, status.st_mtime_ns))
-            partial.rename(target)
-    except BaseException:
-        with suppress(OSError):
-            partial.unlink()
-        raise
 
 
 def _has_room(folder: Path, original: Path) -> bool:

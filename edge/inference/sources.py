@@ -16,7 +16,7 @@ import numpy.typing as npt
 from PIL import Image
 
 from edge.data import DataError, Pictures
-from edge.data.class_folders import PICTURES, TABLES, by_class, files_below, is_picture
+from edge.data.class_folders import PICTURES, TABLES, by_class, files_below, is_picture, is_unlabelled
 from edge.data.fit import Colours, fit_array, fit_picture
 from edge.data.picture_file import MAX_PIXELS, read_picture
 from protocol.model.architecture import Shape
@@ -212,21 +212,29 @@ def _collection(path: Path, kind: int, colours: Colours, without: Sequence[Path]
 def _below(folder: Path, colours: Colours, without: Sequence[Path]) -> tuple[Iterator[Item], int]:
     """Visible files below a folder in the order of their names; each unreadable folder is one item.
 
-    The folder is walked twice, so that no list of all pictures is kept. The pictures of one subfolder have one class,
-    so an example of each is enough to find the classes.
+    The folder is walked twice, so that no list of all pictures is kept.
     """
     errors: list[OSError] = []
-    examples: dict[tuple[str, bool], str] = {}
-    total = 0
-    for name in filter(is_picture, _names_below(folder, without, errors.append)):
-        examples.setdefault((_place_of(name), name.lower().endswith(PICTURES)), name)
-        total += 1
-    classes = by_class(examples.values(), held_out=True)
+    examples, total = examples_below(folder, without, errors.append)
+    is_set_aside = any(map(is_unlabelled, folder.absolute().parts[-2:]))  # its folders are guesses
+    classes = {} if is_set_aside else by_class(examples, held_out=True)
     labels = {_place_of(name): label for label, inside in classes.items() for name in inside}
     names = filter(is_picture, _names_below(folder, without))
     pictures = (_file(folder / name, colours, labels.get(_place_of(name), "")) for name in names)
     closed = [_unreadable(str(error.filename), DataError(f"{error.filename}: {error.strerror}")) for error in errors]
     return chain(pictures, closed), total + len(closed)
+
+
+def examples_below(
+    folder: Path, without: Sequence[Path] = (), on_error: Callable[[OSError], object] | None = None
+) -> tuple[list[str], int]:
+    """Return a picture of each subfolder, which is enough to find the layout, and the number of all pictures."""
+    examples: dict[tuple[str, bool], str] = {}
+    total = 0
+    for name in filter(is_picture, _names_below(folder, without, on_error)):
+        examples.setdefault((_place_of(name), name.lower().endswith(PICTURES)), name)
+        total += 1
+    return list(examples.values()), total
 
 
 def _passed_over(paths: Sequence[Path], without: Sequence[Path]) -> Iterator[Path]:
@@ -237,7 +245,8 @@ def _passed_over(paths: Sequence[Path], without: Sequence[Path]) -> Iterator[Pat
 def _names_below(
     folder: Path, without: Sequence[Path], on_error: Callable[[OSError], object] | None = None
 ) -> Iterator[str]:
-    left_out = [Path(os.path.realpath(path)) for path in without]
+    above = Path(os.path.realpath(folder)).parents
+    left_out = [path for path in map(Path, map(os.path.realpath, without)) if path not in above]
     for place, names in groupby(files_below(folder, on_error), _place_of):
         real = Path(os.path.realpath(folder / place))
         if not any(map(real.is_relative_to, left_out)):
