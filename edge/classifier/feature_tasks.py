@@ -36,6 +36,7 @@ from edge.storage._held_out_files import read_classifiers
 from edge.storage.arrays import Arrays, write_arrays
 from edge.training.task import Progress, Report, Send, Teaching, TrainerError, Turning, left_out, progress_sender, serve
 from protocol.classifier import turns
+from protocol.classifier._few_pictures import are_too_few
 from protocol.classifier.accuracy import APPLIES_TO
 from protocol.classifier.confidence import cross_validated_scale, usual_scale
 from protocol.classifier.feature_sums import header_of, read
@@ -55,7 +56,12 @@ _SCALE_PICTURES: Final = 1000
 
 
 def scale_of(features: Features, model: FeatureModel, classes: int) -> float:
-    """Fit the scale of the classifier's scores. It is only raised above the usual one on whole days or objects."""
+    """Fit the scale of the classifier's scores. It is only raised above the usual one on whole days or objects.
+
+    Returns 0, which stands for the usual one, if there are too few pictures.
+    """
+    if are_too_few(np.bincount(features.labels_N).tolist()):
+        return 0.0
     some = features.sample(_SCALE_PICTURES)
     x_NJ = with_one(model.scale.real(some.records["values"][some.rows_N])).astype(np.float64)
     fitted = cross_validated_scale(x_NJ, some.labels_N, some.folds_N, roots_of(model.network))

@@ -1,7 +1,5 @@
 """A model's results on labelled pictures: accuracy, precision and recall by class, confusions, and every answer."""
 
-import csv
-import io
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
@@ -14,7 +12,8 @@ import numpy as np
 from protocol.classifier import accuracy
 from protocol.classifier._linear import UNKNOWN_ANSWER, Counts, count_results
 from protocol.classifier.confidence import UNKNOWN
-from protocol.cli.text import printable, spreadsheet_cell
+from protocol.cli._tables import csv_text
+from protocol.cli.text import printable
 
 
 @dataclass(frozen=True)
@@ -50,11 +49,13 @@ class Evaluation:
         classes: the model's classes.
         predictions: one for each picture that counts; at least one.
         notes: what was left out, and why.
+        learned: about how many of the pictures the model has learned from, if its file can tell.
     """
 
     classes: tuple[str, ...]
     predictions: tuple[Prediction, ...]
     notes: tuple[str, ...] = ()
+    learned: int = 0
 
     @property
     def pictures(self) -> int:
@@ -115,22 +116,25 @@ class Evaluation:
             "confusion": self.confusion,
             "mistakes": list(map(asdict, self.mistakes)),
             "notes": list(self.notes),
+            "learned": self.learned,
         }
 
     def as_csv(self) -> str:
         """Return a row for each picture. A name that looks like a formula is prefixed with `'`."""
-        text = io.StringIO()
-        writer = csv.writer(text)
-        writer.writerow(("picture", "label", "answer", "confidence", "right"))
-        for each in self.predictions:
-            names = map(spreadsheet_cell, (each.picture, each.label, each.answer))
-            writer.writerow((*names, f"{each.confidence:.4f}", int(each.is_right)))
-        return text.getvalue()
+        rows = [
+            (each.picture, each.label, each.answer, f"{each.confidence:.4f}", int(each.is_right))
+            for each in self.predictions
+        ]
+        return csv_text([("picture", "label", "answer", "confidence", "right"), *rows])
 
     def __str__(self) -> str:
         low, high = self.range
         unknown = f"; {self._counts.unknown:,} unknown" if self._counts.unknown else ""
-        return f"{accuracy.Accuracy(self.pictures, self.right)}; range {100 * low:.0f} to {100 * high:.0f} %{unknown}"
+        text = f"{accuracy.Accuracy(self.pictures, self.right)}; range {100 * low:.0f} to {100 * high:.0f} %{unknown}"
+        if self.learned:
+            share = "all" if self.learned == self.pictures else f"about {self.learned:,}"
+            text += f"; too high, as the model has learned from {share} of these pictures"
+        return text
 
     def __repr__(self) -> str:
         return f"<bitfleet.Evaluation {self}>"

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from numbers import Integral
 from os import PathLike
@@ -16,6 +16,7 @@ import numpy.typing as npt
 from PIL import Image
 
 from bitfleet._own_packages import is_agent_only
+from bitfleet._training_pictures import count_learned
 from bitfleet.errors import Error, as_error, hiding_file
 from bitfleet.evaluation import Evaluation, Prediction
 from bitfleet.selection import Splits, evaluate_split, open_splits
@@ -34,6 +35,7 @@ from edge.measure.quick import measure_pictures
 from edge.meters.choose import AUTO, open_meter
 from edge.storage.files import write_atomic
 from protocol.classifier.class_names import listed
+from protocol.cli._earlier import LEARNED_ACCURACY
 from protocol.cli.entry import lacking
 from protocol.cli.os_errors import naming
 from protocol.costs._ranges import as_range
@@ -78,8 +80,6 @@ OTHER_FORMATS: Final = frozenset(
     ]
 )
 """Endings that an ONNX file must not have."""
-LEARNED_ACCURACY: Final = "learned_accuracy"
-"""The key of the metadata in which `learn` stores an `Accuracy`, as JSON. `export.card` reads it too."""
 
 
 @dataclass(frozen=True)
@@ -239,12 +239,14 @@ class Model:
         networks: the pretrained networks that `learn` has compared; empty unless it had the choice.
         others: the models of the other rungs by name, if `learn` made them all.
         rungs, evaluation: the choices of `learn`, and its results on the test folder; empty and None for other models.
+        suspect_labels: the training pictures that `learn` takes for another class, the clearest first.
         trainings: each fine-tuning that `learn` ran, in order.
         turns: which flips `learn` has used, and why, in words.
     """
 
     accuracy: Accuracy | None = None
     rungs: tuple[Rung, ...] = ()
+    suspect_labels: tuple[Prediction, ...] = ()
     trainings: tuple[Training, ...] = ()
     networks: tuple[NetworkResult, ...] = ()
     turns: str = ""
@@ -419,7 +421,9 @@ def evaluate(model: Model, splits: Splits, progress: OnProgress) -> Evaluation:
             raise DataError(answer.reason)
         return Prediction(item.name, item.label, str(answer.best.label), answer.best.confidence)
 
-    return evaluate_split(splits, model.classes, predict, progress)
+    found = evaluate_split(splits, model.classes, predict, progress)
+    facts = metadata(model._serving.session.native)  # noqa: SLF001
+    return replace(found, learned=count_learned(facts, splits.test, (each.picture for each in found.predictions)))
 
 
 def path_of(path: object) -> Path:

@@ -13,10 +13,9 @@ from bitfleet.evaluation import Evaluation, percent
 from bitfleet.installed import device
 from bitfleet.local.status_line import status_line
 from bitfleet.model import Model, load
-from edge.storage.files import write_atomic
+from edge.storage._earlier import write_table
 from export.files import LEARNED
-from protocol.cli.os_errors import naming
-from protocol.cli.terminal import Table, console, say
+from protocol.cli.terminal import Table, console, say, say_note
 from protocol.cli.text import printable
 
 MATRIX_CLASSES: Final = 10
@@ -50,8 +49,10 @@ def evaluate(
         found = chosen.evaluate(pictures, progress=progress)
     for note in found.notes:
         say(note, label="warning", style="yellow", stderr=True)
+    if found.learned:
+        say("training pictures are included: expected only new ones", label="warning", style="yellow", stderr=True)
     if csv:
-        write_text(csv, found.as_csv())
+        write_table(csv, found.as_csv(), say_note)
     if report:
         chosen.report(report, found)
     if as_json:
@@ -73,11 +74,6 @@ def require_writable(option: str, file: Path | None, ending: str = "") -> None:
         raise Error(f"{option} {file}: expected a file in a folder that exists and can be written")
     if not file.name.lower().endswith(ending):
         raise Error(f"{option} {file}: expected a name that ends in {ending}")
-
-
-def write_text(file: Path, text: str) -> None:
-    with naming(file):
-        write_atomic(file, text.encode(), mode=0o644)
 
 
 def _model(file: Path | None) -> Model:

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
 from shlex import quote
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 import typer
 
@@ -32,6 +32,8 @@ from protocol.cli.terminal import Table, console, say
 from protocol.costs._ranges import as_range
 from protocol.costs.boards import SHORT_NAMES
 from protocol.costs.energy import MJ_PER_J
+
+SUSPECTS_SHOWN: Final = 10
 
 
 def learn(
@@ -160,7 +162,9 @@ def _print_kept(model: Model, file: Path, *, as_json: bool) -> None:
 
 def _write_files(model: Model, file: Path, report: Path | None) -> dict[str, str]:
     """Return the files of the other rungs."""
-    others = {name: str(each.export(file.with_stem(f"{file.stem}-{name}"))) for name, each in model.others.items()}
+    others = {name: str(file.with_stem(f"{file.stem}-{name}")) for name in model.others}
+    for name, other in model.others.items():
+        ModelFile(Path(others[name])).replace(other)
     if report:
         model.report(report)
     return others
@@ -172,6 +176,7 @@ def _print_json(model: Model, file: Path, others: Mapping[str, str]) -> None:
     results = {"accuracy": asdict(model.accuracy), "evaluation": model.evaluation and model.evaluation.as_dict()}
     lists = {"rungs": list(map(asdict, model.rungs)), "trainings": list(map(asdict, model.trainings))}
     networks = {"network": model.network, "networks": list(map(asdict, model.networks))}
+    lists["suspect_labels"] = list(map(asdict, model.suspect_labels))
     print(json.dumps(facts | results | lists | networks | {"others": others}))
 
 
@@ -188,6 +193,8 @@ def _print_result(model: Model, file: Path, others: Mapping[str, str], report: P
     for training in model.trainings:
         say(str(training), label="fine-tuning")
     say(model.turns, label="flips")
+    if model.suspect_labels:
+        console().print(_table_of_suspects(model))
     if others:
         say(", ".join(others.values()), label="other rungs")
     if report:
@@ -198,6 +205,15 @@ def _print_result(model: Model, file: Path, others: Mapping[str, str], report: P
         f"{len(model.classes):,} classes. Try it: {spell('classify photo.jpg')}{option}",
         label=str(file),
     )
+
+
+def _table_of_suspects(model: Model) -> Table:
+    table = Table("label to check", "class", "looks like")
+    for each in model.suspect_labels[:SUSPECTS_SHOWN]:
+        table.add_row(each.picture.removeprefix(f"{Path.cwd()}/"), each.label, each.answer)
+    if (more := len(model.suspect_labels) - SUSPECTS_SHOWN) > 0:
+        table.add_row(f"and {more:,} more, which --report shows", "", "")
+    return table
 
 
 def _checked(out: Path | None) -> Path:

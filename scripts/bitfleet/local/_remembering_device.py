@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import asdict, replace
 from hashlib import sha256
 from pathlib import Path
+from typing import Final
 
 import numpy as np
 
@@ -17,18 +18,24 @@ from bitfleet.local._work_cache import LEARNED, features_key, start_features, wo
 from bitfleet.local.lone_device import LoneDevice
 from bitfleet.model import OnProgress
 from bitfleet.selection import Splits, evaluate_split
-from edge.classifier.feature_cache import MAGIC, cache_in
+from edge.classifier._suspect_labels import find_suspects
+from edge.classifier.feature_cache import MAGIC, cache_in, features_of
 from edge.classifier.feature_model import FeatureModel
 from edge.daemon.tasks import STEPS, Encoded
 from edge.data.load import open_source
-from edge.data.source import STAMP_BYTES
+from edge.data.source import STAMP_BYTES, in_fleet
 from edge.inference.sources import Item
 from edge.training.process import FeaturesRequest, TrainingRequest
 from edge.training.task import Report, TrainingResult, read_result
 from protocol.classifier._linear import UNKNOWN_ANSWER, LinearClassifier
+from protocol.classifier._metadata import parse_class_names
 from protocol.classifier.confidence import UNKNOWN
+from protocol.model.pooling import roots_of
 from protocol.wire.messages import Offer
 from protocol.wire.tasks import kind_of
+
+MOST_SUSPECTS: Final = 48
+"""As many as the report shows. Further down, nearly all are just hard pictures."""
 
 
 class RememberingDevice(LoneDevice):
@@ -90,6 +97,27 @@ class RememberingDevice(LoneDevice):
             evaluation = evaluate_split(splits, tuple(filter(None, classifier.names)), predict, progress)
             cache.forget_all_but(stamps)
         return evaluation
+
+    def suspect_labels(self, digest: str) -> tuple[Prediction, ...]:
+        """Return the labels that are probably wrong, by the features that one of the fleet's files has computed."""
+        model = FeatureModel(self._download(digest))
+        names = tuple(filter(None, parse_class_names(model.facts) or ()))
+        labelled = in_fleet(open_source(self.data), None, names)
+        with self._features_kept(model, self._site.folder, str(self.data)):
+            cache = cache_in(self._site.folder, model)
+            features = features_of(labelled, model, self._site.folder, file=cache)
+            suspects = find_suspects(features, names, roots_of(model.network))
+        numbers = {cache.rows.get(stamp): number for number, stamp in enumerate(labelled.pictures.stamps())}
+        return tuple(
+            Prediction(
+                labelled.pictures.name_of(numbers[row]),
+                names[features.labels_N[suspect.number]],
+                names[suspect.answer],
+                suspect.confidence,
+            )
+            for suspect in suspects[:MOST_SUSPECTS]
+            if (row := features.rows_N[suspect.number]) in numbers  # its file may have changed meanwhile
+        )
 
     @contextmanager
     def _features_kept(self, model: FeatureModel, folder: Path, pictures: str) -> Iterator[None]:

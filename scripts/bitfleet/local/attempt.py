@@ -88,6 +88,7 @@ class Attempt:
         model = made.pop(self.chosen)
         model.rungs = tuple(replace(each, accuracy=accuracies.get(name)) for name, each in self.rungs.items())
         model.others = made
+        model.suspect_labels = maker.suspect_labels(self.chosen)
         model.trainings = trainings
         return model
 

@@ -80,6 +80,10 @@ class LoneDevice:
         return compute(request, self._send, threads)
 
     @property
+    def data(self) -> Path:
+        return self._site.data
+
+    @property
     def source(self) -> bytes:
         """The state of its pictures."""
         return self._birth.source

@@ -10,19 +10,21 @@ from aggregator.models import evaluation as held_back
 from aggregator.policy.reasons import Why
 from aggregator.storage.tables import Export
 from aggregator.storage.tables import Model as Version
+from bitfleet._training_pictures import sample_facts
 from bitfleet.errors import Error
-from bitfleet.evaluation import Evaluation
+from bitfleet.evaluation import Evaluation, Prediction
 from bitfleet.local._remembering_device import RememberingDevice
+from bitfleet.local._stated_accuracy import cross_validated, with_test
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.steps import Steps
 from bitfleet.local.task_costs import TaskCosts
-from bitfleet.model import LEARNED_ACCURACY, Accuracy, Model, Training
+from bitfleet.model import Accuracy, Model, Training
 from bitfleet.selection import Splits
 from edge.data.dataset import DataError
+from edge.data.load import open_source
 from export._learned import LearnedFrom
 from export.writer import attach_metadata
-from protocol.classifier.accuracy import NOT_KNOWN
-from protocol.classifier.class_names import listed
+from protocol.cli._earlier import LEARNED_ACCURACY
 from protocol.wire.messages import Offer
 from protocol.wire.tasks import TaskKind, kind_of
 
@@ -110,11 +112,18 @@ class RungMaker:
             self.steps.warn(f"the layers are unchanged at {rung}: {why}")
         validated = self.validate(rung)
         learned = LearnedFrom(self.device.source.hex(), version.coverage, validated.figure if validated else None)
-        onnx = attach_metadata(self.fleet.blobs.get(file.digest), learned.facts())
-        model = _finished(onnx, _accuracy(validated), self._test(file), self.steps)
+        source = open_source(self.device.data)
+        onnx = attach_metadata(self.fleet.blobs.get(file.digest), learned.facts() | sample_facts(source))
+        accuracy = cross_validated(validated, version.coverage.values(), source.source)
+        model = _finished(onnx, accuracy, self._test(file), self.steps)
         with self.fleet.context.store.reading() as session:
             model.turns = turn_words.of_job(session, self.fleet.context)
         return model
+
+    def suspect_labels(self, rung: str) -> tuple[Prediction, ...]:
+        """A fine-tuned backbone has learned the wrong labels too, so the one before it is asked if there is one."""
+        _, file = self.made(rung)
+        return self.device.suspect_labels((self.device.before_fine_tuning(rung) or file).digest)
 
     def _test(self, file: Export) -> Evaluation | None:
         if self.splits is None:
@@ -169,27 +178,7 @@ def _finished(onnx: bytes, accuracy: Accuracy, tested: Evaluation | None, steps:
     if tested is not None:
         for note in tested.notes:
             steps.warn(note)
-        stated = asdict(_with_test(accuracy, tested)) | {"by_class": list(map(asdict, tested.by_class))}
+        stated = asdict(with_test(accuracy, tested)) | {"by_class": list(map(asdict, tested.by_class))}
     model = Model(attach_metadata(onnx, {LEARNED_ACCURACY: json.dumps(stated)}))
     model.evaluation = tested
     return model
-
-
-def _with_test(accuracy: Accuracy, tested: Evaluation) -> Accuracy:
-    """The test split gives the accuracy, unless it lacks half of the classes or more."""
-    untested = [each.name for each in tested.by_class if not each.pictures]
-    if 2 * len(untested) >= len(tested.classes):
-        return replace(accuracy, summary=f"{accuracy}. On test pictures of only some classes: {tested}")
-    advice = f"Not measured yet: {listed(untested)}. Add test pictures." if untested else ""
-    return Accuracy(tested.accuracy, tested.range, f"on the test pictures: {tested}", advice)
-
-
-def _accuracy(found: held_back.Evaluation | None) -> Accuracy:
-    if found is None:
-        return Accuracy(None, None, NOT_KNOWN, "To measure it, add more pictures of each class.")
-    record = found.record
-    mistakes = found.accuracy.confusions
-    summary = str(found).replace(" on 1 device", "") + (f". {mistakes}" if mistakes else "")
-    if record is None or record.range is None:
-        return Accuracy(None, None, summary, found.advice, found.figure)
-    return Accuracy(record.value, record.range, summary, found.advice)

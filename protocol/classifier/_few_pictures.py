@@ -1,0 +1,13 @@
+"""When cross-validation cannot be trusted, because holding back a day or an object removes much of a small class."""
+
+from collections.abc import Iterable
+from statistics import median
+from typing import Final
+
+LEAST_PER_CLASS: Final = 10
+"""With five pictures a class, it gave 18 % for a camera trap's model that was right 60 % of the time."""
+
+
+def are_too_few(pictures_K: Iterable[int]) -> bool:
+    """Judge by the median class, so that neither one rare class nor one common class decides."""
+    return median([count for count in pictures_K if count] or [0]) < LEAST_PER_CLASS

@@ -1,0 +1,49 @@
+"""What `learn` says about a model's accuracy, and when it makes no claim."""
+
+from collections.abc import Collection
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from aggregator.models import evaluation as held_back
+from bitfleet.evaluation import Evaluation
+from bitfleet.model import Accuracy
+from edge.data._set_aside import count_set_aside
+from protocol.classifier._few_pictures import LEAST_PER_CLASS, are_too_few
+from protocol.classifier.accuracy import NOT_KNOWN
+from protocol.classifier.class_names import listed
+from protocol.cli.spelling import spell
+from protocol.cli.text import plural
+
+NOTICEABLE_SHARE: Final = 0.05
+"""Setting aside a smaller share of the pictures cannot raise the accuracy by more than five points."""
+
+
+def cross_validated(found: held_back.Evaluation | None, pictures_K: Collection[int], source: Path) -> Accuracy:
+    """`pictures_K` counts the pictures of each class of the source."""
+    set_aside = count_set_aside(source)
+    picking = f"Label those that '{spell('pick FOLDER')}' lists, or add test pictures."
+    if found is None or are_too_few(pictures_K):
+        advice = f"To measure it, add more pictures of each class, about {LEAST_PER_CLASS} or more."
+        if set_aside:
+            advice += f" Sorting has set {plural(set_aside, 'hard picture')} aside. {picking}"
+        return Accuracy(None, None, f"{NOT_KNOWN}, as there are too few pictures", advice)
+    record = found.record
+    if record is not None and set_aside >= NOTICEABLE_SHARE * (set_aside + sum(pictures_K)):
+        omitted = plural(set_aside, "hard picture")
+        summary = f"{found.figure:.0%} without the {omitted} that sorting set aside, so probably too high"
+        return Accuracy(None, None, summary, picking, found.figure)
+    mistakes = found.accuracy.confusions
+    summary = str(found).replace(" on 1 device", "") + (f". {mistakes}" if mistakes else "")
+    if record is None or record.range is None:
+        return Accuracy(None, None, summary, found.advice, found.figure)
+    return Accuracy(record.value, record.range, summary, found.advice)
+
+
+def with_test(accuracy: Accuracy, tested: Evaluation) -> Accuracy:
+    """The test split gives the accuracy, unless it lacks half of the classes or more."""
+    untested = [each.name for each in tested.by_class if not each.pictures]
+    if 2 * len(untested) >= len(tested.classes):
+        return replace(accuracy, summary=f"{accuracy}. On test pictures of only some classes: {tested}")
+    advice = f"Not measured yet: {listed(untested)}. Add test pictures." if untested else ""
+    return Accuracy(tested.accuracy, tested.range, f"on the test pictures: {tested}", advice)
