@@ -7,6 +7,7 @@ The agent runs these tasks in a child process, `python -m edge.classifier.featur
 
 import time
 from base64 import b64encode
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import asdict, replace
 from functools import partial
@@ -38,7 +39,7 @@ from edge.training.task import Progress, Report, Send, Teaching, TrainerError, T
 from protocol.classifier import turns
 from protocol.classifier._few_pictures import are_too_few
 from protocol.classifier.accuracy import APPLIES_TO
-from protocol.classifier.confidence import cross_validated_scale, usual_scale
+from protocol.classifier.confidence import cross_validated_scale, spans_folds, usual_scale
 from protocol.classifier.feature_sums import header_of, read
 from protocol.classifier.held_out import decode
 from protocol.errors import RemoteProtocolError
@@ -60,7 +61,8 @@ def scale_of(features: Features, model: FeatureModel, classes: int) -> float:
 
     Returns 0, which stands for the usual one, if there are too few pictures.
     """
-    if are_too_few(np.bincount(features.labels_N).tolist()):
+    usable = Counter(features.labels_N[spans_folds(features.labels_N, features.folds_N)].tolist())
+    if are_too_few(usable[label] for label in set(features.labels_N.tolist())):
         return 0.0
     some = features.sample(_SCALE_PICTURES)
     x_NJ = with_one(model.scale.real(some.records["values"][some.rows_N])).astype(np.float64)

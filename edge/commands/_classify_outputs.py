@@ -7,6 +7,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
+from shlex import quote
 from typing import BinaryIO, Final
 
 from edge.data import DataError
@@ -43,15 +44,14 @@ class Wanted:
         for option, output in {"--csv": self.csv, "--sort": self.sort, "--heat-maps": self.heat_maps}.items():
             if output is None:
                 continue
-            read = (each for each in sources if _is_within(each, output))
-            if source := next(
-                (each for each in read if option != "--sort" or not _is_unlabelled_in(each, output)), None
-            ):
-                advice = f"choose another{sorting_again(output) if option == '--sort' else ''}"
+            is_sort = option == "--sort"
+            protected = (each for each in sources if not (is_sort and _is_unlabelled_in(each, output)))
+            if source := next((each for each in protected if _is_within(each, output)), None):
+                advice = f"choose another{sorting_again(output)}"
                 raise DataError(f"{option} {output}: {source} is read from there, and stays as it is: {advice}")
             if option != "--csv" and output.exists() and not output.is_dir():
                 raise DataError(f"{option} {output}: is a file: expected a folder")
-            if option != "--sort" and self.sort and _is_within(output, self.sort):
+            if not is_sort and self.sort and _is_within(output, self.sort):
                 raise DataError(f"{option} {output}: would be learned from with {self.sort}: choose a place outside it")
         if self.sort and (archive := next((each for each in sources if each.suffix == ".npz"), None)):
             raise DataError(f"--sort: {archive} is an archive: expected picture files, or use --csv")
@@ -61,7 +61,8 @@ def sorting_again(folder: Path | None) -> str:
     """Return advice to append to an error, if the folder has been sorted before."""
     if folder is None or not is_sorted(folder):
         return ""
-    return f". To sort what was set aside again: {spell('classify', folder / 'unlabelled', '--sort', folder)}"
+    command = spell("classify", quote(f"{folder}/unlabelled"), "--sort", quote(str(folder)))
+    return f". To sort what was set aside again: {command}"
 
 
 def _is_unlabelled_in(source: Path, folder: Path) -> bool:
@@ -104,7 +105,7 @@ class HeatMapFolder:
 
 
 class Table:
-    """Is written line by line, so that it is useful while a stream runs, and after an error."""
+    """A CSV file that is written line by line, so that it is useful while a stream runs, and after an error."""
 
     def __init__(self, path: Path, file: BinaryIO, columns: Sequence[str]) -> None:
         self._path = path
@@ -183,16 +184,8 @@ def _open_table(path: Path, columns: Sequence[str], notify: Notify) -> Iterator[
 def _columns(wanted: Wanted) -> list[str]:
     ranks = (f"{column}_{rank}" for rank in range(2, wanted.top + 1) for column in ("class", "confidence"))
     files = {"sorted_to": wanted.sort, "heat_map": wanted.heat_maps}
-    return [
-        "picture",
-        "class",
-        "confidence",
-        *ranks,
-        *(name for name in files if files[name]),
-        "note",
-        "folder",
-        "time",
-    ]
+    written = (name for name in files if files[name])
+    return ["picture", "class", "confidence", *ranks, *written, "note", "folder", "time"]
 
 
 def _row_of(answer: Answer) -> dict[str, str]:

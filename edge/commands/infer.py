@@ -132,9 +132,7 @@ def infer(
         if heat_maps:
             drawn = _heat_map_folder(heat_maps, classifier, _file_of(models(), settings, model, precision))
         with (
-            open_outputs(wanted, pictures or [], drawn, partial(_warn, label="note"))
-            if wanted
-            else nullcontext() as outputs,
+            open_outputs(wanted, pictures or [], drawn, _note) if wanted else nullcontext() as outputs,
             _counting(settings.state_dir, installed=model is None) as count,
         ):
             code = _run(classifier, source, count, outputs, as_json=as_json)
@@ -381,6 +379,10 @@ def _warn(note: str, label: str = "") -> None:
     from protocol.cli.terminal import say
 
     say(note, label=label, style="yellow", stderr=True)
+
+
+def _note(text: str) -> None:
+    _warn(text, "note")
 
 
 def _print_answer(one: Answer | Skipped, files: dict[str, str], *, as_json: bool) -> None:

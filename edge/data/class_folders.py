@@ -3,9 +3,6 @@
 The folders of one level have two readings: each is a class, or one of them holds the classes and the others are further
 parts of a data set. The second explains the files if every folder is named like such a part, or if the classes repeat
 in another part. If a split holds classes but nothing explains its neighbours, the layout is in doubt.
-
-`CLASS/STATION/1.jpg` and `STATION/CLASS/1.jpg` look alike. The upper level is taken, unless the source is written as
-`FOLDER#subfolders`.
 """
 
 import os
@@ -14,7 +11,7 @@ import unicodedata
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import chain, islice, pairwise
+from itertools import islice, pairwise
 from pathlib import Path
 from typing import Final
 
@@ -249,20 +246,6 @@ def layout_of(names: Iterable[str], *, held_out: bool = False, depth: int = 0) -
     inside = layout_of(chosen.files, held_out=held_out, depth=depth + 1)
     others = tuple(folder.path for folder in folders if folder is not chosen)
     return replace(inside, place=inside.place or chosen.path, unused=others + inside.unused)
-
-
-def with_inner_classes(layout: Layout) -> Layout:
-    """Take the class folders for stations, and the folders inside them for the classes."""
-    depth = layout.place.count("/") + 2 if layout.place else 1
-    classes: dict[str, list[str]] = {}
-    unlabelled = dict.fromkeys(layout.unlabelled)
-    for name in chain.from_iterable(layout.classes.values()):
-        above = name.split("/")[:-1]
-        if len(above) > depth and is_unlabelled(above[depth]):
-            unlabelled["/".join(above[: depth + 1])] = None
-        elif len(above) > depth:
-            classes.setdefault(unicodedata.normalize("NFC", above[depth]), []).append(name)
-    return Layout(dict(sorted(classes.items())), layout.place, layout.unused, tuple(unlabelled))
 
 
 def _holders(folders: Sequence[_Folder], depth: int) -> list[_Folder]:

@@ -8,17 +8,15 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import accumulate, islice
 from pathlib import Path
-from shlex import quote
 from typing import Final
 from unicodedata import normalize
 
-from edge.data._set_aside import is_sorted
+from edge.data._source_layout import doubts_about, read_layout
 from edge.data._splits import Splits
 from edge.data.class_folders import (
     ANNOTATIONS,
     HELD_OUT,
     PICTURES,
-    SUBFOLDERS,
     TRAINING,
     VIDEOS,
     Layout,
@@ -26,22 +24,18 @@ from edge.data.class_folders import (
     by_file_name,
     files_below,
     is_picture,
-    is_unlabelled,
     is_visible,
-    layout_of,
     outside,
     part_of,
     part_order,
     pictures_of,
     split_column,
-    with_inner_classes,
 )
 from edge.data.dataset import DataError
 from edge.data.label_columns import is_one_to_one
 from edge.data.label_table import LabelTable, counted, read_label_table
 from edge.data.picture_names import PictureIndex
 from edge.data.table_choice import EXAMPLE, MAX_TABLES, _splits_beside, choose_table, unlabelled_note  # noqa: F401 (released names)
-from protocol.classifier._unsorted import is_unsorted
 from protocol.classifier.class_names import listed, quoted, simplified
 
 MAX_FILES: Final = 2_000_000
@@ -59,7 +53,7 @@ class LabelledFiles:
         labels: the class name of each file.
         class_names: all classes sorted by name, including those with no local picture.
         notes: messages about what was skipped.
-        remarks: how the source was read, where that is not obvious: other splits, spellings and doubts.
+        remarks: how the source was read, where that is not obvious: other splits and spellings.
         follows_folders: whether another picture in one of these folders would simply get that folder's class.
         doubts: which reading was taken where the folders allow another, and how to choose that one.
     """
@@ -86,21 +80,19 @@ def labelled_files(source: Path, *, held_out: bool = False) -> LabelledFiles:
         DataError: tables or folders contradict each other; the message says how to choose.
     """
     notes: list[str] = []
-    source, column = split_column(source)
-    folder = source if source.is_dir() else _folder_of_pictures(source)
+    path, column = split_column(source)
+    folder = path if path.is_dir() else _folder_of_pictures(path)
     below = files_below(folder, partial(_note_unreadable, notes))
     files = list(islice(below, MAX_FILES + 1))
     if len(files) > MAX_FILES:
         raise DataError(f"{folder}: more than {MAX_FILES:,} files, expected a folder with only pictures")
     pictures = list(filter(is_picture, files))
-    if source != folder:
+    if path != folder:
         index = PictureIndex(pictures)
-        given = read_label_table(source, index, held_out=held_out, column=column)
-        notes += unlabelled_note(source, pictures, [given])
-        return _from_table(folder, given, _splits_beside(source, folder, files, index), notes, [], held_out=held_out)
-    layout = layout_of(pictures, held_out=held_out)
-    if column:
-        layout = with_inner_classes(layout)
+        given = read_label_table(path, index, held_out=held_out, column=column)
+        notes += unlabelled_note(path, pictures, [given])
+        return _from_table(folder, given, _splits_beside(path, folder, files, index), notes, [], held_out=held_out)
+    layout = read_layout(source, pictures, held_out=held_out)
     choice = choose_table(folder, files, pictures, layout, held_out=held_out)
     notes += choice.notes
     remarks = choice.remarks
@@ -119,7 +111,7 @@ def labelled_files(source: Path, *, held_out: bool = False) -> LabelledFiles:
     notes += _outside_classes(folder, layout, [name for name in pictures if name not in labels])
     found = _merged(folder, choice.splits.select(labels, remarks, held_out=held_out), list(classes), notes, remarks)
     follows_folders = not (by_name or choice.splits.files) and len(found.class_names) == len(classes)
-    return replace(found, follows_folders=follows_folders, doubts=[] if by_name else list(_doubts(folder, layout)))
+    return replace(found, follows_folders=follows_folders, doubts=list(doubts_about(folder, layout)))
 
 
 def _report_videos(
@@ -211,22 +203,6 @@ def _remarks(folder: Path, layout: Layout) -> Iterator[str]:
     empty = [name for name in sorted(filter(is_visible, subfolders)) if normalize("NFC", name) not in used]
     if layout.classes and empty:
         yield f"{folder / layout.place}: {counted(empty, 'folder', 'without pictures of its own')}"
-
-
-def _doubts(folder: Path, layout: Layout) -> Iterator[str]:
-    classes = [name for name in layout.classes if not is_unsorted(name)]
-    if layout.subfolders and not is_sorted(folder):
-        yield (
-            f"{folder}: the folders {listed(classes)} are taken as the classes. If their subfolders are the classes"
-            f" ({listed(layout.subfolders)}), give {quote(f'{folder}#{SUBFOLDERS}')} as the source"
-        )
-    if cards := [place for place in layout.unlabelled if not is_unlabelled(place.rpartition("/")[2])]:
-        yield f"{folder}: {listed(cards)}: taken as unlabelled. For a class, move its pictures out of DCIM"
-    if layout.are_cards:
-        yield (
-            f"{folder}: the folders {listed(classes)} are taken as the classes. If they are stations, move some"
-            " pictures into class folders beside them"
-        )
 
 
 def _reject_ambiguous(folder: Path, layout: Layout) -> None:

@@ -25,7 +25,8 @@ from typing import Final
 from edge.data import DataError
 from edge.data._identity import identity_of
 from edge.data._set_aside import SET_ASIDE, UNKNOWN_FOLDER, UNSURE_FOLDER
-from edge.data.class_folders import COLLECTIONS, HELD_OUT, TRAINING, is_unlabelled, is_visible, layout_of
+from edge.data._source_layout import read_layout
+from edge.data.class_folders import COLLECTIONS, HELD_OUT, TRAINING, is_unlabelled, is_visible
 from edge.inference._sort_record import Entry, SortRecord, State, folded, open_record
 from edge.inference.answers import Answer
 from edge.inference.sources import Item, Source, examples_below, stored
@@ -67,7 +68,8 @@ class Sorter:
         self._origin = origin
         self._link = link
         self._real_folder = Path(os.path.realpath(folder))
-        self._base = folder / _place_of_classes(folder)
+        examples, _ = examples_below(folder)
+        self._base = folder / read_layout(folder, examples).place
         self._is_fat = has_fat_names(folder)
         self._class_folders: dict[str, str] = {}
         self._not_stations = {*COLLECTIONS, *TRAINING, *HELD_OUT}
@@ -232,13 +234,6 @@ def open_sorter(folder: Path, min_confidence: float, sources: Sequence[Path], *,
     origin = os.path.commonpath([os.path.abspath(path if path.is_dir() else path.parent) for path in sources])  # noqa: PTH100 (links keep their names)
     with open_record(folder) as record:
         yield Sorter(folder, record, min_confidence, Path(origin), link=link)
-
-
-def _place_of_classes(folder: Path) -> str:
-    """Return where `learn` looks for the classes, such as `train`. A single class with stations is not such a place."""
-    layout = layout_of(examples_below(folder)[0])
-    subfolders = sum(path.is_dir() and is_visible(path.name) for path in folder.iterdir())
-    return layout.place if layout.unused or subfolders == 1 else ""
 
 
 def _move(file: Path, target: Path) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from hashlib import file_digest
 from pathlib import Path
+from typing import Final
 
 from edge.storage.files import write_atomic
 from protocol.cli._earlier import copy_names, is_copy_name, kept_note
@@ -17,6 +18,8 @@ from protocol.cli._tables import csv_bytes
 from protocol.cli.os_errors import naming
 
 Notify = Callable[[str], object]
+_REMEMBERED: Final = 20
+"""Earlier tables. One would do, except that the owner may move some away before the next is written."""
 
 
 def keep_earlier(file: Path, notify: Notify, is_superseded: Callable[[Path], bool] = lambda _: False) -> Path | None:
@@ -40,10 +43,10 @@ def keep_table(file: Path, notify: Notify) -> None:
 
 
 def note_unedited(file: Path) -> None:
-    """Record that a command has written this table, and still remember the one before, which is now a copy."""
+    """Record that a command has written this table, beside the ones before it, which may be copies now."""
     if file.is_file():
         with suppress(OSError):  # without the record, the table counts as edited
-            digests = [*_unedited_digests(file)[-1:], _digest(file)]
+            digests = [*_unedited_digests(file)[-_REMEMBERED:], _digest(file)]
             write_atomic(_record_of(file), "\n".join(digests).encode(), mode=0o644, lasting=False)
 
 

@@ -9,5 +9,8 @@ LEAST_PER_CLASS: Final = 10
 
 
 def are_too_few(pictures_K: Iterable[int]) -> bool:
-    """Judge by the median class, so that neither one rare class nor one common class decides."""
-    return median([count for count in pictures_K if count] or [0]) < LEAST_PER_CLASS
+    """Judge by the median class, so that neither one rare class nor one common class decides.
+
+    `pictures_K` counts those that can be cross-validated, so it is 0 for a class that is all in one fold.
+    """
+    return median(list(pictures_K) or [0]) < LEAST_PER_CLASS

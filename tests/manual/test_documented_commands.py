@@ -16,6 +16,7 @@ import numpy as np
 import pytest
 import torch
 from fleets import postgres
+from PIL import Image
 from safetensors.torch import save_file
 from samples.foreign_resnet import ResNet
 from support.commands.documents import PAGES, blocks, commands
@@ -71,6 +72,7 @@ SHORT = "--quick --windows 4 --seconds 0.05"
 INSTEAD: dict[str, Callable[[Reader], str]] = {
     "URL": lambda reader: reader.address(),
     "bitfleet learn ~/pictures": lambda _: "bitfleet learn ~/pictures --start small",
+    "bitfleet pick ~/card": lambda _: "bitfleet pick ~/card --model w8.onnx",  # instead of downloading a network
     "bitfleet learn digits": lambda _: "bitfleet learn digits --start small",
     "--best": lambda _: "--best --minutes 0.01",  # tests/scripts/test_best.py searches
     'learn("pictures"': lambda _: 'learn("pictures", start="small"',
@@ -147,6 +149,9 @@ def create_files(home: Path) -> None:
     save_file(lively(ResNet(width=8, kernel=7, colours=3)).state_dict(), home / "model.safetensors")
     for other in ("test", "photos"):
         (home / other).symlink_to("pictures")
+    (home / "card/DCIM/100MEDIA").mkdir(parents=True)
+    for number, picture_CHW in enumerate(pictures):
+        Image.fromarray(picture_CHW.transpose(1, 2, 0)).save(home / f"card/DCIM/100MEDIA/IMAG{number:04}.JPG")
     (home / "bitfleet-edge_0.2.0_arm64.tar.xz").write_bytes(small_bundle("0.2.0"))
     (home / "bitfleet-edge_0.2.0_arm64.tar.xz.sig").write_text(f"{bytes(64).hex()}\n")
 

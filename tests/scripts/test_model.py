@@ -131,7 +131,7 @@ def test_a_rung_is_taken_and_does_not_depend_on_the_test_folder(home: Path, ladd
     assert "all test pictures are copies" in caplog.text
     assert found.evaluation is None
     assert found.classify(files := list(photographs("parcel"))) == ladder.others[lowest].classify(files)
-    assert "on similar pictures" in card(found.export(tmp_path / "other.onnx").read_bytes())
+    assert "too few pictures" in card(found.export(tmp_path / "other.onnx").read_bytes())
 
 
 @pytest.mark.parametrize(

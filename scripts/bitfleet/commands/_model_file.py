@@ -27,7 +27,7 @@ class ModelFile:
     def offer(self, model: Model) -> bool:
         """Return whether the model was written."""
         facts = facts_in(model._onnx)  # noqa: SLF001
-        with locked_folder(self._path.parent):
+        with locked_folder(self._path.parent):  # so that no other search writes between the check and the write
             present = exported_facts(self._path)
             if present != self._written and _is_as_good(LearnedFrom.parse(present), LearnedFrom.parse(facts)):
                 return False

@@ -1,6 +1,6 @@
 """What `learn` says about a model's accuracy, and when it makes no claim."""
 
-from collections.abc import Collection
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -19,20 +19,20 @@ NOTICEABLE_SHARE: Final = 0.05
 """Setting aside a smaller share of the pictures cannot raise the accuracy by more than five points."""
 
 
-def cross_validated(found: held_back.Evaluation | None, pictures_K: Collection[int], source: Path) -> Accuracy:
-    """`pictures_K` counts the pictures of each class of the source."""
+def cross_validated(found: held_back.Evaluation | None, pictures: Mapping[str, int], source: Path) -> Accuracy:
+    """`pictures` counts those of the source by class."""
     set_aside = count_set_aside(source)
+    hard = plural(set_aside, "hard picture")
     picking = f"Label those that '{spell('pick FOLDER')}' lists, or add test pictures."
-    if found is None or are_too_few(pictures_K):
-        advice = f"To measure it, add more pictures of each class, about {LEAST_PER_CLASS} or more."
+    if found is None or are_too_few(0 if name in found.unjudged else count for name, count in pictures.items()):
+        advice = f"To measure it, each class needs about {LEAST_PER_CLASS} pictures, of several days or objects."
         if set_aside:
-            advice += f" Sorting has set {plural(set_aside, 'hard picture')} aside. {picking}"
+            advice += f" Sorting has set {hard} aside. {picking}"
         return Accuracy(None, None, f"{NOT_KNOWN}, as there are too few pictures", advice)
     record = found.record
-    if record is not None and set_aside >= NOTICEABLE_SHARE * (set_aside + sum(pictures_K)):
-        omitted = plural(set_aside, "hard picture")
-        summary = f"{found.figure:.0%} without the {omitted} that sorting set aside, so probably too high"
-        return Accuracy(None, None, summary, picking, found.figure)
+    if record is not None and set_aside >= NOTICEABLE_SHARE * (set_aside + sum(pictures.values())):
+        summary = f"{found.figure:.0%} without the {hard} that sorting set aside, so it says little about new pictures"
+        return Accuracy(None, None, summary, picking)
     mistakes = found.accuracy.confusions
     summary = str(found).replace(" on 1 device", "") + (f". {mistakes}" if mistakes else "")
     if record is None or record.range is None:

@@ -114,7 +114,7 @@ class RungMaker:
         learned = LearnedFrom(self.device.source.hex(), version.coverage, validated.figure if validated else None)
         source = open_source(self.device.data)
         onnx = attach_metadata(self.fleet.blobs.get(file.digest), learned.facts() | sample_facts(source))
-        accuracy = cross_validated(validated, version.coverage.values(), source.source)
+        accuracy = cross_validated(validated, version.coverage, source.source)
         model = _finished(onnx, accuracy, self._test(file), self.steps)
         with self.fleet.context.store.reading() as session:
             model.turns = turn_words.of_job(session, self.fleet.context)

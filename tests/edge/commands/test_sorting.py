@@ -1,5 +1,6 @@
 """`bitfleet classify --sort` and `--csv`, with a model whose class is the colour of a picture."""
 
+import codecs
 import csv
 import errno
 import json
@@ -10,14 +11,15 @@ from pathlib import Path
 import numpy as np
 import pytest
 import typer
-from PIL import Image
+from PIL import ExifTags, Image
 
 from edge.commands.infer import infer
 from edge.data import DataError
+from edge.data._set_aside import RECORD_FILE
 from edge.data.labelled_files import labelled_files
 from edge.data.unlabelled import unlabelled_files
 from edge.inference import _sorting
-from edge.inference._sorting import Sorter
+from edge.inference._sorting import open_sorter
 from edge.inference.answers import Answer, Guess
 from edge.inference.runtime import ModelSlot
 from edge.inference.sources import stored
@@ -27,7 +29,8 @@ from protocol.model.initial import initial_tensors
 from protocol.model.precision import FP32
 
 SPEC = "resnet18:width=0.0625,stem=3x3,input=3x8x8,classes=3"
-RED, GREEN, BLUE, GREY = (250, 0, 0), (0, 250, 0), (0, 0, 250), (90, 90, 90)
+RED, GREEN, BLUE, GREY = (250, 0, 0), (0, 250, 0), (0, 0, 250), (95, 90, 90)
+UNSURE = "unlabelled/unsure/red/101/3.png"
 
 
 @pytest.fixture(scope="module")
@@ -65,7 +68,8 @@ def paint(file: Path, colour) -> Path:
 
 
 def contents(folder) -> dict[str, bytes]:
-    return {str(file.relative_to(folder)): file.read_bytes() for file in Path(folder).rglob("*") if file.is_file()}
+    files = (file for file in Path(folder).rglob("*") if file.is_file() and file.name != RECORD_FILE)
+    return {str(file.relative_to(folder)): file.read_bytes() for file in files}
 
 
 def answer_for(file: Path, classes, label, *, is_unknown=False) -> Answer:
@@ -77,12 +81,12 @@ def test_a_card_is_sorted_corrected_sorted_again_and_learned_from(classify, caps
     before = contents("card")
     classify(sort=Path("sorted"))
     assert contents("card") == before
-    (green,) = Path("sorted/green").iterdir()
+    (green,) = Path("sorted/green/101").iterdir()
     assert contents("sorted") == {
-        "red/1.png": before["100/1.png"],
-        f"green/{green.name}": before["101/1.png"],
-        "=blue/=2.png": before["101/=2.png"],
-        "unlabelled/unsure/3.png": before["101/3.png"],
+        "red/100/1.png": before["100/1.png"],
+        f"green/101/{green.name}": before["101/1.png"],
+        "=blue/101/=2.png": before["101/=2.png"],
+        UNSURE: before["101/3.png"],
     }
     assert green.stat().st_mtime_ns == Path("card/101/1.png").stat().st_mtime_ns
     assert "1 video: card/101/4.AVI" in capsys.readouterr().err
@@ -93,7 +97,7 @@ def test_a_card_is_sorted_corrected_sorted_again_and_learned_from(classify, caps
     assert contents("sorted") == corrected
     assert "4 left where they were already" in capsys.readouterr().err
     assert labelled_files(Path("sorted")).labels == ["=blue", "red", "red"]
-    assert unlabelled_files(Path("sorted")) == [Path("sorted/unlabelled/unsure/3.png")]
+    assert unlabelled_files(Path("sorted")) == [Path("sorted", UNSURE)]
 
 
 def test_the_table_has_a_row_for_each_file_and_no_formula(classify, capsys) -> None:
@@ -105,6 +109,7 @@ def test_the_table_has_a_row_for_each_file_and_no_formula(classify, capsys) -> N
     assert len(rows) == 6
     assert rows["card/101/=2.png"]["class"] == "'=blue"
     assert float(rows["card/100/1.png"]["confidence"]) > 0.9 > float(rows["card/100/1.png"]["confidence_2"])
+    assert rows["card/100/1.png"]["folder"] == "card/100"
     assert rows["card/101/4.AVI"]["note"].startswith("passed over")
     assert rows["card/broken.jpg"]["note"].startswith("skipped")
     assert json.loads(capsys.readouterr().out.splitlines()[-1])["summary"]["passed_over"] == 1
@@ -115,7 +120,7 @@ def test_a_target_inside_the_source_is_not_read(classify, capsys) -> None:
     for _ in range(2):
         classify(sort=Path("alias/z"), link=True, min_confidence=0.0)
         assert len(capsys.readouterr().out.splitlines()) == 4
-    assert Path("card/z/red/1.png").samefile("card/100/1.png")
+    assert Path("card/z/red/100/1.png").samefile("card/100/1.png")
     assert not Path("card/z/unlabelled").exists()
 
 
@@ -147,7 +152,7 @@ def test_after_a_full_disk_the_next_run_completes_the_folders(classify, monkeypa
 
     with monkeypatch.context() as patch:
         patch.setattr(shutil, "copyfile", fill)
-        with pytest.raises(OSError, match=r"No space left on device: 'sorted/red/1\.png'"):
+        with pytest.raises(OSError, match=r"No space left on device: 'sorted/red/100/1\.png'"):
             classify(sort=Path("sorted"))
     assert not contents("sorted")
     classify(sort=Path("sorted"))
@@ -156,10 +161,9 @@ def test_after_a_full_disk_the_next_run_completes_the_folders(classify, monkeypa
 
 def test_every_class_gets_a_visible_folder_of_its_own(tmp_path) -> None:
     classes = ("../up", "/etc", "..", "a/b", "a_b", "Cat", "cat", "unlabelled", "unknown", "x" * 300, "a: b?")
-    sorter = Sorter(tmp_path / "out", 0.5, link=False)
-    files = [
-        sorter.add(answer_for(paint(tmp_path / f"{at}.png", RED), classes, name)) for at, name in enumerate(classes)
-    ]
+    originals = {name: paint(tmp_path / f"{at}.png", (at, 0, 0)) for at, name in enumerate(classes)}
+    with open_sorter(tmp_path / "out", 0.5, [tmp_path], link=False) as sorter:
+        files = [sorter.add(answer_for(original, classes, name)) for name, original in originals.items()]
     assert {file.parent.parent for file in files} == {tmp_path / "out"}
     learned = labelled_files(tmp_path / "out").class_names
     assert len(learned) == len(classes)
@@ -173,13 +177,149 @@ def test_a_card_gets_copies_under_names_that_it_accepts(tmp_path, monkeypatch) -
 
     monkeypatch.setattr(_sorting, "has_fat_names", lambda _: True)
     monkeypatch.setattr(Path, "hardlink_to", refuse)
-    sorter = Sorter(tmp_path / "out", 0.5, link=True)
     original = paint(tmp_path / "12:30.png", RED)
-    assert sorter.add(answer_for(original, ("who?", "etc."), "who?")) == tmp_path / "out/who_/12_30.png"
-    assert (tmp_path / "out/etc_").is_dir()
-    assert any("1 picture copied" in note for note in sorter.notes)
     stranger = answer_for(paint(tmp_path / "x.png", GREY), ("who?",), "who?", is_unknown=True)
-    assert sorter.add(stranger) == tmp_path / "out/unlabelled/unknown/x.png"
+    with open_sorter(tmp_path / "out", 0.5, [tmp_path], link=True) as sorter:
+        assert sorter.add(answer_for(original, ("who?", "etc."), "who?")) == tmp_path / "out/who_/12_30.png"
+        assert any("1 picture copied" in note for note in sorter.notes)
+        assert sorter.add(stranger) == tmp_path / "out/unlabelled/unknown/who_/x.png"
+    assert (tmp_path / "out/etc_").is_dir()
+
+
+def tag(file: Path) -> None:
+    """Add a comment to a JPEG file, as a photo manager would."""
+    data = file.read_bytes()
+    file.write_bytes(data[:2] + b"\xff\xfe\x00\x06bird" + data[2:])
+
+
+def test_what_the_owner_has_done_stays_also_after_the_folder_has_moved(classify, capsys) -> None:
+    paint(Path("card/5.jpg"), GREEN)
+    classify(sort=Path("first"))
+    Path("first/red/100/1.png").unlink()
+    paint(Path("first/=blue/101/=2.png"), (0, 0, 200))
+    Path("first", UNSURE).rename("first/unlabelled/unsure/ask Kim.png")
+    tag(Path("first/green/5.jpg").rename("first/red/100/best.jpg"))
+    corrected = contents("first")
+    shutil.copytree("first", "sorted", copy_function=shutil.copyfile)
+    for _ in range(2):
+        classify(sort=Path("sorted"), min_confidence=0.0)
+        assert contents("sorted") == corrected
+        assert "3 left where they were already; 2 not copied again" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("source", ["card", "next", "sorted/unlabelled"])
+def test_what_was_set_aside_is_sorted_again_with_its_station_and_tags(classify, source, capsys) -> None:
+    classify(sort=Path("sorted"))
+    Path("sorted", f"{UNSURE}.xmp").write_text("tags")
+    paint(Path("next/1.png"), (200, 0, 0))
+    capsys.readouterr()
+    classify(source, sort=Path("sorted"), min_confidence=0.0)
+    assert {"red/101/3.png", "red/101/3.png.xmp"} <= contents("sorted").keys()
+    assert list(Path("sorted/unlabelled/unsure").iterdir()) == []
+    printed = capsys.readouterr()
+    assert "1 moved from the unlabelled ones" in printed.err
+    assert "by the names of their folders" not in printed.err
+    assert len(printed.out.splitlines()) == (4 if source == "card" else 1)
+
+
+def test_the_owners_unlabelled_pictures_are_sorted_only_on_request(classify, capsys) -> None:
+    paint(Path("sorted/unlabelled/a.png"), (91, 90, 90))
+    paint(Path("sorted/unlabelled/north/b.png"), (200, 0, 0))
+    classify(sort=Path("sorted"))
+    assert {"unlabelled/a.png", "unlabelled/north/b.png"} <= contents("sorted").keys()
+    capsys.readouterr()
+    classify("sorted/unlabelled", sort=Path("sorted"))
+    assert {"unlabelled/unsure/red/a.png", "red/north/b.png"} <= contents("sorted").keys()
+    assert len(capsys.readouterr().out.splitlines()) == 3
+
+
+def test_a_folder_without_its_record_is_taken_as_it_is(classify) -> None:
+    """The previous release wrote none, and kept no stations."""
+    paint(Path("card/5.jpg"), GREEN)
+    for original, copy in {
+        "100/1.png": "green/mine.png",
+        "101/3.png": "unlabelled/unsure/3.png",
+        "5.jpg": "red/6.jpg",
+    }.items():
+        Path("sorted", copy).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(Path("card", original), Path("sorted", copy))
+    tag(Path("sorted/red/6.jpg"))
+    classify(sort=Path("sorted"), min_confidence=0.0)
+    assert set(contents("sorted")) == {
+        "green/mine.png",
+        "red/3.png",
+        "red/6.jpg",
+        "green/101/1.png",
+        "=blue/101/=2.png",
+    }
+
+
+def test_an_emptied_folder_starts_again_and_a_damaged_record_is_named(classify) -> None:
+    classify(sort=Path("sorted"))
+    for folder in Path("sorted").glob("*/"):
+        shutil.rmtree(folder)
+    classify(sort=Path("sorted"))
+    assert len(contents("sorted")) == 4
+    Path("sorted", RECORD_FILE).write_bytes(b"?" * 5000)
+    with pytest.raises(DataError, match="is damaged: delete it"):
+        classify(sort=Path("sorted"))
+
+
+@pytest.mark.parametrize("is_copied", [False, True])
+def test_ctrl_c_during_a_copy_loses_and_repeats_nothing(classify, monkeypatch, is_copied) -> None:
+    def interrupted(original: Path, target: Path) -> None:
+        if original.name != "3.png" or is_copied:
+            shutil.copyfile(original, target)
+        if original.name == "3.png":
+            raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(_sorting, "copy_atomic", interrupted)
+        with pytest.raises(typer.Exit):
+            classify(sort=Path("sorted"))
+    Path("sorted/red/100/1.png").unlink()
+    classify(sort=Path("sorted"), min_confidence=0.0)
+    assert len(contents("sorted")) == 3
+    assert "red/101/3.png" in contents("sorted")
+
+
+def test_only_stations_are_kept_and_a_split_set_gets_them_in_train(classify) -> None:
+    paint(Path("survey/north/DCIM/100MEDIA/a.png"), RED)
+    paint(Path("survey/south/green/b.png"), BLUE)
+    for name in ("train/red", "train/green", "test/red", "test/green"):
+        paint(Path("set", name, "1.png"), (len(name), 1, 1))
+    classify("survey", heat_maps=Path("survey/heat"))
+    before = contents("set")
+    classify("survey", sort=Path("set"))
+    assert contents("set").keys() - before.keys() == {"train/red/north/a.png", "train/=blue/south/b.png"}
+
+
+def test_typed_labels_are_kept_for_good_and_other_copies_do_not_pile_up(classify, capsys) -> None:
+    table = Path("results.csv")
+    table.write_text("typed")
+    for top in (1, 2, 3, 1):
+        classify(csv=table, top=top)
+    assert "the earlier results.csv is kept as results.earlier.csv" in capsys.readouterr().err
+    corrected = table.read_text().replace("green", "red")
+    table.write_text(corrected)
+    for top in (2, 3, 1):
+        classify(csv=table, top=top)
+    copies = [file.read_text() for file in Path().glob("results.earlier*")]
+    assert len(copies) == 3
+    assert {"typed", corrected} < set(copies)
+
+
+def test_the_table_reads_back_the_same_and_has_times_and_a_mark_for_excel(classify) -> None:
+    exif = Image.Exif()
+    exif.get_ifd(ExifTags.IFD.Exif)[ExifTags.Base.DateTimeOriginal] = "2024:05:01 06:30:00"
+    Image.new("RGB", (8, 8), RED).save("card/101/Äpfel.jpg", exif=exif)
+    classify(csv=Path("results.csv"))
+    assert Path("results.csv").read_bytes().count(codecs.BOM_UTF8) == 1
+    with Path("results.csv").open(encoding="utf-8-sig", newline="") as file:
+        times = {row["picture"]: row["time"] for row in csv.DictReader(file)}
+    assert times["card/101/Äpfel.jpg"] == "2024-05-01 06:30:00"
+    found = labelled_files(Path("results.csv#class"))
+    assert (found.class_names, len(found.paths)) == (["=blue", "green", "red"], 5)
 
 
 @pytest.mark.scenario
