@@ -13,7 +13,7 @@ from typing import BinaryIO, Final
 from edge.data import DataError
 from edge.data._set_aside import is_sorted
 from edge.data.captures import _time_taken
-from edge.data.class_folders import HEAT_MAP_MARK, is_unlabelled
+from edge.data.class_folders import HEAT_MAP_COMMENT, is_unlabelled
 from edge.inference._heat_maps import HeatMapper, draw, read_for_drawing
 from edge.inference._sorting import Sorter, has_fat_names, open_sorter, safe_name, tag_of
 from edge.inference.answers import Answer, Skipped
@@ -86,7 +86,6 @@ class HeatMapFolder:
         self._mapper = mapper
         self._names = names
         folder.mkdir(parents=True, exist_ok=True)
-        (folder / HEAT_MAP_MARK).touch()
         self._is_fat = has_fat_names(folder)
 
     def add(self, answer: Answer) -> Path:
@@ -96,7 +95,8 @@ class HeatMapFolder:
         shape = self._mapper.input_shape
         division = self._mapper.divide(item.read(shape), self._names.index(str(answer.guesses[0].label)))
         jpeg = io.BytesIO()
-        draw(division.cells_HW, read_for_drawing(item.read, shape)).save(jpeg, "JPEG", quality=90)
+        image = draw(division.cells_HW, read_for_drawing(item.read, shape))
+        image.save(jpeg, "JPEG", quality=90, comment=HEAT_MAP_COMMENT)
         stem = safe_name(item.file.stem if item.file else Path(item.name).name, is_fat=self._is_fat)
         tag = tag_of(sha256(os.fsencode(item.file.absolute() if item.file else item.name)).digest())
         file = self._folder / f"{stem}_heat_{tag}.jpg"

@@ -10,6 +10,7 @@ import re
 import unicodedata
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import islice, pairwise
 from pathlib import Path
@@ -93,9 +94,8 @@ _ON_CARD: Final = re.compile(rf"(^|/){CARD_FOLDER}/(\d{{3}}[^/]+|camera|screensh
 """The folders that cameras and phones make there, whether or not they follow the standard."""
 SUBFOLDERS: Final = "subfolders"
 """After a folder's name and `#`, it says that the classes are one level further down."""
-HEAT_MAP_MARK: Final = ".heat-maps"
-"""An empty file in each folder that `classify` has drawn heat maps into."""
-_HEAT_MAP: Final = re.compile(r".*_heat_[a-z]{8}\.jpg")
+HEAT_MAP_COMMENT: Final = b"bitfleet heat map"
+"""In the header of each JPEG that `classify` draws, since a photograph may have a similar name."""
 
 
 def pictures_of(folder: Path, on_error: Callable[[OSError], object] | None = None) -> Iterator[Path]:
@@ -143,10 +143,15 @@ def files_below(folder: Path, on_error: Callable[[OSError], object] | None = Non
     for place, folders, files in os.walk(folder, onerror=on_error, followlinks=True):
         folders[:] = [name for name in sorted(folders) if is_visible(name) and is_new(Path(place, name))]
         below = Path(place).relative_to(folder).as_posix()
-        visible = filter(is_visible, sorted(files))
-        if HEAT_MAP_MARK in files:
-            visible = filter(lambda name: not _HEAT_MAP.fullmatch(name), visible)
-        yield from (name if below == "." else f"{below}/{name}" for name in visible)
+        wanted = (name for name in sorted(files) if is_visible(name) and not _is_heat_map(place, name))
+        yield from (name if below == "." else f"{below}/{name}" for name in wanted)
+
+
+def _is_heat_map(place: str, name: str) -> bool:
+    if "_heat_" in name and Path(place, name).is_file():
+        with suppress(OSError), Path(place, name).open("rb") as file:
+            return HEAT_MAP_COMMENT in file.read(64)
+    return False
 
 
 @dataclass(frozen=True, slots=True)
