@@ -22,6 +22,7 @@ from bitfleet.model import Accuracy, Model, Training
 from bitfleet.selection import Splits
 from edge.data.dataset import DataError
 from edge.data.load import open_source
+from edge.data.source import in_fleet
 from export._learned import LearnedFrom
 from export.writer import attach_metadata
 from protocol.cli._earlier import LEARNED_ACCURACY
@@ -112,7 +113,7 @@ class RungMaker:
             self.steps.warn(f"the layers are unchanged at {rung}: {why}")
         validated = self.validate(rung)
         learned = LearnedFrom(self.device.source.hex(), version.coverage, validated.figure if validated else None)
-        source = open_source(self.device.data)
+        source = in_fleet(open_source(self.device.data), None, tuple(version.coverage))
         onnx = attach_metadata(self.fleet.blobs.get(file.digest), learned.facts() | sample_facts(source))
         accuracy = cross_validated(validated, version.coverage, source.source)
         model = _finished(onnx, accuracy, self._test(file), self.steps)
