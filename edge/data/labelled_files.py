@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 from unicodedata import normalize
 
+from edge.data._source_layout import doubts_about, read_layout
 from edge.data._splits import Splits
 from edge.data.class_folders import (
     ANNOTATIONS,
@@ -24,7 +25,6 @@ from edge.data.class_folders import (
     files_below,
     is_picture,
     is_visible,
-    layout_of,
     outside,
     part_of,
     part_order,
@@ -53,8 +53,9 @@ class LabelledFiles:
         labels: the class name of each file.
         class_names: all classes sorted by name, including those with no local picture.
         notes: messages about what was skipped.
-        remarks: how the source was read, where that is not obvious: other splits, spellings and doubts.
+        remarks: how the source was read, where that is not obvious: other splits and spellings.
         follows_folders: whether another picture in one of these folders would simply get that folder's class.
+        doubts: which reading was taken where the folders allow another, and how to choose that one.
     """
 
     paths: list[Path]
@@ -63,6 +64,7 @@ class LabelledFiles:
     notes: list[str] = field(default_factory=list)
     remarks: list[str] = field(default_factory=list)
     follows_folders: bool = False
+    doubts: list[str] = field(default_factory=list)
 
 
 def labelled_files(source: Path, *, held_out: bool = False) -> LabelledFiles:
@@ -70,26 +72,27 @@ def labelled_files(source: Path, *, held_out: bool = False) -> LabelledFiles:
 
     Args:
         source: a folder with class folders or a label table, or the path of a table whose pictures are in the same or a
-            sibling folder. `labels.csv#species` also names the column with the classes.
+            sibling folder. `labels.csv#species` also names the column with the classes, and
+            `survey#subfolders` the level.
         held_out: use the held-out split if the pictures are split into train/ and val/ or test/.
 
     Raises:
         DataError: tables or folders contradict each other; the message says how to choose.
     """
     notes: list[str] = []
-    source, column = split_column(source)
-    folder = source if source.is_dir() else _folder_of_pictures(source)
+    path, column = split_column(source)
+    folder = path if path.is_dir() else _folder_of_pictures(path)
     below = files_below(folder, partial(_note_unreadable, notes))
     files = list(islice(below, MAX_FILES + 1))
     if len(files) > MAX_FILES:
         raise DataError(f"{folder}: more than {MAX_FILES:,} files, expected a folder with only pictures")
     pictures = list(filter(is_picture, files))
-    if source != folder:
+    if path != folder:
         index = PictureIndex(pictures)
-        given = read_label_table(source, index, held_out=held_out, column=column)
-        notes += unlabelled_note(source, pictures, [given])
-        return _from_table(folder, given, _splits_beside(source, folder, files, index), notes, [], held_out=held_out)
-    layout = layout_of(pictures, held_out=held_out)
+        given = read_label_table(path, index, held_out=held_out, column=column)
+        notes += unlabelled_note(path, pictures, [given])
+        return _from_table(folder, given, _splits_beside(path, folder, files, index), notes, [], held_out=held_out)
+    layout = read_layout(source, pictures, held_out=held_out)
     choice = choose_table(folder, files, pictures, layout, held_out=held_out)
     notes += choice.notes
     remarks = choice.remarks
@@ -103,13 +106,12 @@ def labelled_files(source: Path, *, held_out: bool = False) -> LabelledFiles:
         _reject_ambiguous(folder, layout)
         _reject_splits(folder, layout.classes, files)
         classes = layout.classes
-        remarks += _remarks(folder, layout)
+        remarks += () if column else _remarks(folder, layout)
     labels = {name: label for label, names in classes.items() for name in names}
     notes += _outside_classes(folder, layout, [name for name in pictures if name not in labels])
     found = _merged(folder, choice.splits.select(labels, remarks, held_out=held_out), list(classes), notes, remarks)
-    return replace(
-        found, follows_folders=not (by_name or choice.splits.files) and len(found.class_names) == len(classes)
-    )
+    follows_folders = not (by_name or choice.splits.files) and len(found.class_names) == len(classes)
+    return replace(found, follows_folders=follows_folders, doubts=list(doubts_about(folder, layout)))
 
 
 def _report_videos(
