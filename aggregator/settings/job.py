@@ -202,9 +202,8 @@ class Job:
         method = Method.parse(self.method)
         precisions = ", ".join(map(str, self.precisions))
         _require("method", self.method, method.base in EXPORTABLE, "fp32, qat, oqfl or mqat, or +kure")
-        can_freeze = self.solves and self.network.norm is Norm.BATCH and self.rates == FIXED
-        words = f"no +centres, which needs a pretrained fleet with norm=batch, and rates = {FIXED!r}"
-        _require("method", self.method, can_freeze or not method.centres, words)
+        if method.centres:
+            self._check_centres()
         measured = method.learns_steps or self.calibrate_last
         _require("calibrate_last", self.calibrate_last, measured, f"true with method {self.method}")
         distinct = 0 < len(set(self.precisions)) == len(self.precisions)
@@ -221,6 +220,16 @@ class Job:
         schedule = self.learning_rate_schedule
         alone = schedule == DECAY or self.learning_rate_decay == 1
         _require("learning_rate_schedule", schedule, alone, f"{DECAY} with a learning_rate_decay")
+
+    def _check_centres(self) -> None:
+        has_filters = any(layer.kernel > 1 and layer.groups == 1 and layer.norm for layer in self.network.layers[1:])
+        for is_possible, why in (
+            (self.solves, "is only for a pretrained fleet"),
+            (has_filters, f"would freeze no weights of {network_title(self.network)}"),
+            (self.network.norm is Norm.BATCH, "does not work with norm=group"),
+            (self.rates == FIXED, f"does not work with rates = {self.rates!r}"),
+        ):
+            _require("method", self.method, is_possible, f"no +centres, which {why}")
 
     def _check_trained(self) -> None:
         self._check_classes(spare=False)

@@ -100,9 +100,17 @@ def test_presets_train_all_weights(name: str) -> None:
     assert "+all" not in shared_job.to_plain(job)["method"], "older leaves would reject it"
 
 
-@pytest.mark.parametrize("changes", [{"classifier": "trained"}, {"rates": "fedaq:60%"}])
-def test_centres_are_rejected_where_they_cannot_work(changes: dict) -> None:
-    with pytest.raises(ValueError, match=r"no \+centres"):
+@pytest.mark.parametrize(
+    ("changes", "why"),
+    [
+        ({"classifier": "trained"}, "only for a pretrained fleet"),
+        ({"rates": "fedaq:60%"}, "rates = 'fedaq:60%'"),
+        ({"architecture": f"{RESNET},norm=group"}, "norm=group"),
+        ({"architecture": networks.mobilenetv2_layout(input_shape=(3, 64, 64)).spec}, "freeze no weights"),
+    ],
+)
+def test_centres_are_rejected_where_they_cannot_work(changes: dict, why: str) -> None:
+    with pytest.raises(ValueError, match=rf"no \+centres, which .*{why}"):
         replace(DEFAULT, method="oqfl+centres", **changes)
 
 
