@@ -32,7 +32,7 @@ from edge.inference.answers import Answer
 from edge.inference.sources import Item, Source, examples_below, stored
 from edge.storage._earlier import copy_atomic
 from protocol.classifier._unsorted import is_unsorted
-from protocol.classifier.class_names import quoted, simplified
+from protocol.classifier.class_names import listed, quoted, simplified
 from protocol.cli.text import plural
 
 MAX_STEM_BYTES: Final = 200
@@ -51,6 +51,7 @@ class _Outcome(Enum):
     UNKNOWN = auto()
     MOVED = auto()
     """From the unlabelled pictures into a class folder."""
+    STILL_ASIDE = auto()
     LEFT = auto()
     DELETED = auto()
 
@@ -75,6 +76,7 @@ class Sorter:
         self._not_stations = {*COLLECTIONS, *TRAINING, *HELD_OUT}
         self._outcomes = Counter[_Outcome]()
         self._unlinked = 0
+        self._folders_before = {path.name for path in self._base.glob("*/") if self._is_ordinary_folder(path.name)}
 
     def add(self, answer: Answer) -> Path | None:
         """Return where the picture now is, unless the owner has deleted it. Raises OSError or DataError."""
@@ -114,6 +116,7 @@ class Sorter:
         ]
         others = {
             _Outcome.MOVED: "moved from the unlabelled ones into class folders",
+            _Outcome.STILL_ASIDE: "still set aside",
             _Outcome.LEFT: "left where they were already",
             _Outcome.DELETED: "not copied again, because you deleted or edited them",
         }
@@ -125,6 +128,14 @@ class Sorter:
         for label, name in self._class_folders.items():
             if name != label:
                 yield f"the class {quoted(label)} cannot be a folder's name here, so its folder is {quoted(name)}"
+        of_model = set(self._class_folders.values())
+        added = sorted(of_model - self._folders_before)
+        others = sorted(self._folders_before - of_model)
+        if added and others:
+            yield (
+                f"the model does not know {listed(others)}, and {listed(added)} had no folder yet."
+                " If you have renamed a class, merge its two folders and learn again"
+            )
         if self._unlinked:
             yield f"{plural(self._unlinked, 'picture')} copied: links need one file system, and not FAT32 or exFAT"
 
@@ -156,7 +167,7 @@ class Sorter:
                 target = self._free_path(target.parent, file, entry.identity)
             with self._placing(target, entry.identity, answer, entry):
                 _move(file, target)
-        self._outcomes[_Outcome.MOVED if self._outcome_of(answer) is _Outcome.COPIED else _Outcome.LEFT] += 1
+        self._outcomes[_Outcome.MOVED if self._outcome_of(answer) is _Outcome.COPIED else _Outcome.STILL_ASIDE] += 1
         return target
 
     @contextmanager
@@ -177,10 +188,10 @@ class Sorter:
     def _place_for(self, answer: Answer, folders: Sequence[str]) -> Path:
         """Of the `folders` that the picture was in, those of its station are kept."""
         above = {_Outcome.UNKNOWN: UNKNOWN_FOLDER, _Outcome.UNSURE: UNSURE_FOLDER}.get(self._outcome_of(answer), "")
-        station = (safe_name(name, is_fat=self._is_fat) for name in folders if self._could_be_station(name))
+        station = (safe_name(name, is_fat=self._is_fat) for name in folders if self._is_ordinary_folder(name))
         return self._base.joinpath(above, self._class_folders[str(answer.guesses[0].label)], *station)
 
-    def _could_be_station(self, name: str) -> bool:
+    def _is_ordinary_folder(self, name: str) -> bool:
         has_other_meaning = simplified(name) in self._not_stations or is_unsorted(name) or is_unlabelled(name)
         return is_visible(name) and not has_other_meaning
 

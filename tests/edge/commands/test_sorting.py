@@ -96,7 +96,7 @@ def test_a_card_is_sorted_corrected_sorted_again_and_learned_from(classify, caps
     assert len(corrected) == 4
     classify(sort=Path("sorted"))
     assert contents("sorted") == corrected
-    assert "4 left where they were already" in capsys.readouterr().err
+    assert "1 still set aside; 3 left where they were already" in capsys.readouterr().err
     assert labelled_files(Path("sorted")).labels == ["=blue", "red", "red"]
     assert unlabelled_files(Path("sorted")) == [Path("sorted", UNSURE)]
 
@@ -170,6 +170,15 @@ def test_every_class_gets_a_visible_folder_of_its_own(tmp_path) -> None:
     assert len(learned) == len(classes)
     assert {"a_b", "unknown", "a: b?"} <= set(learned)
     assert "the class 'a/b' cannot be a folder's name here, so its folder is 'a_b_'" in sorter.notes
+
+
+def test_a_class_folder_that_was_renamed_gets_a_note(tmp_path) -> None:
+    (tmp_path / "out/red fox").mkdir(parents=True)
+    with open_sorter(tmp_path / "out", 0.5, [tmp_path], link=False) as sorter:
+        sorter.add(answer_for(paint(tmp_path / "1.png", RED), ("fox",), "fox"))
+    (note,) = sorter.notes
+    assert "red fox" in note
+    assert "If you have renamed a class" in note
 
 
 def test_a_card_gets_copies_under_names_that_it_accepts(tmp_path, monkeypatch) -> None:
