@@ -14,7 +14,7 @@ from protocol.model.rungs import parse_rung, precision_of
 from protocol.networks.resnet import RESNET18
 
 AS_ACCURATE_BITS: Final = frozenset({4})
-"""The widths of weights at which centres have been measured to be as accurate as all weights."""
+"""The widths of weights at which centres have been measured to be as accurate as all weights. Eight lose a point."""
 
 
 def wants_centres(job: Job, rung: str, *, is_constrained: bool) -> bool:

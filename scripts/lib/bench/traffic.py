@@ -44,7 +44,8 @@ JOB: Final = {
 RESTS: Final = 6
 """How often the fleet may seem at rest before both rungs are trained. A busy machine pauses between rounds."""
 MB: Final = 1e6
-LIMITS_MB: Final = {"received": at_most(22), "sent": at_most(13)}
+LIMITS_MB: Final = {"received": at_most(15), "sent": at_most(5.5)}
+METERED_LIMITS_MB: Final = {"received": at_most(11), "sent": at_most(3)}
 """For `meters`, with this release and the default downlink."""
 
 
@@ -98,9 +99,10 @@ def _measured(arguments: Namespace, earlier: Mapping[str, float]) -> Iterator[Fi
     yield measured("rounds", len(trainings), "", note="of fine-tuning, for both rungs")
     traffic = fleet.traffic()
     is_limited = arguments.data.name == "meters" and not (arguments.release or arguments.downlink)
+    limits = METERED_LIMITS_MB if arguments.metered else LIMITS_MB
     for rung, file in files.items():
         own = [traffic[name] for name in DEVICES if devices[name]["precision"] == rung]
-        yield from _by_kind(rung, own, LIMITS_MB if is_limited else {})
+        yield from _by_kind(rung, own, limits if is_limited else {})
         received_mb = fmean(each.received.total() for each in own) / MB
         file_mb = file.stat().st_size / MB
         yield measured(f"{rung}.file", file_mb, "MB")
