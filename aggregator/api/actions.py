@@ -149,4 +149,4 @@ def as_csv(entries: Iterable[Json]) -> bytes:
         common = (str(entry["id"]), at, entry["who"], entry["role"], entry["action"], verb(entry["action"]))
         described = details(entry["detail"])
         rows += [(*common, name, entry["outcome"], described) for name in objects(entry) or [""]]
-    return csv_text(rows).encode("utf-8-sig")
+    return csv_text(rows, quote_all=True).encode("utf-8-sig")

@@ -11,10 +11,10 @@ from protocol.cli.text import FORMULA, spreadsheet_cell
 _ESCAPED: Final = re.compile(FORMULA.pattern.replace("(^|;)", "(^|;)'"))
 
 
-def csv_text(rows: Iterable[Iterable[object]]) -> str:
+def csv_text(rows: Iterable[Iterable[object]], *, quote_all: bool = False) -> str:
     """Write a line for each row. Text that looks like a formula is prefixed with `'`, and numbers stay numbers."""
     text = io.StringIO()
-    writer = csv.writer(text)
+    writer = csv.writer(text, quoting=csv.QUOTE_ALL if quote_all else csv.QUOTE_MINIMAL)
     for row in rows:
         writer.writerow(spreadsheet_cell(cell) if isinstance(cell, str) else cell for cell in row)
     return text.getvalue()
