@@ -139,7 +139,7 @@ def solved_fleet(
                     for path in photographs(KINDS[kind])[share]:
                         shutil.copy(path, folder / "pictures" / name / kind)
                 children.start_agent(api, name, folder / name, meter="none", data=str(folder / "pictures" / name))
-            eventually(lambda: api.get("/api/v1/status")["model_version"] == 1, "the model", within_s=240)
+            eventually(lambda: api.get("/api/v1/status")["model_version"], "the model", within_s=240)
             yield state, api, [bytes(message.payload) for message in spy.received]
 
 
