@@ -161,10 +161,14 @@ def test_the_report_shows_everything_without_requests_or_markup(home: Path, ladd
         page.on("console", lambda message: events.append(message.text))
         page.goto(url)
         assert page.locator(".matrix td").all_inner_texts() == ["0", "2", "0", "0", "1", "1"]
-        assert page.locator("section", has_text="Labels to check").locator("figure").count() == 1
-        assert (
-            page.evaluate("[...document.images].map(each => each.naturalWidth)") == [144] * 4
-        )  # each with its heat map
+        of_test, of_training = (
+            page.locator("section", has=page.get_by_role("heading", name=title, exact=True))
+            for title in ("Labels to check", "Training labels to check")
+        )
+        assert of_test.locator("figure").count() == 1
+        assert of_training.locator("figure").count() == len(ladder.suspect_labels)
+        widths = page.evaluate("[...document.images].map(each => each.naturalWidth)")
+        assert widths == [144] * (4 + 2 * len(ladder.suspect_labels)), "each with its heat map"
         assert page.locator("svg", has_text="predicted").count() == 2
         assert all(text in page.inner_text("body") for text in (HOSTILE, *found.notes))
         assert page.evaluate("document.documentElement.scrollWidth") == 390
