@@ -101,6 +101,7 @@ class RungState:
         has_start: whether the classifier of the job's start file is an input of its released version.
         has_teacher: whether it has yet to be made from the trained four-bit rung. `is_quantized` then refers to that.
         is_superseded: whether it is to be made again, from another network or in place of an earlier release's weights.
+        is_training_requested: whether someone has asked for its training, which then begins even without errors.
     """
 
     name: str
@@ -118,6 +119,7 @@ class RungState:
     has_teacher: bool = False
     has_start: bool = False
     is_superseded: bool = False
+    is_training_requested: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -72,8 +72,10 @@ def _why_not_begin(fleet: Snapshot, rung: RungState, released: Version) -> Wait 
     if rung.shares_training and fleet.find_trainers(fleet.top.name).count >= fleet.least_trainers:
         return Wait(Why.SHARES_TRAINING, rung.name)
     is_useless = rung.needs_training and not released.is_trained
-    sharing = [each.released for each in fleet.rungs if rung.is_top and each.shares_training and each.released]
-    if all(each.score.right == each.score.pictures for each in (released, *sharing)) and not is_useless:
+    trained_together = [rung, *(each for each in fleet.rungs if rung.is_top and each.shares_training)]
+    scores = [each.released.score for each in trained_together if each.released]
+    is_requested = any(each.is_training_requested for each in trained_together)
+    if all(score.right == score.pictures for score in scores) and not (is_useless or is_requested):
         return Wait(Why.NO_ERRORS, rung.name)
     if released.score.held_back < LEAST_HELD_BACK:
         return Wait(Why.TOO_FEW_PICTURES, rung.name, count=4 * LEAST_HELD_BACK)

@@ -36,7 +36,7 @@ def choose_result(results: Sequence[NetworkResult], pictures: int, sigmas: float
 def worth_fine_tuning(results: Sequence[NetworkResult], pictures: int) -> NetworkResult | None:
     """Return the network that trains fastest, unless fine-tuning is unlikely to change the choice."""
     trainable = [result for result in results if not is_frozen(result.network)]
-    if not trainable:
+    if not trainable or min(map(_error_rate, trainable)) == 0:
         return None
     leader = choose_result(results, pictures)
     if is_frozen(leader.network) and _error_rate(leader) <= OUT_OF_REACH * min(map(_error_rate, trainable)):

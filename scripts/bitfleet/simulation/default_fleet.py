@@ -218,7 +218,9 @@ def run(
     with temporary_folder() as folder, closing(_aggregator(setup, names, folder)) as aggregator:
         context = aggregator.context
         devices = _Devices(setup, aggregator, pool)
-        fleet = Fleet(aggregator, devices.work, Steps(lambda step, _: on_round(step)), check)
+        fleet = Fleet(
+            aggregator, devices.work, Steps(lambda step, done: on_round(f"{step}: {done:.0%}" if done else step)), check
+        )
 
         def test(file: bytes) -> float:
             marks_N = pool.submit(_correct_answers, pool.share(file), setup).result()
@@ -236,6 +238,8 @@ def run(
             numbers.append(next(iter(offers.values())).round)
             on_round(title_of(offers))
         fleet.log.test_new_versions(test)
+        if setup.once and not setup.clients and not fleet.log.traffic:  # a baseline's client may have too few pictures
+            raise SimulationError(f"the fleet cannot be fine-tuned. {fleet.log.why_untrained(setup.evaluate[0])}")
         result = fleet.log.result(setup.evaluate, len(names))
         own_accuracy = {rung: devices.own_accuracies(*fleet.log.made(rung)) for rung in setup.evaluate}
         with context.store.reading() as session:

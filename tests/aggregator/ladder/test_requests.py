@@ -51,6 +51,16 @@ def test_a_request_without_training_stops_the_training(open_fleet: Opener) -> No
     assert (len(ladder.trainings()), ladder.activity("W4A4").code) == (1, Why.TRAINING_NOT_REQUESTED)
 
 
+@pytest.mark.scenario
+def test_a_rung_without_errors_is_trained_only_on_request(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, RIGHT)
+    ladder.rest()
+    assert ladder.activity("W8A8").code is Why.NO_ERRORS
+    requests.request_rung(ladder.fleet.context, "W8A8", train=True)
+    ladder.until_training()
+    assert ladder.trainings()
+
+
 def test_the_command_requests_and_cancels_and_impossible_requests_are_rejected(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, RIGHT, training_share=0.0)
     with client_of(api_context_of(ladder.fleet)) as http:

@@ -69,6 +69,12 @@ def test_each_obstacle_to_training_has_its_reason(why, fleet):
         assert reasons(fleet)["int8"].why is why
 
 
+def test_the_top_rung_is_trained_without_errors_for_a_requested_rung_that_shares_its_training():
+    top = with_released(score=Score(pictures=100, right=100, held_back=25)).top
+    lower = RungState("int4", top.released, shares_training=True, is_training_requested=True)
+    assert training.next_round(replace(FLEET, rungs=[lower, top]), top) == Train("int8", 5)
+
+
 def test_each_rung_keeps_its_own_reason_while_another_is_trained():
     perfect = RungState("int4", Version(4, score=Score(pictures=100, right=100, held_back=25)))
     fleet = replace(FLEET, rungs=[RungState("int2", RELEASED), perfect, TOP], paused=PausedRound("int2", 5, working=1))
