@@ -35,7 +35,7 @@ def test_every_option_is_described_at_its_command_or_where_that_links_to() -> No
                 assert f"| `{key}` |" in section(f"docs/reference/{link['page']}", link["anchor"].title())
             else:
                 described = sections[link["anchor"]] if link else text
-                assert re.search(rf"\n- `{option}[ `]", described), f"{name} {option}"
+                assert re.search(rf"\n\| `{option}[ `]", described), f"{name} {option}"
 
 
 def test_only_the_marked_part_of_a_page_is_replaced() -> None:

@@ -24,34 +24,36 @@ COMMON: Final[Mapping[str, Mapping[str, tuple[str, ...]]]] = {
     "agent-options": {"run": ("--config", "--state", "--device", "--aggregator", "--meter")},
     "output": {"status": ("--json",), "doctor": ("--json",), "model check": ("--json",)},
 }
-"""The anchor of each list of common options, and the commands that its rows are taken from."""
+"""The anchor of each table of common options, and the commands that its rows are taken from."""
 _SUMMARIES: Final = frozenset(entry.summary for entry in COMMANDS.values())
 """Help that the overview already shows."""
 _EXAMPLE: Final = re.compile(r"( +\S|bitfleet )")
 """The start of a line of help that is to be typed."""
 _BEFORE_EXAMPLES: Final = frozenset({"Example:", "Examples:", "For example:"})
-_REQUIRED: Final = "required"
 _VALUES: Final = {"int": "N", "integer": "N", "float": "NUMBER", "path": "PATH", "file": "PATH", "directory": "PATH"}
 """What stands for the value of an option, by the name of its type."""
 
 
 class Row(NamedTuple):
-    """The description of an argument or option."""
+    """The cells that describe an argument or option."""
 
     written: str
     default: str
     meaning: str
 
 
+_HEAD: Final = Row("argument or option", "default", "meaning")
+
+
 def parts(_page: str) -> dict[str, str]:
     commands = every_command()
-    lists = {}
+    tables = {}
     described = dict(_settings_of(commands[spell("serve")]))
     for anchor, sources in COMMON.items():
         rows = [_row_of(commands[spell(name)], option) for name, options in sources.items() for option in options]
         described |= dict.fromkeys(rows, f"#{anchor}")
-        lists[anchor] = _list_of([next(alike) for _, alike in groupby(rows, lambda row: row.written)])
-    return {"overview": _overview(), **lists, "commands": "\n\n".join(_sections(commands, described))}
+        tables[anchor] = _table_of([next(alike) for _, alike in groupby(rows, lambda row: row.written)])
+    return {"overview": _overview(), **tables, "commands": "\n\n".join(_sections(commands, described))}
 
 
 def _settings_of(serve: Any) -> Iterator[tuple[Row, str]]:
@@ -108,7 +110,7 @@ def _sections(commands: Mapping[str, Any], common: Mapping[Row, str]) -> Iterato
 
 
 def _parameters(parameters: list[Any], described: Mapping[Row, str]) -> Iterator[str]:
-    """Yield a list of the parameters that are new, and a sentence that links to the others."""
+    """Yield a table of the parameters that are new, and a sentence that links to the others."""
     has_order = sum(map(_is_argument, parameters)) > 1
     rows = []
     linked: defaultdict[str, list[str]] = defaultdict(list)
@@ -119,23 +121,16 @@ def _parameters(parameters: list[Any], described: Mapping[Row, str]) -> Iterator
         else:
             linked[described[row]].append(row.written if _is_argument(each) else f"`{each.opts[0]}`")
     if rows:
-        yield _list_of(rows)
+        yield _table_of(rows)
     if linked:
         links = ", ".join(f"[{', '.join(names)}]({target})" for target, names in linked.items())
         yield f"Also takes {links}." if rows else f"Takes {links}."
 
 
-def _list_of(rows: list[Row]) -> str:
-    return "\n".join(map(_list_item, rows))
-
-
-def _list_item(row: Row) -> str:
-    item = f"- {row.written}"
-    if row.default == _REQUIRED:
-        item += f" ({_REQUIRED})"
-    elif row.default:
-        item += f" (default: {row.default})"
-    return f"{item}: {row.meaning}" if row.meaning else item
+def _table_of(rows: list[Row]) -> str:
+    if any(row.default for row in rows):
+        return table(_HEAD, rows)
+    return table((_HEAD.written, _HEAD.meaning), ((row.written, row.meaning) for row in rows))
 
 
 def _is_argument(parameter: Any) -> bool:
@@ -193,7 +188,7 @@ def _written(parameter: Any) -> str:
 
 def _default(parameter: Any) -> str:
     if parameter.required:
-        return _REQUIRED
+        return "required"
     if isinstance(parameter.show_default, str):
         return prose(parameter.show_default)
     default = parameter.default

@@ -1,5 +1,6 @@
 """The table of all routes of the HTTP API."""
 
+from fastapi.openapi.utils import get_openapi
 from fastapi.routing import APIRoute
 
 from aggregator.api.app import ROUTERS
@@ -15,11 +16,14 @@ def routes() -> list[APIRoute]:
 
 
 def parts(_page: str) -> dict[str, str]:
+    described = get_openapi(title="bitfleet", version="1", routes=routes())["paths"]
     rows = []
     for route in routes():
+        parameters = described[route.path_format][_method(route).lower()].get("parameters", ())
+        query = ", ".join(f"`{each['name']}`" for each in parameters if each["in"] == "query")
         purpose = prose(route.description.partition("\n\n")[0])
-        rows.append([f"`{_method(route)} {route.path}`", least(route.name).value, purpose])
-    return {"routes": table(["request", "role", "purpose"], rows)}
+        rows.append([f"`{_method(route)} {route.path}`", least(route.name).value, purpose, query])
+    return {"routes": table(["request", "role", "purpose", "query parameters"], rows)}
 
 
 def _method(route: APIRoute) -> str:
