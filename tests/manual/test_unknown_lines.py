@@ -1,5 +1,6 @@
 """The manual's NumPy lines for `unknown` agree with bitfleet, on a file that `learn` wrote."""
 
+from base64 import b64encode
 from pathlib import Path
 
 import bitfleet
@@ -18,6 +19,21 @@ from export.calibration import synthetic
 def program(page: str, file: str) -> str:
     (block,) = (each for each in blocks(page, "python") if each.file == file)
     return block.text
+
+
+def regions_of(classifier: Path) -> list[dict]:
+    """Encode a target's arrays as a model's metadata has them."""
+    with np.load(classifier) as arrays:
+        return [
+            {
+                "centre": b64encode(arrays["region_centres"][row].astype(np.uint8)),
+                "weights": b64encode(arrays["region_weights"][row].astype(np.uint8)),
+                "directions": b64encode(arrays["region_directions"][row].astype(np.int8)),
+                "factors": arrays["region_factors"][row],
+                "limit": limit,
+            }
+            for row, limit in enumerate(arrays["region_limits"])
+        ]
 
 
 @pytest.mark.scenario
@@ -42,7 +58,10 @@ def test_plain_onnx_runtime_finds_the_same_pictures_unknown(tmp_path, monkeypatc
 
     Path("models").mkdir()
     model.export("models/model-tensorrt.onnx", target="tensorrt", pictures="set")
+    regions = regions_of(Path("models/model-tensorrt.classifier.npz"))
     for pixels_CHW, answer in ((known[0], "flower"), (blue, "unknown")):
         Image.fromarray(pixels_CHW.transpose(1, 2, 0)).save("photo.jpg", "PNG")
-        exec(program("docs/reference/targets.md", "predict.py"), {})
-        assert capsys.readouterr().out.split() == [answer]
+        exec(program("docs/reference/targets.md", "predict.py"), target := {})
+        (closest,) = capsys.readouterr().out.split()
+        is_unknown = all(names["is_outside"](target["features"], region) for region in regions)
+        assert ("unknown" if is_unknown else closest) == answer

@@ -33,7 +33,7 @@ def test_examples_name_a_release_of_the_changelog() -> None:
 @pytest.mark.parametrize("program", OLDER)
 def test_an_older_command_works_after_bitfleet_unless_the_page_translates_it(program: str) -> None:
     group: Any = get_command(import_module(OLDER[program]).app)
-    table = rows(section("docs/guides/previews.md", "Older programs"))
+    table = rows(section(PAGE, "Older programs"))
     for name, command in group.commands.items():
         current = spelling(program, name)
         if not command.hidden and expanded(name) != current.split():
