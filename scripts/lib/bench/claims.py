@@ -3,20 +3,14 @@
     scripts/bench/claims FOLDER…                   about a minute for each folder
     scripts/bench/claims FOLDER… --train           with training of the backbone, as by default; far slower
     scripts/bench/claims FOLDER… --json docs/results/bench/claims.json
-    scripts/bench/claims FOLDER… --groups 0 --train --seeds 4 --against CHECKOUT
 
 Each FOLDER has `train` and `test` with a folder for each class; `test` is of other days, sites or objects. One device
 reads `train` as it is. `scripts/bench/sets` builds the sets behind the published figures.
-
-With `--groups`, three devices at W4A4@96 have that many days or objects each, or share all if it is 0.
-Sets with too few are left out.
 """
 
 from argparse import Namespace
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import product
 from pathlib import Path
 from statistics import mean
 from typing import Final
@@ -26,14 +20,11 @@ from bitfleet.local.photo_fleet import Json, PhotoFleet, infer, percent
 from bitfleet.machine.evidence import Figure, at_least, at_most, measured
 from PIL import Image
 
-from bench import claims_fleets
 from bench.harness import console, finish, limited, options, scratch
-from protocol.classifier._change import LARGE_GAIN, Change
 from protocol.classifier.confidence import UNKNOWN
 from protocol.cli.terminal import shown
 
 MAX_GAP: Final = at_most(8)
-MIN_WITHIN: Final = at_least(80)
 SURE: Final = 0.9
 MIN_SURE_RIGHT: Final = at_least(95)
 NOISE_PICTURES: Final = 20
@@ -59,61 +50,9 @@ def main() -> None:
     parser = options(__doc__, quick="the first folder alone, no limits")
     parser.add_argument("sets", type=Path, nargs="+", metavar="FOLDER", help="photographs, in train and test")
     parser.add_argument("--train", action="store_true", help="let the fleet train its backbone")
-    parser.add_argument("--groups", type=int, nargs="+", metavar="N", help="days or objects on each of three devices")
-    parser.add_argument("--seeds", type=int, default=1, metavar="N", help="such fleets for each set and number (1)")
-    parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep their results here, to resume a run")
-    parser.add_argument("--against", type=Path, metavar="CHECKOUT", help="also play them there, in its .venv")
     arguments = parser.parse_args()
-    figures = _of_fleets(arguments) if arguments.groups else _of_single_devices(arguments)
+    figures = _of_single_devices(arguments)
     finish(arguments, limited(figures, arguments), ("numpy", "onnxruntime"))
-
-
-def _of_fleets(arguments: Namespace) -> list[Figure]:
-    own = []
-    other = []
-    kept = arguments.keep or scratch()
-    sets = arguments.sets[: 1 if arguments.quick else None]
-    for seed, data, groups in product(range(arguments.seeds), sets, arguments.groups):
-        run = claims_fleets.Run(data.resolve(), groups, seed, arguments.train)
-        own.append(claims_fleets.outcome_of(run, kept))
-        if arguments.against:
-            other.append(claims_fleets.outcome_of(run, kept / "against", arguments.against))
-        console.print(shown(f"{run}: {own[-1].checks}"))
-    return [*_of_claims(own, ""), *_of_gains(own), *_of_claims(other, "against.")]
-
-
-def _of_claims(fleets: Sequence[claims_fleets.Outcome], prefix: str) -> Iterator[Figure]:
-    for stage in ("before", "after"):
-        yield from _of_checks([fleet.checks[stage] for fleet in fleets if stage in fleet.checks], f"{prefix}{stage}.")
-    yield from _of_checks([check for fleet in fleets for check in fleet.checks.values()], prefix)
-
-
-def _of_checks(checks: Sequence[claims_fleets.Check], prefix: str) -> Iterator[Figure]:
-    """Only the figure of all our models, which has no `prefix`, has a limit."""
-    are_within = [check.range[0] <= check.tested <= check.range[1] for check in checks if check.range]
-    errors = [100 * (check.accuracy - check.tested) for check in checks if check.accuracy is not None]
-    if checks:
-        yield measured(f"{prefix}stated", len(errors), "models", note="have a stated range", of=len(checks))
-    if errors:
-        note = "of the ranges hold the result on the test pictures"
-        yield measured(f"{prefix}within", 100 * mean(are_within), "%", None if prefix else MIN_WITHIN, note, digits=1)
-        yield measured(f"{prefix}error", mean(map(abs, errors)), "points", note="mean absolute", digits=1)
-        yield measured(f"{prefix}bias", mean(errors), "points", note="mean of estimate minus test", digits=1)
-
-
-def _of_gains(fleets: Sequence[claims_fleets.Outcome]) -> Iterator[Figure]:
-    """Compare what the fleets say about their fine-tuning with its gain on the test pictures."""
-    verdicts = Counter[str]()
-    on_large_gains = Counter[str]()
-    for fleet in fleets:
-        if fleet.validation and fleet.candidate_tested is not None:
-            change = fleet.validation["change"]
-            verdicts[change] += 1
-            on_large_gains[change] += fleet.candidate_tested - fleet.checks["before"].tested >= LARGE_GAIN
-    if verdicts:
-        yield measured("too_few", verdicts[Change.TOO_FEW], "runs", note="say: too few to tell", of=verdicts.total())
-        denied = on_large_gains[Change.NO_CLEAR_CHANGE] + on_large_gains[Change.LOSS]
-        yield measured("denied", denied, "runs", at_most(0), "deny a gain of ten points", of=on_large_gains.total())
 
 
 def _of_single_devices(arguments: Namespace) -> list[Figure]:

@@ -6,7 +6,7 @@ import signal
 import sys
 import tempfile
 import time
-from argparse import ArgumentParser, ArgumentTypeError, Namespace, RawDescriptionHelpFormatter
+from argparse import ArgumentParser, Namespace, RawDescriptionHelpFormatter
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
@@ -38,14 +38,6 @@ def options(description: str | None, *, quick: str, name: str = f"bench/{Path(sy
     parser.add_argument("--quick", action="store_true", help=quick)
     parser.set_defaults(name=name)
     return parser
-
-
-def release_in(text: str) -> Path:
-    """The type of an option that names a folder with another release."""
-    folder = Path(text)
-    if not (folder / "edge").is_dir():
-        raise ArgumentTypeError(f"{folder} holds no release: see --help")
-    return folder
 
 
 def finish(

@@ -1,8 +1,7 @@
-"""Measure the accuracy of a fleet's exported files before and after training, beside central fine-tuning.
+"""Measure the accuracy of a fleet's exported files before and after training.
 
     scripts/bench/sets SETS                                        build the pictures, once
     scripts/bench/learning --data SETS/{meters,waste} --seeds 3    about two minutes a set and seed
-    scripts/bench/learning --data SETS/cifar-large --per-class 10 30 100 300 --central --plot curve.svg
     scripts/bench/learning --data SETS/waste --split val --job optimizer=fedavgm:0.5 --against optimizer=fedavg
     scripts/bench/learning --data SETS/{meters,pcb} --case sites --alone --untrained --keep RUNS
     scripts/bench/learning --data SETS/{traffic,wheels,office} --by-site --rung W8A8 --alone --untrained --seeds 3
@@ -27,7 +26,6 @@ fleet for each site, and --alone fine-tunes too.
 
 import json
 from argparse import ArgumentParser, Namespace
-from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
@@ -35,41 +33,34 @@ from dataclasses import replace
 from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
-from statistics import fmean
 from typing import Any, Final
 
 from bitfleet.machine import evidence
 from bitfleet.machine.evidence import Figure
 from bitfleet.package import source
-from bitfleet.report import plots
 
-from aggregator.pretrained.network import DEFAULT_CONFIG
 from bench import learning_figures, learning_making, learning_runs, learning_sites
 from bench.harness import console, finish, limited, options, scratch
-from bench.learning_figures import mean
 from bench.learning_fleet import outcome_of
 from bench.learning_pictures import CASES, has_sites
-from bench.learning_runs import Central, Outcome, Run, start_of
+from bench.learning_runs import Outcome, Run, start_of
 from bench.learning_site_trials import TRIALS
 from edge.cores import usable_cores
 from edge.data import DataError
 from protocol.cli.terminal import shown
-from protocol.model.rungs import Resized, parse_rung
 from protocol.networks import DEFAULT_NETWORK, PRETRAINED
 
-RATES: Final = (1e-4, 3e-4, 1e-3)
-NOT_BY_SITE: Final = ("metered", "case", "devices", "per_class", "split", "against", "central", "making", "workers")
+NOT_BY_SITE: Final = ("metered", "case", "devices", "per_class", "split", "against", "making", "workers")
 """The options that --by-site has no use for."""
-
-Curves = dict[str, dict[int, float]]
-"""The mean accuracy by the name of a curve, and by pictures per class."""
 
 
 def main() -> None:
     parser = _parser()
     arguments = parser.parse_args()
-    if arguments.network != DEFAULT_NETWORK.name and (arguments.start or arguments.pixels or arguments.central):
-        parser.error("--network cannot be combined with --start, --pixels or --central")
+    if arguments.network != DEFAULT_NETWORK.name and (arguments.start or arguments.pixels):
+        parser.error("--network cannot be combined with --start or --pixels")
+    if arguments.plot and arguments.by_site is None:
+        parser.error("--plot needs --by-site")
     arguments.start = arguments.start or start_of(PRETRAINED[arguments.network])
     runs = _runs(arguments)
     if arguments.by_site is not None:
@@ -80,21 +71,14 @@ def main() -> None:
         wanted += [each for run in wanted for rung in run.rungs for each in _alone(run, rung)]
     with ProcessPoolExecutor(arguments.workers, get_context("spawn")) as pool:
         outcomes = _outcomes(pool, wanted, arguments.keep or scratch())
-        fleets = {run: outcomes[run] for run in runs}
-        central = _central(pool, fleets, arguments) if arguments.central else {}
     figures = list(_fleet_figures(runs, outcomes, arguments))
     baseline += _fleet_figures(baseline_runs, outcomes, arguments)
     changes = list(learning_figures.against(figures, baseline))
     if baseline and not changes:
         console.print("the baseline has none of these sets at these rungs")
     figures += changes
-    for per_class in arguments.per_class:
-        some = {run: each for run, each in central.items() if run.per_class == per_class}
-        figures += _central_figures(_prefix(per_class), some, arguments.split)
     if arguments.making:
         figures += learning_making.figures(arguments.rung[0], arguments.start)
-    if arguments.plot:
-        _plot(arguments.plot, _curves(fleets, central, arguments.rung, arguments.split))
     details = [learning_runs.as_json(run, outcome) for run, outcome in outcomes.items()]
     finish(arguments, limited(figures, arguments), ("numpy", "onnxruntime", "torch"), runs=details)
 
@@ -180,10 +164,8 @@ def _parser() -> ArgumentParser:
     parser.add_argument("--untrained", action="store_true", help="skip fine-tuning")
     parser.add_argument("--alone", action="store_true", help="also run each device as a fleet of one")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep each outcome here, and reuse those found")
-    parser.add_argument("--central", action="store_true", help="also fine-tune centrally, with the fleet's samples")
-    parser.add_argument("--rates", type=float, nargs="+", default=RATES, help="for that; the best on val is used")
     parser.add_argument("--making", action="store_true", help="also measure what making the first rung costs")
-    parser.add_argument("--plot", type=Path, metavar="FILE", help="draw accuracy against pictures, as SVG")
+    parser.add_argument("--plot", type=Path, metavar="FILE", help="with --by-site, draw accuracy against labels")
     parser.add_argument("--workers", type=int, default=usable_cores(), metavar="N", help="processes (one a core)")
     return parser
 
@@ -211,22 +193,6 @@ def _shown(run: Run, outcome: Outcome) -> Outcome:
     return outcome
 
 
-def _central(pool: ProcessPoolExecutor, outcomes: Mapping[Run, Outcome], arguments: Namespace) -> dict[Run, Central]:
-    """Fine-tune at each rate, and return the results of the one rate that is best on all validation pictures."""
-    from bench.learning_central import fine_tune  # noqa: PLC0415 (PyTorch takes seconds to import)
-
-    rung = parse_rung(arguments.rung[0])
-    pixels = rung.pixels if isinstance(rung, Resized) else arguments.pixels or DEFAULT_CONFIG["input_size"][-1]
-    futures = {
-        rate: {run: pool.submit(fine_tune, run, pixels, each.passes, rate) for run, each in outcomes.items()}
-        for rate in arguments.rates
-    }
-    results = {rate: {run: each.result() for run, each in runs.items()} for rate, runs in futures.items()}
-    validated = {rate: sum(each.right.get("val", 0) for each in runs.values()) for rate, runs in results.items()}
-    console.print(", ".join(f"rate {rate:g}: {total:.1f} on val, summed" for rate, total in validated.items()))
-    return results[max(validated, key=validated.__getitem__)]
-
-
 def _fleet_figures(runs: Sequence[Run], outcomes: Mapping[Run, Outcome], arguments: Namespace) -> Iterator[Figure]:
     for per_class in dict.fromkeys(run.per_class for run in runs):
         some = {run: outcomes[run] for run in runs if run.per_class == per_class}
@@ -239,36 +205,3 @@ def _fleet_figures(runs: Sequence[Run], outcomes: Mapping[Run, Outcome], argumen
 
 def _prefix(per_class: int) -> str:
     return f"{per_class}." if per_class else ""
-
-
-def _central_figures(prefix: str, results: Mapping[Run, Central], split: str) -> Iterator[Figure]:
-    if results:
-        right = {run: each.right[split] for run, each in results.items()}
-        yield mean(f"{prefix}central", right, "%", "accuracy after central fine-tuning at fp32")
-        yield mean(
-            f"{prefix}central.time", {run: each.cpu_s for run, each in results.items()}, "s", "of processor time"
-        )
-
-
-def _curves(
-    outcomes: Mapping[Run, Outcome], central: Mapping[Run, Central], rungs: Sequence[str], split: str
-) -> Curves:
-    points = defaultdict[str, defaultdict[int, list[float]]](lambda: defaultdict(list))
-    for run, outcome in outcomes.items():
-        if run in central:
-            points["central fine-tuning, fp32"][run.per_class].append(central[run].right[split])
-        for rung in rungs:
-            points[f"fleet, {rung}, fine-tuned"][run.per_class].append(outcome.after[rung].accuracy)
-            points[f"fleet, {rung}, classifier only"][run.per_class].append(outcome.before[rung].accuracy)
-    return {name: {count: fmean(values) for count, values in curve.items()} for name, curve in points.items()}
-
-
-def _plot(file: Path, curves: Curves) -> None:
-    figure, axes = plots.page("pictures per class", "accuracy (%)")
-    axes.set_xscale("log")
-    for (name, curve), colour in zip(curves.items(), plots.COLOURS, strict=False):
-        axes.plot(list(curve), list(curve.values()), "o-", color=colour, label=name)
-        axes.set_xticks(list(curve), list(map(str, curve)))
-    axes.minorticks_off()
-    axes.legend(frameon=False)
-    file.write_text(plots.svg(figure), encoding="utf-8")

@@ -24,8 +24,6 @@ MOST_LOSS: Final = at_most(3)
 MOST_LOSS_BY_SET: Final = {"parking": at_most(7), "tiles": at_most(7), "solar": at_most(5)}
 """These small sets can lose more, above all at eight bits."""
 MOST_HELD_BACK_LOSS: Final = at_most(1)
-REQUIRED_GAINS: Final = (0, 1, 2)
-"""Values of the setting `required_gain` whose effect is worked out from the runs."""
 SEVEN: Final = frozenset({"goods", "fruit", "trail", "waste", "bees", "meters", "parking"})
 FOURTEEN: Final = SEVEN | {"tiles", "solar", "catflap", "pcb", "screws", "dice", "cards"}
 LEAST_ACCURACY: Final = {
@@ -114,21 +112,12 @@ def _changes(name: str, rung: str, outcomes: Mapping[Run, Outcome]) -> Iterator[
     yield paired(f"{name}.gain", after, before, "after minus before fine-tuning")
     once = _by_set({run: (each.after | each.after_first)[rung].accuracy for run, each in outcomes.items()})
     yield paired(f"{name}.repeat_gain", after, once, "after the last training minus after the first")
-    for sigmas in REQUIRED_GAINS:
-        strict = _by_set({run: _if_required(each, rung, sigmas) for run, each in outcomes.items()})
-        yield paired(f"{name}.gain_above_{sigmas}", strict, before, "if a first training had to gain that much")
     losses = {each: before[each] - after[each] for each in before}
     yield measured(f"{name}.loss", max(losses.values()), "points", note="of the worst set", digits=2)
     yield from _checked(f"{name}.loss", losses, "points", MOST_LOSS, MOST_LOSS_BY_SET)
     if fallen := [loss for each in outcomes.values() for loss in each.held_back_losses[rung]]:
         note = f"of the worst of {len(fallen)} released trainings"
         yield measured(f"{name}.held_back_loss", max(fallen), "standard errors", MOST_HELD_BACK_LOSS, note, digits=2)
-
-
-def _if_required(outcome: Outcome, rung: str, sigmas: float) -> float:
-    """The accuracy if the first training were released only for this gain on the validation pictures."""
-    is_released = any(-loss > sigmas + 1e-3 for loss in outcome.held_back_losses[rung][:1])
-    return (outcome.after if is_released else outcome.before)[rung].accuracy
 
 
 def _costs(prefix: str, outcomes: Mapping[Run, Outcome]) -> Iterator[Figure]:

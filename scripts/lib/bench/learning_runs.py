@@ -86,14 +86,6 @@ class Outcome:
     """What the fleet chose, by class."""
 
 
-@dataclass(frozen=True)
-class Central:
-    """The accuracy by split after central fine-tuning, and its processor time."""
-
-    right: dict[str, float]
-    cpu_s: float
-
-
 _OUTCOME: Final = TypeAdapter(Outcome)
 
 

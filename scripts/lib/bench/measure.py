@@ -1,14 +1,12 @@
-"""Whether `bitfleet measure` is quick and right, and whether timings hold on a busy machine.
+"""Whether `bitfleet measure` is quick and right.
 
     scripts/bench/measure --data FOLDER                       on an idle machine, about five minutes
     scripts/bench/measure --data FOLDER --json docs/results/bench/measure.json
-    scripts/bench/measure --demo                              instead, three demos beside a busy loop on each core
 
 The command takes turns with a bare ONNX Runtime loop on the same files. Its files for timing are also compared with
 the rungs that `learn` calibrates for the pictures in FOLDER.
 """
 
-import json
 import os
 import subprocess
 import sys
@@ -22,7 +20,7 @@ from typing import Final
 import bitfleet
 import numpy as np
 import onnxruntime
-from bitfleet.machine.evidence import Figure, at_least, at_most, measured
+from bitfleet.machine.evidence import Figure, at_most, measured
 
 from bench.harness import finish, limited, options, progress, scratch
 from edge.measure._ladder import file_of, ladder_folder
@@ -33,27 +31,18 @@ from protocol.networks import DEFAULT_NETWORK
 BITFLEET: Final = (sys.executable, "-Pm", "bitfleet")
 LOOP_S: Final = 0.5
 LOOP_TURNS: Final = 8
-DEMO_RUNGS: Final = ["W8A8", "W4A4@64", "W1A4@32"]
 
 
 def main() -> None:
     parser = options(__doc__, quick="one run instead of three")
-    parser.add_argument("--data", type=Path, metavar="FOLDER", help="labelled pictures")
-    parser.add_argument("--demo", action="store_true", help="run the demo on a busy machine")
+    parser.add_argument("--data", type=Path, required=True, metavar="FOLDER", help="labelled pictures")
     arguments = parser.parse_args()
     runs = 1 if arguments.quick else 3
-    if arguments.demo:
-        figures = [_busy_demos(runs)]
-    elif arguments.data is None:
-        parser.error("give --data or --demo")
-    else:
-        with ladder_folder() as parent:
-            ladder, wall_s = _first_runs()
-            files = {
-                each.facts.rung: file_of(parent / DEFAULT_NETWORK.name, each.facts.rung) for each in ladder.subjects
-            }
-            figures = [measured("wall_s", wall_s, "s", at_most(60), "the default ladder, once its files exist")]
-            figures += [*_against_bare_loop(files, runs), _against_calibrated(files, arguments.data)]
+    with ladder_folder() as parent:
+        ladder, wall_s = _first_runs()
+        files = {each.facts.rung: file_of(parent / DEFAULT_NETWORK.name, each.facts.rung) for each in ladder.subjects}
+        figures = [measured("wall_s", wall_s, "s", at_most(60), "the default ladder, once its files exist")]
+        figures += [*_against_bare_loop(files, runs), _against_calibrated(files, arguments.data)]
     finish(arguments, limited(figures, arguments), ("numpy", "onnxruntime"))
 
 
@@ -121,16 +110,3 @@ def _time_ratio(first: Path, second: Path, data: Path) -> float:
             stack.enter_context(ModelFile(path.read_bytes(), path.name, 1, 1, data)) for path in (first, second)
         )
         return median(one.run(0, 8).cpu_p50_ms / other.run(0, 8).cpu_p50_ms for _ in range(5))
-
-
-def _busy_demos(runs: int) -> Figure:
-    result = scratch() / "demo.json"
-    right = 0
-    with ExitStack() as stack:
-        for _ in range(os.cpu_count() or 1):
-            loop = stack.enter_context(subprocess.Popen([sys.executable, "-c", "while True: pass"]))
-            stack.callback(loop.kill)
-        for _ in range(runs):
-            subprocess.run([*BITFLEET, "demo", "--json", str(result)], cwd=scratch(), check=True)
-            right += [each["precision"] for each in json.loads(result.read_text())["devices"]] == DEMO_RUNGS
-    return measured("busy_demo.right", right, "runs", at_least(runs), f"of {runs}, that end on {', '.join(DEMO_RUNGS)}")

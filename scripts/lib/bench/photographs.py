@@ -7,16 +7,14 @@
 FOLDER has `train` and `test` with a folder for each class. The published figures use M. Klasson's Grocery Store Dataset
 (WACV 2019): goods, photographed by phone in shops, ten kinds with 30 pictures of each in `train` and 20 in `test`.
 
-Every part but the last starts fleets of real processes, which solve the classifier and do not train (see `ladder`):
+Every part starts fleets of real processes, which solve the classifier and do not train (see `ladder`):
 
     fleet     three devices with disjoint classes, one of them without PyTorch
     equal     one device with all photographs, whose classifier has to be the same to the last bit
     forget    a fourth device that is forgotten, after which the classifier has to be the same again
     traffic   one device with 1,000 pictures: what it sends, and its processor time
     class     a class whose photographs come after the first round
-    relabel   one picture gets another label: the bytes fetched and written, and the time until another device has it
     labels    ten devices, one of them with shuffled labels
-    quantized training at W8A8, compared with quantizing after training
 """
 
 import time
@@ -25,21 +23,18 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from statistics import median
 from typing import Final
 
 import numpy as np
 import psutil
-from bitfleet.local.photo_fleet import PATIENCE_S, Json, PhotoFleet, Photographs, found_in, percent, tested
+from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in, percent, tested
 from bitfleet.local.processes import Child, cpu_s
 from bitfleet.machine.evidence import Bound, Figure, at_least, at_most, measured
 from PIL import Image, ImageOps
 
 from aggregator.merge.global_model import GlobalModel
-from bench import fine_tuning
 from bench.harness import console, finish, limited, options, scratch
 from protocol.cli.terminal import shown
-from protocol.wire.messages import TELEMETRY_S
 
 BEST: Final = "W8A8"
 MIN_RIGHT: Final = at_least(88)
@@ -51,14 +46,6 @@ DEVICES: Final = 3
 MANY_DEVICES: Final = 10
 PICTURES: Final = 1_000
 GUEST_PICTURES: Final = 60
-RELABELLED: Final = 3
-RELABEL_FIGURES: Final = {
-    "down": ("MB", at_most(0.2), "received by another device, with all messages"),
-    "written.other": ("MB", at_most(0.4), "on that device, with its log"),
-    "written.labeller": ("MB", at_most(0.5), "on the device with the picture"),
-    "written.aggregator": ("MB", at_most(2.5), "with its database and broker"),
-    "wait": ("s", at_most(15), "from moving the file until the other device runs the new version"),
-}
 CROP: Final = 0.8
 """The size of a crop, as a fraction of each side."""
 
@@ -196,41 +183,6 @@ def _class(trial: Trial) -> Iterator[Figure]:
     yield measured("class.all.right", learned.percent(), "%", MIN_RIGHT, "of all classes then")
 
 
-def _relabel(trial: Trial) -> Iterator[Figure]:
-    one, other, *_ = trial.train
-    with trial.fleet("relabel") as fleet:
-        for index, name in enumerate(("labeller", "other")):
-            fleet.join(name, {each: files[index::2] for each, files in trial.train.items()})
-        fleet.settled()
-        folder = fleet.folder / "pictures" / "labeller"
-        costs = [_cost_of_move(fleet, file, folder / other) for file in sorted((folder / one).iterdir())[:RELABELLED]]
-    for name, (unit, bound, note) in RELABEL_FIGURES.items():
-        values = [each[name] for each in costs]
-        yield measured(f"relabel.{name}", median(values), unit, bound, note, values=values)
-
-
-def _cost_of_move(fleet: PhotoFleet, file: Path, folder: Path) -> dict[str, float]:
-    def totals() -> dict[str, float]:
-        time.sleep(TELEMETRY_S + 1)  # until the devices have reported their traffic
-        processes = {"aggregator": fleet.aggregator, **fleet.agents}
-        found = {f"written.{name}": _written_bytes(child) / 1e6 for name, child in processes.items()}
-        return found | {"down": fleet.api.get("/api/v1/devices/other")["received_bytes"] / 1e6}
-
-    before = totals()
-    version = fleet.newest()["version"]
-    began_s = time.monotonic()
-    file.rename(folder / file.name)
-    fleet.until(lambda: "other" in fleet.running(version + 1), "the other device has the label", PATIENCE_S)
-    took_s = time.monotonic() - began_s
-    return {name: value - before[name] for name, value in totals().items()} | {"wait": took_s}
-
-
-def _written_bytes(child: Child) -> int:
-    """What a process and its children have caused to be written to a disk, by the kernel's count."""
-    process = psutil.Process(child.pid)
-    return sum(each.io_counters().write_bytes for each in (process, *process.children(recursive=True)))
-
-
 def _labels(trial: Trial) -> Iterator[Figure]:
     shuffled = "device-0"
     with trial.fleet("labels") as fleet:
@@ -286,8 +238,6 @@ PARTS: Final[Mapping[str, Callable[[Trial], Iterator[Figure]]]] = {
     "forget": _forget,
     "traffic": _traffic,
     "class": _class,
-    "relabel": _relabel,
     "labels": _labels,
-    "quantized": lambda trial: fine_tuning.compare(trial.test.parent),
 }
 """What several parts need is an attribute of `Trial`."""

@@ -3,16 +3,10 @@
     scripts/bench/traffic SETS/meters                        about five minutes
     scripts/bench/traffic SETS/meters --quick                small inputs and a short training
     scripts/bench/traffic SETS/meters --metered              all devices are on metered links
-    scripts/bench/traffic SETS/meters --release OLD --json old.json
-    scripts/bench/traffic SETS/meters --against old.json     fails unless a device receives at most 40 % as much
     scripts/bench/traffic SETS/fruit --label                 what one more label costs, without fine-tuning
 
 Three real agents share the set's `train` pictures, and fine-tune W8A8 and W4A4@96 once each. A latency limit puts the
 third on W4A4@96. Relays count their HTTP and MQTT connections with all headers, but without TCP, IP and TLS.
-
-This installs another release into the folder OLD:
-
-    pip install --no-deps --target OLD git+file://$PWD@b9be3ea8
 """
 
 import sys
@@ -25,17 +19,16 @@ from typing import Final
 from bitfleet.demo.ladder_fleet import resized_network
 from bitfleet.local.photo_fleet import found_in
 from bitfleet.local.traffic import Kind, Traffic
-from bitfleet.machine.evidence import Bound, Figure, at_most, averaged, measured, read
+from bitfleet.machine.evidence import Bound, Figure, at_most, averaged, measured
 from bitfleet.model import load
 
 from aggregator.storage.tables import TOP_RUNG
 from bench import traffic_label
-from bench.harness import console, finish, limited, options, release_in, scratch
+from bench.harness import console, finish, limited, options, scratch
 from bench.learning_fleet import METERED_MB
 from bench.traffic_fleet import UNREACHABLE_MS, CountedFleet
 
 DEVICES: Final = ("first", "second", "third")
-PROGRAMS: Final = ("aggregator", *DEVICES, traffic_label.LABELLER, traffic_label.OTHER)
 JOB: Final = {
     "min_devices": len(DEVICES),
     "training_share": 0.01,  # the rest after a training outlasts the benchmark
@@ -46,7 +39,7 @@ RESTS: Final = 6
 MB: Final = 1e6
 LIMITS_MB: Final = {"received": at_most(15), "sent": at_most(5.5)}
 METERED_LIMITS_MB: Final = {"received": at_most(11), "sent": at_most(3)}
-"""For `meters`, with this release and the default downlink."""
+"""For `meters`, with the default downlink."""
 
 
 def main() -> None:
@@ -57,22 +50,13 @@ def main() -> None:
     parser.add_argument("--metered", action="store_true", help="put the devices on metered links")
     parser.add_argument("--label", action="store_true", help="measure single labels, a correction and a deletion")
     parser.add_argument("--many", type=int, default=1000, metavar="N", help="then labels beside N pictures (1000)")
-    parser.add_argument("--release", type=release_in, metavar="OLD", help="run the release in this folder")
-    parser.add_argument("--only", nargs="+", choices=PROGRAMS, help="run that release only on these")
-    parser.add_argument("--against", type=Path, metavar="FILE", help="compare with this record")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep the fleet's files in this new folder")
     arguments = parser.parse_args()
     if not all((arguments.data / split).is_dir() for split in ("train", "test")):
         parser.error(f"{arguments.data}: expected the folders train and test, as scripts/bench/sets makes them")
-    earlier = _least(arguments.against) if arguments.against else {}
     with console.status("the fleet learns"):
-        figures = list(_of_labels(arguments) if arguments.label else _measured(arguments, earlier))
+        figures = list(_of_labels(arguments) if arguments.label else _measured(arguments))
     finish(arguments, limited(figures, arguments), ["numpy"])
-
-
-def _least(record: Path) -> dict[str, float]:
-    """Read each figure's smallest value. A device that changed its rung on the way would flatter the comparison."""
-    return {each.name: min(each.spread or [each.value]) for each in read(record)}
 
 
 def _of_labels(arguments: Namespace) -> Iterator[Figure]:
@@ -80,7 +64,7 @@ def _of_labels(arguments: Namespace) -> Iterator[Figure]:
         yield from traffic_label.label_costs(fleet, found_in(arguments.data / "train"), arguments.many)
 
 
-def _measured(arguments: Namespace, earlier: Mapping[str, float]) -> Iterator[Figure]:
+def _measured(arguments: Namespace) -> Iterator[Figure]:
     photographs = found_in(arguments.data / "train")
     limit_mb = METERED_MB if arguments.metered else 0
     with _fleet(arguments, JOB) as fleet:
@@ -98,7 +82,7 @@ def _measured(arguments: Namespace, earlier: Mapping[str, float]) -> Iterator[Fi
         files = {each["precision"]: fleet.file(each["model_version"], each["precision"]) for each in devices.values()}
     yield measured("rounds", len(trainings), "", note="of fine-tuning, for both rungs")
     traffic = fleet.traffic()
-    is_limited = arguments.data.name == "meters" and not (arguments.release or arguments.downlink)
+    is_limited = arguments.data.name == "meters" and not arguments.downlink
     limits = METERED_LIMITS_MB if arguments.metered else LIMITS_MB
     for rung, file in files.items():
         own = [traffic[name] for name in DEVICES if devices[name]["precision"] == rung]
@@ -107,8 +91,6 @@ def _measured(arguments: Namespace, earlier: Mapping[str, float]) -> Iterator[Fi
         file_mb = file.stat().st_size / MB
         yield measured(f"{rung}.file", file_mb, "MB")
         yield measured(f"{rung}.received.in_files", received_mb / file_mb, "×", note="of its model file", digits=2)
-        if earlier_mb := earlier.get(f"{rung}.received"):
-            yield measured(f"{rung}.received.share", received_mb / earlier_mb, "×", at_most(0.4), "of the least before")
         yield measured(f"{rung}.accuracy", 100 * load(file).evaluate(arguments.data / "test").accuracy, "%", digits=1)
 
 
@@ -123,9 +105,7 @@ def _fleet(arguments: Namespace, basic_job: Mapping[str, object]) -> CountedFlee
     if arguments.downlink:
         job["downlink"] = arguments.downlink
     settings = {"start": str(resized_network(folder / "network", pixels))} if pixels else {}
-    older = arguments.only or PROGRAMS
-    releases = dict.fromkeys(older, str(arguments.release.resolve())) if arguments.release else {}
-    return CountedFleet(folder, job, settings, releases)
+    return CountedFleet(folder, job, settings)
 
 
 def _by_kind(rung: str, own: Sequence[Traffic], limits: Mapping[str, Bound]) -> Iterator[Figure]:

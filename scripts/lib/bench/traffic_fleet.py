@@ -8,7 +8,7 @@ from typing import Any, Final, Self
 from urllib.parse import urlsplit
 
 from bitfleet.local.photo_fleet import PhotoFleet
-from bitfleet.local.processes import NOTHING, Child, configure
+from bitfleet.local.processes import NOTHING, Child
 from bitfleet.local.traffic import Traffic
 
 from bench.traffic_relay import Http, Mqtt, Relay, Tally, by_kind
@@ -21,13 +21,10 @@ UNREACHABLE_MS: Final = 0.01
 
 
 class CountedFleet(PhotoFleet):
-    """`releases` has folders with other releases, by the name of a device, or for the `aggregator`."""
+    """Counts each device's bytes."""
 
-    def __init__(
-        self, folder: Path, job: Mapping[str, Any], settings: Mapping[str, Any], releases: Mapping[str, str] = NOTHING
-    ) -> None:
+    def __init__(self, folder: Path, job: Mapping[str, Any], settings: Mapping[str, Any]) -> None:
         super().__init__(folder, lambda _: None, job, settings)
-        self._releases = releases
         self._tallies = dict[str, Tally]()
 
     def __enter__(self) -> Self:
@@ -43,14 +40,9 @@ class CountedFleet(PhotoFleet):
         with self._relays:
             super().__exit__()
 
-    def start_aggregator(self) -> Child:
-        command = "bitfleet-aggregator", "serve", "--config", str(configure(self.folder, self.settings, self.job))
-        return self.children.start("aggregator", *command, environment=self._environment("aggregator"))
-
     def start_agent(self, name: str, environment: Mapping[str, str] = NOTHING, **settings: Any) -> Child:
         tally = self._tallies[name] = Tally()
         relay = self._relays.enter_context(Relay(lambda: Http(tally), self._port("http")))
-        environment = {**environment, **self._environment(name)}
         return super().start_agent(name, environment, aggregator=f"http://{relay.address}", **settings)
 
     def traffic(self) -> dict[str, Traffic]:
@@ -66,9 +58,6 @@ class CountedFleet(PhotoFleet):
         tally = self._tallies[name]
         tasks = (each for each in tally.offers(self._server_key()) if isinstance(each, Offer))
         return next(tally.sent[each.task] for each in tasks if kind_of(each) is TaskKind.SUM)
-
-    def _environment(self, name: str) -> dict[str, str]:
-        return {"PYTHONPATH": self._releases[name]} if name in self._releases else {}
 
     def _port(self, of: str) -> int:
         return urlsplit(json.loads((self.state / "endpoint.json").read_text())[of]).port or 0

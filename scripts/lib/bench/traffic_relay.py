@@ -1,4 +1,4 @@
-"""Relays on loopback that count what passes between agents and their aggregator, whatever their release.
+"""Relays on loopback that count what passes between agents and their aggregator.
 
 They count the contents of TCP connections without TLS, including the headers of HTTP and MQTT.
 """

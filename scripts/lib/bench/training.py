@@ -10,7 +10,7 @@ step each. The result is the median over turns of the ratio to the fp32 step of 
 `brevitas` are plain `torch.nn`, and `torch` is our reference trainer in PyTorch.
 All rows have the same layers, batch norm over batches, and SGD with Nesterov momentum.
 
-`tuning` times the fine-tuning of ResNet18. `scripts/bench/traffic --help` shows how to install a release for --release.
+`tuning` times the fine-tuning of ResNet18.
 `mobilenet` times the fine-tuning of MobileNetV2. `mobilenet-memory` runs a real fleet, which downloads its weights.
 """
 
@@ -22,7 +22,7 @@ from typing import Final
 from bitfleet.machine.evidence import Figure, at_most, measured
 
 from bench import training_accuracy, training_mobilenet, training_tasks, training_tuning
-from bench.harness import finish, limited, options, ratios, release_in
+from bench.harness import finish, limited, options, ratios
 from bench.training_steps import BASELINE, Row, measure
 
 PARTS: Final = ("steps", "tuning", "memory", "update", "accuracy", "mobilenet", "mobilenet-memory")
@@ -40,11 +40,10 @@ def main() -> None:
     parser = options(__doc__, quick="narrow networks and short runs, no limits")
     parser.add_argument("--part", nargs="+", choices=PARTS, default=PARTS, help="what to measure (default: all)")
     parser.add_argument("--repeats", type=int, default=REPEATS, help=f"timed steps of each (default {REPEATS})")
-    parser.add_argument("--release", type=release_in, metavar="OLD", help="in `tuning`, also time the engine in OLD")
     arguments = parser.parse_args()
     parts = {
         "steps": _step_figures(WIDTHS[:1] if arguments.quick else WIDTHS, arguments.repeats),
-        "tuning": iter(()) if arguments.quick else training_tuning.step_figures(arguments.repeats, arguments.release),
+        "tuning": iter(()) if arguments.quick else training_tuning.step_figures(arguments.repeats),
         "memory": iter(()) if arguments.quick else training_tasks.memory_figures(),
         "update": training_tasks.update_figures(quick=arguments.quick),
         "accuracy": training_accuracy.figures(quick=arguments.quick),

@@ -8,9 +8,7 @@ from dataclasses import dataclass, field
 from multiprocessing import Pipe, get_context
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
-from pathlib import Path
 from typing import Any, Final
-from unittest.mock import patch
 
 import numpy as np
 import torch
@@ -42,13 +40,12 @@ Step = Callable[[Tensor, Tensor], object]
 
 @dataclass
 class Row:
-    """One way to train a network, and the CPU milliseconds of each turn. `release` is the folder of other code."""
+    """One way to train a network, and the CPU milliseconds of each turn."""
 
     name: str
     spec: str
     method: str = "oqfl"
     step_ms: list[float] = field(default_factory=list)
-    release: Path | None = None
 
 
 def measure(rows: Sequence[Row], batch: int, repeats: int) -> Sequence[Row]:
@@ -73,11 +70,8 @@ def measure(rows: Sequence[Row], batch: int, repeats: int) -> Sequence[Row]:
 
 
 def _start_process(pipe: Connection, row: Row, batch: int) -> BaseProcess:
-    """Another release needs a new interpreter, which inherits the search path."""
-    process_type = get_context("spawn").Process if row.release else get_context("forkserver").Process
-    process = process_type(target=_take_turns, args=(pipe, row, batch), daemon=True)
-    with patch.object(sys, "path", [str(row.release), *sys.path] if row.release else sys.path):
-        process.start()
+    process = get_context("forkserver").Process(target=_take_turns, args=(pipe, row, batch), daemon=True)
+    process.start()
     return process
 
 

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 from dataclasses import replace
-from pathlib import Path
 from statistics import median
 from typing import Final
 
@@ -19,19 +18,16 @@ CENTRES: Final = f"{METHOD}+centres"
 PICTURES: Final = 100
 
 
-def step_figures(repeats: int, release: Path | None) -> Iterator[Figure]:
+def step_figures(repeats: int) -> Iterator[Figure]:
     for rung, (precision, pixels) in RUNGS.items():
         spec = RESNET.format(pixels)
         engine = Row(f"engine {precision}", spec, METHOD)
         centres = Row(engine.name, spec, CENTRES)
-        others = {"torch": Row(BASELINE, spec, METHOD)}
-        if release:
-            others["release"] = Row(engine.name, spec, METHOD, release=release)
-        measure([engine, centres, *others.values()], BATCH, repeats)
+        plain = Row(BASELINE, spec, METHOD)
+        measure([engine, centres, plain], BATCH, repeats)
         yield typical(f"tuning.{rung}.sample", [each / BATCH for each in engine.step_ms], "ms", note="of CPU time")
-        for name, other in others.items():
-            note = f"which takes {median(other.step_ms) / BATCH:.1f} ms"
-            yield typical(f"tuning.{rung}.over_{name}", ratios(engine.step_ms, other.step_ms), "ratio", note=note)
+        note = f"which takes {median(plain.step_ms) / BATCH:.1f} ms"
+        yield typical(f"tuning.{rung}.over_torch", ratios(engine.step_ms, plain.step_ms), "ratio", note=note)
         shares = ratios(centres.step_ms, engine.step_ms)
         yield typical(f"tuning.{rung}.centres.time", shares, "ratio", note="of a step that trains all weights")
         yield from _memory_figures(rung, Case(spec, precision, METHOD, PICTURES, batch=BATCH))

@@ -6,7 +6,7 @@
 
 Each limit follows from a set's training pictures alone. A pretrained network is exported once for all sets, and the
 aggregator's code fits each set's rule to that file's features, without flips. Sets from the same source do not count
-as others. Figures that end in `centres` are those of the test that earlier releases read from the same metadata.
+as others.
 Fine-tuning is always run and kept here, even where a fleet would see no need for it.
 """
 
@@ -66,7 +66,6 @@ class Result:
     name: str
     facts: Mapping[str, str]
     shares: Shares
-    by_centres: Shares
 
 
 def main() -> None:
@@ -132,8 +131,7 @@ class Trial:
             facts = self._facts(model, name, for_limit_NI)
             own_NI = codes_of(self.features(model, self._part(name, "test")))
             shown = (own_NI, codes_of(others)[sources_N != _source_of(name)], noise_NI)
-            rules = (_unknown.parse(facts), confidence.Centres.parse(facts))
-            results.append(Result(name, facts, *(_shares(rule, shown) for rule in rules)))
+            results.append(Result(name, facts, _shares(_unknown.parse(facts), shown)))
         return results
 
     def _part(self, name: str, part: str) -> Path:
@@ -216,8 +214,6 @@ def _figures(title: str, results: Sequence[Result]) -> Iterator[Figure]:
         digits=1,
     )
     yield _mean(f"{title}.noise", {each.name: each.shares.noise for each in results})
-    yield _mean(f"{title}.others.centres", {each.name: each.by_centres.others for each in results})
-    yield _mean(f"{title}.own.centres", {each.name: each.by_centres.own for each in results})
     size_kb = max(len(each.facts.get(_regions.KEY, "")) for each in results) / 1000
     yield measured(f"{title}.size", size_kb, "kB", at_most(40), "more in a file", digits=1)
 
