@@ -3,18 +3,23 @@
 import json
 import shlex
 import shutil
+import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from bitfleet.machine import evidence
-from support.commands.documents import ROOT
+from support.commands.documents import PAGES, ROOT
 
 from aggregator.allocation.limits import EQUAL
 from docs import benchmarks
 from edge.board_check.synthetic import RUNGS
 
 RESULTS = ROOT / "docs" / "results"
+RECORDS = sorted(RESULTS.rglob("*.json"))
+COMPARISON = RESULTS / "fbq" / "cifar-10.json"
+"""The output of `bitfleet compare`, which names no commit."""
 AGGREGATOR = ROOT / "docs" / "reference" / "benchmarks-aggregator.md"
 
 
@@ -50,9 +55,31 @@ def test_no_default_rung_is_dominated(rung: str) -> None:
         assert not (is_as_accurate and is_as_cheap), other
 
 
+def recorded_commits() -> dict[Path, str]:
+    return {file: json.loads(file.read_text())["commit"] for file in RECORDS if file != COMPARISON}
+
+
+def git(*words: str) -> str:
+    return subprocess.check_output(["git", *words], cwd=ROOT, text=True).strip()
+
+
 def test_every_record_is_of_committed_code() -> None:
-    commits = {file.name: json.loads(file.read_text())["commit"] for file in (RESULTS / "bench").glob("*.json")}
-    assert not [name for name, commit in commits.items() if commit.endswith("-dirty")]
+    assert [file for file, commit in recorded_commits().items() if commit.endswith("-dirty")] == []
+
+
+def test_every_record_is_of_a_commit_in_the_history() -> None:
+    if not (ROOT / ".git").exists() or git("rev-parse", "--is-shallow-repository") == "true":
+        pytest.skip("needs the full git history")
+    ancestors = set(git("rev-list", "HEAD").split())
+    assert [file for file, commit in recorded_commits().items() if commit not in ancestors] == []
+
+
+def test_every_record_is_read_for_a_page_or_named_by_one() -> None:
+    with patch.object(benchmarks, "read", wraps=evidence.read) as read:
+        list(benchmarks.generated())
+    shown = {call.args[0].resolve() for call in read.call_args_list}
+    manual = "".join((ROOT / page).read_text() for page in PAGES)
+    assert [file for file in RECORDS if file not in shown and f"`{file.relative_to(ROOT)}`" not in manual] == []
 
 
 @pytest.mark.parametrize(
