@@ -90,3 +90,10 @@ def _cleaned_up() -> Iterator[None]:
     yield
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture
+def socket_path() -> Iterator[Path]:
+    """A path for a Unix socket. Those in `tmp_path` can exceed the limit of about 100 bytes."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:
+        yield Path(folder, "socket")

@@ -196,7 +196,8 @@ newest_python() {
         fi
     done
     [ -z "$found" ] || stop "$found lacks its venv module: on Debian and Ubuntu, sudo apt install $found-venv"
-    stop "Python 3.11 to 3.14 is needed, and python3 is '$(python3 --version 2>&1 | tail -n 1)': install Python 3.13"
+    stop "Python 3.11 to 3.14 is needed, and python3 is '$(python3 --version 2>&1 | tail -n 1)': install Python 3.13." \
+        "If your system has no such package, like Ubuntu 22.04, get uv and run 'uv python install 3.13'"
 }
 
 # Print the first Python of the name $1 that was built with profiles, and can compile the kernels.

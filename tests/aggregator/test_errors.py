@@ -13,6 +13,7 @@ OTHER = 65534
 """A user that every system has, called nobody on most."""
 
 
+@pytest.mark.linux
 def test_a_full_disk_and_a_read_only_one() -> None:
     with pytest.raises(OSError, match="space") as caught, Path("/dev/full").open("w") as file:  # noqa: PT012
         file.write("x")

@@ -365,6 +365,7 @@ def test_the_boot_counter_rises_with_every_start(tmp_path: Path) -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", BROKERS)
+@pytest.mark.linux
 def test_the_state_of_the_round_is_retained_again_after_the_broker_was_killed(tmp_path: Path, kind: str) -> None:
     with running(config_of(tmp_path, kind)) as (service, http):
         for device in devices_of(http, "pi-1", "pi-2"):

@@ -300,6 +300,7 @@ def python_device(folder: Path, http: httpx.Client, token: str) -> Iterator[Wire
 
 
 @needs_mosquitto
+@pytest.mark.linux
 def test_a_round_with_a_device_in_python(sanitized: Path, tmp_path: Path) -> None:
     """BF-086, BF-095 to BF-098: a real aggregator with TLS, and the client's normal and sanitized builds."""
     small = built(tmp_path / "build")

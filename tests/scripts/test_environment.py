@@ -183,17 +183,14 @@ def blocking_proxy() -> Iterator[str]:
         server.shutdown()
 
 
-on_linux = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere, torch has one build")
-
-
-@on_linux
+@pytest.mark.linux
 def test_the_cpu_build_that_pip_knows_is_used(place: Place) -> None:
     write(str(place.known), "torch", "2.13.0+cpu", "")
     assert "CUDA" not in place.installs("2.13.0+cpu")
     place.keeps("2.13.0+cpu")
 
 
-@on_linux
+@pytest.mark.linux
 def test_the_cpu_build_of_pytorchs_index_is_used(place: Place) -> None:
     place.offer(place.pytorch, "torch", "2.13.0+cpu")
     assert "CUDA" not in place.installs("2.13.0+cpu")
@@ -288,7 +285,8 @@ def test_an_unsuitable_python_is_reported(new: Place) -> None:
     assert "Python 3.11 to 3.14 is needed, and python3 is 'Python 3.10.13'" in new.fails()
 
 
-@pytest.mark.skipif(sys.platform != "linux" or os.geteuid() != 0, reason="needs root to mount a small disk")
+@pytest.mark.linux
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root to mount a small disk")
 @pytest.mark.parametrize(("option", "told"), [("size=1m", "the disk is full"), ("ro", "not allowed to write")])
 def test_a_full_or_read_only_disk_is_reported(new: Place, tmp_path: Path, option: str, told: str) -> None:
     disk = tmp_path / "disk"

@@ -11,7 +11,7 @@ from unittest.mock import patch
 import psutil
 import pytest
 
-pytestmark = [pytest.mark.processes, pytest.mark.skipif(sys.platform != "linux", reason="only Linux forks programs")]
+pytestmark = [pytest.mark.processes, pytest.mark.linux]
 
 
 @pytest.fixture(autouse=True)

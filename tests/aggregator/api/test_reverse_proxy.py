@@ -34,6 +34,7 @@ def test_reading_is_open_on_this_machine_and_closed_through_a_proxy(direct: str,
                 assert client.get(SUMMARY, headers={"Host": host} | ADMIN).status_code == 200
 
 
+@pytest.mark.linux
 def test_one_visitors_wrong_tokens_do_not_throttle_another(direct: str, tmp_path: Path) -> None:
     def ask(visitor: str, token: str, **headers: str) -> int:
         with httpx.Client(transport=httpx.HTTPTransport(local_address=visitor)) as client:

@@ -24,7 +24,7 @@ from aggregator.monitoring.metrics import Metrics
 from aggregator.security.authority import AUTHORITY
 from aggregator.security.keyring import Keyring
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.linux]
 HOST = "127.0.0.2"
 """An address that is not in the aggregator's certificate, like that of a machine on a LAN."""
 

@@ -176,6 +176,7 @@ class LinkContract:
             data = eventually(lambda: pi.on(TOPICS.round_state()), "the retained round")[0]
         assert opened(TOPICS.round_state(), data).message == RoundState(3, "collecting", 2)
 
+    @pytest.mark.linux
     def test_it_comes_back_and_listens_again_after_the_broker_was_killed(
         self, url: BrokerUrl, link: Link, inbox: Queue[Any]
     ) -> None:

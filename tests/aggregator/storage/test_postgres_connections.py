@@ -176,6 +176,7 @@ class Router:
                 target.sendall(data)
 
 
+@pytest.mark.linux
 def test_both_ends_notice_a_connection_that_died_silently(where: str, port: int) -> None:
     database = Postgres(f"postgresql://postgres@127.0.0.1:{port}/{make_url(where).database}", writes=True)
     with database.engine.connect() as connection:

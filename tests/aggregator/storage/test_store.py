@@ -25,7 +25,7 @@ def test_every_connection_writes_ahead_and_syncs(tmp_path: Path) -> None:
     store.close()
 
 
-@pytest.mark.parametrize("name", ["a?b", "a%20b", "a#b", "a\nb", "a\udcffb"])
+@pytest.mark.parametrize("name", ["a?b", "a%20b", "a#b", "a\nb", pytest.param("a\udcffb", marks=pytest.mark.linux)])
 def test_a_database_works_in_a_folder_with_any_name(tmp_path: Path, name: str) -> None:
     folder = tmp_path / name
     folder.mkdir()

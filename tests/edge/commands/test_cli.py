@@ -171,6 +171,7 @@ def test_join_erases_the_token_and_says_where_the_device_is_now(tmp_path: Path, 
 
 @pytest.mark.processes
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.linux
 def test_a_signal_ends_it_cleanly_while_it_trains(
     tmp_path: Path, aggregator: ScriptedAggregator, number: signal.Signals
 ) -> None:
@@ -194,6 +195,7 @@ def test_a_signal_ends_it_cleanly_while_it_trains(
 
 @pytest.mark.processes
 @pytest.mark.fresh_interpreter
+@pytest.mark.linux
 def test_a_killed_agent_leaves_no_trainer_behind_and_delivers_after_its_restart(
     tmp_path: Path, aggregator: ScriptedAggregator
 ) -> None:

@@ -343,7 +343,7 @@ def test_a_file_that_does_not_run_here_is_one_line(
     assert done.stdout == ""
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs a limit on memory that holds")
+@pytest.mark.linux
 @pytest.mark.parametrize(("batch", "megabytes"), [(1, 100), (4096, 325)], ids=["model", "batch"])
 def test_a_file_or_a_batch_too_large_for_memory_is_one_line(
     tmp_path: Path, digits: Pictures, batch: int, megabytes: int

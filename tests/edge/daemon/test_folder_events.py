@@ -3,7 +3,6 @@
 import errno
 import os
 import shutil
-import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -20,7 +19,7 @@ from edge.daemon.pictures import LOOK_EVERY_S, FolderWatch, OwnPictures
 from edge.data import source
 from edge.storage.journal import Journal
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has inotify")
+pytestmark = pytest.mark.linux
 
 
 class Watcher:

@@ -14,9 +14,9 @@ from edge.machine.waiting import Watchdog, notify
 
 
 @pytest.fixture
-def systemd(tmp_path: Path) -> Iterator[socket.socket]:
+def systemd(socket_path: Path) -> Iterator[socket.socket]:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
-        heard.bind(str(tmp_path / "notify"))
+        heard.bind(str(socket_path))
         heard.settimeout(30.0)
         yield heard
 

@@ -69,7 +69,7 @@ Runtime.restore(folder)[0].install(*pickle.loads((folder.parent / "next.pickle")
 
 
 @pytest.mark.processes
-@pytest.mark.skipif(sys.platform != "linux", reason="LD_PRELOAD is Linux's")
+@pytest.mark.linux
 def test_the_library_sends_no_telemetry(tmp_path: Path, models: list[bytes]) -> None:
     """It does not create a telemetry id either. The last line checks that the guard works."""
     (tmp_path / "model.onnx").write_bytes(models[0])
@@ -298,7 +298,7 @@ def test_reading_a_folder_changes_nothing_in_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.skipif(sys.platform != "linux", reason="needs a limit on memory that holds")
+@pytest.mark.linux
 @pytest.mark.parametrize("spare_megabytes", [40, 110, 170])
 def test_a_model_too_large_for_memory_is_rejected_and_the_running_one_stays(
     tmp_path: Path, models: list[bytes], spare_megabytes: int

@@ -28,16 +28,15 @@ def board(tmp_path: Path) -> Host:
 
 
 @pytest.fixture
-def path(tmp_path: Path, board: Host) -> Iterator[Path]:
+def path(socket_path: Path, board: Host) -> Iterator[Path]:
     """The socket of a sampler on `board`."""
-    path = tmp_path / "sensors"
     with socket.socket(socket.AF_UNIX) as listener:
-        listener.bind(str(path))
+        listener.bind(str(socket_path))
         listener.listen()
         with Sampler(listener, board) as sampler:
             thread = threading.Thread(target=sampler.serve_forever, args=(0.01,))
             thread.start()
-            yield path
+            yield socket_path
             sampler.shutdown()
             thread.join()
 
@@ -94,15 +93,15 @@ def test_a_wrong_setting_is_found_before_the_sampler_is_asked():
         parse_meter("ina219:shunt=-1", Host(sampler=Path("/nowhere")))
 
 
-def test_a_sampler_that_does_not_answer_is_reported(tmp_path: Path):
-    with pytest.raises(MeterError, match=f"meter rapl at {tmp_path}/gone: .*No such file"):
-        ServedMeter("rapl", tmp_path / "gone")
+def test_a_sampler_that_does_not_answer_is_reported(socket_path: Path):
+    with pytest.raises(MeterError, match=f"meter rapl at {socket_path}: .*No such file"):
+        ServedMeter("rapl", socket_path)
 
 
 @pytest.mark.processes
-def test_it_serves_the_socket_that_systemd_opened(tmp_path: Path):
+def test_it_serves_the_socket_that_systemd_opened(socket_path: Path):
     """As in bitfleet-sensors.service, the socket is file descriptor 3."""
-    path = str(tmp_path / "sensors")
+    path = str(socket_path)
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path)
         listener.listen()
@@ -116,12 +115,12 @@ def test_it_serves_the_socket_that_systemd_opened(tmp_path: Path):
             sampler.terminate()
 
 
-def test_a_sampler_that_has_yet_to_start_is_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_a_sampler_that_has_yet_to_start_is_waited_for(socket_path: Path, monkeypatch: pytest.MonkeyPatch):
     """systemd holds the socket and starts the sampler on the first request, while the board is still booting."""
     monkeypatch.setattr(served, "ANSWER_S", 0.05)
     description = served.describe(Description("late", Accuracy.RAIL, 1.0, 1.0, "board"))
     with socket.socket(socket.AF_UNIX) as listener:
-        listener.bind(str(tmp_path / "sensors"))
+        listener.bind(str(socket_path))
         listener.listen()
 
         def start_late() -> None:
@@ -132,5 +131,5 @@ def test_a_sampler_that_has_yet_to_start_is_waited_for(tmp_path: Path, monkeypat
 
         thread = threading.Thread(target=start_late)
         thread.start()
-        assert ServedMeter("jetson", tmp_path / "sensors").description.name == "late"
+        assert ServedMeter("jetson", socket_path).description.name == "late"
         thread.join()

@@ -219,6 +219,7 @@ def test_too_little_memory_is_reported_as_such(request_for: Requests, monkeypatc
 
 @pytest.mark.processes
 @pytest.mark.fresh_interpreter
+@pytest.mark.linux
 def test_the_engine_needs_no_torch_and_rejects_only_what_does_not_fit(
     request_for: Requests, monkeypatch: pytest.MonkeyPatch
 ) -> None:

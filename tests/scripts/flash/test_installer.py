@@ -2,7 +2,6 @@
 
 import os
 import subprocess
-import sys
 from configparser import ConfigParser
 from pathlib import Path
 
@@ -12,7 +11,7 @@ from bitfleet.flash.pi_os import MEMORY_LIMITS, network_config
 from bitfleet.flash.wifi import WiFi
 from support.servers.programs import needs
 
-pytestmark = [pytest.mark.processes, pytest.mark.skipif(sys.platform != "linux", reason="boards have GNU's tools")]
+pytestmark = [pytest.mark.processes, pytest.mark.linux]
 FSTAB = "PARTUUID=1-01  /boot/firmware  vfat    defaults{}    0  2\nPARTUUID=1-02  /  ext4  defaults,noatime  0  1\n"
 STAND_INS = {
     **dict.fromkeys(("systemctl", "rfkill", "nmcli", "sync"), ""),

@@ -1,5 +1,6 @@
 """Selects the tests of a run, and says what it has left out. CONTRIBUTING.md explains the markers."""
 
+import sys
 from collections import Counter
 
 import pytest
@@ -76,6 +77,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for stage in STAGES:
         items[:] = [item for item in items if (item.get_closest_marker(stage) is not None) == config.getoption(stage)]
     for item in items:
+        if item.get_closest_marker("linux") and sys.platform != "linux":
+            item.add_marker(pytest.mark.skip(reason="needs Linux"))
         if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))
     markers = {item: _excluding_marker(item) for item in items}
