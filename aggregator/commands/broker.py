@@ -35,7 +35,7 @@ def broker_config(
 
     The certificates are written too. Then run the aggregator with --broker mqtts://NAME and broker_trust = "fleet".
 
-    [bold]bitfleet service broker-config mosquitto --out broker --name mqtt.lan --installed /etc/bitfleet[/bold]
+    [bold]bitfleet service broker-config mosquitto --out broker --name mqtt --installed /etc/mosquitto/certs[/bold]
     """
     if kind not in KINDS:
         raise typer.BadParameter(f"kind = {kind!r}: expected one of {', '.join(KINDS)}")

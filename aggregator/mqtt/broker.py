@@ -8,15 +8,16 @@ import socket
 import ssl
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Final, Self
 from urllib.parse import urlsplit
 
 from aggregator.addresses import ports
 from aggregator.errors import AggregatorError
-from aggregator.mqtt.supervisor import Child
+from aggregator.mqtt.supervisor import Child, ChildError
 from aggregator.security.keyring import REVOKED, SERVER, Keyring
 from aggregator.security.secret_files import write_whole
 from protocol.cli.urls import broker_parts
@@ -33,6 +34,8 @@ QUEUED_MESSAGES: Final = 50_000
 """A client's queue, beyond which brokers silently drop messages. 10,000 devices send 30,000 when they all connect."""
 NOT_IN_CONFIGURATION: Final = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff\ufdd0-\ufdef\ufffe\uffff]")
 """Characters that Mosquitto rejects in its configuration, which has no quoting."""
+_FILE_DENIED: Final = re.compile("Unable to (open|load)")
+"""How Mosquitto reports a file that it cannot read. Ours have the right permissions, which leaves AppArmor."""
 
 MQTT_311: Final = 4
 MQTT_5: Final = 5
@@ -122,7 +125,7 @@ class Guard:
 def open_broker(
     wanted: str, *, host: str, port: int, folder: Path, report: Callable[[str], None], guard: Guard | None = None
 ) -> Iterator[BrokerUrl]:
-    """Provide a broker while the block runs.
+    """Provide a broker while the block runs. If Mosquitto cannot start, `auto` gives a local fleet the embedded one.
 
     Args:
         wanted: `auto`, `mosquitto`, `embedded` or a URL.
@@ -149,18 +152,48 @@ def open_broker(
     ports.claim(host, port, what=ports.BROKER, change=ports.CHANGE[ports.BROKER])
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     url = BrokerUrl(ports.reachable(host), port, tls=guard is not None)
-    command = mosquitto_command(host, port, folder, guard) if chosen == MOSQUITTO else embedded_command(host, port)
     probe = guard.keyring.client_context("probe") if guard else None
-    with Child(
-        command,
+    supervised = partial(
+        Child,
         log=folder / "broker.log",
         ready=lambda: protocol_level(url.host, url.port, context=probe),
         report=report,
         environment=_import_path(),
-    ) as child:
+    )
+    is_local = guard is None and host in ports.LOOPBACK
+    with ExitStack() as stack:
+        if chosen == MOSQUITTO:
+            try:
+                child = stack.enter_context(supervised(mosquitto_command(host, port, folder, guard)))
+            except ChildError as error:
+                cause = str(error).rstrip(".")
+                if wanted != AUTO or not is_local:
+                    raise ChildError(f"{cause}. {_remedy(cause, folder, guard)}") from error
+                report(f"{cause}; using the embedded broker instead")
+                (folder / "mosquitto.conf").unlink()
+                chosen = EMBEDDED
+        if chosen == EMBEDDED:
+            child = stack.enter_context(supervised(embedded_command(host, port)))
         if guard:
             guard.keyring.listen(lambda: child.signal(signal.SIGHUP))  # reloads certificates and access lists
         yield url
+
+
+def _remedy(cause: str, folder: Path, guard: Guard | None) -> str:
+    """Say what to do about a Mosquitto that does not start."""
+    if not _FILE_DENIED.search(cause):
+        return f"See {folder / 'broker.log'}, and check that Mosquitto 2 works, or give a broker's URL (--broker)"
+    rules = [f'"{folder.resolve()}/**" rwk,']
+    if guard:
+        keyring = guard.keyring
+        files = keyring.certificate("ca"), keyring.certificate(SERVER), keyring.key(SERVER), keyring.folder / REVOKED
+        names = ",".join(file.name for file in files)  # but not the authority's key
+        rules.append(f'"{keyring.folder.resolve()}/{{{names}}}" r,')
+    return (
+        "AppArmor probably confines Mosquitto to /etc/mosquitto, as on Ubuntu 26.04. Add the rules"
+        f" '{' '.join(rules)}' to /etc/apparmor.d/local/mosquitto and run"
+        " 'sudo apparmor_parser -r /etc/apparmor.d/mosquitto', or give a broker's URL (--broker)"
+    )
 
 
 def mosquitto_command(host: str, port: int, folder: Path, guard: Guard | None) -> list[str]:

@@ -70,6 +70,7 @@ WAITS_FOR = {"bitfleet classify": "runs model version"}
 SHORT = "--quick --windows 4 --seconds 0.05"
 """Options that make `measure` finish quickly."""
 INSTEAD: dict[str, Callable[[Reader], str]] = {
+    "--rung W8A8@224": lambda _: "--rung W8A8",  # the small network has another size
     "URL": lambda reader: reader.address(),
     "bitfleet learn ~/pictures": lambda _: "bitfleet learn ~/pictures --start small",
     "bitfleet pick ~/card": lambda _: "bitfleet pick ~/card --model w8.onnx",  # instead of downloading a network
@@ -92,7 +93,7 @@ INSTEAD: dict[str, Callable[[Reader], str]] = {
     "postgresql+psycopg://bitfleet@127.0.0.1/bitfleet": lambda reader: f"'{reader.database}'",
     "postgresql://bitfleet@127.0.0.1/leaves": lambda reader: f"'{reader.database}'",
     "postgresql://bitfleet@10.0.0.2/leaves": lambda reader: f"'{reader.database}'",
-    "--name mqtt.lan --installed /etc/bitfleet": lambda reader: f"--name 127.0.0.1 --port {reader.port}",
+    "--name mqtt.lan --installed /etc/mosquitto/certs/fleet": lambda reader: f"--name 127.0.0.1 --port {reader.port}",
     "mqtt.lan:8883": lambda reader: f"127.0.0.1:{reader.port}",
     "weights-9.bf": lambda reader: first_weights(reader.home),
     "model-9-W8A8.onnx": lambda reader: next((reader.home / "out").glob("model-*-W8A8.onnx")).name,
@@ -180,7 +181,7 @@ def follow(reader: Reader, page: str) -> None:
 @pytest.mark.fresh_interpreter
 def test_the_first_fleet_starts_in_an_empty_home(tmp_path: Path) -> None:
     write_network(tmp_path / "small")
-    with Reader(tmp_path, INSTEAD | {" --network mobilenetv2": lambda _: ""}) as reader:
+    with Reader(tmp_path, INSTEAD | {"serve --data": lambda _: "serve --start small --data"}) as reader:
         follow(reader, FIRST_FLEET)
     exported = json.loads((tmp_path / "models/devices.json").read_text())
     assert {each["device"] for each in exported["devices"]} == {"attic", "cellar", default_device()}

@@ -53,6 +53,31 @@ def test_fails_for_another_reason():
 def test_fails_although_the_program_is_installed():
     subprocess.run(["nginx", "-v"])
 """
+ELSEWHERE = """
+import types, pytest
+from support.plugins import tiers
+from support.servers.programs import needs
+
+tiers.sys = types.SimpleNamespace(platform="darwin")
+
+@pytest.mark.linux
+def test_linux():
+    pass
+
+def test_mosquitto():
+    needs("mosquitto")
+"""
+
+
+def test_linux_tests_are_skipped_elsewhere_and_so_are_those_of_a_confined_mosquitto(tmp_path: Path) -> None:
+    (tmp_path / "mosquitto").write_text("#!/bin/sh\necho 'Error: Unable to open config file'; exit 3\n")
+    (tmp_path / "mosquitto").chmod(0o755)
+    (tmp_path / "test_elsewhere.py").write_text(ELSEWHERE)
+    environment = {"PATH": str(tmp_path), "PYTHONPATH": f"{ROOT}:{ROOT}/tests", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-m", "pytest", "-rs", "-p", "support.plugins.tiers", "-o", "markers=linux"]
+    ran = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert "needs Linux" in ran.stdout
+    assert "mosquitto cannot start here" in ran.stdout
 
 
 @pytest.mark.parametrize(("ci", "outcomes"), [("", {"SKIPPED"}), ("true", {"FAILED", "ERROR"})])

@@ -159,6 +159,7 @@ class BrokerContract:
             thread.join(60)
         assert len(done) == 30
 
+    @pytest.mark.linux
     def test_a_broker_that_is_killed_comes_back_on_its_port_and_says_why(
         self, url: BrokerUrl, reports: list[str]
     ) -> None:
@@ -172,6 +173,7 @@ class BrokerContract:
             a.publish("x", b"again")
             eventually(lambda: a.on("x") == [b"again"], "a message after the restart")
 
+    @pytest.mark.linux
     def test_it_listens_only_on_loopback(self, url: BrokerUrl) -> None:
         table = Path("/proc/net/tcp").read_text()
         listeners = [line.split()[1] for line in table.splitlines()[1:] if line.split()[3] == ports.LISTENING]
@@ -236,6 +238,40 @@ def test_auto_prefers_mosquitto_and_falls_back_to_the_embedded_broker(monkeypatc
         choose("mosquitto")
 
 
+@pytest.fixture
+def confined(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A Mosquitto that fails as it does under AppArmor."""
+    program = tmp_path / "confined"
+    program.write_text('#!/bin/sh\necho "Error: Unable to open config file $2." >&2; exit 3\n')
+    program.chmod(0o755)
+    monkeypatch.setattr(broker, "_mosquitto", lambda: str(program))
+    return program
+
+
+@pytest.mark.processes
+def test_a_local_fleet_uses_the_embedded_broker_if_mosquitto_cannot_start(confined: Path, tmp_path: Path) -> None:
+    reports = []
+    with open_broker("auto", host=HOST, port=ports.quiet_port(HOST), folder=tmp_path, report=reports.append) as url:
+        assert protocol_level(url.host, url.port) == broker.MQTT_311
+    (report,) = reports
+    assert report.startswith(f"{confined} did not start: Error: Unable to open")
+    assert report.endswith("using the embedded broker instead")
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("wanted", "host"), [("mosquitto", HOST), ("auto", "0.0.0.0")])
+def test_other_fleets_get_the_cause_and_the_remedy(confined: Path, tmp_path: Path, wanted: str, host: str) -> None:
+    def failure() -> str:
+        opening = open_broker(wanted, host=host, port=ports.quiet_port(HOST), folder=tmp_path, report=print)
+        with pytest.raises(ChildError) as caught, opening:
+            pass
+        return str(caught.value)
+
+    assert f"""'"{tmp_path}/**" rwk,' to /etc/apparmor.d/local/mosquitto""" in failure()
+    confined.write_text("#!/bin/sh\necho 'libssl.so.3 is missing'; exit 127\n")
+    assert f"libssl.so.3 is missing. See {tmp_path}/broker.log" in failure()
+
+
 @needs_mosquitto
 def test_a_state_folder_that_mosquitto_cannot_use_is_rejected_before_it_is_created(tmp_path: Path) -> None:
     given = {"state_dir": tmp_path / "a\nb", "broker": "mosquitto", "job": {"architecture": SMALL.spec}}
@@ -265,6 +301,7 @@ def test_a_broker_url_is_printed_as_it_was_read(text: str) -> None:
     assert str(BrokerUrl.parse(text)) == text
 
 
+@pytest.mark.linux
 def test_a_port_in_use_is_reported_with_its_process_and_a_remedy() -> None:
     with socket.create_server((HOST, 0)) as holder:
         port = holder.getsockname()[1]
@@ -286,6 +323,7 @@ def test_a_port_that_becomes_free_in_time_is_waited_for() -> None:
     ports.claim(HOST, port, what="the test", change="")
 
 
+@pytest.mark.linux
 def test_a_quiet_port_is_free_and_outside_the_ephemeral_range() -> None:
     lowest, _ = map(int, Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split())
     port = ports.quiet_port(HOST)

@@ -9,7 +9,9 @@ import re
 import subprocess
 import traceback
 from collections.abc import Generator, Iterator
+from functools import cache
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 from typing import NoReturn
 
 import pytest
@@ -62,6 +64,7 @@ COMPLAINTS = (
     r"No such file or directory: '(\S*/)?{program}'",
     r"\b{program}\W? ?(No such file or directory|(command )?not found)",
     r"\b{program}(': the program)? is not installed",
+    r"\b{program} did not start",
     r"\b(install|apt-get install[\w .-]*) {package}(?![\w-])",
 )
 """How Python, shells, compilers and our own programs report that a program is missing."""
@@ -73,9 +76,29 @@ def find(program: str) -> str | None:
         folders = [Path("/usr/include"), Path("/usr/local/include"), *Path("/usr/include").glob("*-linux-gnu")]
     elif program.endswith(".typelib"):
         folders = list(Path("/usr/lib").glob("*/girepository-1.0"))
+    elif program == "mosquitto" and _is_mosquitto_confined():
+        return None
     else:
         return installed.find(program)
     return next((str(folder / program) for folder in folders if (folder / program).is_file()), None)
+
+
+@cache
+def _is_mosquitto_confined() -> bool:
+    """Whether Mosquitto cannot read a test's settings. If it can, it rejects the unknown one by name, and exits."""
+    program = installed.find("mosquitto")
+    if program is None:
+        return False
+    with NamedTemporaryFile(suffix=".conf", buffering=0) as settings:
+        settings.write(b"no_such_setting true\n")
+        ran = subprocess.run([program, "-c", settings.name], capture_output=True, check=False)
+    return b"no_such_setting" not in ran.stdout + ran.stderr
+
+
+def _why_missing(program: str) -> str:
+    if program == "mosquitto" and _is_mosquitto_confined():
+        return "mosquitto cannot start here: see docs/reference/brokers.md"
+    return f"{program} is not installed"
 
 
 def missing() -> list[str]:
@@ -90,10 +113,10 @@ def skip_outside_ci(reason: str) -> NoReturn:
 
 def needs(program: str) -> str:
     """Return the path of `program`, or end the test."""
-    return find(program) or skip_outside_ci(f"{program} is not installed")
+    return find(program) or skip_outside_ci(_why_missing(program))
 
 
-needs_mosquitto = pytest.mark.skipif(not CI and find("mosquitto") is None, reason="mosquitto is not installed")
+needs_mosquitto = pytest.mark.skipif(not CI and find("mosquitto") is None, reason=_why_missing("mosquitto"))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -105,7 +128,7 @@ def pytest_runtest_makereport(
         output = "\n".join([*_messages(call.excinfo.value), report.capstderr, report.caplog])
         if program := _blamed(output):
             report.outcome = "skipped"
-            report.longrepr = (str(item.path), (item.location[1] or 0) + 1, f"{program} is not installed")
+            report.longrepr = (str(item.path), (item.location[1] or 0) + 1, _why_missing(program))
     return report
 
 
