@@ -118,7 +118,9 @@ def compare(
         title = _title(plain)
         if progress is True:
             say(title)
-        for system in systems:
+        for number, system in enumerate(systems, 1):
+            if progress is True:
+                say(f"system {number} of {len(systems)}: {system.name}", stderr=True)
             study.simulate(system, baselines=baselines and system.name == comparison.PLAIN)
         summary = summary_of(study.runs)
         warning = comparison.chance_note(summary, gather(plain).test.labels_N)

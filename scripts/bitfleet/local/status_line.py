@@ -1,7 +1,7 @@
 """Show what a command is doing: as one changing line in a terminal, and as a line every ten seconds in a log."""
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from threading import Event, Thread
 
@@ -17,21 +17,22 @@ def status_line(console: Console, step: str, prefix: str = "") -> Iterator[Calla
     """Yield a callback that takes the current step, and the fraction of it that is done or None."""
     timer = StepTimer(time.monotonic)
     timer.update(step, None)
-    if not console.is_terminal:
-        with _repeating(lambda: console.print(shown(f"{prefix}{timer}"), soft_wrap=True), LINE_EVERY_S):
-            yield timer.update
-        return
-    with spinner(console, timer.__str__):
+    with spinner(console, timer.__str__), logging_progress(console, lambda: [f"{prefix}{timer}"]):
         yield timer.update
 
 
 @contextmanager
-def _repeating(action: Callable[[], object], every_s: float) -> Iterator[None]:
+def logging_progress(console: Console, describe: Callable[[], Iterable[str]]) -> Iterator[None]:
+    """Print the lines of `describe` regularly during the block, if the console cannot show spinners and bars."""
+    if console.is_interactive:
+        yield
+        return
     stopping = Event()
 
     def repeat() -> None:
-        while not stopping.wait(every_s):
-            action()
+        while not stopping.wait(LINE_EVERY_S):
+            for line in describe():
+                console.print(shown(line), soft_wrap=True)
 
     thread = Thread(target=repeat, name="status", daemon=True)
     thread.start()

@@ -7,7 +7,7 @@ worker, and sums are exact.
 
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import AbstractContextManager, ExitStack, suppress
@@ -23,6 +23,7 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
 from aggregator.context import ignore
 from aggregator.merge.global_model import GlobalModel, ModelError
+from bitfleet.local.status_line import logging_progress
 from bitfleet.local.steps import Steps
 from bitfleet.machine.evidence import machine, versions
 from bitfleet.model import OnProgress
@@ -37,6 +38,7 @@ from bitfleet.simulation.setup import POOLED, Interrupted, Outcome, Setup, Simul
 from edge.storage.files import AlreadyRunning, exclusive_lock, set_aside
 from export.blas import one_thread
 from protocol.cli.terminal import shown
+from protocol.cli.text import span
 from protocol.model.method import Method
 from protocol.model.rungs import parse_rung, precision_of
 
@@ -66,6 +68,12 @@ def _bars(show: bool) -> Progress:
 
 def _say(bars: Progress, text: str) -> None:
     bars.console.print(shown(f"[simulate] {text}"), soft_wrap=True)
+
+
+def _progress_lines(bars: Progress) -> Iterator[str]:
+    if not bars.disable:
+        for bar in bars.tasks:
+            yield f"[simulate] {bar.description}: {bar.fields['status']} ({span(bar.elapsed or 0)} so far)"
 
 
 def _status(setup: Setup, state: State) -> str:
@@ -107,7 +115,7 @@ def run(
         raise SimulationError(f"folder {folder}: cannot be created: {error.strerror}") from error
     progress = ignore if isinstance(show, bool) else Steps(show).progress
     folders = [CheckpointFolder(folder, setup) for setup in dict.fromkeys(setups)]
-    with _bars(show is True) as bars:
+    with _bars(show is True) as bars, logging_progress(bars.console, partial(_progress_lines, bars)):
         waiting = [
             checkpoints for checkpoints in folders if _readable(checkpoints.finished, checkpoints.outcome, bars) is None
         ]
@@ -231,7 +239,7 @@ def _title(setup: Setup) -> str:
 
 def _run_fleet(checkpoints: CheckpointFolder, methods: RunMethods, pool: Workers, bars: Progress) -> None:
     setup = checkpoints.setup
-    bar = bars.add_task(_title(setup), total=None, status="")
+    bar = bars.add_task(_title(setup), total=None, status="starting")
     try:
         state, result = default_fleet.run(
             methods.setup, pool, lambda status: bars.update(bar, status=status), methods.raise_failure

@@ -136,6 +136,15 @@ def test_a_built_in_method_gives_the_same_model_as_an_object(key):
 
 
 @pytest.mark.scenario
+def test_a_fleet_logs_its_progress_and_is_rejected_if_it_cannot_fine_tune(pretrained, monkeypatch, capsys):
+    monkeypatch.setattr("bitfleet.local.status_line.LINE_EVERY_S", 0.02)
+    few = PICTURES[:18], DIGITS.target[:18]
+    with pytest.raises(bitfleet.Error, match=r"cannot be fine-tuned\. .* needs about 32 pictures"):
+        bitfleet.simulate((few, TEST), precision="W8A8", progress=True, **pretrained)
+    assert "seed 0: round 1" in capsys.readouterr().err
+
+
+@pytest.mark.scenario
 def test_a_pretrained_fleet_has_rows_and_the_same_model_with_objects(pretrained, monkeypatch):
     monkeypatch.setattr(candidates, "outcome_of", lambda _: candidates.Outcome.LEVEL)  # chance, with random weights
     by_name = bitfleet.simulate((TRAIN, TEST), recipe="sign", merge="median", **pretrained)
