@@ -22,7 +22,6 @@ from typing import Annotated, Final
 
 import typer
 from rich.console import Console
-from rich.progress import BarColumn, DownloadColumn, Progress, TimeRemainingColumn, TransferSpeedColumn
 
 from aggregator.commands.option_groups import with_groups
 from bitfleet.cli import as_script
@@ -50,9 +49,10 @@ from bitfleet.flash.options import (
     Yes,
 )
 from bitfleet.flash.pi_os import give
-from bitfleet.flash.write import claimed, copy_start, head_of, imager_manifest, verify
+from bitfleet.flash.write import claimed, copy_start, created, head_of, imager_manifest, verify
 from bitfleet.flash.write import write as write_image
 from bitfleet.image.build import build, check_programs
+from bitfleet.local.status_line import status_line
 from bitfleet.machine.debian_archive import mirror as own_mirror
 from bitfleet.package import debian, slot
 from bitfleet.package.release_key import read_public
@@ -110,12 +110,12 @@ def image(
     check_programs()
     for folder in (cache, output.parent):
         folder.mkdir(parents=True, exist_ok=True)
-    with console.status("…") as status, temporary_folder(output.parent) as scratch:
-        agent = package or agent_package.build(scratch, key, status.update)
+    with _steps("building the image") as begin, temporary_folder(output.parent) as scratch:
+        agent = package or agent_package.build(scratch, key, begin)
         plain = scratch / "card.img"
-        build(plain, agent, cache, mirror or own_mirror(), made_at(), trains=trains, on_step=status.update)
+        build(plain, agent, cache, mirror or own_mirror(), made_at(), trains=trains, on_step=begin)
         if output.suffix == PACKED:
-            status.update("compressing")
+            begin("compressing")
             made = plain.with_name(output.name)
             subprocess.run(["zstd", "-q", "-T0", "-10", str(plain), "-o", str(made)], check=True)  # noqa: S607
         else:
@@ -127,9 +127,15 @@ def image(
     say(f"{output}: {output.stat().st_size / 1e6:.0f} MB, SHA-256 {digest}", stderr=True)
 
 
+@contextmanager
+def _steps(first: str) -> Iterator[Callable[[str], None]]:
+    with status_line(console, first) as progress:
+        yield lambda step: progress(step, None)
+
+
 def _packages(given: list[Path] | None) -> list[Path]:
-    with console.status("looking for the agent's package") as status:
-        found = agent_package.obtain(given or [], status.update)
+    with _steps("looking for the agent's package") as begin:
+        found = agent_package.obtain(given or [], begin)
     if not given:
         say(f"the agent is {found[0]}", stderr=True)
     return found
@@ -151,7 +157,7 @@ def _release_key(given: Path | None, packages: list[Path]) -> str:
 @with_groups
 def card(
     image: Annotated[Path, typer.Argument(help="An image of a whole card, or the boot folder of a mounted card.")],
-    disk: Annotated[Path | None, typer.Argument(help="The card to write the image on, like /dev/sdb.")] = None,
+    disk: Annotated[Path | None, typer.Argument(help="The card, like /dev/sdb, or a new .img file.")] = None,
     *,
     package: Packages = None,
     release_key: ReleaseKey = None,
@@ -345,6 +351,10 @@ def batch(
 def _checked(image: Path, disk: Path) -> Disk:
     card = Disk.look(disk)
     card.check(max(part.end for part in read_table(head_of(image), str(image))))
+    if card.is_new:
+        return card
+    if disk.exists() and disk.samefile(image):
+        raise FlashError(f"{disk}: the image itself; expected a card, or a new .img file")
     if not os.access(disk, os.W_OK):
         raise FlashError(f"{disk}: not allowed to write: sudo chown $USER {disk} allows it until the card is removed")
     return card
@@ -352,7 +362,7 @@ def _checked(image: Path, disk: Path) -> Disk:
 
 def _rehearse(image: Path, fill: Callable[[BootPartition], None]) -> None:
     """Fill a copy of the image's boot partition, so that whatever fails does so before a card is erased."""
-    with console.status(f"checking {image.name}"), temporary_folder() as folder:
+    with _steps(f"checking {image.name}"), temporary_folder() as folder:
         copy_start(image, copy := Path(folder, "boot.img"), boot_partition(head_of(image), str(image)).end)
         fill(find(copy))
 
@@ -378,15 +388,13 @@ def _size_bytes(folder: Path) -> int:
 def _written(image: Path, card: Disk, *, yes: bool) -> Iterator[None]:
     """Write the image, and keep the card open exclusively during the block, so that no desktop mounts it."""
     disk = card.path
-    if not yes:
+    if not (yes or card.is_new):
         typer.confirm(printable(f"Erase {card} and write {image.name} onto it?"), abort=True, err=True)
-    columns = ("{task.description}", BarColumn(), DownloadColumn(), TransferSpeedColumn(), TimeRemainingColumn())
-    with claimed(disk) as target:
-        with Progress(*columns, console=console) as progress:
-            writing = progress.add_task("writing", total=image.stat().st_size)
-            size, digest = write_image(image, target, lambda done: progress.update(writing, completed=done))
-            reading = progress.add_task("verifying", total=size)
-            verify(target, size, digest, lambda done: progress.update(reading, completed=done))
+    image_bytes = image.stat().st_size
+    with created(disk) if card.is_new else claimed(disk) as target:
+        with status_line(console, "writing") as progress:
+            size, digest = write_image(image, target, lambda done: progress("writing", done / image_bytes))
+            verify(target, size, digest, lambda done: progress("verifying", done / size))
         say(f"{disk}: holds {image.name}, SHA-256 {digest}", stderr=True)
         yield
 

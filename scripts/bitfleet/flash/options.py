@@ -21,7 +21,7 @@ from protocol.cli.terminal import say
 from protocol.cli.text import printable
 
 Source = Annotated[Path, typer.Argument(help="An image of a whole card; .xz, .zst and .gz are decompressed.")]
-Reader = Annotated[Path, typer.Argument(help="The card, like /dev/sdb.")]
+Reader = Annotated[Path, typer.Argument(help="The card, like /dev/sdb, or a new .img file.")]
 Target = Annotated[Path, typer.Option("--image", help="An image, a card like /dev/sdb, or its mounted boot folder.")]
 Packages = Annotated[
     list[Path] | None,

@@ -92,6 +92,18 @@ def claimed(disk: Path) -> Iterator[IO[bytes]]:
             fcntl.ioctl(target.fileno(), REREAD_PARTITIONS)
 
 
+@contextmanager
+def created(file: Path) -> Iterator[IO[bytes]]:
+    """Create an image file, and remove it if the block fails. It is private, since it may get a token and passwords."""
+    file.touch(0o600, exist_ok=False)
+    try:
+        with file.open("r+b", buffering=0) as target:
+            yield target
+    except BaseException:
+        file.unlink()
+        raise
+
+
 def write(image: Path, target: IO[bytes], on_read: Progress) -> tuple[int, str]:
     """Write the unpacked image; returns the bytes written and their SHA-256 in hex.
 
@@ -119,7 +131,8 @@ def verify(target: IO[bytes], size: int, digest: str, on_read: Progress) -> None
     """Read `size` bytes back from the disk itself, not from this machine's cache, and compare their SHA-256."""
     found = sha256()
     done = 0
-    os.posix_fadvise(target.fileno(), 0, size, os.POSIX_FADV_DONTNEED)
+    if hasattr(os, "posix_fadvise"):  # macOS lacks it, and writes only files
+        os.posix_fadvise(target.fileno(), 0, size, os.POSIX_FADV_DONTNEED)
     target.seek(0)
     while done < size and (block := target.read(min(BLOCK_BYTES, size - done))):
         found.update(block)

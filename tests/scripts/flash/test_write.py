@@ -5,10 +5,10 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from bitfleet.flash import FlashError
+from bitfleet.flash import FlashError, cli
 from bitfleet.flash.boot_partition import boot_partition, read_table
 from bitfleet.flash.disks import Disk
-from bitfleet.flash.write import claimed, opened, verify, write
+from bitfleet.flash.write import claimed, created, opened, verify, write
 from support.inputs.cards import MEGABYTE, table
 from support.servers.programs import needs
 
@@ -184,12 +184,38 @@ def test_a_disk_in_use_is_rejected_with_the_reason(tmp_path: Path, name: str, sa
         Machine(tmp_path).look(name).check(1)
 
 
-def test_a_partition_or_a_wrong_name_is_rejected_with_the_right_one(tmp_path: Path) -> None:
+def test_a_partition_is_rejected_with_the_name_of_its_card(tmp_path: Path) -> None:
     machine = Machine(tmp_path)
     with pytest.raises(FlashError, match="a partition; expected the whole card, /dev/mmcblk0"):
         machine.look("mmcblk0p1")
-    with pytest.raises(FlashError, match="this machine has /dev/mmcblk0, /dev/nvme0n1, /dev/sdb, /dev/sdc, /dev/sdd"):
-        machine.look("sdx")
+    with pytest.raises(FlashError, match="a system disk"):
+        machine.look("nvme0n1p1")
+
+
+@pytest.mark.parametrize("name", ["/dev/sdx", "/dev/sdx.img", "sdx", "dev/sdx", "card.img.xz"])
+def test_a_mistyped_disk_is_no_new_file_and_only_cards_are_suggested(tmp_path: Path, name: str) -> None:
+    machine = Machine(tmp_path)
+    with pytest.raises(FlashError, match=r"Cards found: /dev/mmcblk0 \([^)]+\), /dev/sdb \([^)]+\)$"):
+        Disk.look(Path(name), machine.sysfs, machine.proc)
+
+
+def test_an_image_is_written_to_a_new_private_file(tmp_path: Path) -> None:
+    image = tmp_path / "system.img"
+    image.write_bytes(CONTENT)
+    target = tmp_path / "card.img"
+    cli.write(image, target)
+    assert target.read_bytes() == CONTENT
+    assert target.stat().st_mode & 0o077 == 0
+    with pytest.raises(FlashError, match="the image itself"):
+        cli.write(image, image)
+    with pytest.raises(FlashError, match="its folder does not exist"):
+        cli.write(image, tmp_path / "missing" / "card.img")
+
+
+def test_an_unfinished_file_is_removed(tmp_path: Path) -> None:
+    with pytest.raises(KeyboardInterrupt), created(tmp_path / "card.img"):
+        raise KeyboardInterrupt
+    assert not list(tmp_path.iterdir())
 
 
 def test_the_disk_that_this_machine_runs_from_is_rejected() -> None:
