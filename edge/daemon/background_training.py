@@ -121,6 +121,8 @@ class BackgroundTraining:
 
     def advance(self, demand: Demand, *, may_start: bool) -> None:
         self._ask_policy()
+        if self._running is None:
+            self._release_trainer(demand)
         task = self._journal.record.training
         if self._running is not None:
             self._steer(self._running, demand)
@@ -138,6 +140,13 @@ class BackgroundTraining:
         """Stop all work. The journal and the outbox record where to resume."""
         self._lane.worker.close(self._interrupt)
         self._work.trainer.stop()
+
+    def _release_trainer(self, demand: Demand) -> None:
+        """The trainer waits for the next round, unless other work may need its memory."""
+        if demand is Demand.NOTHING and not self._context.worker.busy:
+            self._work.trainer.stop_if_idle()
+        else:
+            self._work.trainer.stop()
 
     def _is_wanted(self, task_id: str) -> bool:
         task = self._journal.record.training
@@ -230,8 +239,9 @@ class BackgroundTraining:
         self._running = None
         self._lane.move(Lifecycle.IDLE)
         self._work.energy_ledger.resume()
-        self._work.trainer.stop()  # feature tasks may need its memory
         error = future.exception()
+        if error is not None:
+            self._work.trainer.stop()
         if not self._is_wanted(offer.task):
             self._work.outbox.remove(offer.task)
             self._work.residuals.drop(offer.task)

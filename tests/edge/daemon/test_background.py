@@ -152,6 +152,20 @@ def test_labels_and_models_pass_a_training_that_outlasts_its_round(
     assert "declined" not in caplog.text
 
 
+def test_the_trainer_stays_for_the_next_round_until_other_work_needs_its_memory(scene: Scene) -> None:
+    with scene.device.running(scene.config):
+        scene.aggregator.wait_for(Birth)
+        with scene.holding(BASE):
+            scene.train("first")
+            trainer = scene.waiter(BASE)
+        scene.accept("first")
+        scene.train("second")
+        scene.accept("second")
+        assert trainer.is_running()
+        scene.ask_sums("sums")
+        scene.ended(BASE, trainer)
+
+
 def test_a_training_is_resumed_replaced_and_cancelled(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
     """BF-191."""
     with scene.holding(BASE):
