@@ -1,6 +1,7 @@
 """The C library's heap, which keeps the memory of large arrays after they are freed."""
 
 import ctypes
+import os
 from typing import Final
 
 _M_MMAP_THRESHOLD: Final = -3
@@ -11,8 +12,10 @@ _LARGE_BYTES: Final = 1 << 20
 def keep_small() -> None:
     """Give large blocks their own mappings, which go back to the system when freed, and let threads share one heap.
 
-    This costs page faults. It does nothing without glibc's mallopt(3).
+    This costs page faults. It does nothing without glibc's mallopt(3), or if glibc's own tunable is set.
     """
+    if "glibc.malloc.mmap_threshold" in os.environ.get("GLIBC_TUNABLES", ""):
+        return
     if (option := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
         option(_M_MMAP_THRESHOLD, _LARGE_BYTES)
         option(_M_ARENA_MAX, 1)

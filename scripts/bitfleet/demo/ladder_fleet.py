@@ -1,8 +1,11 @@
 """The demo's pretrained fleet: three rungs with small inputs, and budgets that lead one device to each."""
 
 import json
+import re
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from itertools import cycle
+from math import ceil
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -11,11 +14,13 @@ from aggregator.pretrained import network as pretrained
 from aggregator.pretrained._model_card import CARD
 from aggregator.storage.records import DeviceChoice
 from aggregator.storage.tables import TOP_RUNG, RoundCode
-from bitfleet.demo.launch import say
+from bitfleet.demo.launch import Step, say
 from bitfleet.local.photo_fleet import PATIENCE_S, POLL_S, TRAINING_S, Json, PhotoFleet
 from bitfleet.local.processes import NOTHING, Child
+from edge.cores import usable_cores
 from edge.training.process import _NORMAL_PRIORITY
 from export.prediction import Source
+from protocol.cli._user_cache import cache_location
 from protocol.cli.text import plural
 
 JOB: Final = {
@@ -27,6 +32,10 @@ JOB: Final = {
     "required_gain": -1,  # the table shows what fine-tuning does, even if validation sees no gain
     "turns": "none",  # a device alone has none here, and the fleet must not be credited with them
 }
+FAST_HEAP: Final = (
+    f"glibc.malloc.mmap_threshold={32 << 20}:glibc.malloc.trim_threshold={64 << 20}:glibc.malloc.hugetlb=1"
+)
+"""Reuse freed memory. On a small board our programs return it immediately, and pay for that in page faults."""
 
 
 class Ladder(NamedTuple):
@@ -37,6 +46,10 @@ class Ladder(NamedTuple):
 
     top_pixels: int
     budget_shares: Mapping[str, float]
+
+    def with_pixels(self, text: str) -> str:
+        """Give the top rung its size wherever a text names it."""
+        return re.sub(rf"\b{TOP_RUNG}\b(?!@)", f"{TOP_RUNG}@{self.top_pixels}", text)
 
     def for_devices(self, count: int) -> "Ladder":
         """Leave out the rungs that no device would run."""
@@ -53,19 +66,23 @@ class LadderFleet(PhotoFleet):
         network = resized_network(folder / "network", ladder.top_pixels)
         settings = {"broker": broker, "start": str(network), "page": False}
         super().__init__(folder, lambda _: None, job, settings)
+        self.children.environment["GLIBC_TUNABLES"] = FAST_HEAP
+        self._trainer_threads = ceil(usable_cores() / devices)
+        self._top = ladder.with_pixels(TOP_RUNG)
         self._shares = ladder.budget_shares
         self._progress = progress
         self._printed = set[int]()
 
     def start_agent(self, name: str, environment: Mapping[str, str] = NOTHING, **settings: Any) -> Child:
         """Someone waits for the demo, so its trainers do not make way for other programs, as a device's do."""
+        settings.setdefault("trainer_threads", self._trainer_threads)
         return super().start_agent(name, {**environment, _NORMAL_PRIORITY: "1"}, **settings)
 
     def first_model(self) -> Path:
         """Request the lower rungs, wait until the devices have timed the first classifier, and return its file."""
         for rung in self._shares:
             self.api.put(f"/api/v1/ladder/{rung}/request", {"train": True})
-        self._progress("the devices start, and compute the features of their pictures", None)
+        self._progress(str(Step.FIRST_MODEL), None)
         self.until(lambda: self.running(1) >= self.agents.keys(), "the devices have a model", PATIENCE_S, POLL_S)
         self.until(lambda: all(map(_top_j, self._devices().values())), "they have timed it", PATIENCE_S, POLL_S)
         return self.file_of(self.api.get(f"/api/v1/devices/{min(self.agents)}"))
@@ -77,7 +94,7 @@ class LadderFleet(PhotoFleet):
             if share is not None:
                 budget_j = round(share * top_j)
                 self.set_budget(name, budget_j)
-                say(f"{name} gets a budget of {budget_j:,} J a day, {100 * share:.0f} % of what {TOP_RUNG} takes")
+                say(f"{name} gets a budget of {budget_j:,} J a day, {100 * share:.0f} % of what {self._top} takes")
 
     def untrained_files(self) -> dict[str, Path]:
         """Wait until fine-tuning begins, or turns out not to, and return the file of each rung."""
@@ -87,9 +104,20 @@ class LadderFleet(PhotoFleet):
             rungs = self.rungs()
             return (has_begun and all(each["version"] for each in rungs)) or _are_idle(rungs)
 
-        self._progress("quantizing and validating the rungs", None)
+        self._progress(str(Step.QUANTIZING), None)
+        self._quantize_ahead()
         self.until(are_made, "the rungs are made", TRAINING_S, POLL_S)
         return self.rung_files()
+
+    def _quantize_ahead(self) -> None:
+        """The aggregator begins with the lowest rung. Make the others meanwhile; if that fails, it makes them too."""
+        if not cache_location():
+            return
+        program = [sys.executable, "-P", "-m", "bitfleet.demo._quantize_ahead"]
+        start = self.api.get("/api/v1/models/0")["digest"]
+        for rung in list(self._shares)[:-1]:
+            command = [*program, str(self.state / "blobs"), start, TOP_RUNG, rung]
+            self.children.add(Child(rung, command, self.folder / "logs" / "quantizing.log"))
 
     def fine_tuned(self) -> dict[str, Json]:
         """Print each round of fine-tuning until the last, and return the devices by id."""
@@ -121,7 +149,7 @@ class LadderFleet(PhotoFleet):
         rounds = self.api.every("/api/v1/rounds")
         for row in rounds:
             self._print_round(row)
-        self._progress("fine-tuning and validating the rungs", None)
+        self._progress(str(Step.FINE_TUNING), None)
         return all(row["closed_at"] for row in rounds) and _are_idle(self.rungs())
 
     def _print_round(self, row: Json) -> None:
@@ -129,7 +157,8 @@ class LadderFleet(PhotoFleet):
         if row["kind"] == RoundCode.TUNE and row["closed_at"] and updates and row["number"] not in self._printed:
             self._printed.add(row["number"])
             sizes = f"{size(row['update_bytes'])} instead of {size(row['update_fp32_bytes'])}"
-            say(f"fine-tuning {row['rung'] or TOP_RUNG}: {plural(updates, 'one-bit update')}, {sizes}")
+            rung = row["rung"] if row["rung"] in self._shares else self._top
+            say(f"fine-tuning {rung}: {plural(updates, 'one-bit update')}, {sizes}")
 
 
 def _are_idle(rungs: Sequence[Json]) -> bool:

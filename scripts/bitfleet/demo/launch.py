@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Mapping
+from enum import Enum
 from pathlib import Path
 from typing import Any, Final
 
@@ -10,6 +11,7 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
 from bitfleet.errors import Error
 from bitfleet.local.processes import ProcessFleet
+from bitfleet.local.status_line import logging_progress
 from bitfleet.samples import Fleet
 from edge.storage.files import JOURNAL_FILE
 from edge.storage.journal import read_record
@@ -30,6 +32,19 @@ console: Final = Console(highlight=False)
 
 class DemoError(Error):
     """The demo cannot continue. The message says which part failed and how."""
+
+
+class Step(Enum):
+    """The steps of the pretrained demo, in their order."""
+
+    START = "starting the aggregator"
+    FIRST_MODEL = "the devices learn a first classifier"
+    QUANTIZING = "quantizing and validating the rungs"
+    FINE_TUNING = "fine-tuning and validating the rungs"
+    TESTING = "testing the model files"
+
+    def __str__(self) -> str:
+        return f"step {list(Step).index(self) + 1} of {len(Step)}: {self.value}"
 
 
 def say(text: str) -> None:
@@ -54,7 +69,13 @@ class DemoFleet(ProcessFleet):
         printed = 0
         round_began_s = time.monotonic()
         columns = (TextColumn("{task.description:>10}"), BarColumn(30), TextColumn("{task.fields[doing]}"))
-        with Progress(*columns, TimeElapsedColumn(), console=console, transient=True) as bars:
+        bars = Progress(*columns, TimeElapsedColumn(), console=console, transient=True)
+
+        def describe() -> list[str]:
+            rounds = self.job["rounds"]
+            return [f"{PREFIX}training, {min(printed, rounds)} of {rounds} rounds are done"]
+
+        with bars, logging_progress(console, describe):
             tasks = {name: bars.add_task(name, total=1.0, doing="starting") for name in self.agents}
             while True:
                 self.check()

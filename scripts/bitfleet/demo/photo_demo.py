@@ -17,7 +17,7 @@ from bitfleet.demo import results
 from bitfleet.demo.alone import accuracy_alone
 from bitfleet.demo.dealing import Dealt, count
 from bitfleet.demo.ladder_fleet import Ladder, LadderFleet
-from bitfleet.demo.launch import INFERENCES_PER_DAY, PREFIX, DemoError, console, name_of, say
+from bitfleet.demo.launch import INFERENCES_PER_DAY, PREFIX, DemoError, Step, console, name_of, say
 from bitfleet.demo.results import Row
 from bitfleet.errors import Error
 from bitfleet.local.photo_fleet import Json, Photographs, infer, link, need_of
@@ -26,7 +26,7 @@ from bitfleet.model import Model, load
 from edge.measure._disturbance import present_disturbance
 from protocol.classifier.class_names import same_names
 
-FOR_DIGITS: Final = Ladder(96, {"W4A4@64": 0.75, "W1A4@32": 0.25})
+FOR_DIGITS: Final = Ladder(96, {"W4A4@64": 0.9, "W1A4@32": 0.25})
 FOR_PHOTOGRAPHS: Final = Ladder(160, {"W4A4@128": 0.85, "W1A4@80": 0.4})
 """A real fleet's top rung has 224 pixels, which would take minutes longer."""
 TRIED: Final = frozenset({Why.UP_TO_DATE, Why.RESTING, Why.SHARES_TRAINING})
@@ -49,7 +49,7 @@ def photo_demo(pictures: Dealt, ladder: Ladder, folder: Path, *, output: Path, b
     def alone(name: str, file: Path) -> float:
         return accuracy_alone(file, shares[name], tested(file))
 
-    with status_line(console, "the aggregator starts", PREFIX) as progress, ThreadPoolExecutor(1) as background:
+    with status_line(console, str(Step.START), PREFIX) as progress, ThreadPoolExecutor(1) as background:
         with LadderFleet(folder, progress, ladder.for_devices(len(shares)), len(shares), broker) as fleet:
             for name, share in shares.items():
                 fleet.join(name, share, inferences_per_day=INFERENCES_PER_DAY)
@@ -60,7 +60,7 @@ def photo_demo(pictures: Dealt, ladder: Ladder, folder: Path, *, output: Path, b
             for name, file in zip(shares, cycle(untrained.values()), strict=False):
                 background.submit(alone, name, file)  # on the rung that its budget should lead to
             devices = fleet.fine_tuned()
-            progress("testing the model files", None)
+            progress(str(Step.TESTING), None)
             files = {each["precision"]: fleet.file_of(each) for each in devices.values()}
             rungs = {each["precision"]: each for each in fleet.rungs()}
             updates = [each for each in fleet.api.every("/api/v1/updates") if each["accepted"] and each["loss"]]
@@ -76,6 +76,7 @@ def photo_demo(pictures: Dealt, ladder: Ladder, folder: Path, *, output: Path, b
             rows.append(_row(device, shares[name], rungs[rung], updates, *accuracies))
         top = files[mains["precision"]]
         notes = [*results.notes(rows, tested(top)), *_rung_notes(devices, rungs, untrained)]
+        notes = list(map(ladder.with_pixels, notes))
         report = output / "demo-report.html"
         report.write_text(results.report(rows, notes, pictures, load(top), tested(top)), encoding="utf-8")
     console.print(results.table(rows))

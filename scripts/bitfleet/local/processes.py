@@ -186,16 +186,17 @@ class AggregatorApi:
 
 
 class Children(AbstractContextManager["Children"]):
-    """A group of child processes. Leaving the block stops them in reverse order."""
+    """A group of child processes. Leaving the block stops them in reverse order. All get `environment`."""
 
     def __init__(self, logs: Path) -> None:
+        self.environment = dict[str, str]()
         self._logs = logs
         self._children = list[Child]()
 
     def start(self, name: str, program: str, *arguments: str, environment: Mapping[str, str] = NOTHING) -> Child:
         """Start one of our programs."""
         command = (*command_of(program), *arguments)
-        return self.add(Child(name, command, self._logs / f"{name}.log", environment))
+        return self.add(Child(name, command, self._logs / f"{name}.log", {**self.environment, **environment}))
 
     def add(self, child: Child) -> Child:
         """Start a child as part of the group."""
