@@ -12,6 +12,7 @@ import typer
 from typer.main import get_command
 
 from bitfleet._own_packages import is_agent_only
+from bitfleet.commands._research import set_research_apart
 from bitfleet.commands.table import COMMANDS, OF_THE_AGENT, Entry, expanded, spelling
 from bitfleet.errors import Error, as_error
 from edge import cli as edge_cli
@@ -41,7 +42,7 @@ def main(arguments: list[str]) -> None:
     entry = COMMANDS[word].narrowed(rest[0] if rest else "")
     with starting(name, entry.extra):
         with importing():
-            run = partial(command_of(entry).main, rest, prog_name=name)
+            run = partial(command_of(entry, word).main, rest, prog_name=name)
         if word in OF_THE_AGENT:
             edge_cli.main(run)  # it has exit codes for systemd
         else:
@@ -119,11 +120,11 @@ def _hangup_terminates() -> Iterator[None]:
 def as_script(name: str) -> None:
     """Run a command under the name of its script in a clone."""
     replace_unprintable()
-    reporting(partial(command_of(COMMANDS[name]).main, prog_name=f"scripts/{name}"))
+    reporting(partial(command_of(COMMANDS[name], name).main, prog_name=f"scripts/{name}"))
 
 
-def command_of(entry: Entry) -> Any:
-    """Import a command, and return it as Click's."""
+def command_of(entry: Entry, word: str = "") -> Any:
+    """Import the command that is typed as `word`, and return it as Click's."""
     app = typer.Typer(help=None if isinstance(entry.targets, str) else entry.summary, add_completion=False, **_SETTINGS)
     if not isinstance(entry.targets, str):
         app.callback()(lambda: None)  # keeps a noun with one verb a group
@@ -138,6 +139,7 @@ def command_of(entry: Entry) -> Any:
             app = found
     command = get_command(app)
     command.no_args_is_help = hasattr(command, "commands")
+    set_research_apart(word, command)
     return command
 
 

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from bitfleet.commands._research import RESEARCH
 from protocol.cli.spelling import places
 
 HERE: Final = "On this machine"
@@ -79,10 +80,6 @@ COMMANDS: Final[Mapping[str, Entry]] = {
     "classify": Entry(HERE, "Classify pictures.", "edge", "bitfleet.commands.with_model:classify"),
     "evaluate": Entry(HERE, "Test a model on labelled pictures.", "edge", "bitfleet.commands.evaluate:evaluate"),
     "measure": Entry(HERE, "Measure a model's latency and energy.", "edge", "bitfleet.commands.with_model:measure"),
-    "compare": Entry(
-        HERE, "Compare published systems on your data.", "local-fleet", "bitfleet.commands.compare:compare"
-    ),
-    "simulate": Entry(HERE, "Simulate a fleet with any settings.", "local-fleet", "bitfleet.simulation.cli:simulate"),
     "serve": Entry(
         FLEET, "Run the aggregator, its broker and its page.", "aggregator", "bitfleet.commands.serve:serve"
     ),
@@ -101,6 +98,12 @@ COMMANDS: Final[Mapping[str, Entry]] = {
     "job": Entry(MORE, "Manage jobs and rounds.", "aggregator", _JOB),
     "service": Entry(MORE, "Install and back up the aggregator; manage users.", "aggregator", _SERVICE),
     "agent": Entry(MORE, "Join or leave a fleet; list this device's meters.", "edge", _AGENT),
+    "compare": Entry(
+        RESEARCH, "Compare published systems on your data.", "local-fleet", "bitfleet.commands.compare:compare"
+    ),
+    "simulate": Entry(
+        RESEARCH, "Simulate a fleet with any settings.", "local-fleet", "bitfleet.simulation.cli:simulate"
+    ),
 }
 
 OF_THE_AGENT: Final = frozenset({"classify", "measure", "run", "camera", "doctor", "agent"})
@@ -114,6 +117,7 @@ AGENT_FILES: Final = (
     "errors.py",
     "methods.py",
     "commands/__init__.py",
+    "commands/_research.py",
     "commands/table.py",
     "commands/with_model.py",
 )
