@@ -9,13 +9,14 @@ from numbers import Integral
 from os import PathLike
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Final, TypeAlias, overload
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, overload
 
 import numpy as np
 import numpy.typing as npt
 from PIL import Image
 
 from bitfleet._own_packages import is_agent_only
+from bitfleet._to_torch import torch_module
 from bitfleet._training_pictures import count_learned
 from bitfleet.errors import Error, as_error, hiding_file
 from bitfleet.evaluation import Evaluation, Prediction
@@ -41,6 +42,9 @@ from protocol.cli.os_errors import naming
 from protocol.costs._ranges import as_range
 from protocol.model._rung_names import network_name
 from protocol.networks import PRETRAINED
+
+if TYPE_CHECKING:
+    from edge.training.reference._module import TorchClassifier
 
 StrPath: TypeAlias = str | PathLike[str]
 Picture: TypeAlias = StrPath | Image.Image | npt.NDArray[Any]
@@ -171,6 +175,9 @@ class Rung:
     accuracy: Accuracy | None = None
     """None if `learn` did not make this rung."""
 
+    def __str__(self) -> str:
+        return f"{self.precision}@{self.pixels}"
+
 
 @dataclass(frozen=True)
 class NetworkResult:
@@ -183,12 +190,14 @@ class NetworkResult:
     size_bytes: int = 0
     fine_tuned: bool = False
     chosen: bool = False
+    name: str = ""
+    """The rung with its pixels."""
 
     def __str__(self) -> str:
         accuracy = "not measured" if self.validation is None else f"{self.validation:.1%}"
         time = f"{as_range(self.cost.latency_ms, self.cost.up_to)} ms"
         source = " (predicted)" if self.cost.energy_source == "predicted" else ""
-        return f"{self.title} at {self.rung}: validation accuracy {accuracy}, {time}{source}"
+        return f"{self.title} at {self.name or self.rung}: validation accuracy {accuracy}, {time}{source}"
 
     @property
     def title(self) -> str:
@@ -379,6 +388,10 @@ class Model:
         with as_error(), naming(path):
             write_atomic(file, self._onnx, mode=0o644)
         return file
+
+    def to_torch(self) -> "TorchClassifier":
+        """Return a `torch.nn.Module` with this model's weights. Needs PyTorch, and the extra `export`."""
+        return torch_module(self._onnx, self._serving.slot.network)
 
     def report(self, path: StrPath, evaluation: Evaluation | None = None) -> Path:
         """Write one HTML file with the rungs and an evaluation, by default that of `learn`. Return its path."""
