@@ -13,6 +13,7 @@ from math import nan
 
 from onnx import ModelProto
 
+from export._fine_tuning import describe_layers
 from export.card_facts import (
     FLEET_ACCURACY,
     FLEET_AGE,
@@ -30,8 +31,9 @@ from export.writer import parse
 from protocol.classifier import _site_file, confidence, turns
 from protocol.cli.spelling import spell
 from protocol.cli.text import markdown
+from protocol.model._rung_names import with_pixels
 from protocol.model.architecture import Architecture
-from protocol.model.precision import Precision
+from protocol.model.precision import FP32, Precision
 
 
 def card(model: bytes, added: Mapping[str, str] | None = None) -> str:
@@ -86,7 +88,7 @@ def _details(
         "exported by": f"bitfleet {_plain(facts.get('version', '(version unknown)'))}",
     }
     if "backbone" in facts:
-        rows["layers"] = "fine-tuned" if "trained" in facts else "pretrained; only the classifier was fitted"
+        rows["layers"] = describe_layers(facts)
     if _site_file.DEVICE in facts:
         has_guesses = facts.get(_site_file.LEARNED_FROM) == _site_file.Source.GUESSES
         pictures = "pictures, including unlabelled ones" if has_guesses else "labelled pictures"
@@ -94,7 +96,8 @@ def _details(
             f"that of device {_plain(facts[_site_file.DEVICE])}: the fleet's, adapted to its {pictures}"
         )
     table = [f"| {name} | {value} |" for name, value in rows.items()]
-    return [f"# An image classifier at {precision}", "", "| | |", "|---|---|", *table]
+    name = with_pixels(str(precision), architecture) if "backbone" in facts else precision
+    return [f"# An image classifier at {name}", "", "| | |", "|---|---|", *table]
 
 
 def _bits(architecture: Architecture, precision: Precision) -> str:
@@ -141,11 +144,15 @@ def _data(architecture: Architecture, facts: Mapping[str, str]) -> list[str]:
     text = f"It distinguishes {classes} classes{f': {_listed(names)}' if names else ''}."
     if turns.IN_WORDS in facts:
         text += f" {markdown(facts[turns.IN_WORDS][:2000])}"
-    elif confidence.SCALE in facts:
+    elif confidence.SCALE in facts and not _is_float(facts):  # such a file does not note its flips
         text += " Its classifier was fitted without flipped copies of pictures."
     if FLEET_AGE in facts:
         text += f" {markdown(facts[FLEET_AGE][:2000])}"
     return ["## Data", "", f"{compared} {text}"]
+
+
+def _is_float(facts: Mapping[str, str]) -> bool:
+    return facts.get("precision") == str(FP32)
 
 
 def _listed(names: list[str]) -> str:
@@ -177,13 +184,7 @@ def _accuracy(facts: Mapping[str, str]) -> list[str]:
     if "accuracy" not in facts or (FLEET_RECORD in facts and _differs(facts)):
         if on_devices:
             return ["## Accuracy at this precision", *on_devices]
-        if "backbone" in facts:
-            text = (
-                f"Not stated in this file. `{spell('export --rung NAME')}` includes it if devices have reported it, and"
-                f" `{spell('evaluate')}` measures it on your pictures."
-            )
-            return ["## Accuracy at this precision", "", text]
-        return ["## Accuracy at this precision", "", "Not evaluated: the pictures had no labels."]
+        return ["## Accuracy at this precision", "", _why_no_accuracy(facts)]
     overall = f"{_ratio(facts['accuracy']):.2%} of the test pictures are classified correctly."
     names = dict(enumerate(map(_plain, read_class_names(facts))))
     head = ["", "| class | correct | total | accuracy |", "|---:|---:|---:|---:|"] if counts else []
@@ -194,6 +195,16 @@ def _accuracy(facts: Mapping[str, str]) -> list[str]:
     ]
     on_test_pictures = [] if FLEET_RECORD in facts else ["", overall]
     return ["## Accuracy at this precision", *on_devices, *on_test_pictures, *head, *rows]
+
+
+def _why_no_accuracy(facts: Mapping[str, str]) -> str:
+    if "backbone" not in facts:
+        return "Not evaluated: the pictures had no labels."
+    advice = f"`{spell('evaluate')}` measures it on your pictures."
+    if _is_float(facts):
+        return f"Not measured. This file has the top rung's weights and classifier, without rounding. {advice}"
+    export = spell("export --rung NAME")
+    return f"Not stated in this file. `{export}` includes it if devices have reported it, and {advice}"
 
 
 def _differs(facts: Mapping[str, str]) -> bool:

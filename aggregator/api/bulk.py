@@ -106,7 +106,7 @@ def _run_everywhere(api: ApiContext, request: Request, selection: Selection, cha
         raise CommandRefused(Fault.CONFLICT, "none of these devices is in quarantine")
     if not selection.dry_run:
         found = _apply([aggregators[name] for name, preview in previews.items() if preview.effects], selection)
-    return device_changes.describe(change, found).model_copy(update=unknown)
+    return device_changes.describe(change, found, api.fleet).model_copy(update=unknown)
 
 
 def _ask(request: Request, leaf: Leaf, selection: Selection) -> ChangeAnswer:

@@ -22,7 +22,7 @@ from aggregator.api.bulk_schemas import (
     SetGroup,
     SetQuarantine,
 )
-from aggregator.api.words import some_of
+from aggregator.api.words import rung_namer, some_of
 from aggregator.budgets import training_budget, usage
 from aggregator.context import FleetContext, JobContext
 from aggregator.devices import suggestion
@@ -158,7 +158,7 @@ def _answer(
     before: Sequence[Choice | None],
     warnings: list[str],
 ) -> ChangeAnswer:
-    answer = describe(change, [effect_on(session, *pair) for pair in zip(rows, before, strict=True)])
+    answer = describe(change, [effect_on(session, *pair) for pair in zip(rows, before, strict=True)], fleet)
     answer.warnings += warnings
     if change.action == "set_budget":
         advised = (other_network.advise(session, *each) for each in _by_job(session, fleet, rows))
@@ -322,15 +322,26 @@ def _accuracies(session: JobSession) -> dict[str, float | None]:
     return dict(reversed(session.execute(rated.order_by(Export.version.desc()).limit(NEWEST_FILES)).all()))
 
 
-def describe(change: Change, effects: list[Effect]) -> ChangeAnswer:
+def describe(change: Change, effects: list[Effect], fleet: FleetContext | None = None) -> ChangeAnswer:
     """The effects, and sentences about them; devices with the same outcome share a sentence."""
     if change.action in PARTICIPATION:
         whom = f"{plural(len(effects), 'device')} with {plural(sum(each.pictures for each in effects), 'picture')}"
         return ChangeAnswer(effects=effects, summary=[PARTICIPATION[change.action].format(whom)])
     if change.action == "set_training_budget":
         return ChangeAnswer(effects=effects)
-    summary = [f"{_names(same)}: {' '.join(_outcome(same))}" for same in _grouped(effects, _transition)]
-    return ChangeAnswer(effects=effects, summary=summary, warnings=list(_warnings(effects)))
+    summary = []
+    for same in _grouped(effects, _transition):
+        named = _rung_namer_for(fleet, same)
+        summary.append(named(f"{_names(same)}: {' '.join(_outcome(same))}"))
+    warnings = map(_rung_namer_for(fleet, effects), _warnings(effects))
+    return ChangeAnswer(effects=effects, summary=summary, warnings=list(warnings))
+
+
+def _rung_namer_for(fleet: FleetContext | None, effects: Sequence[Effect]) -> Callable[[str], str]:
+    """The pixels of the top rung are known if all these devices work for one pretrained job."""
+    names = {each.after.job for each in effects if each.after}
+    context = fleet.jobs.get(names.pop()) if fleet and len(names) == 1 else None
+    return rung_namer(context.job.architecture) if context and context.job.solves else str
 
 
 def _grouped(effects: Iterable[Effect], key: Callable[[Effect], Hashable]) -> Iterable[list[Effect]]:

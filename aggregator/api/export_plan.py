@@ -8,9 +8,10 @@ from typing import Annotated, Final
 from pydantic import Field
 
 from aggregator import ladder
+from aggregator.api.words import rung_namer
 from aggregator.context import JobContext
 from aggregator.errors import CommandRefused, Fault
-from aggregator.ladder import activity, freshness, status, work
+from aggregator.ladder import activity, freshness, requests, status, work
 from aggregator.ladder.activity import RungActivity
 from aggregator.ladder.sums import wanted_sums
 from aggregator.ladder.training import paused_training
@@ -27,7 +28,7 @@ from aggregator.tasks import failed_in_a_row, newest_round
 from aggregator.tasks.view import FleetView
 from export.writer import PREFIX, attach_metadata
 from protocol.cli.spelling import spell
-from protocol.model.precision import Precision
+from protocol.model.precision import FP32, Precision
 from protocol.operators import onnx_file
 
 MOST_NAMED: Final = 100
@@ -58,6 +59,7 @@ class ExportPlan:
     cost: BoardCost | None = None
     warnings: tuple[str, ...] = ()
     round: Annotated[int, Field(description="the newest; pass the first one back as `after`")] = 0
+    name: Annotated[str, Field(description="for people: a rung always has its pixels, as in W8A8@224")] = ""
 
 
 def plan(
@@ -71,7 +73,15 @@ def plan(
     number = last.number if last else 0
     view = eligibility.fleet_view(session, context, number + 1) if context else None
     chosen = _of_ladder(session, job, order, view, after) if job.solves else _of_trained(session, job, order)
-    return replace(chosen, cost=order.cost(chosen.rung, job.network), round=number)
+    named = rung_namer(job.architecture if job.solves else None)
+    return replace(
+        chosen,
+        name=named(chosen.rung),
+        text=named(chosen.text),
+        warnings=tuple(map(named, chosen.warnings)),
+        cost=order.cost(chosen.rung, job.network),
+        round=number,
+    )
 
 
 def with_card_facts(
@@ -94,9 +104,10 @@ def _of_trained(session: JobSession, job: Job, order: Order) -> ExportPlan:
 
 def _of_ladder(session: JobSession, job: Job, order: Order, view: FleetView | None, after: int | None) -> ExportPlan:
     """The highest rung that fits is made first. A lower one is taken if it has measured better."""
-    fitting = order.select(list(dict.fromkeys([*map(str, job.rungs), *job.top_precisions])), job.network)
-    rows = versions.released(session)
-    rows |= dict.fromkeys(job.top_precisions, rows[TOP_RUNG])
+    listed = list(dict.fromkeys([*requests.all_rungs(session, job), *job.top_precisions]))
+    fitting = order.select(order.unlisted_rungs(listed, job) or listed, job.network)
+    released = versions.released(session)
+    rows = released | {str(FP32): released[TOP_RUNG]}
     usable = [name for name in fitting if name in rows and _is_usable(session, rows[name])]
     first = fitting[0]
     if view is None:
@@ -117,7 +128,7 @@ def _is_usable(session: JobSession, row: Model) -> bool:
 def _awaited_work(view: FleetView, rung: str, row: Model | None, after: int | None) -> RungActivity | None:
     """Return what an export waits for. None if the rung is finished, or is usable and cannot get any further now."""
     name = row.rung if row else rung
-    doing = next(each for each in activity.of_rungs(view.session, view.context) if each.rung == name)
+    doing = next(each for each in activity.of_rungs(view.session, view.context, [name]) if each.rung == name)
     if row is None or not _is_usable(view.session, row):
         return doing
     assessed = freshness.assess_progress(view, row)
@@ -147,7 +158,7 @@ def _can_advance(view: FleetView, row: Model, assessed: Freshness) -> bool:
 
 
 def _best(session: JobSession, job: Job, rows: Mapping[str, Model], context: JobContext | None) -> ExportPlan:
-    statuses = status.of_rungs(session, job)
+    statuses = status.of_rungs(session, job, (row.rung for row in rows.values()))
     accuracies = status.credited(statuses)
     objections = {name: each.blocked_reason for name, each in statuses.items() if each.blocked_reason}
     assessed = {name: freshness.assess_version(session, row, context) for name, row in rows.items()}

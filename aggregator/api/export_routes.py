@@ -2,7 +2,8 @@
 
 from dataclasses import replace
 from http import HTTPStatus
-from typing import Annotated
+from threading import Lock
+from typing import Annotated, Final
 
 from fastapi import APIRouter, Depends, Query, Response
 from fastapi.responses import PlainTextResponse
@@ -18,19 +19,22 @@ from aggregator.api.problems import documented
 from aggregator.api.routing import REFUSED
 from aggregator.context import JobContext
 from aggregator.errors import CommandRefused, Fault
-from aggregator.models import versions
+from aggregator.models import handout, versions
 from aggregator.models.export_order import Order
 from aggregator.security.roles import ANONYMOUS
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.tables import Export, Model
 from export.card import card
 from protocol.cli.spelling import spell
+from protocol.model.precision import FP32
 
 downloads = APIRouter(
     prefix=API,
     dependencies=[Depends(signed_in)],
     responses=documented(*REFUSED, HTTPStatus.NOT_FOUND, HTTPStatus.CONFLICT, HTTPStatus.UNPROCESSABLE_ENTITY),
 )
+_BUILDING: Final = Lock()
+"""Building a file takes several times its size in memory, so requests take turns."""
 _After = Annotated[int | None, Query(description="a round: a later version is ready even if labels keep arriving")]
 _Planned = Annotated[int | None, Query(description="that of the plan; it is served even if its request has just ended")]
 
@@ -45,20 +49,21 @@ def plan_export(api: JobApiDep, order: Annotated[Order, Depends()], after: _Afte
 @downloads.get("/export/{name}/model", response_class=Response, responses={200: {"content": {BINARY: {}}}})
 def export_model(api: JobApiDep, name: RungName, version: _Planned = None) -> Response:
     """Download a rung's newest ONNX file, with its accuracy in the metadata."""
-    file, model = _newest(api.context, name, version)
+    rung, number, model = _newest(api.context, name, version)
     if api.actor is not ANONYMOUS:
-        api.record("download", job=file.job, version=file.version, precision=file.precision)
+        api.record("download", job=api.context.name, version=number, precision=rung)
     return Response(model, media_type=BINARY)
 
 
 @downloads.get("/export/{name}/card", response_class=PlainTextResponse)
 def export_card(api: JobApiDep, name: RungName, version: _Planned = None) -> str:
     """The model card of that file, in Markdown."""
-    _, model = _newest(api.context, name, version)
+    *_, model = _newest(api.context, name, version)
     return card(model)
 
 
-def _newest(context: JobContext, rung: str, planned: int | None) -> tuple[Export, bytes]:
+def _newest(context: JobContext, rung: str, planned: int | None) -> tuple[str, int, bytes]:
+    """Return a rung's stored name, its version and its file."""
     with context.store.reading() as session:
         # Without the context, a label that has just arrived does not hold up a download.
         found = export_plan.plan(session, context.job, Order(rung))
@@ -67,14 +72,24 @@ def _newest(context: JobContext, rung: str, planned: int | None) -> tuple[Export
             found = replace(found, version=planned)
         if found.version is None:
             raise CommandRefused(Fault.CONFLICT, f"{found.rung} is not ready: export it again")
-        advice = f"{found.rung} has no intact file: run '{spell('export')}' on the aggregator's machine"
+        row = session.get_one(Model, found.version)
         file = session.get(Export, (found.version, found.rung))
-        if file is None:
-            raise CommandRefused(Fault.CONFLICT, advice)
-        try:
-            model = context.fleet.blobs.get(file.digest)
-        except BlobError as error:
-            raise CommandRefused(Fault.CONFLICT, advice) from error
-        return file, export_plan.with_card_facts(
-            session, session.get_one(Model, file.version), found.rung, model, context
-        )
+    model = _read_or_build(context, row, found.rung, file)
+    with context.store.reading() as session:
+        return found.rung, row.version, export_plan.with_card_facts(session, row, found.rung, model, context)
+
+
+def _read_or_build(context: JobContext, row: Model, rung: str, file: Export | None) -> bytes:
+    """A file at fp32 is large, and is stored only if devices may run it."""
+    advice = f"{rung} has no intact file: run '{spell('export')}' on the aggregator's machine"
+    try:
+        if file is not None:
+            return context.fleet.blobs.get(file.digest)
+        if rung == str(FP32):
+            with _BUILDING:
+                return handout.file_of(context.store, context.fleet.blobs, row, rung, context.fleet.topics.fleet, None)
+    except BlobError as error:
+        raise CommandRefused(Fault.CONFLICT, advice) from error
+    except handout.HandoutError as error:
+        raise CommandRefused(Fault.CONFLICT, str(error)) from error
+    raise CommandRefused(Fault.CONFLICT, advice)

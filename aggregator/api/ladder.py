@@ -31,7 +31,7 @@ from export.prediction import Source
 from protocol.classifier import model_labelled
 from protocol.costs.energy import MJ_PER_J
 from protocol.model._rung_names import network_title
-from protocol.model.rungs import network_of
+from protocol.model.rungs import network_of, parse_rung
 
 SAMPLE: Final = 50
 """Devices that are listed, and whose energy is used. More would not fit into a chart."""
@@ -62,6 +62,7 @@ class RungView(BaseModel):
     latency_ms: float | None = Field(default=None, description="of one inference, from the same devices")
     source: str = Field(description="of the energy: measured, modelled or predicted")
     devices: int = Field(description="number of devices that are assigned to it")
+    export_only: bool = Field(default=False, description="it was requested, but is not in the job's `precisions`")
     activity: RungActivity | None = None
 
     @property
@@ -116,12 +117,12 @@ def ladder_view(
             if need.precision == row.precision:
                 places.append(_place(row, need))
     counts = Counter(session.scalars(select(Device.precision).where(members)))
-    statuses = status.of_rungs(session, job)
+    statuses = status.of_rungs(session, job, requests.unlisted_rungs(session, job))
     accuracies = evaluation.of_rungs(session, context)
     activities = {each.rung: each for each in activity.of_rungs(session, context)} if context else {}
     rungs = []
-    for rung in job.rungs:
-        name = str(rung)
+    for name in statuses:
+        rung = parse_rung(name)
         rating = statuses[name].rating
         blocked = statuses[name].blocked_reason
         needs = [need for need in costs[name] if need.source != Source.PREDICTED] or costs[name]
@@ -145,6 +146,7 @@ def ladder_view(
                 latency_ms=median(latencies_ms) if latencies_ms else None,
                 source=" or ".join(sorted({need.source for need in needs})),
                 devices=counts[name],
+                export_only=rung not in job.rungs,
                 activity=activities.get(name),
             )
         )

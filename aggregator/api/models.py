@@ -9,6 +9,7 @@ from sqlalchemy import ColumnElement, select
 
 from aggregator import rounds
 from aggregator.api import fleet_commands
+from aggregator.api._rung_spelling import rung_namer_at
 from aggregator.api.auth import ApiDep, JobApiDep
 from aggregator.api.client import API
 from aggregator.api.ladder import RungName
@@ -48,6 +49,7 @@ class ExportView(BaseModel):
     """A checked ONNX file; fetch it as a blob by its digest."""
 
     precision: str
+    name: str = Field(default="", description="for people: a rung always has its pixels, as in W8A8@224")
     digest: str
     model_bytes: int
     accuracy: float | None = Field(description="of the integer model on the hold-out set")
@@ -241,7 +243,8 @@ def evaluation_view(found: Evaluation | None) -> EvaluationView | None:
 
 def _model(session: JobSession, context: JobContext, row: Model, evaluated: Evaluation | None) -> ModelView:
     exports = select(Export).where(Export.of_job(session), Export.version == row.version).order_by(Export.precision)
-    files = [view(ExportView, export) for export in session.scalars(exports)]
+    named = rung_namer_at(session, context.job, row.version)
+    files = [view(ExportView, export, name=named(export.precision)) for export in session.scalars(exports)]
     return view(
         ModelView,
         row,

@@ -14,6 +14,7 @@ from aggregator import rounds as rounds_of_jobs
 from aggregator.api import fleet_commands
 from aggregator.api._round_figures import result_of
 from aggregator.api._round_results import RoundResult
+from aggregator.api._rung_spelling import rung_namer_at
 from aggregator.api.auth import ApiDep, JobApiDep
 from aggregator.api.paging import ALL, PAGED, NewestFirst, Page, PagerDep, Window, page_of, view
 from aggregator.api.routing import (
@@ -29,6 +30,7 @@ from aggregator.api.routing import (
 from aggregator.ladder.training.history import TrainingView, recent
 from aggregator.rounds import ACCEPTING
 from aggregator.rounds.summary import summary
+from aggregator.settings.job import Job
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Energy, LeafSum, PrunedUpdates, Round, Task, Update
 from aggregator.tasks.planning import terms_of
@@ -153,15 +155,21 @@ class UpdateView(BaseModel):
     merged: int | None = Field(description="the round that merged it; null if none has")
 
 
-def round_views(session: JobSession, window: Window, *, newest_first: bool) -> Page[RoundView]:
+def round_views(session: JobSession, window: Window, *, newest_first: bool, job: Job | None = None) -> Page[RoundView]:
     rows = page_of(session, Round, [], [Round.number], window, newest_first=newest_first)
     totals = _totals(session, {row.number: _leaf_parts(session, row) for row in rows.rows})
     return rows.map(
-        lambda row: view(RoundView, row, rung=terms_of(row).rung, summary=summary(row), **totals[row.number])
+        lambda row: view(
+            RoundView, row, rung=terms_of(row).rung, summary=_named_summary(session, job, row), **totals[row.number]
+        )
     )
 
 
-def round_detail(session: JobSession, number: int) -> RoundDetail | None:
+def _named_summary(session: JobSession, job: Job | None, row: Round) -> str:
+    return rung_namer_at(session, job, row.number)(summary(row))
+
+
+def round_detail(session: JobSession, number: int, job: Job | None = None) -> RoundDetail | None:
     row = session.get(Round, number)
     if row is None:
         return None
@@ -178,7 +186,7 @@ def round_detail(session: JobSession, number: int) -> RoundDetail | None:
         row,
         **_totals(session, {number: parts})[number],
         rung=terms_of(row).rung,
-        summary=summary(row),
+        summary=_named_summary(session, job, row),
         offers=offers,
         late=late,
         rates=row.coding.get("reason", ""),
@@ -312,7 +320,7 @@ def rounds(
 ) -> list[RoundView]:
     """Rounds, in pages."""
     with api.context.store.reading() as session:
-        page = round_views(session, pager.window, newest_first=newest_first)
+        page = round_views(session, pager.window, newest_first=newest_first, job=api.context.job)
         if results:
             for each in page.rows:
                 each.result = result_of(session, api.context, session.get_one(Round, each.number))
@@ -323,7 +331,7 @@ def rounds(
 def one_round(api: JobApiDep, number: Number) -> RoundDetail:
     """One round with its offers."""
     with api.context.store.reading() as session:
-        return found(round_detail(session, number), f"round {number}")
+        return found(round_detail(session, number, api.context.job), f"round {number}")
 
 
 @reading.get("/trainings", name="trainings", responses=MISSING)

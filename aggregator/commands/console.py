@@ -16,7 +16,7 @@ from rich.console import RenderableType
 
 from aggregator.api.client import Client, ClientError, find
 from aggregator.api.columns import Columns, cell_of
-from aggregator.api.words import Json, some_of
+from aggregator.api.words import Json, rung_namer, some_of
 from aggregator.storage.state_dir import likely_state_dir
 from protocol.cli.terminal import Table, console, say
 from protocol.cli.text import plural
@@ -69,6 +69,11 @@ def id_of(server: Client, device: str) -> str:
 def query(path: str, **parameters: object) -> str:
     """Append the parameters that are not None to a path of the API."""
     return f"{path}?{urlencode({name: value for name, value in parameters.items() if value is not None})}"
+
+
+def fleet_rung_namer(server: Client, job: str) -> Callable[[str], str]:
+    """Return a function that adds the pixels to the job's rungs in a text."""
+    return rung_namer(server.get(query("/ladder", job=job)).get("architecture"))
 
 
 def device_path(server: Client, device: str) -> str:

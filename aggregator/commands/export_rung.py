@@ -24,6 +24,7 @@ from aggregator.storage import audit, state_dir
 from aggregator.storage.blobs import BlobReader
 from aggregator.storage.store import StoreReader
 from aggregator.storage.tables import Model
+from export._fine_tuning import describe_layers
 from export.cache import Cache
 from export.card import card
 from export.card_facts import FLEET_ACCURACY, FLEET_VALIDATION, INDEX, accuracy_text
@@ -62,6 +63,7 @@ def from_server(server: Client, job: str, order: Order, target: str | None, *, w
         plan = plans.validate_python(server.get(query("/export", job=job, after=after, **asdict(order))))
         after = plan.round if after is None else after
         rung = quote(plan.rung, safe="")
+        name = plan.name or plan.rung  # from an older aggregator
         if target:
             form_for(target, parse_rung(plan.rung))  # before devices spend energy on it
         if plan.state is ExportState.READY:
@@ -70,12 +72,12 @@ def from_server(server: Client, job: str, order: Order, target: str | None, *, w
         if blocked >= PATIENCE and not waits:
             raise ExportError(f"{plan.text} The fleet goes on when it can: export again then, or add --wait")
         if plan.state is ExportState.NEEDS_REQUEST:
-            say(f"Asking the fleet to make {plan.rung}.", stderr=True)
+            say(f"Asking the fleet to make {name}.", stderr=True)
             server.put(query(f"/ladder/{rung}/request", job=job), {"once": True})
-        elif plan.text != said and not 0 < blocked < PATIENCE:
+        elif plan.text != said and not plan.fraction and not 0 < blocked < PATIENCE:
             said = plan.text
             say(said, stderr=True)
-        progress.update(f"{'quantizing' if plan.fraction else 'waiting for'} {plan.rung}", plan.fraction or 0.0)
+        progress.update(f"{'quantizing' if plan.fraction else 'waiting for'} {name}", plan.fraction or 0.0)
         time.sleep(POLL_S)
 
 
@@ -127,6 +129,7 @@ def write(found: Fetched, out: Path, target: str | None, pictures: Path | None, 
         "bytes": len(found.model),
         "sha256": sha256(found.model).hexdigest(),
         "classes": sum(map(bool, read_class_names(metadata))) or None,
+        "layers": describe_layers(metadata) if "backbone" in metadata else None,
         "accuracy": float(accuracy) if accuracy else None,
         "validation": metadata.get(FLEET_VALIDATION),
         "cost": plan.cost,
@@ -134,7 +137,8 @@ def write(found: Fetched, out: Path, target: str | None, pictures: Path | None, 
     if as_json:
         print(json.dumps(facts | {"target": for_target, "warnings": plan.warnings}, indent=1, default=asdict))
     else:
-        show(facts | {"accuracy": accuracy_text(metadata) or facts["accuracy"]}, as_json=False)
+        for_people = {"rung": plan.name or plan.rung, "accuracy": accuracy_text(metadata) or facts["accuracy"]}
+        show(facts | for_people, as_json=False)
         if for_target:
             show(for_target, as_json=False)
     for warning in plan.warnings:

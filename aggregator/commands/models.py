@@ -11,7 +11,17 @@ from rich.console import Group, RenderableType
 from aggregator.api.client import Client, ClientError
 from aggregator.api.columns import Columns
 from aggregator.api.words import Json, is_unused, not_offered, rung_namer, size, unused_rungs
-from aggregator.commands.console import JobOption, JsonOption, Server, bar, id_of, query, show, table_of
+from aggregator.commands.console import (
+    JobOption,
+    JsonOption,
+    Server,
+    bar,
+    fleet_rung_namer,
+    id_of,
+    query,
+    show,
+    table_of,
+)
 from aggregator.commands.fleet import findings
 from protocol.classifier.accuracy import ClassAccuracy
 from protocol.cli.spelling import spell
@@ -60,6 +70,8 @@ def _ladder_table(ladder: Json) -> RenderableType:
     }
     lines = [rung["activity"]["text"] for rung in rungs if rung.get("activity")]
     lines += not_offered({rung["precision"]: rung["objection"] for rung in rungs})
+    if for_export := [rung["precision"] for rung in rungs if rung.get("export_only")]:
+        lines.append(f"For export only, since the job's precisions do not list them: {', '.join(for_export)}.")
     if unused:
         lines.append(unused_rungs(unused))
     return Group(table_of(rungs, columns), *(shown(named(line)) for line in lines))
@@ -74,7 +86,7 @@ def _accuracy(row: Json) -> str:
 def _model_table(answer: list[Json]) -> RenderableType:
     columns: Columns = {
         "version": "version",
-        "precision": "precision",
+        "precision": lambda row: row.get("name") or row["precision"],
         "size": lambda row: size(row["model_bytes"]),
         "accuracy": _accuracy,
         "pictures checked": "pictures",
@@ -152,13 +164,14 @@ def reset(
     """
     path = "/models/reset" if rung is None else f"/ladder/{quote(rung, safe='')}/reset"
     if rungs := server.post(query(path, job=job))["rungs"]:
-        say(f"{', '.join(rungs)}: devices get the pretrained network as soon as they have sent sums for it")
+        names = fleet_rung_namer(server, job)(", ".join(rungs))
+        say(f"{names}: devices get the pretrained network as soon as they have sent sums for it")
     else:
         say(f"{rung} has no fine-tuned layers of its own" if rung else "no fine-tuned layers are in use")
 
 
 def request(
-    rung: Annotated[str, typer.Argument(help=f"The rung, such as W4A4@96; '{spell('model list')}' lists them.")],
+    rung: Annotated[str, typer.Argument(help="The rung: a precision and an input size, such as W4A4@96.")],
     server: Server,
     *,
     train: Annotated[bool, typer.Option("--train", help="Also fine-tune it on the devices' pictures.")] = False,
@@ -177,9 +190,11 @@ def request(
         say(f"{rung} is no longer requested")
         return
     answer = server.put(path, {"train": train})
-    say(f"{answer['rung']} is requested{' with fine-tuning' if train else ''}; '{spell('status')}' shows its progress")
+    named = fleet_rung_namer(server, job)
+    name = named(answer["rung"])
+    say(f"{name} is requested{' with fine-tuning' if train else ''}; '{spell('status')}' shows its progress")
     if not answer["is_busy"]:
-        say(answer["text"])
+        say(named(answer["text"]))
 
 
 def undo(server: Server, job: JobOption = "main") -> None:

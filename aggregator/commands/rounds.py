@@ -1,6 +1,8 @@
 """Commands that list and control rounds, and show their privacy cost."""
 
 import sys
+from collections.abc import Callable
+from functools import partial
 from typing import Annotated
 
 import typer
@@ -11,7 +13,7 @@ from aggregator.api._round_results import COLUMNS, RoundResult, rounds_as_csv
 from aggregator.api.client import ClientError
 from aggregator.api.round_words import round_kind, round_state, training_facts, training_state, training_title
 from aggregator.api.words import Json, at, size
-from aggregator.commands.console import JobOption, JsonOption, Server, query, show
+from aggregator.commands.console import JobOption, JsonOption, Server, fleet_rung_namer, query, show
 from protocol.cli._tables import csv_bytes
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import Table, say, shown
@@ -32,8 +34,9 @@ def rounds(
         return
     show(found, round_table, as_json=as_json)
     if not as_json and found and "summary" in found[0]:  # an older aggregator has neither
+        named = fleet_rung_namer(server, job)
         for training in reversed(server.get(query("/trainings", job=job))):
-            show(training, _training, as_json=False)
+            show(training, partial(_training, named), as_json=False)
 
 
 def _result(row: Json) -> RoundResult:
@@ -55,9 +58,9 @@ def round_table(answer: list[Json]) -> RenderableType:
     return table
 
 
-def _training(training: Json) -> RenderableType:
-    title = shown(f"Fine-tuning of {training_title(training)}: {training_state(training)}", "bold")
-    return Group("", title, *(shown(f"  {label}: {text}") for label, text in training_facts(training).items()))
+def _training(named: Callable[[str], str], training: Json) -> RenderableType:
+    title = shown(f"Fine-tuning of {named(training_title(training))}: {training_state(training)}", "bold")
+    return Group("", title, *(shown(f"  {named(label)}: {text}") for label, text in training_facts(training).items()))
 
 
 def pause(server: Server, job: JobOption = "main") -> None:

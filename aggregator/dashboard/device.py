@@ -270,7 +270,7 @@ def _model(view: View) -> None:
         say(f"{model_title(view.device.model.model_dump())}, ")
     link(f"version {version}", f"/models?version={version}&job={view.device.job}")
     if view.device.moving_to:
-        say(f" at {view.device.model_precision}, moving to {view.device.moving_to}")
+        say(view.ladder.named(f" at {view.device.model_precision}, moving to {view.device.moving_to}"))
     if view.file:
         say(" · ")
         download(version, view.file.precision, view.file.digest)

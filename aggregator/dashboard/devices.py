@@ -84,6 +84,8 @@ class View:
         self.groups = summaries.groups(session)
         precisions = select(Device.precision).where(Device.precision != "", Device.job == only.job).distinct()
         self.precisions = sorted(session.scalars(precisions), key=summaries.weight_bits, reverse=True)
+        job = context.api.context.job
+        self.named = rung_namer(job.architecture if job.solves else None)
         self.applicants = applicant_views(session) if context.may("applicants") else []
         self.tokens = token_views(session, context.now) if context.may("tokens") else []
         self.leaves = queries.leaf_views(fleet)
@@ -148,7 +150,8 @@ def _filters(query: Mapping[str, str], view: View) -> None:
         tabs("Devices by state", counted, query, "status")
         filter_field("Name", "name")
         if len(view.precisions) > 1:
-            filter_select("Weights", "precision", {name: f"{words.weights(name)} ({name})" for name in view.precisions})
+            choices = {name: f"{words.weights(name)} ({view.named(name)})" for name in view.precisions}
+            filter_select("Weights", "precision", choices)
         if view.groups:
             filter_select("Group", "group", {name: name for name in view.groups})
 

@@ -27,6 +27,8 @@ from export.card_facts import FLEET_VALIDATION, accuracy_text
 from protocol.cli.spelling import spell
 from protocol.costs.boards import SHORT_NAMES
 from protocol.costs.budget import USUAL_INFERENCES
+from protocol.model._rung_names import with_pixels
+from protocol.model.precision import FP32
 
 TITLE: Final = "Export a model"
 Number = TypeVar("Number", int, float)
@@ -47,7 +49,9 @@ def show_button(context: PageContext) -> None:
 
 def _question(context: PageContext) -> Question:
     job = context.api.context
-    rungs = {name: f"{name}, {words.weights(name)}" for name in map(str, job.job.rungs)}
+    network = job.job.network
+    precisions = job.job.rungs if network.is_frozen else (*job.job.rungs, FP32)
+    rungs = {name: f"{with_pixels(name, network)}, {words.weights(name)}" for name in map(str, precisions)}
     boards = {short: name for short, (name, _) in SHORT_NAMES.items()}
     return Question(
         TITLE,
@@ -95,7 +99,7 @@ def _preview(api: ApiContext, values: Values) -> ChangeAnswer:
     plan = _plan(api, _order(values))
     state = "is ready" if plan.state is ExportState.READY else "has to be made first, from the devices' pictures"
     cost = f" Running it takes {plan.cost}." if plan.cost else ""
-    return ChangeAnswer(summary=[f"{plan.rung} {state}.{cost}"], warnings=list(plan.warnings))
+    return ChangeAnswer(summary=[f"{plan.name} {state}.{cost}"], warnings=list(plan.warnings))
 
 
 def _begin(context: PageContext, api: ApiContext, values: Values) -> tuple[Order, int]:
@@ -117,14 +121,14 @@ def _watch(job: JobContext, session: JobSession, begun: tuple[Order, int]) -> Vi
 
 def _show(job: str, view: View) -> None:
     plan = view.plan
-    say(f"Export {plan.rung}", tag="h2")
+    say(f"Export {plan.name}", tag="h2")
     with box("export") as status:
         status.props["role"] = "status"
         if plan.state is ExportState.READY:
             _show_files(job, view)
             return
         if plan.state is ExportState.WORKING:
-            bar = Node("progress", props={"aria-label": f"Making {plan.rung}"}, key=plan.text)
+            bar = Node("progress", props={"aria-label": f"Making {plan.name}"}, key=plan.text)
             if plan.fraction:
                 bar.props["value"] = plan.fraction
         say(plan.text, "" if plan.state is ExportState.WORKING else "notice", "p")

@@ -164,6 +164,8 @@ def _description(row: Row) -> str:
     if rung.objection:
         return f"Not offered: {rung.objection}."
     state = "Fine-tuned on the fleet's pictures." if rung.trained else "Pretrained layers, with the fleet's classes."
+    if rung.export_only:
+        state += " For export only."
     if rung.model_labelled:
         return f"{state} Also learned from {rung.model_labelled:,} model-labelled pictures."
     return state

@@ -150,7 +150,7 @@ def _of_rung(context: PageContext, view: View, model: ModelView) -> None:
                 if file.digest not in view.gone | in_ladder:
                     with box("named", "span"):
                         download(model.version, file.precision, file.digest)
-                        say(f"{file.precision}, {words.size(file.model_bytes)}", "soft small")
+                        say(f"{file.name}, {words.size(file.model_bytes)}", "soft small")
             _offer_restore(context, view, model)
         if model.coverage:
             say(_made_from(model), "inset", "p")

@@ -33,6 +33,7 @@ from aggregator.security.roles import GIVEN
 from protocol.cli.spelling import spell
 from protocol.cli.text import plural
 from protocol.costs.budget import MAINS, MAINS_J_PER_DAY, Budget
+from protocol.model._rung_names import with_pixels
 from protocol.networks import PRETRAINED
 
 SIGNATURE: Final = re.compile("[0-9a-f]{128}")
@@ -92,8 +93,8 @@ def reset_model() -> Question:
         "Reset to the pretrained network?",
         "Classes and labels stay. The fine-tuning of every rung is discarded permanently, and starts again.",
         "Reset",
-        lambda api, _: api.job_command(fleet_commands.reset_model),
-        lambda rungs: f"Devices will get the pretrained network at {', '.join(rungs)}" if rungs else "Nothing to reset",
+        lambda api, _: with_pixels(", ".join(api.job_command(fleet_commands.reset_model)), api.context.job.network),
+        lambda rungs: f"Devices will get the pretrained network at {rungs}" if rungs else "Nothing to reset",
         danger=True,
     )
 

@@ -5,6 +5,7 @@ from functools import partial
 from math import ceil, fsum
 from typing import Final
 
+from aggregator.api._rung_spelling import rung_namer_at
 from aggregator.api.round_words import round_kind
 from aggregator.api.rounds import EnergyTotal, RoundDetail, TaskView, energy_totals, round_detail
 from aggregator.dashboard import questions, trainings, words
@@ -52,14 +53,16 @@ class View:
 
     def __init__(self, session: JobSession, context: PageContext) -> None:
         text = context.request.path_params["number"]
-        found = round_detail(session, int(text)) if text.isdecimal() and len(text) < 10 else None
+        job = context.api.context.job
+        found = round_detail(session, int(text), job) if text.isdecimal() and len(text) < 10 else None
         if found is None:
             raise Missing(f"There is no round {text}.")
         self.round = found
+        self.named = rung_namer_at(session, job, found.number)
         self.energy = energy_totals(session, Energy.round == found.number)
         self.offers = sorted(found.offers, key=_urgency)[: context.shown(LANES)]
         self.devices = presences(session, [task.device for task in self.offers]) if found.state in ACCEPTING else {}
-        self.needed = context.api.context.job.quorum_of(len(found.offers))
+        self.needed = job.quorum_of(len(found.offers))
         self.trainings = [each for each in recent(session, context.api.context) if found.number in each.rounds]
 
 
@@ -87,7 +90,7 @@ def show(context: PageContext, view: View) -> None:
         if found.late:
             with card("Late updates", "from earlier rounds, merged in this one", "w12 flush"):
                 table(found.late[: context.shown(LANES)], LATE)
-        trainings.show(view.trainings, context.query)
+        trainings.show(view.trainings, context.query, view.named)
 
 
 def _starved(view: View) -> None:
@@ -184,7 +187,7 @@ def _offers(view: View) -> None:
     columns: list[Column[TaskView]] = [
         Column("Device", lambda task: show_device(task.device, view.devices.get(task.device))),
         Column("Update", _answer),
-        Column("Works on", lambda task: runs(task.precision)),
+        Column("Works on", lambda task: runs(view.named(task.precision))),
         Column("Sent", lambda task: words.size(task.payload_bytes) if task.received_at else NOTHING, number=True),
         Column("Worked for", lambda task: words.seconds(task.train_s) if task.received_at else NOTHING, number=True),
         Column("Note", lambda task: small(task.doubt or task.note or task.refusal.replace("-", " ")), wide=True),

@@ -39,7 +39,8 @@ class View:
     """What the page shows."""
 
     def __init__(self, session: JobSession, context: PageContext) -> None:
-        self.rows = round_views(session, Window(context.shown(STEP)), newest_first=True).rows
+        window = Window(context.shown(STEP))
+        self.rows = round_views(session, window, newest_first=True, job=context.api.context.job).rows
         self.whole = session.scalar(select(func.count()).select_from(Round)) or 0
         self.paused = queries.is_paused(session)
 

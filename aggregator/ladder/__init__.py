@@ -42,24 +42,26 @@ def is_withdrawn(session: JobSession, row: Model) -> bool:
 
 
 def in_demand(session: JobSession, context: JobContext) -> list[str]:
-    """List the rungs that devices need, or that were requested, from the lowest."""
-    return _in_order(context, _needed(session, context) | session.once(requests.stored).keys())
+    """List the rungs that devices need, or that were requested, from the lowest. Unlisted ones come last."""
+    return _in_order(session, context, _needed(session, context) | session.once(requests.stored).keys())
 
 
 def to_train(session: JobSession, context: JobContext) -> list[str]:
     """Like `in_demand`, but leave out the requests without training."""
     needed = _needed(session, context) if context.trains_for_devices else set()
-    return _in_order(context, needed | {name for name, train in session.once(requests.stored).items() if train})
+    requested = {name for name, train in session.once(requests.stored).items() if train}
+    return _in_order(session, context, needed | requested)
 
 
 def _needed(session: JobSession, context: JobContext) -> set[str]:
     return session.once(stored_devices.run_or_wanted) | wanted_at_leaves(context.fleet, context.name)
 
 
-def _in_order(context: JobContext, names: set[str]) -> list[str]:
+def _in_order(session: JobSession, context: JobContext, names: set[str]) -> list[str]:
     if not names.isdisjoint(map(str, context.job.sharing_rungs)):
         names.add(TOP_RUNG)  # it carries their training
-    return [rung for rung in map(str, reversed(context.job.rungs)) if rung in names]
+    rungs = [*map(str, reversed(context.job.rungs)), *requests.unlisted_rungs(session, context.job)]
+    return [rung for rung in rungs if rung in names]
 
 
 def wanted_at_leaves(fleet: FleetContext, job: str) -> set[str]:

@@ -45,15 +45,15 @@ class RungActivity:
     training_requested: bool
 
 
-def of_rungs(session: JobSession, context: JobContext) -> list[RungActivity]:
-    """Describe the job's rungs, from the top. Empty if it trains from scratch."""
+def of_rungs(session: JobSession, context: JobContext, also: Sequence[str] = ()) -> list[RungActivity]:
+    """Describe the job's rungs from the top, and `also` these. Empty if it trains from scratch."""
     if not context.job.solves:
         return []
     newest = versions.released(session) | {row.rung: row for row in versions.candidates(session)}
     requested = session.once(requests.stored)
     in_use = {TOP_RUNG, *ladder.in_demand(session, context)}
     found = list[RungActivity]()
-    for name in map(str, context.job.rungs):
+    for name in dict.fromkeys([*requests.all_rungs(session, context.job), *also]):
         rounds = _last_rounds(session, name) if name in in_use else []
         wait = _work(session, context, name, rounds) or _wait(session, context, name, is_in_use=name in in_use)
         sentence = str(wait) if wait.rung else f"{name}: {wait}"

@@ -28,6 +28,7 @@ from protocol.costs.boards import board_of
 from protocol.costs.budget import smallest_budget_j
 from protocol.costs.energy import backbone_bytes
 from protocol.costs.speed import predicted_ms
+from protocol.model._rung_names import with_pixels
 from protocol.model.method import TUNE
 from protocol.model.rungs import needs_training, network_of, parse_rung, precision_of
 from protocol.networks.pretrained import PretrainedNetwork
@@ -64,7 +65,8 @@ def _fits(job: Job, other: PretrainedNetwork, rows: Sequence[Device]) -> Iterato
             by_rung[fit.rung][row.id] = fit.j_per_day
     for rung, j_per_day in by_rung.items():
         energy = f"{figure(max(j_per_day.values()))} J/day for the network"
-        yield f"{other.title} is predicted to fit {_named(list(j_per_day))}, at {rung} with {energy}."
+        name = with_pixels(rung, networks.parse(other.imported))
+        yield f"{other.title} is predicted to fit {_named(list(j_per_day))}, at {name} with {energy}."
 
 
 def _trains(session: JobSession, job: Job, other: PretrainedNetwork, rows: Sequence[Device]) -> Iterator[str]:

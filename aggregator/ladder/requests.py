@@ -6,8 +6,12 @@ from collections.abc import Collection
 from aggregator.context import JobContext
 from aggregator.errors import CommandRefused, Fault
 from aggregator.models import quantizing
+from aggregator.models._possible_rungs import parse_possible
+from aggregator.settings.job import Job
 from aggregator.storage import entries
+from aggregator.storage.entries import _UNLISTED_RUNGS
 from aggregator.storage.store import JobSession
+from protocol.cli.spelling import spell
 from protocol.model._rung_names import network_title, stored_name
 
 _Requests = entries.Entry[dict[str, bool]]
@@ -21,6 +25,23 @@ def stored(session: JobSession) -> dict[str, bool]:
 
 def requested_once(session: JobSession) -> Collection[str]:
     return _read(session, entries.REQUESTED_ONCE)
+
+
+def unlisted_rungs(session: JobSession, job: Job) -> list[str]:
+    """Name the requested rungs that the job's `precisions` lack. They are for export, and no device gets them.
+
+    A request is ignored once its rung has been removed from that setting, or the job has moved to another network.
+    """
+    names = session.once(stored).keys() - map(str, job.rungs)
+    if not names:
+        return []
+    architectures = _UNLISTED_RUNGS.get(session) or {}
+    return sorted((name for name in names if architectures.get(name) == job.architecture), reverse=True)
+
+
+def all_rungs(session: JobSession, job: Job) -> list[str]:
+    """Name the job's rungs from the top, and then the unlisted ones."""
+    return [*map(str, job.rungs), *unlisted_rungs(session, job)]
 
 
 def request_rung(context: JobContext, rung: str, *, train: bool = False, once: bool = False) -> str:
@@ -40,6 +61,8 @@ def request_rung(context: JobContext, rung: str, *, train: bool = False, once: b
     with context.store.transaction() as session:
         entry = entries.REQUESTED_ONCE if once else entries.REQUESTED_RUNGS
         entry.put(session, _read(session, entry) | {name: train})
+        if name not in map(str, context.job.rungs):
+            _UNLISTED_RUNGS.put(session, (_UNLISTED_RUNGS.get(session) or {}) | {name: context.job.architecture})
     context.reasons.pop(name, None)
     return name
 
@@ -89,9 +112,11 @@ def checked_name(context: JobContext, rung: str) -> str:
         raise CommandRefused(Fault.CONFLICT, f"job {context.name} uses secure aggregation, so it has only one rung")
     if context.fleet.root is not None:
         raise CommandRefused(Fault.CONFLICT, "this is a leaf aggregator: ask its root for the rung")
-    names = list(map(str, context.job.rungs))
     name = stored_name(rung.upper(), context.job.network)
-    if name not in names:
-        expected = f"expected one of {', '.join(names)}; the job's setting 'precisions' can add others"
-        raise CommandRefused(Fault.NOT_FOUND, f"rung {rung!r} is not known: {expected}")
-    return name
+    if name in map(str, context.job.rungs):
+        return name
+    possible = parse_possible(rung, context.job)
+    if possible.is_float:
+        advice = f"'{spell('export --precision fp32')}' writes it from the top rung's weights"
+        raise CommandRefused(Fault.NOT_FOUND, f"fp32 is not a rung: {advice}")
+    return str(possible)

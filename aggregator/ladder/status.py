@@ -1,6 +1,6 @@
 """Each rung's accuracy, and whether devices may run it."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from math import sqrt
 from typing import Final, NamedTuple
@@ -67,15 +67,17 @@ class _Measured(NamedTuple):
         return _rating(self.row, self.results)
 
 
-def of_rungs(session: JobSession, job: Job) -> dict[str, RungStatus]:
-    """Return the status of the top rung and of each lower one, by name."""
+def of_rungs(session: JobSession, job: Job, also: Iterable[str] = ()) -> dict[str, RungStatus]:
+    """Return the status of the job's rungs by name. The rungs in `also` are rated too, but do not affect those."""
     rungs = {name: _measured(session, row) for name, row in released(session).items()}
-    listed = rungs.keys() & map(str, job.rungs)
-    ranked = {name: rating for name in listed if (rating := _ranked(rungs[name], rungs[TOP_RUNG]))}
-    best = max(ranked.values(), key=lambda rating: (rating.accuracy, rating.version), default=None)
+    listed = list(map(str, job.rungs))
+    names = dict.fromkeys([*listed, *also])
+    ranked = {name: rating for name in rungs.keys() & names if (rating := _ranked(rungs[name], rungs[TOP_RUNG]))}
+    on_offer = (ranked[name] for name in listed if name in ranked)
+    best = max(on_offer, key=lambda rating: (rating.accuracy, rating.version), default=None)
     leader = _leading_rung(session, rungs[TOP_RUNG].row)
     statuses = {}
-    for name in map(str, job.rungs):
+    for name in names:
         rung = rungs.get(name)
         is_trained = rung is not None and bool(rung.row.trained)
         drop = _paired(rungs[best.precision], rung) if best and rung else None

@@ -22,11 +22,11 @@ from aggregator.context import JobContext
 from aggregator.models import scores, stored_accuracy, versions
 from aggregator.policy.accuracy import GROUPED_SHARE, Basis, ModelAccuracy, Result, best_of, estimate
 from aggregator.pretrained import credit
-from aggregator.pretrained._own_model import START_FINE_TUNED
 from aggregator.storage import columns
 from aggregator.storage.records import read_answers
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, Model
+from export._fine_tuning import START_FINE_TUNED
 from protocol.classifier import _grouping
 from protocol.classifier._grouping import Grouping
 from protocol.classifier._linear import REPORTED_UNKNOWN

@@ -5,11 +5,12 @@ from dataclasses import dataclass
 from math import inf
 
 from aggregator.errors import CommandRefused, Fault
+from aggregator.models._possible_rungs import integer_bits, parse_possible, rungs_at_precision
+from aggregator.settings.job import Job
 from protocol.costs._ranges import as_range, predicted_range_ms
 from protocol.costs.boards import BOARDS, SHORT_NAMES
 from protocol.costs.budget import J_PER_WH, USUAL_INFERENCES, Budget, idle_j_per_day
 from protocol.costs.energy import MJ_PER_J
-from protocol.model._rung_names import with_pixels
 from protocol.model.architecture import Architecture
 from protocol.model.rungs import parse_rung
 
@@ -58,10 +59,19 @@ class Order:
                 raise CommandRefused(Fault.CONFLICT, f"{value} {unit}: expected more than 0, and less than a billion")
         self._allowed_j()
 
+    def unlisted_rungs(self, listed: Sequence[str], job: Job) -> list[str]:
+        """Name the rungs that could be made for this order, unless it names a listed one. Raises CommandRefused."""
+        self.check()
+        if self._named(listed, job.network):
+            return []
+        if self.rung is not None and integer_bits(self.rung) is None:
+            return [str(parse_possible(self.rung, job))]
+        return list(map(str, rungs_at_precision(self.rung or self.precision or "", job)))
+
     def select(self, rungs: Sequence[str], network: Architecture) -> list[str]:
         """Return the rungs that fit, in their order. Raises CommandRefused if there is none."""
         self.check()
-        named = [rung for rung in rungs if self._names(rung) or self._names(with_pixels(rung, network))]
+        named = self._named(rungs, network)
         if not named:
             what = f"precision {self.precision!r}" if self.rung is None else f"rung {self.rung!r}"
             expected = f"expected one of {', '.join(rungs)}; the job's setting 'precisions' can add others"
@@ -81,6 +91,11 @@ class Order:
         inferences = self.inferences or USUAL_INFERENCES
         j_per_day = BOARDS[name].core_w * span.low * inferences / MJ_PER_J
         return BoardCost(self.board, span.low, j_per_day, inferences, span.ratio)
+
+    def _named(self, rungs: Sequence[str], network: Architecture) -> list[str]:
+        if bits := integer_bits(self.rung or self.precision or ""):
+            return [rung for rung in rungs if parse_rung(rung).weight_bits == bits]
+        return [rung for rung in rungs if self._names(rung) or self._names(f"{rung}@{network.input_shape[-1]}")]
 
     def _names(self, rung: str) -> bool:
         name = rung.upper()

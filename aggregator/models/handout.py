@@ -25,6 +25,7 @@ from export.cache import Cache
 from export.errors import ExportError
 from export.writer import parse, read_metadata
 from protocol.cli.progress import Progress, ignore
+from protocol.model.precision import FP32
 
 
 class HandoutError(AggregatorError):
@@ -236,6 +237,9 @@ def _of_version(
         class_names = classes.for_models(session)
         labels = _test_pictures.labels_by_name(session)
         of_job = classes.same_facts(session) | credit.stored(session)
+    if model.backbone and model.is_top:  # floats need neither training nor calibration
+        trained = list(dict.fromkeys([*trained, str(FP32)]))
+        quantized = {str(FP32): digest} | quantized if model.backbone in in_use else quantized
     if not version and not trained and not kept:
         raise HandoutError("there is no model yet: the first round makes one")
     held = f"version {version} was trained at {', '.join(trained) or 'no precision'}"

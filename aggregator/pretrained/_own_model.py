@@ -3,9 +3,10 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Self
+from typing import Self
 
 from aggregator.errors import StartError
+from export._fine_tuning import START_FINE_TUNED, is_fine_tuned
 from export._read_back import EIGHT_BITS, ExportedModel, exported_facts, read_back
 from export.card_facts import PRETRAINED, PRETRAINED_LICENCE
 from export.errors import ExportError
@@ -16,9 +17,6 @@ from protocol.errors import ProtocolError
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Precision
 from protocol.model.rungs import needs_training
-
-START_FINE_TUNED: Final = "start_fine_tuned"
-"""In a file's metadata: its fleet began with layers that were already trained, on pictures that it does not know."""
 
 
 @dataclass(frozen=True)
@@ -71,7 +69,7 @@ class OwnModel:
 
     @property
     def is_fine_tuned(self) -> bool:
-        return not self.is_solved or "trained" in self.facts or START_FINE_TUNED in self.facts
+        return not self.is_solved or is_fine_tuned(self.facts)
 
     @property
     def credit(self) -> dict[str, str]:

@@ -133,7 +133,7 @@ def _restore_kept_backbone(context: JobContext) -> bool:
 
 def _can_return(session: JobSession, context: JobContext, old: Model) -> bool:
     """Whether the job still has a version's network and rung, and no other fine-tuned layers for that."""
-    if old.version < credit.last_move(session) or old.rung not in map(str, context.job.rungs):
+    if old.version < credit.last_move(session) or old.rung not in requests.all_rungs(session, context.job):
         return False
     approved = (row for row in versions.candidates(session) if row.is_approved)
     return not any(row.rung == old.rung and row.trained_in for row in (*versions.released(session).values(), *approved))

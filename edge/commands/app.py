@@ -51,6 +51,7 @@ from protocol.cli._earlier import is_export
 from protocol.cli._entry_points import load_installed
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import Cell, Table, console, say, say_note, shown
+from protocol.model._rung_names import with_pixels
 from protocol.wire.identity import Identity
 
 COLOURS: Final = {Verdict.PASS: "green", Verdict.WARN: "yellow", Verdict.FAIL: "red"}
@@ -282,7 +283,7 @@ def rollback(config: ConfigFile = None, state: StateDir = None) -> None:
     with exclusive_lock(settings.state_dir / "lock"):
         runtime, _ = Runtime.restore(settings.state_dir / MODELS_FOLDER)
         slot = runtime.rollback()
-    say(f"runs model version {slot.version} at {slot.precision} again")
+    say(f"runs model version {slot.version} at {with_pixels(slot.precision, slot.network)} again")
 
 
 @app.command(rich_help_panel=FLEET)
@@ -301,7 +302,8 @@ def save_model(
     if out.is_file() and not is_export(out.read_bytes()):
         keep_earlier(out, say_note)
     write_atomic(out, runtime.own_file(), mode=0o644)
-    say(f"wrote {out}: model version {runtime.serving.slot.version} at {runtime.serving.slot.precision}")
+    slot = runtime.serving.slot
+    say(f"wrote {out}: model version {slot.version} at {with_pixels(slot.precision, slot.network)}")
 
 
 @app.command(rich_help_panel=CHECKS)

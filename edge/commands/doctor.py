@@ -54,6 +54,7 @@ from protocol.cli.spelling import spell
 from protocol.cli.terminal import progress_bar
 from protocol.cli.text import plural
 from protocol.errors import LocalProtocolError
+from protocol.model._rung_names import with_pixels
 from protocol.operators import operators
 from protocol.wire.identity import read_roster
 
@@ -278,7 +279,8 @@ def check_model(config: Config) -> Finding:
         return passed("none yet: it arrives after the fleet's first round")
     taken = memory()
     detail = (
-        f"version {slot.version} at {slot.precision} runs on {plural(backend.threads, 'thread')};"
+        f"version {slot.version} at {with_pixels(slot.precision, slot.network)}"
+        f" runs on {plural(backend.threads, 'thread')};"
         f" this process uses {taken.now_bytes // MEGABYTE} MB with it,"
         f" {taken.peak_bytes // MEGABYTE} at its peak"
     )

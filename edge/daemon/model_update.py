@@ -27,7 +27,9 @@ from edge.policy.payment import Payment
 from edge.policy.snapshot import Energy, Installed
 from edge.storage.journal import Evaluation
 from edge.storage.lifecycle import Lifecycle
+from protocol import networks
 from protocol.costs.backends import CPU
+from protocol.model._rung_names import with_pixels
 from protocol.wire.messages import Cost, ModelOffer
 
 log = logging.getLogger(__name__)
@@ -249,7 +251,8 @@ class ModelUpdate:
             self._context.move(Lifecycle.IDLE)
             return
         device = self._context.device.name
-        log.info("device %s: runs model version %d at %s: %s", device, offer.version, offer.precision, offer.reason)
+        rung = with_pixels(offer.precision, networks.parse(offer.architecture))
+        log.info("device %s: runs model version %d at %s: %s", device, offer.version, rung, offer.reason)
         held_out = offer.held_out.hex()
         judgement = Evaluation(offer.digest.hex(), held_out, offer.held_out_bytes) if held_out else None
         costs = self._costs_with(cost)

@@ -24,6 +24,7 @@ from protocol.classifier.accuracy import Accuracy
 from protocol.classifier.class_names import match, positions, same_names
 from protocol.classifier.confidence import UNKNOWN
 from protocol.cli.text import plural
+from protocol.model._rung_names import with_pixels
 
 NamesOf = Callable[[int], tuple[str, ...] | None]
 """Returns the class names for a given number of classes, or None if they are unknown."""
@@ -137,10 +138,11 @@ class Served:
     precision: str
     digest: str
     pictures: int
+    rung: str = ""
 
     def __str__(self) -> str:
         name = f"version {self.version}" if self.version else self.digest[:12]
-        return f"{name} at {self.precision} ({self.pictures})"
+        return f"{name} at {self.rung or self.precision} ({self.pictures})"
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,7 +210,8 @@ class Tally:
             p50_ms=p50_ms,
             p99_ms=p99_ms,
             models=tuple(
-                Served(slot.version, slot.precision, slot.digest, count) for slot, count in self._pictures.items()
+                Served(slot.version, slot.precision, slot.digest, count, with_pixels(slot.precision, slot.network))
+                for slot, count in self._pictures.items()
             ),
             memory_bytes=taken.now_bytes,
             peak_memory_bytes=taken.peak_bytes,

@@ -4,23 +4,31 @@ import json
 import os
 import re
 import subprocess
+import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import bitfleet
+import numpy as np
 import pytest
 from bitfleet.local.photo_fleet import PhotoFleet
 from bitfleet.local.processes import command_of
+from compatibility import vectors
+from support.commands.documents import blocks
 from support.inputs.cards import PI_OS, card, listing, package
 from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 
+from aggregator.storage.state_dir import read_endpoint
 from edge.config import Config
 from edge.first_boot.boot_file import BootFile
 from edge.joining.membership import load_membership
 from edge.measure._ladder import NoLadder, ladder_of_fleet
 from edge.measure.document import read_document
+from protocol.codec import payload
 
 pytestmark = [pytest.mark.processes, pytest.mark.journey, pytest.mark.fresh_interpreter, pytest.mark.timeout(600)]
 SUBJECTS = {"door": ("person", "flower"), "yard": ("flower", "pagoda")}
@@ -37,11 +45,27 @@ JOB = {
 }
 
 
+def program_of_guide(file: str) -> list[str]:
+    (block,) = (each for each in blocks("docs/guides/updates.md", "python") if each.file == file)
+    return [sys.executable, "-c", block.text]
+
+
+@contextmanager
+def capturing_an_update(fleet: PhotoFleet) -> Iterator[None]:
+    port = urlsplit(read_endpoint(fleet.state).broker).port
+    with subprocess.Popen([*program_of_guide("capture.py"), str(port)], cwd=fleet.folder) as process:
+        try:
+            yield
+        finally:
+            process.kill()
+
+
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PhotoFleet]:
     """A fleet on Mosquitto, or else on the embedded broker, whose devices run a fine-tuned model."""
     folder = tmp_path_factory.mktemp("fleet")
-    with PhotoFleet(folder, lambda _: None, JOB, {"start": str(write_network(folder / "small"))}) as fleet:
+    settings = {"start": str(write_network(folder / "small"))}
+    with PhotoFleet(folder, lambda _: None, JOB, settings) as fleet, capturing_an_update(fleet):
         fleet.add("door", {"flower": photographs("person")[-2:-1]})  # a model without errors is not fine-tuned
         for name, subjects in SUBJECTS.items():
             fleet.join(name, {subject: photographs(subject)[:LABELLED] for subject in subjects}, meter="none")
@@ -77,6 +101,24 @@ def test_an_exported_model_classifies_new_photographs(fleet: PhotoFleet, tmp_pat
     model = bitfleet.load(file)
     subjects = ["flower", "pagoda", "person"]
     assert [model.classify(photographs(subject)[-1]).label for subject in subjects] == subjects
+
+
+def test_the_fine_tuned_model_is_exported_in_floats(fleet: PhotoFleet, tmp_path: Path) -> None:
+    run(fleet, "export", "--precision", "fp32", "--out", tmp_path)
+    model = bitfleet.load(tmp_path / "fp32.onnx")
+    assert tuple(model.classify(photographs(subject)[-1]).label for subject in model.classes) == model.classes
+    assert "| layers | fine-tuned |" in (tmp_path / "fp32.card.md").read_text()
+
+
+def test_the_guides_programs_decode_an_update(fleet: PhotoFleet) -> None:
+    update = payload.decode((fleet.folder / "update.bf").read_bytes())
+    (fleet.folder / "table.json").write_text(json.dumps(vectors.table(update.header.architecture)))
+    subprocess.run(program_of_guide("decode.py"), cwd=fleet.folder, check=True)
+    with np.load(fleet.folder / "changes.npz") as changes:
+        assert set(changes) == {name for name in update.tensors if name.endswith(".weight")}
+        assert any(change.any() for change in changes.values())
+        for name, change in changes.items():
+            np.testing.assert_allclose(change, update.tensors[name], atol=1e-5 * np.abs(change).max())
 
 
 def test_a_device_measures_its_ladder(fleet: PhotoFleet, tmp_path: Path) -> None:

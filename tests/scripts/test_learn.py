@@ -121,7 +121,7 @@ def test_two_commands_give_the_answer_beside_a_users_own_modules(home: Path, mod
     assert "bitfleet learn FOLDER" in typed(tmp_path, "classify", photographs("flower")[0], code=1)
     shown = typed(tmp_path, "learn", home / "pictures", "--start", home / "small")
     assert re.match(r"\d+ pictures: " + ", ".join(rf"'{name}' \d+" for name in model.classes), shown)
-    assert re.search(r"W8A8 +32 .* chosen", shown)
+    assert re.search(r"W8A8@32 +32 .* chosen", shown)
     assert len(re.findall(r"(?m)^W\dA\d", shown)) == len(model.rungs) > 2
     assert "not known yet" in shown
     assert "flips: Pictures are " in shown
@@ -260,7 +260,7 @@ def test_a_limit_picks_a_lower_rung(home: Path, limit) -> None:
 @pytest.mark.usefixtures("steady")
 @pytest.mark.parametrize(
     ("max_ms", "message"),
-    [(1, "the cheapest, W1A4 at 16 pixels, takes 2 ms"), (0, "more than 0")],
+    [(1, "the cheapest, W1A4@16, takes 2 ms"), (0, "more than 0")],
 )
 def test_a_limit_that_cannot_be_met_is_an_error(home: Path, max_ms, message) -> None:
     with pytest.raises(bitfleet.Error, match=message):
@@ -297,7 +297,7 @@ def test_only_the_rung_that_is_asked_for_is_trained(home: Path) -> None:
     steps = []
     options = {"rung": "W4A4@16", "train": True, "progress": lambda step, _: steps.append(step)}
     assert bitfleet.learn(home / "pictures", start=home / "small", **options).precision == "W4A4"
-    assert {step.partition(",")[0] for step in steps if step.startswith("fine-tuning")} == {"fine-tuning at W4A4"}
+    assert {step.partition(",")[0] for step in steps if step.startswith("fine-tuning")} == {"fine-tuning at W4A4@16"}
 
 
 @pytest.mark.scenario

@@ -40,7 +40,6 @@ from aggregator.models.features import feature_scale, feature_shape
 from aggregator.policy.pretrained import can_release
 from aggregator.policy.reasons import Ending
 from aggregator.pretrained import credit
-from aggregator.pretrained._own_model import START_FINE_TUNED
 from aggregator.rounds import committing, gate
 from aggregator.rounds.kinds.base import Checked, Collect, RoundKind, Sum, Tally
 from aggregator.rounds.moves import changed, move
@@ -52,6 +51,7 @@ from aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, 
 from aggregator.tasks import planning, was_put_off
 from aggregator.tasks.planning import Work, terms_of
 from aggregator.tasks.view import Due, FleetView, Part, Rejection, Step
+from export._fine_tuning import START_FINE_TUNED
 from export._learned import LearnedFrom
 from export.errors import ExportError
 from protocol.classifier import confidence, feature_sums, held_out, model_labelled, ridge, turn_probe

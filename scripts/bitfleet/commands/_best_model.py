@@ -54,7 +54,7 @@ def table_of_tried(model: Model) -> Table:
     for result in model.networks:
         table.add_row(
             result.title,
-            result.rung,
+            result.name,
             "" if result.validation is None else f"{result.validation:.0%}",
             as_range(result.cost.latency_ms, result.cost.up_to),
             f"{result.size_bytes / 1e6:,.1f}",

@@ -243,7 +243,7 @@ def _table(model: Model, inferences: int) -> Table:
         daily_j = cost.energy_mj * inferences / MJ_PER_J
         figures = cost.latency_ms, cost.energy_mj, cost.total_mj, daily_j
         table.add_row(
-            rung.name,
+            str(rung),
             str(rung.pixels),
             rung.accuracy.figure if rung.accuracy else "",
             f"{rung.size_bytes / 1e6:,.1f}",

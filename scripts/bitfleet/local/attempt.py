@@ -71,8 +71,15 @@ class Attempt:
     @cached_property
     def result(self) -> NetworkResult:
         version, file = self.maker.made(self.chosen)
-        name = network_name(self.network)
-        return NetworkResult(name, self.chosen, self.validation, self.cost, file.model_bytes, bool(version.trained))
+        return NetworkResult(
+            network_name(self.network),
+            self.chosen,
+            self.validation,
+            self.cost,
+            file.model_bytes,
+            bool(version.trained),
+            name=str(self.rungs[self.chosen]),
+        )
 
     def untested_model(self) -> Model:
         return replace(self, maker=replace(self.maker, splits=None)).model(all_rungs=False)
@@ -159,7 +166,7 @@ def _require_a_fit(rungs: Sequence[Rung], birth: Birth, board: str | None) -> No
         least = min(rungs, key=lambda rung: rung.cost.latency_ms)
         where = f"on {board} (predicted best case)" if board else "here"
         raise NoFit(
-            f"no rung fits: the cheapest, {least.precision} at {least.pixels} pixels, takes"
+            f"no rung fits: the cheapest, {least}, takes"
             f" {least.cost.latency_ms:.3g} ms {where}, and {_j_per_day(least, birth):.3g} J for"
             f" {birth.inferences_per_day:,} pictures a day"
         )

@@ -25,6 +25,7 @@ from edge.measure.pictures import pictures_or_noise
 from edge.meters.choose import AUTO, open_meter
 from protocol.costs._ranges import predicted_range_ms
 from protocol.costs.boards import BOARDS, SHORT_NAMES
+from protocol.model._rung_names import with_pixels
 from protocol.model.precision import Precision
 from protocol.model.rungs import network_of, precision_of
 
@@ -96,7 +97,7 @@ def _timed(context: JobContext, top: str, pictures: Path, classes: int, begin: O
     """Measure every rung with the network's weights and the user's pictures, because the kernels skip zeros."""
     found = {}
     for rung, onnx in _files(context, top, classes):
-        begin(f"measuring {rung}")
+        begin(f"measuring {with_pixels(str(rung), context.job.network)}")
         timed = Model(onnx)
         found[str(rung)] = Rung(timed.precision, timed.pixels, len(onnx), timed.measure(pictures=pictures), str(rung))
     return found

@@ -25,7 +25,9 @@ from edge.data.load import open_source
 from edge.data.source import in_fleet
 from export._learned import LearnedFrom
 from export.writer import attach_metadata
+from protocol import networks
 from protocol.cli._earlier import LEARNED_ACCURACY
+from protocol.model._rung_names import with_pixels
 from protocol.wire.messages import Offer
 from protocol.wire.tasks import TaskKind, kind_of
 
@@ -92,7 +94,7 @@ class RungMaker:
         """Cross-validate a rung that has been made."""
         if rung in self._closed:
             return self._closed[rung].evaluation
-        self.steps.begin(f"testing {rung}")
+        self.steps.begin(self._named(f"testing {rung}"))
         return self.device.evaluate(*self.made(rung))
 
     def close_validation(self, rung: str) -> None:
@@ -110,7 +112,7 @@ class RungMaker:
         if self._trains and not version.trained:
             activity = self.device.activity(rung)
             why = "fine-tuning did not improve it" if activity.code is Why.UP_TO_DATE else activity.text
-            self.steps.warn(f"the layers are unchanged at {rung}: {why}")
+            self.steps.warn(self._named(f"the layers are unchanged at {rung}: {why}"))
         validated = self.validate(rung)
         learned = LearnedFrom(self.device.source.hex(), version.coverage, validated.figure if validated else None)
         source = in_fleet(open_source(self.device.data), None, tuple(version.coverage))
@@ -163,14 +165,20 @@ class RungMaker:
 
     def work(self) -> None:
         """Do the fleet's tasks until it is at rest."""
-        while offer := self.fleet.next_offers(self.steps.on_quantizing).get(self.device.name):
+        while offer := self.fleet.next_offers(self._on_quantizing).get(self.device.name):
             self.steps.begin(_describe(offer))
             self.costs.measure(self.device.work, offer)
+
+    def _on_quantizing(self, rung: str, fraction: float) -> None:
+        self.steps.on_quantizing(self._named(rung), fraction)
+
+    def _named(self, text: str) -> str:
+        return with_pixels(text, self.fleet.context.job.network)
 
 
 def _describe(offer: Offer) -> str:
     doing = "trying flips" if offer.probes else DOING.get(kind_of(offer), "training")
-    return f"{doing} at {offer.precision}, round {offer.round}"
+    return f"{doing} at {with_pixels(offer.precision, networks.parse(offer.architecture))}, round {offer.round}"
 
 
 def _finished(onnx: bytes, accuracy: Accuracy, tested: Evaluation | None, steps: Steps) -> Model:

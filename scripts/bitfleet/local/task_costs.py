@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from aggregator.api.round_words import MORE_PICTURES, UNPROVEN, accuracy_change, training_state
 from aggregator.context import JobContext
@@ -10,6 +10,7 @@ from aggregator.ladder.training.history import TrainingState, TrainingView, rece
 from bitfleet.model import Training
 from edge.machine.board import work_mj
 from protocol.classifier._change import Change
+from protocol.model._rung_names import with_pixels
 from protocol.wire.messages import Offer
 
 
@@ -40,7 +41,8 @@ class TaskCosts:
 
     def trainings(self, context: JobContext) -> tuple[Training, ...]:
         with context.store.reading() as session:
-            return tuple(map(self._training, reversed(recent(session, context))))
+            trainings = map(self._training, reversed(recent(session, context)))
+        return tuple(replace(each, summary=with_pixels(each.summary, context.job.network)) for each in trainings)
 
     def _training(self, found: TrainingView) -> Training:
         rung = found.rungs[0]

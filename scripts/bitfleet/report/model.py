@@ -108,7 +108,7 @@ def _plot(rungs: Sequence[Rung], unit: str, cost_of: Callable[[Rung], float]) ->
     has_ranges = all(rung.accuracy and rung.accuracy.range for rung in rungs)
     figure, axes = page(unit, "accuracy, %" if has_ranges else "accuracy at most, %")
     for rung, colour in zip(rungs, COLOURS, strict=False):
-        axes.scatter(cost_of(rung), 100 * (_accuracy(rung) or 0), s=50, color=colour, label=rung.name, clip_on=False)
+        axes.scatter(cost_of(rung), 100 * (_accuracy(rung) or 0), s=50, color=colour, label=str(rung), clip_on=False)
         if rung.accuracy and rung.accuracy.range:
             axes.vlines(cost_of(rung), *(100 * limit for limit in rung.accuracy.range), color=colour)
     axes.set_xlim(left=0)

@@ -98,13 +98,13 @@ def test_properties_of_random_ladders_costs_and_budgets(open_fleet: Opener, seed
 
 def test_a_large_loss_is_a_warning_that_names_the_budget_which_avoids_it(ladder: Ladder) -> None:
     report_costs(ladder, ENERGY_MJ, inferences_per_day=100_000)
-    loss = "W1A4 is 26 points below the best rung; a budget of 5130 J/day avoids that"
-    assert set_budget(ladder, 3000).warnings == [f"This budget costs a much accuracy: {loss}."]
+    loss = "is 26 points below the best rung; a budget of 5130 J/day avoids that"
+    assert set_budget(ladder, 3000).warnings == [f"This budget costs a much accuracy: W1A4@8 {loss}."]
     ladder.rest()
     (problem,) = alarms(ladder)
     assert (ladder.runs("a"), problem.kind) == ("W1A4", Kind.LOW_ACCURACY)
-    assert problem.summary.endswith(loss)
-    assert ladder.fleet.device("a").reason.endswith(loss)
+    assert problem.summary.endswith(f"W1A4@8 {loss}")
+    assert ladder.fleet.device("a").reason.endswith(f"W1A4 {loss}")
     assert not set_budget(ladder, 5130).warnings
     assert not alarms(ladder)
 
@@ -150,7 +150,7 @@ def test_the_status_says_which_rung_is_being_made_and_how_far_that_is(open_fleet
 
 def test_if_nothing_fits_the_forecast_names_the_rung_that_comes(open_fleet: Opener) -> None:
     ladder = open_ladder(open_fleet, (96, 92, 70))
-    assert "W1A4 comes closer" in set_budget(ladder, 50).summary[0]
+    assert "W1A4@8 comes closer" in set_budget(ladder, 50).summary[0]
     ladder.rest()
     assert ladder.runs("a") == "W1A4"
 

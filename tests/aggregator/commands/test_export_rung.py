@@ -1,11 +1,13 @@
 """`bitfleet export` gives any rung of a fleet, with a true model card."""
 
 import json
+import re
 from collections.abc import Iterator
 from hashlib import sha256
 from pathlib import Path
 from types import SimpleNamespace
 
+import bitfleet
 import httpx
 import pytest
 from support.fleets.api_contexts import ADMIN, api_context_of, client_of, is_problem, run_command
@@ -69,7 +71,7 @@ def from_server(http: httpx.Client, *options: str) -> dict:
 
 @pytest.mark.smoke
 def test_a_rung_is_made_for_an_export_and_then_rests(ladder: Ladder, http: httpx.Client) -> None:
-    with pytest.raises(ExpectedError, match=r"W4A4 has not been made yet.* connect a, b,"):
+    with pytest.raises(ExpectedError, match=r"W4A4@8 has not been made yet.* connect a, b,"):
         from_folder("--rung", "W4A4")
     found = from_server(http, "--rung", "w4a4", "--target", "tensorrt")
     assert (found["file"], found["classes"], found["accuracy"]) == ("models/W4A4.onnx", 2, 0.88)
@@ -83,7 +85,7 @@ def test_a_rung_is_made_for_an_export_and_then_rests(ladder: Ladder, http: httpx
     assert ladder.activity("W4A4").code is Why.UNUSED
     ladder.label("a", cat=range(40))
     ladder.rest()
-    with pytest.raises(ExpectedError, match=r"W4A4 is out of date.* connect a,"):
+    with pytest.raises(ExpectedError, match=r"W4A4@8 is out of date.* connect a,"):
         from_folder("--rung", "W4A4")
     is_problem(http.get("/api/v1/export/W4A4/model"), 409, "not ready")
     assert from_server(http, "--rung", "W4A4")["classes"] == 3
@@ -115,7 +117,8 @@ def test_a_poor_rung_comes_with_a_warning_and_a_better_one_is_preferred(ladder: 
 @pytest.mark.scenario
 def test_bad_orders_ask_nothing_of_devices(ladder: Ladder, http: httpx.Client) -> None:
     for options, expected in {
-        "--rung W4A4@7": "expected one of W8A8, W4A4, W1A4",
+        "--rung W4A4@7": "expected a width of 8 to",
+        "--precision fp16": "expected one of fp32, W8A8",
         "--rung W4A4 --precision W4A4": "only one",
         "--rung W4A4 --device a": "leave out",
         "--rung W4A4 --target hailo": "use W8A8",
@@ -132,6 +135,46 @@ def test_bad_orders_ask_nothing_of_devices(ladder: Ladder, http: httpx.Client) -
         with pytest.raises(ExpectedError, match=expected):
             from_server(http, *options.split())
     assert not ladder.activity("W4A4").requested
+
+
+@pytest.mark.scenario
+def test_floats_need_no_device_and_no_running_aggregator(ladder: Ladder, http: httpx.Client) -> None:
+    ladder.sleep("a")
+    ladder.sleep("b")
+    exported = from_server(http, "--precision", "fp32")
+    model = bitfleet.load(exported["file"])
+    assert (model.precision, model.classes) == ("fp32", ("ant", "bee"))
+    assert "not fine-tuned" in Path(exported["card"]).read_text()
+    assert from_folder("--precision", "fp32")["sha256"] == exported["sha256"]
+
+
+@pytest.mark.scenario
+def test_an_unlisted_rung_is_exported_but_goes_to_no_device(ladder: Ladder, http: httpx.Client) -> None:
+    ladder.right["W2A4"] = (100,)
+    with pytest.raises(ExpectedError, match="W2A4@8 has not been made yet"):
+        from_folder("--precision", "int2")
+    exported = from_server(http, "--precision", "int2")
+    assert (exported["rung"], exported["classes"], exported["accuracy"]) == ("W2A4", 2, 1.0)
+    assert from_folder("--precision", "W2A4")["sha256"] == exported["sha256"]
+    ladder.rest()
+    assert {offer.precision for offers in ladder.models.values() for offer in offers} == {"W8A8"}
+    assert "For export only" in run_command(http, "models")
+
+    for count in (20, 40):
+        ladder.label("a", cat=range(count), dog=range(count))
+        ladder.rest()
+    assert "For export only" not in run_command(http, "models")
+    assert from_server(http, "--precision", "int2")["classes"] == 4
+
+
+@pytest.mark.scenario
+def test_commands_name_a_rung_with_its_pixels(ladder: Ladder, http: httpx.Client) -> None:
+    commands = "status -v", "devices", "explain a -v", "models", "rounds", "budget a 9000", "request W8A8"
+    screens = [run_command(http, *command.split()) for command in (*commands, "export --precision int8")]
+    screens.append(CliRunner().invoke(cli.app, ["export"]).stdout)
+    for screen in screens:
+        assert "W8A8@8" in screen
+        assert not re.search(r"W\dA\d(?!@|\.onnx|\.card)", screen), screen
 
 
 def test_an_export_leaves_a_lasting_request_alone(open_fleet: Opener) -> None:
@@ -204,7 +247,7 @@ def test_a_model_that_cannot_catch_up_says_so_but_its_card_names_no_device(ladde
     swap_folders(ladder, "b")
     ladder.sleep("b")
     exported = from_server(http, "--rung", "W8A8")
-    assert exported["warnings"] == ["W8A8 has not learned the latest changes to the pictures of b"]
+    assert exported["warnings"] == ["W8A8@8 has not learned the latest changes to the pictures of b"]
     assert "latest changes to the pictures of some devices" in Path(exported["card"]).read_text()
     assert "pictures of b" in " ".join(CliRunner().invoke(cli.app, ["export"]).stderr.split())
 

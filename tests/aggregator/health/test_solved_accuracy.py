@@ -111,7 +111,7 @@ def test_the_gate_holds_back_a_newcomer_but_never_blocks(rated: Fleet, change: s
     joined(rated, "d", ant=range(100, 120), bee=range(100, 120))
     round_of(rated)
     assert rated.version() == 1
-    assert problems(rated)[Kind.HELD_BACK].endswith("from 100.0% to 0.0% at W8A8: d added or changed pictures")
+    assert problems(rated)[Kind.HELD_BACK].endswith("from 100.0% to 0.0% at W8A8@8: d added or changed pictures")
     CHANGES[change](rated)
     round_of(rated)
     assert rated.version() == 3

@@ -46,4 +46,4 @@ def test_a_budget_still_gets_its_rung_and_status_names_the_class_that_it_lacks(o
     ladder.rest()
     assert ladder.runs("a") == "W4A4"
     assert ladder.released().coverage["cat"] == 50
-    assert problems(ladder.fleet)[Kind.LABELS].summary.endswith("Meanwhile, W4A4 does not know 'cat'")
+    assert problems(ladder.fleet)[Kind.LABELS].summary.endswith("Meanwhile, W4A4@8 does not know 'cat'")

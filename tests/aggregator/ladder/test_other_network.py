@@ -35,7 +35,7 @@ def test_a_budget_that_only_the_other_network_fits(ladder: Ladder) -> None:
     for joules in (200.0, 0.01):
         assert "MobileNetV2" not in " ".join(warnings(joules)) + advice(ladder)
     assert warnings(50.0)[-1] == advice(ladder)
-    assert "MobileNetV2 is predicted to fit a, at W8A8" in advice(ladder)
+    assert "MobileNetV2 is predicted to fit a, at W8A8@" in advice(ladder)
     assert "update the agents, then restart the aggregator as 'bitfleet serve --network mobilenetv2'" in advice(ladder)
     device.say_birth(codecs=(*device.birth["codecs"], *LISTED_FAMILIES))
     assert "To move the job, restart" in advice(ladder)

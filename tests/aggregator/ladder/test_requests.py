@@ -1,5 +1,7 @@
 """A rung can be asked for, although no device needs it."""
 
+from dataclasses import replace
+
 import pytest
 from support.fleets.api_contexts import ADMIN, api_context_of, client_of, is_problem, run_command
 from support.fleets.fleet import Opener
@@ -10,6 +12,7 @@ from aggregator.ladder.stages import Stage
 from aggregator.models import quantizing
 from aggregator.policy.reasons import Why
 from aggregator.storage.tables import Audit
+from protocol.networks import PRETRAINED
 
 RIGHT = {"W8A8": (100,), "W4A4": (92, 96)}
 
@@ -64,16 +67,36 @@ def test_a_rung_without_errors_is_trained_only_on_request(open_fleet: Opener) ->
 def test_the_command_requests_and_cancels_and_impossible_requests_are_rejected(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, RIGHT, training_share=0.0)
     with client_of(api_context_of(ladder.fleet)) as http:
-        assert "W4A4 is requested" in run_command(http, "request", "w4a4")
+        assert "W4A4@8 is requested" in run_command(http, "request", "w4a4")
         assert ladder.activity("W4A4").requested
         run_command(http, "request", "W4A4", "--cancel")
         assert [(row.action, row.object) for row in ladder.fleet.rows(Audit)][-1] == ("cancel_rung_request", "W4A4")
         path = "/api/v1/ladder/{}/request".format
-        is_problem(http.put(path("W2A4"), json={}, headers=ADMIN), 404, "expected one of W8A8, W4A4, W1A4")
+        is_problem(http.put(path("W9A4"), json={}, headers=ADMIN), 404, "expected one of fp32, W8A8")
+        is_problem(http.put(path("fp32"), json={}, headers=ADMIN), 404, "export --precision fp32")
         is_problem(http.put(path("W4A4"), json={"train": True}, headers=ADMIN), 409, "training_share = 0")
         is_problem(http.put(path("W4A4"), json={"trained": True}, headers=ADMIN), 422, "trained")
         assert http.put(path("W4A4"), json={}).status_code == 401
         assert not ladder.activity("W4A4").requested
+
+
+@pytest.mark.scenario
+def test_an_unlisted_rung_is_fine_tuned_on_request(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, RIGHT | {"W4A8": RIGHT["W4A4"]})
+    requests.request_rung(ladder.fleet.context, "W4A8", train=True)
+    ladder.rest()
+    assert ladder.released("W4A8").trained
+
+
+def test_a_request_ends_with_its_network_or_its_place_in_the_settings(open_fleet: Opener) -> None:
+    context = Ladder.of(open_fleet, RIGHT).fleet.context
+    requests.request_rung(context, "W4A4")
+    requests.request_rung(context, "W2A4")
+    shorter = replace(context.job, precisions=context.job.precisions[:1])
+    moved = replace(shorter, architecture=PRETRAINED["mobilenetv2"].imported)
+    with context.store.reading() as session:
+        assert requests.all_rungs(session, shorter) == ["W8A8", "W2A4"]
+        assert requests.all_rungs(session, moved) == ["W8A8"]
 
 
 def test_a_job_that_trains_from_scratch_has_no_rungs(open_fleet: Opener) -> None:

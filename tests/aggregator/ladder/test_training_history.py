@@ -52,7 +52,7 @@ def test_a_paused_training_has_one_story(open_fleet: Opener) -> None:
     assert found.cost.received_bytes == broadcast + 8 * 1000
     with client_of(api_context_of(ladder.fleet)) as http:
         told = " ".join(run_command(http, "rounds").split())
-    for words in ("fine-tuning paused", "fine-tuned W8A8, step 4 of 4", "fitted the classifier", ": in use"):
+    for words in ("fine-tuning paused", "fine-tuned W8A8@8, step 4 of 4", "fitted the classifier", ": in use"):
         assert words in told
     assert [words for words in ("aborted", "is being", "goes on") if words in told] == []
     for text in (told, str(drawn(lambda: card.show([found], {})))):

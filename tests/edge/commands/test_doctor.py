@@ -214,7 +214,9 @@ def test_the_installed_model_is_run_and_its_memory_reported(member: Config) -> N
         runtime.install(data, slot_of(data, version))
     finding = found(replace(member, threads=2))["model"]
     assert finding.verdict is Verdict.PASS
-    assert re.match(r"version 7 at W8A8 runs on 2 threads; this process uses \d+ MB with it, \d+ at", finding.detail)
+    assert re.match(
+        r"version 7 at W8A8@\d+ runs on 2 threads; this process uses \d+ MB with it, \d+ at", finding.detail
+    )
     (member.state_dir / "models" / f"{slot_of(second).digest}.onnx").write_bytes(second[:-1])
     finding = found(member)["model"]
     assert finding.verdict is Verdict.WARN
