@@ -3,15 +3,12 @@
     scripts/screenshots --data SETS/meters
 
 The fleet's pages show figures and class names of that set, but none of its photographs.
-The fleet's accuracy on the set's test pictures goes into the README's table.
 It needs Chromium, and takes several minutes. Afterwards, compare the pictures with the text around them.
 """
 
-import re
 import shutil
 import sys
 from argparse import ArgumentParser, RawDescriptionHelpFormatter
-from collections.abc import Sequence
 from io import BytesIO
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -21,7 +18,7 @@ import bitfleet
 from bitfleet.demo.cli import deal_pictures
 from bitfleet.demo.ladder_fleet import Ladder, LadderFleet
 from bitfleet.demo.launch import INFERENCES_PER_DAY
-from bitfleet.local.photo_fleet import PATIENCE_S, Json
+from bitfleet.local.photo_fleet import PATIENCE_S
 from bitfleet.local.processes import Child, Children, ProcessFleet, configure
 from bitfleet.machine import installed
 from bitfleet.package.source import ROOT
@@ -39,7 +36,6 @@ DRAWING_MS: Final = 3_000
 DEVICES: Final = ("attic", "cellar", "porch")
 LADDER: Final = Ladder(160, {"W4A4@128": 0.95})
 """On test pictures, the demo's one-bit rung is too far below the others to be offered."""
-TABLE_TITLE: Final = "accuracy of that fleet"
 
 
 def fleet_pages(page: Page, data: Path, folder: Path) -> None:
@@ -54,25 +50,12 @@ def fleet_pages(page: Page, data: Path, folder: Path) -> None:
         fleet.first_model()
         fleet.set_budgets()
         fleet.untrained_files()
-        before = fleet.rungs()
         fleet.fine_tuned()
         fleet.settled()
         _sign_in(page, fleet, "/")
         _save("overview", _down_to(_card(page, "Ladder")))
-        _write_table(before, fleet.rungs())
         page.goto(f"{fleet.api.url}/devices/cellar")
         _save("device", _down_to(_card(page, "Why")))
-
-
-def _write_table(before: Sequence[Json], after: Sequence[Json]) -> None:
-    """Replace the README's table beside the screenshot."""
-    names = (f"{rung['precision'].partition('@')[0]}@{rung['pixels']}" for rung in after)
-    rows = [[TABLE_TITLE, *names], ["---", *["--:"] * len(after)]]
-    for title, rungs in (("before fine-tuning", before), ("fine-tuned", after)):
-        rows.append([title, *(f"{100 * rung['accuracy']:.0f} %" for rung in rungs)])
-    table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
-    readme = ROOT / "README.md"
-    readme.write_text(re.sub(rf"\| {TABLE_TITLE}.*\n(\|.*\n)+", table, readme.read_text()))
 
 
 class _FleetWithCards(ProcessFleet):
