@@ -74,7 +74,18 @@ def test_linux_tests_are_skipped_elsewhere_and_so_are_those_of_a_confined_mosqui
     (tmp_path / "mosquitto").chmod(0o755)
     (tmp_path / "test_elsewhere.py").write_text(ELSEWHERE)
     environment = {"PATH": str(tmp_path), "PYTHONPATH": f"{ROOT}:{ROOT}/tests", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    command = [sys.executable, "-m", "pytest", "-rs", "-p", "support.plugins.tiers", "-o", "markers=linux"]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-rs",
+        "-p",
+        "xdist",
+        "-p",
+        "support.plugins.tiers",
+        "-o",
+        "markers=linux",
+    ]
     ran = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert "needs Linux" in ran.stdout
     assert "mosquitto cannot start here" in ran.stdout

@@ -65,7 +65,7 @@ def results(*accuracies):
         ((0.60, 0.60, 0.68), 200, "dinov2", True),
         ((0.80, 0.70, 0.81), 200, "resnet18", True),
         ((0.90, 0.90, 0.95), 20, "mobilenetv2", True),
-        ((1.00, 1.00, 1.00), 900, "mobilenetv2", True),
+        ((1.00, 1.00, 1.00), 900, "mobilenetv2", False),
     ],
 )
 def test_the_rules(accuracies, pictures, chosen, is_tuned) -> None:
