@@ -95,9 +95,9 @@ def test_three_devices_gain_from_the_fleet_within_their_budgets(tmp_path: Path) 
     assert [(each["precision"], each["budget_j_per_day"], each["needs_j_per_day"]) for each in devices] == [
         ("W8A8", None, 20_000),
         ("W4A4@64", 18_000, 9_000),
-        ("W1A4@32", 5_000, 3_000),
+        ("W1A4@32", 8_000, 3_000),
     ]
-    assert re.findall(r"gets a budget of ([\d,]+)", done.stdout) == ["18,000", "5,000"]
+    assert re.findall(r"gets a budget of ([\d,]+)", done.stdout) == ["18,000", "8,000"]
     assert "step 4 of 5: fine-tuning" in done.stdout
     assert set(re.findall(r" (W8A8[@\d]*)", done.stdout)) == {"W8A8@96"}
     for each in devices:

@@ -26,7 +26,7 @@ from bitfleet.model import Model, load
 from edge.measure._disturbance import present_disturbance
 from protocol.classifier.class_names import same_names
 
-FOR_DIGITS: Final = Ladder(96, {"W4A4@64": 0.9, "W1A4@32": 0.25})
+FOR_DIGITS: Final = Ladder(96, {"W4A4@64": 0.9, "W1A4@32": 0.4})
 FOR_PHOTOGRAPHS: Final = Ladder(160, {"W4A4@128": 0.85, "W1A4@80": 0.4})
 """A real fleet's top rung has 224 pixels, which would take minutes longer."""
 TRIED: Final = frozenset({Why.UP_TO_DATE, Why.RESTING, Why.SHARES_TRAINING})
