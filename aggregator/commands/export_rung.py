@@ -23,7 +23,7 @@ from aggregator.settings.stored_jobs import stored_jobs
 from aggregator.storage import audit, state_dir
 from aggregator.storage.blobs import BlobReader
 from aggregator.storage.store import StoreReader
-from aggregator.storage.tables import Model
+from aggregator.storage.tables import MAIN, Model
 from export._fine_tuning import describe_layers
 from export.cache import Cache
 from export.card import card
@@ -36,6 +36,7 @@ from export.targets import form_for
 from export.usage import read_class_names
 from export.writer import parse, read_metadata
 from protocol.cli.progress import ProgressLog
+from protocol.cli.spelling import spell
 from protocol.cli.terminal import say, say_note
 from protocol.model.rungs import parse_rung
 
@@ -70,7 +71,9 @@ def from_server(server: Client, job: str, order: Order, target: str | None, *, w
             return Fetched(plan, server.download(query(f"/export/{rung}/model", job=job, version=plan.version)))
         blocked = blocked + 1 if plan.state is ExportState.BLOCKED else 0
         if blocked >= PATIENCE and not waits:
-            raise ExportError(f"{plan.text} The fleet goes on when it can: export again then, or add --wait")
+            cancel = spell(f"model request {name} --cancel", "" if job == MAIN else f"--job {job}")
+            advice = f"export again then, or add --wait. To give up: '{cancel}'"
+            raise ExportError(f"{plan.text} The fleet goes on when it can: {advice}")
         if plan.state is ExportState.NEEDS_REQUEST:
             say(f"Asking the fleet to make {name}.", stderr=True)
             server.put(query(f"/ladder/{rung}/request", job=job), {"once": True})

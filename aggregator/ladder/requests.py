@@ -6,7 +6,7 @@ from collections.abc import Collection
 from aggregator.context import JobContext
 from aggregator.errors import CommandRefused, Fault
 from aggregator.models import quantizing
-from aggregator.models._possible_rungs import parse_possible
+from aggregator.models._possible_rungs import integer_bits, parse_possible, rungs_at_precision
 from aggregator.settings.job import Job
 from aggregator.storage import entries
 from aggregator.storage.entries import _UNLISTED_RUNGS
@@ -115,8 +115,8 @@ def checked_name(context: JobContext, rung: str) -> str:
     name = stored_name(rung.upper(), context.job.network)
     if name in map(str, context.job.rungs):
         return name
-    possible = parse_possible(rung, context.job)
+    possible = rungs_at_precision(rung, context.job)[0] if integer_bits(rung) else parse_possible(rung, context.job)
     if possible.is_float:
         advice = f"'{spell('export --precision fp32')}' writes it from the top rung's weights"
-        raise CommandRefused(Fault.NOT_FOUND, f"fp32 is not a rung: {advice}")
+        raise CommandRefused(Fault.NOT_FOUND, f"fp32 has no layers of its own: {advice}")
     return str(possible)

@@ -24,7 +24,7 @@ def parse_possible(typed: str, job: Job) -> Precision:
     name = stored_name(typed, network).upper().replace("FP32", str(FP32))
     supported = list(map(str, _supported_precisions(network)))
     if name.partition("@")[0] not in supported:
-        expected = f"expected one of {', '.join(supported)}"
+        expected = f"expected one of {', '.join(supported)}, or a short name such as int8"
         raise CommandRefused(Fault.NOT_FOUND, f"{network_title(network)} has no precision {typed[:32]!r}: {expected}")
     try:
         rung = parse_rung(name)

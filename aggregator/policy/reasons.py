@@ -139,7 +139,7 @@ _ROUTINE: Final = frozenset(
         Why.START_KNOWS_MORE,
     }
 )
-FORGET: Final = "If a device is gone for good: " + spell("forget {device}")
+FORGET: Final = "If a device is gone for good: '" + spell("forget {device}") + "'."
 SENTENCES: Final[Mapping[Why, str]] = {
     Why.QUANTIZING: "The network is being quantized at {rung}: {done:.0%} done.",
     Why.NOT_QUANTIZED: "The network could not be quantized at {rung}: {detail}. This is tried again every minute.",
@@ -180,7 +180,7 @@ SENTENCES: Final[Mapping[Why, str]] = {
     Why.TRAINING: "{rung} is being fine-tuned: devices are training on their pictures.",
     Why.QUEUED: "{rung} waits for its turn.",
     Why.UNUSED: "No device needs {rung}. To get it anyway: '" + spell("model request {rung}") + "'.",
-    Why.TRAINING_NOT_REQUESTED: "{rung} is kept up to date. To fine-tune it: '"
+    Why.TRAINING_NOT_REQUESTED: "{rung} was requested without fine-tuning. To fine-tune it: '"
     + spell("model request {rung} --train")
     + "'.",
     Why.NO_MODEL: "{rung} waits for the first model, which needs {devices} and pictures of two classes.",

@@ -92,7 +92,7 @@ COMMANDS: Final[Mapping[str, Entry]] = {
     "explain": Entry(FLEET, "Explain why a device runs its model.", "aggregator", f"{_A}.devices:explain"),
     "doctor": Entry(FLEET, "Check this device, and suggest fixes.", "edge", "edge.commands.app:doctor"),
     "budget": Entry(FLEET, "Limit a device's energy.", "aggregator", f"{_A}.energy:budget"),
-    "export": Entry(FLEET, "Write ONNX files for devices or a board.", "aggregator", f"{_A}.export:export"),
+    "export": Entry(FLEET, "Write ONNX files for devices, or at any precision.", "aggregator", f"{_A}.export:export"),
     "device": Entry(MORE, "List, group, update and remove devices.", "aggregator", _DEVICE),
     "model": Entry(MORE, "Manage versions, classes and model files.", "aggregator", _MODEL),
     "job": Entry(MORE, "Manage jobs and rounds.", "aggregator", _JOB),

@@ -283,3 +283,4 @@ def test_the_list_of_devices_follows_a_file_that_a_rung_replaces(ladder: Ladder,
     ladder.label("a", cat=range(9))
     digest = from_server(http, "--rung", "W8A8")["sha256"]
     assert {device["sha256"] for device in json.loads(Path("models/devices.json").read_text())["devices"]} == {digest}
+    assert from_folder()["devices"][0]["sha256"] in Path("models/W8A8.card.md").read_text()

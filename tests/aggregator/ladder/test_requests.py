@@ -70,6 +70,7 @@ def test_the_command_requests_and_cancels_and_impossible_requests_are_rejected(o
         assert "W4A4@8 is requested" in run_command(http, "request", "w4a4")
         assert ladder.activity("W4A4").requested
         run_command(http, "request", "W4A4", "--cancel")
+        assert requests.checked_name(ladder.fleet.context, "int4") == "W4A4"
         assert [(row.action, row.object) for row in ladder.fleet.rows(Audit)][-1] == ("cancel_rung_request", "W4A4")
         path = "/api/v1/ladder/{}/request".format
         is_problem(http.put(path("W9A4"), json={}, headers=ADMIN), 404, "expected one of fp32, W8A8")

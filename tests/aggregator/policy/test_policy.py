@@ -171,4 +171,4 @@ def test_every_reason_has_a_sentence(why):
 
 
 def test_the_hint_to_forget_names_a_device_and_not_a_leaf():
-    assert str(Wait(Why.ABSENT_SUMS, names=[f"{LEAF}north", "porch"])).endswith("forget porch")
+    assert str(Wait(Why.ABSENT_SUMS, names=[f"{LEAF}north", "porch"])).endswith("forget porch'.")
