@@ -9,7 +9,6 @@ from aggregator.models import quantizing
 from aggregator.models._possible_rungs import integer_bits, parse_possible, rungs_at_precision
 from aggregator.settings.job import Job
 from aggregator.storage import entries
-from aggregator.storage.entries import _UNLISTED_RUNGS
 from aggregator.storage.store import JobSession
 from protocol.cli.spelling import spell
 from protocol.model._rung_names import network_title, stored_name
@@ -35,7 +34,7 @@ def unlisted_rungs(session: JobSession, job: Job) -> list[str]:
     names = session.once(stored).keys() - map(str, job.rungs)
     if not names:
         return []
-    architectures = _UNLISTED_RUNGS.get(session) or {}
+    architectures = entries.UNLISTED_RUNGS.get(session) or {}
     return sorted((name for name in names if architectures.get(name) == job.architecture), reverse=True)
 
 
@@ -62,7 +61,8 @@ def request_rung(context: JobContext, rung: str, *, train: bool = False, once: b
         entry = entries.REQUESTED_ONCE if once else entries.REQUESTED_RUNGS
         entry.put(session, _read(session, entry) | {name: train})
         if name not in map(str, context.job.rungs):
-            _UNLISTED_RUNGS.put(session, (_UNLISTED_RUNGS.get(session) or {}) | {name: context.job.architecture})
+            unlisted = entries.UNLISTED_RUNGS.get(session) or {}
+            entries.UNLISTED_RUNGS.put(session, unlisted | {name: context.job.architecture})
     context.reasons.pop(name, None)
     return name
 

@@ -239,7 +239,8 @@ def _of_version(
         of_job = classes.same_facts(session) | credit.stored(session)
     if model.backbone and model.is_top:  # floats need neither training nor calibration
         trained = list(dict.fromkeys([*trained, str(FP32)]))
-        quantized = {str(FP32): digest} | quantized if model.backbone in in_use else quantized
+        if model.backbone in in_use:
+            quantized = {str(FP32): digest} | quantized
     if not version and not trained and not kept:
         raise HandoutError("there is no model yet: the first round makes one")
     held = f"version {version} was trained at {', '.join(trained) or 'no precision'}"

@@ -158,7 +158,7 @@ PAST_MOVES: Final = Entry[list[tuple[int, dict[str, str]]]]("moves:")
 REQUESTED_RUNGS: Final = Entry[dict[str, bool]]("requested-rungs:")
 REQUESTED_ONCE: Final = Entry[dict[str, bool]]("requested-once:")
 """By rung: whether it is to be fine-tuned."""
-_UNLISTED_RUNGS: Final = Entry[dict[str, str]]("unlisted-rungs:")
+UNLISTED_RUNGS: Final = Entry[dict[str, str]]("unlisted-rungs:")
 """By rung that was requested although `precisions` lacks it: the job's architecture at that time."""
 FLIP_DECISIONS: Final = _validated("turns:", TypeAdapter(list[Decision]))
 SUMS_DELETED_AT: Final = Entry[float]("sums-deleted:")
