@@ -28,7 +28,7 @@ def encoded(
     for number, picture in enumerate(pictures):
         if not number:
             coder.width, coder.height = picture.size
-        frame = av.VideoFrame.from_image(picture).reformat(format="yuv420p")  # type: ignore[no-untyped-call]
+        frame = av.VideoFrame.from_image(picture).reformat(format="yuv420p")  # type: ignore[no-untyped-call, unused-ignore]
         frame.pts = number
         packets += coder.encode(frame)
     return [bytes(packet) for packet in (*packets, *coder.encode(None))]
