@@ -65,6 +65,7 @@ class BackgroundTraining:
         self._progress_log = ProgressLog(log.info, monotonic)
         self._running: Offer | None = None
         self._is_stopping = False
+        self._keeps_trainer = False
         self._uploaded = ""
         """The last task that reached the outbox. A late offer for it is ignored."""
         self.uploader = Uploader(context, self._lane, work, locator, rng)
@@ -121,7 +122,7 @@ class BackgroundTraining:
 
     def advance(self, demand: Demand, *, may_start: bool) -> None:
         self._ask_policy()
-        if self._running is None:
+        if self._keeps_trainer and self._running is None:
             self._release_trainer(demand)
         task = self._journal.record.training
         if self._running is not None:
@@ -147,6 +148,7 @@ class BackgroundTraining:
             self._work.trainer.stop_if_idle()
         else:
             self._work.trainer.stop()
+            self._keeps_trainer = False
 
     def _is_wanted(self, task_id: str) -> bool:
         task = self._journal.record.training
@@ -240,7 +242,8 @@ class BackgroundTraining:
         self._lane.move(Lifecycle.IDLE)
         self._work.energy_ledger.resume()
         error = future.exception()
-        if error is not None:
+        self._keeps_trainer = error is None
+        if not self._keeps_trainer:
             self._work.trainer.stop()
         if not self._is_wanted(offer.task):
             self._work.outbox.remove(offer.task)
