@@ -34,7 +34,7 @@ def test_the_documented_program_names_the_class(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    (program,) = blocks("docs/guides/export.md", "python")
+    (program,) = (each for each in blocks("docs/guides/export.md", "python") if each.file == "classify.py")
     assert set(re.findall(r"^(?:import|from) (\w+)", program.text, re.MULTILINE)) == {
         "json",
         "numpy",
