@@ -11,6 +11,7 @@ from aggregator import devices
 from aggregator.allocation import advice, allowance
 from aggregator.allocation.explain import at_least, figure
 from aggregator.allocation.limits import ENERGY
+from aggregator.api._rung_spelling import job_rung_namer
 from aggregator.api.bulk_schemas import (
     Change,
     ChangeAnswer,
@@ -22,7 +23,7 @@ from aggregator.api.bulk_schemas import (
     SetGroup,
     SetQuarantine,
 )
-from aggregator.api.words import rung_namer, some_of
+from aggregator.api.words import some_of
 from aggregator.budgets import training_budget, usage
 from aggregator.context import FleetContext, JobContext
 from aggregator.devices import suggestion
@@ -341,7 +342,7 @@ def _rung_namer_for(fleet: FleetContext | None, effects: Sequence[Effect]) -> Ca
     """The pixels of the top rung are known if all these devices work for one pretrained job."""
     names = {each.after.job for each in effects if each.after}
     context = fleet.jobs.get(names.pop()) if fleet and len(names) == 1 else None
-    return rung_namer(context.job.architecture) if context and context.job.solves else str
+    return job_rung_namer(context.job) if context else str
 
 
 def _grouped(effects: Iterable[Effect], key: Callable[[Effect], Hashable]) -> Iterable[list[Effect]]:

@@ -8,7 +8,7 @@ from typing import Annotated, Final
 from pydantic import Field
 
 from aggregator import ladder
-from aggregator.api.words import rung_namer
+from aggregator.api._rung_spelling import job_rung_namer
 from aggregator.context import JobContext
 from aggregator.errors import CommandRefused, Fault
 from aggregator.ladder import activity, freshness, requests, status, work
@@ -73,7 +73,7 @@ def plan(
     number = last.number if last else 0
     view = eligibility.fleet_view(session, context, number + 1) if context else None
     chosen = _of_ladder(session, job, order, view, after) if job.solves else _of_trained(session, job, order)
-    named = rung_namer(job.architecture if job.solves else None)
+    named = job_rung_namer(job)
     return replace(
         chosen,
         name=named(chosen.rung),

@@ -10,6 +10,7 @@ from sqlalchemy.orm import InstrumentedAttribute
 
 from aggregator import health
 from aggregator.api import queries, summaries
+from aggregator.api._rung_spelling import job_rung_namer
 from aggregator.api.auth import sent_by_root
 from aggregator.api.columns import APPLICANTS, TOKENS
 from aggregator.api.device_schemas import DeviceView
@@ -85,7 +86,7 @@ class View:
         precisions = select(Device.precision).where(Device.precision != "", Device.job == only.job).distinct()
         self.precisions = sorted(session.scalars(precisions), key=summaries.weight_bits, reverse=True)
         job = context.api.context.job
-        self.named = rung_namer(job.architecture if job.solves else None)
+        self.named = job_rung_namer(job)
         self.applicants = applicant_views(session) if context.may("applicants") else []
         self.tokens = token_views(session, context.now) if context.may("tokens") else []
         self.leaves = queries.leaf_views(fleet)
