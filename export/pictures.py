@@ -12,7 +12,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from edge.data.class_folders import pictures_of
+from edge.data.class_folders import ANY_CLASS, KnownClasses, pictures_of
 from edge.data.dataset import DataError, Labels, OtherContent
 from edge.data.fit import fit_array
 from edge.data.idx import has_idx
@@ -124,8 +124,9 @@ def load_pictures(
         ExportError: the source has no usable pictures.
     """
     shape = architecture.input_shape
+    known = () if names is None else names or ANY_CLASS
     try:
-        found = _open(source)
+        found = _open(source, known)
         read = found.read(shape, min(most, MAX_PICTURES, max(1, MAX_BYTES // prod(shape))), progress)
         labels_N, unrated = _labels(found, architecture.classes, names)
     except DataError as error:
@@ -139,9 +140,9 @@ def load_pictures(
     return Pictures(read.pictures_NCHW, labels_N, "; ".join((str(source), *notes)), names_N, notes)
 
 
-def _open(source: Path) -> LabelledPictures:
+def _open(source: Path, known: KnownClasses) -> LabelledPictures:
     try:
-        return open_source(source, held_out=True)
+        return open_source(source, held_out=True, known=known)
     except (NoLabels, OtherContent):
         if not (paths := list(pictures_of(source))):
             raise

@@ -300,6 +300,7 @@ class _Trouble:
 
 _FAULTS: Final = {
     "pictures": Kind.NO_PICTURES,
+    "classes": Kind.VANISHED_CLASS,
     "meter": Kind.METER,
     "sleep": Kind.SLEEP,
     "kernels": Kind.NO_KERNELS,

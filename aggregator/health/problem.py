@@ -53,6 +53,7 @@ class Kind(StrEnum):
     OUT_OF_MEMORY = "out-of-memory"
     DEVICE_DISK_FULL = "device-disk-full"
     NO_PICTURES = "no-pictures"
+    VANISHED_CLASS = "vanished-class"
     DECLINED = "declined"
     REFUSED = "refused-updates"
     LABELS = "contradicting-labels"

@@ -84,6 +84,13 @@ WORDINGS: Final[Mapping[Kind, Wording]] = {
         remedy="Fix the device's picture folder (the agent notices automatically) or its 'data' setting.",
         command=spell("doctor"),
     ),
+    Kind.VANISHED_CLASS: Wording(
+        "no longer learns a class whose pictures are still there",
+        "no longer learn classes whose pictures are still there",
+        remedy="Put its folder beside the other classes, and check its permissions and any label file."
+        " To give up the class, move the folder into 'unlabelled'.",
+        command=spell("doctor"),
+    ),
     Kind.DECLINED: Wording(
         "declines to train",
         "decline to train",

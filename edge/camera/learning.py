@@ -242,6 +242,7 @@ class Learner:
     def _plan(self, model: Model) -> None:
         """Find out what each question has to learn. Its names apply immediately."""
         self.fleet, held_out = self._installed.fleet(model)
+        self.library.follow_fleet(self.fleet.known or self.fleet.titles)
         self.corrections.tidy(self.fleet, {each.label for each in self.library.labelled()})
         lessons = {}
         knowledge = {}

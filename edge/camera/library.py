@@ -80,6 +80,7 @@ class Library:
         self._keep_bytes = keep_bytes
         self._lock = threading.RLock()
         self._pictures: dict[str, Picture] = {}
+        self._fleet_classes: tuple[str, ...] = ()
         self._last_number = self.label_changes = 0
         if folder.is_file():
             raise DataError(f"{folder}: a camera needs a folder for its pictures, not a file")
@@ -94,7 +95,7 @@ class Library:
     def scan(self) -> None:
         """Notice files that other programs have added, moved or deleted."""
         with self._lock:
-            classes = by_class(filter(is_picture, files_below(self.folder)))
+            classes = by_class(filter(is_picture, files_below(self.folder)), known=self._fleet_classes)
             classes[""] = [f"{NEW_PICTURES}/{name}" for name in _waiting_files(self.folder / NEW_PICTURES)]
             found = (self._describe(name, label) for label, names in classes.items() for name in names)
             before = set(self.labelled())
@@ -102,6 +103,12 @@ class Library:
             vars(self).pop("_ordered", None)
             self._last_number = max([self._last_number, *(each.number for each in self._pictures.values())])
             self.label_changes += before != set(self.labelled())
+
+    def follow_fleet(self, classes: tuple[str, ...]) -> None:
+        """Take the folders of the fleet's classes as those, even if they look like copies of cards."""
+        if classes != self._fleet_classes:
+            self._fleet_classes = classes
+            self.scan()
 
     def _describe(self, name: str, label: str) -> Picture | None:
         try:

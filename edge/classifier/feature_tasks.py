@@ -30,7 +30,7 @@ from edge.data._site_pictures import Sample, digest_of_labels
 from edge.data.dataset import Classes, DataError, NoLabels
 from edge.data.load import open_source
 from edge.data.parallel import on_threads
-from edge.data.source import StoredFiles, _StampedFiles, in_fleet
+from edge.data.source import LabelledPictures, StoredFiles, _StampedFiles, in_fleet
 from edge.inference.kernel_choice import chosen_session
 from edge.inference.session import ModelRefused
 from edge.storage._held_out_files import read_classifiers
@@ -214,20 +214,22 @@ def _features(request: dict[str, Any], model: FeatureModel, folder: Path, send: 
         DataError, ModelRefused, OSError: see `features_of`.
     """
     names = tuple(request["classes"]) if isinstance(request["classes"], list) else request["classes"]
+    fleet = tuple(request["fleet"])
+    open_pictures = partial(open_source, Path(request["data"]), known=fleet)
     progress = progress_sender(send)
     unreadable: tuple[str, ...] = ()
     turning = _turning(request, model)
     for _ in range(ATTEMPTS):
-        source = open_source(Path(request["data"]))
+        source = open_pictures()
         stamped = source
         if isinstance(source.pictures, StoredFiles):
             stamped = replace(source, pictures=_StampedFiles(source.pictures.paths))
         state = stamped.state(names)
-        labelled = in_fleet(stamped, names, tuple(request["fleet"])).grouped(folder)
+        labelled = in_fleet(stamped, names, fleet).grouped(folder)
         try:
             file = cache_in(folder, model)
             features = features_of(labelled, model, folder, lambda done: progress(Progress(done, 0, 0.0)), file)
-            goes_on = _while_unchanged(Path(request["data"]), names, state, progress)
+            goes_on = _while_unchanged(open_pictures, names, state, progress)
             features, unturned = with_copies(features, labelled, model, file, turning, goes_on)
         except DataError:
             if source.state(names) == state:
@@ -244,7 +246,7 @@ def _features(request: dict[str, Any], model: FeatureModel, folder: Path, send: 
 
 
 def _while_unchanged(
-    data: Path, names: Classes, state: bytes, progress: Callable[[Progress], None]
+    open_pictures: Callable[[], LabelledPictures], names: Classes, state: bytes, progress: Callable[[Progress], None]
 ) -> Callable[[float], bool]:
     """Return a function that reports progress, and says whether the pictures still have this state."""
     looked_s = time.monotonic()
@@ -254,7 +256,7 @@ def _while_unchanged(
         progress(Progress(done, 0, 0.0))
         if time.monotonic() - looked_s < _LOOK_EVERY_S:
             return True
-        is_unchanged = open_source(data).state(names) == state
+        is_unchanged = open_pictures().state(names) == state
         looked_s = time.monotonic()
         return is_unchanged
 

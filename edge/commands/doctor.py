@@ -165,13 +165,14 @@ def _without_data(config: Config) -> Finding:
 def check_data(config: Config) -> Finding:
     if config.data is None:
         return _without_data(config)
-    from edge.data.source import in_fleet  # noqa: PLC0415 (imports Pillow)
+    from edge.daemon._vanished_classes import vanished_classes  # noqa: PLC0415 (these import Pillow)
+    from edge.data.source import in_fleet  # noqa: PLC0415
 
     record = read_record(config.state_dir / JOURNAL_FILE)
     fleet = record.classes or config.classes or ()
     shape = networks.parse(record.architecture).input_shape if record.architecture else None
     try:
-        found = open_source(config.data)
+        found = open_source(config.data, known=fleet)
         own = tuple(found.class_names)
         with progress_bar("reading pictures") as progress:
             labelled = in_fleet(found, config.classes, fleet)
@@ -187,7 +188,11 @@ def check_data(config: Config) -> Finding:
         detail += f"; trains on {', '.join(pictures.notes)}"
     if lacking := [name for name, n in counts.items() if not n]:
         detail += f"; none of {listed(lacking)}"
-    if asked := open_question(replace(record, own_classes=own, classes=fleet)):
+    asked = open_question(replace(record, own_classes=own, classes=fleet))
+    if vanished := vanished_classes(found, record):
+        detail += f"; no longer learned: {listed(vanished)}"
+        asked = "; ".join([*found.left_out[:1], *found.remarks[:1], "put each folder beside the other classes"])
+    if asked:
         return warning(detail, asked)
     if pictures.skipped:
         more = f" ({len(pictures.skipped) - 1} more)" if len(pictures.skipped) > 1 else ""

@@ -11,15 +11,15 @@ from shlex import quote
 from unicodedata import normalize
 
 from edge.data._set_aside import is_sorted
-from edge.data.class_folders import SUBFOLDERS, Layout, is_unlabelled, is_visible, layout_of, split_column
-from protocol.classifier._unsorted import is_unsorted
+from edge.data.class_folders import SUBFOLDERS, KnownClasses, Layout, is_unlabelled, is_visible, layout_of, split_column
+from protocol.classifier._unsorted import CARD_FOLDER, is_unsorted
 from protocol.classifier.class_names import listed
 
 
-def read_layout(source: Path, pictures: Sequence[str], *, held_out: bool = False) -> Layout:
+def read_layout(source: Path, pictures: Sequence[str], *, held_out: bool = False, known: KnownClasses = ()) -> Layout:
     """`pictures` are the names below the source's folder, or one of each subfolder."""
     folder, level = split_column(source)
-    layout = layout_of(pictures, held_out=held_out)
+    layout = layout_of(pictures, held_out=held_out, known=known)
     if layout.place and not layout.unused and _has_sorted_classes(folder):  # only one of them has pictures yet
         name = layout.place.partition("/")[0]
         layout = Layout({name: [picture for picture in pictures if picture.startswith(f"{name}/")]})
@@ -34,9 +34,14 @@ def doubts_about(folder: Path, layout: Layout) -> Iterator[str]:
         other = quote(f"{folder}#{SUBFOLDERS}")
         yield f"{taken}. If their subfolders are the classes ({listed(layout.subfolders)}), give {other} as the source"
     if layout.are_cards:
-        yield f"{taken}. If they are stations, move some pictures into class folders beside them"
+        yield f"{taken}. If they are stations, move them into a folder named 'unlabelled'"
     if cards := [place for place in layout.unlabelled if not is_unlabelled(place.rpartition("/")[2])]:
-        yield f"{folder}: the pictures in {listed(cards)} are taken as unlabelled. For a class, move them out of DCIM"
+        remedy = f"To make one a class, move its pictures out of DCIM, as in {folder / _without_card(cards[0])}/1.jpg"
+        yield f"{folder}: the pictures in {listed(cards)} are taken as unlabelled, as copies of cards. {remedy}"
+
+
+def _without_card(place: str) -> str:
+    return "/".join(name for name in place.split("/") if name.lower() != CARD_FOLDER)
 
 
 def _has_sorted_classes(folder: Path) -> bool:

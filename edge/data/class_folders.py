@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from protocol.classifier._unsorted import CARD_FOLDER, is_camera_folder, is_unsorted
-from protocol.classifier.class_names import simplified
+from protocol.classifier.class_names import same_names, simplified
 from protocol.classifier.questions import SEPARATOR
 
 SYSTEM: Final = frozenset(
@@ -96,6 +96,11 @@ SUBFOLDERS: Final = "subfolders"
 """After a folder's name and `#`, it says that the classes are one level further down."""
 HEAT_MAP_COMMENT: Final = b"bitfleet heat map"
 """In the header of each JPEG that `classify` draws, since a photograph may have a similar name."""
+
+KnownClasses = Sequence[str] | None
+"""The classes of a fleet or model. A folder with such a name is a class even if it looks like the copy of a card."""
+ANY_CLASS: Final = None
+"""For a caller that has no class names yet, and will leave out the folders that match none."""
 
 
 def pictures_of(folder: Path, on_error: Callable[[OSError], object] | None = None) -> Iterator[Path]:
@@ -202,8 +207,8 @@ class _Folder:
         return bool(self.inner) and (self.part is not None or self.name.lower() in COLLECTIONS)
 
     @property
-    def is_unlabelled(self) -> bool:
-        return is_unlabelled(self.name) or _ON_CARD.search(self.path) is not None
+    def is_on_card(self) -> bool:
+        return _ON_CARD.search(self.path) is not None
 
     @property
     def is_card(self) -> bool:
@@ -219,18 +224,21 @@ class _Folder:
         return is_named or not _BESIDE_SPLITS.isdisjoint(_words(self.name)) or not has_pictures
 
 
-def by_class(names: Iterable[str], *, held_out: bool = False, depth: int = 0) -> dict[str, list[str]]:
+def by_class(
+    names: Iterable[str], *, held_out: bool = False, depth: int = 0, known: KnownClasses = ()
+) -> dict[str, list[str]]:
     """Group the files in class folders by class, sorted by class name. The arguments are those of `layout_of`."""
-    return layout_of(names, held_out=held_out, depth=depth).classes
+    return layout_of(names, held_out=held_out, depth=depth, known=known).classes
 
 
-def layout_of(names: Iterable[str], *, held_out: bool = False, depth: int = 0) -> Layout:
+def layout_of(names: Iterable[str], *, held_out: bool = False, depth: int = 0, known: KnownClasses = ()) -> Layout:
     """Find the class folders. If the set is split into train/ and val/ or test/, only one split is used.
 
     Args:
         names: file names from `files_below`.
         held_out: use the held-out split instead of the training split.
         depth: the number of folders above the class folders.
+        known: the classes of the fleet or model that the pictures are for.
     """
     files: dict[str, list[str]] = {}
     for name in names:
@@ -244,11 +252,11 @@ def layout_of(names: Iterable[str], *, held_out: bool = False, depth: int = 0) -
     if held_out:
         holders = holders or [folder for folder in repeats if folder.part in HELD_OUT]
     if not holders:
-        return _as_classes([folder for folder in folders if folder not in repeats], repeats)
+        return _as_classes([folder for folder in folders if folder not in repeats], repeats, known)
     chosen = min(holders, key=lambda folder: part_order(folder.name, held_out=held_out))
     if chosen.part is None and sum(folder.part is None for folder in holders) > 1:
-        return replace(_as_classes(folders, ()), rival=chosen.path, is_ambiguous=True)
-    inside = layout_of(chosen.files, held_out=held_out, depth=depth + 1)
+        return replace(_as_classes(folders, (), known), rival=chosen.path, is_ambiguous=True)
+    inside = layout_of(chosen.files, held_out=held_out, depth=depth + 1, known=known)
     others = tuple(folder.path for folder in folders if folder is not chosen)
     return replace(inside, place=inside.place or chosen.path, unused=others + inside.unused)
 
@@ -286,11 +294,12 @@ def _repeats(folders: Sequence[_Folder]) -> list[_Folder]:
     return [folder for folder in nested if folder.is_part or (len(nested) == 1 and is_copy(folder))]
 
 
-def _as_classes(folders: Sequence[_Folder], unused: Sequence[_Folder]) -> Layout:
-    classes = [folder for folder in folders if not folder.is_unlabelled]
-    are_cards = all(folder.is_card or is_unsorted(folder.name) for folder in classes)
-    if not are_cards:
-        classes = [folder for folder in classes if not folder.is_card]
+def _as_classes(folders: Sequence[_Folder], unused: Sequence[_Folder], known: KnownClasses) -> Layout:
+    named = [folder for folder in folders if not is_unlabelled(folder.name)]
+    are_cards = all(folder.is_on_card or folder.is_card or is_unsorted(folder.name) for folder in named)
+    doubtful = [folder for folder in named if folder.is_on_card or (folder.is_card and not are_cards)]
+    cards = set(_unknown(doubtful, known))
+    classes = [folder for folder in named if folder not in cards]
     names = {folder.name for folder in classes}
     layout = Layout(
         {folder.name: folder.files for folder in classes},
@@ -308,6 +317,13 @@ def _as_classes(folders: Sequence[_Folder], unused: Sequence[_Folder]) -> Layout
             is_ambiguous |= any(other.part in HELD_OUT for other in classes)
             return replace(layout, rival=folder.path, is_ambiguous=is_ambiguous)
     return layout
+
+
+def _unknown(folders: Sequence[_Folder], known: KnownClasses) -> list[_Folder]:
+    if known is ANY_CLASS or not folders:
+        return []
+    matched = same_names(tuple(folder.name for folder in folders), tuple(known))
+    return [folder for folder in folders if folder.name not in matched]
 
 
 def _shared_subfolders(classes: Sequence[_Folder]) -> tuple[str, ...]:

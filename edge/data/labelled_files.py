@@ -19,6 +19,7 @@ from edge.data.class_folders import (
     PICTURES,
     TRAINING,
     VIDEOS,
+    KnownClasses,
     Layout,
     are_splits,
     by_file_name,
@@ -67,7 +68,7 @@ class LabelledFiles:
     doubts: list[str] = field(default_factory=list)
 
 
-def labelled_files(source: Path, *, held_out: bool = False) -> LabelledFiles:
+def labelled_files(source: Path, *, held_out: bool = False, known: KnownClasses = ()) -> LabelledFiles:
     """Find the labelled pictures of a source. The result is empty if the source has no labels.
 
     Args:
@@ -75,6 +76,7 @@ def labelled_files(source: Path, *, held_out: bool = False) -> LabelledFiles:
             sibling folder. `labels.csv#species` also names the column with the classes, and
             `survey#subfolders` the level.
         held_out: use the held-out split if the pictures are split into train/ and val/ or test/.
+        known: the classes of the fleet or model that the pictures are for.
 
     Raises:
         DataError: tables or folders contradict each other; the message says how to choose.
@@ -92,7 +94,7 @@ def labelled_files(source: Path, *, held_out: bool = False) -> LabelledFiles:
         given = read_label_table(path, index, held_out=held_out, column=column)
         notes += unlabelled_note(path, pictures, [given])
         return _from_table(folder, given, _splits_beside(path, folder, files, index), notes, [], held_out=held_out)
-    layout = read_layout(source, pictures, held_out=held_out)
+    layout = read_layout(source, pictures, held_out=held_out, known=known)
     choice = choose_table(folder, files, pictures, layout, held_out=held_out)
     notes += choice.notes
     remarks = choice.remarks

@@ -1,5 +1,6 @@
 """Choose the reader for a data source."""
 
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
@@ -7,6 +8,7 @@ from edge.data.dataset import Classes, DataError, Dataset
 from protocol.model.architecture import Shape
 
 if TYPE_CHECKING:
+    from edge.data.class_folders import KnownClasses
     from edge.data.source import LabelledPictures
 
 
@@ -33,11 +35,13 @@ def load(source: Path, *, input_shape: Shape, classes: Classes = None) -> Datase
     Raises:
         DataError: the source has no usable pictures.
     """
-    return open_source(source).dataset(input_shape, classes)
+    return open_source(source, known=classes if isinstance(classes, tuple) else ()).dataset(input_shape, classes)
 
 
-def open_source(source: Path, *, held_out: bool = False) -> "LabelledPictures":
+def open_source(source: Path, *, held_out: bool = False, known: "KnownClasses" = ()) -> "LabelledPictures":
     """Open a source without decoding its pictures. If it is split, `held_out` selects the split.
+
+    `known` are the classes of the fleet or model that the pictures are for.
 
     Raises:
         DataError: the path is not a picture source, or permission is denied.
@@ -56,10 +60,10 @@ def open_source(source: Path, *, held_out: bool = False) -> "LabelledPictures":
     )
     if not is_label_file and is_archive(source):
         source = unpacked(source)
-    if source.is_dir():
-        reader: Reader = open_idx if has_idx(source) else open_folder
-    elif is_label_file or file.is_dir():
-        reader = open_folder
+    if source.is_dir() and has_idx(source):
+        reader: Reader = open_idx
+    elif source.is_dir() or is_label_file or file.is_dir():
+        reader = partial(open_folder, known=known)
     elif source.is_file() and is_npz(source):
         reader = open_npz
     else:

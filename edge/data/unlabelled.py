@@ -14,11 +14,11 @@ from protocol.classifier._unsorted import is_left_unlabelled
 def unlabelled_files(source: Path, fleet: Sequence[str] = ()) -> list[Path]:
     """List them by name. Those of a test split are left out, like its labelled pictures.
 
-    A folder such as `to sort` or `DCIM` counts too, unless it is one of the `fleet`'s classes.
+    A folder such as `to sort`, or the copy of a card, counts too, unless it is one of the `fleet`'s classes.
     """
     folder, _ = split_column(source)
     names = list(filter(is_picture, islice(files_below(folder), MAX_FILES)))
-    layout = read_layout(source, names)
+    layout = read_layout(source, names, known=fleet)
     folders = tuple(f"{place}/" for place in layout.unlabelled)
     unsorted = (inside for label, inside in layout.classes.items() if is_left_unlabelled(label, fleet))
     waiting = folder / NEW_PICTURES

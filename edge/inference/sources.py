@@ -16,7 +16,7 @@ import numpy.typing as npt
 from PIL import Image
 
 from edge.data import DataError, Pictures
-from edge.data.class_folders import PICTURES, TABLES, by_class, files_below, is_picture, is_unlabelled
+from edge.data.class_folders import ANY_CLASS, PICTURES, TABLES, by_class, files_below, is_picture, is_unlabelled
 from edge.data.fit import Colours, fit_array, fit_picture
 from edge.data.picture_file import MAX_PIXELS, read_picture
 from protocol.model.architecture import Shape
@@ -217,7 +217,7 @@ def _below(folder: Path, colours: Colours, without: Sequence[Path]) -> tuple[Ite
     errors: list[OSError] = []
     examples, total = examples_below(folder, without, errors.append)
     is_set_aside = any(map(is_unlabelled, folder.absolute().parts[-2:]))  # its folders are guesses
-    classes = {} if is_set_aside else by_class(examples, held_out=True)
+    classes = {} if is_set_aside else by_class(examples, held_out=True, known=ANY_CLASS)
     labels = {_place_of(name): label for label, inside in classes.items() for name in inside}
     names = filter(is_picture, _names_below(folder, without))
     pictures = (_file(folder / name, colours, labels.get(_place_of(name), "")) for name in names)

@@ -85,6 +85,7 @@ class Record:
         folder: identifies the folder in which pictures were last found, to tell an emptied one from a missing share.
         shares: the same for each of its folders that is a link or a mount point, by name.
         own_classes: the local class names; empty if the labels are only numbers, None before the first count.
+        vanished_classes: those that it had, and whose folders still have pictures that are no longer learned.
         classes: the fleet's classes in order; empty until the aggregator names them.
         question: what the user has to decide before the aggregator can name them.
         starts: the Unix times of recent short-lived starts, in the machine's boot with the ID `machine_boot`.
@@ -137,6 +138,7 @@ class Record:
     validation_accuracy: float = 0.0
     scored_source: str = ""
     labels_held_back: bool = False
+    vanished_classes: tuple[str, ...] = ()
 
     def home(self, aggregator: str) -> str:
         """Return the URL that the device actually uses if its settings name this aggregator."""
@@ -283,7 +285,7 @@ def _revive(name: str, value: Any) -> Any:
         case "judgement" if value is not None:
             answers = value["answers"]
             value = Evaluation(**value | {"answers": None if answers is None else tuple(map(tuple, answers))})
-        case "starts" | "classes" | "own_classes":
+        case "starts" | "classes" | "own_classes" | "vanished_classes":
             return None if value is None else tuple(value)
     return value
 

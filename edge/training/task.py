@@ -416,7 +416,7 @@ def _read_pictures(request: dict[str, Any], task: TrainingTask, threads: int) ->
     names = tuple(classes) if isinstance(classes, list) else classes
     folder = Path(request["result"]).parent
     while True:
-        found = open_source(source)
+        found = open_source(source, known=fleet)
         state = found.state(names)
         labelled = in_fleet(found, names, fleet)
         try:
@@ -426,7 +426,7 @@ def _read_pictures(request: dict[str, Any], task: TrainingTask, threads: int) ->
                 labelled = remembering(labelled, folder / "pictures.npz")
                 dataset = labelled.dataset(networks.parse(task.architecture).input_shape, fleet or names)
         except DataError:
-            if open_source(source).state(names) == state:
+            if open_source(source, known=fleet).state(names) == state:
                 raise
         else:
             return dataset, tuple(found.class_names)

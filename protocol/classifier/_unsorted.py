@@ -24,18 +24,31 @@ _UNSORTED: Final = re.compile(f"({_NOUNS})?({'|'.join(_NAMES)})({_NOUNS})?")
 CARD_FOLDER: Final = "dcim"
 _NUMBERED: Final = re.compile(r"[1-9]\d\d[A-Z_][0-9A-Z_]{4}")
 """The folders inside it, such as `100MEDIA` and `101_BTCF`, by the Design rule for Camera File system (DCF)."""
+_ENDINGS: Final = (
+    "MEDIA|PHOTO|IMAGE|MOVIE|VIDEO|DSCIM|SHARE|CLOUD",
+    "ANDRO|APPLE|CANON|CASIO|GOPRO|KODAK|LEICA|MSDCF|NIKON|OLYMP|OMSYS|PENTX|RICOH|SANYO|SIGMA|_FUJI|_PANA",
+    "CUDDE|HUNTI|RECNX|STLTH|SPYPT|_BTCF|_WSCT|[A-Z_]{2}CAM|WGICM",  # trail cameras
+    r"EK\d{3}|EOS\w\w|D\d{4}|N[CDZ][\dDZ_][\d_]{2}|_\d{4}",  # a model's number, or a date
+)
+_OF_MAKER: Final = re.compile(rf"[1-9]\d\d({'|'.join(_ENDINGS)})")
+"""Those that cameras are known to make. Classes such as `100_EURO` and `500GRAMS` follow the rule too."""
 
 
 def is_camera_folder(name: str) -> bool:
+    """Whether a camera may have made it. That is enough for a subfolder, but not to give up a class."""
+    return _is_on_card(name, _NUMBERED)
+
+
+def _is_on_card(name: str, numbered: re.Pattern[str]) -> bool:
     """Also matches the copies that file managers make, such as `DCIM 2` and `100MEDIA (1)`."""
     original = re.sub(r"[ _-]+\(?\d+\)?$", "", name)
-    return original.lower() == CARD_FOLDER or any(map(_NUMBERED.fullmatch, (name, original)))
+    return original.lower() == CARD_FOLDER or any(map(numbered.fullmatch, (name, original)))
 
 
 def is_unsorted(name: str) -> bool:
     """Only letters count, so that `_To-Sort`, `00 inbox` and `New folder (2)` match too."""
     letters = "".join(filter(str.isalpha, simplified(name)))
-    return is_camera_folder(name) or _UNSORTED.fullmatch(letters) is not None
+    return _is_on_card(name, _OF_MAKER) or _UNSORTED.fullmatch(letters) is not None
 
 
 def is_left_unlabelled(name: str, fleet: Sequence[str]) -> bool:

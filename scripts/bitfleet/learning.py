@@ -36,7 +36,7 @@ from edge.data.load import open_source
 from edge.data.source import LabelledPictures
 from edge.training.process import NO_TRAINER, can_train
 from export.blas import one_thread
-from protocol.classifier._unsorted import is_unsorted
+from protocol.classifier._unsorted import is_left_unlabelled
 from protocol.classifier.class_names import listed, quoted, sendable
 from protocol.costs.boards import SHORT_NAMES
 from protocol.costs.budget import MAINS_J_PER_DAY
@@ -109,21 +109,22 @@ def learn(
     steps = Steps(progress)
     with as_error(), one_thread(), ExitStack() as stack:
         named = None if network is None else pretrained_named(str(network)).name
-        source = open_source(data)
+        own = OwnModel.at(path_of(start) if start else None)
+        known = own.classes if own else ()
+        source = open_source(data, known=known)
         for doubt in source.doubts:
             steps.warn(doubt)
-        birth = replace(_birth_of(source), budget_j_per_day=budget or 0.0, max_latency_ms=max_ms or 0.0)
+        birth = replace(_birth_of(source, known), budget_j_per_day=budget or 0.0, max_latency_ms=max_ms or 0.0)
         birth = replace(birth, training_budget_j_per_day=MAINS_J_PER_DAY)  # the budget is for the model, not this PC
         birth = replace(birth, inferences_per_day=inferences)
-        for name in filter(is_unsorted, birth.classes):
-            steps.warn(f"{quoted(name)} is taken as unlabelled. If it is a class, give it another name")
-        if own := OwnModel.at(path_of(start) if start else None):
+        classes = _classes_to_learn(birth.classes, known, steps)
+        if own:
             _start_model.require_fit(own, named, train=train)
             _start_model.warn(own, birth, steps, compares=best or train)
             named = None
             rung = rung if rung or budget or max_ms else _start_model.own_rung(own)
-        request = Request(data, _test_split(data), birth, board, rung)
-        fleets = LocalFleets(request, path_of(start) if start else None, flips, steps, stack)
+        request = Request(data, _test_split(data, classes), birth, board, rung)
+        fleets = LocalFleets(request, path_of(start) if start else None, flips, steps, stack, classes)
         if best:
             search = Search(fleets, minutes or USUAL_MINUTES, on_model or (lambda _: None))
             return search.run(networks_to_try(named, start))
@@ -133,6 +134,14 @@ def learn(
         if named or start or rung or not (board or max_ms or budget):
             return attempt_with(named).model(all_rungs=all_rungs)
         return _best_network(attempt_with, steps, all_rungs=all_rungs)
+
+
+def _classes_to_learn(folders: tuple[str, ...], known: tuple[str, ...], steps: Steps) -> tuple[str, ...]:
+    """Leave out those such as `inbox`, unless they are among the start model's `known` classes."""
+    unlabelled = [name for name in folders if is_left_unlabelled(name, known)]
+    for name in unlabelled:
+        steps.warn(f"{quoted(name)} is taken as unlabelled. If it is a class, give it another name")
+    return tuple(name for name in folders if name not in unlabelled)
 
 
 def _flips(flips: str | None, turns: str) -> str | None:
@@ -191,22 +200,22 @@ def birth_of(data: Path) -> Birth:
     return _birth_of(open_source(data))
 
 
-def _birth_of(source: LabelledPictures) -> Birth:
+def _birth_of(source: LabelledPictures, known: tuple[str, ...] = ()) -> Birth:
     data = source.source
     labels_N = source.counted(None, TRY_S).labels_N
     names = tuple(source.class_names)
     if not names:
         raise Error(f"{data}: its classes are only numbers: expected a folder or a name for each class")
     given = {names[label] for label in labels_N.tolist()}
-    if len([name for name in given if not is_unsorted(name)]) < 2:
+    if len([name for name in given if not is_left_unlabelled(name, known)]) < 2:
         raise Error(f"{data}: it has readable pictures only of {listed(sorted(given))}: expected at least two classes")
     birth = replace(BIRTH, trains=can_train(), samples=len(labels_N), source=source.state(None), **abilities())
     return replace(birth, classes=sendable(names), class_source=ClassSource.FOLDERS)
 
 
-def _test_split(data: Path) -> Splits | None:
+def _test_split(data: Path, classes: tuple[str, ...]) -> Splits | None:
     try:
-        splits = open_splits(data)
+        splits = open_splits(data, classes)
     except DataError as error:
         log.warning("the test pictures are not used: %s", error)
         return None

@@ -353,7 +353,7 @@ class Model:
         Unreadable pictures, other classes, and copies of pictures in the training split are left out, with a note.
         """
         with as_error():
-            return evaluate(self, open_splits(path_of(pictures)), progress or (lambda *_: None))
+            return evaluate(self, open_splits(path_of(pictures), self.classes), progress or (lambda *_: None))
 
     def measure(self, meter: str = AUTO, *, pictures: StrPath | None = None) -> Measurement:
         """Measure the median latency and the energy of one picture, on a few of `pictures` or else on noise.

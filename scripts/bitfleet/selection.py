@@ -59,11 +59,11 @@ class Selection:
         return Item(self.stored.name_of(number), read, self.labels[number])
 
 
-def open_splits(source: Path) -> Splits:
-    """Open a source's test split, or all of it if it has none. Raises DataError."""
-    test = open_source(source, held_out=True)
+def open_splits(source: Path, known: Sequence[str] = ()) -> Splits:
+    """Open a source's test split, or all of it if it has none, for a model with `known` classes. Raises DataError."""
+    test = open_source(source, held_out=True, known=known)
     try:
-        training = open_source(source)
+        training = open_source(source, known=known)
     except _OnlyTestPictures:
         return Splits(test, None)
     return Splits(test, None if test.state(None) == training.state(None) else training)

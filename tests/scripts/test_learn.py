@@ -32,6 +32,7 @@ from support.servers.chromium import chromium
 from support.servers.programs import needs, needs_mosquitto
 
 from edge.measure import _disturbance
+from export.writer import attach_metadata
 
 pytestmark = pytest.mark.timeout(400)
 BITFLEET = Path(sys.executable).with_name("bitfleet")
@@ -59,6 +60,25 @@ def test_an_unsorted_folder_is_no_class(home: Path, tmp_path: Path, caplog: pyte
     link(tmp_path, {"pagoda": photographs("pagoda")[:4]})
     assert list(bitfleet.learn(tmp_path, start=home / "small").classes) == ["flower", "pagoda"]
     assert "'to sort' is taken as unlabelled" in caplog.text
+
+
+@pytest.mark.scenario
+def test_the_classes_of_a_start_model_stay_classes(home: Path, tmp_path: Path) -> None:
+    link(
+        tmp_path, {"flower": photographs("flower")[:4], "x": photographs("pagoda")[:4], "y": photographs("person")[:4]}
+    )
+    first = bitfleet.learn(tmp_path, start=home / "small", flips="none")
+    start = tmp_path.with_suffix(".onnx")
+    first.export(start)
+    start.write_bytes(attach_metadata(start.read_bytes(), {"class_names": json.dumps(["flower", "DCIM", "y"])}))
+    (tmp_path / "x").rename(tmp_path / "DCIM")
+    moved = (tmp_path / "y").rename(tmp_path / "100MEDIA")
+    (tmp_path / "y/DCIM").mkdir(parents=True)
+    moved.rename(tmp_path / "y/DCIM/100MEDIA")
+    assert len(bitfleet.load(start).evaluate(tmp_path).predictions) == 12
+    second = bitfleet.learn(tmp_path, start=start, flips="none")
+    assert list(second.classes) == ["DCIM", "flower", "y"]
+    assert second.evaluate(tmp_path).accuracy == 1
 
 
 def environment(folder: Path) -> dict[str, str]:

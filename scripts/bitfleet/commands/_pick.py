@@ -25,9 +25,11 @@ from edge.data.unlabelled import unlabelled_files
 from edge.inference.runtime import NoModel, Runtime, model_path
 from edge.inference.session import ModelRefused
 from edge.storage.files import MODELS_FOLDER
+from protocol.classifier._metadata import facts_in, parse_class_names
 from protocol.cli.entry import lacking
 from protocol.cli.terminal import console, say, say_note
 from protocol.cli.text import plural, printable
+from protocol.errors import ProtocolError
 from protocol.model.precision import Float32
 
 MOST_COMPARED: Final = 1000
@@ -59,10 +61,11 @@ def pick(
     Examples:
         bitfleet pick ~/pictures --count 15
     """
-    unlabelled_paths, labelled_paths = _files(folder)
+    file = model or _model_at_hand()
+    unlabelled_paths, labelled_paths = _files(folder, _classes_in(file) if file else ())
     if len(unlabelled_paths) > MOST_COMPARED:
         say(f"comparing {MOST_COMPARED:,} of {len(unlabelled_paths):,} pictures, evenly spread", stderr=True)
-    with status_line(console(stderr=True), "loading the network") as progress, _feature_model(model) as network:
+    with status_line(console(stderr=True), "loading the network") as progress, _feature_model(file) as network:
         unlabelled = _read(network, _spread(unlabelled_paths), progress)
         labelled = _read(network, _spread(labelled_paths), progress)
     if not unlabelled.files:
@@ -79,8 +82,14 @@ def pick(
     say(f"{len(picked)} of {of_all}. {advice}", label="picked", stderr=True)
 
 
-def _files(source: Path) -> tuple[list[Path], list[Path]]:
-    """List the unlabelled pictures and the labelled ones, as `learn` reads them.
+def _classes_in(model: Path) -> tuple[str, ...]:
+    with suppress(OSError, LookupError, ValueError, ProtocolError):  # loading the model explains what is wrong
+        return parse_class_names(facts_in(model.read_bytes())) or ()
+    return ()
+
+
+def _files(source: Path, known: Sequence[str] = ()) -> tuple[list[Path], list[Path]]:
+    """List the unlabelled pictures and the labelled ones, as `learn` reads them for a model with `known` classes.
 
     If that leaves no unlabelled picture, the subfolders are not classes, unless `classify` has sorted them.
     """
@@ -90,8 +99,8 @@ def _files(source: Path) -> tuple[list[Path], list[Path]]:
     pictures = list(islice(pictures_of(folder), MAX_FILES))
     if not pictures:
         raise Error(f"{folder} has no pictures")
-    unlabelled = unlabelled_files(source)
-    labelled = set(_labelled_files(source)).difference(unlabelled)
+    unlabelled = unlabelled_files(source, known)
+    labelled = set(_labelled_files(source, known)).difference(unlabelled)
     loose = (file for file in pictures if file.parent == folder and file.name.lower().endswith(PICTURES))
     unlabelled += (file for file in loose if file not in labelled)
     if unlabelled:
@@ -105,10 +114,10 @@ def _files(source: Path) -> tuple[list[Path], list[Path]]:
     return pictures, []
 
 
-def _labelled_files(source: Path) -> list[Path]:
+def _labelled_files(source: Path, known: Sequence[str]) -> list[Path]:
     """A camera's log may look like a faulty label file, which must not hide the pictures."""
     try:
-        found = labelled_files(source)
+        found = labelled_files(source, known=known)
     except DataError as error:
         say(str(error), label="warning", style="yellow", stderr=True)
         return []
@@ -139,9 +148,8 @@ def _read(model: FeatureModel, files: Sequence[Path], progress: Callable[[str, f
 
 
 @contextmanager
-def _feature_model(given: Path | None) -> Iterator[FeatureModel]:
+def _feature_model(file: Path | None) -> Iterator[FeatureModel]:
     with ExitStack() as stack:
-        file = given or _model_at_hand()
         say(str(file or "the default network"), label="model", stderr=True)
         try:
             model = FeatureModel(file or _default_network(stack))

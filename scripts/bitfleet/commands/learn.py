@@ -106,10 +106,11 @@ def learn(
     file = _checked(out)
     require_writable("--report", report, ".html")
     with as_error():
-        source = open_source(path_of(pictures))
+        own = OwnModel.at(start)
+        source = open_source(path_of(pictures), known=own.classes if own else ())
         for line in source.overview():
             say(line, stderr=as_json)
-        _require_nothing_lost(file, start, source)
+        _require_nothing_lost(file, own, source)
     goes_on = start is not None and bool(exported_facts(start))
     model_file = ModelFile(file)
     limits = {"budget": budget, "inferences": inferences, "max_ms": max_ms, "board": board}
@@ -146,10 +147,11 @@ def learn(
             make_model(best=True)
 
 
-def _require_nothing_lost(file: Path, start: Path | None, source: LabelledPictures) -> None:
+def _require_nothing_lost(file: Path, start: OwnModel | None, source: LabelledPictures) -> None:
     """Do not replace the start with a model that knows less."""
-    own = OwnModel.at(start) if start and file.exists() and start.exists() and file.samefile(start) else None
-    if own and (loss := next(losses(own, source.class_names, len(source.pictures)), "")):
+    if start is None or not file.exists() or not file.samefile(start.path):
+        return
+    if loss := next(losses(start, source.class_names, len(source.pictures)), ""):
         raise Error(f"{loss}: add its pictures to the folder, or write another file with --out")
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from aggregator import config
+from aggregator.classes import name_classes
 from aggregator.errors import DISK_FULL, storage_failure
 from aggregator.pretrained.network import SPARE
 from bitfleet.errors import Error
@@ -15,6 +16,7 @@ from bitfleet.local.attempt import Attempt, Request, attempt
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.steps import Steps
 from edge.storage.temporary import temporary_folder
+from protocol.classifier._unsorted import is_unsorted
 from protocol.networks import variant
 
 FULL_BYTES: Final = 1 << 20
@@ -23,13 +25,17 @@ FULL_BYTES: Final = 1 << 20
 
 @dataclass(frozen=True)
 class LocalFleets:
-    """Starts fleets of one device, which stay open as long as `stack`. `flips` is None for the network's default."""
+    """Starts fleets of one device, which stay open as long as `stack`. `flips` is None for the network's default.
+
+    `classes` are the folders to learn. A fleet finds them itself, unless the start model has one such as `inbox`.
+    """
 
     request: Request
     start: Path | None
     flips: str | None
     steps: Steps
     stack: ExitStack
+    classes: tuple[str, ...] = ()
 
     def attempt(self, network: str | None, most_pixels: float = 0, **job: object) -> Attempt:
         """Make a model with a network, by default without fine-tuning. Raises like `attempt`, or StartError."""
@@ -40,6 +46,8 @@ class LocalFleets:
             widened = variant(settings.job.network, classes=len(self.request.birth.classes))
             settings = replace(settings, job=replace(settings.job, architecture=widened.spec))
         fleet = self.stack.enter_context(closing(Aggregator(settings, inherits_classes=False)))
+        if any(map(is_unsorted, self.classes)):
+            name_classes(fleet.context, self.classes)
         made = attempt(fleet, folder, replace(self.request, most_pixels=most_pixels), self.steps)
         fleet.context.models.release()
         return made

@@ -102,7 +102,7 @@ class RememberingDevice(LoneDevice):
         """Return the labels that are probably wrong, by the features that one of the fleet's files has computed."""
         model = FeatureModel(self._download(digest))
         names = tuple(filter(None, parse_class_names(model.facts) or ()))
-        labelled = in_fleet(open_source(self.data), None, names)
+        labelled = in_fleet(open_source(self.data, known=names), None, names)
         with self._features_kept(model, self._site.folder, str(self.data)):
             cache = cache_in(self._site.folder, model)
             features = features_of(labelled, model, self._site.folder, file=cache)
@@ -156,5 +156,5 @@ def _decoded(stored: bytes) -> tuple[Encoded, Report]:
 def _training_key(request: TrainingRequest, coding: str = "") -> str:
     """The files of the base and the result are in a temporary folder, whose name does not matter."""
     settings = replace(request, base=request.data, result=request.data).to_json()
-    pictures = open_source(request.data).state(None)
+    pictures = open_source(request.data, known=request.fleet).state(None)
     return work_key("training", request.module, settings, coding, request.base.read_bytes(), pictures)

@@ -72,7 +72,8 @@ def published_test(source: str, train: Dataset) -> Dataset | None:
     folder = _path_of(source)
     shape = train.pictures_NCHW.shape[1:]
     if folder.suffix == ".npz":
-        test = in_fleet(open_source(folder, held_out=True), None, train.class_names).dataset(shape, None)
+        source = open_source(folder, held_out=True, known=train.class_names)
+        test = in_fleet(source, None, train.class_names).dataset(shape, None)
         return (
             None if np.array_equal(test.pictures_NCHW, train.pictures_NCHW) else with_classes(test, train.class_names)
         )

@@ -199,6 +199,7 @@ TROUBLES = {
     Kind.DECLINED: {"declined": "unsupported: precision 'W9A8'"},
     Kind.REFUSED: {"refused": "its norm is above the limit"},
     Kind.ERROR: {"error": "model version 3 not installed: it refuses the model", "error_at": 900.0},
+    Kind.VANISHED_CLASS: {"faults": [Fault("classes", "'fox' in /data")]},
     Kind.NO_PICTURES: {"faults": [Fault("pictures", "no file is a picture")]},
     Kind.METER: {"faults": [Fault("meter", "hwmon:ina226: 0 channels")]},
     Kind.QUESTION: {"note": "waits for you: which class of the fleet is 'misc'?"},

@@ -178,3 +178,46 @@ def test_one_slow_scan_does_not_set_the_pace(data: Path, monkeypatch: pytest.Mon
         scan.result()
         watch.look()
     assert pauses_s == [LOOK_EVERY_S] * 6 + [pause_s(1.0)]
+
+
+def test_the_fleets_classes_decide_whether_a_card_is_a_class(data: Path) -> None:
+    add_picture(data / "cat/1.png")
+    add_picture(data / "fox/DCIM/100MEDIA/2.png")
+    config = Config(data.parent, "pi-1", data=data)
+    journal = Journal.open(data.with_name("journal"))[0]
+    pictures = OwnPictures(config, journal, {})
+    pictures.count_at_start()
+    assert journal.record.own_classes == ("cat",)
+    device = SimpleNamespace(config=config, name="pi-1")
+    context = SimpleNamespace(device=device, reporter=SimpleNamespace(), post=lambda _: None, announce=lambda: None)
+    watch = FolderWatch(context, pictures, lambda: 0.0)
+    watch.look()
+    assert pictures.scan is None
+    journal.change(classes=("cat", "fox"))
+    watch.look()
+    assert pictures.scan.result().class_names == ("cat", "fox")
+
+
+@pytest.mark.parametrize("remedy", ["train/fox", "unlabelled/fox"])
+def test_a_class_that_is_lost_while_its_pictures_are_there_is_a_fault(data: Path, remedy: str) -> None:
+    journal = Journal.open(data.with_name("journal"))[0]
+
+    def fault_after_start() -> str:
+        faults = {}
+        restarted = Journal.open(data.with_name("journal"))[0]
+        OwnPictures(Config(data.parent, "pi-1", data=data), restarted, faults).count_at_start()
+        return faults.get("classes", "")
+
+    journal.change(classes=("cat", "fox", "owl"))
+    for name in ("cat", "fox", "owl"):
+        add_picture(data / name / "1.png")
+    assert fault_after_start() == ""
+    shutil.rmtree(data / "owl")
+    for name in ("train/cat", "train/dog", "test/cat", "test/dog"):
+        add_picture(data / name / "2.png")
+    assert fault_after_start() == f"'fox' in {data}"
+    Journal.open(data.with_name("journal"))[0].change(classes=("cat", "(removed 1)", "(removed 2)", "dog"))
+    assert fault_after_start() == f"'fox' in {data}"
+    (data / remedy).parent.mkdir(exist_ok=True)
+    (data / "fox").rename(data / remedy)
+    assert fault_after_start() == ""

@@ -8,6 +8,7 @@ from bitfleet.commands import _pick
 from edge.data._set_aside import RECORD_FILE
 from edge.data.load import open_source
 from edge.data.unlabelled import unlabelled_files
+from edge.inference.sources import stored
 
 
 def fill(folder: Path, *names: str) -> list[Path]:
@@ -64,3 +65,22 @@ def test_cards_alone_are_classes_with_a_doubt(tmp_path: Path) -> None:
 def test_dates_and_a_single_place_raise_no_doubt(tmp_path: Path, subfolders: tuple[str, ...]) -> None:
     fill(tmp_path, *(f"{name}/{place}/1.jpg" for name in ("cat", "fox") for place in subfolders))
     assert open_source(tmp_path).doubts == []
+
+
+@pytest.mark.parametrize("place", ["fox/DCIM/100MEDIA", "Fox/DCIM/Camera", "train/fox/DCIM/100MEDIA"])
+def test_a_card_in_the_folder_of_a_known_class_is_that_class(tmp_path: Path, place: str) -> None:
+    above = place.lower().partition("fox")[0]
+    cat, fox, north = fill(tmp_path, f"{above}cat/1.jpg", f"{place}/2.jpg", f"{above}north/DCIM/100MEDIA/3.jpg")
+    doubt = open_source(tmp_path).doubts[0]
+    assert f"move its pictures out of DCIM, as in {tmp_path / place.partition('/DCIM')[0]}/1.jpg" in doubt
+    known = ("cat", "fox")
+    assert set(open_source(tmp_path, known=known).pictures.paths) == {cat, fox}
+    assert unlabelled_files(tmp_path, known) == [north]
+    assert _pick._files(tmp_path, known) == ([north], sorted([cat, fox]))
+    assert {item.label.lower() for item in stored([tmp_path]).items} >= set(known)
+
+
+@pytest.mark.parametrize("name", ["100_EURO", "500GRAMS", "470UF16V", "220_OHMS"])
+def test_a_number_and_a_unit_are_a_class(tmp_path: Path, name: str) -> None:
+    fill(tmp_path, "other/1.jpg", f"{name}/IMG_0001.JPG")
+    assert unlabelled_files(tmp_path) == []
