@@ -5,6 +5,8 @@
 #   converters                             likewise for the converters of accelerators; sets BITFLEET_CONVERTERS
 #   return_to_caller                       goes back to where the script was started; sets $ROOT to the checkout
 #
+# Libraries get the versions in scripts/lib/locks. If those cannot be installed, others do, unless $needs_lock is set.
+#
 # BITFLEET_VENV         another place for the environment
 # BITFLEET_FLOWER       a virtual environment that has Flower already, and for with-torch also PyTorch and Pillow
 # BITFLEET_TORCH        another torch requirement, for example torch==2.9.1 on a board
@@ -12,6 +14,7 @@
 
 # shellcheck shell=bash
 TORCH=2.13.0
+LOCKS=scripts/lib/locks
 TORCH_INDEX=${BITFLEET_TORCH_INDEX:-https://download.pytorch.org/whl/cpu}
 
 case " $* " in # the arguments of the script that sources this
@@ -21,13 +24,13 @@ esac
 
 environment() {
     unset PYTHONDONTWRITEBYTECODE # otherwise each of our many processes would recompile all sources
-    local extras=$1 venv=${BITFLEET_VENV:-.venv} state
-    state=$(find pyproject.toml aggregator edge protocol -name '*.[ch]' -o -name pyproject.toml | LC_ALL=C sort | xargs cat | cksum | cut -d' ' -f1)
+    local extras=$1 venv=${BITFLEET_VENV:-.venv} lock=$LOCKS/environment.txt state warning='' torch=''
+    state=$(find aggregator edge protocol -name '*.[ch]' | LC_ALL=C sort | xargs cat pyproject.toml "$lock" | checksum)
     PYTHON="$venv/bin/python"
-    if [ -e "$venv/bitfleet-$extras-$state" ]; then
+    if is_ready "$venv/bitfleet-$extras-$state"; then
         return
     fi
-    if [[ "$extras" =~ ^(edge|package|local-fleet|demo|fuzz)$ ]] && [ -e "$venv/bitfleet-dev-$state" ]; then
+    if [[ "$extras" =~ ^(edge|package|local-fleet|demo|fuzz)$ ]] && is_ready "$venv/bitfleet-dev-$state"; then
         return # dev includes everything that these have
     fi
     if [ -n "$wants_help" ]; then
@@ -36,16 +39,31 @@ environment() {
 
     [ -w . ] || stop "this folder is read-only, and the installation writes to it: copy it to a folder of your own"
     virtual_environment "$venv"
-    if [[ ! "$extras" =~ ^(edge|package|local-fleet|fuzz)$ ]] && ! has torch; then
-        install_torch
+    find "$venv/" -maxdepth 1 -name 'bitfleet-*' ! -name "*-$state" -delete # for a later return to an older commit
+    if [[ ! "$extras" =~ ^(edge|package|local-fleet|fuzz)$ ]]; then
+        has torch || install_torch "$lock"
+        torch=torch==$(installed_version torch) # an installer would rather replace it than break the lock
     fi
     say "installing bitfleet with the extras of '$extras' (about a minute, once)"
-    uv_install "$venv" --reinstall-package bitfleet --editable ".[$extras]" || quietly pip_install --editable ".[$extras]"
+    install_locked "$lock" --editable ".[$extras]" ${torch:+"$torch"} || install_unlocked --editable ".[$extras]"
     for module in edge.commands.app,export.cli,bitfleet.demo.cli aggregator.service edge.training.reference.trainer; do
         "$PYTHON" -c "import $module" 2>/dev/null & # compiles what most commands use
     done | heartbeat
-    touch "$venv/bitfleet-$extras-$state"
+    printf %s "$warning" >"$venv/bitfleet-$extras-$state"
     say "ready"
+}
+
+# The file $1 marks a finished installation. It is empty, or holds the warning that its versions are not locked.
+is_ready() {
+    if [ ! -s "$1" ]; then
+        [ -e "$1" ]
+        return
+    fi
+    [ -z "${needs_lock:-}" ] && say "$(cat "$1")"
+}
+
+checksum() {
+    cksum | cut -d' ' -f1
 }
 
 # Flower pins versions that conflict with ours, so it gets its own environment.
@@ -62,29 +80,32 @@ flower() {
         touch "$BITFLEET_FLOWER/ready"
     fi
     if [ "${1:-}" = with-torch ] && [ ! -e "$BITFLEET_FLOWER/ready-with-torch" ]; then
-        install_torch
-        quietly pip_install pillow
+        install_torch "$LOCKS/environment.txt"
+        quietly pip_install torch pillow
         touch "$BITFLEET_FLOWER/ready-with-torch"
     fi
 }
 
-# RKNN needs old versions of NumPy and ONNX. The converters are installed without their own requirements, which would
-# bring a PyTorch with CUDA, and OpenVINO's telemetry.
+# RKNN needs old libraries, so the converters get their own environment too.
 converters() {
     [ "$(uname -sm)" = "Linux x86_64" ] || stop "the converters of accelerators need Linux on x86-64"
     BITFLEET_CONVERTERS=$(realpath "${BITFLEET_VENV:-.venv}")/converters
     export BITFLEET_CONVERTERS
-    if [ ! -e "$BITFLEET_CONVERTERS/ready" ]; then
-        local PYTHON="$BITFLEET_CONVERTERS/bin/python" new_environment=
+    local lock=$LOCKS/converters.txt ready
+    ready=$BITFLEET_CONVERTERS/ready-$(cat "$LOCKS"/converters* | checksum)
+    if ! is_ready "$ready"; then
+        local PYTHON="$BITFLEET_CONVERTERS/bin/python" new_environment='' warning=''
+        local libraries=(torch --requirement "$LOCKS/converters.in")
+        local programs=(--no-deps --requirement "$LOCKS/converters-no-deps.in")
+        rm -f "$BITFLEET_CONVERTERS"/ready*
         attempt python3.12 -m venv "$BITFLEET_CONVERTERS" || attempt python3.11 -m venv --clear "$BITFLEET_CONVERTERS" ||
             stop "RKNN's converter needs Python 3.11 or 3.12, with its venv module"
         virtual_environment "$BITFLEET_CONVERTERS"
-        install_torch
+        install_torch "$lock"
         say "installing TensorRT, RKNN and OpenVINO in $BITFLEET_CONVERTERS (2 GB on disk, once)"
-        quietly pip_install 'numpy==1.26.*' 'onnx==1.17.*' protobuf==4.25.4 'setuptools<81' 'onnxruntime<1.33' \
-            fast-histogram 'opencv-python-headless<4.12' psutil ruamel.yaml scipy tqdm
-        quietly pip_install --no-deps tensorrt-rtx-cu12-{bindings,libs}'==1.7.*' 'rknn-toolkit2==2.5.*' 'openvino==2026.5.*'
-        touch "$BITFLEET_CONVERTERS/ready"
+        install_locked "$lock" "${libraries[@]}" || install_unlocked "${libraries[@]}"
+        install_locked "$lock" "${programs[@]}" || install_unlocked "${programs[@]}"
+        printf %s "$warning" >"$ready"
     fi
 }
 
@@ -132,6 +153,7 @@ virtual_environment() {
 }
 
 # On Linux, the default build of torch brings gigabytes of CUDA; +cpu names the one without it.
+# The lock $1 chooses uv. The caller then installs the libraries that torch needs.
 install_torch() {
     if [ -n "${BITFLEET_TORCH:-}" ]; then
         say "installing $BITFLEET_TORCH"
@@ -143,8 +165,8 @@ install_torch() {
     Darwin*) say "installing torch (about 100 MB, once)" ;;
     *)
         say "installing torch, its CPU build (about 200 MB, once)"
-        if attempt pip_install "torch==$TORCH+cpu" ||
-            attempt pip_install --extra-index-url "$TORCH_INDEX" "torch==$TORCH+cpu"; then
+        if install_locked "$1" --no-deps "torch==$TORCH+cpu" ||
+            attempt pip_install --no-deps --extra-index-url "$TORCH_INDEX" "torch==$TORCH+cpu"; then
             return
         fi
         say "no index offers the CPU build: installing the default one, with CUDA (3 GB to download, 6 GB on disk)"
@@ -154,13 +176,33 @@ install_torch() {
 }
 
 has() {
-    "$PYTHON" -c 'import importlib.metadata, sys; importlib.metadata.version(sys.argv[1])' "$1" 2>/dev/null
+    installed_version "$1" >/dev/null 2>&1
 }
 
-# Install into the environment $1 with uv. Return false if pip has to do it, which also explains any failure.
+installed_version() {
+    "$PYTHON" -c 'import importlib.metadata, sys; print(importlib.metadata.version(sys.argv[1]))' "$1"
+}
+
+# Install the other arguments with the versions of the lock $1. Return false if that fails.
+install_locked() {
+    local arguments=(--constraint "$@")
+    uv_install "${arguments[@]}" || attempt pip_install "${arguments[@]}"
+}
+
+# After install_locked has failed, install any versions that the requirements allow, and set $warning.
+install_unlocked() {
+    local problem="the locked versions cannot be installed here" conflict
+    conflict=$(echo "$output" | sed -n 's/.*The user requested (constraint) //p' | tail -n 1)
+    [ -z "$conflict" ] || problem="$problem ($conflict)"
+    [ -z "${needs_lock:-}" ] || stop "$problem: $(reason "$output")"
+    uv_install "$@" || quietly pip_install "$@"
+    warning="warning: $problem, so this environment has others that the requirements allow"
+    say "$warning"
+}
+
+# Install with uv. Return false if pip has to do it, which also explains any failure.
 uv_install() {
-    local venv=$1
-    shift
+    local venv=${PYTHON%/bin/python}
     { ls "$venv"/lib/python*/site-packages >"$venv/listing" && mv "$venv/listing" "$venv/before-uv"; } 2>/dev/null || return
     if with_heartbeat "$PYTHON" -P scripts/lib/uv_install.py "$@" >/dev/null; then
         rm "$venv/before-uv"

@@ -3,6 +3,7 @@
 uv does not read pip's settings, so they are translated. This file runs before bitfleet is installed.
 """
 
+import argparse
 import os
 import subprocess
 import sys
@@ -54,14 +55,25 @@ def variables_for(settings: Mapping[str, str]) -> dict[str, str] | None:
 
 
 def main() -> None:
+    parser = argparse.ArgumentParser(allow_abbrev=False)
+    parser.add_argument("--constraint", help="a lock, which also applies to uv itself and to the build backend")
+    options, arguments = parser.parse_known_args()
+    lock = [f"--constraint={options.constraint}"] if options.constraint else []
+
     pip = [sys.executable, "-m", "pip", "--no-input", "--disable-pip-version-check"]
     variables = variables_for(settings_in(subprocess.check_output([*pip, "config", "list"], text=True)))
     if variables is None:
         sys.exit("uv cannot follow pip's settings")
     if not any(distributions(name="uv")):
-        subprocess.run([*pip, "install", "--retries=0", "--only-binary=:all:", UV], check=True)
-    command = [sys.executable, "-m", "uv", "pip", "install", f"--python={sys.executable}", *sys.argv[1:]]
-    sys.exit(subprocess.call(command, env=os.environ | variables))
+        subprocess.run([*pip, "install", "--retries=0", "--only-binary=:all:", *lock, UV], check=True)
+
+    environment = os.environ | variables
+    if options.constraint:  # uv's options would replace the user's constraints, instead of adding to them
+        for name in ("UV_CONSTRAINT", "UV_BUILD_CONSTRAINT"):
+            environment[name] = f"{environment.get(name, '')} {options.constraint}".strip()
+    command = [sys.executable, "-m", "uv", "pip", "install", f"--python={sys.executable}", *arguments]
+    command.append("--reinstall-package=bitfleet")  # as pip does, which rebuilds the kernels
+    sys.exit(subprocess.call(command, env=environment))
 
 
 if __name__ == "__main__":

@@ -74,6 +74,9 @@ class Place:
         (self.clone / "scripts" / "lib").mkdir(parents=True)
         for name in ("demo", "simulate", "test", "lib/environment.sh", "lib/usage.py", "lib/uv_install.py"):
             shutil.copy(ROOT / "scripts" / name, self.clone / "scripts" / name)
+        self.lock = self.clone / "scripts" / "lib" / "locks" / "environment.txt"
+        self.lock.parent.mkdir()
+        self.lock.write_text("# nothing is locked\n")
         kernels = ("aggregator/merge/_kernel.c", "edge/training/engine/native/module.c")
         for file in (*kernels, "protocol/operators/native/a.c", "protocol/operators/native/b/b.c"):
             (self.clone / file).parent.mkdir(parents=True, exist_ok=True)
@@ -110,12 +113,20 @@ class Place:
         (self.programs / name).write_text(f"#!/bin/sh\n{does}\n")
         (self.programs / name).chmod(0o755)
 
-    def offer(self, index: Path, name: str, version: str, source: str = "") -> None:
+    def offer(self, index: Path, name: str, version: str, source: str = "", *metadata: str) -> None:
         """Put a package into an index, which is a folder with a page for each name."""
         (index / name).mkdir(exist_ok=True)
-        wheel = write(str(index / name), name, version, source)
+        wheel = write(str(index / name), name, version, source, *metadata)
         with (index / name / "index.html").open("a") as page:
             page.write(f'<a href="{wheel.name.replace("+", "%2B")}">{wheel.name}</a>\n')
+
+    def offer_uv(self) -> None:
+        self.offer(self.registry, "uv", "0.13.0", f"import os, sys\nos.execv({find_uv_bin()!r}, sys.argv)\n")
+
+    def installed(self, name: str) -> str:
+        """Return the version of a package in the environment."""
+        (about,) = self.venv.glob(f"lib/python*/site-packages/{name}-*.dist-info")
+        return about.stem.removeprefix(f"{name}-")
 
     def run(self, script: str, *arguments: str) -> subprocess.CompletedProcess[str]:
         command = [self.clone / "scripts" / script, *arguments]
@@ -127,10 +138,11 @@ class Place:
         assert (ran.returncode, ran.stdout) == (0, f"torch {torch}\n"), ran.stderr
         return ran.stderr
 
-    def keeps(self, torch: str) -> None:
-        """Check that installing the suite's extras keeps this build of torch."""
+    def keeps(self, torch: str) -> str:
+        """Check that installing the suite's extras keeps this build of torch, and return the messages."""
         test = self.run("test", "-k", "something")
         assert (test.returncode, test.stdout) == (0, f"torch {torch}\n"), test.stderr
+        return test.stderr
 
     def fails(self) -> str:
         """Check that a simulation fails with one sentence and leaves no new environment. Return that sentence."""
@@ -223,7 +235,7 @@ def test_an_interrupted_installation_is_repaired(place: Place) -> None:
 
 @pytest.mark.parametrize(("setting", "installer"), [({}, "uv"), ({"PIP_PREFER_BINARY": "1"}, "pip")])
 def test_uv_installs_if_it_can_follow_pips_settings(place: Place, setting: dict[str, str], installer: str) -> None:
-    place.offer(place.registry, "uv", "0.13.0", f"import os, sys\nos.execv({find_uv_bin()!r}, sys.argv)\n")
+    place.offer_uv()
     for version in ("9.1", "9.2"):
         place.offer(place.pytorch, "pytest", version, SHOWS_TORCH)
     (constraints := place.clone / "constraints.txt").write_text("pytest<9.2")
@@ -232,6 +244,69 @@ def test_uv_installs_if_it_can_follow_pips_settings(place: Place, setting: dict[
     place.keeps("2.13.0")
     (site,) = place.venv.glob("lib/python*/site-packages")
     assert (site / "pytest-9.1.dist-info" / "INSTALLER").read_text().strip() == installer
+
+
+@pytest.fixture(params=["uv", "pip"])
+def either_installer(place: Place, request: pytest.FixtureRequest) -> Place:
+    """A clone whose index has three versions of pytest."""
+    if request.param == "uv":
+        place.offer_uv()
+    for version in ("9.1", "9.2"):
+        place.offer(place.registry, "pytest", version, SHOWS_TORCH)
+    place.environment["BITFLEET_TORCH"] = "torch==2.13.0"
+    return place
+
+
+def test_the_environment_follows_the_lock_to_a_new_version_and_back(either_installer: Place) -> None:
+    place = either_installer
+    for version in ("9.0", "9.1", "9.0"):
+        place.lock.write_text(f"pytest=={version}\n")
+        assert "warning" not in place.keeps("2.13.0")
+        assert place.installed("pytest") == version
+    assert place.keeps("2.13.0") == ""
+
+
+def test_without_a_locked_version_the_scripts_work_and_say_so_but_ci_stops(either_installer: Place) -> None:
+    place = either_installer
+    place.lock.write_text("pytest==8.0\n")
+    problem = "the locked versions cannot be installed here (pytest==8.0)"
+    for _ in ("installing", "installed"):
+        assert place.keeps("2.13.0").count(f"warning: {problem}") == 1
+    assert place.installed("pytest") == "9.2"
+
+    as_in_ci = ["bash", "-c", "needs_lock=yes; source scripts/lib/environment.sh; environment dev"]
+    ran = subprocess.run(as_in_ci, cwd=place.clone, env=place.environment, capture_output=True, text=True, check=False)
+    assert ran.returncode == 1
+    assert problem in ran.stderr
+
+
+def test_the_users_constraints_outrank_the_lock(either_installer: Place) -> None:
+    place = either_installer
+    place.lock.write_text("pytest==9.2\n")
+    (constraints := place.clone / "constraints.txt").write_text("pytest<9.2")
+    place.environment["PIP_CONSTRAINT"] = str(constraints)
+    assert "the locked versions cannot be installed here" in place.keeps("2.13.0")
+    assert place.installed("pytest") == "9.1"
+
+
+def test_the_users_torch_outranks_the_lock(either_installer: Place) -> None:
+    place = either_installer
+    place.offer(place.registry, "torch", "2.6.0", "", "Requires-Dist: pytest==9.0")
+    place.lock.write_text("pytest==9.1\n")
+    place.environment["BITFLEET_TORCH"] = "torch==2.6.0"
+    assert "the locked versions cannot be installed here" in place.keeps("2.6.0")
+
+
+def test_uv_itself_and_the_build_backend_are_locked(place: Place) -> None:
+    place.offer_uv()
+    for name, version in (("uv", "0.14.0"), ("builder", "1.0"), ("builder", "2.0")):
+        place.offer(place.registry, name, version, f"assert {version!r} == '1.0'")
+    (place.clone / "pyproject.toml").write_text(PYPROJECT.replace("[]", "['builder']"))
+    with (place.clone / "backend.py").open("a") as backend:
+        backend.write("import builder\n")
+    place.lock.write_text("builder==1.0\nuv==0.13.0\n")
+    assert place.run("demo").returncode == 0
+    assert place.installed("uv") == "0.13.0"
 
 
 def test_what_an_interrupted_uv_has_added_is_installed_again(place: Place) -> None:

@@ -5,8 +5,8 @@
     scripts/package key release.key                   a release key, and its public key in release.pub
     scripts/package deb --release-key release.pub     a package whose devices accept updates signed with that key
     scripts/package bundle --key release.key          such an update: dist/bitfleet-edge_VERSION_arm64.tar.xz, and .sig
-    scripts/package lock                              pin the newest libraries; scripts/test and scripts/boards test
-        them
+    scripts/package lock                              pin the newest libraries, for what we ship and for the scripts
+    scripts/package lock --keep-shipped               only for the scripts and CI
 
 Libraries come from pip's package index, pinned with their hashes; Zig compiles the C extensions for the device. The
 same commit gives the same bytes; files are dated by the commit, or by SOURCE_DATE_EPOCH.
@@ -20,6 +20,7 @@ from pathlib import Path
 from rich.console import Console
 
 from bitfleet.package import bundle, debian, slot
+from bitfleet.package._script_locks import write_script_locks
 from bitfleet.package.release_key import make_key, read_private, read_public
 from bitfleet.package.wheels import TARGETS, PackageError, Target
 from edge.storage.temporary import temporary_folder
@@ -52,10 +53,14 @@ def _key(arguments: argparse.Namespace) -> None:
 
 
 def _lock(arguments: argparse.Namespace) -> None:
-    for target in arguments.architecture:
+    targets = [] if arguments.keep_shipped else arguments.architecture
+    for target in targets:
         with Console(stderr=True).status(f"looking for libraries for {target.architecture}"):
             for prefix in slot.EXTRAS:
                 print(slot.lock(target, prefix))
+    with Console(stderr=True).status("looking for libraries for the scripts"):
+        for path in write_script_locks():
+            print(path)
 
 
 def _make(arguments: argparse.Namespace, write: Callable[[Path, Target], Path]) -> None:
@@ -100,6 +105,7 @@ def _arguments() -> argparse.Namespace:
         "--release-key", type=Path, metavar="FILE", help="public key; without it, devices reject all bundles"
     )
     made.add_argument("--key", type=Path, required=True, metavar="FILE", help="private key, such as release.key")
+    lock.add_argument("--keep-shipped", action="store_true", help="keep the versions in packages and images")
     key.add_argument("file", type=Path, metavar="FILE", help="file to write the new key to")
     return parser.parse_args()
 

@@ -48,7 +48,7 @@ def lock(target: Target, prefix: str = "") -> Path:
 
 def requirements(extras: Iterable[str]) -> list[str]:
     """The libraries that bitfleet needs with these extras."""
-    found: list[str] = project()["project"]["dependencies"]
+    found: list[str] = list(project()["project"]["dependencies"])
     for extra in extras:
         for line in project()["project"]["optional-dependencies"][extra]:
             found += requirements(Requirement(line).extras) if line.startswith("bitfleet[") else [line]

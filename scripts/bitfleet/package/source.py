@@ -26,6 +26,7 @@ PACKAGES: Final = ("aggregator", "edge", "export", "protocol")
 _BUILT: Final = (".so", ".pyc")
 
 
+@cache
 def project() -> dict[str, Any]:
     return tomllib.loads(PROJECT.read_text(encoding="utf-8"))
 

@@ -5,7 +5,7 @@ import shutil
 import subprocess
 import sys
 import tomllib
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -17,6 +17,8 @@ PYTHON: Final = "3.13"
 """The Python of Debian 13 and Raspberry Pi OS: the package has libraries for it, but no interpreter."""
 NEWEST_GLIBC: Final = 35
 """The minor version of the newest C library that a wheel may need."""
+MACOS: Final = "14.0"
+"""The oldest macOS for which ONNX Runtime and PyTorch have current wheels."""
 PIP_SETTINGS: Final = {"index-url": "UV_DEFAULT_INDEX", "cert": "SSL_CERT_FILE"}
 """uv does not read pip's settings, so these are passed on in its variables."""
 
@@ -38,8 +40,21 @@ class PackageError(ExpectedError):
 
 def pinned(requirements: Iterable[str], target: Target) -> list[str]:
     """Pin the newest wheels for `requirements` and their dependencies on `target`, as `name==version --hash=…`."""
-    found = _uv(target, "compile", "-", "--format=pylock.toml", stdin="\n".join(requirements))
+    found = _uv_for_target(target, "compile", "-", "--format=pylock.toml", stdin="\n".join(requirements))
     return sorted(_pin(package) for package in tomllib.loads(found)["packages"])
+
+
+def resolve_versions(
+    requirements: Iterable[str], platform: str, python: str, *options: str, preferred: Mapping[str, str]
+) -> dict[str, str]:
+    """Choose versions with wheels for one of uv's platforms: the `preferred` ones where they fit, else the newest."""
+    with TemporaryDirectory() as folder:
+        pins = Path(folder, "pins.txt")  # uv prefers the versions that its output file already has
+        pins.write_text("".join(f"{name}=={version}\n" for name, version in preferred.items()))
+        arguments = ["compile", "-", f"--output-file={pins}", "--no-header", "--no-annotate", *options]
+        arguments += [f"--python-version={python}", f"--python-platform={platform}"]
+        _run_uv(arguments, f"the libraries for Python {python} on {platform}", "\n".join(requirements))
+        return dict(line.split("==") for line in pins.read_text().splitlines())
 
 
 def unpack(lock: Path, target: Target, site: Path) -> None:
@@ -69,23 +84,27 @@ def pip_settings() -> dict[str, str]:
 
 def _unpack(target: Target, site: Path, *what: str) -> None:
     only_their_files = ["--no-deps", "--no-compile-bytecode", "--no-installer-metadata", "--link-mode=copy"]
-    _uv(target, "install", f"--target={site.absolute()}", *only_their_files, *what)
+    _uv_for_target(target, "install", f"--target={site.absolute()}", *only_their_files, *what)
     (site / ".lock").unlink(missing_ok=True)
 
 
-def _uv(target: Target, *arguments: str, stdin: str = "") -> str:
+def _uv_for_target(target: Target, *arguments: str, stdin: str = "") -> str:
+    platform = [f"--python-version={PYTHON}", f"--python-platform={target.machine}-manylinux_2_{NEWEST_GLIBC}"]
+    return _run_uv([*arguments, *platform], f"the libraries for {target.architecture}", stdin)
+
+
+def _run_uv(arguments: Iterable[str], libraries: str, stdin: str) -> str:
+    """Run `uv pip`, and return its output. `libraries` describes them in an error."""
     command = [sys.executable, "-m", "uv", "pip", *arguments, "--quiet", "--color=never", "--only-binary=:all:"]
-    command += [f"--python={sys.executable}", f"--python-version={PYTHON}"]
-    command += [f"--python-platform={target.machine}-manylinux_2_{NEWEST_GLIBC}"]
+    command.append(f"--python={sys.executable}")
     like_pip = {PIP_SETTINGS[key]: value for key, value in pip_settings().items()}
-    environment = {"UV_SYSTEM_CERTS": "true", **like_pip, **os.environ}
+    environment = {"UV_SYSTEM_CERTS": "true", "MACOSX_DEPLOYMENT_TARGET": MACOS, **like_pip, **os.environ}
     with TemporaryDirectory() as empty:  # uv would apply the settings of a project in the current folder
         ran = subprocess.run(
             command, input=stdin, cwd=empty, env=environment, capture_output=True, text=True, check=False
         )
     if ran.returncode == 0:
         return ran.stdout
-    libraries = f"the libraries for {target.architecture}"
     if "error sending request" in ran.stderr:
         cause = ran.stderr.strip().rpartition(": ")[2]
         raise PackageError(f"cannot download {libraries} ({cause}): check the internet connection, or set HTTPS_PROXY")
