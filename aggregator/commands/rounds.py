@@ -14,7 +14,6 @@ from aggregator.api.client import ClientError
 from aggregator.api.round_words import round_kind, round_state, training_facts, training_state, training_title
 from aggregator.api.words import Json, at, size
 from aggregator.commands.console import JobOption, JsonOption, Server, fleet_rung_namer, query, show
-from protocol.cli._tables import csv_bytes
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import Table, say, shown
 
@@ -30,7 +29,7 @@ def rounds(
         raise typer.BadParameter("give either --csv or --json")
     found = server.every(query("/rounds", job=job, results=csv or as_json or None))
     if csv:
-        sys.stdout.buffer.write(csv_bytes(rounds_as_csv(map(_result, found))))
+        sys.stdout.buffer.write(rounds_as_csv(map(_result, found)).encode())
         return
     show(found, round_table, as_json=as_json)
     if not as_json and found and "summary" in found[0]:  # an older aggregator has neither

@@ -29,9 +29,9 @@ from aggregator.storage.entries import _START_CLASSIFIERS, _START_RUNG, _START_T
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, TOP_RUNG, Model, QuantizedBackbone, Round, RoundCode, RoundState
 from aggregator.tasks import committed, newest_round
-from export._learned import LearnedFrom
 from protocol import networks
 from protocol.classifier import _unknown, confidence, held_out, ridge
+from protocol.classifier._learned import LearnedFrom
 from protocol.classifier._start import StartClassifier
 from protocol.classifier.feature_sums import FeatureSums
 

@@ -2,6 +2,7 @@
 
 import io
 import os
+from codecs import BOM_UTF8
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
@@ -17,9 +18,11 @@ from edge.data.class_folders import HEAT_MAP_COMMENT, is_unlabelled
 from edge.inference._heat_maps import HeatMapper, draw, read_for_drawing
 from edge.inference._sorting import Sorter, has_fat_names, open_sorter, safe_name, tag_of
 from edge.inference.answers import Answer, Skipped
-from edge.storage._earlier import Notify, keep_table, note_unedited
+from edge.inference.session import Session, metadata
+from edge.storage._earlier import Notify, replacing_table
 from edge.storage.files import write_atomic
-from protocol.cli._tables import csv_bytes, csv_text
+from protocol.classifier._learned import LearnedFrom
+from protocol.cli._tables import csv_text, excel_note
 from protocol.cli.os_errors import naming
 from protocol.cli.spelling import spell
 
@@ -36,6 +39,7 @@ class Wanted:
     link: bool
     min_confidence: float
     top: int
+    excel: bool = False
 
     def check(self, sources: Sequence[Path]) -> None:
         """Raise DataError if an output would replace an input, or would be read as one."""
@@ -111,19 +115,14 @@ class Table:
         self._path = path
         self._file = file
         self._columns = columns
-        self._is_ascii = True
+        self.is_ascii = True
         self.add({name: name for name in columns})
 
     def add(self, row: dict[str, str]) -> None:
         line = csv_text([[row.get(column, "") for column in self._columns]])
+        self.is_ascii &= line.isascii()
         with naming(self._path):
-            if self._is_ascii and not line.isascii() and self._path.is_file():
-                self._is_ascii = False
-                whole = csv_bytes(self._path.read_bytes().decode() + line)  # it now needs a byte order mark
-                self._file.seek(0)
-                self._file.write(whole)
-            else:
-                self._file.write(line.encode())
+            self._file.write(line.encode())
             self._file.flush()
 
 
@@ -159,26 +158,34 @@ class Outputs:
 
 @contextmanager
 def open_outputs(
-    wanted: Wanted, sources: Sequence[Path], heat_maps: HeatMapFolder | None, notify: Notify
+    wanted: Wanted, sources: Sequence[Path], heat_maps: HeatMapFolder | None, session: Session, notify: Notify
 ) -> Iterator[Outputs]:
     with ExitStack() as stack:
         sorter = None
         if wanted.sort:
-            sorter = stack.enter_context(open_sorter(wanted.sort, wanted.min_confidence, sources, link=wanted.link))
-        table = stack.enter_context(_open_table(wanted.csv, _columns(wanted), notify)) if wanted.csv else None
+            learned = LearnedFrom.parse(metadata(session.native))
+            pictures = sum(learned.pictures.values()) if learned else 0
+            opened = open_sorter(
+                wanted.sort, wanted.min_confidence, sources, link=wanted.link, learned_pictures=pictures
+            )
+            sorter = stack.enter_context(opened)
+        table = stack.enter_context(_open_table(wanted.csv, wanted, notify)) if wanted.csv else None
         yield Outputs(table, sorter, heat_maps)
 
 
 @contextmanager
-def _open_table(path: Path, columns: Sequence[str], notify: Notify) -> Iterator[Table]:
-    keep_table(path, notify)
-    file = path.open("wb")
-    try:
-        yield Table(path, file, columns)
-    finally:
-        with suppress(OSError):  # it would repeat the error of the last line, without the file's name
-            file.close()
-        note_unedited(path)
+def _open_table(path: Path, wanted: Wanted, notify: Notify) -> Iterator[Table]:
+    with replacing_table(path, notify):
+        file = path.open("wb")
+        try:
+            file.write(BOM_UTF8 if wanted.excel else b"")
+            table = Table(path, file, _columns(wanted))
+            yield table
+        finally:
+            with suppress(OSError):  # it would repeat the error of the last line, without the file's name
+                file.close()
+    if not wanted.excel and not table.is_ascii:
+        notify(excel_note(path))
 
 
 def _columns(wanted: Wanted) -> list[str]:

@@ -35,6 +35,7 @@ from edge.machine.processor_time import Timesheet
 from edge.storage.files import CAMERA_FOLDER, CAMERA_PICTURES, JOURNAL_FILE, MEMBERSHIP_FILE, MODELS_FOLDER
 from protocol.classifier.class_names import is_number, positions
 from protocol.classifier.confidence import UNKNOWN
+from protocol.cli._tables import EXCEL_HELP, EXCEL_WITHOUT_TABLE
 from protocol.cli.spelling import spell
 from protocol.cli.text import plural, printable
 from protocol.costs.backends import CPU
@@ -92,6 +93,7 @@ def infer(
     heat_maps: Annotated[
         Path | None, typer.Option("--heat-maps", help="Draw where the model looked in each picture, into this folder.")
     ] = None,
+    excel: Annotated[bool, typer.Option("--excel", help=EXCEL_HELP)] = False,
 ) -> None:
     """Classify pictures, one line each: name, class, confidence and time of the inference.
 
@@ -113,6 +115,8 @@ def infer(
     """
     settings = read_config(config, {"state_dir": state, "threads": threads, "provider": provider})
     _check_sorting(sort, min_confidence, frames, link=link)
+    if excel and not csv:
+        raise DataError(EXCEL_WITHOUT_TABLE)
     if heat_maps and watch:
         raise DataError("--heat-maps: needs one model for all pictures; expected it without --watch")
     written = [path for path in (csv, sort, heat_maps) if path]
@@ -120,7 +124,8 @@ def infer(
     if written:
         from edge.commands._classify_outputs import Wanted, open_outputs
 
-        wanted = Wanted(csv, sort, heat_maps, link, _MIN_CONFIDENCE if min_confidence is None else min_confidence, top)
+        least = _MIN_CONFIDENCE if min_confidence is None else min_confidence
+        wanted = Wanted(csv, sort, heat_maps, link, least, top, excel)
         wanted.check(pictures or [])
     source = _source(pictures or [], frames, written, sort)
     if precision is not None and model is None:
@@ -132,7 +137,9 @@ def infer(
         if heat_maps:
             drawn = _heat_map_folder(heat_maps, classifier, _file_of(models(), settings, model, precision))
         with (
-            open_outputs(wanted, pictures or [], drawn, _note) if wanted else nullcontext() as outputs,
+            open_outputs(wanted, pictures or [], drawn, models().session, _note)
+            if wanted
+            else nullcontext() as outputs,
             _counting(settings.state_dir, installed=model is None) as count,
         ):
             code = _run(classifier, source, count, outputs, as_json=as_json)
@@ -215,10 +222,16 @@ def _run(
         for note in source.colours.notes:
             _warn(note)
         if sorter:
-            for note in sorter.notes:
-                _warn(note)
-            _print_status(f"sorted {sorter.summary}")
+            _finish_sorting(sorter)
     return INTERRUPTED if interrupted else int(tally.skipped > 0)
+
+
+def _finish_sorting(sorter: "Sorter") -> None:
+    """The summary comes last, because an owner who has read it may format the card."""
+    sorter.finish()
+    for note in sorter.notes:
+        _warn(note)
+    _print_status(f"sorted {sorter.summary}")
 
 
 def _sort_again(classifier: Classifier, sorter: "Sorter", count: Callable[[int], None]) -> None:

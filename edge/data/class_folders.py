@@ -207,10 +207,6 @@ class _Folder:
         return bool(self.inner) and (self.part is not None or self.name.lower() in COLLECTIONS)
 
     @property
-    def is_on_card(self) -> bool:
-        return _ON_CARD.search(self.path) is not None
-
-    @property
     def is_card(self) -> bool:
         """Whether it is the copy of a card, with all its pictures in `DCIM`."""
         below = (file[len(self.path) :].lower() for file in self.files if file.lower().endswith(PICTURES))
@@ -296,8 +292,8 @@ def _repeats(folders: Sequence[_Folder]) -> list[_Folder]:
 
 def _as_classes(folders: Sequence[_Folder], unused: Sequence[_Folder], known: KnownClasses) -> Layout:
     named = [folder for folder in folders if not is_unlabelled(folder.name)]
-    are_cards = all(folder.is_on_card or folder.is_card or is_unsorted(folder.name) for folder in named)
-    doubtful = [folder for folder in named if folder.is_on_card or (folder.is_card and not are_cards)]
+    are_cards = all(is_on_card(folder.path) or folder.is_card or is_unsorted(folder.name) for folder in named)
+    doubtful = [folder for folder in named if is_on_card(folder.path) or (folder.is_card and not are_cards)]
     cards = set(_unknown(doubtful, known))
     classes = [folder for folder in named if folder not in cards]
     names = {folder.name for folder in classes}
@@ -369,6 +365,11 @@ def by_file_name(names: Sequence[str]) -> Mapping[str, list[str]]:
 
 def is_unlabelled(name: str) -> bool:
     return simplified(name).strip("_") in UNLABELLED
+
+
+def is_on_card(folder: str) -> bool:
+    """Whether a path ends like `DCIM/100RCNX` or `DCIM/Camera`."""
+    return _ON_CARD.search(folder) is not None
 
 
 def part_of(name: str) -> str | None:

@@ -5,6 +5,7 @@
     FOLDER/unlabelled/unknown/cat/IMAG0002.JPG
     FOLDER/unlabelled/unsure/fox/IMAG0003.JPG       set aside, under its best guess
 
+A folder that was sorted in another layout keeps it (`_sorted_layout`).
 A name is used once in all these folders, so that the owner can move pictures between them without replacing any. A
 picture is copied only once, and is moved again only while it is where a model has set it aside (`_sort_record`).
 """
@@ -17,21 +18,22 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
-from itertools import count, takewhile
+from itertools import count, islice, takewhile
 from pathlib import Path
 from string import ascii_lowercase
 from typing import Final
 
 from edge.data import DataError
 from edge.data._identity import identity_of
-from edge.data._set_aside import SET_ASIDE, UNKNOWN_FOLDER, UNSURE_FOLDER
+from edge.data._set_aside import RECORD_FILE, SET_ASIDE, UNKNOWN_FOLDER, UNSURE_FOLDER
 from edge.data._source_layout import read_layout
 from edge.data.class_folders import COLLECTIONS, HELD_OUT, TRAINING, is_unlabelled, is_visible
 from edge.inference._sort_record import Entry, SortRecord, State, folded, open_record
+from edge.inference._sorted_layout import SortedLayout, station_folders
 from edge.inference.answers import Answer
 from edge.inference.sources import Item, Source, examples_below, stored
-from edge.storage._earlier import copy_atomic
-from protocol.classifier._unsorted import is_unsorted
+from edge.storage._copies import copy_atomic, is_cut_short
+from protocol.classifier._unsorted import is_camera_folder, is_unsorted
 from protocol.classifier.class_names import listed, quoted, simplified
 from protocol.cli.text import plural
 
@@ -54,28 +56,34 @@ class _Outcome(Enum):
     STILL_ASIDE = auto()
     LEFT = auto()
     DELETED = auto()
+    RESTORED = auto()
+    """A power cut had left only a part of its copy."""
 
 
 class Sorter:
     """Sorts into one folder. Answers below `min_confidence` are unsure. With `link`, hard links save the space.
 
-    The folders between `origin` and a picture may name its station.
+    `base` has the class folders. The folders between `origin` and a picture may name its station.
     """
 
-    def __init__(self, folder: Path, record: SortRecord, min_confidence: float, origin: Path, *, link: bool) -> None:
+    def __init__(
+        self, folder: Path, base: Path, record: SortRecord, min_confidence: float, origin: Path, *, link: bool
+    ) -> None:
         self._folder = folder
         self._record = record
         self._min_confidence = min_confidence
         self._origin = origin
         self._link = link
         self._real_folder = Path(os.path.realpath(folder))
-        examples, _ = examples_below(folder)
-        self._base = folder / read_layout(folder, examples).place
+        self._base = base
         self._is_fat = has_fat_names(folder)
         self._class_folders: dict[str, str] = {}
         self._not_stations = {*COLLECTIONS, *TRAINING, *HELD_OUT}
         self._outcomes = Counter[_Outcome]()
         self._unlinked = 0
+        self._empty_files = 0
+        self._dropped_station = ""
+        self._is_placing = False
         self._folders_before = {path.name for path in self._base.glob("*/") if self._is_ordinary_folder(path.name)}
 
     def add(self, answer: Answer) -> Path | None:
@@ -83,11 +91,14 @@ class Sorter:
         file = answer.item.file if answer.item else None
         if file is None:
             raise DataError(f"--sort: {answer.picture} is not a file: expected picture files, or use --csv")
+        self._record.require_folder()
         if str(answer.guesses[0].label) not in self._class_folders:
             self._make_class_folders(answer.classes)
         inside = self._entry_of(file)
         identity = inside.identity if inside else identity_of(file)
         entry = self._record.find(identity)
+        if not inside and (damaged := self._damaged_copy(file, identity, entry, answer)):
+            return self._restore(damaged, file, identity, answer)
         if entry is None:
             return self._copy_in(file, identity, answer)
         if entry.state is State.SET_ASIDE or (entry.state is State.UNSORTED and inside):
@@ -107,6 +118,11 @@ class Sorter:
         items = (item for file in files for item in stored([file]).items)
         return Source(items, self._record.count_waiting(sorted_by))
 
+    def finish(self) -> None:
+        """Wait until the copies are safe from a power cut, and save the record. Raises OSError or DataError."""
+        self._empty_files = self._record.count_empty()
+        self._record.finish(is_complete=not self._is_placing)
+
     @property
     def summary(self) -> str:
         counts = self._outcomes
@@ -118,6 +134,7 @@ class Sorter:
             _Outcome.MOVED: "moved from the unlabelled ones into class folders",
             _Outcome.STILL_ASIDE: "still set aside",
             _Outcome.LEFT: "left where they were already",
+            _Outcome.RESTORED: "copied again, because their copies were incomplete",
             _Outcome.DELETED: "not copied again, because you deleted or edited them",
         }
         parts += [f"{counts[outcome]:,} {words}" for outcome, words in others.items() if counts[outcome]]
@@ -136,6 +153,13 @@ class Sorter:
                 f"the model does not know {listed(others)}, and {listed(added)} had no folder yet."
                 " If you have renamed a class, merge its two folders and learn again"
             )
+        if self._dropped_station:
+            yield (
+                f"{self._folder} has no subfolders in its class folders, and stays that way."
+                f" To keep stations such as {quoted(self._dropped_station)}, sort into a new folder"
+            )
+        if empty := self._empty_files:
+            yield f"{self._folder} has {plural(empty, 'empty file')}: sort each card again before you format it"
         if self._unlinked:
             yield f"{plural(self._unlinked, 'picture')} copied: links need one file system, and not FAT32 or exFAT"
 
@@ -147,11 +171,29 @@ class Sorter:
         return self._record.at(path.relative_to(self._real_folder).as_posix())
 
     def _copy_in(self, original: Path, identity: bytes, answer: Answer) -> Path:
-        folders = Path(os.path.relpath(original.parent, self._origin)).parts
-        target = self._free_path(self._place_for(answer, folders), original, identity)
+        target = self._free_path(self._place_for_new(original, answer), original, identity)
         with self._placing(target, identity, answer):
             self._store(original, target)
         self._outcomes[self._outcome_of(answer)] += 1
+        return target
+
+    def _damaged_copy(self, original: Path, identity: bytes, entry: Entry | None, answer: Answer) -> Entry | None:
+        """If the record does not say whose copy a file was, it must be where this picture would go."""
+        copy = self._record.with_name_of(identity)
+        if copy is None and not (entry and entry.path):
+            unclaimed = filter(None, map(self._record.unclaimed, islice(self._names_for(original, identity), 2)))
+            in_place = (each for each in unclaimed if self._is_place_of(each, original, answer))
+            return next((each for each in in_place if is_cut_short(self._folder / each.path, original)), None)
+        return copy if copy and is_cut_short(self._folder / copy.path, original) else None
+
+    def _is_place_of(self, entry: Entry, original: Path, answer: Answer) -> bool:
+        return (self._folder / entry.path).parent == self._place_for_new(original, answer)
+
+    def _restore(self, damaged: Entry, original: Path, identity: bytes, answer: Answer) -> Path:
+        target = self._folder / damaged.path
+        with self._placing(target, identity, answer, damaged):
+            copy_atomic(original, target)
+        self._outcomes[_Outcome.RESTORED] += 1
         return target
 
     def _sort_again(self, entry: Entry, answer: Answer) -> Path:
@@ -171,11 +213,14 @@ class Sorter:
         return target
 
     @contextmanager
-    def _placing(self, target: Path, identity: bytes, answer: Answer, moved: Entry | None = None) -> Iterator[None]:
+    def _placing(self, target: Path, identity: bytes, answer: Answer, replaced: Entry | None = None) -> Iterator[None]:
+        """Record the file that the block puts at `target`."""
         target.parent.mkdir(parents=True, exist_ok=True)
         path = target.relative_to(self._folder).as_posix()
-        with self._record.placing(identity, path, self._sorted_by(answer.slot.digest), moved):
-            yield
+        self._is_placing = True
+        yield
+        self._record.note_placed(identity, path, self._sorted_by(answer.slot.digest), replaced)
+        self._is_placing = False
 
     def _sorted_by(self, model_digest: str) -> str:
         return f"{model_digest[:16]} {self._min_confidence}"
@@ -185,11 +230,22 @@ class Sorter:
             return _Outcome.UNKNOWN
         return _Outcome.UNSURE if answer.best.confidence < self._min_confidence else _Outcome.COPIED
 
-    def _place_for(self, answer: Answer, folders: Sequence[str]) -> Path:
+    def _place_for_new(self, original: Path, answer: Answer) -> Path:
+        return self._place_for(answer, Path(os.path.relpath(original.parent, self._origin)).parts, self._origin.parts)
+
+    def _place_for(self, answer: Answer, folders: Sequence[str], above: Sequence[str] = ()) -> Path:
         """Of the `folders` that the picture was in, those of its station are kept."""
-        above = {_Outcome.UNKNOWN: UNKNOWN_FOLDER, _Outcome.UNSURE: UNSURE_FOLDER}.get(self._outcome_of(answer), "")
-        station = (safe_name(name, is_fat=self._is_fat) for name in folders if self._is_ordinary_folder(name))
-        return self._base.joinpath(above, self._class_folders[str(answer.guesses[0].label)], *station)
+        aside = {_Outcome.UNKNOWN: UNKNOWN_FOLDER, _Outcome.UNSURE: UNSURE_FOLDER}.get(self._outcome_of(answer), "")
+        guess = self._class_folders[str(answer.guesses[0].label)]
+        if self._record.layout is not SortedLayout.ALL_FOLDERS:
+            folders = station_folders(folders, above)
+        named = (name for name in folders if self._is_ordinary_folder(name) and not is_camera_folder(name))
+        station = [safe_name(name, is_fat=self._is_fat) for name in named]
+        if self._record.layout is not SortedLayout.FLAT:
+            return self._base.joinpath(aside, guess, *station)
+        if station:
+            self._dropped_station = station[0]
+        return self._base / (aside or guess)
 
     def _is_ordinary_folder(self, name: str) -> bool:
         has_other_meaning = simplified(name) in self._not_stations or is_unsorted(name) or is_unlabelled(name)
@@ -240,11 +296,18 @@ class Sorter:
 
 
 @contextmanager
-def open_sorter(folder: Path, min_confidence: float, sources: Sequence[Path], *, link: bool) -> Iterator[Sorter]:
+def open_sorter(
+    folder: Path, min_confidence: float, sources: Sequence[Path], *, link: bool, learned_pictures: int = 0
+) -> Iterator[Sorter]:
+    """`learned_pictures` is the number that the model has learned from. End the block with `Sorter.finish`."""
     folder.mkdir(parents=True, exist_ok=True)
+    examples, _ = examples_below(folder)
+    base = folder / read_layout(folder, examples).place
+    if (base / RECORD_FILE).exists() and not (folder / RECORD_FILE).exists():  # a sorted folder has become a split
+        folder = base
     origin = os.path.commonpath([os.path.abspath(path if path.is_dir() else path.parent) for path in sources])  # noqa: PTH100 (links keep their names)
-    with open_record(folder) as record:
-        yield Sorter(folder, record, min_confidence, Path(origin), link=link)
+    with open_record(folder, learned_pictures) as record:
+        yield Sorter(folder, base, record, min_confidence, Path(origin), link=link)
 
 
 def _move(file: Path, target: Path) -> None:

@@ -1,7 +1,7 @@
 """The rule for a file that a command is about to replace.
 
-Work is kept beside the new file: any table, and any model that is not an export. Reports and exports can be made again.
-`edge.storage._earlier` and `export.files` make the copies.
+Work is kept beside the new file: a table that somebody has edited, and any model that is not an export. The rest can be
+made again. `edge.storage._earlier` and `export.files` make the copies.
 """
 
 import re

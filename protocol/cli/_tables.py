@@ -8,6 +8,8 @@ from typing import Final
 
 from protocol.cli.text import FORMULA, spreadsheet_cell
 
+EXCEL_HELP: Final = "With --csv: begin the table with the byte order mark that Excel needs for accents."
+EXCEL_WITHOUT_TABLE: Final = "--excel says how to write a table: expected it with --csv FILE"
 _ESCAPED: Final = re.compile(FORMULA.pattern.replace("(^|;)", "(^|;)'"))
 
 
@@ -20,9 +22,9 @@ def csv_text(rows: Iterable[Iterable[object]], *, quote_all: bool = False) -> st
     return text.getvalue()
 
 
-def csv_bytes(text: str) -> bytes:
-    """Excel reads UTF-8 only after a byte order mark. ASCII gets none, since it breaks simple readers."""
-    return text.encode("ascii" if text.isascii() else "utf-8-sig")
+def excel_note(table: object) -> str:
+    """For a table that is not ASCII. Excel reads UTF-8 only after a byte order mark, which breaks simple readers."""
+    return f"{table} has characters that Excel would show wrongly: to open it there, add --excel"
 
 
 def unescape_cell(cell: str) -> str:

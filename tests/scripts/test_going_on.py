@@ -38,7 +38,7 @@ from aggregator.storage.tables import TOP_RUNG, Device, Export
 from edge.classifier.feature_model import Extractor
 from edge.daemon.birth import abilities
 from edge.training.engine import trainer
-from export._learned import LearnedFrom
+from protocol.classifier._learned import LearnedFrom
 from export._read_back import exported_facts
 from export.writer import attach_metadata
 from protocol.classifier._linear import LinearClassifier

@@ -52,11 +52,11 @@ from aggregator.tasks import planning, was_put_off
 from aggregator.tasks.planning import Work, terms_of
 from aggregator.tasks.view import Due, FleetView, Part, Rejection, Step
 from export._fine_tuning import START_FINE_TUNED
-from export._learned import LearnedFrom
 from export.errors import ExportError
 from protocol.classifier import confidence, feature_sums, held_out, model_labelled, ridge, turn_probe
 from protocol.classifier._conflicts import HoldOutCodes
 from protocol.classifier._held_out_patch import on_grid
+from protocol.classifier._learned import LearnedFrom
 from protocol.classifier._start import StartClassifier
 from protocol.classifier.estimates import MOST_SITES, at_new_site
 from protocol.classifier.feature_sums import FeatureSums

@@ -11,8 +11,8 @@ from bitfleet.local._start_model import losses
 from bitfleet.model import Model
 from edge.storage._earlier import keep_earlier
 from edge.storage._folder_lock import locked_folder
-from export._learned import LearnedFrom
 from export._read_back import exported_facts
+from protocol.classifier._learned import LearnedFrom
 from protocol.classifier._metadata import facts_in
 from protocol.cli.terminal import say, say_note
 

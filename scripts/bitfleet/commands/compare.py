@@ -17,11 +17,13 @@ from bitfleet.simulation.cli import (
     PARTITION_HELP,
     BaselinesOption,
     CsvOption,
+    ExcelOption,
     FreshOption,
     seeds_of,
     write_file,
     write_rounds,
 )
+from protocol.cli._tables import EXCEL_WITHOUT_TABLE
 from protocol.cli.terminal import console, say
 
 OWN: Final = "Your own system: options as for simulate; a method may be FILE.py:CLASS"
@@ -44,6 +46,7 @@ def compare(
     plot: Annotated[Path, typer.Option(help="The chart, .svg or .png.")] = Path("compare.svg"),
     json_file: Annotated[Path | None, typer.Option("--json", help="Also write the table to this file.")] = None,
     csv_file: CsvOption = None,
+    excel: ExcelOption = False,
     folder: Annotated[Path, typer.Option(help="Folder for checkpoints and results.")] = FOLDER,
     fresh: FreshOption = False,
     cluster: Annotated[str, typer.Option(metavar="ADDRESS", help="Run on the Dask cluster with this scheduler.")] = "",
@@ -114,6 +117,8 @@ def compare(
         bitfleet compare --data ~/pictures --preset fbq,qrfl,oqfl,fedaq,fedzip
     """
     require_chart_name(plot)
+    if excel and not csv_file:
+        raise SimulationError(EXCEL_WITHOUT_TABLE)
     if lost := next(
         (file for file in (plot, json_file, csv_file) if file and not file.absolute().parent.is_dir()), None
     ):
@@ -154,7 +159,7 @@ def compare(
     if json_file:
         write_file(json_file, results.as_json().encode())
     if csv_file:
-        write_rounds(csv_file, results)
+        write_rounds(csv_file, results, excel=excel)
 
 
 def _listed(names: str) -> list[str]:

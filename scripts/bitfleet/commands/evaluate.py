@@ -15,6 +15,7 @@ from bitfleet.local.status_line import status_line
 from bitfleet.model import Model, load
 from edge.storage._earlier import write_table
 from export.files import LEARNED
+from protocol.cli._tables import EXCEL_HELP, EXCEL_WITHOUT_TABLE
 from protocol.cli.terminal import Table, console, say, say_note
 from protocol.cli.text import printable
 
@@ -30,6 +31,7 @@ def evaluate(
         Path | None, typer.Option(help="An ONNX file of bitfleet.", show_default=f"{LEARNED}, or the agent's")
     ] = None,
     csv: Annotated[Path | None, typer.Option(help="Write the prediction for each picture to this file.")] = None,
+    excel: Annotated[bool, typer.Option("--excel", help=EXCEL_HELP)] = False,
     report: Annotated[Path | None, typer.Option(help="Write a report with pictures to this HTML file.")] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
@@ -42,6 +44,8 @@ def evaluate(
 
         bitfleet evaluate ~/pictures --model small.onnx --csv predictions.csv --report report.html
     """
+    if excel and not csv:
+        raise Error(EXCEL_WITHOUT_TABLE)
     require_writable("--csv", csv, ".csv")
     require_writable("--report", report, ".html")
     chosen = _model(model)
@@ -52,7 +56,7 @@ def evaluate(
     if found.learned:
         say("training pictures are included: expected only new ones", label="warning", style="yellow", stderr=True)
     if csv:
-        write_table(csv, found.as_csv(), say_note)
+        write_table(csv, found.as_csv(), say_note, excel=excel)
     if report:
         chosen.report(report, found)
     if as_json:

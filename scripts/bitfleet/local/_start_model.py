@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from aggregator.pretrained._own_model import OwnModel
 from bitfleet.errors import Error
 from bitfleet.local.steps import Steps
-from export._learned import LearnedFrom
+from protocol.classifier._learned import LearnedFrom
 from protocol.classifier.class_names import listed, same_names
 from protocol.model._rung_names import network_name, network_title
 from protocol.wire.messages import Birth

@@ -23,9 +23,9 @@ from bitfleet.selection import Splits
 from edge.data.dataset import DataError
 from edge.data.load import open_source
 from edge.data.source import in_fleet
-from export._learned import LearnedFrom
 from export.writer import attach_metadata
 from protocol import networks
+from protocol.classifier._learned import LearnedFrom
 from protocol.cli._earlier import LEARNED_ACCURACY
 from protocol.model._rung_names import with_pixels
 from protocol.wire.messages import Offer

@@ -33,10 +33,12 @@ from bitfleet.simulation.report import plot, table
 from bitfleet.simulation.setup import Tier
 from edge.storage._earlier import write_table
 from edge.storage.files import write_atomic
+from protocol.cli._tables import EXCEL_HELP, EXCEL_WITHOUT_TABLE
 from protocol.cli.terminal import console, say_note
 
 FOLDER: Final = in_checkout("simulations")
 CsvOption = Annotated[Path | None, typer.Option("--csv", help="Write a row for each round to this file.")]
+ExcelOption = Annotated[bool, typer.Option("--excel", help=EXCEL_HELP)]
 BaselinesOption = Annotated[
     bool, typer.Option("--baselines", help="Also train each client alone, and on all data in one place.")
 ]
@@ -190,6 +192,7 @@ def simulate(
         Path | None, typer.Option("--plot", help="Draw accuracy against rounds and bytes into this .svg or .png file.")
     ] = None,
     csv_file: CsvOption = None,
+    excel: ExcelOption = False,
 ) -> None:
     """Simulate fleets on this machine, without a network, and print the results.
 
@@ -200,6 +203,8 @@ def simulate(
     of 10 (for an accelerator); smoke is r at one-eighth width for 3 rounds, and only shows that it works; default
     is a pretrained fleet of 3 devices.
     """
+    if excel and not csv_file:
+        raise SimulationError(EXCEL_WITHOUT_TABLE)
     given = {name: value for name, value in vars(changes).items() if value not in {None, ""}}
     try:
         with warnings_shown():
@@ -227,7 +232,7 @@ def simulate(
     if json_file:
         write_file(json_file, results.as_json().encode())
     if csv_file:
-        write_rounds(csv_file, results)
+        write_rounds(csv_file, results, excel=excel)
     if plot_file and (tier is Tier.DEFAULT or baselines):
         results.plot(plot_file)
     elif plot_file:
@@ -245,9 +250,9 @@ def write_file(path: Path, data: bytes) -> None:
         write_atomic(path, data, mode=0o644)
 
 
-def write_rounds(path: Path, results: "bitfleet.Results") -> None:
+def write_rounds(path: Path, results: "bitfleet.Results", *, excel: bool = False) -> None:
     with _writing(path):
-        write_table(path, results.as_csv(), say_note)
+        write_table(path, results.as_csv(), say_note, excel=excel)
 
 
 @contextmanager

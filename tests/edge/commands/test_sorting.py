@@ -9,12 +9,12 @@ import sys
 import tracemalloc
 from pathlib import Path
 
-import numpy as np
 import pytest
 import typer
 from PIL import ExifTags, Image
+from support.inputs.colours import BLUE, GREEN, GREY, RED, SPEC, UNSURE, contents, paint
 
-from edge.commands.infer import infer
+from edge.commands import _classify_outputs
 from edge.data import DataError
 from edge.data._set_aside import RECORD_FILE
 from edge.data.labelled_files import labelled_files
@@ -24,53 +24,6 @@ from edge.inference._sorting import open_sorter
 from edge.inference.answers import Answer, Guess
 from edge.inference.runtime import ModelSlot
 from edge.inference.sources import stored
-from export.check import export_model
-from protocol import networks
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import FP32
-
-SPEC = "resnet18:width=0.0625,stem=3x3,input=3x8x8,classes=3"
-RED, GREEN, BLUE, GREY = (250, 0, 0), (0, 250, 0), (0, 0, 250), (95, 90, 90)
-UNSURE = "unlabelled/unsure/red/101/3.png"
-
-
-@pytest.fixture(scope="module")
-def model(tmp_path_factory) -> Path:
-    """Three channels pass through the stem and the shortcuts, and all else is 0."""
-    network = networks.parse(SPEC)
-    tensors = initial_tensors(network, FP32, 0)
-    for name, weight in tensors.items():
-        if name.endswith(".weight"):
-            weight[:] = 0
-            if name.startswith(("stem", "classifier")) or "shortcut" in name:
-                weight.reshape(*weight.shape[:2], -1)[range(3), range(3), weight[0, 0].size // 2] = 2
-    pictures_NCHW = np.zeros((1, 3, 8, 8), np.uint8)
-    names = ("red", "green", "=blue")
-    file = tmp_path_factory.mktemp("model") / "colours.onnx"
-    file.write_bytes(
-        export_model(network, FP32, tensors, pictures_NCHW=pictures_NCHW, metadata={}, class_names=names).model
-    )
-    return file
-
-
-@pytest.fixture
-def classify(model, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    for name, colour in {"100/1.png": RED, "101/1.png": GREEN, "101/=2.png": BLUE, "101/3.png": GREY}.items():
-        paint(Path("card", name), colour)
-    Path("card/101/4.AVI").write_bytes(b"RIFF")
-    return lambda source="card", **options: infer([Path(source)], model=model, state=tmp_path, **options)
-
-
-def paint(file: Path, colour) -> Path:
-    file.parent.mkdir(parents=True, exist_ok=True)
-    Image.new("RGB", (8, 8), colour).save(file)
-    return file
-
-
-def contents(folder) -> dict[str, bytes]:
-    files = (file for file in Path(folder).rglob("*") if file.is_file() and file.name != RECORD_FILE)
-    return {str(file.relative_to(folder)): file.read_bytes() for file in files}
 
 
 def answer_for(file: Path, classes, label, *, is_unknown=False) -> Answer:
@@ -136,6 +89,7 @@ def test_a_target_inside_the_source_is_not_read(classify, capsys) -> None:
         ({"sort": Path("out"), "csv": Path("out/all.csv")}, "would be learned from"),
         ({"source": "set.npz", "sort": Path("out")}, "is an archive"),
         ({"link": True}, "expected them with --sort"),
+        ({"excel": True}, "expected it with --csv"),
         ({"sort": Path("out"), "min_confidence": 80.0}, "expected 0 to 1"),
     ],
 )
@@ -147,7 +101,11 @@ def test_options_that_would_do_harm_or_nothing_are_rejected(classify, options, m
 
 
 def test_after_a_full_disk_the_next_run_completes_the_folders(classify, monkeypatch) -> None:
-    def fill(_, target):
+    copy = shutil.copyfile
+
+    def fill(original, target):
+        if original.suffix != ".png":
+            return copy(original, target)
         Path(target).write_bytes(b"half")
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -243,27 +201,6 @@ def test_the_owners_unlabelled_pictures_are_sorted_only_on_request(classify, cap
     assert len(capsys.readouterr().out.splitlines()) == 3
 
 
-def test_a_folder_without_its_record_is_taken_as_it_is(classify) -> None:
-    """The previous release wrote none, and kept no stations."""
-    paint(Path("card/5.jpg"), GREEN)
-    for original, copy in {
-        "100/1.png": "green/mine.png",
-        "101/3.png": "unlabelled/unsure/3.png",
-        "5.jpg": "red/6.jpg",
-    }.items():
-        Path("sorted", copy).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(Path("card", original), Path("sorted", copy))
-    tag(Path("sorted/red/6.jpg"))
-    classify(sort=Path("sorted"), min_confidence=0.0)
-    assert set(contents("sorted")) == {
-        "green/mine.png",
-        "red/3.png",
-        "red/6.jpg",
-        "green/101/1.png",
-        "=blue/101/=2.png",
-    }
-
-
 def test_an_emptied_folder_starts_again_and_a_damaged_record_is_named(classify) -> None:
     classify(sort=Path("sorted"))
     for folder in Path("sorted").glob("*/"):
@@ -304,27 +241,50 @@ def test_only_stations_are_kept_and_a_split_set_gets_them_in_train(classify) -> 
     assert contents("set").keys() - before.keys() == {"train/red/north/a.png", "train/=blue/south/b.png"}
 
 
-def test_typed_labels_are_kept_for_good_and_other_copies_do_not_pile_up(classify, capsys) -> None:
+def test_typed_labels_are_kept_for_good_and_unedited_tables_get_no_copy(classify, capsys) -> None:
     table = Path("results.csv")
     table.write_text("typed")
     for top in (1, 2, 3, 1):
         classify(csv=table, top=top)
-    assert "the earlier results.csv is kept as results.earlier.csv" in capsys.readouterr().err
+    assert capsys.readouterr().err.count("the earlier results.csv is kept as results.earlier.csv") == 1
     corrected = table.read_text().replace("green", "red")
     table.write_text(corrected)
     for top in (2, 3, 1):
         classify(csv=table, top=top)
-    copies = [file.read_text() for file in Path().glob("results.earlier*")]
-    assert len(copies) == 3
-    assert {"typed", corrected} < set(copies)
+    assert sorted(file.read_text() for file in Path().glob("results.earlier*")) == [corrected, "typed"]
 
 
-def test_the_table_reads_back_the_same_and_has_times_and_a_mark_for_excel(classify) -> None:
+@pytest.mark.parametrize(("label", "copies"), [("red", 0), ("green", 1)])
+def test_a_table_without_a_digest_gets_a_copy_only_if_a_row_would_be_lost(classify, label, copies) -> None:
+    Path("results.csv").write_text(f"picture,class,confidence,note\r\ncard/100/1.png,{label},1.0000,\r\n")
+    classify(csv=Path("results.csv"))
+    assert len(list(Path().glob("*.csv"))) == 1 + copies
+
+
+def test_an_edited_table_survives_a_run_that_could_not_replace_it(classify, monkeypatch) -> None:
+    def refuse(*_, **__):
+        raise PermissionError
+
+    Path("results.csv").write_text("typed")
+    with monkeypatch.context() as patch:
+        patch.setattr(_classify_outputs, "Table", refuse)
+        with pytest.raises(PermissionError):
+            classify(csv=Path("results.csv"))
+    for _ in range(2):
+        classify(csv=Path("results.csv"))
+    assert Path("results.earlier.csv").read_text() == "typed"
+
+
+@pytest.mark.parametrize("excel", [False, True])
+def test_the_table_reads_back_the_same_and_has_a_mark_only_for_excel(classify, capsys, excel) -> None:
+    classify(csv=Path("results.csv"), excel=excel)
+    assert "--excel" not in capsys.readouterr().err
     exif = Image.Exif()
     exif.get_ifd(ExifTags.IFD.Exif)[ExifTags.Base.DateTimeOriginal] = "2024:05:01 06:30:00"
     Image.new("RGB", (8, 8), RED).save("card/101/Äpfel.jpg", exif=exif)
-    classify(csv=Path("results.csv"))
-    assert Path("results.csv").read_bytes().count(codecs.BOM_UTF8) == 1
+    classify(csv=Path("results.csv"), excel=excel)
+    assert Path("results.csv").read_bytes().count(codecs.BOM_UTF8) == excel
+    assert ("add --excel" in capsys.readouterr().err) != excel
     with Path("results.csv").open(encoding="utf-8-sig", newline="") as file:
         times = {row["picture"]: row["time"] for row in csv.DictReader(file)}
     assert times["card/101/Äpfel.jpg"] == "2024-05-01 06:30:00"

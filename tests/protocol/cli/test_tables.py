@@ -3,7 +3,7 @@
 import pytest
 
 from edge.data.csv_text import numbered_rows
-from protocol.cli._tables import csv_bytes, csv_text
+from protocol.cli._tables import csv_text
 
 
 @pytest.mark.parametrize("name", ["-1", "+1", "=a", "@a", "'-1", "''=a", "'a", "a;-1", "a;'-1", 'a,"b"', "Äpfel"])
@@ -14,5 +14,4 @@ def test_a_name_survives_and_is_no_formula(name: str) -> None:
 
 
 def test_numbers_stay_numbers_and_only_other_letters_need_a_mark() -> None:
-    assert csv_bytes(csv_text([(-1, None, 0.5)])) == b"-1,,0.5\r\n"
-    assert csv_bytes("Ä") == b"\xef\xbb\xbf\xc3\x84"
+    assert csv_text([(-1, None, 0.5)]) == "-1,,0.5\r\n"
