@@ -299,6 +299,7 @@ RENAMED: Final[dict[str, dict[str, str]]] = {
         "gather": "add_chunk",
     },
     "edge.connection.connection_errors": {"STRANGER": "UNKNOWN_AUTHORITY"},
+    "edge.daemon.background_training": {"HELD": "SAVING_ENERGY"},
     "edge.data.label_table": {"is_called_after_labels": "has_label_word"},
     "edge.data.source": {"room_for": "max_pictures"},
     "edge.first_boot.takeover": {"COMPLAINT": "ERROR_FILE"},

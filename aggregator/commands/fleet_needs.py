@@ -59,6 +59,8 @@ DEVICE: Final = Cost("additional memory per device", 53.3, "kB", "service.rss_pe
 COSTS: Final = (MEMBER, INGEST, MERGE, TELEMETRY, AGGREGATOR, DEVICE)
 VERSION: Final = Cost("CPU time to make and offer a version", 9.53, "s", "default.10000.version", SOLVED_SOURCE)
 DELIVERY: Final = Cost("for each device that installs it", 12.2, "ms", "default.10000.delivery", SOLVED_SOURCE)
+PATCH: Final = Cost("fetched by a device, with ten classes", 171.0, "kB", "default.10000.down", SOLVED_SOURCE)
+"""Not used here. Programs that were written for earlier releases may import it."""
 PEAK: Final = Cost("memory of an aggregator with 10,000 devices", 401.0, "MB", "default.10000.rss", SOLVED_SOURCE)
 SOLVED_COSTS: Final = (VERSION, DELIVERY, PEAK, TELEMETRY)
 SUMS_MS: Final = 120.0

@@ -29,6 +29,8 @@ from protocol.model.precision import Float32
 
 Mask = npt.NDArray[np.bool_]
 
+CLEARLY: Final = 3
+"""Not used here. Programs that were written for earlier releases may import it."""
 NEIGHBOURS: Final = 3
 FAMILIAR_PERCENT: Final = 97
 """A picture is unknown if it looks less like its nearest labelled pictures than this share of the labelled ones look
@@ -149,6 +151,12 @@ class Classifier:
         logits_O = outputs.logits_O[: len(self.outputs)] / self.factor
         is_class_KO = np.array(self.classes)[:, None] == np.array(self.outputs)
         return np.asarray(np.logaddexp.reduce(np.where(is_class_KO, logits_O, -np.inf), axis=1)[None])
+
+    def classify(self, outputs: Outputs) -> Float32:
+        """Return the probability of each of `answers`."""
+        if self.layer_KJ is None:
+            return np.append(softmax(self.logits(outputs))[0], 0).astype(np.float32)
+        return self.classify_features(outputs.features_I[None])[0]
 
     def classify_features(self, x_NI: Float32) -> Float32:
         """Return float32[N, len(answers)]. Requires `layer_KJ`."""

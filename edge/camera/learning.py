@@ -29,7 +29,7 @@ from edge.machine.memory import release_memory
 from edge.machine.processor_time import Timesheet
 from edge.storage.files import CAMERA_FOLDER, WORK_FOLDER
 from protocol.classifier import _unknown
-from protocol.classifier._linear import LinearClassifier, Predictions
+from protocol.classifier._linear import UNKNOWN_ANSWER, LinearClassifier, Predictions
 from protocol.classifier._unsorted import is_left_unlabelled
 from protocol.classifier.class_names import positions, simplified
 from protocol.model.precision import Float32, UInt8
@@ -80,6 +80,12 @@ class Knowledge:
         if familiar is not None and familiar.classes_K[logits_1K.argmax()]:
             return LinearClassifier(names, familiar).decide(logits_1K, features_1I, None, min_confidence)
         return LinearClassifier(names, self.rule).decide(logits_1K, _codes(model, features_1I), None, min_confidence)
+
+    def classify(self, outputs: Outputs, model: Model) -> Float32:
+        """Return what `predict` does as the probability of each class, and last that of `unknown`."""
+        predictions = self.predict(outputs, model)
+        is_unknown = predictions.answers_N[0] == UNKNOWN_ANSWER
+        return np.append(predictions.probabilities_NO[0] * (not is_unknown), is_unknown).astype(np.float32)
 
 
 _NOTHING: Final = Knowledge()

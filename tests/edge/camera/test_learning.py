@@ -47,6 +47,7 @@ def fleet_of(pictures: Labelled) -> HeldOut:
 def answer_of(learner: Learner, colour: str) -> str:
     outputs = learner.model.run(fit_picture(picture(colour, 3), learner.model.input_shape))
     (at,) = learner.of().predict(outputs, learner.model, min_confidence=0).answers_N
+    assert at in {UNKNOWN_ANSWER, learner.of().classifier.classify(outputs).argmax()}
     return "unknown" if at == UNKNOWN_ANSWER else learner.of().classifier.classes[at]
 
 
