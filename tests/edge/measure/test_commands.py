@@ -14,11 +14,11 @@ import pytest
 from support.commands import edge_command
 from support.commands.edge_command import COMMAND, ENVIRONMENT, ROOT, edge
 from support.commands.edge_support import SPEC, export, slot_of
-from support.inputs.measure_support import document, measured
+from support.inputs.measure_support import closed_schema, document, measured
 
 from edge.cli import main
 from edge.inference.runtime import Runtime
-from edge.measure.document import SCHEMA_FILE, read_document, write_document
+from edge.measure.document import read_document, write_document
 from edge.measure.history import read_history
 from edge.storage.files import JOURNAL_FILE
 from edge.storage.journal import Journal
@@ -48,7 +48,7 @@ def test_a_table_a_summary_a_document_and_a_plot(tmp_path: Path, models: list[Pa
     out, plot = tmp_path / "run.json", tmp_path / "run.svg"
     outputs = ("--markdown", "--json", out, "--plot", plot)
     told = edge("measure", *models, "--batch", "1,2", *SHORT, *outputs, "--state", tmp_path / "s")
-    jsonschema.validate(json.loads(out.read_bytes()), json.loads(SCHEMA_FILE.read_bytes()))
+    jsonschema.validate(json.loads(out.read_bytes()), closed_schema())
     found = read_document(out)
     labels = [one.label for one in found.subjects]
     assert labels == [f"{precision}, batch {batch}" for precision in ("fp32", "W8A8") for batch in (1, 2)]
@@ -66,7 +66,7 @@ def test_json_without_a_file_is_printed_alone(tmp_path: Path, models: list[Path]
     before = models[1].read_bytes()
     arguments = ["--json", models[1]] if first else [models[1], "--json"]
     told = edge("measure", *arguments, *SHORT, "--state", tmp_path)
-    jsonschema.validate(json.loads(told.stdout), json.loads(SCHEMA_FILE.read_bytes()))
+    jsonschema.validate(json.loads(told.stdout), closed_schema())
     assert models[1].read_bytes() == before
 
 

@@ -7,14 +7,14 @@ from pathlib import Path
 import jsonschema
 import pytest
 from support.commands.edge_support import SPEC, export, slot_of
-from support.inputs.measure_support import document, measured
+from support.inputs.measure_support import closed_schema, document, measured
 
 from edge.commands._measuring_ladder import WithoutFleet, is_exact_model, ladder_rows
 from edge.config import Config
 from edge.inference.runtime import NoModel, Runtime
 from edge.measure._ladder import NoLadder, file_of
 from edge.measure._marks import Mark, marks_of
-from edge.measure.document import SCHEMA_FILE, Limits
+from edge.measure.document import Limits
 from edge.measure.history import costs_for_birth, entries_of, remember
 from edge.measure.plot import write_plot
 from edge.measure.report import summary, table
@@ -126,7 +126,7 @@ def test_the_table_the_plot_and_the_document_have_the_marks(tmp_path: Path) -> N
     write_plot(tmp_path / "ladder.svg", run)
     for text in (">budget<", "0.5 mJ modelled, in use, fits", "version 7, ResNet18", "for which the budget leaves 3 J"):
         assert text in (tmp_path / "ladder.svg").read_text()
-    jsonschema.validate(json.loads(json.dumps(asdict(run))), json.loads(SCHEMA_FILE.read_bytes()))
+    jsonschema.validate(json.loads(json.dumps(asdict(run))), closed_schema())
 
 
 def test_each_rung_takes_one_line_of_a_narrow_terminal(monkeypatch, capsys) -> None:

@@ -9,6 +9,7 @@ import jsonschema
 import numpy as np
 import pytest
 from support.commands.edge_support import NETWORK, SPEC, export
+from support.inputs.measure_support import closed_schema
 from support.inputs.strategies import SHALLOW, random_tensors
 
 from edge.measure.document import SCHEMA, SCHEMA_FILE, DocumentError, Plan, read_document, write_document
@@ -60,7 +61,10 @@ def test_models_and_a_training_step_against_one_another(tmp_path: Path) -> None:
     path = tmp_path / "run.json"
     write_document(path, found)
     assert read_document(path) == found
-    jsonschema.validate(json.loads(path.read_bytes()), json.loads(SCHEMA_FILE.read_bytes()))
+    jsonschema.validate(json.loads(path.read_bytes()), closed_schema())
+    later = json.loads(path.read_bytes())
+    later["meter"]["new key"] = 1
+    jsonschema.validate(later, json.loads(SCHEMA_FILE.read_bytes()))
 
 
 def test_models_of_different_input_sizes_are_named_like_rungs() -> None:
@@ -85,7 +89,7 @@ def test_more_than_a_thousand_calls_have_a_99th_percentile() -> None:
 @pytest.mark.scenario
 def test_the_schema_knows_every_key_and_no_other(tmp_path: Path) -> None:
     """This fails if a key is added to a dataclass but not to the schema, or vice versa."""
-    schema = json.loads(SCHEMA_FILE.read_bytes())
+    schema = closed_schema()
     jsonschema.Draft202012Validator.check_schema(schema)
     assert schema["properties"]["schema"]["const"] == SCHEMA
     plain = asdict(measure([ModelFile(export(), "w8.onnx", 1)], ModelledMeter(), Plan(3, 0.01, 0.05)))

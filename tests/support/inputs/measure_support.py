@@ -1,12 +1,13 @@
 """Synthetic measurement documents, for cases that real runs rarely produce: known noise, meters and history."""
 
+import json
 import time
 from collections.abc import Sequence
 from dataclasses import replace
 
 from edge.machine.stopwatch import Calls, repeat
 from edge.measure.conditions import Conditions, Moment
-from edge.measure.document import SCHEMA, Document, Measured, Plan, Window
+from edge.measure.document import SCHEMA, SCHEMA_FILE, Document, Measured, Plan, Window
 from edge.measure.per_call import CallEnergy, Latency, WarmUp
 from edge.measure.subject import Facts, Kind
 from edge.meters.base import DESCRIPTION, Accuracy, Description, MeterError, Passive, Reading
@@ -65,3 +66,12 @@ def document(*subjects: Measured, yardstick_ms: Sequence[float] = (), **changes:
         SCHEMA, "2026-01-01T00:00:00+00:00", True, Plan(), CONDITIONS, DESCRIPTION, None, tuple(yardstick_ms), subjects
     )
     return replace(made, **changes)
+
+
+def closed_schema() -> dict:
+    """The schema of `measure --json`, made to reject the keys that it does not describe."""
+
+    def closed(node: dict) -> dict:
+        return {"additionalProperties": False} | node if "properties" in node else node
+
+    return json.loads(SCHEMA_FILE.read_bytes(), object_hook=closed)
