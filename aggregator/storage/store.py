@@ -171,7 +171,8 @@ class StoreReader:
     def _check(self) -> None:
         found = self._schema()
         if found != SCHEMA:
-            raise StoreError(f"database {self.database} has schema {found or 'none'}: this version reads {SCHEMA}")
+            problem = f"database {self.database} has schema {found or 'none'}: this version reads {SCHEMA}"
+            raise StoreError(f"{problem}; start the aggregator once to upgrade it" if found in UPGRADED else problem)
 
     def _schema(self) -> str:
         """The number of the schema; empty for a database without tables."""
