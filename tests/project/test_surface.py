@@ -50,7 +50,7 @@ def test_nothing_is_missing_that_an_earlier_version_offered(tmp_path: Path) -> N
     command = [sys.executable, ROOT / "scripts" / "lib" / "compatibility" / "surface.py", *SNAPSHOTS, invented]
     told = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert told.returncode == 0, told.stderr
-    assert len(SNAPSHOTS) >= 8
+    assert len(SNAPSHOTS) >= 9
     lines = told.stdout.splitlines()
     assert len(lines) == len(MISSING), told.stdout
     for line, expected in zip(lines, MISSING, strict=True):

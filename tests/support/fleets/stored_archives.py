@@ -14,9 +14,10 @@ import pytest
 from PIL import Image
 from sqlalchemy import select
 from support.commands.edge_command import COMMAND, ENVIRONMENT
-from support.fleets.real_fleet import agent
+from support.fleets.real_fleet import agent, running
 
 from aggregator.addresses import ports
+from aggregator.config import load
 from aggregator.service import Service
 from aggregator.storage.backup import tarfile
 from aggregator.storage.tables import Model
@@ -54,6 +55,12 @@ def unpack(name: str, folder: Path) -> dict[str, Any]:
     return json.loads((folder / "expected.json").read_text())
 
 
+def serve(folder: Path) -> AbstractContextManager[tuple[Service, httpx.Client]]:
+    """Run the stored fleet of a folder with its `fleet.toml`."""
+    overrides = {"state_dir": folder / "fleet", "http_port": 0, "broker_port": 0}
+    return running(load(folder / "fleet.toml", environment={}, overrides=overrides))
+
+
 def stored_agent(folder: Path, name: str, aggregator: str) -> AbstractContextManager[object]:
     own = ("--device", name, "--data", folder / f"{name}-pictures", "--meter", "none")
     return agent(folder / name, "--aggregator", aggregator, *own)
@@ -66,6 +73,17 @@ def label_owls(folder: Path, device: str = "kitchen") -> Path:
     for number in range(6):
         Image.new("RGB", (64, 64), (250, 10 * number, 250)).save(owls / f"{number}.png")
     return owls / "3.png"
+
+
+def swap_cats_and_foxes(pictures: Path) -> None:
+    for old, new in (("cat", "x"), ("fox", "cat"), ("x", "fox")):
+        (pictures / old).rename(pictures / new)
+
+
+def held_back(http: httpx.Client) -> list[str]:
+    """The devices whose labels contradict those of the others."""
+    problems = http.get("/api/v1/problems").json()["problems"]
+    return [name for each in problems if each["kind"] == "contradicting-labels" for name in each["devices"]]
 
 
 def pictures_by_class(http: httpx.Client) -> dict[str, int]:
