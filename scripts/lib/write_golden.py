@@ -1,9 +1,11 @@
-"""Writes missing files of tests/golden and tests/conformance, or a snapshot of this version; or prints a table.
+"""Writes missing files of tests/golden and tests/conformance, or a snapshot of a release; or prints a table.
 
-A snapshot records in tests/golden/compatibility what a version offers and stores, so that later ones stay compatible:
+A snapshot in tests/golden/compatibility records what a release offers, stores and does:
 
-    surface.json   what other programs can use (`surface`)
-    stored.tar.xz  what a small fleet stores (`stored_fleet`)
+    surface.json    what other programs can use (`surface`)
+    stored.tar.xz   what a small fleet stores (`stored_fleet`)
+    behaviour.json  what its commands do (`behaviour`)
+    updates.tar.xz  the folders that it leaves before an update (`scenarios`)
 """
 
 import json
@@ -13,22 +15,43 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from compatibility import golden, surface, vectors
-from fleets import stored_fleet
+from compatibility import behaviour, golden, release, vectors
+from compatibility.scenarios import SCENARIOS
 
-FOLDER: Final = Path(__file__).parent.parent.parent / "tests" / "golden" / "compatibility"
-LEFT_OUT: Final = frozenset({"broker", "lock", "logs"})
-"""These are recreated at each start, or useless to later versions."""
+LEFT_OUT: Final = ("broker", "lock", "logs", ".audit-*")
+"""These are recreated at each start, are useless to later versions, or name a path of this machine."""
+PRINT_SURFACE: Final = "from compatibility import surface; print(surface.as_json(surface.surface()), end='')"
+MAKE_FLEET: Final = "import sys, pathlib, fleets.stored_fleet as fleet; fleet.make(pathlib.Path(sys.argv[1]))"
 
 
-def write_snapshot(version: str) -> None:
-    """Write a snapshot of this checkout. An existing snapshot is never overwritten."""
-    folder = FOLDER / version
-    folder.mkdir(parents=True)
-    (folder / "surface.json").write_text(surface.as_json(surface.surface()), encoding="utf-8")
+def write_snapshot(commit: str) -> None:
+    """Run a commit's code, and record it. Of an existing snapshot, only the behaviour is recorded again."""
+    folder = behaviour.SNAPSHOTS / release.short_name(commit)
+    with tempfile.TemporaryDirectory() as code:
+        environment = release.check_out(commit, Path(code))
+        if not (folder / "surface.json").exists():
+            write_interface(folder, environment)
+        write_behaviour(folder, environment)
+
+
+def write_interface(folder: Path, environment: dict[str, str]) -> None:
+    folder.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory() as made:
-        stored_fleet.make(Path(made))
+        release.run_python(environment, MAKE_FLEET, made)
         pack(Path(made), folder / "stored.tar.xz")
+    (folder / "surface.json").write_text(release.run_python(environment, PRINT_SURFACE), encoding="utf-8")
+
+
+def write_behaviour(folder: Path, environment: dict[str, str]) -> None:
+    with tempfile.TemporaryDirectory() as scratch:
+        player = behaviour.Player(Path(scratch), environment)
+        owner = Path(scratch, "owner")
+        for name, scenario in SCENARIOS.items():
+            if scenario.before_update:
+                player.play(scenario.before_update, owner / name)
+        pack(owner, folder / "updates.tar.xz")
+        record = {name: player.play(scenario.steps, owner / name) for name, scenario in SCENARIOS.items()}
+    (folder / "behaviour.json").write_text(behaviour.as_json(record), encoding="utf-8")
 
 
 def pack(made: Path, archive: Path) -> None:
@@ -39,7 +62,7 @@ def pack(made: Path, archive: Path) -> None:
 
 def _kept(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
     """The member without its owner, or None if it is left out."""
-    if Path(member.name).name in LEFT_OUT:
+    if any(map(Path(member.name).match, LEFT_OUT)):
         return None
     member.uid = 0
     member.gid = 0
@@ -55,10 +78,10 @@ def main() -> None:
             vectors.main()
         case ["--table", spec]:
             print(json.dumps(vectors.table(spec), indent=1))
-        case ["--snapshot", version]:
-            write_snapshot(version)
+        case ["--snapshot", commit]:
+            write_snapshot(commit)
         case _:
-            sys.exit("usage: scripts/golden [--table ARCHITECTURE | --snapshot VERSION]")
+            sys.exit("usage: scripts/golden [--table ARCHITECTURE | --snapshot COMMIT]")
 
 
 if __name__ == "__main__":

@@ -2,7 +2,7 @@
 
     python scripts/lib/compatibility/surface.py SURFACE.json…    prints one line for each thing that is missing
 
-`scripts/golden --snapshot VERSION` writes such files.
+`scripts/golden --snapshot COMMIT` writes such files.
 """
 
 import ast

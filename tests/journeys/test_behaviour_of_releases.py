@@ -1,0 +1,75 @@
+"""Everyday commands do what they did in each release, except for the results that corrected.toml lists.
+
+tests/golden/compatibility/README.md explains the scenarios and their records.
+"""
+
+import json
+import os
+
+import pytest
+from compatibility.behaviour import SNAPSHOTS, Player, unpack
+from compatibility.differences import corrected, corrections, differences
+from compatibility.scenarios import SCENARIOS
+from compatibility.steps import Run
+
+RECORDS = {
+    file.parent.name: json.loads(file.read_text(encoding="utf-8"))
+    for file in sorted(SNAPSHOTS.glob("*/behaviour.json"))
+}
+UPDATES = [name for name, scenario in SCENARIOS.items() if scenario.before_update]
+
+
+@pytest.fixture(scope="module")
+def player(tmp_path_factory):
+    return Player(tmp_path_factory.mktemp("player"), os.environ)
+
+
+def assert_unchanged(name, today, releases) -> None:
+    found = {release: differences(RECORDS[release][name], today) for release in releases}
+    assert found == {release: corrected(release, name) for release in releases}
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("name", [name for name in SCENARIOS if name not in UPDATES])
+def test_commands_do_what_they_did_in_each_release(player, tmp_path, name) -> None:
+    today = player.play(SCENARIOS[name].steps, tmp_path)
+    assert_unchanged(name, today, RECORDS)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("release", RECORDS)
+@pytest.mark.parametrize("name", UPDATES)
+def test_commands_go_on_in_a_folder_as_the_release_that_left_it_would(player, tmp_path, name, release) -> None:
+    unpack(SNAPSHOTS / release / "updates.tar.xz", tmp_path / "owner")
+    today = player.play(SCENARIOS[name].steps, tmp_path / "owner" / name)
+    assert_unchanged(name, today, [release])
+
+
+def test_each_release_was_recorded_with_these_scenarios() -> None:
+    assert RECORDS.keys() >= {"ba948b20", "2db4d125"}
+    lines = {name: [step.line for step in SCENARIOS[name].steps if isinstance(step, Run)] for name in SCENARIOS}
+    for release, record in RECORDS.items():
+        recorded = {name: [observation["command"] for observation in record[name]] for name in record}
+        assert recorded == lines, f"run scripts/golden --snapshot {release}"
+
+
+def test_each_corrected_result_has_a_record_and_a_reason() -> None:
+    for correction in corrections():
+        assert correction.reason
+        assert correction.now
+        assert correction.now.keys() <= RECORDS[correction.release].keys()
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ({"keys": ["a", "b", "new"], "columns": ["picture", "class", "new"], "csv new": []}, {}),
+        ({"keys": ["b"]}, {"1 lost keys": ["a"]}),
+        ({"columns": ["picture", "new", "class"]}, {"1 columns": ["picture", "new"]}),
+        ({"written": ["a.csv", "a.earlier.csv"]}, {"1 written": ["a.csv", "a.earlier.csv"]}),
+        ({"status": 1}, {"1 status": 1}),
+    ],
+)
+def test_only_further_keys_and_last_columns_are_no_difference(change, expected) -> None:
+    recorded = {"status": 0, "written": ["a.csv"], "keys": ["a", "b"], "columns": ["picture", "class"]}
+    assert differences([recorded], [recorded | change]) == expected
