@@ -18,7 +18,9 @@ from support.inputs import shared_results
 from support.servers import programs
 from support.servers.programs import CI
 
-pytest_plugins = [f"support.plugins.{name}" for name in ("tiers", "budget", "costs", "launching")]
+pytest_plugins = [
+    f"support.plugins.{name}" for name in ("tiers", "budget", "costs", "launching", "crashes", "stopping")
+]
 
 
 def _new_home() -> str:

@@ -11,7 +11,8 @@ import pytest
 from support.commands.documents import ROOT
 from support.plugins import costs, tiers
 
-PLUGINS = ("xdist.plugin", *(f"support.plugins.{name}" for name in ("tiers", "budget", "costs", "launching")))
+OUR_PLUGINS = ("tiers", "budget", "costs", "launching", "stopping")
+PLUGINS = ("xdist.plugin", *(f"support.plugins.{name}" for name in OUR_PLUGINS))
 TESTS = """
 import subprocess, sys, pytest
 
@@ -41,6 +42,12 @@ import subprocess, sys
 
 def test_unmarked():
     subprocess.run([sys.executable, "-V"])
+"""
+LONG = """
+import time, pytest
+
+@pytest.mark.parametrize("case", range(300))
+def test_long(case): time.sleep(0.2)
 """
 COSTLY = """
 import time, pytest, sqlalchemy
@@ -128,6 +135,13 @@ def test_a_costly_test_fails_without_a_marker_and_the_costs_name_it(tmp_path: Pa
     assert "runs 11 SQL statements, so it needs the marker `scenario`" in output
     assert "s of processor time, so it needs the marker `scenario`" in output
     assert re.search(r"has outgrown its budget.*\n +[\d.]+  test_a.py::test_busy", output)
+
+
+@pytest.mark.processes
+def test_too_many_failures_stop_a_worker_in_the_middle_of_its_file(tmp_path: Path) -> None:
+    output = run_suite(tmp_path, "--maxfail=1", "-n", "2", "--dist", "loadfile", tests=LONG)
+    assert "1 failed" in output
+    assert len(passed(output)) < 150
 
 
 def test_the_readme_gives_the_same_duration() -> None:

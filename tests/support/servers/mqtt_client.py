@@ -10,6 +10,7 @@ from typing import Any, Self
 
 import paho.mqtt.client as mqtt
 from paho.mqtt.enums import CallbackAPIVersion, MQTTProtocolVersion
+from support.plugins.crashes import find_crash
 
 from aggregator.mqtt.broker import BrokerUrl
 
@@ -17,13 +18,15 @@ WAIT_S = 60.0
 
 
 def eventually(condition: Callable[[], Any], what: str, within_s: float = WAIT_S, pause_s: float = 0.5) -> Any:
-    """Wait until `condition` returns a true value, and return that value.
+    """Wait until `condition` returns a true value, and return that value. Fail early if a process or thread crashes.
 
     The polling interval grows up to `pause_s`, because many conditions query the very service that the test is waiting
     for, and slow it down.
     """
     began_at = time.monotonic()
     while not (value := condition()):
+        crash = find_crash()
+        assert crash is None, f"stopped waiting for {what}, because {crash}"
         waited_s = time.monotonic() - began_at
         assert waited_s < within_s, f"timed out after {within_s:g} s waiting for {what}"
         time.sleep(min(max(0.01, waited_s / 10), pause_s))
