@@ -1,4 +1,7 @@
-"""A wheel and a Git URL, each installed into a fresh environment outside the checkout, and used without PyTorch."""
+"""A wheel and a Git URL, each installed into a fresh environment outside the checkout, and used without PyTorch.
+
+These installations ignore the scripts' lock, as a user's does. They warn us of a new release that breaks bitfleet.
+"""
 
 import base64
 import os
@@ -11,6 +14,7 @@ from pathlib import Path
 import pytest
 from bitfleet.flash.boot_partition import find
 from bitfleet.local.photo_fleet import link
+from bitfleet.machine.extension import modules
 from bitfleet.package import source
 from support.commands.documents import blocks
 from support.inputs.cards import PI_OS, card, listing, package
@@ -24,6 +28,13 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1200)
 VERSION = "9.9.9"
 QUICKLY = {"PIP_NO_COMPILE": "0", "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
 """pip reads any value of PIP_NO_COMPILE as that of `compile`."""
+IMPORTS_THE_FLEET = """
+import importlib, pkgutil, sklearn.datasets
+for package in map(importlib.import_module, ("aggregator", "bitfleet.demo")):
+    for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+        importlib.import_module(module.name)
+"""
+"""The first installation runs a demo and a fleet. For a smaller extra, this shows that it has their libraries."""
 
 
 class User:
@@ -45,13 +56,16 @@ class User:
         assert ran.returncode == code, f"{command}\n{ran.stdout}\n{ran.stderr}"
         return ran.stdout + ran.stderr
 
-    def does_the_whole_job(self, measured_rows: str) -> None:
+    def makes_a_model(self, measured_rows: str) -> None:
         assert self.types("python -c 'import torch'", code=1)
         assert f"{self.folder}/venv" in self.types("python -c 'import bitfleet; print(bitfleet.__file__)'")
+        self.types(f"python -c 'import {', '.join(modules())}'")
         assert "chosen" in self.types("bitfleet learn pictures")
         assert "\tflower " in self.types("bitfleet classify photo.jpg")
         measured = self.types("COLUMNS=200 bitfleet measure --quick --windows 2 --seconds 0.02")
         assert re.search(measured_rows, measured)
+
+    def runs_a_fleet(self) -> None:
         demo = "bitfleet demo --data digits --width 0.0625 --devices 1 --rounds 1 --precisions W8A8 --keep kept"
         assert "Results by device" in self.types(demo)
         assert "W8A8.onnx" in self.types("bitfleet export")
@@ -71,15 +85,18 @@ class User:
                     "\n".join(each.text for each in blocks("docs/reference/python.md", "python") if each.file)
                 )
                 assert "flower" in self.types("python examples.py")
-                image = card(self.folder / "pi.img", PI_OS, megabytes=128)
-                (self.folder / "card").write_bytes(image.read_bytes()[::-1])
-                for program in Path(needs("mcopy")).parent.glob("m*"):
-                    if program.resolve().name == "mtools":
-                        (self.folder / "venv/bin" / program.name).symlink_to(program)
-                no_compiler = f"PATH={self.folder}/venv/bin"
-                self.types(f"{no_compiler} bitfleet flash card pi.img card --device pi --allow-loopback --yes")
+                self.writes_a_card()
             finally:
                 fleet.terminate()
+
+    def writes_a_card(self, options: str = "") -> None:
+        image = card(self.folder / "pi.img", PI_OS, megabytes=128)
+        (self.folder / "card").write_bytes(image.read_bytes()[::-1])
+        for program in Path(needs("mcopy")).parent.glob("m*"):
+            if program.resolve().name == "mtools":
+                (self.folder / "venv/bin" / program.name).symlink_to(program)
+        no_compiler = f"PATH={self.folder}/venv/bin"
+        self.types(f"{no_compiler} bitfleet flash card pi.img card --device pi --allow-loopback --yes {options}")
         assert "token = " in listing(self.folder / "card")["bitfleet.toml"]
 
 
@@ -108,7 +125,8 @@ def test_a_git_url_is_enough(clone: Path, built: Path, tmp_path: Path) -> None:
         "HF_HOME": os.environ.get("HF_HOME", "~/.cache/huggingface"),
         "ZIG_GLOBAL_CACHE_DIR": str(Path.home() / ".cache" / "zig"),
     }
-    user.does_the_whole_job(r"(?s)fp32@224 .*W8A8@224 [^\n]* in use[^\n]* model\.onnx.*W1A4@96")
+    user.makes_a_model(r"(?s)fp32@224 .*W8A8@224 [^\n]* in use[^\n]* model\.onnx.*W1A4@96")
+    user.runs_a_fleet()
     agent = built / "bitfleet" / f"bitfleet-edge_{VERSION}_arm64.deb"
     assert find(tmp_path / "card").read(agent.name) == agent.read_bytes()
     contents = user.types(f"dpkg-deb --contents {agent}")
@@ -132,6 +150,8 @@ def test_a_wheel_is_enough(built: Path, tmp_path: Path) -> None:
     assert "On this machine" in user.types("bitfleet --help")
     (sentence,) = user.types("bitfleet learn pictures", code=1).splitlines()
     user.types(sentence.partition("run: ")[2])
+    user.makes_a_model(r"W8A8, batch 1 +224 .* in use.* model\.onnx")  # only real networks have a ladder to time
+    user.types(f"python -c '{IMPORTS_THE_FLEET}'")
     package(tmp_path / "release" / f"bitfleet-edge_{VERSION}_arm64.deb")  # found next to the wheel
-    user.does_the_whole_job(r"W8A8, batch 1 +224 .* in use.* model\.onnx")  # only real networks have a ladder to time
+    user.writes_a_card("--aggregator https://127.0.0.1:8700 --token bf1.secret.print")
     assert len(find(tmp_path / "card").read(f"bitfleet-edge_{VERSION}_arm64.deb")) < 10_000
