@@ -28,6 +28,7 @@ from protocol.classifier.class_names import (
     quoted,
     same_names,
     simplified,
+    vacant,
 )
 from protocol.classifier.feature_sums import FeatureSums, Int64
 from protocol.classifier.questions import qualified, question_of, split
@@ -149,6 +150,10 @@ class GrowingList(ClassList):
     def with_names(self, own: tuple[str, ...]) -> Self:
         """Bring back a device's absent classes, and add those of its names that are clearly new classes."""
         return self._with_returned(own)._with_new(own)  # noqa: SLF001
+
+    def with_absent(self, name: str) -> Self:
+        """Bring back a class that no device has any more, if it had this name."""
+        return self._with_returned((name,))
 
     def _with_new(self, own: tuple[str, ...]) -> Self:
         return self._with(*_new_and_doubtful(own, self.names, self.outputs)[0])
@@ -316,11 +321,6 @@ class GrowingList(ClassList):
         for old, new in zip(self.classes.values(), titles, strict=True):
             found = found.renamed(old, new) if new != old else found
         return replace(found, confirmed=True)
-
-
-def vacant(position: int) -> str:
-    """Return the placeholder for the name of a removed class."""
-    return f"(removed {position})"
 
 
 def _changed(values: tuple[int, ...], at: int, new: int) -> tuple[int, ...]:

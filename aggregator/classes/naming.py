@@ -21,7 +21,7 @@ from sqlalchemy import Executable, Select, delete, exists, func, select, update
 
 from aggregator import devices
 from aggregator.classes import fold_orders
-from aggregator.classes.growing import Doubt, GrowingList, begun, vacant
+from aggregator.classes.growing import Doubt, GrowingList, begun
 from aggregator.classes.lists import ClassList, Proposal, agreed, own_names
 from aggregator.context import JobContext
 from aggregator.errors import AggregatorError, CommandRefused, Fault
@@ -39,6 +39,7 @@ from protocol.classifier.class_names import (
     quoted,
     same_names,
     simplified,
+    vacant,
 )
 from protocol.classifier.feature_sums import FeatureSums
 from protocol.wire.messages import Classes, ClassSource
@@ -283,6 +284,8 @@ def change_class(context: JobContext, name: str, same_as: str = "", new_name: st
         before = known(session)
         proposed = _all_proposals(session, context)
     found = before if isinstance(before, GrowingList) else _with_all(proposed, context)
+    if not (same_as or new_name or remove):  # a device reads `fox/DCIM` as a class only while the list has it
+        found = found.with_absent(name)
     if found.place(name) is None:
         own = {simplified(other): other for each in proposed for other in each.names}
         if simplified(name) not in own:

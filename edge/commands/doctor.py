@@ -165,14 +165,14 @@ def _without_data(config: Config) -> Finding:
 def check_data(config: Config) -> Finding:
     if config.data is None:
         return _without_data(config)
-    from edge.daemon._vanished_classes import vanished_classes  # noqa: PLC0415 (these import Pillow)
+    from edge.daemon._vanished_classes import known_classes, vanished_classes  # noqa: PLC0415 (these import Pillow)
     from edge.data.source import in_fleet  # noqa: PLC0415
 
     record = read_record(config.state_dir / JOURNAL_FILE)
     fleet = record.classes or config.classes or ()
     shape = networks.parse(record.architecture).input_shape if record.architecture else None
     try:
-        found = open_source(config.data, known=fleet)
+        found = open_source(config.data, known=known_classes(record) or fleet)
         own = tuple(found.class_names)
         with progress_bar("reading pictures") as progress:
             labelled = in_fleet(found, config.classes, fleet)
@@ -191,7 +191,7 @@ def check_data(config: Config) -> Finding:
     asked = open_question(replace(record, own_classes=own, classes=fleet))
     if vanished := vanished_classes(found, record):
         detail += f"; no longer learned: {listed(vanished)}"
-        asked = "; ".join([*found.left_out[:1], *found.remarks[:1], "put each folder beside the other classes"])
+        asked = "; ".join([*found.left_out[:1], *found.remarks[:1], f"put {listed(vanished)} beside the other classes"])
     if asked:
         return warning(detail, asked)
     if pictures.skipped:

@@ -198,6 +198,7 @@ def _run(
     """Classify all pictures and return the exit code."""
     tally = Tally()
     interrupted = False
+    is_complete = False
     passed_over = 0
     sorter = outputs.sorter if outputs else None
     items = filterfalse(sorter.has_placed, source.items) if sorter else source.items
@@ -214,6 +215,7 @@ def _run(
             passed_over = _pass_over(source, outputs)
         if sorter:
             _sort_again(classifier, sorter, count)
+        is_complete = True
     except KeyboardInterrupt:
         interrupted = True
     finally:
@@ -222,16 +224,17 @@ def _run(
         for note in source.colours.notes:
             _warn(note)
         if sorter:
-            _finish_sorting(sorter)
+            _finish_sorting(sorter, is_complete=is_complete)
     return INTERRUPTED if interrupted else int(tally.skipped > 0)
 
 
-def _finish_sorting(sorter: "Sorter") -> None:
+def _finish_sorting(sorter: "Sorter", *, is_complete: bool) -> None:
     """The summary comes last, because an owner who has read it may format the card."""
     sorter.finish()
     for note in sorter.notes:
         _warn(note)
-    _print_status(f"sorted {sorter.summary}")
+    stopped = "" if is_complete else ". Stopped early: run the same command again for the other pictures"
+    _print_status(f"sorted {sorter.summary}{stopped}")
 
 
 def _sort_again(classifier: Classifier, sorter: "Sorter", count: Callable[[int], None]) -> None:

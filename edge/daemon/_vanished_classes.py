@@ -11,6 +11,11 @@ from edge.storage.journal import Record
 from protocol.classifier.class_names import same_names
 
 
+def known_classes(record: Record) -> tuple[str, ...]:
+    """Return the fleet's classes, and those that it has lost with this device's folders."""
+    return (*record.classes, *(name for name in record.vanished_classes if not same_names((name,), record.classes)))
+
+
 def vanished_classes(source: LabelledPictures, record: Record) -> tuple[str, ...]:
     """Return the classes that the device had, whose folders still have pictures, but none that is learned."""
     in_fleet = same_names(record.own_classes or (), record.classes)

@@ -10,7 +10,7 @@ from edge.storage import fold_order
 from edge.storage.files import WORK_FOLDER
 from edge.storage.journal import Record
 from protocol import networks
-from protocol.classifier.class_names import MAX_BYTES, listed, match, question, sendable
+from protocol.classifier.class_names import MAX_BYTES, listed, match, question, sendable, vacant
 from protocol.wire.messages import MAX_CLASSES, ClassSource, Offer
 
 log = logging.getLogger(__name__)
@@ -34,10 +34,11 @@ def learn(device: Device, names: tuple[str, ...], asked: str = "", order: int = 
         fold_order.offer(device.config.state_dir / WORK_FOLDER, order)
     journal.change(classes=names, question=asked)
     if names and journal.record.own_classes:
-        lacking = match(journal.record.own_classes, names).lacking
+        learned = _without_removed(names)
+        lacking = match(journal.record.own_classes, learned).lacking
         none_of = f", and none of {listed(lacking)}" if lacking else ""
-        has = len(names) - len(lacking)
-        log.info("device %s: has pictures of %d of the fleet's %d classes%s", device.name, has, len(names), none_of)
+        has = len(learned) - len(lacking)
+        log.info("device %s: has pictures of %d of the fleet's %d classes%s", device.name, has, len(learned), none_of)
 
 
 def open_question(record: Record) -> str:
@@ -50,7 +51,13 @@ def open_question(record: Record) -> str:
     if unsent := own[len(sendable(own)) :]:
         limit = f"a device can have {MAX_CLASSES:,} classes, whose names take up to {MAX_BYTES:,} bytes"
         return f"not learned: {listed(unsent)}, because {limit}. Merge or remove some picture folders."
-    return record.question or question(own, record.classes)  # the aggregator knows more of the cause
+    if record.question or _without_removed(record.classes) != record.classes:
+        return record.question  # the aggregator knows more of the cause, and which classes it has removed
+    return question(own, record.classes)
+
+
+def _without_removed(names: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(name for at, name in enumerate(names) if name != vacant(at))
 
 
 def objection(config: Config, record: Record, offer: Offer) -> str:

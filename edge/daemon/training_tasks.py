@@ -246,8 +246,13 @@ class TrainingTasks:
             may_grow = offer.backbone and declined.reason is DeclineReason.NO_DATA
             decline(self._context, offer, declined.reason, str(declined), NEW_CLASSES_S if may_grow else None)
             return
-        if offer.classes not in {(), self._journal.record.classes}:  # the same list keeps its open question
-            learn(self._context.device, offer.classes)
+        record = self._journal.record
+        if offer.classes:  # a list of the same length has only hidden the names of removed classes
+            learn(
+                self._context.device,
+                offer.classes,
+                record.question if len(offer.classes) == len(record.classes) else "",
+            )
         if admission is Admission.QUEUE:
             self._queue[subject(offer)] = offer
         else:

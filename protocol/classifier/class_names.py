@@ -98,6 +98,11 @@ def positions(classes: int) -> tuple[str, ...]:
     return tuple(map(str, range(classes)))
 
 
+def vacant(position: int) -> str:
+    """Return the placeholder for the name of a removed class."""
+    return f"(removed {position})"
+
+
 def _composed(name: str) -> str:
     """Normalise to NFC. As on the wire, bytes of a file name that are not UTF-8 become question marks."""
     return normalize("NFC", name.encode(errors="replace").decode())

@@ -18,12 +18,14 @@ from edge.camera._picking import worth_labelling
 from edge.classifier.feature_model import FeatureModel
 from edge.data import DataError
 from edge.data._set_aside import is_sorted
+from edge.data._source_layout import read_layout
 from edge.data.class_folders import PICTURES, pictures_of, split_column
 from edge.data.labelled_files import MAX_FILES, labelled_files
 from edge.data.picture_file import read_picture
 from edge.data.unlabelled import unlabelled_files
 from edge.inference.runtime import NoModel, Runtime, model_path
 from edge.inference.session import ModelRefused
+from edge.inference.sources import examples_below
 from edge.storage.files import MODELS_FOLDER
 from protocol.classifier._metadata import facts_in, parse_class_names
 from protocol.cli.entry import lacking
@@ -78,8 +80,16 @@ def pick(
     for name in picked:
         print(printable(name))
     of_all = plural(len(unlabelled.files), "unlabelled picture")
-    advice = f"Move each into the folder of its class, as in {split_column(folder)[0] / 'CLASS'}."
-    say(f"{len(picked)} of {of_all}. {advice}", label="picked", stderr=True)
+    say(f"{len(picked)} of {of_all}. {_advice(folder, labelled_paths)}", label="picked", stderr=True)
+
+
+def _advice(source: Path, labelled: Sequence[Path]) -> str:
+    """The classes may be in a training split, and a card has none."""
+    if not labelled:
+        return "Copy each into a folder for its class, as in pictures/CLASS."
+    folder, _ = split_column(source)
+    place = read_layout(source, examples_below(folder)[0]).place
+    return f"Move each into the folder of its class, as in {folder / place / 'CLASS'}."
 
 
 def _classes_in(model: Path) -> tuple[str, ...]:

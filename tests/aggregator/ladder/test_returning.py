@@ -208,6 +208,17 @@ def test_a_name_that_another_class_has_taken_does_not_return(fleet: Fleet) -> No
     assert show(fleet, fox=range(20), **USUAL) == {"ant", "wild", "fox"}
 
 
+def test_the_operator_can_bring_back_a_class_that_no_device_announces(fleet: Fleet) -> None:
+    """A device then reads `cat/DCIM` as that class again."""
+    show(fleet, cat=range(20), **USUAL)
+    show(fleet, **USUAL)
+    assert "cat" not in classes.names_of(fleet.context)
+    classes.change_class(fleet.context, "cat")
+    fleet.run()
+    assert "cat" in classes.names_of(fleet.context)
+    assert show(fleet, cat=range(20), **USUAL) == {"ant", "bee", "cat"}
+
+
 def test_a_class_that_returns_while_its_device_has_an_offer_is_learned(fleet: Fleet) -> None:
     show(fleet, **USUAL)
     device = fleet.devices["a"]

@@ -213,7 +213,7 @@ def test_an_emptied_folder_starts_again_and_a_damaged_record_is_named(classify) 
 
 
 @pytest.mark.parametrize("is_copied", [False, True])
-def test_ctrl_c_during_a_copy_loses_and_repeats_nothing(classify, monkeypatch, is_copied) -> None:
+def test_ctrl_c_during_a_copy_loses_and_repeats_nothing(classify, monkeypatch, capsys, is_copied) -> None:
     def interrupted(original: Path, target: Path) -> None:
         if original.name != "3.png" or is_copied:
             shutil.copyfile(original, target)
@@ -224,8 +224,10 @@ def test_ctrl_c_during_a_copy_loses_and_repeats_nothing(classify, monkeypatch, i
         patch.setattr(_sorting, "copy_atomic", interrupted)
         with pytest.raises(typer.Exit):
             classify(sort=Path("sorted"))
+    assert "Stopped early" in capsys.readouterr().err
     Path("sorted/red/100/1.png").unlink()
     classify(sort=Path("sorted"), min_confidence=0.0)
+    assert "Stopped early" not in capsys.readouterr().err
     assert len(contents("sorted")) == 3
     assert "red/101/3.png" in contents("sorted")
 

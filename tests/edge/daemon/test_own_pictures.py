@@ -4,6 +4,7 @@ import errno
 import os
 import shutil
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,8 +13,9 @@ import pytest
 from PIL import Image
 
 from edge.config import Config
+from edge.daemon.classes import open_question
 from edge.daemon.pictures import LOOK_EVERY_S, FolderWatch, OwnPictures, Scan, pause_s
-from edge.storage.journal import Journal, Record
+from edge.storage.journal import Journal, Record, read_record
 from protocol.wire.messages import NO_PICTURES
 
 
@@ -209,7 +211,7 @@ def test_a_class_that_is_lost_while_its_pictures_are_there_is_a_fault(data: Path
         return faults.get("classes", "")
 
     journal.change(classes=("cat", "fox", "owl"))
-    for name in ("cat", "fox", "owl"):
+    for name in ("cat", "fox/DCIM/100MEDIA", "owl"):
         add_picture(data / name / "1.png")
     assert fault_after_start() == ""
     shutil.rmtree(data / "owl")
@@ -220,4 +222,12 @@ def test_a_class_that_is_lost_while_its_pictures_are_there_is_a_fault(data: Path
     assert fault_after_start() == f"'fox' in {data}"
     (data / remedy).parent.mkdir(exist_ok=True)
     (data / "fox").rename(data / remedy)
-    assert fault_after_start() == ""
+    for _ in range(2):
+        assert fault_after_start() == ""
+        assert ("fox" in read_record(data.with_name("journal")).own_classes) == (remedy == "train/fox")
+
+
+def test_a_class_that_the_fleet_has_removed_is_no_question() -> None:
+    record = Record(own_classes=("cat", "fox", "owl"), classes=("cat", "(removed 1)", "owl"))
+    assert open_question(record) == ""
+    assert "'fox'" in open_question(replace(record, classes=("cat", "dog", "owl")))

@@ -33,6 +33,11 @@ def test_a_file_at_the_top_hides_nothing_of_a_card(tmp_path: Path, places: tuple
     assert _pick._files(tmp_path) == (pictures, [])
 
 
+def test_pick_names_the_split_that_is_learned(tmp_path: Path) -> None:
+    labelled = fill(tmp_path, "train/cat/1.jpg", "train/fox/2.jpg", "test/cat/3.jpg", "test/fox/4.jpg")
+    assert f"{tmp_path}/train/CLASS" in _pick._advice(tmp_path, labelled)
+
+
 def test_pick_reads_a_label_file_too(tmp_path: Path) -> None:
     *labelled, other = fill(tmp_path, "a1.jpg", "a2.jpg", "a3.jpg")
     (tmp_path / "labels.csv").write_text("image,label\na1.jpg,cat\na2.jpg,fox\n")
