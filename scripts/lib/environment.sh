@@ -39,10 +39,11 @@ environment() {
 
     [ -w . ] || stop "this folder is read-only, and the installation writes to it: copy it to a folder of your own"
     virtual_environment "$venv"
-    find "$venv/" -maxdepth 1 -name 'bitfleet-*' ! -name "*-$state" -delete # for a later return to an older commit
+    # The marks of other commits must go, or a return to one of them would keep these versions.
+    find "$venv/" -maxdepth 1 -type f -name 'bitfleet-*-[0-9]*' ! -name '*.*' ! -name "*-$state" -delete
     if [[ ! "$extras" =~ ^(edge|package|local-fleet|fuzz)$ ]]; then
         has torch || install_torch "$lock"
-        torch=torch==$(installed_version torch) # an installer would rather replace it than break the lock
+        torch=$(pin_installed torch) # an installer would rather replace it than break the lock
     fi
     say "installing bitfleet with the extras of '$extras' (about a minute, once)"
     install_locked "$lock" --editable ".[$extras]" ${torch:+"$torch"} || install_unlocked --editable ".[$extras]"
@@ -95,14 +96,14 @@ converters() {
     ready=$BITFLEET_CONVERTERS/ready-$(cat "$LOCKS"/converters* | checksum)
     if ! is_ready "$ready"; then
         local PYTHON="$BITFLEET_CONVERTERS/bin/python" new_environment='' warning=''
-        local libraries=(torch --requirement "$LOCKS/converters.in")
-        local programs=(--no-deps --requirement "$LOCKS/converters-no-deps.in")
         rm -f "$BITFLEET_CONVERTERS"/ready*
         attempt python3.12 -m venv "$BITFLEET_CONVERTERS" || attempt python3.11 -m venv --clear "$BITFLEET_CONVERTERS" ||
             stop "RKNN's converter needs Python 3.11 or 3.12, with its venv module"
         virtual_environment "$BITFLEET_CONVERTERS"
         install_torch "$lock"
         say "installing TensorRT, RKNN and OpenVINO in $BITFLEET_CONVERTERS (2 GB on disk, once)"
+        local libraries=("$(pin_installed torch)" --requirement "$LOCKS/converters.in")
+        local programs=(--no-deps --requirement "$LOCKS/converters-no-deps.in")
         install_locked "$lock" "${libraries[@]}" || install_unlocked "${libraries[@]}"
         install_locked "$lock" "${programs[@]}" || install_unlocked "${programs[@]}"
         printf %s "$warning" >"$ready"
@@ -176,11 +177,12 @@ install_torch() {
 }
 
 has() {
-    installed_version "$1" >/dev/null 2>&1
+    pin_installed "$1" >/dev/null 2>&1
 }
 
-installed_version() {
-    "$PYTHON" -c 'import importlib.metadata, sys; print(importlib.metadata.version(sys.argv[1]))' "$1"
+# Print a requirement for exactly the installed version of the package $1.
+pin_installed() {
+    "$PYTHON" -c 'import importlib.metadata as m, sys; print(sys.argv[1], m.version(sys.argv[1]), sep="==")' "$1"
 }
 
 # Install the other arguments with the versions of the lock $1. Return false if that fails.

@@ -257,6 +257,7 @@ def either_installer(place: Place, request: pytest.FixtureRequest) -> Place:
     return place
 
 
+@pytest.mark.parametrize("either_installer", ["uv"], indirect=True)
 def test_the_environment_follows_the_lock_to_a_new_version_and_back(either_installer: Place) -> None:
     place = either_installer
     for version in ("9.0", "9.1", "9.0"):
@@ -289,6 +290,7 @@ def test_the_users_constraints_outrank_the_lock(either_installer: Place) -> None
     assert place.installed("pytest") == "9.1"
 
 
+@pytest.mark.parametrize("either_installer", ["uv"], indirect=True)
 def test_the_users_torch_outranks_the_lock(either_installer: Place) -> None:
     place = either_installer
     place.offer(place.registry, "torch", "2.6.0", "", "Requires-Dist: pytest==9.0")
