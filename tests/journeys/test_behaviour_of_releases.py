@@ -26,7 +26,8 @@ def player(tmp_path_factory):
 
 def assert_unchanged(name, today, releases) -> None:
     found = {release: differences(RECORDS[release][name], today) for release in releases}
-    assert found == {release: corrected(release, name) for release in releases}
+    listed = {release: corrected(release, name) for release in releases}
+    assert found == listed, f"today's values that differ: {json.dumps(found, ensure_ascii=False)}"
 
 
 @pytest.mark.processes

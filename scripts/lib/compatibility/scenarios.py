@@ -136,6 +136,16 @@ SORTING: Final = {
         picture("fox", 0, "b.png"),
         Run("classify b.png --sort sorted --min-confidence 1"),
     ),
+    "sorting copies into train and test, and deleting one": Scenario(
+        MODEL,
+        picture("cat", 0, "sorted/train/cat/old.png"),
+        picture("cat", 1, "sorted/test/cat/held-out.png"),
+        picture("fox", 0, "card/a.png"),
+        picture("fox", 0, "card/copy of a.png"),
+        Run("classify card --sort sorted"),
+        Move("sorted/**/a.png", "bin/a.png"),
+        Run("classify card --sort sorted"),
+    ),
 }
 
 UPDATES: Final = {
