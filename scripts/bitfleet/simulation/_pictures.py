@@ -72,14 +72,13 @@ def published_test(source: str, train: Dataset) -> Dataset | None:
     folder = _path_of(source)
     shape = train.pictures_NCHW.shape[1:]
     if folder.suffix == ".npz":
-        source = open_source(folder, held_out=True, known=train.class_names)
-        test = in_fleet(source, None, train.class_names).dataset(shape, None)
+        test = in_fleet(open_source(folder, held_out=True), None, train.class_names).dataset(shape, None)
         return (
             None if np.array_equal(test.pictures_NCHW, train.pictures_NCHW) else with_classes(test, train.class_names)
         )
     if folder.is_dir() and not has_idx(folder):
-        held_out = open_source(folder, held_out=True)
-        if held_out.pictures == open_source(folder).pictures:
+        held_out = open_source(folder, held_out=True, known=train.class_names)
+        if held_out.pictures == open_source(folder, known=train.class_names).pictures:
             return None
         return with_classes(in_fleet(held_out, None, train.class_names).dataset(shape, None), train.class_names)
     return _idx_test(folder, train)
