@@ -1,7 +1,9 @@
-"""Let the tests of a process share two costly inputs: synthetic pictures, and the first steps of random weights."""
+"""Let the tests of a process share costly results: synthetic pictures, the steps of random weights, and parsers."""
 
 from functools import lru_cache, wraps
 from hashlib import blake2b
+
+import typer.testing
 
 from export.calibration import synthetic
 from protocol.model import initial
@@ -26,3 +28,4 @@ def _fitted_step(weight_OX, bits):
 def share() -> None:
     synthetic.pictures = _pictures
     initial.fitted_step = _fitted_step
+    typer.testing._get_command = lru_cache(typer.testing._get_command)  # CliRunner builds every command at each call
