@@ -7,7 +7,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import partial
@@ -29,6 +28,7 @@ from playwright.sync_api import expect
 from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 from support.servers.chromium import chromium
+from support.servers.mqtt_client import eventually
 from support.servers.programs import needs, needs_mosquitto
 
 from edge.measure import _disturbance
@@ -96,12 +96,8 @@ def typed(folder: Path, *words: object, code: int = 0, **more: str) -> str:
     return ran.stdout + ran.stderr
 
 
-def until(condition, within_s: float = 180.0):
-    end_s = time.monotonic() + within_s
-    while not (found := condition()):
-        assert time.monotonic() < end_s
-        time.sleep(0.2)
-    return found
+def until(condition):
+    return eventually(condition, "the test's next step", within_s=180, pause_s=0.2)
 
 
 def copy_screen(screen: int, log: Path) -> None:
