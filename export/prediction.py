@@ -1,16 +1,13 @@
 """Estimate a model's latency and energy per picture on a device, from measurements if there are any.
 
-A prediction scales a measurement by the amount of work. Narrow weights are unpacked at load time, so all integer
-precisions of a network take the same time, except for low bit widths in wide networks (`protocol.costs.speed`). Between
-float, integer and binary arithmetic, work is compared by bit operations. Between networks at the same precision, it is
-compared by multiply-adds, weighted by what they cost in each network. These rules are approximate, so the most similar
-measurement is used and named in the result.
+A prediction scales the most similar measurement by the speeds that a fleet expects (`protocol.costs.speed`), and
+names that measurement in the result.
 """
 
 import json
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from enum import Enum, StrEnum, auto
+from dataclasses import dataclass, replace
+from enum import StrEnum
 from math import log
 from typing import Any, Final
 
@@ -18,8 +15,8 @@ from export.errors import ExportError
 from protocol import networks
 from protocol.cli.spelling import spell
 from protocol.costs.boards import OTHER
-from protocol.costs.energy import bops, inference_energy
-from protocol.costs.speed import predicted_ms
+from protocol.costs.energy import inference_energy
+from protocol.costs.speed import at_any_size, predicted_ms, relative_size, relative_time
 from protocol.errors import RemoteProtocolError
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Precision
@@ -43,6 +40,7 @@ class Measurement:
         batch: pictures per call.
         latency_ms: the median per picture; None if no measurement window was valid.
         energy_mj: the energy per picture above idle; None if no meter could resolve it.
+        kernels: the device's native kernels; empty if it has none, or if an earlier release has measured.
     """
 
     label: str
@@ -51,6 +49,7 @@ class Measurement:
     batch: int
     latency_ms: float | None
     energy_mj: float | None
+    kernels: str = ""
 
 
 def read_measured(text: str | bytes) -> tuple[Measurement, ...]:
@@ -68,7 +67,9 @@ def read_measured(text: str | bytes) -> tuple[Measurement, ...]:
         raise ExportError(f"schema is {str(found)[:80]!r}: expected {SCHEMA!r}, as {spell('measure --json')} writes")
     subjects = _take(document, "subjects", list, "")
     read = [_subject(subject, f"subjects[{number}]") for number, subject in enumerate(subjects)]
-    return tuple(each for each in read if each is not None)
+    conditions = document.get("conditions")
+    kernels = str(conditions.get("native_kernels", "")) if isinstance(conditions, dict) else ""
+    return tuple(replace(each, kernels=kernels) for each in read if each is not None)
 
 
 def _subject(subject: Any, place: str) -> Measurement | None:
@@ -167,16 +168,10 @@ def _figure(
     scaled = [(*pair, scale) for pair in known if (scale := _scale(pair[0], architecture, precision)) is not None]
     if not scaled:
         return None
-    ours = architecture.spec
     nearest, value, scale = min(
-        scaled, key=lambda each: (each[0].architecture.spec != ours, abs(log(each[2])), each[0].batch)
+        scaled, key=lambda each: (not _is_rung_of(each[0], architecture), abs(log(each[2])), each[0].batch)
     )
-    if nearest.architecture.spec != ours:
-        kind = "by multiply-adds"
-    elif _arithmetic(nearest.precision) is _arithmetic(precision):
-        kind = "because the same kernels run"
-    else:
-        kind = "by bit operations"
+    kind = "as between a fleet's rungs" if _is_rung_of(nearest, architecture) else "by multiply-adds"
     return Figure(value * scale, Source.PREDICTED, f"{nearest.label}, times {scale:.3g} {kind}")
 
 
@@ -184,27 +179,16 @@ def _is(each: Measurement, architecture: Architecture, precision: Precision) -> 
     return each.architecture.spec == architecture.spec and each.precision == precision
 
 
+def _is_rung_of(each: Measurement, architecture: Architecture) -> bool:
+    return at_any_size(each.architecture.spec) == at_any_size(architecture.spec)
+
+
 def _scale(each: Measurement, architecture: Architecture, precision: Precision) -> float | None:
-    """Return this model's work relative to the measured one, or None if they are not comparable."""
-    if each.architecture.spec == architecture.spec:
-        if _arithmetic(each.precision) is _arithmetic(precision):
-            return 1.0
-        return bops(architecture, precision) / bops(each.architecture, each.precision)
+    """Return this model's time relative to the measured one, or None if they are not comparable."""
+    if _is_rung_of(each, architecture):
+        ours = relative_size(each.architecture, architecture) * relative_time(architecture, precision, each.kernels)
+        return ours / relative_time(each.architecture, each.precision, each.kernels)
     if each.precision == precision:
-        return predicted_ms(OTHER, architecture, precision, "") / predicted_ms(OTHER, each.architecture, precision, "")
+        ours = predicted_ms(OTHER, architecture, precision, each.kernels)
+        return ours / predicted_ms(OTHER, each.architecture, precision, each.kernels)
     return None
-
-
-class _Arithmetic(Enum):
-    """The kind of arithmetic that a precision uses."""
-
-    FLOATS = auto()
-    INTEGERS = auto()
-    BITS = auto()
-
-
-def _arithmetic(precision: Precision) -> _Arithmetic:
-    if precision.is_float:
-        return _Arithmetic.FLOATS
-    of_bits = precision.weight_bits == precision.activation_bits == 1
-    return _Arithmetic.BITS if of_bits else _Arithmetic.INTEGERS

@@ -8,8 +8,9 @@ from aggregator.allocation.limits import EQUAL
 from aggregator.allocation.options import Common, Member
 from aggregator.storage.records import DeviceChoice, Saving
 from export.prediction import Source
+from protocol.costs.speed import relative_size
 from protocol.model.precision import Precision
-from protocol.model.rungs import precision_of
+from protocol.model.rungs import network_of, precision_of
 
 LEAST_MJ: Final = 1e-6
 """A device may report any energy, and ratios must stay finite."""
@@ -34,7 +35,8 @@ def savings(common: Common, member: Member, top: Precision, rungs: Sequence[Prec
         if precision_of(rung) == top:
             by_size[size] = factor
         elif size not in by_size:
-            by_size[size] = factor ** _share_of_pixels(size, common.relative_times(member.kernels)[name])
+            of_size = relative_size(common.network, network_of(rung, common.network))
+            by_size[size] = factor ** _share_of_pixels(of_size, common.relative_times(member.kernels)[name])
         found[rung] = Saving(
             precision=name,
             against=str(top),
@@ -46,9 +48,9 @@ def savings(common: Common, member: Member, top: Precision, rungs: Sequence[Prec
     return [found[each] for each in lower]
 
 
-def _share_of_pixels(arithmetic: float, relative_time: float) -> float:
+def _share_of_pixels(of_size: float, relative_time: float) -> float:
     """Return the pixels' share of a predicted saving. Savings multiply, so it is a share of the logarithm."""
-    return log(arithmetic) / log(relative_time) if arithmetic < 1 else 0.0
+    return log(of_size) / log(relative_time) if of_size < 1 else 0.0
 
 
 def credited(choice: DeviceChoice) -> Iterator[str]:

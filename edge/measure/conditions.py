@@ -22,9 +22,11 @@ from pathlib import Path
 from typing import Final
 
 from edge.cores import _allowed_cores
+from edge.machine.binaries import installed_version
 from edge.machine.board import board_name, read_optional, read_temperature_c
 from edge.measure._disturbance import cpu_limit
 from edge.measure.subject import ADDED_LATER
+from protocol.operators import kernels
 
 _PI_FLAGS: Final = ("under-voltage", "frequency capped", "throttled", "soft temperature limit")
 _STICKY_SHIFT: Final = 16
@@ -125,6 +127,7 @@ class Conditions:
     before: Moment
     after: Moment
     cpu_limit: str = field(default="", metadata=ADDED_LATER)
+    native_kernels: str = field(default="", metadata=ADDED_LATER)
 
 
 def moment(root: Path = Path("/"), throttling: Callable[[Path], Throttling | None] = read_throttling) -> Moment:
@@ -151,6 +154,7 @@ def conditions(threads: int, before: Moment, after: Moment, root: Path = Path("/
         before=before,
         after=after,
         cpu_limit=cpu_limit(),
+        native_kernels=kernels(installed_version("onnxruntime")),
     )
 
 

@@ -57,7 +57,7 @@ def inspect_model(
         return
     console().print(_layer_table(description))
     say(f"a picture takes: latency {_figure_text(found.latency_ms, 'ms')}")
-    say(f"                 energy {_figure_text(found.energy_mj, 'mJ')}")
+    say(f"                 energy {_figure_text(found.energy_mj, 'mJ', 'a meter' if measured else '--measured')}")
     say(f"the file has {description.file_bytes:,} bytes and this metadata:")
     show({name: _abridged(name, value) for name, value in description.metadata.items()}, as_json=False)
 
@@ -90,9 +90,9 @@ def _layer_table(description: Description) -> Table:
     return table
 
 
-def _figure_text(figure: Figure | None, unit: str) -> str:
+def _figure_text(figure: Figure | None, unit: str, needs: str = "--measured") -> str:
     if figure is None or figure.source is Source.MODELLED:  # a custom chip says nothing about a board
-        return "unknown without --measured"
+        return f"unknown without {needs}"
     return f"{figure.value:.3g} {unit}, {figure.source} ({figure.basis})"
 
 

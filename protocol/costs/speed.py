@@ -1,6 +1,8 @@
 """Predicted inference times, for precisions that a device has not measured."""
 
+import re
 from collections.abc import Mapping
+from math import prod
 from typing import Final, TypeVar
 
 from protocol.costs.boards import Board
@@ -53,6 +55,18 @@ def _gains(network: Architecture, precision: Precision, kernels: str) -> bool:
     return has_figures and speeds_up(kernels, network, precision)
 
 
+def at_any_size(spec: str) -> str:
+    """Return what all rungs of a ladder have in common, whatever they have learned."""
+    return re.sub(r"\b(input|classes)=[\dx]+", "", spec)
+
+
+def relative_size(network: Architecture, resized: Architecture) -> float:
+    """Return the time at another input size, relative to the network's own. All weights are read at any size."""
+    weights = sum(prod(layer.weight_shape) for layer in network.layers[:-1] if layer.weight_shape is not None)
+    fixed = _cost(network).per_weight * weights
+    return (resized.multiply_adds + fixed) / (network.multiply_adds + fixed)
+
+
 def relative_time(network: Architecture, precision: Precision, kernels: str) -> float:
     """Estimate the CPU time of a precision or rung relative to W8A8, given the device's `Birth.kernels`.
 
@@ -61,7 +75,7 @@ def relative_time(network: Architecture, precision: Precision, kernels: str) -> 
     """
     if isinstance(precision, Resized):
         resized = network_of(precision, network)
-        return resized.multiply_adds / network.multiply_adds * relative_time(resized, precision_of(precision), kernels)
+        return relative_size(network, resized) * relative_time(resized, precision_of(precision), kernels)
     if precision.activation_bits > 8:
         return _entry(_cost(network).floats, kernels) * speed_up(network, kernels)
     times = _entry(_cost(network).times, kernels)

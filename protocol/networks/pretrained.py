@@ -50,14 +50,16 @@ class InferenceCost:
         speed_ups: by kernel set, how many times as fast as ONNX Runtime's our kernels are at W8A8.
         floats: by kernel set, the time of fp32 relative to W8A8 in ONNX Runtime's kernels.
         times: by kernel set, the precisions that are faster than W8A8.
+        per_weight: the fixed cost of an inference, in multiply-adds for each weight.
 
-    In each, the key "" stands for all that are not listed.
+    In each mapping, the key "" stands for all that are not listed.
     """
 
     per_multiply_add: Mapping[str, float]
     speed_ups: Mapping[str, float]
     floats: Mapping[str, float]
     times: Mapping[str, Times]
+    per_weight: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

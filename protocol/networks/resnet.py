@@ -128,6 +128,7 @@ _INFERENCE_COST: Final = InferenceCost(
         "neon-dot": {(4, 4): 0.81, (2, 4): 0.81, (1, 4): 0.81, (1, 1): 0.66},
         "": {(1, 1): 0.42},
     },
+    per_weight=21.0,  # fitted to the four sizes below W8A8@224 on an AMD EPYC
 )
 """Measured by `scripts/bench/inference` and `budget` with AVX2 and VNNI. ARM figures are predictions: with dot products
 from the whole network (`scripts/boards --count`), and otherwise from a Pi 4's inner loops (`--speed`)."""

@@ -14,13 +14,17 @@ from support.commands.edge_command import edge
 from support.inputs.measure_support import document, measured
 from support.inputs.strategies import SMALL, random_tensors
 
+from edge.board_check.synthetic import NETWORK
 from edge.measure.document import Document, Measured
 from edge.measure.per_call import CallEnergy
 from export.check import export_model
 from export.errors import ExportError
 from export.prediction import Figure, Measurement, Source, predict, read_measured
+from protocol import networks
 from protocol.costs.energy import bops, inference_energy
+from protocol.costs.speed import relative_time
 from protocol.model.precision import FP32, Precision
+from protocol.model.rungs import network_of, parse_rung, precision_of
 from protocol.networks import cnn4, resnet18
 from protocol.wire.messages import EnergySource
 
@@ -74,19 +78,19 @@ def test_the_same_precision_is_measured_and_its_smallest_batch_counts() -> None:
     assert predict(SMALL, W4A8, several).latency_ms == Figure(3.0, Source.MEASURED, "alone")
 
 
-def test_all_integer_precisions_run_the_same_kernels() -> None:
+def test_the_most_similar_measurement_is_scaled() -> None:
     several = [measurement(FP32, 50.0), measurement(W8A8, 8.0), measurement(W4A8, 4.0, architecture=LARGER)]
     found = predict(SMALL, W4A8, several).latency_ms
-    assert found == Figure(8.0, Source.PREDICTED, "W8A8, times 1 because the same kernels run")
+    assert found == Figure(8.0, Source.PREDICTED, "W8A8, times 1 as between a fleet's rungs")
 
 
-@pytest.mark.parametrize("precision", [W8A8, Precision(1, 1)], ids=str)
-def test_another_arithmetic_is_scaled_by_bit_operations(precision: Precision) -> None:
-    found = predict(SMALL, precision, [measurement(FP32, 50.0)]).latency_ms
-    assert found is not None
-    assert found.source is Source.PREDICTED
-    assert found.value == pytest.approx(50.0 * bops(SMALL, precision) / bops(SMALL, FP32))
-    assert found.basis.endswith("by bit operations")
+@pytest.mark.parametrize("kernels", ["", "avx2", "neon"])
+@pytest.mark.parametrize("name", ["fp32", "W4A4@96", "W8A8@160", "W1A4@96"])
+def test_a_rung_is_predicted_as_in_a_fleet(name: str, kernels: str) -> None:
+    top, rung = networks.parse(NETWORK), parse_rung(name)
+    known = measurement(W8A8, 10.0, architecture=top, kernels=kernels)
+    found = predict(network_of(rung, top), precision_of(rung), [known]).latency_ms
+    assert found.value == pytest.approx(10.0 * relative_time(top, rung, kernels))
 
 
 def test_another_network_is_scaled_by_multiply_adds_at_the_same_precision_alone() -> None:
@@ -119,7 +123,8 @@ def test_inspect_tells_what_a_device_measured(run: Run, tmp_path: Path) -> None:
     assert told["latency_ms"]["value"] == p50_ms
     code, text, _ = run("inspect", other, "--measured", out)
     assert code == 0
-    assert "predicted (W8A8, batch 1, times 1 because the same kernels run)" in text
+    assert "energy unknown without a meter" in text
+    assert "predicted (W8A8, batch 1, times 1 as between a fleet's rungs)" in text
     assert json.loads(run("inspect", file, "--json")[1])["latency_ms"] is None
     assert "unknown without --measured" in run("inspect", file)[1]
 

@@ -30,7 +30,7 @@ def test_a_saving_is_split_between_pixels_and_bits() -> None:
     found = sentences(kernels="neon", costs={"W8A8": 100.0, "W8A8@160": 40.0})
     assert found["W8A8@160"] == "2.5× less energy than W8A8 (measured), all from fewer pixels."
     assert sentences(kernels="neon")["W4A4@96"] == (
-        "7.0× less energy than W8A8 (predicted), about 5.4× from fewer pixels, and 1.3× from fewer bits."
+        "5.2× less energy than W8A8 (predicted), about 4.0× from fewer pixels, and 1.3× from fewer bits."
         " Fewer bits make its file 1.9× smaller."
     )
 

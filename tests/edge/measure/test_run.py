@@ -95,7 +95,7 @@ def test_the_schema_knows_every_key_and_no_other(tmp_path: Path) -> None:
     plain = asdict(measure([ModelFile(export(), "w8.onnx", 1)], ModelledMeter(), Plan(3, 0.01, 0.05)))
     jsonschema.validate(json.loads(json.dumps(plain)), schema)
     window = plain["subjects"][0]["windows"][0]
-    added_later = {"provider", "agreement", "file", "waited", "rung", "in_use", "cpu_limit", "limits"}
+    added_later = {"provider", "agreement", "file", "waited", "rung", "in_use", "cpu_limit", "native_kernels", "limits"}
     for holder in (plain, plain["conditions"], plain["subjects"][0]["facts"], window):
         for key in holder.keys() - added_later:
             value = holder.pop(key)
