@@ -14,12 +14,13 @@ from aggregator.allocation.limits import ENERGY
 from aggregator.storage.records import Alternative, DeviceChoice
 from aggregator.storage.tables import Device
 from export.prediction import Source
+from protocol.costs._picture_price import BOOKED
 from protocol.costs.budget import J_PER_WH, LEAST_LOOKS, smallest_budget_j
 from protocol.costs.energy import MJ_PER_J
 
 PREDICTION_MARGIN: Final = 1.5
-"""A precision that a device has not run may take this many times its predicted energy. Small inputs and few bits
-save less than their arithmetic suggests."""
+"""A precision that a device has not run may take this many times its predicted energy. Predictions for a type of
+board are rougher than those from its own timings."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,6 +150,22 @@ def describe_loss(device: Device) -> str:
     return f"{chosen.precision} is {chosen.lost_points} points below the best rung; a budget of {advised} avoids that"
 
 
+def _describe_rest(device: Device) -> str:
+    """Say what a picture takes besides the network, where that figure is from, and what helps if it dominates."""
+    info = device.info
+    if info.camera:
+        return f"each frame takes {figure(info.frame_mj)} mJ"
+    source = "by its account" if BOOKED in info.codecs else "by a timing of its own files"
+    text = f"reading a picture takes another {figure(info.frame_mj)} mJ (modelled, {source})"
+    chosen = device.choice.alternative(device.precision)
+    if chosen is None:
+        return text
+    text += f", so {figure(chosen.energy_mj + info.frame_mj)} in all"
+    if info.frame_mj <= chosen.energy_mj:
+        return text
+    return f"{text}: a lower rung saves little, but smaller pictures, or many in one command, would help"
+
+
 def clauses(device: Device) -> list[str]:
     """Return what a budget adds to the reason for the device's choice."""
     if allowance.budget_of(device).is_mains:
@@ -158,7 +175,7 @@ def clauses(device: Device) -> list[str]:
         takes = "takes" if allowance.measured_waiting_j(device) else "is predicted to take"
         found.append(f"the idle agent {takes} another {figure(waiting_j)} J/day")
     if device.info.frame_mj:
-        found.append(f"each frame takes {figure(device.info.frame_mj)} mJ")
+        found.append(_describe_rest(device))
     if is_too_small(device) and (advised := smallest(device)):
         purpose = "with room for labels and new models, " if device.choice.feasible else ""
         found.append(f"{purpose}the smallest budget that works is {advised}")

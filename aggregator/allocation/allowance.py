@@ -133,7 +133,7 @@ def for_answers_j(device: Device) -> float | None:
 
 
 def for_model_j(device: Device) -> float | None:
-    """Return what waiting and a camera's frames leave for the network. It decides the rung."""
+    """Return what waiting, and reading the pictures or frames, leave for the network. It decides the rung."""
     limit_j = for_answers_j(device)
     return None if limit_j is None else max(0.0, limit_j - frames_j(device))
 

@@ -130,6 +130,7 @@ class Member:
         has_upkeep: whether its budget pays for more than its options, such as the idle agent.
         download_bytes: on a metered link, the monthly downloads and feature sums that keep each rung up to date.
         overdrawn_j: only for `worth_settling_for`.
+        rest_j: what its pictures take in a day besides the network. Its limit is what they leave.
         outgrown: the precisions that it has left because their cost rose above its present budget.
     """
 
@@ -154,6 +155,7 @@ class Member:
     download_bytes: Mapping[str, int] = field(default_factory=dict)
     overdrawn_j: float = 0.0
     outgrown: Sequence[str] = ()
+    rest_j: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -374,9 +376,9 @@ def filter_measurements(costs: Iterable[Cost], history: Mapping[str, float]) -> 
     """Accept new measurements unless they differ from earlier ones by a factor of ten or more.
 
     Such a jump means a moved sensor, a meter with a different unit or a false report. The earlier value is kept until
-    the device joins again, which clears its history.
+    the device joins again, which clears its history. A figure that the device no longer reports is dropped.
     """
-    believed = dict(history)
+    believed = {}
     doubts = []
     for cost in costs:
         if cost.source is not EnergySource.MEASURED or cost.energy_mj <= 0:
@@ -385,6 +387,7 @@ def filter_measurements(costs: Iterable[Cost], history: Mapping[str, float]) -> 
         if before_mj is None or 1 / DISAGREES < cost.energy_mj / before_mj < DISAGREES:
             believed[cost.precision] = cost.energy_mj
         else:
+            believed[cost.precision] = before_mj
             doubts.append(_doubt(cost, before_mj))
     return Believed(believed, tuple(doubts))
 
@@ -447,7 +450,7 @@ def cautious_needs(member: Member, option: Option) -> dict[str, float | None]:
     """Return an option's needs, with `RETURN_ROOM` if the device has outgrown it."""
     if str(option.precision) not in member.outgrown:
         return option.needs
-    return option.needs | {ENERGY: option.j_per_day / (1 - RETURN_ROOM)}
+    return option.needs | {ENERGY: (option.j_per_day + member.rest_j) / (1 - RETURN_ROOM) - member.rest_j}
 
 
 # --- only for programs of earlier releases ---

@@ -328,6 +328,7 @@ def _member(session: JobSession, job: Job, row: Device, precisions: Sequence[Pre
         backends=names,
         has_upkeep=allowance.keeps_budget(row),
         outgrown=[name for name in row.choice.outgrown if name != row.precision and _has_same_budget(row)],
+        rest_j=allowance.frames_j(row),
         has_engine=ENGINE in row.info.codecs,
         modelled_mj=modelled(costs) if devices.knows_rungs(row) else {},  # others count time spent waiting for a core
     )

@@ -175,7 +175,7 @@ def accelerator(provider: str, path: str, meter: str, threads: int) -> PictureCo
 
 def _cost(run: Run, calls: Calls, meter: str) -> PictureCost:
     with open_meter(meter) as opened:
-        return with_energy(run, calls.p50_ms, calls.cpu_p50_ms, opened.meter)
+        return with_energy(run, calls.p50_ms, calls.cpu_mean_ms, opened.meter)
 
 
 def training(meter: str, threads: int) -> Training:

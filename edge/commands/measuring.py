@@ -20,6 +20,7 @@ from edge.commands.options import STDOUT
 from edge.config import Config
 from edge.inference.kernel_choice import chosen_session
 from edge.inference.providers import ProviderFailed, selected
+from edge.inference.runtime import model_path
 from edge.inference.session import Opener, session_of
 from edge.measure.compare import between, caveats, within
 from edge.measure.document import Document, Plan, read_document, write_document
@@ -33,7 +34,7 @@ from edge.measure.quick import QUICK_READINGS
 from edge.measure.report import comparison_table, notes_on, summary, table
 from edge.measure.run import measure as measure_all
 from edge.measure.run import steps_of
-from edge.measure.subject import MeasureError, ModelFile, Subject, TrainingStep, models_in
+from edge.measure.subject import Facts, MeasureError, ModelFile, Subject, TrainingStep, models_in
 from edge.meters.base import Description, Meter
 from edge.meters.choose import open_meter
 from edge.meters.power import seconds_for
@@ -162,11 +163,17 @@ def report(document: Document, json_file: Path | None, plot: Path | None, *, as_
 def keep(document: Document, state_dir: Path, threads: int, *, believe: bool, stderr: bool) -> None:
     """Add the results to the history of this device's agent, if it has one."""
     if (state_dir / JOURNAL_FILE).exists():
-        subjects = tuple(each for each in document.subjects if believe or not (each.throttled or each.is_disturbed))
-        if len(subjects) < len(document.subjects):  # the measurement itself may have heated the board
+        own = [each for each in document.subjects if _is_of_fleet(each.facts, state_dir)]
+        subjects = tuple(each for each in own if believe or not (each.throttled or each.is_disturbed))
+        if len(subjects) < len(own):  # the measurement itself may have heated the board
             say("throttled or disturbed figures are reported to the aggregator only with --believe", stderr=stderr)
         entries = entries_of(replace(document, subjects=subjects), threads)
         _print_entries(remember(state_dir, entries, believe=believe), stderr=stderr)
+
+
+def _is_of_fleet(facts: Facts, state_dir: Path) -> bool:
+    """Other programs keep a file's metadata when they change it, so only its digest tells."""
+    return bool(facts.rung) or model_path(state_dir / MODELS_FOLDER, facts.digest).is_file()
 
 
 def _inferences(

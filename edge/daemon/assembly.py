@@ -14,6 +14,7 @@ from edge.config import ENGINE, Config
 from edge.connection.downloads import Broadcasts, Downloads
 from edge.connection.mqtt import Address
 from edge.connection.trust import Trust
+from edge.daemon._pricing import Pricing
 from edge.daemon.agent_account import AgentAccount
 from edge.daemon.backends import Backends
 from edge.daemon.budgeting import Budgeting
@@ -72,6 +73,7 @@ class AgentParts:
     updater: Updater
     opened_rounds: OpenedRounds | None
     backends: Backends
+    pricing: Pricing
     account: AgentAccount
 
 
@@ -179,6 +181,7 @@ def assembled(
             Updater(slots, downloads, config.release_key, folder / MODELS_FOLDER),
             _opened_rounds(config) if config.helper_least else None,
             backends,
+            Pricing(journal, account.account, runtime, pictures, backends.costs),
             account,
         )
 

@@ -1,4 +1,7 @@
-"""Measures the installed model on each thread count and provider, and applies the choice among them (BF-180)."""
+"""The agent's only timer. It measures the installed model on each thread count and provider, and applies the choice.
+
+BF-180 has the rules of that choice, and `protocol.costs._picture_price` those by which other rungs follow a timing.
+"""
 
 import logging
 import re
@@ -8,6 +11,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import takewhile
 from math import inf
 from pathlib import Path
 from threading import Event
@@ -18,26 +22,30 @@ from edge.cores import usable_cores, when_warm
 from edge.daemon._retiming import Retiming
 from edge.inference import providers
 from edge.inference.backend import ENGINES_FOLDER, InUse
-from edge.inference.kernel_choice import chosen_session
+from edge.inference.kernel_choice import chosen_session, machine
 from edge.inference.providers import VERDICT_FILE, Engine, ProviderFailed, verdict_in
 from edge.inference.runtime import ModelSlot, Runtime, model_path
-from edge.inference.session import INPUT_NAME, metadata
+from edge.inference.session import INPUT_NAME, ModelRefused, metadata
 from edge.machine.memory import release_memory
 from edge.machine.stopwatch import Calls, repeat
 from edge.measure._disturbance import disturbance, is_disturbed
+from edge.measure.history import costs_for_birth
 from edge.measure.on_provider import Trial
 from edge.measure.pictures import pictures_for
-from edge.measure.quick import _cost_of_calls, _log_remarks
+from edge.measure.quick import _cost_of_calls, _log_remarks, rested
 from edge.meters.base import Meter
 from edge.storage.files import MODELS_FOLDER, write_atomic
 from edge.storage.journal import Journal
+from protocol.costs._picture_price import BookedPrice, following
 from protocol.costs.backends import CPU, Choice, choose
-from protocol.wire.messages import MAX_BACKENDS, PROBLEM, Backend
+from protocol.wire.messages import MAX_BACKENDS, PROBLEM, Backend, Cost
 
 log = logging.getLogger(__name__)
 
 AGAIN_S: Final = 3600.0
 """How long measurements are reused for new models, and how long a provider that has failed waits for another trial."""
+OLD_S: Final = 86_400.0
+"""A model is timed again after this long, since a power mode or a heat sink may have changed."""
 WINDOW_S: Final = 0.3
 CALLS: Final = 5
 ENGINES_KEPT: Final = 6
@@ -86,32 +94,76 @@ class Backends:
         return when_warm(self.choice.threads, self._config.max_temperature_c)
 
     @property
-    def _has_options(self) -> bool:
-        return self._runtime.current is not None and (len(self._counts) > 1 or bool(self._providers()))
+    def has_options(self) -> bool:
+        return len(self._counts) > 1 or bool(self._providers())
+
+    @property
+    def are_of_this_machine(self) -> bool:
+        """Whether the stored timings were taken with this processor and these libraries."""
+        return self._journal.record.timed_on == machine()
+
+    def cost_at(self, precision: str) -> Cost | None:
+        """Return the timing with the backend in use, or else with its number of threads on the CPU."""
+        timed = [each for each in self._journal.record.backends if each.precision == precision]
+        on_cpu = Choice(CPU, self.choice.threads)
+        return next((each.cost for choice in (self.choice, on_cpu) for each in timed if choice.runs(each)), None)
+
+    def costs(self) -> tuple[Cost, ...]:
+        """Return the network's cost at each rung that the agent or `bitfleet measure` has timed."""
+        record = self._journal.record
+        slot = self._runtime.current
+        threads = self.choice.threads if self.choice.provider == CPU else 0
+        architecture = record.architecture if slot is None else slot.network.spec
+        rung = slot.precision if slot else ""
+        return costs_for_birth(self._config.state_dir, record.costs, architecture, rung, threads, record.timed_at)
 
     @property
     def is_due(self) -> bool:
-        """Whether to `measure` without a new model: after a start, and some time after a failure or a disturbance."""
-        return (time.monotonic() >= self._due_s or self._retiming.is_due) and self._has_options
+        """Whether to `measure` without a new model: after a start, a day, a failure or a disturbance."""
+        return (time.monotonic() >= self._due_s or self._retiming.is_due) and self._runtime.current is not None
 
     def forget(self) -> None:
         """Drop all measurements and costs, because the device changes to another network."""
         self._measured_at_s.clear()
-        self._journal.change(costs=(), backends=())
+        self._journal.change(costs=(), backends=(), booked_price=BookedPrice())
 
     def measure(self, stop: Event) -> None:
         """Measure the installed model, unless the last results still apply to it."""
-        if not self._has_options:
+        slot = self._runtime.current
+        if slot is None:
             return
-        slot = self._runtime.require_current()
         try:
             self._measure(slot, model_path(self._config.state_dir / MODELS_FOLDER, slot.digest), stop)
         except Exception as error:  # noqa: BLE001 (library errors too; the model runs without this)
             self._due_s = time.monotonic() + AGAIN_S
             self._retiming.cancel()
-            log.warning("device %s: cannot compare threads and providers: %s", self._config.device, error)
+            self._measured_at_s.clear()
+            log.warning("device %s: cannot time its model: %s", self._config.device, error)
             self._fail_untried(slot, f"its test run could not start: {error}")
         release_memory()
+
+    def time_before_leaving_for(self, new: ModelSlot, stop: Event) -> None:
+        """Time the installed rung once more, so that its ratio to the new one is of one moment."""
+        slot = self._runtime.current
+        if slot is None or slot.precision == new.precision or self.cost_at(slot.precision) is None:
+            return
+        self._measured_at_s.clear()
+        try:
+            found = self._on_all_counts(slot, model_path(self._config.state_dir / MODELS_FOLDER, slot.digest), stop)
+        except Exception as error:  # noqa: BLE001 (as above)
+            log.warning("device %s: cannot time its model: %s", self._config.device, error)
+            return
+        if stop.is_set():
+            return
+        known = self._journal.record.backends
+        on_providers = [each for each in known if each.precision == slot.precision and each.provider != CPU]
+        self._keep([each for each in known if each.precision != new.precision or each.problem])  # none may follow these
+        self._keep_new([*found, *on_providers])
+
+    def _keep_new(self, found: list[Backend]) -> None:
+        known = self._journal.record.backends if self.are_of_this_machine else ()
+        self._journal.note(timed_on=machine(), timed_at=time.time())
+        self._keep(merged(known, found))
 
     def _measure(self, slot: ModelSlot, path: Path, stop: Event) -> None:
         before = self._engines
@@ -128,12 +180,13 @@ class Backends:
                 self._due_s = again_s  # in a fleet that trains from scratch, every round would build an engine
                 self._keep([each for each in self._journal.record.backends if each.provider == CPU or each.problem])
                 return
-        self._measured_at_s[network], self._due_s = time.monotonic(), inf
+        self._measured_at_s[network] = time.monotonic()
+        self._due_s = time.monotonic() + OLD_S
         found = self._on_all_counts(slot, path, stop)
         found += [self._on_provider(slot, path, name, stop) for name in self._providers()]
         if stop.is_set():
             return
-        self._keep(merged(self._journal.record.backends, found))
+        self._keep_new(found)
         if fault_of(found):
             self._retry_later()
         for old in sorted(self._folder.glob("*"), key=lambda each: each.stat().st_mtime_ns)[:-ENGINES_KEPT]:
@@ -159,21 +212,27 @@ class Backends:
                 self._journal.change()
 
     def _on_all_counts(self, slot: ModelSlot, path: Path, stop: Event) -> list[Backend]:
-        """Time the CPU. A disturbed timing is an upper bound, so it never replaces a lower one."""
+        """Time the CPU. In a disturbed timing, the latency rises no more than the energy, since the rest is waiting."""
         self._retiming.postpone()
         self._waited = 0.0
-        found = [self._on_cpu(slot, path, threads) for threads in self._counts if not stop.is_set()]
+        rested(self._meter)
+        found = []
+        for threads in takewhile(lambda _: not stop.is_set(), self._counts):
+            with suppress(MemoryError, ModelRefused):  # further threads need a second copy of the model
+                found.append(self._on_cpu(slot, path, threads))
         if not is_disturbed(self._waited):
             self._retiming.cancel()
             return found
         known = self._journal.record.backends
         earlier = {each.threads: each for each in known if (each.precision, each.provider) == (slot.precision, CPU)}
-        return [min(earlier.get(each.threads, each), each, key=lambda one: one.latency_ms) for each in found]
+        return [_without_waiting(each, earlier.get(each.threads, each)) for each in found]
 
     def _on_cpu(self, slot: ModelSlot, path: Path, threads: int) -> Backend:
         picture_1CHW = pictures_for(slot.network.input_shape)
-        session = chosen_session(self._config.state_dir, path.read_bytes(), threads)
-        call = partial(session.run, None, {INPUT_NAME: picture_1CHW})
+        call: Callable[[], object] = partial(self._runtime.infer, picture_1CHW)
+        if threads != self._counts[0]:  # that of the runtime
+            session = chosen_session(self._config.state_dir, path.read_bytes(), threads)
+            call = partial(session.run, None, {INPUT_NAME: picture_1CHW})
         return self._timed(Backend(slot.precision, CPU, threads, agreement=1.0), partial(repeat, call, threads=threads))
 
     def _on_provider(self, slot: ModelSlot, path: Path, name: str, stop: Event) -> Backend:
@@ -216,9 +275,9 @@ class Backends:
         if (fault := fault_of(own)) != self._faults.get(FAULT, ""):
             self._faults[FAULT] = fault
             log.warning("device %s: %s", self._config.device, fault or "its provider works again")
-        costs = {each.precision: each for each in record.costs}
-        costs |= {each.precision: each.cost for each in record.backends if self.choice.runs(each)}
-        self._journal.note(costs=tuple(costs.values()))
+        if record.backends:  # otherwise those of an earlier release stay until the first timing
+            precisions = dict.fromkeys(each.precision for each in record.backends)
+            self._journal.note(costs=tuple(filter(None, map(self.cost_at, precisions))))
         engine = self._engines.get(self.choice.provider, "")
         in_use = InUse(*self.choice, engine, self._counts[-1]) if engine else InUse(*self.choice)
         if in_use != self._in_use:
@@ -249,15 +308,32 @@ class Backends:
 
 
 def merged(known: Sequence[Backend], found: Sequence[Backend]) -> list[Backend]:
-    """Replace the results of one precision.
+    """Replace the results of one precision, and let those of the others follow them.
 
     If a provider works again, its failures at other precisions are dropped, so that the top rung gets another trial.
     """
     precisions = {each.precision for each in found}
     failed = {each.provider for each in known if each.problem and each.precision in precisions}
     repaired = {each.provider for each in found if each.provider in failed and not each.problem}
-    others = [each for each in known if each.precision not in precisions]
-    return [*(each for each in others if not (each.problem and each.provider in repaired)), *found]
+    before = {
+        (each.provider, each.threads): each for each in known if each.precision in precisions and not each.problem
+    }
+    now = {(each.provider, each.threads): each for each in found if not each.problem}
+
+    def updated(other: Backend) -> Backend | None:
+        way = other.provider, other.threads
+        if other.problem:
+            return None if other.provider in repaired else other
+        return following(other, before[way], now[way]) if way in before and way in now else other
+
+    return [*filter(None, (updated(each) for each in known if each.precision not in precisions)), *found]
+
+
+def _without_waiting(disturbed: Backend, earlier: Backend) -> Backend:
+    if not earlier.energy_mj or earlier.source is not disturbed.source:
+        return disturbed
+    scaled_ms = earlier.latency_ms * disturbed.energy_mj / earlier.energy_mj
+    return replace(disturbed, latency_ms=min(disturbed.latency_ms, scaled_ms))
 
 
 def fault_of(backends: list[Backend]) -> str:

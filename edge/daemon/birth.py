@@ -17,14 +17,13 @@ from edge.data.memory_limit import usable_memory_bytes
 from edge.machine.binaries import installed_version
 from edge.machine.board import processor
 from edge.machine.kernels import cost_of_missing_kernels
-from edge.measure.history import costs_for_birth
 from edge.meters.base import Accuracy
 from edge.storage.opened_rounds import OpenedRounds
 from edge.training.process import TRAINABLE, can_train, has_engine
 from protocol._plugins import codec_stages
 from protocol.classifier import _site, _sums_patch, feature_sums, model_labelled, turns
 from protocol.codec.recipe import STAGES
-from protocol.costs.backends import CPU
+from protocol.costs._picture_price import BOOKED
 from protocol.costs.training_memory import ENGINE, TORCH_MEMORY_BYTES
 from protocol.model import _trained_weights, rungs, weight_patch
 from protocol.model.method import STORED, TUNE
@@ -50,12 +49,10 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
     record = parts.device.journal.record
     runtime = parts.models.runtime
     meter = parts.work.meter.description
-    slot = runtime.current
-    architecture = record.architecture if slot is None else slot.network.spec
     classes, class_source = announced(config, record)
     faults = {**parts.health.faults, "kernels": cost_of_missing_kernels()}
     choice = parts.backends.choice
-    threads = choice.threads if choice.provider == CPU else 0
+    price = parts.pricing.announce()
     birth = Birth(
         session=session,
         trains=record.samples > 0 and can_train(),
@@ -66,7 +63,7 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
         offered_budget=read_offered(config.state_dir),
         inferences_per_day=parts.pictures.inferences_per_day,
         model_digest=runtime.digest,
-        costs=costs_for_birth(config.state_dir, record.costs, architecture, slot.precision if slot else "", threads),
+        costs=price.costs,
         packet_bytes=min(max(packet_bytes, _MIN_PACKET_BYTES), _MAX_PACKET_BYTES),
         max_latency_ms=config.max_latency_ms,
         trains_classifier=record.samples > 0,
@@ -82,7 +79,7 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
         budget_share=parts.health.power.battery.share,
         offered_training_budget=record.training_budget,
         lacks_energy=parts.health.budgeting.energy.is_lacking,
-        frame_mj=parts.pictures.frame_mj,
+        frame_mj=price.rest_mj,
         metered_mb_per_month=config.metered_mb_per_month,
         **abilities(),
         **_helper(parts.device, parts.opened_rounds),
@@ -97,9 +94,10 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
             weight_patch.CAPABILITY,
             _sums_patch.CAPABILITY,
             *_own_classifier(parts),
+            *([BOOKED] if price.is_booked else []),
         ),
     )
-    if record.backends:
+    if record.backends and parts.backends.has_options:
         whole = replace(birth, backends=record.backends, backend=str(choice))
         birth = whole if _room_bytes(whole, packet_bytes) >= 0 else birth
     judgement = record.judgement

@@ -137,6 +137,7 @@ class Agent:
         self._models = models
         self._health = health
         self._updater = parts.updater
+        self._pricing = parts.pricing
         self._journal = device.journal
         self._monotonic = monotonic
         rng = rng or random.Random()
@@ -427,6 +428,7 @@ class Agent:
 
     def _follow_energy(self) -> None:
         has_changed = self._power.advance(sum(self._reporter.byte_counts()))
+        has_changed |= self._pricing.advance()
         if self._budgeting.advance() or has_changed:
             self._context.announce()
         self._reporter.charge = self._power.battery.level

@@ -4,7 +4,6 @@ Only a patch is fetched if the device has a similar model. Only rounds that trai
 """
 
 import logging
-import re
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -13,13 +12,10 @@ from pathlib import Path
 from typing import Final
 
 from edge.camera import status
-from edge.daemon._retiming import Retiming
 from edge.daemon.backends import Backends
 from edge.daemon.context import AgentContext, Models
 from edge.inference.runtime import ModelSlot, model_path
 from edge.inference.session import ModelRefused, PersonalClassifier
-from edge.measure.pictures import pictures_for
-from edge.measure.quick import _log_remarks, measure_pictures
 from edge.meters.base import Meter
 from edge.policy import payment
 from edge.policy.credit import has_surplus
@@ -34,10 +30,9 @@ from protocol.wire.messages import Cost, ModelOffer
 
 log = logging.getLogger(__name__)
 
-REMEASURE_S: Final = 3600.0
-"""How long a measurement is reused. New versions only change the weights, and measuring is slow on small boards."""
 RETRY_S: Final = 30.0
-"""The pause after a failed download, which doubles up to `REMEASURE_S`."""
+REMEASURE_S: Final = 3600.0
+"""The pause after a failed download doubles from the first to the second."""
 VERIFY_S: Final = 60.0
 """How often the installed file is hashed. Tasks check it too, before they read it."""
 
@@ -48,10 +43,9 @@ Adapt = Callable[[ModelOffer, Path | bytes], PersonalClassifier | None]
 class ModelUpdate:
     """Downloads and installs offered models, one at a time."""
 
-    def __init__(self, context: AgentContext, models: Models, meter: Meter, backends: Backends) -> None:
+    def __init__(self, context: AgentContext, models: Models, meter: Meter, backends: Backends) -> None:  # noqa: ARG002 (a released argument)
         self._context = context
         self._models = models
-        self._meter = meter
         self._backends = backends
         self._offer: ModelOffer | None = None
         self._downloaded: tuple[ModelOffer, Path | bytes] | None = None
@@ -60,8 +54,6 @@ class ModelUpdate:
         self.payment = Payment.LEARNING
         """That of the newest download, which also pays for the model's installation and evaluation."""
         self.is_fetching = False
-        self._measured: dict[tuple[str, str], tuple[float, Cost]] = {}
-        self._retiming = Retiming()
         self._due_s = 0.0
         self._pause_s = RETRY_S
         self._verify_at_s = time.monotonic() + VERIFY_S
@@ -116,8 +108,9 @@ class ModelUpdate:
         self._context.move(Lifecycle.DOWNLOADING)
         self.is_measuring = True
         costs = {cost.precision: cost for cost in self._known_costs(offer)}
-        known = None if has_surplus(energy.credit) else costs.get(offer.precision)
-        install = partial(self._install_and_compare, offer, file, known, adapt)
+        is_due = has_surplus(energy.credit) or not self._backends.are_of_this_machine
+        known = None if is_due else costs.get(offer.precision)
+        install = partial(self._install_and_time, offer, file, known, adapt)
         self._context.worker.run(install, partial(self._on_installed, offer))
 
     def _changes_network(self, offer: ModelOffer) -> bool:
@@ -128,40 +121,23 @@ class ModelUpdate:
         """The rungs of another network may have the same names, but their costs do not apply."""
         return () if self._changes_network(offer) else self._context.journal.record.costs
 
-    def _install_and_compare(self, offer: ModelOffer, file: Path | bytes, known: Cost | None, adapt: Adapt) -> Cost:
+    def _install_and_time(self, offer: ModelOffer, file: Path | bytes, known: Cost | None, adapt: Adapt) -> None:
         if self._changes_network(offer):  # first, so that a kill cannot leave the old costs with the new model
-            self._measured.clear()
             self._backends.forget()
-        cost = self.install(offer, file, known, adapt(offer, file))
-        if known is None or self._backends.choice.provider != CPU:  # an accelerator needs an engine for new layers
-            self._backends.measure(self._models.downloads.stop)
-        return cost
+        self.install(offer, file, known, adapt(offer, file))
 
     @property
     def is_comparison_due(self) -> bool:
-        return self._backends.is_due or self._is_retiming_due
-
-    @property
-    def _is_retiming_due(self) -> bool:
-        return self._retiming.is_due and self._models.runtime.current is not None
+        return self._backends.is_due
 
     def compare(self) -> None:
         """Repeat the timings that are due. The worker must be free."""
         self.is_measuring = True
-        self._context.worker.run(self._measure_again, self._on_compared)
+        self._context.worker.run(partial(self._backends.measure, self._models.downloads.stop), self._on_compared)
 
-    def _measure_again(self) -> Cost | None:
-        self._backends.measure(self._models.downloads.stop)
-        try:
-            return self._measure(self._models.runtime.require_current()) if self._is_retiming_due else None
-        except Exception as error:  # noqa: BLE001 (library errors too; the provisional cost stays)
-            log.warning("device %s: cannot time its model again: %s", self._context.device.name, error)
-            return None
-
-    def _on_compared(self, future: Future[Cost | None]) -> None:
+    def _on_compared(self, future: Future[None]) -> None:
         self.is_measuring = False
-        if (cost := future.result()) is not None:
-            self._context.journal.note(costs=self._costs_with(cost))
+        future.result()
         self._backends.apply()
         self._context.announce()
 
@@ -185,13 +161,15 @@ class ModelUpdate:
 
     def install(
         self, offer: ModelOffer, file: Path | bytes, known: Cost | None = None, own: PersonalClassifier | None = None
-    ) -> Cost:
+    ) -> Cost | None:
         """Install the downloaded model and return the cost of one inference, which is measured unless it is `known`.
 
         Raises ModelRefused or RemoteProtocolError if the model does not run or fails its self-test. The previous model
         then stays in use.
         """
         slot = ModelSlot(offer.digest.hex(), offer.version, offer.architecture, offer.precision)
+        if known is None:
+            self._backends.time_before_leaving_for(slot, self._models.downloads.stop)
         try:
             self._models.runtime.install(file if isinstance(file, bytes) else file.read_bytes(), slot, own)
         except MemoryError as error:
@@ -200,30 +178,9 @@ class ModelUpdate:
             self._models.runtime.keep_spare(file)
         elif isinstance(file, Path):  # the next version of a trained model shares nothing with it
             file.unlink()
-        if known is not None:
-            return known
-        measured = self._measured.get(_kind_of(slot))
-        if measured is None or time.monotonic() - measured[0] >= REMEASURE_S:
-            return self._measure(slot)
-        return measured[1]
-
-    def _measure(self, slot: ModelSlot) -> Cost:
-        """Time the installed model. A disturbed timing is an upper bound, so it never replaces a lower one."""
-        self._retiming.postpone()
-        timed = measure_pictures(self._models.runtime.infer, pictures_for(slot.network.input_shape), self._meter)
-        _log_remarks(slot.precision, timed)
-        cost = timed.of(slot.precision)
-        if timed.disturbance:
-            earlier = (each for each in self._context.journal.record.costs if each.precision == cost.precision)
-            cost = min([*earlier, cost], key=lambda each: each.latency_ms)
-        else:
-            self._retiming.cancel()
-        self._measured[_kind_of(slot)] = time.monotonic(), cost
-        return cost
-
-    def _costs_with(self, cost: Cost) -> tuple[Cost, ...]:
-        others = (known for known in self._context.journal.record.costs if known.precision != cost.precision)
-        return (*others, cost)
+        if known is None or self._backends.choice.provider != CPU:  # an accelerator needs an engine for new layers
+            self._backends.measure(self._models.downloads.stop)
+        return known or self._backends.cost_at(slot.precision)
 
     def _on_fetched(self, offer: ModelOffer, future: Future[Path | bytes]) -> None:
         self.is_fetching = False
@@ -239,11 +196,11 @@ class ModelUpdate:
             self._due_s = time.monotonic() + self._pause_s
             self._pause_s = min(2 * self._pause_s, REMEASURE_S)
 
-    def _on_installed(self, offer: ModelOffer, future: Future[Cost]) -> None:
+    def _on_installed(self, offer: ModelOffer, future: Future[None]) -> None:
         self.is_measuring = False
         self._downloaded = None  # not earlier, because the same model may be offered during installation
         try:
-            cost = future.result()
+            future.result()
         except Exception as error:  # noqa: BLE001 (as above)
             self._report_failure(offer, error)
             if isinstance(error, OSError):
@@ -255,10 +212,8 @@ class ModelUpdate:
         log.info("device %s: runs model version %d at %s: %s", device, offer.version, rung, offer.reason)
         held_out = offer.held_out.hex()
         judgement = Evaluation(offer.digest.hex(), held_out, offer.held_out_bytes) if held_out else None
-        costs = self._costs_with(cost)
         self._context.move(
             Lifecycle.IDLE,
-            costs=costs,
             judgement=judgement,
             fleet_pictures=offer.pictures,
             labels_held_back=offer.labels_held_back,
@@ -269,8 +224,3 @@ class ModelUpdate:
     def _report_failure(self, offer: ModelOffer, error: Exception) -> None:
         log.error("device %s: model version %d not installed: %s", self._context.device.name, offer.version, error)
         self._context.reporter.note = str(error)
-
-
-def _kind_of(slot: ModelSlot) -> tuple[str, str]:
-    """Return what the time of a model depends on."""
-    return re.sub(r"classes=\d+", "", slot.architecture), slot.precision

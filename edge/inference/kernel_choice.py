@@ -114,23 +114,25 @@ def _read(path: Path) -> dict[str, str]:
     """Return the choices by `_key`. There are none if the file is missing, damaged, or from another machine."""
     try:
         stored = json.loads(path.read_bytes())
-        return dict(stored["choices"]) if stored["machine"] == _machine() else {}
+        return dict(stored["choices"]) if stored["machine"] == machine() else {}
     except (OSError, ValueError, TypeError, KeyError, ImportError):
         return {}
 
 
 def _write(path: Path, choices: dict[str, str]) -> None:
     path.parent.mkdir(exist_ok=True)
-    write_atomic(path, json.dumps({"machine": _machine(), "choices": choices}, indent=1).encode())
+    write_atomic(path, json.dumps({"machine": machine(), "choices": choices}, indent=1).encode())
 
 
 @cache
-def _machine() -> str:
+def machine() -> str:
     """Describe what a timing depends on besides the model: the processor, ONNX Runtime and the build of our kernels."""
     processors: list[str] = []
     with suppress(OSError):
         described = CPUINFO.read_text(encoding="utf-8", errors="replace")
         processors = re.findall(r"^(?:model name|CPU part)\s*: (.*)", described, re.MULTILINE)
     version = runtime().__version__
-    build = crc32(Path(str(import_module(QUANTIZED).__file__)).read_bytes())
+    build = 0
+    with suppress(ImportError):
+        build = crc32(Path(str(import_module(QUANTIZED).__file__)).read_bytes())
     return ", ".join([*sorted(set(processors)), f"ONNX Runtime {version}", f"{operators.kernels(version)} {build:08x}"])

@@ -43,6 +43,11 @@ class Calls:
         return float(np.median(self.cpu_ns)) / NS_PER_MS
 
     @property
+    def cpu_mean_ms(self) -> float:
+        """Energy follows the mean: every call is paid for, also the slow ones."""
+        return float(self.cpu_ns.mean()) / NS_PER_MS
+
+    @property
     def waited(self) -> float:
         """The share of the time spent waiting for a core. Medians would hide it: most short calls miss a pause."""
         cpu_ns = int(self.cpu_ns.sum())

@@ -26,10 +26,10 @@ def model_of(subject: Measured) -> str:
 
 
 def as_judged(subject: Measured) -> Measured:
-    """Replace a disturbed timing with the least processor time of a call and its modelled energy, as the agent does."""
+    """Replace a disturbed timing with the mean processor time of a call and its modelled energy, as the agent does."""
     if subject.latency is None or not subject.is_disturbed:
         return subject
-    call_ms = subject.latency.cpu_min_ms or subject.latency.cpu_p50_ms
+    call_ms = subject.latency.processor_ms
     latency = Latency(subject.latency.samples, call_ms, call_ms, None, call_ms, call_ms)
     net_mj = latency.modelled_mj
     energy = CallEnergy(EnergySource.MODELLED, None, net_mj, net_mj, net_mj, "")

@@ -10,19 +10,24 @@ the agent only reads it.
 
 import fcntl
 import json
-import re
+import time
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field, replace
+from datetime import datetime
 from pathlib import Path
 from statistics import median
 from typing import Final
 
+from edge.inference.kernel_choice import machine
 from edge.measure.document import Document, Measured, from_plain
 from edge.measure.per_call import Latency
 from edge.measure.subject import ADDED_LATER, FOREIGN, Kind
+from edge.meters.base import Coverage
 from edge.storage.files import set_aside, write_atomic
+from protocol.costs._picture_price import following
 from protocol.costs.backends import CPU
+from protocol.costs.speed import at_any_size
 from protocol.model.precision import FP32
 from protocol.wire.messages import Cost, EnergySource
 
@@ -49,6 +54,7 @@ class Entry:
     flag: str = ""
     threads: int = field(default=1, metadata=ADDED_LATER)
     rung: str = field(default="", metadata=ADDED_LATER)
+    machine: str = field(default="", metadata=ADDED_LATER)
 
     @property
     def cost(self) -> Cost:
@@ -77,9 +83,9 @@ def entries_of(document: Document, threads: int = 1) -> Iterator[Entry]:
         if facts.architecture.startswith(FOREIGN) or (facts.rung == str(FP32) and not facts.in_use):
             continue
         seen.add((facts.architecture, facts.precision))
-        energy_mj, source = _energy(subject, latency)
+        energy_mj, source = _energy(subject, latency, document.meter.coverage)
         entry = Entry(document.when, facts.architecture, facts.precision, latency.p50_ms, energy_mj, source)
-        yield replace(entry, threads=threads, rung=facts.rung)
+        yield replace(entry, threads=threads, rung=facts.rung, machine=machine())
 
 
 def why_implausible(entry: Entry, past: Sequence[Entry]) -> str:
@@ -128,36 +134,48 @@ def read_history(state: Path) -> list[Entry]:
 
 
 def costs_for_birth(
-    state: Path, installed: Sequence[Cost], architecture: str, rung: str = "", threads: int = 1
+    state: Path, installed: Sequence[Cost], architecture: str, rung: str = "", threads: int = 1, timed_at: float = 0.0
 ) -> tuple[Cost, ...]:
-    """The device's costs for the birth message.
+    """The device's costs for the birth message. The agent has timed `installed`, last at the Unix time `timed_at`.
 
-    Each precision uses the newest measurement of this network on `threads` threads, or else the agent's own. If the
-    network is that of a `rung` with its own input size, its precisions are named like that rung. Measurements of its
-    ladder have their names already.
+    A later measurement of this network on `threads` threads replaces them. An earlier one only adds the rungs that the
+    agent has not run, in proportion to the present `rung`. One from another machine does not count.
     """
-    size = "".join(rung.partition("@")[1:])
-    costs = {cost.precision: cost for cost in installed}
+    runs: dict[str, dict[str, Cost]] = {}
     for entry in read_history(state):
-        if entry.threads != threads or entry.flag:
-            continue
-        if entry.architecture == architecture:
-            costs[entry.precision + size] = replace(entry.cost, precision=entry.precision + size)
-        elif entry.rung and _at_any_size(entry.architecture) == _at_any_size(architecture):
-            costs[entry.rung] = entry.cost
+        is_of_machine = entry.machine == machine() if entry.machine else not timed_at
+        if entry.threads == threads and not entry.flag and is_of_machine and (name := _name(entry, architecture, rung)):
+            runs.setdefault(entry.when, {})[name] = replace(entry.cost, precision=name)
+    own = {cost.precision: cost for cost in installed}
+    costs = dict(own)
+    for when, run in runs.items():
+        if _is_later(when, timed_at):
+            costs |= run
+        elif rung in run and rung in own:
+            scaled = (following(cost, run[rung], own[rung]) for name, cost in run.items() if name not in own)
+            costs |= {cost.precision: cost for cost in filter(None, scaled)}
     return tuple(costs.values())
 
 
-def _at_any_size(architecture: str) -> str:
-    """Return what all rungs of a ladder have in common, whatever they have learned."""
-    return re.sub(r"\b(input|classes)=[\dx]+", "", architecture)
+def _name(entry: Entry, architecture: str, rung: str) -> str:
+    """Return an entry's rung, or nothing for another network. The precisions of `architecture` have `rung`'s size."""
+    if entry.architecture == architecture:
+        return entry.precision + "".join(rung.partition("@")[1:])
+    return entry.rung if at_any_size(entry.architecture) == at_any_size(architecture) else ""
 
 
-def _energy(subject: Measured, latency: Latency) -> tuple[float, EnergySource]:
+def _is_later(when: str, timed_at: float) -> bool:
+    """A time in the future is from a wrong clock, and must not outrank the agent until it has come."""
+    with suppress(ValueError):
+        return timed_at < datetime.fromisoformat(when).timestamp() <= time.time() or not timed_at
+    return not timed_at
+
+
+def _energy(subject: Measured, latency: Latency, coverage: Coverage) -> tuple[float, EnergySource]:
     energy = subject.energy
     if energy is None or energy.net_mj is None or energy.net_mj < 0:
         return latency.modelled_mj, EnergySource.MODELLED
-    return energy.net_mj, energy.source
+    return coverage.board_mj(energy.net_mj, 0.0), energy.source
 
 
 def _odd(name: str, unit: str, found: float, known: Sequence[float]) -> str:

@@ -45,7 +45,7 @@ class WarmUp:
 
 @dataclass(frozen=True, slots=True)
 class Latency:
-    """Percentiles of a call's elapsed time, and its median and least CPU time. `p99_ms` needs 1000 samples."""
+    """Percentiles of a call's elapsed time, and its median, least and mean CPU time. `p99_ms` needs 1000 samples."""
 
     samples: int
     p50_ms: float
@@ -54,11 +54,17 @@ class Latency:
     max_ms: float
     cpu_p50_ms: float
     cpu_min_ms: float | None = field(default=None, metadata=ADDED_LATER)
+    cpu_mean_ms: float | None = field(default=None, metadata=ADDED_LATER)
+
+    @property
+    def processor_ms(self) -> float:
+        """The time that energy follows. Measurements of earlier releases have no mean."""
+        return self.cpu_mean_ms or self.cpu_p50_ms
 
     @property
     def modelled_mj(self) -> float:
         """The estimated energy of a call, used if no meter could resolve it."""
-        return work_mj(self.cpu_p50_ms / MS_PER_S)
+        return work_mj(self.processor_ms / MS_PER_S)
 
 
 def warm_up(subject: Subject, piece_s: float, cap_s: float) -> WarmUp:
@@ -89,6 +95,7 @@ def latency_of(windows: Sequence[Calls]) -> Latency:
         max_ms=float(wall_ms.max()),
         cpu_p50_ms=float(np.median(cpu_ms)),
         cpu_min_ms=float(cpu_ms.min()),
+        cpu_mean_ms=float(cpu_ms.mean()),
     )
 
 

@@ -52,7 +52,7 @@ class Latency:
 class PictureCost:
     """The time of one picture, and its energy above idle and in total. `note` says if a meter did not resolve it.
 
-    If there is a `disturbance`, the time is the least processor time of a call, which leaves out the waiting.
+    If there is a `disturbance`, the time is the mean processor time of a call, which leaves out the waiting.
     """
 
     latency_ms: float
@@ -105,15 +105,28 @@ def measure_pictures(infer: Callable[[Pictures], Float32], pictures_NCHW: Pictur
     def call() -> None:
         infer(next(singles))
 
+    board = rested(meter)
     calls = _calls(call)
-    return _cost_of_calls(partial(repeat, call), calls, meter, disturbance(calls.waited))
+    return _cost_of_calls(partial(repeat, call), calls, board, disturbance(calls.waited))
 
 
 def _cost_of_calls(run: Callable[[float, int], Calls], calls: Calls, meter: Meter, why_disturbed: str) -> PictureCost:
-    if not why_disturbed:
-        return with_energy(run, calls.p50_ms, calls.cpu_p50_ms, meter)
-    latency_ms = min(calls.p50_ms, calls.least_cpu_ms)  # several threads may need less than their processor time
-    return replace(with_energy(run, latency_ms, calls.least_cpu_ms, meter), disturbance=why_disturbed)
+    latency_ms = calls.p50_ms
+    if why_disturbed:
+        latency_ms = min(latency_ms, calls.cpu_mean_ms)  # several threads may need less than their processor time
+    return replace(with_energy(run, latency_ms, calls.cpu_mean_ms, meter), disturbance=why_disturbed)
+
+
+def rested(meter: Meter) -> AboveIdle:
+    """Read the idle power now, unless it is fresh. After a load, a board keeps its top clock and draws more."""
+    board = meter if isinstance(meter, AboveIdle) else AboveIdle(meter)
+    if meter.description.accuracy is not Accuracy.MODEL:
+        board.idle(_watch_s(meter))
+    return board
+
+
+def _watch_s(meter: Meter) -> float:
+    return min(max(SHORTEST_S, seconds_for(meter.description, QUICK_READINGS)), LONGEST_S)
 
 
 def with_energy(
@@ -127,7 +140,7 @@ def with_energy(
     if what.accuracy is Accuracy.MODEL:
         return modelled
     board = meter if isinstance(meter, AboveIdle) else AboveIdle(meter)
-    for_s = min(max(SHORTEST_S, seconds_for(what, QUICK_READINGS)), LONGEST_S)
+    for_s = _watch_s(meter)
     idle = board.idle(for_s)
     calls, samples_mw = watch(board.whole, partial(run, for_s, 1))
     busy = power_of(what, samples_mw)
@@ -135,4 +148,6 @@ def with_energy(
     if busy is None or not load.is_usable:
         return replace(modelled, note=load.note)
     call_s = calls.window_s / len(calls)
-    return PictureCost(latency_ms, load.mw * call_s, busy.mw * call_s, EnergySource.MEASURED, load.note)
+    added_mj = what.coverage.board_mj(load.mw * call_s, 0.0)  # what it misses at rest is no part of the work
+    total_mj = what.coverage.board_mj(busy.mw * call_s, call_s)
+    return PictureCost(latency_ms, added_mj, total_mj, EnergySource.MEASURED, load.note)

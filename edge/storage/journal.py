@@ -19,6 +19,7 @@ from typing import Any, Self
 
 from edge.storage.files import set_aside, write_atomic
 from edge.storage.lifecycle import MEMBER, Lifecycle, check_move
+from protocol.costs._picture_price import BookedPrice
 from protocol.errors import ProtocolError
 from protocol.wire.envelope import Stamp
 from protocol.wire.messages import Backend, Cost, Offer, StageResult
@@ -72,6 +73,8 @@ class Record:
         seen: the replay guard, which holds the aggregator's newest stamp per message type.
         server_boot: the newest boot number in a `ServerState`. Older ones come from stale wills.
         costs: the latency and energy of each precision that has run on this device.
+        timed_on, timed_at: the machine and the Unix time of the last timing; empty and 0 for an earlier release.
+        reading_mj: what reading one of its pictures took when their state was `read_source`.
         backends: as in `Birth`. `backend` is that of the last `ModelOffer`.
         judgement: the evaluation of the latest model; None if the aggregator did not request one.
         fleet_pictures, held_back, groups, stages: belong to `judgement`, as in `ModelOffer` and `Birth`.
@@ -139,6 +142,11 @@ class Record:
     scored_source: str = ""
     labels_held_back: bool = False
     vanished_classes: tuple[str, ...] = ()
+    timed_on: str = ""
+    timed_at: float = 0.0
+    reading_mj: float = 0.0
+    read_source: str = ""
+    booked_price: BookedPrice = field(default_factory=BookedPrice)
 
     def home(self, aggregator: str) -> str:
         """Return the URL that the device actually uses if its settings name this aggregator."""
@@ -250,6 +258,7 @@ def dump(record: Record) -> bytes:
         "seen": {str(number): [stamp.boot, stamp.sequence] for number, stamp in record.seen.items()},
         "costs": [_as_json(to_map(cost)) for cost in record.costs],
         "backends": [_as_json(to_map(each)) for each in record.backends],
+        "booked_price": asdict(record.booked_price),
         "stages": [asdict(each) for each in record.stages],
         "judgement": None if record.judgement is None else asdict(record.judgement),
     }
@@ -280,6 +289,8 @@ def _revive(name: str, value: Any) -> Any:
             return {int(number): Stamp(*stamp) for number, stamp in value.items()}
         case "costs" | "backends":
             return tuple(from_map(Cost if name == "costs" else Backend, _from_json(each)) for each in value)
+        case "booked_price":
+            value = BookedPrice(**value)
         case "stages":
             value = tuple(StageResult(**each) for each in value)
         case "judgement" if value is not None:

@@ -235,7 +235,7 @@ class Birth:
         budget_share: the share of its budget that its battery's charge allows now.
         offered_training_budget: that of the last `ModelOffer`.
         lacks_energy: whether it puts off new models, and declines offers that `may_wait`.
-        frame_mj: what its camera takes to fetch, decode and compare a frame; 0 if unknown.
+        frame_mj: what a picture or a camera's frame takes besides the network; 0 if unknown.
         metered_mb_per_month: the limit of its link; 0 for none.
         stages: its results alone, with the fleet and fine-tuned.
         score, validation_accuracy: its answer to a task of scoring the `rated` classifiers on its present pictures.

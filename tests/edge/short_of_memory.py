@@ -16,12 +16,13 @@ import urllib3
 
 import edge.commands.app  # noqa: F401 (what `main` would import under the limit)
 from edge.cli import main
+from edge.config import Config
 from edge.connection.downloads import Downloads
+from edge.daemon.backends import Backends
 from edge.daemon.context import Models
 from edge.daemon.model_update import ModelUpdate
 from edge.inference.runtime import Runtime
 from edge.inference.session import ModelRefused
-from edge.measure import quick
 from edge.meters.base import ModelledMeter
 from edge.storage.journal import Journal
 from protocol import networks
@@ -39,12 +40,12 @@ def limit(megabytes: int) -> None:
 
 def install(megabytes: int, folder: Path, spec: str) -> None:
     """Print the error. The old model must still answer, and the new one must install once memory is available."""
-    quick.RUNS = quick.MIN_RUNS  # latency is not the subject here, and the large model is slow
     downloads = Downloads(folder / "downloads", "http://127.0.0.1:9", urllib3.PoolManager())
     runtime = Runtime(folder / "models")
-    journal, _ = Journal.open(folder / "journal")  # read if the timing is disturbed
+    journal, _ = Journal.open(folder / "journal")
     models = Models(folder / "models", runtime, downloads)
-    update = ModelUpdate(SimpleNamespace(journal=journal), models, ModelledMeter(), None)
+    backends = Backends(Config(folder, "pi", threads=1), journal, runtime, ModelledMeter(), {})
+    update = ModelUpdate(SimpleNamespace(journal=journal), models, ModelledMeter(), backends)
     offers = []
     for version, name in enumerate(("small.onnx", "large.onnx"), 1):
         data = (folder / name).read_bytes()

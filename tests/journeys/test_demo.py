@@ -29,14 +29,18 @@ FIXED_COSTS = """
 import sys
 
 if "run" in sys.orig_argv:
-    from edge.measure import quick
-    from protocol.wire.messages import EnergySource
+    from dataclasses import replace
 
-    def measure_pictures(infer, pictures_NCHW, meter):
-        energy_mj = {96: 20.0, 64: 9.0, 32: 3.0}[pictures_NCHW.shape[-1]]
-        return quick.PictureCost(energy_mj / 8, energy_mj, energy_mj, EnergySource.MODELLED)
+    from edge.daemon.backends import Backends
+    from edge.machine.board import work_mj
+    from edge.measure import _reading
 
-    quick.measure_pictures = measure_pictures
+    def on_cpu(self, slot, path, threads):
+        energy_mj = {96: 20.0, 64: 9.0, 32: 3.0}[slot.network.input_shape[-1]]
+        return replace(self._backend(slot, "cpu"), threads=threads, latency_ms=energy_mj / 8, energy_mj=energy_mj)
+
+    Backends._on_cpu = on_cpu
+    _reading.time_reading = lambda files, shape: 1000 / work_mj(1)
 """
 """A sitecustomize.py with which agents report the same costs however busy the machine is."""
 
@@ -93,11 +97,11 @@ def test_three_devices_gain_from_the_fleet_within_their_budgets(tmp_path: Path) 
     assert done.returncode == 0, done.stdout + done.stderr
     devices = json.loads((tmp_path / "result.json").read_text())["devices"]
     assert [(each["precision"], each["budget_j_per_day"], each["needs_j_per_day"]) for each in devices] == [
-        ("W8A8", None, 20_000),
-        ("W4A4@64", 18_000, 9_000),
-        ("W1A4@32", 8_000, 3_000),
+        ("W8A8", None, 21_000),
+        ("W4A4@64", 19_000, 10_000),
+        ("W1A4@32", 9_000, 4_000),
     ]
-    assert re.findall(r"gets a budget of ([\d,]+)", done.stdout) == ["18,000", "8,000"]
+    assert re.findall(r"gets a budget of ([\d,]+)", done.stdout) == ["19,000", "9,000"]
     assert "step 4 of 5: fine-tuning" in done.stdout
     assert set(re.findall(r" (W8A8[@\d]*)", done.stdout)) == {"W8A8@96"}
     for each in devices:

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from aggregator.api.words import size
 from aggregator.pretrained import network as pretrained
 from aggregator.pretrained._model_card import CARD
-from aggregator.storage.records import DeviceChoice
+from aggregator.storage.records import DeviceChoice, DeviceInfo
 from aggregator.storage.tables import TOP_RUNG, RoundCode
 from bitfleet.demo.launch import Step, say
 from bitfleet.local.photo_fleet import PATIENCE_S, POLL_S, TRAINING_S, Json, PhotoFleet
@@ -22,6 +22,7 @@ from edge.training.process import _NORMAL_PRIORITY
 from export.prediction import Source
 from protocol.cli._user_cache import cache_location
 from protocol.cli.text import plural
+from protocol.costs.energy import MJ_PER_J
 
 JOB: Final = {
     "gather_s": 0,
@@ -84,17 +85,18 @@ class LadderFleet(PhotoFleet):
             self.api.put(f"/api/v1/ladder/{rung}/request", {"train": True})
         self._progress(str(Step.FIRST_MODEL), None)
         self.until(lambda: self.running(1) >= self.agents.keys(), "the devices have a model", PATIENCE_S, POLL_S)
-        self.until(lambda: all(map(_top_j, self._devices().values())), "they have timed it", PATIENCE_S, POLL_S)
+        self.until(lambda: all(map(_is_timed, self._devices().values())), "they have timed it", PATIENCE_S, POLL_S)
         return self.file_of(self.api.get(f"/api/v1/devices/{min(self.agents)}"))
 
     def set_budgets(self) -> None:
-        """Give two of three devices a budget. The shortest timing counts, since the agents disturb each other."""
-        top_j = min(map(_top_j, self._devices().values()))
+        """Give two of three devices a budget. It covers reading their pictures, and a share of the top rung."""
+        devices = self._devices()
         for name, share in zip(self.agents, cycle([None, *self._shares.values()]), strict=False):
             if share is not None:
-                budget_j = round(share * top_j)
+                budget_j = round(reading_j(devices[name]) + share * _top_j(devices[name]))
                 self.set_budget(name, budget_j)
-                say(f"{name} gets a budget of {budget_j:,} J a day, {100 * share:.0f} % of what {self._top} takes")
+                basis = f"its pictures' reading, and {100 * share:.0f} % of what {self._top} takes"
+                say(f"{name} gets a budget of {budget_j:,} J a day: {basis}")
 
     def untrained_files(self) -> dict[str, Path]:
         """Wait until fine-tuning begins, or turns out not to, and return the file of each rung."""
@@ -163,6 +165,16 @@ class LadderFleet(PhotoFleet):
 
 def _are_idle(rungs: Sequence[Json]) -> bool:
     return not any(each["activity"]["is_busy"] for each in rungs)
+
+
+def reading_j(device: Json) -> float:
+    """Return what reading its pictures takes on a device in a day."""
+    info = DeviceInfo.view(device["birth"])
+    return info.frame_mj * info.inferences_per_day / MJ_PER_J
+
+
+def _is_timed(device: Json) -> bool:
+    return bool(_top_j(device) and reading_j(device))
 
 
 def _top_j(device: Json) -> float:

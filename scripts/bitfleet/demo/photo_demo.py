@@ -16,7 +16,7 @@ from aggregator.storage.tables import TOP_RUNG
 from bitfleet.demo import results
 from bitfleet.demo.alone import accuracy_alone
 from bitfleet.demo.dealing import Dealt, count
-from bitfleet.demo.ladder_fleet import Ladder, LadderFleet
+from bitfleet.demo.ladder_fleet import Ladder, LadderFleet, reading_j
 from bitfleet.demo.launch import INFERENCES_PER_DAY, PREFIX, DemoError, Step, console, name_of, say
 from bitfleet.demo.results import Row
 from bitfleet.errors import Error
@@ -42,7 +42,7 @@ def photo_demo(pictures: Dealt, ladder: Ladder, folder: Path, *, output: Path, b
     for sentence in pictures.sentences():
         say(sentence)
     if why := present_disturbance():
-        say(f"this machine is busy: {why}. Budgets follow from the least processor time of a picture")
+        say(f"this machine is busy: {why}. Budgets follow from the processor time of a picture")
     tested = cache(lambda file: load(file).evaluate(test))
 
     @cache
@@ -125,7 +125,7 @@ def _row(
         percent_after=100 * after,
         is_trained=rung["trained"],
         budget_j_per_day=device["limit_j_per_day"],
-        needs_j_per_day=need_of(device).j_per_day,
+        needs_j_per_day=need_of(device).j_per_day + reading_j(device),
         energy_source=need_of(device).source,
         sent_bytes=device["sent_bytes"],
         received_bytes=device["received_bytes"],

@@ -10,8 +10,8 @@ from aggregator.errors import StartError
 from aggregator.pretrained import cache
 from aggregator.pretrained.layout import layout_spec
 from edge.measure._ladder import NoLadder, file_of
-from edge.measure.history import _at_any_size
 from edge.storage.files import has_digest, write_atomic
+from protocol.costs.speed import at_any_size
 from protocol.networks import DEFAULT_NETWORK, pretrained_of
 
 
@@ -22,7 +22,7 @@ def ladder_files(architecture: str, parent: Path) -> dict[str, Path]:
     """
     pretrained = pretrained_of(architecture) if architecture else DEFAULT_NETWORK
     if pretrained is None or (
-        architecture and _at_any_size(architecture) != _at_any_size(layout_spec(pretrained.imported))
+        architecture and at_any_size(architecture) != at_any_size(layout_spec(pretrained.imported))
     ):
         return {}
     network = pretrained.name

@@ -31,4 +31,8 @@ def test_a_tenfold_change_is_flagged_and_ignored(now_mj: float, word: str) -> No
 
 def test_modelled_and_zero_values_are_not_measurements() -> None:
     modelled = Cost("W4A8", 5.0, 100.0, EnergySource.MODELLED)
-    assert filter_measurements([modelled, measured(0.0, "W8A8")], {"W4A8": 4.1}).energy_mj == {"W4A8": 4.1}
+    assert filter_measurements([modelled, measured(0.0, "W8A8")], {}).energy_mj == {}
+
+
+def test_a_figure_that_the_device_has_dropped_does_not_keep_it_down() -> None:
+    assert filter_measurements([measured(4.0, "W4A8")], {"W8A8": 198.0}).energy_mj == {"W4A8": 4.0}

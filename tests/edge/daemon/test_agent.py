@@ -37,6 +37,7 @@ from edge.config import Config, QuietHours
 from edge.cores import usable_cores
 from edge.daemon.uploader import LOST_IN_A_ROW, Revoked
 from edge.inference.backend import IN_USE_FILE, InUse
+from edge.inference.kernel_choice import machine
 from edge.inference.runtime import Runtime
 from edge.machine.account import Account
 from edge.measure.history import Entry, remember
@@ -47,6 +48,7 @@ from edge.storage.outbox import Residuals
 from edge.training.process import Trainer, TrainerChild, TrainerLimits, TrainingRequest
 from edge.training.task import Progress
 from protocol.codec.payload import Content, Header, encode
+from protocol.costs._picture_price import BOOKED
 from protocol.model.initial import initial_tensors
 from protocol.model.precision import Precision
 from protocol.wire.chunks import DEFAULT_CHUNK_BYTES, chunk_at, to_bitmap
@@ -66,6 +68,7 @@ from protocol.wire.messages import (
     Telemetry,
 )
 from protocol.wire.signing import SigningKey
+from protocol.wire.spending import Use
 
 pytestmark = pytest.mark.processes
 ROUND_TRIP = [
@@ -219,7 +222,7 @@ def test_no_failing_call_ends_the_agent(
                 aggregator.say(TOPICS.device(DEVICE, "offer"), classes)
                 eventually(failed.is_set, f"the failure of {call}")
                 classes = Classes(classes.names[::-1])
-        for call in ("onnxruntime.InferenceSession", "edge.daemon.model_update.measure_pictures"):
+        for call in ("onnxruntime.InferenceSession", "edge.daemon.backends.pictures_for"):
             with failing_once(call) as failed:
                 aggregator.offer_model(model, 1)
                 eventually(failed.is_set, f"the failure of {call}")
@@ -282,16 +285,36 @@ def test_all_cores_work_until_the_aggregator_chooses_fewer(
 
 
 def test_the_birth_carries_what_was_measured_with_this_network(device: Device, aggregator: ScriptedAggregator) -> None:
-    """The user has measured the fleet's network on the device, at the precision that it is about to get."""
-    measured = Entry(
-        "2026-01-01T00:00:00+00:00", SPEC, "W8A8", 123.0, 45.0, EnergySource.MEASURED, threads=usable_cores()
-    )
-    remember(device.folder, [measured, replace(measured, precision="W1A8", architecture="cnn4")])
+    """The user has measured the fleet's network on the device, also at the precision that it is about to get."""
+    measured = Entry("2026-01-01T00:00:00+00:00", SPEC, "W8A8", 120.0, 40.0, EnergySource.MODELLED)
+    measured = replace(measured, threads=usable_cores(), machine=machine())
+    lower = replace(measured, precision="W4A8", energy_mj=10.0)
+    remember(device.folder, [measured, lower, replace(measured, precision="W1A8", architecture="cnn4")])
     with device.running():
         aggregator.wait_for(Birth)
         model_offer = aggregator.offer_model(export(), 1)
         birth = aggregator.wait_for(Birth, lambda birth: birth.model_digest == model_offer.digest)
-    assert birth.costs == (measured.cost,)
+    own, scaled = birth.costs
+    assert own.latency_ms < measured.latency_ms, "the agent's later timing counts"
+    assert (scaled.precision, scaled.energy_mj) == ("W4A8", pytest.approx(own.energy_mj / 4))
+
+
+def test_the_birth_prices_a_picture_by_its_files_and_then_by_the_account(
+    device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """BF-230."""
+    monkeypatch.setattr("edge.daemon.pictures.LOOK_EVERY_S", 0.2)
+    monkeypatch.setattr("edge.daemon._pricing.LOOK_EVERY_S", 0.2)
+    pictures = device.folder / "pictures"
+    add_picture(pictures / "cat" / "1.png")
+    with device.running(replace(device.config, data=pictures)):
+        aggregator.wait_for(Birth)
+        aggregator.offer_model(export(), 1)
+        assert BOOKED not in aggregator.wait_for(Birth, lambda birth: birth.frame_mj > 0).codecs
+        with Account(device.folder) as account:
+            account.add(Use.ANSWERS, 50 * 900.0, pictures=50)
+        birth = aggregator.wait_for(Birth, lambda birth: BOOKED in birth.codecs)
+    assert birth.costs[0].energy_mj + birth.frame_mj == pytest.approx(900.0)
 
 
 def test_a_misspelt_folder_raises_a_question_until_it_is_renamed(
@@ -747,7 +770,7 @@ def test_a_meter_is_listed_in_the_birth_and_its_idle_power_is_not_charged_to_wor
         aggregator.offer_model(export(), 1)
         (cost,) = aggregator.wait_for(Birth, lambda birth: birth.costs).costs
         assert cost.source is EnergySource.MODELLED
-    assert "the energy of W8A8 is modelled, because meter raspberry" in caplog.text
+    assert "the energy of W8A8 on cpu:1 is modelled, because meter raspberry" in caplog.text
 
 
 def test_a_meter_that_vanishes_during_training_is_modelled_and_reported(

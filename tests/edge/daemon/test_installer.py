@@ -6,21 +6,22 @@ from hashlib import sha256
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 from support.commands.edge_support import SPEC, export
 from urllib3 import PoolManager
 
 from edge.config import Config
 from edge.connection.downloads import Downloads
-from edge.daemon._retiming import FIRST_PAUSE_S, Retiming
-from edge.daemon.backends import Backends
+from edge.daemon import backends
 from edge.daemon.context import Models
-from edge.daemon.model_update import REMEASURE_S, ModelUpdate
+from edge.daemon.model_update import ModelUpdate
 from edge.inference.runtime import Runtime
-from edge.measure.quick import PictureCost
+from edge.machine.board import work_mj
+from edge.machine.stopwatch import Calls
 from edge.meters.base import ModelledMeter
 from edge.storage.journal import Journal
-from protocol.wire.messages import Cost, EnergySource, ModelOffer
+from protocol.wire.messages import Cost, ModelOffer
 
 
 class Installer:
@@ -28,13 +29,13 @@ class Installer:
 
     def __init__(self, folder: Path) -> None:
         self.downloads = Downloads(folder / "downloads", "http://127.0.0.1:9", PoolManager())
-        self.runtime = Runtime(folder / "models")
+        self.runtime, _ = Runtime.restore(folder / "models")
         self.journal, _ = Journal.open(folder / "journal")
         context = SimpleNamespace(journal=self.journal, worker=self, announce=lambda: None)
         config = Config(state_dir=folder, device="pi", threads=1)
-        backends = Backends(config, self.journal, self.runtime, ModelledMeter(), {})
+        self.backends = backends.Backends(config, self.journal, self.runtime, ModelledMeter(), {})
         models = Models(folder / "models", self.runtime, self.downloads)
-        self.update = ModelUpdate(context, models, ModelledMeter(), backends)
+        self.update = ModelUpdate(context, models, ModelledMeter(), self.backends)
 
     def run(self, work, done) -> None:
         future = Future()
@@ -47,36 +48,77 @@ class Installer:
         self.downloads.keep(offer.digest, model)
         return self.update.install(offer, self.update.fetch(offer))
 
+    def latencies(self) -> dict[str, float]:
+        self.backends.apply()
+        return {cost.precision: cost.latency_ms for cost in self.backends.costs()}
 
-def test_a_disturbed_cost_is_measured_again_and_never_rises(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    timings = iter([(6.0, "busy"), (9.0, "busy"), (7.0, "")])
 
-    def timed(*_: object) -> PictureCost:
-        latency_ms, disturbance = next(timings)
-        return PictureCost(latency_ms, latency_ms, latency_ms, EnergySource.MODELLED, disturbance=disturbance)
+@pytest.fixture
+def board(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """Each call takes `cpu_ms`, which the test may change. `timings` counts the windows."""
+    board = SimpleNamespace(cpu_ms=[10.0], timings=0)
 
-    monkeypatch.setattr("edge.daemon.model_update.measure_pictures", timed)
-    installer = Installer(tmp_path)
-    installer.journal.note(costs=(installer.install(1, "W8A8"),))
-    for pause_s, expected_ms in ((FIRST_PAUSE_S, 6.0), (2 * FIRST_PAUSE_S, 7.0)):
-        assert not installer.update.is_comparison_due
-        installer.update._retiming.due_s -= pause_s
-        assert installer.update.is_comparison_due
-        installer.update.compare()
-        assert [cost.latency_ms for cost in installer.journal.record.costs] == [expected_ms]
-    assert installer.update._retiming == Retiming()
+    def repeat(_, for_s, *__, **___) -> Calls:
+        board.timings += for_s > 0
+        cpu_ns = np.array(board.cpu_ms) * 1e6
+        return Calls(cpu_ns, cpu_ns, 1.0)
+
+    monkeypatch.setattr(backends, "repeat", repeat)
+    return board
+
+
+def test_energy_follows_the_mean_and_not_the_luckiest_call(tmp_path: Path, board: SimpleNamespace) -> None:
+    board.cpu_ms = [20.0, 20.0, 20.0, 20.0, 5.0]
+    assert Installer(tmp_path).install(1, "W8A8").energy_mj == pytest.approx(work_mj(0.017))
 
 
 @pytest.mark.smoke
-def test_a_cost_is_measured_once_for_each_precision_until_it_is_old(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_rung_is_timed_once_until_that_is_old(tmp_path: Path, board: SimpleNamespace, monkeypatch) -> None:
     installer = Installer(tmp_path)
-    install = installer.install
-    first, now_s = install(1, "W8A8"), time.monotonic()
-    assert install(2, "W8A8") is first
-    assert install(3, "W4A8").precision == "W4A8"
-    assert install(4, "W8A8") is first
-    monkeypatch.setattr("edge.daemon.model_update.time.monotonic", lambda: now_s + REMEASURE_S)
-    assert install(5, "W8A8") is not first
-    assert installer.runtime.require_current().version == 5
+    now_s = time.monotonic()
+    for version in (1, 2):
+        installer.install(version, "W8A8")
+    assert (board.timings, installer.update.is_comparison_due) == (1, False)
+    monkeypatch.setattr(backends.time, "monotonic", lambda: now_s + backends.AGAIN_S + 60)
+    installer.install(3, "W8A8")
+    assert board.timings == 2
+    monkeypatch.setattr(backends.time, "monotonic", lambda: now_s + 2 * backends.OLD_S)
+    assert installer.update.is_comparison_due
+
+
+def test_a_rung_that_was_left_follows_the_present_one(tmp_path: Path, board: SimpleNamespace) -> None:
+    installer = Installer(tmp_path)
+    board.cpu_ms = [64.0]
+    installer.install(1, "W8A8")
+    board.cpu_ms = [16.0]
+    installer.install(2, "W4A8")
+    assert installer.latencies() == {"W8A8": 16.0, "W4A8": 16.0}, "it was timed again before the change"
+    board.cpu_ms = [4.0]
+    restarted = Installer(tmp_path)
+    restarted.update.compare()
+    assert restarted.latencies() == {"W8A8": 4.0, "W4A8": 4.0}
+
+
+def test_each_change_of_rung_renews_their_ratio(tmp_path: Path, board: SimpleNamespace, monkeypatch) -> None:
+    installer = Installer(tmp_path)
+    installer.install(1, "W8A8")
+    installer.install(2, "W4A8")
+    install = installer.runtime.install
+
+    def install_a_slower_one(*arguments) -> None:
+        install(*arguments)
+        board.cpu_ms = [30.0]
+
+    monkeypatch.setattr(installer.runtime, "install", install_a_slower_one)
+    installer.install(3, "W8A8")
+    assert installer.latencies() == {"W8A8": 30.0, "W4A8": 10.0}
+
+
+def test_the_timings_of_another_machine_are_dropped(tmp_path: Path, board: SimpleNamespace, monkeypatch) -> None:
+    installer = Installer(tmp_path)
+    installer.install(1, "W8A8")
+    installer.install(2, "W4A8")
+    monkeypatch.setattr(backends, "machine", lambda: "another board")
+    moved = Installer(tmp_path)
+    moved.update.compare()
+    assert moved.latencies() == {"W4A8": 10.0}

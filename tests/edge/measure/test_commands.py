@@ -91,10 +91,16 @@ def test_the_installed_models_are_measured_and_the_next_birth_carries_them(tmp_p
     assert "to the aggregator: W8A8" not in chosen.stdout
 
 
+def install(state: Path, model: bytes) -> None:
+    """Make it the model of an agent, whose measurements are reported."""
+    Journal.open(state / JOURNAL_FILE)[0].change()
+    Runtime(state / "models").install(model, slot_of(model))
+
+
 @pytest.mark.processes
 @pytest.mark.usefixtures("undisturbed")
 def test_a_figure_that_contradicts_its_history_is_ignored_until_it_repeats(tmp_path: Path, models: list[Path]) -> None:
-    Journal.open(tmp_path / "journal")
+    install(tmp_path, models[1].read_bytes())
     measure = ("measure", models[1], *SHORT, "--state", tmp_path)
     assert "to the aggregator: W8A8" in edge(*measure).stdout
     path = tmp_path / "measured.json"
@@ -230,7 +236,7 @@ def test_a_throttled_board_has_figures_that_are_marked(
     firmware.chmod(0o755)
     monkeypatch.setitem(ENVIRONMENT, "PATH", f"{tmp_path}:{os.environ['PATH']}")
     (model := tmp_path / "model.onnx").write_bytes(export())
-    (tmp_path / JOURNAL_FILE).touch()
+    install(tmp_path, model.read_bytes())
     out = tmp_path / "run.json"
     told = edge("measure", model, *SHORT, "--meter", "none", "--json", out, "--state", tmp_path)
     (subject,) = read_document(out).subjects

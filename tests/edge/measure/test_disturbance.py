@@ -87,10 +87,20 @@ def test_the_note_names_the_limit_of_that_run() -> None:
 @pytest.mark.parametrize("believe", [False, True])
 def test_a_disturbed_row_reaches_the_aggregator_only_if_believed(tmp_path: Path, *, believe: bool) -> None:
     (tmp_path / JOURNAL_FILE).touch()
-    subject = measured([5.0] * 3)
+    subject = measured([5.0] * 3, rung="W8A8")
     slowed = replace(subject, windows=tuple(replace(window, waited=0.5) for window in subject.windows))
     keep(document(slowed), tmp_path, 1, believe=believe, stderr=False)
     assert len(read_history(tmp_path)) == believe
+
+
+@pytest.mark.parametrize("is_installed", [False, True])
+def test_only_a_file_of_the_fleet_reaches_the_aggregator(tmp_path: Path, *, is_installed: bool) -> None:
+    (tmp_path / JOURNAL_FILE).touch()
+    slot = slot_of(export())
+    Runtime(tmp_path / MODELS_FOLDER).install(export(), slot)
+    subject = measured([5.0] * 3, digest=slot.digest if is_installed else "0" * 64)
+    keep(document(subject), tmp_path, 1, believe=True, stderr=False)
+    assert len(read_history(tmp_path)) == is_installed
 
 
 def test_the_agent_times_its_threads_again_until_it_is_left_alone(tmp_path: Path, monkeypatch) -> None:
@@ -109,5 +119,5 @@ def test_the_agent_times_its_threads_again_until_it_is_left_alone(tmp_path: Path
         return {each.latency_ms for each in journal.record.backends}, timed.is_due
 
     assert after(30, 6) == ({6}, True)
-    assert after(30, 9) == ({6}, True), "a second disturbed timing does not raise it"
+    assert after(30, 9) == ({9}, True), "it follows the processor time, also upwards"
     assert after(7, 7) == ({7}, False)

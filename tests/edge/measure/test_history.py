@@ -2,12 +2,14 @@
 
 import json
 from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 from support.commands.edge_support import SPEC
 from support.inputs.measure_support import document, measured
 
+from edge.inference.kernel_choice import machine
 from edge.measure.document import Plan
 from edge.measure.history import HISTORY_FILE, KEPT, Entry, costs_for_birth, entries_of, read_history, remember
 from edge.measure.per_call import CallEnergy
@@ -104,3 +106,22 @@ def test_energy_that_was_not_resolved_is_modelled_and_says_so() -> None:
     resolved = CallEnergy(MEASURED, 300.0, 100.0, 90.0, 110.0, "")
     (entry,) = entries_of(document(replace(measured([5.0] * 3), energy=resolved)))
     assert (entry.energy_mj, entry.source) == (100.0, MEASURED)
+
+
+@pytest.mark.parametrize(
+    ("when", "of_machine", "expected"),
+    [
+        ("2026-06-02T00:00:00+00:00", True, {"W8A8": 2.0, "W1A8": 1.0}),
+        ("2026-05-01T00:00:00+00:00", True, {"W8A8": 10.0, "W1A8": 5.0}),
+        ("2126-06-02T00:00:00+00:00", True, {"W8A8": 10.0, "W1A8": 5.0}),
+        ("2026-06-02T00:00:00+00:00", False, {"W8A8": 10.0}),
+    ],
+    ids=["later", "earlier", "wrong clock", "another machine"],
+)
+def test_a_measurement_yields_to_a_later_timing_of_the_agent(tmp_path: Path, when, of_machine, expected) -> None:
+    timed_on = machine() if of_machine else "another board"
+    run = {"W8A8": 2.0, "W1A8": 1.0}
+    remember(tmp_path, [Entry(when, SPEC, name, ms, ms, MEASURED, machine=timed_on) for name, ms in run.items()])
+    timed_at = datetime(2026, 6, 1, tzinfo=UTC).timestamp()
+    costs = costs_for_birth(tmp_path, [Cost("W8A8", 10.0, 10.0, MEASURED)], SPEC, "W8A8", 1, timed_at)
+    assert {cost.precision: cost.energy_mj for cost in costs} == expected

@@ -109,7 +109,7 @@ def test_a_busy_board_is_judged_by_processor_time(most_ms: float | None, answer:
     rows = []
     for rung, cpu_ms in (("W8A8", 5.0), ("W4A4", 2.0)):
         row = measured([40.0] * 3, precision=rung, rung=rung, architecture="resnet18:input=3x32x32", accuracy=0.8)
-        rows.append(replace(row, latency=replace(row.latency, cpu_p50_ms=1.5 * cpu_ms, cpu_min_ms=cpu_ms)))
+        rows.append(replace(row, latency=replace(row.latency, cpu_p50_ms=1.5 * cpu_ms, cpu_mean_ms=cpu_ms)))
     lines = summary(document(*rows, limits=Limits(1000, None, most_ms))).splitlines()
     assert answer in lines[-1]
     assert "80% accuracy. Judged by processor time" in lines[-1]
