@@ -386,5 +386,6 @@ def test_an_interruption_leaves_nothing_behind(home: Path, number: int, tmp_path
     ) as run:
         until(lambda: list(tmp_path.glob("bitfleet-*/*.onnx")))
         run.send_signal(number)
-        assert (run.stderr.read(), run.wait()) == (b"", 128 + number)
+        said = [line for line in run.stderr if b"estimated from processor time" not in line]  # on a busy machine
+        assert (said, run.wait()) == ([], 128 + number)
     assert list(tmp_path.iterdir()) == []
