@@ -38,9 +38,9 @@ from aggregator.storage.tables import TOP_RUNG, Device, Export
 from edge.classifier.feature_model import Extractor
 from edge.daemon.birth import abilities
 from edge.training.engine import trainer
-from protocol.classifier._learned import LearnedFrom
 from export._read_back import exported_facts
 from export.writer import attach_metadata
+from protocol.classifier._learned import LearnedFrom
 from protocol.classifier._linear import LinearClassifier
 from protocol.wire.tasks import TaskKind, kind_of
 

@@ -9,7 +9,7 @@ from protocol.cli.text import plural
 
 STAGES = ("devices", "converters")
 """Markers whose tests run only with the option of that name, and then alone."""
-DURATION = "about 5 minutes on two slow cores"
+DURATION = "about 8 minutes on two slow cores"
 LEFT_OUT = {
     "scenario": "marked as scenarios. Run `scripts/test tests`, or name a folder or file",
     "processes": "with other processes. Run `scripts/test tests`, or name a folder or file",
