@@ -49,6 +49,8 @@ def sync_path(path: Path) -> None:
 
 def is_cut_short(copy: Path, original: Path) -> bool:
     """Whether a copy has only the beginning of its original, or nothing. Some file systems fill the rest with zeros."""
+    if not copy.exists():  # the owner may be moving pictures already
+        return False
     size = copy.stat().st_size
     if size >= original.stat().st_size:
         with copy.open("rb") as file:
