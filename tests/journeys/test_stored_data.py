@@ -218,6 +218,9 @@ def test_a_fleet_with_two_trained_rungs_learns_a_new_class_on_both(tmp_path: Pat
         for digest in expected["patched files"]:
             assert sha256(http.get(f"/api/v1/blobs/{digest}").content).hexdigest() == digest
 
+        if archive in WITH_FLIPS:  # its stored costs of higher rungs are invented, and the agent's timing replaces them
+            http.put("/api/v1/devices/kitchen/budget", json={"joules_per_day": 0.01}).raise_for_status()
+            expected["devices"]["kitchen"][-1] = 0.01
         owl = label_owls(tmp_path)
         for name in rungs:
             agents.enter_context(stored_agent(tmp_path, name, service.endpoint.http))
@@ -291,9 +294,9 @@ def test_a_choice_of_kernels_applies_only_on_the_machine_that_made_it(
     expected = unpack(archive, tmp_path)
     assert answers(tmp_path / "probe", "--state", tmp_path / "porch") == expected["answers of porch"]
     file = tmp_path / "porch" / kernel_choice.CHOICES_FILE
-    monkeypatch.setattr(kernel_choice, "_machine", lambda: json.loads(file.read_text())["machine"])
+    monkeypatch.setattr(kernel_choice, "machine", lambda: json.loads(file.read_text())["machine"])
     assert {"porch": kernel_choice._read(file)} == expected["kernel choices"]
-    monkeypatch.setattr(kernel_choice, "_machine", lambda: "another machine")
+    monkeypatch.setattr(kernel_choice, "machine", lambda: "another machine")
     assert kernel_choice._read(file) == {}
 
 

@@ -26,10 +26,6 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 LAST_ROUND = 31
 """Of the main fleet."""
-SCORES_BYTES = 100
-"""An update of at most this size has only scores."""
-PATCH_BYTES = 4000
-"""Whole sums have 30 kB."""
 CENTRES_BYTES = range(5000, 7000)
 
 
@@ -119,7 +115,9 @@ def test_sorting_and_learning_go_on_with_the_corrections(tmp_path, expected) -> 
     assert kept == expected["classes of the kept models"]
 
 
-def test_a_label_travels_as_patches_and_held_back_labels_are_learned_once_corrected(tmp_path, expected) -> None:
+def test_a_label_joins_patched_sums_and_held_back_labels_are_learned_once_corrected(tmp_path, expected) -> None:
+    """Another version of the agent computes its features again, so the label may travel as whole sums."""
+
     def kitchen_version() -> int:
         return current_slot(tmp_path / "kitchen")["version"]
 
@@ -140,8 +138,7 @@ def test_a_label_travels_as_patches_and_held_back_labels_are_learned_once_correc
         shutil.copy(tmp_path / "spare/2-950.png", tmp_path / "kitchen-pictures/fox")
         with stored_agent(tmp_path, "kitchen", service.endpoint.http):
             eventually(has_learned_the_fox, "a new version of each rung", within_s=300)
-            sent = [row for row in updates_after(http, LAST_ROUND) if row["payload_bytes"] > SCORES_BYTES]
-            assert {(row["accepted"], row["payload_bytes"] < PATCH_BYTES) for row in sent} == {(True, True)}
+            assert {row["accepted"] for row in updates_after(http, LAST_ROUND)} == {True}
             assert held_back(http) == expected["devices named after one more fox"]
             assert device_labels(tmp_path, "kitchen") == expected["answers of kitchen after one more fox"]
             run(tmp_path, "export --state fleet --rung W4A8@32 --out again.onnx")
