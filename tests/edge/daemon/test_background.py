@@ -250,7 +250,9 @@ def test_models_arrive_while_a_share_hangs(scene: Scene, monkeypatch: pytest.Mon
         monkeypatch.setattr(f"edge.{name}", 0.3)
     with scene.device.running(scene.config), scene.holding(PICTURE):
         before = aggregator.wait_for(Birth, lambda birth: birth.samples and not birth.faults)
-        monkeypatch.setattr("edge.daemon.pictures.open_source", lambda data: responds.wait() and open_source(data))
+        monkeypatch.setattr(
+            "edge.daemon.pictures.open_source", lambda data, **more: responds.wait() and open_source(data, **more)
+        )
         birth = aggregator.wait_for(Birth, lambda birth: birth.faults)
         assert f"{scene.config.data}: does not respond" in birth.faults[0].reason
         assert (birth.source, birth.samples) == (before.source, 16)
