@@ -24,6 +24,7 @@ from protocol.wire.messages import NEEDS_OPERATOR, Fault, Status, Telemetry
 FAULTS = {
     "no-compiler": Fault("kernels", "fewer bits save no time"),
     "no-pictures": Fault("pictures", "none of 6 files is a readable picture; the first: IMG_0412.jpg"),
+    "no-fox": Fault("classes", "'fox' in /home/pi/pictures"),
     "no-meter": Fault("meter", "hwmon:ina226 has no channels"),
     "sleepless": Fault("sleep", "this board cannot switch itself off"),
 }
