@@ -113,6 +113,7 @@ class Config:
     budget: Budget | None = None
     off_w: float = 0.0
     trainer: str = ENGINE
+    idle_w: float = 0.0
 
     @property
     def own_budget(self) -> Budget:
@@ -282,6 +283,7 @@ _CHECKS: Final[Checks] = {
     "sleep_command": words,
     "wake_j": real(0, 1e6, "J"),
     "off_w": real(0, 100, "W"),
+    "idle_w": real(0, 1000, "W"),
     "battery": _battery,
     "battery_command": words,
     "metered_mb_per_month": real(0, 1e9, "MB"),

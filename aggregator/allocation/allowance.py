@@ -62,20 +62,21 @@ def paces_itself(device: Device) -> bool:
     return bool(device.info_or_blank.camera) and keeps_budget(device)
 
 
-def awake_j(processor: str, sync_s: float, counted_j: float) -> float:
+def awake_j(processor: str, sync_s: float, counted_j: float, stated_w: float = 0.0) -> float:
     """Return a day's idle power of a board that stays on, or 0 if it sleeps. `counted_j` is its account's, or 0.
 
-    `sync_s` alone proves nothing: a device on a metered link announces its absences too.
+    `sync_s` alone proves nothing: a device on a metered link announces its absences too. The owner's `stated_w`
+    comes first, since the account's mean would take a week to follow it.
     """
-    published_j = idle_j_per_day(idle_watts(processor))
+    published_j = idle_j_per_day(stated_w or idle_watts(processor))
     if sync_s and counted_j < AWAKE_SHARE * published_j:
         return 0.0
-    return counted_j or published_j
+    return idle_j_per_day(stated_w) or counted_j or published_j
 
 
 def _awake_j(device: Device) -> float:
     info = device.info_or_blank
-    return awake_j(info.processor, info.sync_s, device.report.idle_j_per_day)
+    return awake_j(info.processor, info.sync_s, device.report.idle_j_per_day, info.idle_w)
 
 
 def sleeps(device: Device) -> bool:
@@ -85,8 +86,9 @@ def sleeps(device: Device) -> bool:
 def idle_j(device: Device) -> float:
     """Return a day's idle power, with an older agent's overhead. Without an account, the board is assumed to be on."""
     report = device.report
-    if not report.idle_j_per_day:
-        return idle_j_per_day(idle_watts(device.info_or_blank.processor))
+    info = device.info_or_blank
+    if not report.idle_j_per_day or (info.idle_w and not sleeps(device)):
+        return idle_j_per_day(info.idle_w or idle_watts(info.processor))
     return report.idle_j_per_day + (0.0 if keeps_budget(device) else report.overhead_j_per_day)
 
 

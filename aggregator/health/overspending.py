@@ -78,6 +78,7 @@ def _budgeted(session: JobSession) -> Iterator[_Budgeted]:
         columns.OWN_BUDGET,
         columns.OWN_BUDGET_J_PER_DAY,
         columns.PROCESSOR,
+        columns.IDLE_W,
         columns.IDLE_J_PER_DAY,
         columns.WAITING_J_PER_DAY,
         columns.KEEPS_ITS_BUDGET,
@@ -88,9 +89,9 @@ def _budgeted(session: JobSession) -> Iterator[_Budgeted]:
         columns.TRAINING_BUDGET_J_PER_DAY,
     ).where(devices.belongs(session), columns.HAS_BUDGET, columns.CODECS.is_not(None))
     found: Iterable[Any] = session.execute(rows.order_by(Device.id))
-    for name, operators, own, own_j, processor, idle_j, waiting_j, *use in found:
+    for name, operators, own, own_j, processor, stated_w, idle_j, waiting_j, *use in found:
         reading = Reading(name, allowance.budget_in_force(operators, own, own_j), *use)
-        yield _Budgeted(reading, allowance.awake_j(processor, reading.sync_s, idle_j), waiting_j)
+        yield _Budgeted(reading, allowance.awake_j(processor, reading.sync_s, idle_j, stated_w), waiting_j)
 
 
 def _cause(device: _Budgeted, used_j: float) -> Cause | None:

@@ -174,6 +174,7 @@ class DeviceInfo(Record):
     lacks_energy: bool = False
     frame_mj: float = 0.0
     metered_mb_per_month: float = 0.0
+    idle_w: float = 0.0
     stages: Sequence[StageResult] = _list_of(read_stage)
     score: str = ""
     validation_accuracy: float = 0.0

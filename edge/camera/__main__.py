@@ -64,7 +64,10 @@ def start(given: Mapping[str, Any]) -> bool:
             folder = state_dir / CAMERA_FOLDER
             is_alone = partial(_is_alone, state_dir) if given["may_fetch"] else bool
             learner = Learner(library, state_dir, model, given["threads"], is_alone, config.network)
-            account = stack.enter_context(ProcessAccount(Account(state_dir), Timesheet()))
+            device_account = Account(state_dir, keeps_running=not sleep_s)
+            if _is_alone(state_dir):  # in a fleet, the agent's settings count
+                device_account.state_idle_power(given.get("idle_w", 0.0))
+            account = stack.enter_context(ProcessAccount(device_account, Timesheet()))
             account.set_setting_up(active=not ((sleep_s or has_run) and learner.has_model_file))
             limit = OwnLimit(state_dir, Budget.parse(given.get("budget", MAINS)), given.get("battery"), sleep_s)
             choices = Choices(folder / "choices.json", with_view(config, folder, library.folder))

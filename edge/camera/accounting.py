@@ -93,6 +93,8 @@ class Accountant:
         self._read_at_s = now_s + READ_EVERY_S
         self._limit.apply(self._account, now_s)
         credit = self._account.credit()
+        if credit and credit.limit.budget.includes_idle:
+            camera.pace.stated_idle_w = self._account.stated_idle_w()
         camera.pace.follow(credit, now_s, is_setting_up=self._account.is_setting_up)
         camera.saves_energy = self._sleeps or credit is not None
         camera.learner.has_energy = may_learn(credit, has_begun=camera.learner.has_energy)

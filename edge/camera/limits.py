@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -55,11 +56,11 @@ class OwnLimit:
 
     def _limit(self, account: Account) -> Limit | None:
         battery = self._battery
+        limit = partial(limit_of, self._budget, account.today(), sleep_s=self._sleep_s, idle_w=account.stated_idle_w())
         if battery is None:
-            return limit_of(self._budget, account.today(), sleep_s=self._sleep_s)
+            return limit()
         battery.look()
-        off_w = battery.supply.off_w
-        return limit_of(self._budget, account.today(), share=battery.share, sleep_s=self._sleep_s, off_w=off_w)
+        return limit(share=battery.share, off_w=battery.supply.off_w)
 
 
 def _battery(state_dir: Path, budget: Budget, settings: Mapping[str, Any]) -> "Battery":

@@ -37,6 +37,7 @@ class Pace:
     def __init__(self) -> None:
         self.demand = Demand()
         self.credit: Credit | None = None
+        self.stated_idle_w = 0.0
         self.is_paced = False
         self.looks = 0
         self.cost = Cost()

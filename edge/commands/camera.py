@@ -110,6 +110,7 @@ def camera(
         "threads": settings.threads,
         "budget": str(settings.own_budget),
         "battery": {key: getattr(settings, key) for key in _OF_BATTERY},
+        "idle_w": settings.idle_w,
         "model": model,
         "may_fetch": model is None and not settings.aggregator,
         "device": member.device if member and not is_known else settings.device,

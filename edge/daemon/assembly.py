@@ -104,7 +104,8 @@ def assembled(
     launch = Launch.read()
     faults = dict[str, str]()
     slots = None if launch is None else Slots(launch)
-    device_account = Account(folder)
+    device_account = Account(folder, keeps_running=not once)
+    device_account.state_idle_power(config.idle_w)
     device_account.is_setting_up = not journal.record.costs
     with (
         recent_log.listening(),

@@ -101,6 +101,7 @@ class Budgeting:
             sleep_s=self._power.sync_s if self._power.is_once else 0.0,
             off_w=battery.supply.off_w,
             covers_training=training_j is None,
+            idle_w=self._config.idle_w,
         )
         if limit is not None or not self._is_on_mains:  # only once, since a camera may have a budget of its own
             self._account.keep(limit)

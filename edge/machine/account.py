@@ -89,6 +89,7 @@ class _Book:
         saves: tells the newer page from the older.
         page: the page that the next save overwrites.
         credit: None on mains power.
+        stated_idle_w: the idle power that the owner has stated, or 0.
     """
 
     at: Moment
@@ -99,6 +100,7 @@ class _Book:
     saves: int = 0
     page: int = 0
     credit: Credit | None = None
+    stated_idle_w: float = 0.0
 
     def plus(self, spent: Spending, now: Moment, idle_w: float, *, is_metered: bool) -> Self:
         """Return the book at `now`, with `spent` and the idle power since the last save."""
@@ -137,6 +139,7 @@ class _Book:
             "saves": self.saves,
             "page": self.page,
             "credit": self.credit and _encode_credit(self.credit),
+            "stated_idle_w": self.stated_idle_w,
         }
         text = json.dumps(plain, separators=(",", ":")).encode()
         return (b"%08x %s" % (zlib.crc32(text), text)).ljust(PAGE_BYTES - 1) + b"\n"
@@ -157,6 +160,7 @@ class _Book:
             saves=plain["saves"],
             page=plain["page"],
             credit=_decode_credit(plain["credit"]) if plain.get("credit") else None,
+            stated_idle_w=plain.get("stated_idle_w", 0.0),
         )
 
 
@@ -189,12 +193,18 @@ class Account:
         is_setting_up: whether this process does work now that is needed only once, and so is not charged to the credit.
 
     Args:
-        idle_w: the board's idle power; by default from `protocol.costs.boards`.
+        idle_w: the board's idle power, unless its owner has stated one; by default from `protocol.costs.boards`.
         clock: for simulations.
+        keeps_running: whether this process is a service. Its start is charged, but is no part of what waiting takes.
     """
 
     def __init__(
-        self, state_dir: Path, *, idle_w: float | None = None, clock: Callable[[], Moment] = Moment.now
+        self,
+        state_dir: Path,
+        *,
+        idle_w: float | None = None,
+        clock: Callable[[], Moment] = Moment.now,
+        keeps_running: bool = False,
     ) -> None:
         self.problem = ""
         self.is_setting_up = False
@@ -204,6 +214,8 @@ class Account:
         self._seen_limit: Limit | None = None
         self._path = state_dir / ACCOUNT_FILE
         self._idle_w = idle_watts(processor()) if idle_w is None else idle_w
+        self._stated_idle_w: float | None = None
+        self._keeps_running = keeps_running
         self._clock = clock
         self._lock = threading.RLock()
         self._unsaved = NOTHING
@@ -225,7 +237,7 @@ class Account:
             self._forget_parent()
             self._unsaved += Spending.of(use, energy_mj, pictures)
             if use in {Use.MEASURED_IDLE, Use.TRAINING} or not self.is_setting_up:
-                self._uncharged += Spending.of(use, energy_mj)
+                self._charge(use, energy_mj)
             self._is_metered |= use is Use.MEASURED_IDLE
             if self._is_due():
                 self.save()
@@ -234,7 +246,20 @@ class Account:
         """Charge only the credit. The aggregator adds the radio to the account's totals itself."""
         with self._lock:
             if not self.is_setting_up:
-                self._uncharged += Spending.of(use, energy_mj)
+                self._charge(use, energy_mj)
+
+    def _charge(self, use: Use, energy_mj: float) -> None:
+        is_starting = self._keeps_running and self._clock().uptime_s < self._blank.at.uptime_s + STARTED_AFTER_S
+        if is_starting and use is Use.OVERHEAD:
+            use = Use.ANSWERS  # the credit would extrapolate overhead to a whole day
+        self._uncharged += Spending.of(use, energy_mj)
+
+    def state_idle_power(self, idle_w: float) -> None:
+        """Set the idle power of all processes, from the next save on. 0 stands for the board's published one."""
+        self._stated_idle_w = idle_w
+
+    def stated_idle_w(self) -> float:
+        return self._read().stated_idle_w
 
     def keep(self, limit: Limit | None, *, overrides: bool = True) -> None:
         """Set the limit of all processes; None for mains power. Unless it `overrides`, that of another one stays."""
@@ -299,7 +324,10 @@ class Account:
     def _current(self, saved: _Book | None) -> _Book:
         """Call this under the file's lock, so that no other process saves a later moment in between."""
         before = saved or self._blank
-        book = before.plus(self._unsaved, self._clock(), self._idle_w, is_metered=self._is_metered)
+        if self._stated_idle_w is not None:
+            before = replace(before, stated_idle_w=self._stated_idle_w)
+        idle_w = before.stated_idle_w or self._idle_w
+        book = before.plus(self._unsaved, self._clock(), idle_w, is_metered=self._is_metered)
         credit = self._under_limit(before.credit)
         if credit is None:
             self._seen_limit = None

@@ -22,7 +22,7 @@ def off_watts(config: Config) -> float:
 
 
 def supply_of(config: Config) -> Supply:
-    board = board_of(processor())
+    board = board_of(processor(), config.idle_w)
     budget = budget_in_force(config.state_dir, config.own_budget)
     return Supply(
         budget=None if budget.is_mains or not budget.j_per_day else budget,

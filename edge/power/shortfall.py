@@ -51,7 +51,7 @@ def own_shortfall(config: Config, *, has_timer: bool) -> Shortfall | None:
     sleeps = has_timer if found is None else not found.stays_on
     short = shortfall(
         budget_in_force(config.state_dir, config.own_budget),
-        board_of(processor()),
+        board_of(processor(), config.idle_w),
         "this board",
         off_w=off_watts(config) if sleeps else None,
         wake_j=config.wake_j,

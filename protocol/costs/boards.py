@@ -11,7 +11,7 @@ which no such figures are published, is assumed to be as fast. `protocol.costs.s
 and what a multiply-add costs in other networks.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Final
 
@@ -95,8 +95,10 @@ OTHER: Final = Board(8.0, 3.0, 40e9, 10.0)
 
 
 @lru_cache(maxsize=256)
-def board_of(processor: str) -> Board:
-    """Look up a board by the name that the device reports (`Birth.processor`)."""
+def board_of(processor: str, idle_w: float = 0.0) -> Board:
+    """Look up a board by the name that the device reports (`Birth.processor`). Its owner may have stated `idle_w`."""
+    if idle_w:
+        return replace(board_of(processor), idle_w=idle_w)
     known = next((board for name, board in BOARDS.items() if name in processor), None)
     if known is not None:
         return known

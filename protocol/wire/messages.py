@@ -239,6 +239,7 @@ class Birth:
         metered_mb_per_month: the limit of its link; 0 for none.
         stages: its results alone, with the fleet and fine-tuned.
         score, validation_accuracy: its answer to a task of scoring the `rated` classifiers on its present pictures.
+        idle_w: the idle power that its owner has stated; 0 for none.
     """
 
     session: int = key(1, COUNT)
@@ -292,6 +293,7 @@ class Birth:
     stages: tuple[StageResult, ...] = key(49, Sequence(Record(StageResult), 8), default=())
     score: bytes = key(50, Blob(64), default=b"")
     validation_accuracy: float = key(51, Real(0, 1), default=0.0)
+    idle_w: float = key(52, Real(0, 1000), default=0.0)
 
 
 @dataclass(frozen=True, slots=True)

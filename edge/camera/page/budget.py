@@ -18,7 +18,7 @@ def notes(pace: Pace, every_s: float) -> list[str]:
         return []
     if not credit.limit.j_per_day:
         return ["this camera takes no pictures, because its energy budget allows none"]
-    found = [_idle_power(credit), _waiting(credit, sum(pace.cost))]
+    found = [_idle_power(credit, pace.stated_idle_w), _waiting(credit, sum(pace.cost))]
     if pace.is_paced:
         found.append(_rate(credit, max(pace.pause_s, every_s), is_known=pace.looks > 0))
     return list(filter(None, found))
@@ -43,10 +43,11 @@ def _waiting(credit: Credit, look_j: float) -> str:
     )
 
 
-def _idle_power(credit: Credit) -> str:
-    if not credit.limit.budget.is_below_idle(_idle_j()):
+def _idle_power(credit: Credit, stated_w: float) -> str:
+    idle_j = idle_j_per_day(stated_w) or _idle_j()
+    if not credit.limit.budget.is_below_idle(idle_j):
         return ""
-    return f"idle power alone, {_idle_j() / J_PER_WH:.3g} Wh a day, exceeds the energy budget unless the board sleeps"
+    return f"idle power alone, {idle_j / J_PER_WH:.3g} Wh a day, exceeds the energy budget unless the board sleeps"
 
 
 @cache

@@ -34,7 +34,7 @@ def warn(settings: Mapping[str, Any], family: Family = RASPBERRY_PI) -> None:
     config = parse_config(settings)
     off_w = (config.off_w or OFF_W) if config.sleep_s else None
     for name in family.boards:
-        board = board_of(name)
+        board = board_of(name, config.idle_w)
         short = shortfall(config.own_budget, board, "it", off_w=off_w, wake_j=config.wake_j, remedy=family.remedy)
         if short:
             say(f"on a {name} or a larger board, {short}", label="warning", style="yellow", stderr=True)

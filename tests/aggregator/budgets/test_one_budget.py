@@ -80,6 +80,14 @@ def test_a_budget_below_idle_says_that_only_sleep_helps(zero: Ladder) -> None:
 
 
 @pytest.mark.scenario
+def test_the_idle_power_that_an_owner_states_is_planned_with(zero: Ladder) -> None:
+    """BF-223."""
+    zero.fleet.devices["a"].say_birth(idle_w=0.25)
+    assert not set_budget(zero, "a", "8Wh").warnings
+    assert zero.fleet.device("a").choice.limits["budget"] == 2 * 3600
+
+
+@pytest.mark.scenario
 def test_export_warns_until_the_rung_that_fits_is_ready(zero: Ladder) -> None:
     set_budget(zero, "a", 60)
     with zero.fleet.context.store.reading() as session:

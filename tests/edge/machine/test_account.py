@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from edge.budget import limit_of
 from edge.daemon.agent_account import READ_EVERY_S, AgentAccount
 from edge.machine.account import ACCOUNT_FILE, DAY_S, HOUR_S, METER_LASTS_S, SAVE_EVERY_S, Account, Moment
 from edge.machine.board import work_mj
@@ -280,3 +281,31 @@ def test_a_new_budget_is_not_charged_with_what_other_processes_had_yet_to_save(b
         board.process().keep(LIMIT)
         board.run(5)
     assert board.process().credit().use.used_j == pytest.approx(5)
+
+
+def test_all_processes_book_the_idle_power_that_the_owner_has_stated(board: Board) -> None:
+    program = board.process()
+    for stated_w, total_mj in ((0.5, 50_000), (0.0, 250_000)):
+        with board.process() as agent:
+            agent.state_idle_power(stated_w)
+        board.run(100)
+        program.save()
+        assert (program.stated_idle_w(), program.totals().idle_mj) == (stated_w, total_mj)
+
+
+def test_a_stated_idle_power_replaces_that_of_the_past_unless_the_board_sleeps(board: Board) -> None:
+    account = board.process()
+    board.run(DAY_S)
+    assert limit_of(Budget(wh=49), account.today(), idle_w=1.0).j_per_day == 25 * 3600
+    assert limit_of(Budget(wh=58), account.today(), idle_w=1.0, sleep_s=600).j_per_day == 10 * 3600
+
+
+@pytest.mark.parametrize(("keeps_running", "waiting_j_per_day"), [(True, 100), (False, 2100)])
+def test_a_restart_is_charged_but_is_waiting_only_for_a_device_that_sleeps(board, keeps_running, waiting_j_per_day):
+    account = Account(board.folder, clock=lambda: board.now, keeps_running=keeps_running)
+    account.keep(Limit(Budget(5000), 5000))
+    account.add(Use.OVERHEAD, 20_000)
+    board.run(DAY_S / 100)
+    account.add(Use.OVERHEAD, 1000)
+    assert account.credit().use.waiting_j_per_day == pytest.approx(waiting_j_per_day)
+    assert (account.credit().use.used_j, account.totals().overhead_mj) == (21, 21_000)
