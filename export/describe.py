@@ -12,6 +12,7 @@ from protocol.costs.energy import bops, layer_bops
 from protocol.errors import RemoteProtocolError
 from protocol.model.architecture import Architecture, Layer, Shape
 from protocol.model.precision import Precision
+from protocol.operators._provenance import has_changed_graph
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,10 +52,15 @@ def describe(model: bytes) -> Description:
     """Read a file that bitfleet wrote.
 
     Raises:
-        ExportError: the file is not ONNX or has no bitfleet metadata.
+        ExportError: the file is not ONNX, has no bitfleet metadata, or was changed by another program.
     """
     proto = parse(model)
     architecture, precision, metadata = identify(proto)
+    if has_changed_graph(model):
+        raise ExportError(
+            "another program has changed this model's graph, so its metadata no longer describes it:"
+            " expected the file as bitfleet wrote it"
+        )
     table = architecture.at(precision)
     rows = tuple(_row(table, layer, precision, proto) for layer in table.layers)
     return Description(rows, len(model), table.multiply_adds, bops(architecture, precision), metadata)

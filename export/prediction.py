@@ -7,19 +7,20 @@ names that measurement in the result.
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from enum import StrEnum
-from math import log
 from typing import Any, Final
 
 from export.errors import ExportError
 from protocol import networks
 from protocol.cli.spelling import spell
+from protocol.costs._inference import Source as Source  # noqa: PLC0414 (its old place)
+from protocol.costs._inference import most_similar
 from protocol.costs.boards import OTHER
 from protocol.costs.energy import inference_energy
 from protocol.costs.speed import at_any_size, predicted_ms, relative_size, relative_time
 from protocol.errors import RemoteProtocolError
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Precision
+from protocol.operators._provenance import FOREIGN
 
 SCHEMA: Final = "bitfleet/measure/1"
 MEASURED: Final = "measured"
@@ -80,6 +81,8 @@ def _subject(subject: Any, place: str) -> Measurement | None:
     if not 1 <= batch <= 1 << 20:
         raise ExportError(f"{place}.facts.batch is {str(batch)[:80]}: expected a number of pictures")
     names = [_take(facts, name, str, f"{place}.facts") for name in ("architecture", "precision")]
+    if names[0].startswith(FOREIGN):
+        return None
     try:
         architecture = networks.parse(names[0])
         precision = Precision.parse(names[1])
@@ -90,7 +93,8 @@ def _subject(subject: Any, place: str) -> Measurement | None:
     counts = energy is not None and energy.get("source") == MEASURED
     net_mj = _take(energy, "net_mj", int | float | None, f"{place}.energy") if counts else None
     is_known = net_mj is not None and not net_mj < 0  # earlier releases wrote noise below zero
-    energy_mj = _number(energy, "net_mj", f"{place}.energy") if is_known else None
+    key = "board_mj" if is_known and energy.get("board_mj") else "net_mj"
+    energy_mj = _number(energy, key, f"{place}.energy") if is_known else None
     label = _take(subject, "label", str, place)
     return Measurement(
         label,
@@ -117,14 +121,6 @@ def _number(holder: Any, name: str, place: str) -> float | None:
     if not 0 <= value <= MAX_FIGURE:
         raise ExportError(f"{place}.{name} is {str(value)[:80]}: expected a number from 0 to {MAX_FIGURE:g}")
     return float(value)
-
-
-class Source(StrEnum):
-    """How a figure was obtained. Sources are never mixed."""
-
-    MEASURED = "measured"
-    PREDICTED = "predicted"
-    MODELLED = "modelled"
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,19 +156,17 @@ def _figure(
     measured: Sequence[Measurement],
     of: Callable[[Measurement], float | None],
 ) -> Figure | None:
-    known = [(each, value) for each in measured if (value := of(each)) is not None]
-    same = [pair for pair in known if _is(pair[0], architecture, precision)]
-    if same:
-        nearest, value = min(same, key=lambda pair: pair[0].batch)
-        return Figure(value, Source.MEASURED, nearest.label)
-    scaled = [(*pair, scale) for pair in known if (scale := _scale(pair[0], architecture, precision)) is not None]
-    if not scaled:
+    known = {each: value for each in sorted(measured, key=lambda each: each.batch) if (value := of(each)) is not None}
+    if same := next((each for each in known if _is(each, architecture, precision)), None):
+        return Figure(known[same], Source.MEASURED, same.label)
+    related = [each for each in known if _is_rung_of(each, architecture)] or list(known)
+    scales = {each: scale for each in related if (scale := _scale(each, architecture, precision))}
+    nearest = most_similar(scales)
+    if nearest is None:
         return None
-    nearest, value, scale = min(
-        scaled, key=lambda each: (not _is_rung_of(each[0], architecture), abs(log(each[2])), each[0].batch)
-    )
+    scale = scales[nearest]
     kind = "as between a fleet's rungs" if _is_rung_of(nearest, architecture) else "by multiply-adds"
-    return Figure(value * scale, Source.PREDICTED, f"{nearest.label}, times {scale:.3g} {kind}")
+    return Figure(known[nearest] * scale, Source.PREDICTED, f"{nearest.label}, times {scale:.3g} {kind}")
 
 
 def _is(each: Measurement, architecture: Architecture, precision: Precision) -> bool:

@@ -11,12 +11,12 @@ from aggregator.allocation import allowance
 from aggregator.allocation.allowance import expected_waiting_j
 from aggregator.allocation.explain import at_least, figure
 from aggregator.allocation.limits import ENERGY
-from aggregator.storage.records import Alternative, DeviceChoice
+from aggregator.storage.records import Alternative, DeviceChoice, DeviceInfo
 from aggregator.storage.tables import Device
 from export.prediction import Source
-from protocol.costs._picture_price import BOOKED
+from protocol.costs._inference import daily_j
+from protocol.costs._picture_price import BOOKED, READING_DOMINATES
 from protocol.costs.budget import J_PER_WH, LEAST_LOOKS, smallest_budget_j
-from protocol.costs.energy import MJ_PER_J
 
 PREDICTION_MARGIN: Final = 1.5
 """A precision that a device has not run may take this many times its predicted energy. Predictions for a type of
@@ -66,7 +66,7 @@ def _cheapest_budget(
     if cheapest is None or not info.budget_share:
         return None
     rounds_j = min((way.uplink_j + way.training_j for way in choice.ways), default=0.0)
-    needed_j = (_with_margin_mj(cheapest) + info.frame_mj) * inferences / MJ_PER_J + rounds_j
+    needed_j = daily_j(_with_margin_mj(cheapest) + info.frame_mj, inferences) + rounds_j
     waiting_j = expected_waiting_j(device)
     if allowance.keeps_budget(device):
         needed_j = smallest_budget_j(waiting_j, needed_j)
@@ -150,20 +150,18 @@ def describe_loss(device: Device) -> str:
     return f"{chosen.precision} is {chosen.lost_points} points below the best rung; a budget of {advised} avoids that"
 
 
-def _describe_rest(device: Device) -> str:
+def describe_rest(info: DeviceInfo, chosen: Alternative | None) -> str:
     """Say what a picture takes besides the network, where that figure is from, and what helps if it dominates."""
-    info = device.info
     if info.camera:
         return f"each frame takes {figure(info.frame_mj)} mJ"
     source = "by its account" if BOOKED in info.codecs else "by a timing of its own files"
     text = f"reading a picture takes another {figure(info.frame_mj)} mJ (modelled, {source})"
-    chosen = device.choice.alternative(device.precision)
     if chosen is None:
         return text
     text += f", so {figure(chosen.energy_mj + info.frame_mj)} in all"
     if info.frame_mj <= chosen.energy_mj:
         return text
-    return f"{text}: a lower rung saves little, but smaller pictures, or many in one command, would help"
+    return f"{text}: {READING_DOMINATES}"
 
 
 def clauses(device: Device) -> list[str]:
@@ -175,7 +173,7 @@ def clauses(device: Device) -> list[str]:
         takes = "takes" if allowance.measured_waiting_j(device) else "is predicted to take"
         found.append(f"the idle agent {takes} another {figure(waiting_j)} J/day")
     if device.info.frame_mj:
-        found.append(_describe_rest(device))
+        found.append(describe_rest(device.info, device.choice.alternative(device.precision)))
     if is_too_small(device) and (advised := smallest(device)):
         purpose = "with room for labels and new models, " if device.choice.feasible else ""
         found.append(f"{purpose}the smallest budget that works is {advised}")

@@ -4,6 +4,7 @@ from functools import lru_cache
 from typing import Final
 
 from aggregator.storage.tables import Device
+from protocol.costs._inference import daily_j
 from protocol.costs.boards import idle_watts
 from protocol.costs.budget import (
     LEAST_SHARE,
@@ -13,7 +14,6 @@ from protocol.costs.budget import (
     idle_j_per_day,
     predicted_waiting_j,
 )
-from protocol.costs.energy import MJ_PER_J
 from protocol.wire.tasks import KEEPS_BUDGET
 
 NO_LIMIT: Final = Budget(joules=MAINS_J_PER_DAY)
@@ -141,7 +141,7 @@ def for_model_j(device: Device) -> float | None:
 
 
 def frames_j(device: Device) -> float:
-    return device.info_or_blank.frame_mj * pictures_per_day(device) / MJ_PER_J
+    return daily_j(device.info_or_blank.frame_mj, pictures_per_day(device))
 
 
 def needed_j(device: Device) -> float | None:
@@ -168,7 +168,7 @@ def answers_j(device: Device) -> float:
     need = choice.alternative(device.precision)
     if need is None:
         return 0.0
-    return (need.energy_mj + device.info_or_blank.frame_mj) * answers_per_day(device) / MJ_PER_J
+    return daily_j(need.energy_mj + device.info_or_blank.frame_mj, answers_per_day(device))
 
 
 def answers_per_day(device: Device) -> int:

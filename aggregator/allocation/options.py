@@ -8,14 +8,14 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, cached_property, partial
 from math import prod
-from statistics import median
 from types import MappingProxyType
 from typing import Final
 
 from aggregator.allocation.accuracy import Expected
 from aggregator.allocation.limits import DOWNLOADS, ENERGY, EQUAL, LATENCY, MEMORY, Limits
 from aggregator.allocation.ways import TrainingOption, learning
-from export.prediction import Source
+from protocol.costs._inference import CostModel, Source, daily_j
+from protocol.costs._inference import Inference as Inference  # noqa: PLC0414 (its old place)
 from protocol.costs.boards import board_of
 from protocol.costs.energy import MJ_PER_J, backbone_bytes, inference_energy, model_bytes
 from protocol.costs.speed import ENGINE_STEP, relative_time, speed_up, work
@@ -28,20 +28,6 @@ from protocol.wire.messages import Cost, EnergySource
 LEAST_BUSY: Final = 0.02
 """An inference keeps a core busy for at least this share of its latency. A lower energy was stored by the first
 release, whose model of energy gave a thousandth."""
-
-
-@dataclass(frozen=True, slots=True)
-class Inference:
-    """The time and energy of one inference on a device, from the best available source.
-
-    measured   by the device's meter
-    modelled   the measured processor time multiplied by the power of one busy core (`protocol.costs.boards`)
-    predicted  extrapolated from other precisions that the device has run, or else from the speed of its board
-    """
-
-    time_ms: float
-    energy_mj: float
-    source: Source
 
 
 def inferences(
@@ -69,20 +55,10 @@ def inferences(
     modelled_mj = {
         name: mj for name, mj in modelled_mj.items() if mj >= LEAST_BUSY * board.core_w * measured_ms.get(name, 0.0)
     }
-    times_ms = [time_ms / relative[name] for name, time_ms in measured_ms.items() if name in relative]
-    unit_ms = median(times_ms) if times_ms else board.time_ms(multiply_adds) / kernel_speed_up
-    energies_mj = [mj / relative[name] for name, mj in (measured_mj or modelled_mj).items() if name in relative]
-    unit_mj = median(energies_mj) if energies_mj else unit_ms * board.core_w
-    found = {}
-    for name, times in relative.items():
-        time_ms = measured_ms.get(name, unit_ms * times)
-        if name in measured_mj:
-            found[name] = Inference(time_ms, measured_mj[name], Source.MEASURED)
-        elif name in measured_ms:
-            found[name] = Inference(time_ms, modelled_mj.get(name, time_ms * board.core_w), Source.MODELLED)
-        else:
-            found[name] = Inference(time_ms, unit_mj * times, Source.PREDICTED)
-    return found
+    unit_ms = board.time_ms(multiply_adds) / kernel_speed_up
+    expected_ms = {name: unit_ms * times for name, times in relative.items()}
+    model = CostModel(board, expected_ms, measured_ms, measured_mj, modelled_mj)
+    return {name: model.inference_at(name) for name in relative}
 
 
 Uplink = Callable[[int], float]
@@ -313,7 +289,7 @@ def _option(
         precision=precision,
         way=way,
         inference=inference,
-        inference_j=inference.energy_mj * member.inferences_per_day / MJ_PER_J,
+        inference_j=daily_j(inference.energy_mj, member.inferences_per_day),
         uplink_j=rounds * common.uplink_mj(way.payload_bytes) / MJ_PER_J if rounds else 0.0,
         training_j=rounds * training_mj * member.samples * way.epochs / MJ_PER_J,
         latency_ms=_latency_ms(common, member, name),

@@ -43,6 +43,7 @@ def timing_files(api: ApiDep, name: DeviceName, signature: _Signature) -> Respon
         j_per_day=limit_j or 0.0,
         max_latency_ms=device.info_or_blank.max_latency_ms,
         smallest_budget=advice.smallest(device),
+        rest_mj=device.info_or_blank.frame_mj,
     )
     return Response(api.sign_listing(listing), media_type=BINARY, headers={"Cache-Control": "no-store"})
 

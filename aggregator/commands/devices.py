@@ -11,7 +11,9 @@ import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
+from aggregator.allocation.advice import describe_rest
 from aggregator.allocation.backends import described
+from aggregator.allocation.explain import figure
 from aggregator.allocation.limits import ENERGY
 from aggregator.allocation.savings import credited
 from aggregator.api.columns import Columns
@@ -47,7 +49,7 @@ from aggregator.commands.console import (
 from aggregator.commands.fleet import first_device
 from aggregator.commands.gains import gain_lines
 from aggregator.settings.mains import MAINS_J_PER_DAY
-from aggregator.storage.records import Alternative, DeviceChoice
+from aggregator.storage.records import Alternative, DeviceChoice, DeviceInfo
 from protocol import networks
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import Table, console, say, shown
@@ -201,9 +203,16 @@ def _details(device: Json, choice: DeviceChoice) -> list[RenderableType]:
         *([shown(device["turns"])] if device.get("turns") else []),
         _table(choice, accuracies, named),
         *(shown(named(line)) for line in (*credited(choice), *objections)),
+        *map(shown, _whole_picture(DeviceInfo.view(device["birth"]), choice.alternative(device["precision"]))),
         *map(shown, described(device["birth"], device["precision"])),
         shown(basis),
     ]
+
+
+def _whole_picture(info: DeviceInfo, chosen: Alternative | None) -> list[str]:
+    if chosen is None or not info.frame_mj:
+        return []
+    return [f"The network takes {figure(chosen.energy_mj)} mJ ({chosen.source}); {describe_rest(info, chosen)}."]
 
 
 def _table(choice: DeviceChoice, accuracies: dict[str, str], named: Callable[[str], str]) -> Table:

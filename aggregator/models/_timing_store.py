@@ -3,6 +3,7 @@
 They are not among the blobs, of which those that no row refers to are removed after each round.
 """
 
+import logging
 import shutil
 from hashlib import sha256
 from pathlib import Path
@@ -18,6 +19,8 @@ from aggregator.models.quantizing import _run_task
 from aggregator.storage.tables import TOP_RUNG
 from protocol.cli.progress import ignore
 from protocol.wire._ladder import TimingFile
+
+log = logging.getLogger(__name__)
 
 _MAKING: Final = Lock()
 _LISTED: Final = WeakKeyDictionary[JobContext, tuple[tuple[str, ...], tuple[TimingFile, ...]]]()
@@ -50,6 +53,7 @@ def find_timing_file(fleet: FleetContext, digest: str) -> Path | None:
 
 
 def _stored(context: JobContext, top: str, rung: str, folder: Path) -> TimingFile:
+    log.info("making a file with which devices time %s", rung)
     onnx = _run_task(context, timing_file, (context.fleet.blobs.folder, top, rung), ignore)
     digest = sha256(onnx).digest()
     (folder / digest.hex()).write_bytes(onnx)

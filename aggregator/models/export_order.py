@@ -7,10 +7,11 @@ from math import inf
 from aggregator.errors import CommandRefused, Fault
 from aggregator.models._possible_rungs import integer_bits, parse_possible, rungs_at_precision
 from aggregator.settings.job import Job
-from protocol.costs._ranges import as_range, predicted_range_ms
+from protocol.costs._inference import daily_j, predict_on_board
+from protocol.costs._limits import ENERGY, LATENCY, Limits
+from protocol.costs._ranges import as_range
 from protocol.costs.boards import BOARDS, SHORT_NAMES
 from protocol.costs.budget import J_PER_WH, USUAL_INFERENCES, Budget, idle_j_per_day
-from protocol.costs.energy import MJ_PER_J
 from protocol.model.architecture import Architecture
 from protocol.model.rungs import parse_rung
 
@@ -86,11 +87,9 @@ class Order:
     def cost(self, rung: str, network: Architecture) -> BoardCost | None:
         if self.board is None:
             return None
-        name, kernels = SHORT_NAMES[self.board]
-        span = predicted_range_ms(BOARDS[name], network, parse_rung(rung), kernels)
+        cost = predict_on_board(self.board, network, parse_rung(rung))
         inferences = self.inferences or USUAL_INFERENCES
-        j_per_day = BOARDS[name].core_w * span.low * inferences / MJ_PER_J
-        return BoardCost(self.board, span.low, j_per_day, inferences, span.ratio)
+        return BoardCost(self.board, cost.time_ms, daily_j(cost.energy_mj, inferences), inferences, cost.up_to)
 
     def _named(self, rungs: Sequence[str], network: Architecture) -> list[str]:
         if bits := integer_bits(self.rung or self.precision or ""):
@@ -104,7 +103,7 @@ class Order:
         return self.precision is None or self.precision.upper() in {name, name.partition("@")[0]}
 
     def _allows(self, cost: BoardCost) -> bool:
-        return cost.latency_ms <= (self.max_ms or inf) and cost.j_per_day <= self._allowed_j()
+        return not Limits(self._allowed_j(), self.max_ms).broken({ENERGY: cost.j_per_day, LATENCY: cost.latency_ms})
 
     def _allowed_j(self) -> float:
         if self.budget is None or self.board is None:

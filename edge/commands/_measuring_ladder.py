@@ -1,5 +1,6 @@
 """What `bitfleet measure` times if no file is named: the ladder, with the model in use in the place of its rung."""
 
+import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
@@ -16,8 +17,9 @@ from edge.measure.foreign import is_foreign
 from edge.measure.subject import models_in
 from edge.storage.files import MODELS_FOLDER
 from protocol import networks
-from protocol.cli._spinner import spinner
+from protocol.cli._spinner import spinner_or_lines
 from protocol.cli.os_errors import describe
+from protocol.cli.progress import StepTimer
 from protocol.cli.terminal import console, say
 from protocol.errors import ProtocolError
 from protocol.operators import onnx_file
@@ -99,15 +101,15 @@ def ladder_rows(settings: Config, alone: WithoutFleet | None, *, stderr: bool) -
 
 def _ladder(settings: Config, alone: WithoutFleet | None, at_hand: list[Row], stack: ExitStack) -> Ladder | None:
     membership = None if alone and alone.learned else load_membership(settings.state_dir)
-    stack.enter_context(
-        spinner(console(stderr=True), lambda: "getting the ladder's files; the first time can take minutes")
-    )
+    timer = StepTimer(time.monotonic)
+    timer.update("making the ladder's files; the first time can take minutes", None)
+    stack.enter_context(spinner_or_lines(console(stderr=True), timer.__str__))
     if membership is not None:
-        return ladder_of_fleet(settings, membership, stack.enter_context(ladder_folder()))
+        return ladder_of_fleet(settings, membership, stack.enter_context(ladder_folder()), timer.update)
     if alone is None:
         return None
     files = alone.ladder_files(at_hand[0].architecture if at_hand else "", stack.enter_context(ladder_folder()))
-    j_per_day = None if settings.own_budget.is_mains else above_idle_j(settings.own_budget)
+    j_per_day = None if settings.own_budget.is_mains else above_idle_j(settings.own_budget, settings.idle_w)
     return Ladder(files, Limits(settings.inferences_per_day, j_per_day, settings.max_latency_ms or None))
 
 

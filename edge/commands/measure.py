@@ -1,6 +1,5 @@
 """`bitfleet measure`: latency and energy of models and training steps, and whether two runs differ."""
 
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -77,6 +76,9 @@ def measure(
     state: StateDir = None,
     provider: Provider = None,
     context: typer.Context = None,  # type: ignore[assignment]
+    pixels: Annotated[
+        str | None, typer.Option("--pixels", help="The size of a dynamic input, such as 320 or 640x480; default 224.")
+    ] = None,
 ) -> None:
     """Measure latency and energy per inference and per training step, or compare two measurements.
 
@@ -99,6 +101,7 @@ def measure(
     """
     from edge.commands import _measuring_ladder, measuring  # noqa: PLC0415 (`bitfleet classify` loads this module too)
     from edge.measure._answer import answer_of  # noqa: PLC0415
+    from edge.measure._whole_picture import with_reading  # noqa: PLC0415
     from protocol.cli.terminal import say  # noqa: PLC0415
 
     if compare is not None:
@@ -117,14 +120,18 @@ def measure(
         alone = getattr(context, "obj", None)
         unnamed, limits = _measuring_ladder.ladder_rows(settings, alone, stderr=stderr)
         plan = plan_of(is_ladder=limits is not None)
-    subjects = measuring.subjects_of(settings, plan, models or [], precision, batch, train, train_batch, unnamed)
+    subjects = measuring.subjects_of(
+        settings, plan, models or [], precision, batch, train, train_batch, unnamed, pixels
+    )
     document = measuring.measured(
         subjects, settings, plan, quick=quick, keeps_windows=seconds is not None, stderr=stderr
     )
-    document = replace(document, limits=limits)
+    document = with_reading(document, settings.data, limits)
     measuring.report(document, json_file, plot, as_markdown=markdown)
     if not document.complete:
         raise typer.Exit(130)
-    measuring.keep(document, settings.state_dir, usual, believe=believe, stderr=stderr)
+    measuring.keep(
+        document, settings.state_dir, usual, believe=believe, stderr=stderr, after_pause=bool(settings.max_latency_ms)
+    )
     if not (stderr or markdown) and (answer := answer_of(document)):
         say(answer, style="bold")

@@ -48,6 +48,8 @@ _FOR_LADDER: Final = Plan(windows=8, window_s=0.5, warm_up_s=1.5, baseline_s=5.0
 """Six rows take under a minute, even with a sensor's rests."""
 MAX_BATCH: Final = 4096
 """The same limit as in training. No board has enough memory for a batch this large."""
+_MAX_PIXELS: Final = 4096
+"""The width of a 4K frame. Classifiers take a few hundred."""
 
 
 def check_targets(json_file: Path | None, plot: Path | None) -> None:
@@ -93,18 +95,20 @@ def subjects_of(
     train: str | None,
     train_batch: str,
     unnamed: Sequence[Row] | None = None,
+    pixels: str | None = None,
 ) -> list[Subject]:
     """Return what to time. Without `models` and `train`, that is `unnamed`, or by default the installed models."""
     precisions = _precisions(precision)
     batches = _batches("batch", batch)
     train_batches = _batches("train-batch", train_batch)
+    input_size = None if pixels is None else _input_size(pixels)
     files = [] if models or train is not None else list(unnamed or installed_rows(settings.state_dir / MODELS_FOLDER))
     opener = partial(chosen_session, settings.state_dir)
     subjects = _inferences(files, precisions, batches, plan.threads, settings.data, opener)
     for path in models:
         found = models_in(path, precisions)
         if any(is_foreign(data) for _, data in found):
-            subjects += [ForeignFile(path, size, plan.threads, settings.data) for size in batches]
+            subjects += [ForeignFile(path, size, plan.threads, settings.data, input_size) for size in batches]
         else:
             has_namesake = any(other != path and other.name == path.name for other in models)
             rows = [Row(str(path.parent / name) if has_namesake else name, data) for name, data in found]
@@ -116,6 +120,8 @@ def subjects_of(
     elif not subjects:
         have = ", ".join(dict.fromkeys(one.facts.precision for one in _inferences(files, (), (1,), 1)))
         raise MeasureError(f"--precision {','.join(precisions)}: the models are {have}")
+    if input_size and all(subject.facts.input_shape[:0:-1] != input_size for subject in subjects):
+        raise MeasureError(f"--pixels {pixels}: none of these models takes that size; it is for dynamic inputs")
     return subjects
 
 
@@ -127,7 +133,7 @@ def measured(
             say(f"{note}; energy is {opened.meter.description.source}", style="yellow", stderr=stderr)
         plan = for_meter(plan, opened.meter.description, quick=quick, keeps_windows=keeps_windows)
         others = _on_providers(subjects, settings, plan.threads, stack)
-        return _with_progress([*subjects, *others], opened.meter, plan)
+        return _with_progress([*subjects, *others], opened.meter, plan, settings.idle_w)
 
 
 def _on_providers(subjects: list[Subject], settings: Config, threads: int, stack: ExitStack) -> Iterator[Subject]:
@@ -160,14 +166,16 @@ def report(document: Document, json_file: Path | None, plot: Path | None, *, as_
         write_plot(plot, document)
 
 
-def keep(document: Document, state_dir: Path, threads: int, *, believe: bool, stderr: bool) -> None:
+def keep(
+    document: Document, state_dir: Path, threads: int, *, believe: bool, stderr: bool, after_pause: bool = False
+) -> None:
     """Add the results to the history of this device's agent, if it has one."""
     if (state_dir / JOURNAL_FILE).exists():
         own = [each for each in document.subjects if _is_of_fleet(each.facts, state_dir)]
         subjects = tuple(each for each in own if believe or not (each.throttled or each.is_disturbed))
         if len(subjects) < len(own):  # the measurement itself may have heated the board
             say("throttled or disturbed figures are reported to the aggregator only with --believe", stderr=stderr)
-        entries = entries_of(replace(document, subjects=subjects), threads)
+        entries = entries_of(replace(document, subjects=subjects), threads, after_pause=after_pause)
         _print_entries(remember(state_dir, entries, believe=believe), stderr=stderr)
 
 
@@ -194,7 +202,7 @@ def _inferences(
     return [one for one in found if not precisions or one.facts.precision in precisions]
 
 
-def _with_progress(subjects: list[Subject], meter: Meter, plan: Plan) -> Document:
+def _with_progress(subjects: list[Subject], meter: Meter, plan: Plan, idle_w: float) -> Document:
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     # Redraw only between windows, because a drawing thread would disturb the measurement.
     with Progress(*columns, console=Console(stderr=True), transient=True, auto_refresh=False) as progress:
@@ -206,7 +214,7 @@ def _with_progress(subjects: list[Subject], meter: Meter, plan: Plan) -> Documen
             progress.update(task, description=escape(what), advance=int(begun), refresh=True)
             begun = True
 
-        return measure_all(subjects, meter, plan, tell)
+        return measure_all(subjects, meter, plan, tell, idle_w)
 
 
 def _show(document: Document, *, as_markdown: bool) -> None:
@@ -257,6 +265,15 @@ def _batches(option: str, text: str) -> tuple[int, ...]:
             raise MeasureError(f"--{option} {text}: expected whole numbers of 1 to {MAX_BATCH}, for example 1,8")
         sizes.append(int(part))
     return tuple(dict.fromkeys(sizes))
+
+
+def _input_size(text: str) -> tuple[int, int]:
+    sides = text.lower().split("x")
+    if len(sides) > 2 or not all(
+        side.isdecimal() and len(side) < 9 and 1 <= int(side) <= _MAX_PIXELS for side in sides
+    ):
+        raise MeasureError(f"--pixels {text}: expected a size like 320 or 640x480, with at most {_MAX_PIXELS} a side")
+    return int(sides[0]), int(sides[-1])
 
 
 def _precisions(text: str | None) -> tuple[str, ...]:

@@ -22,21 +22,22 @@ from edge.cores import usable_cores, when_warm
 from edge.daemon._retiming import Retiming
 from edge.inference import providers
 from edge.inference.backend import ENGINES_FOLDER, InUse
-from edge.inference.kernel_choice import chosen_session, machine
+from edge.inference.kernel_choice import chosen_session, describe_machine
 from edge.inference.providers import VERDICT_FILE, Engine, ProviderFailed, verdict_in
 from edge.inference.runtime import ModelSlot, Runtime, model_path
 from edge.inference.session import INPUT_NAME, ModelRefused, metadata
 from edge.machine.memory import release_memory
 from edge.machine.stopwatch import Calls, repeat
 from edge.measure._disturbance import disturbance, is_disturbed
+from edge.measure._pauses import time_after_pause
 from edge.measure.history import costs_for_birth
 from edge.measure.on_provider import Trial
 from edge.measure.pictures import pictures_for
-from edge.measure.quick import _cost_of_calls, _log_remarks, rested
+from edge.measure.quick import _cost_of_calls, _log_remarks, read_idle_power
 from edge.meters.base import Meter
 from edge.storage.files import MODELS_FOLDER, write_atomic
 from edge.storage.journal import Journal
-from protocol.costs._picture_price import BookedPrice, following
+from protocol.costs._picture_price import BookedPrice, scale_timing
 from protocol.costs.backends import CPU, Choice, choose
 from protocol.wire.messages import MAX_BACKENDS, PROBLEM, Backend, Cost
 
@@ -100,7 +101,7 @@ class Backends:
     @property
     def are_of_this_machine(self) -> bool:
         """Whether the stored timings were taken with this processor and these libraries."""
-        return self._journal.record.timed_on == machine()
+        return self._journal.record.timed_on == describe_machine()
 
     def cost_at(self, precision: str) -> Cost | None:
         """Return the timing with the backend in use, or else with its number of threads on the CPU."""
@@ -162,7 +163,7 @@ class Backends:
 
     def _keep_new(self, found: list[Backend]) -> None:
         known = self._journal.record.backends if self.are_of_this_machine else ()
-        self._journal.note(timed_on=machine(), timed_at=time.time())
+        self._journal.note(timed_on=describe_machine(), timed_at=time.time())
         self._keep(merged(known, found))
 
     def _measure(self, slot: ModelSlot, path: Path, stop: Event) -> None:
@@ -215,7 +216,7 @@ class Backends:
         """Time the CPU. In a disturbed timing, the latency rises no more than the energy, since the rest is waiting."""
         self._retiming.postpone()
         self._waited = 0.0
-        rested(self._meter)
+        read_idle_power(self._meter)
         found = []
         for threads in takewhile(lambda _: not stop.is_set(), self._counts):
             with suppress(MemoryError, ModelRefused):  # further threads need a second copy of the model
@@ -262,7 +263,10 @@ class Backends:
             why_disturbed = disturbance(self._waited)
         cost = _cost_of_calls(run, calls, self._meter, why_disturbed)
         _log_remarks(f"{backend.precision} on {Choice(backend.provider, backend.threads)}", cost)
-        return replace(backend, latency_ms=cost.latency_ms, energy_mj=cost.energy_mj, source=cost.source)
+        latency_ms = cost.latency_ms
+        if self._config.max_latency_ms:  # otherwise nothing depends on it, and a sleeping board would stay on for it
+            latency_ms = max(latency_ms, time_after_pause(run, is_on_cpu=backend.provider == CPU))
+        return replace(backend, latency_ms=latency_ms, energy_mj=cost.energy_mj, source=cost.source)
 
     def apply(self) -> bool:
         """Settle on a backend, and pass it on to `infer` and the camera. Returns whether it changed. Raises OSError."""
@@ -324,7 +328,7 @@ def merged(known: Sequence[Backend], found: Sequence[Backend]) -> list[Backend]:
         way = other.provider, other.threads
         if other.problem:
             return None if other.provider in repaired else other
-        return following(other, before[way], now[way]) if way in before and way in now else other
+        return scale_timing(other, before[way], now[way]) if way in before and way in now else other
 
     return [*filter(None, (updated(each) for each in known if each.precision not in precisions)), *found]
 

@@ -114,18 +114,18 @@ def _read(path: Path) -> dict[str, str]:
     """Return the choices by `_key`. There are none if the file is missing, damaged, or from another machine."""
     try:
         stored = json.loads(path.read_bytes())
-        return dict(stored["choices"]) if stored["machine"] == machine() else {}
+        return dict(stored["choices"]) if stored["machine"] == describe_machine() else {}
     except (OSError, ValueError, TypeError, KeyError, ImportError):
         return {}
 
 
 def _write(path: Path, choices: dict[str, str]) -> None:
     path.parent.mkdir(exist_ok=True)
-    write_atomic(path, json.dumps({"machine": machine(), "choices": choices}, indent=1).encode())
+    write_atomic(path, json.dumps({"machine": describe_machine(), "choices": choices}, indent=1).encode())
 
 
 @cache
-def machine() -> str:
+def describe_machine() -> str:
     """Describe what a timing depends on besides the model: the processor, ONNX Runtime and the build of our kernels."""
     processors: list[str] = []
     with suppress(OSError):

@@ -3,6 +3,8 @@
 import re
 import resource
 import sys
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -38,6 +40,17 @@ def memory() -> Memory:
         now_bytes = psutil.Process().memory_info().rss
         peak_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else KILOBYTE)
     return Memory(now_bytes, max(now_bytes, peak_bytes))
+
+
+def peak_growth_bytes(work: Callable[[], object]) -> int | None:
+    """Do the work, and return the most memory that it has added to this process. Only Linux tells."""
+    release_memory()  # or the work would reuse pages that are already counted
+    before_bytes = None
+    with suppress(OSError):
+        _STATUS.with_name("clear_refs").write_bytes(b"5")  # resets the peak (man 5 proc)
+        before_bytes = memory().now_bytes
+    work()
+    return None if before_bytes is None else max(0, memory().peak_bytes - before_bytes)
 
 
 def limits_memory(controllers: Path = CONTROLLERS) -> bool:

@@ -45,10 +45,6 @@ class Ladder:
     accuracies: Mapping[str, float] = field(default_factory=dict)
 
 
-LadderSource = Callable[[Path], Ladder]
-"""Puts the files into a subfolder of the given one, unless they are there already. Raises NoLadder or OSError."""
-
-
 @contextmanager
 def ladder_folder() -> Iterator[Path]:
     """Yield a folder in the user's cache, or a temporary one if the cache is off or read-only."""
@@ -71,8 +67,13 @@ def file_of(folder: Path, rung: str) -> Path:
     return folder / f"{parse_rung(rung)}.onnx"
 
 
-def ladder_of_fleet(settings: Config, membership: Membership, parent: Path) -> Ladder:
-    """A `LadderSource` for a device that has joined a fleet."""
+def ladder_of_fleet(
+    settings: Config,
+    membership: Membership,
+    parent: Path,
+    on_step: Callable[[str, float | None], object] = lambda *_: None,
+) -> Ladder:
+    """Download the files into a subfolder of `parent`, unless they are there. Raises NoLadder or OSError."""
     if settings.metered_mb_per_month:
         raise NoLadder("its files are not downloaded over a metered link")
     record = read_record(settings.state_dir / JOURNAL_FILE)
@@ -80,15 +81,21 @@ def ladder_of_fleet(settings: Config, membership: Membership, parent: Path) -> L
     folder = parent / membership.fleet
     with urllib3.PoolManager() as plain, Trust(settings.state_dir).connections(plain) as http:
         try:
+            on_step("waiting for the aggregator to make the ladder's files", None)
             listing = _listing(http, url, settings.state_dir, membership)
-            files = {each.rung: _downloaded(Downloads(folder, url, http), folder, each) for each in listing.files}
+            files = {}
+            for done, file in enumerate(listing.files):
+                on_step("downloading the ladder's files", done / len(listing.files))
+                files[file.rung] = _downloaded(Downloads(folder, url, http), folder, file)
         except urllib3.exceptions.HTTPError as error:
             raise NoLadder(str(unreachable(url, error))) from error
         except (DownloadError, ProtocolError) as error:
             raise NoLadder(f"aggregator {url}: {error}") from error
     j_per_day = listing.j_per_day if listing.has_budget else None
     accuracies = {each.rung: each.accuracy for each in listing.files if each.accuracy >= 0}
-    limits = Limits(listing.pictures_per_day, j_per_day, listing.max_latency_ms or None, listing.smallest_budget)
+    limits = Limits(
+        listing.pictures_per_day, j_per_day, listing.max_latency_ms or None, listing.smallest_budget, listing.rest_mj
+    )
     return Ladder(files, limits, accuracies)
 
 

@@ -7,7 +7,8 @@ from math import ceil, floor
 from edge.measure.document import Limits, Measured
 from edge.measure.per_call import CallEnergy, Latency
 from edge.measure.subject import Kind
-from protocol.costs.energy import MJ_PER_J
+from protocol.costs import _inference, _limits
+from protocol.costs._limits import ENERGY, LATENCY
 from protocol.wire.messages import EnergySource
 
 
@@ -42,9 +43,9 @@ def accuracy_of(subject: Measured) -> str:
 
 def daily_j(subject: Measured, limits: Limits) -> float | None:
     subject = as_judged(subject)
-    if subject.energy is None or subject.energy.net_mj is None or subject.facts.kind is not Kind.INFERENCE:
+    if subject.energy is None or subject.energy.planned_mj is None or subject.facts.kind is not Kind.INFERENCE:
         return None
-    return subject.energy.net_mj / subject.facts.batch * limits.pictures_per_day / MJ_PER_J
+    return _inference.daily_j(subject.energy.planned_mj / subject.facts.batch, limits.pictures_per_day)
 
 
 def daily_j_text(subject: Measured, limits: Limits) -> str:
@@ -66,12 +67,14 @@ def _verdicts(subject: Measured, limits: Limits) -> list[Mark]:
     needed_j = daily_j(subject, limits)
     if subject.latency is None or needed_j is None or (limits.j_per_day is None and limits.max_latency_ms is None):
         return []
-    exceeded = []
-    if limits.j_per_day is not None and needed_j > limits.j_per_day:
-        exceeded.append(Mark.OVER_BUDGET)
-    if limits.max_latency_ms is not None and subject.latency.p50_ms > limits.max_latency_ms:
-        exceeded.append(Mark.TOO_SLOW)
-    return exceeded or [Mark.FITS]
+    needs = {ENERGY: needed_j, LATENCY: occasional_ms(subject)}
+    exceeded = _limits.Limits(limits.j_per_day, limits.max_latency_ms).broken(needs)
+    return [Mark.OVER_BUDGET if name == ENERGY else Mark.TOO_SLOW for name in exceeded] or [Mark.FITS]
+
+
+def occasional_ms(subject: Measured) -> float:
+    """Return the time that a latency limit applies to."""
+    return max(subject.latency.p50_ms if subject.latency else 0.0, subject.after_pause_ms or 0.0)
 
 
 def described_limits(limits: Limits) -> str:
@@ -79,5 +82,6 @@ def described_limits(limits: Limits) -> str:
     budget = "and there is no budget"
     if limits.j_per_day is not None:
         budget = f"for which the budget leaves {floor(limits.j_per_day):,} J"
+        budget += f" after {limits.rest_mj:,.1f} mJ for reading each" if limits.rest_mj else ""
     latency = "" if limits.max_latency_ms is None else f" A picture may take {limits.max_latency_ms:g} ms."
     return f"{day}, {budget}.{latency}"

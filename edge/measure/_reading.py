@@ -27,4 +27,4 @@ def time_reading(files: Sequence[Path], shape: Shape) -> float:
             times_s.append(time.thread_time() - began_s)
         if sum(times_s) > PATIENCE_S:
             break
-    return MS_PER_S * fmean(times_s or [0.0])
+    return MS_PER_S * fmean(times_s[1:] or times_s or [0.0])  # the first also loads the decoder

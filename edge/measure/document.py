@@ -86,6 +86,9 @@ class Measured:
     energy: CallEnergy | None
     windows: tuple[Window, ...]
     throttled: str = field(default="", metadata=ADDED_LATER)
+    after_pause_ms: float | None = field(default=None, metadata=ADDED_LATER)
+    peak_bytes: int | None = field(default=None, metadata=ADDED_LATER)
+    reading_ms: float | None = field(default=None, metadata=ADDED_LATER)
 
     @property
     def marked_label(self) -> str:
@@ -117,6 +120,8 @@ class Limits:
     max_latency_ms: float | None
     smallest_budget: str = field(default="", metadata=ADDED_LATER)
     """What the device's aggregator advises; empty without a fleet."""
+    rest_mj: float = field(default=0.0, metadata=ADDED_LATER)
+    """What each picture takes besides the network. `j_per_day` is what that leaves."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,6 +18,7 @@ from edge.machine.stopwatch import NS_PER_MS
 from edge.measure.pictures import batches_of, pictures_or_noise
 from edge.measure.subject import FOREIGN, Facts, InProcess, Kind, MeasureError
 from protocol.model.architecture import Shape
+from protocol.operators._provenance import has_changed_graph
 
 USUAL_PIXELS: Final = 224
 """The width and height for a model that takes any."""
@@ -33,20 +34,29 @@ TYPES: Final[dict[str, type[np.generic]]] = {
 
 def is_foreign(model: bytes) -> bool:
     """A file for an accelerator counts as foreign, because it has another input than the exact one."""
-    return b"bitfleet.architecture" not in model or b"bitfleet.target" in model
+    return b"bitfleet.architecture" not in model or b"bitfleet.target" in model or has_changed_graph(model)
 
 
 class ForeignFile(InProcess):
     """Inference of one batch on the CPU, with the session options of bitfleet's own models.
 
+    `size` is the width and height for an input that leaves them free.
+
     Raises MeasureError if it is not a model, or does not take one batch of pictures.
     """
 
-    def __init__(self, path: Path, batch: int, threads: int = 1, pictures: Path | None = None) -> None:
+    def __init__(
+        self,
+        path: Path,
+        batch: int,
+        threads: int = 1,
+        pictures: Path | None = None,
+        size: tuple[int, int] | None = None,
+    ) -> None:
         self._path = path
         self._threads = threads
         self._input = self._only_input(batch)
-        shape, has_channels_last = self._layout()
+        shape, has_channels_last = self._layout(*size or (USUAL_PIXELS, USUAL_PIXELS))
         batches = batches_of(pictures_or_noise(shape, pictures), batch)
         kind = TYPES[self._input.type]
         self._batches = cycle([_converted(each, kind, channels_last=has_channels_last) for each in batches])
@@ -85,14 +95,14 @@ class ForeignFile(InProcess):
             raise self._error(f"it takes only batches of {fixed}: give --batch {fixed}")
         return inputs[0]
 
-    def _layout(self) -> tuple[Shape, bool]:
+    def _layout(self, width: int, height: int) -> tuple[Shape, bool]:
         """Return the shape (C, H, W) of a picture, and whether the model takes the channels last."""
         _, first, middle, last = self._input.shape
         if first not in CHANNELS and last in CHANNELS:
-            return (last, _size(first, USUAL_PIXELS), _size(middle, USUAL_PIXELS)), True
+            return (last, _size(first, height), _size(middle, width)), True
         if (channels := _size(first, 3)) not in CHANNELS:
             raise self._error(f"it takes {self._input}: expected pictures with 1 or 3 channels")
-        return (channels, _size(middle, USUAL_PIXELS), _size(last, USUAL_PIXELS)), False
+        return (channels, _size(middle, height), _size(last, width)), False
 
     def _error(self, problem: str) -> MeasureError:
         return MeasureError(f"model {self._path.name}: {problem}")

@@ -19,13 +19,14 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-from edge.inference.kernel_choice import machine
+from edge.inference.kernel_choice import describe_machine
+from edge.measure._marks import as_judged, occasional_ms
 from edge.measure.document import Document, Measured, from_plain
 from edge.measure.per_call import Latency
 from edge.measure.subject import ADDED_LATER, FOREIGN, Kind
 from edge.meters.base import Coverage
 from edge.storage.files import set_aside, write_atomic
-from protocol.costs._picture_price import following
+from protocol.costs._picture_price import scale_timing
 from protocol.costs.backends import CPU
 from protocol.costs.speed import at_any_size
 from protocol.model.precision import FP32
@@ -67,13 +68,14 @@ class _File:
     entries: tuple[Entry, ...]
 
 
-def entries_of(document: Document, threads: int = 1) -> Iterator[Entry]:
+def entries_of(document: Document, threads: int = 1, *, after_pause: bool = False) -> Iterator[Entry]:
     """Yield the results that match how the agent runs models: batch size 1 on `threads` threads.
 
     Energy is modelled if the meter could not resolve a call. If a model was measured twice, the first result is used.
+    A device with a latency limit reports its latency `after_pause`.
     """
     seen = set()
-    for subject in document.subjects:
+    for subject in map(as_judged, document.subjects):
         facts = subject.facts
         latency = subject.latency
         if facts.kind is not Kind.INFERENCE or facts.batch != 1 or document.plan.threads != threads or latency is None:
@@ -84,8 +86,9 @@ def entries_of(document: Document, threads: int = 1) -> Iterator[Entry]:
             continue
         seen.add((facts.architecture, facts.precision))
         energy_mj, source = _energy(subject, latency, document.meter.coverage)
-        entry = Entry(document.when, facts.architecture, facts.precision, latency.p50_ms, energy_mj, source)
-        yield replace(entry, threads=threads, rung=facts.rung, machine=machine())
+        latency_ms = occasional_ms(subject) if after_pause else latency.p50_ms
+        entry = Entry(document.when, facts.architecture, facts.precision, latency_ms, energy_mj, source)
+        yield replace(entry, threads=threads, rung=facts.rung, machine=describe_machine())
 
 
 def why_implausible(entry: Entry, past: Sequence[Entry]) -> str:
@@ -143,7 +146,7 @@ def costs_for_birth(
     """
     runs: dict[str, dict[str, Cost]] = {}
     for entry in read_history(state):
-        is_of_machine = entry.machine == machine() if entry.machine else not timed_at
+        is_of_machine = entry.machine == describe_machine() if entry.machine else not timed_at
         if entry.threads == threads and not entry.flag and is_of_machine and (name := _name(entry, architecture, rung)):
             runs.setdefault(entry.when, {})[name] = replace(entry.cost, precision=name)
     own = {cost.precision: cost for cost in installed}
@@ -152,7 +155,7 @@ def costs_for_birth(
         if _is_later(when, timed_at):
             costs |= run
         elif rung in run and rung in own:
-            scaled = (following(cost, run[rung], own[rung]) for name, cost in run.items() if name not in own)
+            scaled = (scale_timing(cost, run[rung], own[rung]) for name, cost in run.items() if name not in own)
             costs |= {cost.precision: cost for cost in filter(None, scaled)}
     return tuple(costs.values())
 

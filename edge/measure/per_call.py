@@ -143,6 +143,13 @@ class CallEnergy:
     high_mj: float | None
     note: str
     error: float | None = field(default=None, metadata=ADDED_LATER)
+    board_mj: float | None = field(default=None, metadata=ADDED_LATER)
+    """A measured `net_mj`, converted from what the meter covers to the whole board."""
+
+    @property
+    def planned_mj(self) -> float | None:
+        """What a budget pays for a call."""
+        return self.board_mj or self.net_mj
 
 
 def idle_power(
@@ -169,11 +176,16 @@ def baseline_of(before_mw: float | None, after_mw: float | None, error_mw: float
 
 
 def energy_of(
-    windows: Sequence[WindowEnergy], modelled_mj: float, meter: Description, baseline: Baseline | None
+    windows: Sequence[WindowEnergy],
+    modelled_mj: float,
+    meter: Description,
+    baseline: Baseline | None,
+    idle_w: float = 0.0,
 ) -> CallEnergy:
     """Energy of one call, from at least one window. It is modelled if the meter cannot resolve it."""
+    idle_w = idle_w or idle_watts(processor())
     if meter.accuracy is Accuracy.MODEL:
-        return _modelled(windows, modelled_mj, "")
+        return _modelled(windows, modelled_mj, idle_w, "")
     seen = [window for window in windows if window.samples_mw]
     idle = None if baseline is None else baseline.power
     busy = power_of(meter, [mw for window in seen for mw in window.samples_mw])
@@ -181,13 +193,18 @@ def energy_of(
     if idle is None or busy is None or not load.is_usable:
         needed_s = seconds_for(meter, MIN_READINGS / len(windows))
         is_short = busy is None and windows[0].wall_s < needed_s
-        return _modelled(windows, modelled_mj, load.note + (f"; use --seconds {needed_s:.3g}" if is_short else ""))
+        return _modelled(
+            windows, modelled_mj, idle_w, load.note + (f"; use --seconds {needed_s:.3g}" if is_short else "")
+        )
     each_mj = [(window.gross_mj - idle.mw * window.wall_s) / window.calls for window in seen]
     net_mj = fmean(each_mj)
     gross_mj = fmean(window.gross_mj / window.calls for window in seen)
-    return CallEnergy(EnergySource.MEASURED, gross_mj, net_mj, min(each_mj), max(each_mj), load.note, load.error)
+    board_mj = meter.coverage.board_mj(net_mj, 0.0)
+    return CallEnergy(
+        EnergySource.MEASURED, gross_mj, net_mj, min(each_mj), max(each_mj), load.note, load.error, board_mj
+    )
 
 
-def _modelled(windows: Sequence[WindowEnergy], net_mj: float, note: str) -> CallEnergy:
+def _modelled(windows: Sequence[WindowEnergy], net_mj: float, idle_w: float, note: str) -> CallEnergy:
     call_ms = MS_PER_S * fmean(window.wall_s / window.calls for window in windows)
-    return CallEnergy(EnergySource.MODELLED, net_mj + idle_watts(processor()) * call_ms, net_mj, net_mj, net_mj, note)
+    return CallEnergy(EnergySource.MODELLED, net_mj + idle_w * call_ms, net_mj, net_mj, net_mj, note)

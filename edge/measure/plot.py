@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 from xml.sax.saxutils import escape
 
-from edge.measure._marks import accuracy_of, as_judged, daily_j, described_limits, marks_of, model_of
+from edge.measure._marks import accuracy_of, as_judged, daily_j, described_limits, marks_of, model_of, occasional_ms
 from edge.measure.document import Document, Limits, Measured
 from edge.measure.subject import MeasureError
 from protocol.cli.text import printable
@@ -126,7 +126,10 @@ def _limits_ms(subjects: Sequence[Measured], limits: Limits | None) -> list[dict
         if limits.j_per_day is not None and subject.latency and (needed_j := daily_j(subject, limits)):
             row["budget"] = subject.latency.p50_ms * limits.j_per_day / needed_j
         if limits.max_latency_ms is not None:
-            row["latency limit"] = limits.max_latency_ms
+            steady_share = (
+                subject.latency.p50_ms / occasional_ms(subject) if subject.latency and subject.after_pause_ms else 1
+            )
+            row["latency limit"] = steady_share * limits.max_latency_ms
     return rows
 
 

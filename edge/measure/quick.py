@@ -14,6 +14,7 @@ from edge.inference.session import Pictures
 from edge.machine.board import processor, work_mj
 from edge.machine.stopwatch import MS_PER_S, NS_PER_MS, Calls, repeat
 from edge.measure._disturbance import disturbance
+from edge.measure._pauses import time_after_pause
 from edge.measure.pictures import batches_of, pictures_for
 from edge.meters.above_idle import AboveIdle
 from edge.meters.base import Accuracy, Meter
@@ -98,16 +99,20 @@ def _log_remarks(what: str, cost: PictureCost) -> None:
         log.warning("the energy of %s is %s", what, cost.note)
 
 
-def measure_pictures(infer: Callable[[Pictures], Float32], pictures_NCHW: Pictures, meter: Meter) -> PictureCost:
+def measure_pictures(
+    infer: Callable[[Pictures], Float32], pictures_NCHW: Pictures, meter: Meter, *, after_pause: bool = False
+) -> PictureCost:
     """Measure `infer` on one of the pictures at a time."""
     singles = cycle(batches_of(pictures_NCHW, 1))
 
     def call() -> None:
         infer(next(singles))
 
-    board = rested(meter)
+    board = read_idle_power(meter)
     calls = _calls(call)
-    return _cost_of_calls(partial(repeat, call), calls, board, disturbance(calls.waited))
+    cost = _cost_of_calls(partial(repeat, call), calls, board, disturbance(calls.waited))
+    paused_ms = time_after_pause(partial(repeat, call, threads=0)) if after_pause else 0.0
+    return replace(cost, latency_ms=max(cost.latency_ms, paused_ms))
 
 
 def _cost_of_calls(run: Callable[[float, int], Calls], calls: Calls, meter: Meter, why_disturbed: str) -> PictureCost:
@@ -117,12 +122,16 @@ def _cost_of_calls(run: Callable[[float, int], Calls], calls: Calls, meter: Mete
     return replace(with_energy(run, latency_ms, calls.cpu_mean_ms, meter), disturbance=why_disturbed)
 
 
-def rested(meter: Meter) -> AboveIdle:
+def read_idle_power(meter: Meter) -> AboveIdle:
     """Read the idle power now, unless it is fresh. After a load, a board keeps its top clock and draws more."""
-    board = meter if isinstance(meter, AboveIdle) else AboveIdle(meter)
+    board = _above_idle(meter)
     if meter.description.accuracy is not Accuracy.MODEL:
         board.idle(_watch_s(meter))
     return board
+
+
+def _above_idle(meter: Meter) -> AboveIdle:
+    return meter if isinstance(meter, AboveIdle) else AboveIdle(meter)
 
 
 def _watch_s(meter: Meter) -> float:
@@ -139,7 +148,7 @@ def with_energy(
     what = meter.description
     if what.accuracy is Accuracy.MODEL:
         return modelled
-    board = meter if isinstance(meter, AboveIdle) else AboveIdle(meter)
+    board = _above_idle(meter)
     for_s = _watch_s(meter)
     idle = board.idle(for_s)
     calls, samples_mw = watch(board.whole, partial(run, for_s, 1))

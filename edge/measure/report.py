@@ -12,6 +12,7 @@ from rich.console import Group, RenderableType
 from edge.measure._answer import answer_of
 from edge.measure._disturbance import MUCH_WAITING, disturbance  # noqa: F401 (a released name)
 from edge.measure._marks import accuracy_of, as_judged, daily_j_text, described_limits, marks_of, model_of
+from edge.measure._whole_picture import describe_picture_figures, picture_figures
 from edge.measure.compare import Comparison, Verdict, within
 from edge.measure.conditions import Moment
 from edge.measure.document import Document, Limits, Measured
@@ -29,13 +30,27 @@ _Row = tuple[str, ...]
 
 def table(document: Document) -> RenderableType:
     """Return a table of milliseconds and millijoules per call."""
-    columns, rows = _columns_and_rows(document)
+    figures = _filled(*_columns_and_rows(document))
+    title = f"{document.conditions.board}, {_title(document)}"
+    limits = [] if document.limits is None else [shown(described_limits(document.limits))]
+    whole: list[RenderableType] = []
+    if pictures := _whole_pictures(document):
+        whole = [_filled(*pictures), shown(describe_picture_figures(document))]
+    return Group(shown(f"{title}; milliseconds and millijoules of one call, {_ABOVE_IDLE}"), figures, *limits, *whole)
+
+
+def _filled(columns: _Row, rows: list[_Row]) -> Table:
     figures = Table(*columns)
     for row in rows:
         figures.add_row(*row)
-    title = f"{document.conditions.board}, {_title(document)}"
-    limits = [] if document.limits is None else [shown(described_limits(document.limits))]
-    return Group(shown(f"{title}; milliseconds and millijoules of one call, {_ABOVE_IDLE}"), figures, *limits)
+    return figures
+
+
+def _whole_pictures(document: Document) -> tuple[_Row, list[_Row]] | None:
+    rows = list(picture_figures(document))
+    if not rows:
+        return None
+    return ("one picture", *rows[0][1]), [(f"with {name}", *map(_number, figures.values())) for name, figures in rows]
 
 
 def summary(document: Document) -> str:
@@ -43,6 +58,8 @@ def summary(document: Document) -> str:
     lines = [f"**{markdown(document.conditions.board)}, {_title(document)}**", ""]
     lines += [f"- {line}" for line in _conditions(document)]
     lines += ["", markdown_table(*_columns_and_rows(document, markdown))]
+    if pictures := _whole_pictures(document):
+        lines += ["", markdown_table(*pictures), "", describe_picture_figures(document)]
     compared = [f"- {one.second} against {one.first}: {one.sentence}" for one in within(document)]
     lines += ["", *compared] if compared else []
     notes = list(notes_on(document))
@@ -92,7 +109,7 @@ def _waiting(document: Document) -> Iterator[str]:
     if shares := [subject.waited for subject in document.subjects if subject.is_disturbed]:
         yield f"in the disturbed rows, {disturbance(fmean(shares), limit)}"
         if document.limits is not None:
-            yield "those rows show the least processor time of a call, and the energy modelled from it"
+            yield "those rows show the mean processor time of a call, and the energy modelled from it"
     elif limit and document.plan.threads > 1:
         yield f"{plural(document.plan.threads, 'thread')} ran under {limit}"
 

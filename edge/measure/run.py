@@ -17,7 +17,9 @@ from typing import Final
 import numpy as np
 
 from edge.machine.board import work_mj
+from edge.machine.memory import peak_growth_bytes
 from edge.machine.stopwatch import NS_PER_S, Calls, repeat
+from edge.measure._pauses import time_after_pause
 from edge.measure.conditions import conditions, moment, throttled_between
 from edge.measure.document import SCHEMA, Document, Measured, Plan, Window
 from edge.measure.per_call import (
@@ -30,9 +32,10 @@ from edge.measure.per_call import (
     latency_of,
     warm_up,
 )
-from edge.measure.subject import Subject
+from edge.measure.subject import InProcess, Kind, Subject
 from edge.meters.base import Accuracy, Meter
 from edge.meters.power import Power, watch
+from protocol.costs.backends import CPU
 from protocol.wire.messages import EnergySource
 
 Tell = Callable[[str], None]
@@ -57,6 +60,8 @@ class _Trace:
     subject: Subject
     warm_up: WarmUp = field(default_factory=lambda: WarmUp(0, 0.0, steady=False))
     windows: list[tuple[Calls, Window, WindowEnergy]] = field(default_factory=list)
+    after_pause_ms: float | None = None
+    peak_bytes: int | None = None
 
 
 def steps_of(plan: Plan, subjects: int, meter: Meter) -> int:
@@ -64,7 +69,9 @@ def steps_of(plan: Plan, subjects: int, meter: Meter) -> int:
     return subjects * (1 + plan.windows) + (2 if _has_sensor(meter) else 0)
 
 
-def measure(subjects: Sequence[Subject], meter: Meter, plan: Plan, tell: Tell = lambda _: None) -> Document:
+def measure(
+    subjects: Sequence[Subject], meter: Meter, plan: Plan, tell: Tell = lambda _: None, idle_w: float = 0.0
+) -> Document:
     """Measure all subjects in turns; the others are compared with the first. `tell` is called before every step.
 
     After Ctrl-C the document contains the finished windows, and is marked incomplete. Raises MeasureError if a subject
@@ -81,8 +88,7 @@ def measure(subjects: Sequence[Subject], meter: Meter, plan: Plan, tell: Tell = 
             idle += _idle(meter, plan, tell, "idle, before")
             for trace in traces:
                 tell(f"{trace.subject.facts.label}: warm-up")
-                stack.enter_context(trace.subject)
-                trace.warm_up = warm_up(trace.subject, WARM_UP_PIECE * plan.window_s, plan.warm_up_s)
+                _load_and_warm_up(trace, plan, stack)
             _turns(traces, meter, plan, tell, yardstick_ms)
             idle += _idle(meter, plan, tell, "idle, after")
         complete = True
@@ -98,8 +104,18 @@ def measure(subjects: Sequence[Subject], meter: Meter, plan: Plan, tell: Tell = 
         meter=meter.description,
         baseline=baseline,
         yardstick_ms=tuple(yardstick_ms),
-        subjects=tuple(_measured(traces, meter, baseline)),
+        subjects=tuple(_measured(traces, meter, baseline, idle_w)),
     )
+
+
+def _load_and_warm_up(trace: _Trace, plan: Plan, stack: ExitStack) -> None:
+    subject = trace.subject
+    peak_bytes = peak_growth_bytes(partial(stack.enter_context, subject))
+    if isinstance(subject, InProcess):
+        trace.peak_bytes = peak_bytes
+    if subject.facts.kind is Kind.INFERENCE and subject.facts.batch == 1:
+        trace.after_pause_ms = time_after_pause(subject.run, is_on_cpu=subject.facts.provider == CPU)
+    trace.warm_up = warm_up(subject, WARM_UP_PIECE * plan.window_s, plan.warm_up_s)
 
 
 def _turns(traces: Sequence[_Trace], meter: Meter, plan: Plan, tell: Tell, yardstick_ms: list[float]) -> None:
@@ -156,7 +172,7 @@ def _has_sensor(meter: Meter) -> bool:
     return meter.description.accuracy is not Accuracy.MODEL
 
 
-def _measured(traces: Sequence[_Trace], meter: Meter, baseline: Baseline | None) -> Iterator[Measured]:
+def _measured(traces: Sequence[_Trace], meter: Meter, baseline: Baseline | None, idle_w: float) -> Iterator[Measured]:
     seen: Counter[str] = Counter()
     differ_in_size = len({trace.subject.facts.pixels for trace in traces}) > 1
     for trace in traces:
@@ -169,6 +185,7 @@ def _measured(traces: Sequence[_Trace], meter: Meter, baseline: Baseline | None)
         counted = [(calls, energy) for calls, window, energy in trace.windows if window.turn in turns]
         energies = [energy for _, energy in counted]
         latency = latency_of([calls for calls, _ in counted]) if counted else None
+        energy = energy_of(energies, latency.modelled_mj, meter.description, baseline, idle_w) if latency else None
         yield Measured(
             label=f"{label}{again}",
             facts=facts,
@@ -176,9 +193,11 @@ def _measured(traces: Sequence[_Trace], meter: Meter, baseline: Baseline | None)
             first_call_ms=trace.subject.first_call_ms,
             warm_up=trace.warm_up,
             latency=latency,
-            energy=None if latency is None else energy_of(energies, latency.modelled_mj, meter.description, baseline),
+            energy=energy,
             windows=windows,
             throttled=throttled,
+            after_pause_ms=trace.after_pause_ms,
+            peak_bytes=trace.peak_bytes,
         )
 
 

@@ -33,11 +33,10 @@ from protocol import networks
 from protocol.costs.backends import CPU
 from protocol.costs.energy import inference_energy, training_energy_mj
 from protocol.errors import ExpectedError, ProtocolError
-from protocol.model.architecture import Architecture
+from protocol.model.architecture import Architecture, Shape
 from protocol.model.precision import Precision
+from protocol.operators._provenance import FOREIGN as FOREIGN  # noqa: PLC0414
 
-FOREIGN: Final = "foreign:"
-"""How the architecture of another program's model begins. Its file name stands in for the precision."""
 PATIENCE_S: Final = 600.0
 """Allowed on top of the window length. Small boards run out of memory before a single step takes this long."""
 
@@ -91,10 +90,15 @@ class Facts:
         return f"{training}{self.precision}{where}, batch {self.batch}"
 
     @property
+    def input_shape(self) -> Shape:
+        """(C, H, W), or nothing if the architecture does not state it."""
+        found = re.search(r"input=(\d+)x(\d+)x(\d+)", self.architecture)
+        return tuple(map(int, found.groups())) if found else ()
+
+    @property
     def pixels(self) -> str:
-        """The width of the input, or nothing if the architecture does not state it."""
-        found = re.search(r"input=\d+x\d+x(\d+)", self.architecture)
-        return found[1] if found else ""
+        """The width of the input, or nothing."""
+        return str(self.input_shape[-1]) if self.input_shape else ""
 
     @property
     def label_with_size(self) -> str:

@@ -7,14 +7,12 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from edge.machine.board import processor
+from edge.machine.board import top_clock_held_s
 from edge.meters.base import Accuracy, Meter, Passive, Reading
 from edge.meters.power import Power, dated, delay_s, power_of, watch
 
 FRESH_S: Final = 600.0
 """How long measurements share one reading of the idle power."""
-TOP_CLOCK_HELD_S: Final = 5.0
-"""Raspberry Pi OS keeps the top clock this long after a load, at which a Pi 5 idles with 2.0 W instead of 1.72."""
 DELAYS: Final = 10
 """A span must last this many of the meter's delays, so that the meter misses at most a tenth of the work."""
 
@@ -34,7 +32,7 @@ class AboveIdle(Passive):
     def idle(self, for_s: float) -> Power | None:
         """Return the idle power, after a rest of `for_s` unless it is fresh. No other work may run meanwhile."""
         if time.monotonic() - self._rested_s > FRESH_S:
-            time.sleep(TOP_CLOCK_HELD_S if processor().startswith("Raspberry Pi") else 0.0)
+            time.sleep(top_clock_held_s())
             _, samples_mw = watch(self.whole, partial(time.sleep, for_s))
             if (seen := power_of(self.description, samples_mw)) is not None:
                 self._idle = seen

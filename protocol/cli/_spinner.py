@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stderr
+from threading import Event, Thread
 from typing import IO, Any, cast
 
 from rich.console import Console, Group, RenderableType
@@ -10,6 +11,7 @@ from rich.live import Live
 from rich.spinner import Spinner
 from rich.text import Text
 
+from protocol.cli.progress import LINE_EVERY_S
 from protocol.cli.terminal import shown
 
 
@@ -50,3 +52,20 @@ def spinner(console: Console, describe: Callable[[], str]) -> Iterator[None]:
         bars.append(_Redrawn(sys.stderr))
         with redirect_stderr(cast("IO[str]", bars[0])):
             yield
+
+
+@contextmanager
+def spinner_or_lines(console: Console, describe: Callable[[], str]) -> Iterator[None]:
+    """Like `spinner`, but a log or a pipe gets a line now and then."""
+    has_ended = Event()
+
+    def write_lines() -> None:
+        while not (console.is_terminal or has_ended.wait(LINE_EVERY_S)):
+            console.print(shown(describe()))
+
+    Thread(target=write_lines, daemon=True).start()
+    try:
+        with spinner(console, describe):
+            yield
+    finally:
+        has_ended.set()

@@ -16,6 +16,7 @@ _Timed = TypeVar("_Timed", Cost, Backend)
 
 BOOKED: Final = "booked-price"
 """Among the `codecs` of a birth, it says that the price of a picture is from the account (BF-230)."""
+READING_DOMINATES: Final = "a lower rung saves little, but smaller pictures, or many in one command, would help"
 ENOUGH_PICTURES: Final = 20
 """With fewer, one start of a program or one large file would set the price."""
 HALF_LIFE_S: Final = 600.0
@@ -26,7 +27,7 @@ LASTS_S: Final = 7 * 86_400.0
 """One trial of `classify` must not set the price of a program that runs the model file itself for good."""
 
 
-def following(other: _Timed, before: _Timed, now: _Timed) -> _Timed | None:
+def scale_timing(other: _Timed, before: _Timed, now: _Timed) -> _Timed | None:
     """Scale another rung's timing as the present rung's has changed. None if they have no common basis."""
     is_comparable = other.source is before.source is now.source and before.latency_ms > 0 and before.energy_mj > 0
     if not is_comparable:

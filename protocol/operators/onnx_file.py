@@ -202,6 +202,12 @@ def metadata(model: bytes) -> dict[str, str]:
     return {pair.text(1): pair.text(2) for pair in map(_Fields, _Fields(model).messages[_METADATA])}
 
 
+def producer_and_domains(model: bytes) -> tuple[str, set[str]]:
+    """Return the program that wrote a file, and the operator sets that it imports."""
+    fields = _Fields(model)
+    return fields.text(_PRODUCER), {_Fields(opset).text(1) for opset in fields.messages[_OPSET]}
+
+
 def _body(nodes: Iterable[Node], constants: Iterable[Tensor]) -> list[Bytes]:
     parts: list[Bytes] = [_field(_NODE, node.serialized()) for node in nodes]
     for constant in constants:

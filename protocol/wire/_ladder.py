@@ -8,7 +8,7 @@ from typing import Final
 
 import msgpack
 
-from protocol.wire.messages import DIGEST, MAX_PAYLOAD_BYTES
+from protocol.wire.messages import DIGEST, ENERGY, MAX_PAYLOAD_BYTES
 from protocol.wire.schema import Flag, Int, Real, Record, Sequence, Text, from_map, key, to_map, unpack_map
 from protocol.wire.signing import SIGNATURE_BYTES, SigningKey, VerifyKey
 
@@ -39,6 +39,7 @@ class LadderListing:
         j_per_day: what the budget leaves for `pictures_per_day` inferences, if it `has_budget`.
         max_latency_ms: 0 for no limit.
         smallest_budget: the smallest that works, as the aggregator words it; empty if it is unknown.
+        rest_mj: what was taken from the budget for each picture besides the network.
     """
 
     files: tuple[TimingFile, ...] = key(1, Sequence(Record(TimingFile), 64))
@@ -47,6 +48,7 @@ class LadderListing:
     j_per_day: float = key(4, Real(0, 1e15))
     max_latency_ms: float = key(5, Real(0, 1e9))
     smallest_budget: str = key(6, Text(128), "")
+    rest_mj: float = key(7, ENERGY, 0.0)
 
 
 def request_bytes(aggregator: VerifyKey, device: str) -> bytes:

@@ -160,7 +160,7 @@ class Measurement:
     up_to: float = 1.0
     """Predicted figures are a best case, and may be this many times as much."""
     disturbance: str = ""
-    """Says if the timing had to wait for a core. The time is then the least processor time of a picture."""
+    """Says if the timing had to wait for a core. The time is then the mean processor time of a picture."""
 
 
 @dataclass(frozen=True)
@@ -355,17 +355,19 @@ class Model:
         with as_error():
             return evaluate(self, open_splits(path_of(pictures), self.classes), progress or (lambda *_: None))
 
-    def measure(self, meter: str = AUTO, *, pictures: StrPath | None = None) -> Measurement:
+    def measure(self, meter: str = AUTO, *, pictures: StrPath | None = None, after_pause: bool = False) -> Measurement:
         """Measure the median latency and the energy of one picture, on a few of `pictures` or else on noise.
 
         This takes up to three seconds without a meter, ten with a board's meter, and thirty with a smart plug.
+        With `after_pause`, the latency is that of an occasional picture, if that is longer.
         """
         session = self._serving.session
         source = None if pictures is None else path_of(pictures)
         with as_error(), open_meter(meter) as opened:
             if opened.notes and meter != AUTO:
                 raise Error(opened.notes[0])
-            cost = measure_pictures(session.infer, pictures_for(session.network.input_shape, source), opened.meter)
+            pictures_NCHW = pictures_for(session.network.input_shape, source)
+            cost = measure_pictures(session.infer, pictures_NCHW, opened.meter, after_pause=after_pause)
         return Measurement(
             cost.latency_ms, cost.energy_mj, cost.source.value, cost.total_mj, cost.note, disturbance=cost.disturbance
         )

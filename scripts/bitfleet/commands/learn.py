@@ -29,9 +29,9 @@ from export.files import LEARNED
 from export.writer import PREFIX
 from protocol.cli.spelling import NETWORKS, spell
 from protocol.cli.terminal import Table, console, say
+from protocol.costs._inference import daily_j
 from protocol.costs._ranges import as_range
 from protocol.costs.boards import SHORT_NAMES
-from protocol.costs.energy import MJ_PER_J
 
 SUSPECTS_SHOWN: Final = 10
 
@@ -242,8 +242,7 @@ def _table(model: Model, inferences: int) -> Table:
     for rung in model.rungs:
         cost = rung.cost
         is_chosen = (rung.precision, rung.pixels) == (model.precision, model.pixels)
-        daily_j = cost.energy_mj * inferences / MJ_PER_J
-        figures = cost.latency_ms, cost.energy_mj, cost.total_mj, daily_j
+        figures = cost.latency_ms, cost.energy_mj, cost.total_mj, daily_j(cost.energy_mj, inferences)
         table.add_row(
             str(rung),
             str(rung.pixels),

@@ -3,7 +3,6 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from math import inf
 from pathlib import Path
 
 from aggregator.models.evaluation import Evaluation
@@ -18,7 +17,8 @@ from bitfleet.local.steps import Steps
 from bitfleet.local.task_costs import TaskCosts
 from bitfleet.model import Measurement, Model, NetworkResult, Rung
 from bitfleet.selection import Splits
-from protocol.costs.energy import MJ_PER_J
+from protocol.costs._inference import daily_j
+from protocol.costs._limits import ENERGY, LATENCY, Limits
 from protocol.model._rung_names import network_name, stored_name
 from protocol.model.architecture import Architecture
 from protocol.wire.messages import Birth, Cost, EnergySource
@@ -111,7 +111,8 @@ def attempt(fleet: Aggregator, folder: Path, request: Request, steps: Steps) -> 
         rungs = predicted(fleet.context, request.board, classes, steps.begin)
     else:
         has_limit = bool(birth.budget_j_per_day or birth.max_latency_ms)
-        rungs = measured(fleet.context, request.data, classes, steps.begin, refresh=has_limit)
+        after_pause = bool(birth.max_latency_ms)
+        rungs = measured(fleet.context, request.data, classes, steps.begin, refresh=has_limit, after_pause=after_pause)
     _require_a_fit(list(rungs.values()), birth, request.board)
     birth = replace(birth, costs=tuple(_cost(name, each.cost) for name, each in rungs.items()))
     device = RememberingDevice(fleet, request.data, folder, birth, steps.on_event)
@@ -144,13 +145,13 @@ def _cost(rung: str, cost: Measurement) -> Cost:
 
 
 def _j_per_day(rung: Rung, birth: Birth) -> float:
-    return rung.cost.energy_mj * birth.inferences_per_day / MJ_PER_J
+    return daily_j(rung.cost.energy_mj, birth.inferences_per_day)
 
 
 def _fits(rung: Rung, birth: Birth) -> bool:
     """A limit of 0 means none, as on the wire."""
-    is_quick = rung.cost.latency_ms <= (birth.max_latency_ms or inf)
-    return is_quick and _j_per_day(rung, birth) <= (birth.budget_j_per_day or inf)
+    limits = Limits(birth.budget_j_per_day or None, birth.max_latency_ms or None)
+    return not limits.broken({ENERGY: _j_per_day(rung, birth), LATENCY: rung.cost.latency_ms})
 
 
 def _require_possible(job: Job, classes: int, rung: str | None) -> None:

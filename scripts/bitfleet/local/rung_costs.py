@@ -19,11 +19,10 @@ from aggregator.pretrained import cache
 from aggregator.settings.job import TOP
 from bitfleet.errors import Error
 from bitfleet.model import Measurement, Model, Rung
-from edge.inference.session import runtime
-from edge.machine.board import processor
+from edge.inference.kernel_choice import describe_machine
 from edge.measure.pictures import pictures_or_noise
 from edge.meters.choose import AUTO, open_meter
-from protocol.costs._ranges import predicted_range_ms
+from protocol.costs._inference import predict_on_board
 from protocol.costs.boards import BOARDS, SHORT_NAMES
 from protocol.model._rung_names import with_pixels
 from protocol.model.precision import Precision
@@ -35,16 +34,23 @@ PREDICTED: Final = "predicted"
 log = logging.getLogger("bitfleet")
 
 
-def measured(context: JobContext, data: Path, classes: int, begin: OnStep, *, refresh: bool) -> dict[str, Rung]:
+def measured(
+    context: JobContext, data: Path, classes: int, begin: OnStep, *, refresh: bool, after_pause: bool = False
+) -> dict[str, Rung]:
     """Return the rungs by name. Without `refresh`, today's earlier timings of this architecture are reused."""
     top = _at_top(context, begin)
 
     def measure() -> bytes:
-        found = _timed(context, top, _sample(data, context), classes, begin)
+        found = _timed(context, top, _sample(data, context), classes, begin, after_pause=after_pause)
         return json.dumps({name: asdict(rung) for name, rung in found.items()}).encode()
 
     key = cache.key_of(
-        "timings", context.job.architecture, str(classes), *map(str, context.job.lower_rungs), _conditions()
+        "timings",
+        str(after_pause),
+        context.job.architecture,
+        str(classes),
+        *map(str, context.job.lower_rungs),
+        _conditions(),
     )
     rungs = _parsed(cache.cached(key, measure, refresh=refresh, is_lasting=lambda new: not _disturbance(_parsed(new))))
     if why := _disturbance(rungs):
@@ -65,14 +71,13 @@ def _disturbance(rungs: dict[str, Rung]) -> str:
 
 def predicted(context: JobContext, board: str, classes: int, begin: OnStep) -> dict[str, Rung]:
     """Return the rungs by name, with the costs that a fleet expects of a board that has not measured them."""
-    name, kernels = SHORT_NAMES[board]
-    core = BOARDS[name]
+    idle_w = BOARDS[SHORT_NAMES[board][0]].idle_w
     network = context.job.network
     found = {}
     for rung, onnx in _files(context, _at_top(context, begin), classes):
-        span_ms = predicted_range_ms(core, network, rung, kernels)
-        total_mj = (core.core_w + core.idle_w) * span_ms.low
-        cost = Measurement(span_ms.low, core.core_w * span_ms.low, PREDICTED, total_mj, up_to=span_ms.ratio)
+        inference = predict_on_board(board, network, rung)
+        total_mj = inference.energy_mj + idle_w * inference.time_ms
+        cost = Measurement(inference.time_ms, inference.energy_mj, PREDICTED, total_mj, up_to=inference.up_to)
         pixels = network_of(rung, network).input_shape[-1]
         found[str(rung)] = Rung(str(precision_of(rung)), pixels, len(onnx), cost, str(rung))
     return found
@@ -82,7 +87,7 @@ def _conditions() -> str:
     """Describe what timings depend on. The date stands for the rest, such as the temperature."""
     with open_meter(AUTO) as opened:
         meter = opened.meter.description
-    return f"{platform.node()} {processor()} {runtime().__version__} {meter} {datetime.now(UTC):%F}"
+    return f"{platform.node()} {describe_machine()} {meter} {datetime.now(UTC):%F}"
 
 
 def _sample(data: Path, context: JobContext) -> Path:
@@ -93,13 +98,16 @@ def _sample(data: Path, context: JobContext) -> Path:
     return path
 
 
-def _timed(context: JobContext, top: str, pictures: Path, classes: int, begin: OnStep) -> dict[str, Rung]:
+def _timed(
+    context: JobContext, top: str, pictures: Path, classes: int, begin: OnStep, *, after_pause: bool
+) -> dict[str, Rung]:
     """Measure every rung with the network's weights and the user's pictures, because the kernels skip zeros."""
     found = {}
     for rung, onnx in _files(context, top, classes):
         begin(f"measuring {with_pixels(str(rung), context.job.network)}")
         timed = Model(onnx)
-        found[str(rung)] = Rung(timed.precision, timed.pixels, len(onnx), timed.measure(pictures=pictures), str(rung))
+        cost = timed.measure(pictures=pictures, after_pause=after_pause)
+        found[str(rung)] = Rung(timed.precision, timed.pixels, len(onnx), cost, str(rung))
     return found
 
 

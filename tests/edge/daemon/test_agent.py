@@ -37,7 +37,7 @@ from edge.config import Config, QuietHours
 from edge.cores import usable_cores
 from edge.daemon.uploader import LOST_IN_A_ROW, Revoked
 from edge.inference.backend import IN_USE_FILE, InUse
-from edge.inference.kernel_choice import machine
+from edge.inference.kernel_choice import describe_machine
 from edge.inference.runtime import Runtime
 from edge.machine.account import Account
 from edge.measure.history import Entry, remember
@@ -287,7 +287,7 @@ def test_all_cores_work_until_the_aggregator_chooses_fewer(
 def test_the_birth_carries_what_was_measured_with_this_network(device: Device, aggregator: ScriptedAggregator) -> None:
     """The user has measured the fleet's network on the device, also at the precision that it is about to get."""
     measured = Entry("2026-01-01T00:00:00+00:00", SPEC, "W8A8", 120.0, 40.0, EnergySource.MODELLED)
-    measured = replace(measured, threads=usable_cores(), machine=machine())
+    measured = replace(measured, threads=usable_cores(), machine=describe_machine())
     lower = replace(measured, precision="W4A8", energy_mj=10.0)
     remember(device.folder, [measured, lower, replace(measured, precision="W1A8", architecture="cnn4")])
     with device.running():

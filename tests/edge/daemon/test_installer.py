@@ -27,12 +27,12 @@ from protocol.wire.messages import Cost, ModelOffer
 class Installer:
     """An agent's `ModelUpdate`, whose worker is the calling thread."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, **settings) -> None:
         self.downloads = Downloads(folder / "downloads", "http://127.0.0.1:9", PoolManager())
         self.runtime, _ = Runtime.restore(folder / "models")
         self.journal, _ = Journal.open(folder / "journal")
         context = SimpleNamespace(journal=self.journal, worker=self, announce=lambda: None)
-        config = Config(state_dir=folder, device="pi", threads=1)
+        config = Config(state_dir=folder, device="pi", threads=1, **settings)
         self.backends = backends.Backends(config, self.journal, self.runtime, ModelledMeter(), {})
         models = Models(folder / "models", self.runtime, self.downloads)
         self.update = ModelUpdate(context, models, ModelledMeter(), self.backends)
@@ -118,7 +118,24 @@ def test_the_timings_of_another_machine_are_dropped(tmp_path: Path, board: Simpl
     installer = Installer(tmp_path)
     installer.install(1, "W8A8")
     installer.install(2, "W4A8")
-    monkeypatch.setattr(backends, "machine", lambda: "another board")
+    monkeypatch.setattr(backends, "describe_machine", lambda: "another board")
     moved = Installer(tmp_path)
     moved.update.compare()
     assert moved.latencies() == {"W4A8": 10.0}
+
+
+@pytest.mark.scenario
+@pytest.mark.parametrize(("max_latency_ms", "reported_ms"), [(0.0, 10.0), (20.0, 30.0)])
+def test_a_latency_limit_applies_to_a_call_at_the_low_clock(tmp_path, monkeypatch, max_latency_ms, reported_ms) -> None:
+    last_call_s = time.monotonic()
+
+    def repeat_under_a_governor(_, for_s, *__, **___) -> Calls:
+        nonlocal last_call_s
+        has_rested = not for_s and time.monotonic() - last_call_s > 0.1
+        last_call_s = time.monotonic()
+        call_ns = np.array([30e6 if has_rested else 10e6])
+        return Calls(call_ns, call_ns, 1.0)
+
+    monkeypatch.setattr(backends, "repeat", repeat_under_a_governor)
+    cost = Installer(tmp_path, max_latency_ms=max_latency_ms).install(1, "W8A8")
+    assert (cost.latency_ms, cost.energy_mj) == (reported_ms, pytest.approx(work_mj(0.01)))

@@ -5,19 +5,24 @@ from pathlib import Path
 import bitfleet
 import numpy as np
 import onnx
+import onnxruntime
 import pytest
 from onnx import TensorProto, helper, numpy_helper
+from onnxruntime.quantization import quantize_dynamic
 from support.commands.edge_support import export
 
 from edge.commands.measuring import subjects_of
 from edge.config import read_config
 from edge.measure.document import Plan
-from edge.measure.foreign import ForeignFile
+from edge.measure.foreign import ForeignFile, is_foreign
 from edge.measure.history import entries_of
 from edge.measure.report import summary
 from edge.measure.run import measure
 from edge.measure.subject import MeasureError, ModelFile
 from edge.meters.base import ModelledMeter
+from export.card import card
+from export.describe import describe
+from export.errors import ExportError
 
 PLAN = Plan(1, 0.01, 0.01)
 
@@ -96,3 +101,57 @@ def test_our_file_with_a_fixed_batch_size_runs_at_that_size() -> None:
     assert bitfleet.Model(model.SerializeToString()).classify(np.zeros((8, 8), np.uint8)).probabilities
     with pytest.raises(MeasureError, match="give --batch 1"):
         ModelFile(model.SerializeToString(), "one.onnx", 8)
+
+
+def test_a_dynamic_input_takes_the_size_that_is_asked_for(tmp_path: Path) -> None:
+    def shape_at(pixels: str, *declared) -> tuple:
+        files = [write_model(tmp_path / "a.onnx", list(declared))]
+        settings = read_config(None, {"state_dir": tmp_path})
+        return subjects_of(settings, PLAN, files, None, "1", None, "1", pixels=pixels)[0].facts.input_shape
+
+    assert shape_at("64", "N", 3, "H", "W") == (3, 64, 64)
+    assert shape_at("64x48", "N", "H", "W", 3) == (3, 48, 64)
+    with pytest.raises(MeasureError, match="none of these models takes that size"):
+        shape_at("64", "N", 3, 32, 32)
+    for wrong in ("0", "x", "1x2x3", "5000", "-3", "9" * 5000):
+        with pytest.raises(MeasureError, match="expected a size like"):
+            shape_at(wrong, "N", 3, "H", "W")
+
+
+def optimize(source: Path, target: Path) -> None:
+    options = onnxruntime.SessionOptions()
+    options.graph_optimization_level = onnxruntime.GraphOptimizationLevel.ORT_ENABLE_BASIC
+    options.optimized_model_filepath = str(target)
+    onnxruntime.InferenceSession(source, options, ["CPUExecutionProvider"])
+
+
+def append_softmax(source: Path, target: Path) -> None:
+    model = onnx.load(source)
+    model.graph.node.append(helper.make_node("Softmax", ["logits"], ["scores"]))
+    model.graph.output[0].name = "scores"
+    onnx.save(model, target)
+
+
+def unpack_a_weight(source: Path, target: Path) -> None:
+    model = onnx.load(source)
+    cast = model.graph.node.pop(0)
+    packed = next(constant for constant in model.graph.initializer if constant.name == cast.input[0])
+    packed.CopyFrom(numpy_helper.from_array(numpy_helper.to_array(packed).astype(np.int8), cast.output[0]))
+    onnx.save(model, target)
+
+
+@pytest.mark.scenario
+@pytest.mark.parametrize(
+    ("precision", "change"),
+    [("W8A8", optimize), ("fp32", quantize_dynamic), ("W8A8", append_softmax), ("W4A8", unpack_a_weight)],
+)
+def test_a_graph_that_another_program_has_changed_is_no_longer_ours(tmp_path: Path, precision: str, change) -> None:
+    ours = tmp_path / "ours.onnx"
+    changed = tmp_path / "changed.onnx"
+    onnx.save(onnx.load_from_string(export(precision=precision)), ours)
+    assert not is_foreign(ours.read_bytes()), "saving it again changes nothing"
+    change(ours, changed)
+    assert is_foreign(changed.read_bytes())
+    for read in (describe, card):
+        with pytest.raises(ExportError, match="another program has changed"):
+            read(changed.read_bytes())

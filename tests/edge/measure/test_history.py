@@ -9,7 +9,7 @@ import pytest
 from support.commands.edge_support import SPEC
 from support.inputs.measure_support import document, measured
 
-from edge.inference.kernel_choice import machine
+from edge.inference.kernel_choice import describe_machine
 from edge.measure.document import Plan
 from edge.measure.history import HISTORY_FILE, KEPT, Entry, costs_for_birth, entries_of, read_history, remember
 from edge.measure.per_call import CallEnergy
@@ -119,7 +119,7 @@ def test_energy_that_was_not_resolved_is_modelled_and_says_so() -> None:
     ids=["later", "earlier", "wrong clock", "another machine"],
 )
 def test_a_measurement_yields_to_a_later_timing_of_the_agent(tmp_path: Path, when, of_machine, expected) -> None:
-    timed_on = machine() if of_machine else "another board"
+    timed_on = describe_machine() if of_machine else "another board"
     run = {"W8A8": 2.0, "W1A8": 1.0}
     remember(tmp_path, [Entry(when, SPEC, name, ms, ms, MEASURED, machine=timed_on) for name, ms in run.items()])
     timed_at = datetime(2026, 6, 1, tzinfo=UTC).timestamp()

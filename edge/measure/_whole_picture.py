@@ -1,0 +1,87 @@
+"""Adds the reading of a file to a measurement of networks, and describes what a whole picture takes."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import cache, partial
+from pathlib import Path
+
+from edge.data import DataError
+from edge.data.load import open_source
+from edge.data.source import StoredFiles
+from edge.machine.board import work_mj
+from edge.machine.stopwatch import MS_PER_S
+from edge.measure._marks import as_judged
+from edge.measure._reading import time_reading
+from edge.measure.document import Document, Limits, Measured
+from protocol.costs._inference import daily_j
+from protocol.costs._picture_price import READING_DOMINATES
+
+
+def with_reading(document: Document, source: Path | None, limits: Limits | None) -> Document:
+    """Time a few files for each input size. Unless a fleet has done so, also take their reading from the `limits`."""
+    reading_ms = cache(partial(time_reading, _picture_files(source)))
+    subjects = tuple(
+        replace(subject, reading_ms=reading_ms(subject.facts.input_shape) or None)
+        if _is_one_picture(subject)
+        else subject
+        for subject in document.subjects
+    )
+    document = replace(document, subjects=subjects)
+    main = _main_subject(document)
+    if main and limits and limits.j_per_day is not None and not limits.rest_mj:
+        rest_mj = _reading_mj(main)
+        left_j = max(0.0, limits.j_per_day - daily_j(rest_mj, limits.pictures_per_day))
+        limits = replace(limits, j_per_day=left_j, rest_mj=rest_mj)
+    return replace(document, limits=limits)
+
+
+def _picture_files(source: Path | None) -> Sequence[Path]:
+    """Return no files if a source cannot be read, or has all its pictures in one."""
+    for held_out in (False, True):
+        with suppress(DataError, OSError):
+            pictures = source and open_source(source, held_out=held_out).pictures
+            return pictures.paths if isinstance(pictures, StoredFiles) else ()
+    return ()
+
+
+def picture_figures(document: Document) -> Iterator[tuple[str, dict[str, float | None]]]:
+    """Yield the name and the figures of each model that took one picture at a time."""
+    for subject in map(as_judged, filter(_is_one_picture, document.subjects)):
+        assert subject.latency is not None
+        network_ms = subject.latency.p50_ms
+        network_mj = subject.energy.planned_mj if subject.energy else None
+        figures = {
+            "reading": subject.reading_ms,
+            "network": network_ms,
+            "total": subject.reading_ms and subject.reading_ms + network_ms,
+            "total mJ": subject.reading_ms and network_mj and _reading_mj(subject) + network_mj,
+            "after a pause": subject.after_pause_ms,
+            "peak MB": subject.peak_bytes and subject.peak_bytes / 1e6,
+        }
+        yield subject.label.replace(", batch 1", ""), figures
+
+
+def describe_picture_figures(document: Document) -> str:
+    main = _main_subject(document)
+    text = "Milliseconds of one picture. The last two columns are for the network alone."
+    if main is None or main.latency is None or not main.reading_ms:
+        return f"{text} To time the reading too, give --data with picture files."
+    text += " Reading was timed on a few of your files, and its energy is modelled."
+    if main.reading_ms > main.latency.processor_ms:
+        text += f" It takes longer than the network, so {READING_DOMINATES}."
+    return text
+
+
+def _is_one_picture(subject: Measured) -> bool:
+    return bool(subject.after_pause_ms is not None and subject.latency and subject.facts.input_shape)
+
+
+def _main_subject(document: Document) -> Measured | None:
+    """Return the model in use, or else the first that a device could get."""
+    subjects = filter(_is_one_picture, document.subjects)
+    return min(subjects, key=lambda subject: (not subject.facts.in_use, subject.facts.rung == "fp32"), default=None)
+
+
+def _reading_mj(subject: Measured) -> float:
+    return work_mj((subject.reading_ms or 0.0) / MS_PER_S)

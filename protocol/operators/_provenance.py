@@ -1,0 +1,39 @@
+"""Recognize a model of ours whose graph another program has changed. ONNX tools keep the metadata when they do.
+
+The graph is compared with what the metadata implies, so this works for files of every release. It does not notice other
+values in the same constants, which leave the bits and the cost as they are.
+"""
+
+from typing import Final
+
+from protocol import networks
+from protocol.errors import ProtocolError
+from protocol.model.architecture import INPUT, Layer
+from protocol.model.precision import Precision
+from protocol.operators import DOMAIN, onnx_file
+
+FOREIGN: Final = "foreign:"
+"""How a measurement begins the architecture of another program's model. Its file name stands in for the precision."""
+
+
+def has_changed_graph(model: bytes) -> bool:
+    """False for a file that is damaged or has none of our metadata, since its readers say more about that."""
+    try:
+        metadata = onnx_file.metadata(model)
+        precision = Precision.parse(metadata["bitfleet.precision"])
+        layers = networks.parse(metadata["bitfleet.architecture"]).at(precision).layers
+        graph = onnx_file.Model(model)
+        producer, domains = onnx_file.producer_and_domains(model)
+    except (LookupError, ValueError, ProtocolError):
+        return False
+    if producer != "bitfleet" or not domains <= {"", DOMAIN}:
+        return True
+    owners = (INPUT, "pictures", "logits", *(layer.name for layer in layers))  # we name each value after its layer
+    has_foreign_node = any(not name.startswith(owners) for node in graph.nodes for name in node.outputs)
+    return has_foreign_node or any(_is_stored_wider(graph, layer, precision) for layer in layers)
+
+
+def _is_stored_wider(graph: onnx_file.Model, layer: Layer, precision: Precision) -> bool:
+    """Folding constants unpacks narrow weights."""
+    weight = graph.constants.get(f"{layer.name}.weight")
+    return weight is not None and weight.kind == onnx_file.INT8 and precision.bits_of(pinned=layer.pinned) < 8
