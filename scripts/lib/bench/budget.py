@@ -20,6 +20,7 @@ PARTS: Final = {
     "sleep": "what wakes, idle agents and still cameras cost",
     "solar": "a simulated year on a solar panel",
     "month": "whether any of 30 simulated days exceeds a budget",
+    "price": "whether a picture is planned at the price that the account books",
     "account": "whether a device's account matches the kernel's count of its processor time",
     "kept": "whether real cameras, agents and trainers keep their budgets, by the kernel's count",
     "rungs": "whether budgets lead three real devices to 8, 4 and 1 bits, and are then met",
@@ -32,7 +33,7 @@ def main() -> None:
     described = "; ".join(f"{name}: {purpose}" for name, purpose in PARTS.items())
     parser.add_argument("--part", action="append", choices=PARTS, help=f"run only this part ({described})")
     parser.add_argument(
-        "--data", type=Path, metavar="FOLDER", help="for account and kept: class folders in train and test"
+        "--data", type=Path, metavar="FOLDER", help="for price, account and kept: class folders in train and test"
     )
     parser.add_argument("--sites", type=Path, nargs=3, metavar="FOLDER", help="for rungs and poor: class folders")
     parser.add_argument("--minutes", type=int, default=30, help="for kept: how long the devices are measured")
@@ -40,6 +41,7 @@ def main() -> None:
     if arguments.minutes < 1:
         parser.error(f"--minutes {arguments.minutes}: expected at least 1")
     extra = {
+        "bench.budget_price": {"data": arguments.data},
         "bench.budget_account": {"data": arguments.data},
         "bench.budget_kept": {"data": arguments.data, "minutes": arguments.minutes},
         "bench.budget_rungs": {"sites": arguments.sites},
