@@ -76,6 +76,7 @@ _INFERENCE_COST: Final = InferenceCost(
     speed_ups={"avx2": 1.66, "avx512": 1.66, "avx512-vnni": 1.3, "neon": 1.29, "neon-dot": 1.65, "": 1.0},
     floats={"neon": 1.4, "neon-dot": 2.8, "": 1.35},
     times={"avx2": {(4, 8): 0.9}, "avx512": {(4, 8): 0.9}, "": {}},
+    per_weight=5.0,  # fitted to its two lower rungs on an AMD EPYC
 )
 """Measured with AVX2, predicted for ARM, and assumed for AVX-512."""
 
