@@ -102,11 +102,13 @@ def measure(
     from edge.commands import _measuring_ladder, measuring  # noqa: PLC0415 (`bitfleet classify` loads this module too)
     from edge.measure._answer import answer_of  # noqa: PLC0415
     from edge.measure._whole_picture import with_reading  # noqa: PLC0415
+    from protocol.cli.heap import keep_small  # noqa: PLC0415
     from protocol.cli.terminal import say  # noqa: PLC0415
 
     if compare is not None:
         measuring.compare(*compare, json_file)
         return
+    keep_small()  # as the agent does; otherwise a model's peak of memory depends on those before it
     measuring.check_targets(json_file, plot)
     measuring.check_pictures(data)
     settings = read_config(config, {"state_dir": state, "data": data, "meter": meter, "provider": provider})
