@@ -13,8 +13,10 @@ from edge.storage.journal import Journal
 from protocol.wire.messages import Cost
 
 LOOK_EVERY_S: Final = 60.0
-CHANGE: Final = 0.07
-"""A smaller change of the price is not announced, so that the rung is not chosen again every minute."""
+RISE: Final = 0.03
+FALL: Final = 0.07
+"""Smaller changes of the price are not announced, so that the rung is not chosen again every minute. A rise that the
+aggregator has not heard of may overdraw the budget."""
 
 
 class Price(NamedTuple):
@@ -69,11 +71,11 @@ class Pricing:
         self._pictures.input_shape = slot.network.input_shape
         self._reading_mj = record.reading_mj
         self._journal.note(booked_price=booked)
-        has_changed = abs(self._total_mj(self._price()) - self._announced_mj) > CHANGE * self._announced_mj
+        change_mj = self._total_mj(self._price()) - self._announced_mj
         if is_new_rung:
             with suppress(OSError):  # later pictures need no write, since the account has them after a restart
                 self._journal.change()
-        return has_changed
+        return not -FALL * self._announced_mj <= change_mj <= RISE * self._announced_mj
 
     def _price(self) -> Price:
         """A camera knows what its frames will take once it is paced, which its account cannot show yet."""

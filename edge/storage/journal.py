@@ -290,7 +290,7 @@ def _revive(name: str, value: Any) -> Any:
         case "costs" | "backends":
             return tuple(from_map(Cost if name == "costs" else Backend, _from_json(each)) for each in value)
         case "booked_price":
-            value = BookedPrice(**value)
+            value = BookedPrice(**{key: value[key] for key in asdict(BookedPrice()) if key in value})
         case "stages":
             value = tuple(StageResult(**each) for each in value)
         case "judgement" if value is not None:

@@ -20,7 +20,7 @@ from bitfleet.machine.evidence import Figure, at_least, at_most, measured
 from PIL import Image
 
 from bench.budget_account import in_turn, some_pictures, write_digits
-from bench.budget_kept import TICK_S, Device
+from bench.budget_kept import TICK_S, Device, Reading
 from bench.harness import console, scratch
 from edge.machine.account import Account
 from protocol.costs._picture_price import BOOKED
@@ -122,14 +122,21 @@ def _on_smallest_budget(device: Device, window_s: float) -> Iterator[Figure]:
     late = totals[-1].since(totals[len(totals) // 2])
     booked = late if late.pictures else totals[-1]  # in a short window, the program may not have saved
     booked_mj = booked.answers_mj / booked.pictures
-    spent_w = (readings[-1].kernel_j - readings[0].kernel_j) / (readings[-1].at_s - readings[0].at_s)
+    spent = _share_spent(readings, budget_j)
+    spent_late = _share_spent(readings[len(readings) // 2 :], budget_j)
     rungs = [rung for rung, _ in groupby(reading.rung for reading in readings)]
     yield measured("price.planned", planned_mj, "mJ", note=f"the network takes {need_of(described).energy_mj:.1f}")
     yield measured("price.booked", booked_mj, "mJ", note="modelled, in the second half")
     yield measured("price.error", abs(planned_mj / booked_mj - 1), "of the booked", at_most(MAX_ERROR))
-    yield measured("price.spent", spent_w * DAY_S / budget_j, "of the budget", at_most(1), f"of {budget_j} J a day")
-    yield measured("price.enough", spent_w * DAY_S / budget_j, "of the budget", at_least(0.6))
+    yield measured("price.budget", budget_j, "J a day")
+    yield measured("price.spent", spent, "of the budget", at_most(1), "with making its rung, and the wait for that")
+    yield measured("price.late", spent_late, "of the budget", at_least(0.6), "in the second half")
     yield measured("price.changes", len(rungs) - 1, "of rung", at_most(2), ", ".join(rungs))
+
+
+def _share_spent(readings: Sequence[Reading], j_per_day: float) -> float:
+    days = (readings[-1].at_s - readings[0].at_s) / DAY_S
+    return (readings[-1].kernel_j - readings[0].kernel_j) / (days * j_per_day)
 
 
 def _time_to_move_up(device: Device) -> Figure:
