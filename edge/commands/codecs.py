@@ -7,6 +7,7 @@ from typing import Final
 
 import numpy as np
 
+from edge.storage import _residual_bytes
 from edge.training.task import TrainerError, TrainingResult, read_result
 from protocol.codec.payload import Content, Header, decode, encode
 from protocol.codec.recipe import Recipe
@@ -40,7 +41,8 @@ def last_update(work: Path) -> TrainingResult:
     path = work / "result.msgpack"
     if not path.exists():
         raise TrainerError(f"no update in {path}: expected one after the first round that this device trains in")
-    return read_result(path)
+    update = read_result(path)
+    return TrainingResult(_residual_bytes.decode(update.tensors), update.report)
 
 
 def measure(update: TrainingResult, recipe: str) -> Measured:

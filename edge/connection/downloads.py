@@ -22,7 +22,7 @@ from edge.storage.weight_sources import read_intact
 from protocol.classifier import _held_out_patch
 from protocol.errors import RemoteProtocolError
 from protocol.model import patch, weight_patch
-from protocol.model.base_model import apply_step, cheapest, state_of
+from protocol.model.base_model import apply_step, cheapest, length, state_of
 from protocol.wire.chunks import MAX_BROADCAST_BYTES
 from protocol.wire.messages import Offer, Step
 from protocol.wire.tasks import is_tuning
@@ -39,6 +39,8 @@ _ONCE_MORE: Final = urllib3.Retry(total=1, redirect=False)
 """The server may close an idle connection just as it is reused, which must not cost a whole file."""
 PATIENCE_S: Final = 2.0
 """If no broadcast piece arrives for this long, the blob is downloaded instead."""
+_MOST_KEPT_STEPS: Final = 8
+"""Each round applies all kept steps again, so a longer chain is replaced with its result."""
 log = logging.getLogger(__name__)
 
 
@@ -164,8 +166,7 @@ class Downloads:
 
     def keep(self, digest: bytes, data: bytes) -> None:
         """Store a blob that arrived some other way. Raises DownloadError if its digest does not match."""
-        if sha256(data).digest() != digest:
-            raise DownloadError(f"blob {digest.hex()}: {len(data)} bytes with another SHA-256")
+        _require_digest(data, digest)
         write_atomic(self._folder / digest.hex(), data, lasting=False)
 
     def forget_all_but(self, keep: set[bytes]) -> None:
@@ -266,6 +267,11 @@ def _check(part: Path, digest: bytes, size_bytes: int) -> None:
         raise _Broken(f"arrived with SHA-256 {found.hex()}")
 
 
+def _require_digest(data: bytes, digest: bytes) -> None:
+    if sha256(data).digest() != digest:
+        raise DownloadError(f"blob {digest.hex()}: {len(data)} bytes with another SHA-256")
+
+
 def _digest(path: Path) -> bytes:
     with path.open("rb") as file:
         return file_digest(file, sha256).digest()
@@ -314,25 +320,24 @@ class Broadcasts:
 class BaseModels:
     """Fetches a base model, either as steps from a stored model or in full, whichever is smaller.
 
-    The latest model stays in the download folder, and the next offer's steps start from it. If the steps fail for any
-    reason, the full model is downloaded instead.
+    The latest model stays in the download folder, and the next offer's steps start from it. Fine-tuning keeps the steps
+    instead, which are far smaller. If the steps fail for any reason, the full model is downloaded.
     """
 
     downloads: Downloads
     broadcasts: Broadcasts
 
     def fetch(self, offer: Offer) -> bytes:
-        """Return an offer's base model and remove all other blobs. Raises DownloadError."""
+        """Return an offer's base model and remove the blobs that it does not need. Raises DownloadError."""
         stored = self.downloads.stored()
         self.downloads.forget_all_but({offer.base, *stored, *(step.digest for step in offer.steps)})
         steps = cheapest(offer.steps, offer.base, offer.base_bytes, stored)
-        if offer.broadcast and (steps or (steps is None and not offer.steps)):
+        needs_newest = steps or (steps is None and not offer.steps)
+        if offer.broadcast and needs_newest and offer.newest.digest not in stored:
             self._gather(offer.newest)
         if steps:
             try:
-                if is_tuning(offer) and not steps[0].before:
-                    self.downloads.fetch_weights(steps[0].digest, steps[0].payload_bytes)
-                self.downloads.keep(offer.base, self._followed(steps, stored))
+                return self._rebuild(offer, steps, stored)
             except (DownloadError, RemoteProtocolError) as error:
                 log.warning(
                     "base model of round %d by %d steps: %s; fetching it in full", offer.round, len(steps), error
@@ -340,6 +345,19 @@ class BaseModels:
         path = self.downloads.fetch(offer.base, offer.base_bytes)
         self.downloads.forget_all_but({offer.base})
         return path.read_bytes()
+
+    def _rebuild(self, offer: Offer, steps: Sequence[Step], stored: Mapping[bytes, Path]) -> bytes:
+        if is_tuning(offer) and not steps[0].before:
+            self.downloads.fetch_weights(steps[0].digest, steps[0].payload_bytes)
+        state = self._followed(steps, stored)
+        stays_listed = 2 * length(steps) < offer.base_bytes  # an offer's steps total less than its base
+        if is_tuning(offer) and stays_listed and len(steps) <= _MOST_KEPT_STEPS:
+            _require_digest(state, offer.base)
+            self.downloads.forget_all_but({steps[0].before, *(step.digest for step in steps)})
+        else:
+            self.downloads.keep(offer.base, state)
+            self.downloads.forget_all_but({offer.base})
+        return state
 
     def _gather(self, newest: Step) -> None:
         """Keep the newest step if it is broadcast; otherwise it is downloaded like the others."""

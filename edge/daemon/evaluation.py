@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from edge.connection.downloads import DownloadError
+from edge.daemon._transient_files import transient_folder
 from edge.daemon.context import AgentContext, Models, Work
 from edge.daemon.local_update import compute
 from edge.data._site_pictures import Sample
@@ -126,13 +127,14 @@ class Evaluator:
 
     def _adapt_first(self, offer: ModelOffer, data: bytes) -> PersonalClassifier | None:
         held_out = self._fetch_classifiers(facts_in(data), offer.held_out.hex(), offer.held_out_bytes)
-        file = self._work.folder / "offered.onnx"
-        try:
-            file.write_bytes(data)
-            request = self._request(file, offer.architecture, held_out, offer.pictures)
-            return self._learn(replace(request, labels_held_back=offer.labels_held_back), _ADAPT_FIRST_S)[1]
-        finally:
-            file.unlink(missing_ok=True)
+        with transient_folder(self._work.folder, len(data)) as folder:
+            file = folder / "offered.onnx"
+            try:
+                file.write_bytes(data)
+                request = self._request(file, offer.architecture, held_out, offer.pictures)
+                return self._learn(replace(request, labels_held_back=offer.labels_held_back), _ADAPT_FIRST_S)[1]
+            finally:
+                file.unlink(missing_ok=True)
 
     def look_for_unlabelled(self, *, lacks_energy: bool) -> None:
         """Start to check whether the unlabelled pictures are still those that the device's classifier knows."""

@@ -3,29 +3,35 @@
 import logging
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import sha256
+from math import prod
 from pathlib import Path
 
 import numpy as np
 
 from edge.connection.downloads import BaseModels
+from edge.daemon._transient_files import transient_folder
 from edge.daemon.context import Device, Models, Work
 from edge.daemon.tasks import STEPS, Encoded, Site, TaskDeclined
 from edge.inference.runtime import model_path
 from edge.inference.session import metadata
 from edge.machine.board import work_mj
 from edge.meters.base import Energy, Span
+from edge.storage import _residual_bytes
 from edge.storage.files import has_digest
 from edge.storage.lifecycle import Lifecycle
 from edge.storage.outbox import Entry
 from edge.training.process import FeaturesRequest, TrainingRequest
-from edge.training.task import Progress, TrainingResult, read_result
+from edge.training.task import Progress, TrainingResult, read_result, write_result
+from protocol import networks
 from protocol._plugins import PluginError
+from protocol.costs.training_memory import peak_bytes
 from protocol.errors import LocalProtocolError, RemoteProtocolError
 from protocol.model.method import Method
-from protocol.model.precision import Precision
+from protocol.model.precision import Precision, parse_several
 from protocol.model.rungs import parse_rung, precision_of
 from protocol.wire.chunks import DEFAULT_CHUNK_BYTES
 from protocol.wire.messages import DeclineReason, Manifest, Offer
@@ -74,12 +80,13 @@ def make_update(
     site = _site(device, work, models)
     steps = STEPS[kind_of(offer)]
     use = Use.LEARNING if kind_of(offer) in {TaskKind.SUM, TaskKind.SCORE} else Use.TRAINING
-    with work.trainer.timesheet.timing(use, clock=time.thread_time):
-        request = steps.fetch(site, offer)
-    if isinstance(request, FeaturesRequest):
-        request = replace(request, lacks_energy=lacks_energy)
-    post(Lifecycle.TRAINING)
-    trained = compute(work, request, timeout_s(), post)
+    with _folder_for_weights(device, work, offer) as folder:
+        with work.trainer.timesheet.timing(use, clock=time.thread_time):
+            request = steps.fetch(replace(site, transient=folder), offer)
+        if isinstance(request, FeaturesRequest):
+            request = replace(request, lacks_energy=lacks_energy)
+        post(Lifecycle.TRAINING)
+        trained = compute(work, request, timeout_s(), post)
     if trained.energy.note:
         log.error("device %s, round %d: energy is modelled: %s", device.name, offer.round, trained.energy.note)
     post(trained)
@@ -90,7 +97,27 @@ def make_update(
         raise TaskDeclined(DeclineReason.TRAINING_FAILED, str(error)) from error
     except LocalProtocolError as error:
         raise TaskDeclined(DeclineReason.TRAINING_FAILED, f"training diverged: {error}") from error
-    return _store(work, offer, trained, encoded)
+    entry = _store(work, offer, trained, encoded)
+    if folder != work.folder:
+        _keep_sample(work.folder / request.result.name, offer, trained.result)
+    return entry
+
+
+def _folder_for_weights(device: Device, work: Work, offer: Offer) -> AbstractContextManager[Path]:
+    """Choose where the base model and the result go. Each is at most as large as the base in floats."""
+    if kind_of(offer) is not TaskKind.TUNE:
+        return nullcontext(work.folder)
+    network = networks.parse(offer.architecture)
+    trainer_bytes = peak_bytes(network, parse_several(offer.precision), Method.parse(offer.method), offer.batch)
+    trainer_bytes += device.journal.record.samples * prod(network.input_shape)
+    return transient_folder(work.folder, 2 * np.float32().nbytes * network.parameters, trainer_bytes)
+
+
+def _keep_sample(path: Path, offer: Offer, result: TrainingResult) -> None:
+    """Keep the first update of a fine-tuning run for `bitfleet agent codecs`, at one byte per weight."""
+    if len(offer.steps) == 1 or not path.exists():
+        with suppress(OSError):  # a full disk must not fail the task
+            write_result(path, replace(result, tensors=_residual_bytes.encode(result.tensors)))
 
 
 def _site(device: Device, work: Work, models: Models) -> Site:

@@ -64,6 +64,7 @@ class Site:
         residual: what the codec dropped from the last update of the same weights.
         download_model: replaces `download` for model files.
         download_classifiers: replaces it for held-out classifiers, and is also given earlier ones.
+        transient: replaces `folder` for the base model and the result of a training.
     """
 
     fleet: str
@@ -78,6 +79,7 @@ class Site:
     residual: Callable[[Offer], Tensors]
     download_model: Callable[[bytes, int], Path] | None = None
     download_classifiers: Callable[[bytes, int, bytes], bytes] | None = None
+    transient: Path | None = None
 
 
 class Encoded(NamedTuple):
@@ -113,14 +115,15 @@ def _fetch_base(site: Site, offer: Offer) -> TrainingRequest:
     found = (header.architecture, header.content, offer.precision if model else header.precision)
     if found != (offer.architecture, base_content_of(offer), offer.precision):
         raise TaskDeclined(DeclineReason.UNSUPPORTED, f"base model is {found}, not what the offer says")
-    write_tensors(site.folder / BASE_FILE, base.tensors)
+    folder = site.transient or site.folder
+    (site.folder / BASE_FILE).unlink(missing_ok=True)  # an earlier task may have had no other place for it
+    write_tensors(folder / BASE_FILE, base.tensors)
     task = _training_task(offer, site.name)
     # The last update that changed weights has its own file, which `bitfleet agent codecs` reads.
     name = "classifier" if offer.features else "result" if offer.epochs else "measured"
-    result = site.folder / f"{name}.msgpack"
-    return TrainingRequest(
-        task, site.folder / BASE_FILE, site.data, result, _classes(site, offer), model, offer.classes
-    )
+    result = folder / f"{name}.msgpack"
+    request = TrainingRequest(task, folder / BASE_FILE, site.data, result, _classes(site, offer), model, offer.classes)
+    return replace(request, folder=site.folder) if site.transient else request
 
 
 def _training_task(offer: Offer, device: str) -> TrainingTask:

@@ -103,6 +103,7 @@ class TrainingRequest:
     If `model` is set, only its classifier is trained. `fleet` lists the fleet's class names. `classes` lists those
     in the device's settings, or is the class count for an aggregator that does not name its classes.
     With a `torch_device`, PyTorch trains there, and `compares` has it checked against the engine first.
+    `folder` has the device's caches, if they are not beside the result.
     """
 
     task: TrainingTask
@@ -114,6 +115,7 @@ class TrainingRequest:
     fleet: tuple[str, ...] = ()
     torch_device: str = ""
     compares: bool = False
+    folder: Path | None = None
 
     @property
     def module(self) -> str:
@@ -125,6 +127,8 @@ class TrainingRequest:
 
     def to_json(self) -> str:
         paths = {name: str(getattr(self, name).absolute()) for name in ("base", "data", "result")}
+        if self.folder is not None:
+            paths["folder"] = str(self.folder.absolute())
         model = "" if self.model is None else str(self.model.absolute())
         names = {"classes": self.classes, "fleet": self.fleet}
         torch = {"torch_device": self.torch_device, "compares": self.compares}
@@ -294,7 +298,7 @@ class Trainer:
         self._pass_on_pause()
 
     def finish_early(self) -> None:
-        """Make the running training end after its present step, with the result so far."""
+        """Make the running training or flips end after the present step, with the result so far."""
         if (child := self._child) is not None:
             child.finish_early()
 

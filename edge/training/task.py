@@ -42,7 +42,7 @@ RESUME: Final = "resume"
 FINISH: Final = "finish"
 """Lines that the agent may send during a task."""
 finishing: Final = threading.Event()
-"""Set in a trainer's process when its training is to end after the present step."""
+"""Set in a trainer's process when its training or its flips are to end after the present step."""
 _PAUSE_POLL_S: Final = 0.1
 _LONG_PAUSE_POLL_S: Final = 1.0
 OUT_OF_MEMORY: Final = re.compile(
@@ -391,16 +391,19 @@ def _answered(line: str, threads: int, answer: Answer, send: Send) -> dict[str, 
 def _train(request: dict[str, Any], threads: int, send: Send, train: Train) -> None:
     task = TrainingTask(**request["task"])
     result_path = Path(request["result"])
-    dataset, class_names = _read_pictures(request, task, threads)
+    folder = Path(request.get("folder", result_path.parent))
+    dataset, class_names = _read_pictures(request, task, threads, folder)
     for note in _notes(dataset):
         send({"event": "note", "message": note})
     with Path(request["base"]).open("rb") as base:
-        work = Work(task, StoredTensors(base), dataset, Path(request.get("model", "")), threads, result_path.parent)
+        work = Work(task, StoredTensors(base), dataset, Path(request.get("model", "")), threads, folder)
         result = train(work, progress_sender(send))
     write_result(result_path, replace(result, report=replace(result.report, classes=class_names)))
 
 
-def _read_pictures(request: dict[str, Any], task: TrainingTask, threads: int) -> tuple[Dataset, tuple[str, ...]]:
+def _read_pictures(
+    request: dict[str, Any], task: TrainingTask, threads: int, folder: Path
+) -> tuple[Dataset, tuple[str, ...]]:
     """Load the pictures into memory, where later changes cannot affect the training. Also returns the local classes.
 
     Pictures that vanish meanwhile are left out. If that leaves none, as after a renaming, they are listed again.
@@ -414,7 +417,6 @@ def _read_pictures(request: dict[str, Any], task: TrainingTask, threads: int) ->
     classes = request["classes"]
     fleet = tuple(request["fleet"])
     names = tuple(classes) if isinstance(classes, list) else classes
-    folder = Path(request["result"]).parent
     while True:
         found = open_source(source, known=fleet)
         state = found.state(names)

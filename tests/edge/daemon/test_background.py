@@ -17,6 +17,7 @@ from running_agent import Device, fresh
 from support.commands.edge_support import DEVICE, NETWORK, PICTURES, TOPICS, ScriptedAggregator, broker, export
 from support.servers.mqtt_client import eventually
 
+from edge.commands.codecs import last_update, measure
 from edge.config import Config
 from edge.daemon.training_tasks import FEATURES_RETRY_S
 from edge.data.load import open_source
@@ -341,3 +342,24 @@ def test_a_restart_brings_no_energy_and_only_new_labels_pass_without_it(scene: S
             assert not list(scene.device.folder.rglob(f"{offered.digest.hex()}*"))
         scene.accept("labels")
         aggregator.wait_for(Birth, lambda birth: birth.model_digest == offered.digest)
+
+
+def test_weights_pass_through_memory_if_they_fit_and_the_update_is_the_same(
+    scene: Scene, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    memory = tmp_path / "memory"
+    memory.mkdir()
+    monkeypatch.setattr("edge.daemon._transient_files.SHARED_MEMORY", memory)
+    work = scene.config.state_dir / "work"
+    with scene.device.running(scene.config):
+        scene.aggregator.wait_for(Birth)
+        scene.train("roomy", recipe="sign")
+        digest = scene.accept("roomy").digest
+        assert not (work / BASE).exists()
+        assert not list(memory.iterdir())
+        sample = measure(last_update(work), "sign")
+        monkeypatch.setattr("edge.daemon._transient_files.usable_memory_bytes", lambda: 150 << 20)
+        scene.train("tight", recipe="sign")
+        assert scene.accept("tight").digest == digest
+        assert (work / BASE).exists()
+        assert sample.error == pytest.approx(measure(last_update(work), "sign").error, rel=0.02)

@@ -146,3 +146,29 @@ def test_files_of_earlier_rounds_are_removed(tmp_path: Path, http: Pool, made: M
     (tmp_path / ("0" * 64 + ".part")).write_bytes(b"half of something")
     fetch(tmp_path, Store(blobs), http, second)
     assert [path.name for path in tmp_path.iterdir()] == [second.base.hex()]
+
+
+def tuning(offer: Offer) -> Offer:
+    return replace(offer, method="oqfl+stored+tune")
+
+
+def test_fine_tuning_keeps_the_steps_until_they_are_many_and_fetches_each_once(tmp_path: Path, http: Pool) -> None:
+    rounds, blobs = offers(11)
+    server = Store(blobs)
+    written = set()
+    for offer in rounds:
+        for _ in ("first", "after a restart"):
+            assert fetch(tmp_path, server, http, tuning(offer)) == blobs[offer.base.hex()]
+        written.update(path.name for path in tmp_path.iterdir())
+    assert [name for name in server.asked if name in blobs] == [step.digest.hex() for step in rounds[-1].steps]
+    assert [offer.round for offer in rounds if offer.base.hex() in written] == [8]
+    assert len(list(tmp_path.iterdir())) == 3
+
+
+def test_fine_tuning_replaces_a_damaged_step_and_rejects_a_wrong_one(tmp_path: Path, http: Pool, made: Made) -> None:
+    (first, second, third, *_), blobs = made
+    fetch(tmp_path, Store(blobs), http, tuning(second))
+    (tmp_path / first.steps[0].digest.hex()).write_bytes(b"worn")
+    assert fetch(tmp_path, Store(blobs), http, tuning(second)) == blobs[second.base.hex()]
+    wrong = replace(tuning(third), steps=second.steps)
+    assert fetch(tmp_path, Store(blobs), http, wrong) == blobs[third.base.hex()]

@@ -1,0 +1,28 @@
+"""Files that only pass between the agent and its trainer. They stay in memory if they fit, which spares the SD card."""
+
+import shutil
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from edge.data.memory_limit import usable_memory_bytes
+from edge.storage.temporary import temporary_folder
+
+SHARED_MEMORY: Final = Path("/dev/shm")  # noqa: S108 (each use creates a private folder in it)
+AGENT_BYTES: Final = 128 << 20
+"""The agent's own memory, with its model."""
+FREE_FACTOR: Final = 2
+"""The files take at most half of the free space, because other programs use it too."""
+
+
+@contextmanager
+def transient_folder(fallback: Path, file_bytes: int, trainer_bytes: int = 0) -> Iterator[Path]:
+    """Yield a temporary folder in memory, or `fallback` if the files would not fit beside the trainer."""
+    with ExitStack() as stack:
+        folder = fallback
+        with suppress(OSError):  # macOS has no such file system
+            has_space = FREE_FACTOR * file_bytes <= shutil.disk_usage(SHARED_MEMORY).free
+            if has_space and AGENT_BYTES + trainer_bytes + file_bytes <= usable_memory_bytes():
+                folder = stack.enter_context(temporary_folder(SHARED_MEMORY))
+        yield folder
