@@ -52,9 +52,10 @@ def of_rungs(session: JobSession, context: JobContext, also: Sequence[str] = ())
     newest = versions.released(session) | {row.rung: row for row in versions.candidates(session)}
     requested = session.once(requests.stored)
     in_use = {TOP_RUNG, *ladder.in_demand(session, context)}
+    open_rung = _rung_of_open_round(session)
     found = list[RungActivity]()
     for name in dict.fromkeys([*requests.all_rungs(session, context.job), *also]):
-        rounds = _last_rounds(session, name) if name in in_use else []
+        rounds = _last_rounds(session, name) if name in in_use or name == open_rung else []
         wait = _work(session, context, name, rounds) or _wait(session, context, name, is_in_use=name in in_use)
         sentence = str(wait) if wait.rung else f"{name}: {wait}"
         activity = RungActivity(
@@ -68,6 +69,12 @@ def of_rungs(session: JobSession, context: JobContext, also: Sequence[str] = ())
         )
         found.append(activity)
     return found
+
+
+def _rung_of_open_round(session: JobSession) -> str:
+    """A round goes on even if no device needs its rung any more."""
+    current = session.once(newest_round)
+    return "" if current is None or current.state in FINISHED else terms_of(current).rung
 
 
 def _last_rounds(session: JobSession, rung: str) -> list[Round]:
@@ -99,7 +106,8 @@ def _wait(session: JobSession, context: JobContext, rung: str, *, is_in_use: boo
     if context.fleet.root is not None:
         return Wait(Why.FOLLOWS_ROOT, rung)
     if not is_in_use:
-        return Wait(Why.UNUSED, rung)
+        running = quantizing.as_wait(context)
+        return running if running and running.rung == rung else Wait(Why.UNUSED, rung)
     last = session.once(newest_round)
     if hold := holds.why_held(session, context, last) or _after_failure(context, last):
         return hold

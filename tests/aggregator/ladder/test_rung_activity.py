@@ -92,3 +92,18 @@ def test_a_device_shows_the_rung_that_it_runs_beside_the_one_that_it_moves_to(op
         report(device, model_version=ladder.released("W4A4").version)
         found = http.get("/api/v1/devices/a").json()
         assert (found["model_precision"], found["moving_to"]) == ("W4A4", "")
+
+
+@pytest.mark.scenario
+def test_a_rung_is_not_called_unused_while_its_round_is_open(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (100,), "W4A4": (90,)})
+    ladder.rest()
+    ladder.budget("a", 50)
+    ladder.fleet.run_and_quantize()
+    ladder.budget("a", 500)
+    with client_of(api_context_of(ladder.fleet)) as http:
+        status = run_command(http, "status", "-v")
+    assert "Preparing W4A4" in status
+    assert "No device needs W1A4@8." in status
+    ladder.rest()
+    assert ladder.activity("W4A4").code is Why.UNUSED
