@@ -35,6 +35,8 @@ from protocol.model.rungs import needs_training, parse_rung
 
 RECENT_ROUNDS: Final = 20
 """More than one turn of all rungs and their candidates."""
+_INSTALLING_S: Final = wanted_sums.PACE_S
+"""How long flips wait for devices to install a new version. One that fails to must not hold them up."""
 
 
 def read(view: FleetView, *, trains: bool = True) -> Snapshot:
@@ -62,6 +64,8 @@ def read(view: FleetView, *, trains: bool = True) -> Snapshot:
         is_inherited=top.is_inherited and len(top.coverage) < LEAST_CLASSES,
         lacking_classes=_inherited.lacking_classes(top),
     )
+    if trains and any(rung.released and rung.released.lacks_turns for rung in found.rungs):
+        found = replace(found, is_installing=any(_is_being_installed(view, row) for row in released.values()))
     if not (trains and found.training_share and top.held_out):
         return found
     return replace(
@@ -101,6 +105,11 @@ def _rung(
         has_teacher=teacher is not None,
         is_superseded=is_moving or (row is not None and few_bits.is_discarded(view.session, row)),
     )
+
+
+def _is_being_installed(view: FleetView, row: Model) -> bool:
+    is_new = 0 <= view.context.fleet.clock() - row.made_at < _INSTALLING_S
+    return is_new and row.rung in stored_devices.rungs_being_installed(view.session)
 
 
 def _needs_training(view: FleetView, rung: str) -> bool:

@@ -83,13 +83,15 @@ def must_yield(view: FleetView, current: Round) -> bool:
         can_pause = paused_training.in_fleet(view.session, view.context, current).can_pause
         return can_pause and _plan(view, trains=False).action is not None
     if terms_of(current).is_turning:
-        return isinstance(_plan(view, trains=False).action, actions.Solve)
+        return _plan(view, trains=False).action is not None
     base = view.session.get_one(Model, current.base_version)
     brings_labels = current.kind == RoundCode.SOLVE and ladder.carries_labels(base)
     if brings_labels or abs(view.context.fleet.clock() - current.opened_at) < TURN_S:
         return False
-    action = _plan(view, trains=False).action
-    return isinstance(action, actions.Solve) and (action.version != base.version or current.kind == RoundCode.SCORE)
+    plan = _plan(view, trains=False)
+    if isinstance(plan.action, actions.Solve):
+        return plan.action.version != base.version or current.kind == RoundCode.SCORE
+    return plan.action is not None and plan.action.rung in plan.awaited and base.rung not in plan.awaited
 
 
 def _plan(view: FleetView, *, trains: bool) -> Plan:

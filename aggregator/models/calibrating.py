@@ -36,8 +36,13 @@ def quantize(task: Task, progress: Progress = ignore) -> bytes:
     """
     folder, digest, name = task
     blobs = BlobReader(folder)
-    key = cache.key_of("quantized", digest, name, str(synthetic.ENOUGH))
+    key = cache_key(task)
     return cache.cached(key, lambda: _quantized(GlobalModel.from_bytes(blobs.get(digest)), parse_rung(name), progress))
+
+
+def cache_key(task: Task) -> str:
+    _, digest, name = task
+    return cache.key_of("quantized", digest, name, str(synthetic.ENOUGH))
 
 
 def derive(task: Task, progress: Progress = ignore) -> bytes:

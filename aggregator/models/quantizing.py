@@ -18,6 +18,7 @@ from aggregator.context import JobContext
 from aggregator.errors import AggregatorError
 from aggregator.models import calibrating
 from aggregator.policy.reasons import Wait, Why
+from aggregator.pretrained import cache
 from aggregator.storage.tables import QuantizedBackbone
 from export.blas import one_thread
 from export.workers import run_one
@@ -91,6 +92,8 @@ def _run_task(context: JobContext, make: calibrating.Make, task: calibrating.Tas
     if context.job.network.parameters < LARGE or not context.fleet.has_background:
         with one_thread():
             return make(task, report)
+    if make is calibrating.quantize and (cached := cache.read_cached(calibrating.cache_key(task))):
+        return cached  # starting the child would take longer
     if not (made := run_one(partial(calibrating.in_child, make), task, report)):
         raise AggregatorError("its process was killed, probably for lack of memory")
     return made

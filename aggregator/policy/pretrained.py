@@ -21,6 +21,8 @@ class Plan:
     action: Action | None
     waits: tuple[Wait, ...] = ()
     to_quantize: tuple[str, ...] = ()
+    awaited: tuple[str, ...] = ()
+    """The lower rungs that devices cannot move to yet."""
 
 
 def next_action(fleet: Snapshot, *, trains: bool = True) -> Plan:
@@ -33,7 +35,8 @@ def next_action(fleet: Snapshot, *, trains: bool = True) -> Plan:
     actions = [*in_turn, *(each for each in other if not isinstance(each, Wait)), *out_of_turn]
     waits = tuple(each for at, each in enumerate(other) if isinstance(each, Wait) and each not in other[:at])
     to_quantize = tuple(each.rung for each in waits if each.why in {Why.QUANTIZING, Why.NOT_QUANTIZED})
-    return Plan(actions[0] if actions else None, waits, to_quantize)
+    awaited = tuple(rung.name for rung in fleet.rungs if rung.is_awaited)
+    return Plan(actions[0] if actions else None, waits, to_quantize, awaited)
 
 
 def reasons(fleet: Snapshot) -> dict[str, Wait]:
@@ -114,18 +117,42 @@ def _other_work(fleet: Snapshot, *, is_idle: bool, trains: bool) -> Iterator[Act
         return
     for rung in (fleet.top, *fleet.rungs[:-1]):
         yield from _first_scores(fleet, rung)
-    for rung in fleet.rungs:
+    for rung in sorted(fleet.rungs, key=_urgency):
         yield from _next_backbone(rung)
         yield from _late_sums(rung)
-    if not trains:
-        return  # no round makes way for turns or old scores
-    if fleet.paused is None and not fleet.is_quantizing:
-        yield from _turns(fleet)
+    if trains:  # no round makes way for optional work
+        yield from _optional_work(fleet, is_idle=is_idle)
+
+
+def _urgency(rung: RungState) -> int:
+    """Sort awaited rungs first, and finish one that is begun before making another."""
+    if not rung.is_awaited:
+        return 2
+    return 1 if rung.candidate is None else 0
+
+
+def _optional_work(fleet: Snapshot, *, is_idle: bool) -> Iterator[Action | Wait]:
+    """Flips, old scores and training. A device may exceed its budget until it has its rung, so that comes first."""
+    if fleet.paused is None:
+        if fleet.is_installing or any(map(_is_on_its_way, fleet.rungs)):
+            return
+        if not fleet.is_quantizing:
+            yield from _turns(fleet)
     is_training = fleet.paused is not None and bool(fleet.paused.working or fleet.paused.updates)
     for rung in fleet.rungs if is_idle and not is_training else ():  # measuring would hold it up after every label
         if rung.released is not None and rung.released.score.pictures:
             yield from _measure(rung, rung.released)
     yield from _training(fleet)
+
+
+def _is_on_its_way(rung: RungState) -> bool:
+    """Whether devices are about to get a rung. One that has failed, or waits for absent devices, holds nothing up."""
+    if not rung.is_awaited:
+        return False
+    version = rung.candidate or rung.released
+    if version is None:
+        return not rung.failure
+    return version.gap.is_arriving or version.is_paced
 
 
 def _turns(fleet: Snapshot) -> Iterator[Action]:

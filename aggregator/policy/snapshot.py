@@ -121,6 +121,11 @@ class RungState:
     is_superseded: bool = False
     is_training_requested: bool = False
 
+    @property
+    def is_awaited(self) -> bool:
+        """Whether it is a lower rung that no device can move to yet, because it is new or has rested."""
+        return not self.is_top and (self.released is None or not self.released.score.pictures)
+
 
 @dataclass(frozen=True, slots=True)
 class PausedRound:
@@ -159,6 +164,7 @@ class Snapshot:
         held_s: how much longer training waits after an operator has aborted it.
         is_inherited: whether the top rung has nothing but the classifier of the job's start file.
         lacking_classes: those of that classifier that the devices have no pictures of.
+        is_installing: whether a device is about to install its first model or another rung. Only read if flips are due.
     """
 
     rungs: Sequence[RungState]
@@ -176,6 +182,7 @@ class Snapshot:
     held_s: float = 0.0
     is_inherited: bool = False
     lacking_classes: Sequence[str] = ()
+    is_installing: bool = False
 
     @property
     def top(self) -> RungState:

@@ -80,16 +80,19 @@ class _Folder:
         return folder if is_private else None
 
 
+def read_cached(key: str) -> bytes | None:
+    return _Folder(_SUBFOLDER, MAX_BYTES).get(key)
+
+
 def cached(
     key: str, compute: Callable[[], bytes], *, refresh: bool = False, is_lasting: Callable[[bytes], bool] = bool
 ) -> bytes:
     """Return a stored result, or else compute it, and store it if it `is_lasting`. `refresh` ignores a stored one."""
-    folder = _Folder(_SUBFOLDER, MAX_BYTES)
-    if not refresh and (found := folder.get(key)) is not None:
+    if not refresh and (found := read_cached(key)) is not None:
         return found
     result = compute()
     if is_lasting(result):
-        folder.put(key, result)
+        _Folder(_SUBFOLDER, MAX_BYTES).put(key, result)
     return result
 
 

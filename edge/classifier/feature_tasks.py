@@ -35,7 +35,18 @@ from edge.inference.kernel_choice import chosen_session
 from edge.inference.session import ModelRefused
 from edge.storage._held_out_files import read_classifiers
 from edge.storage.arrays import Arrays, write_arrays
-from edge.training.task import Progress, Report, Send, Teaching, TrainerError, Turning, left_out, progress_sender, serve
+from edge.training.task import (
+    Progress,
+    Report,
+    Send,
+    Teaching,
+    TrainerError,
+    Turning,
+    finishing,
+    left_out,
+    progress_sender,
+    serve,
+)
 from protocol.classifier import turns
 from protocol.classifier._few_pictures import are_too_few
 from protocol.classifier.accuracy import APPLIES_TO
@@ -248,12 +259,14 @@ def _features(request: dict[str, Any], model: FeatureModel, folder: Path, send: 
 def _while_unchanged(
     open_pictures: Callable[[], LabelledPictures], names: Classes, state: bytes, progress: Callable[[Progress], None]
 ) -> Callable[[float], bool]:
-    """Return a function that reports progress, and says whether the pictures still have this state."""
+    """Return a function that reports progress, and says whether to go on: no new labels or urgent tasks wait."""
     looked_s = time.monotonic()
 
     def goes_on(done: float) -> bool:
         nonlocal looked_s
         progress(Progress(done, 0, 0.0))
+        if finishing.is_set():
+            return False
         if time.monotonic() - looked_s < _LOOK_EVERY_S:
             return True
         is_unchanged = open_pictures().state(names) == state

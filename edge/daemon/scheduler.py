@@ -62,7 +62,8 @@ class Scheduler:
 
     def steer(self) -> None:
         """Interrupt the work in the foreground if other work is more urgent, or its energy is gone."""
-        self.tasks.steer()
+        is_untried = self.model_update.ready and self.model_update.payment is Payment.SETUP
+        self.tasks.steer(has_new_rung=is_untried and bool(self.context.journal.record.costs))
         if self.evaluator.running:
             other = self._next()
             energy = self.health.budgeting.energy

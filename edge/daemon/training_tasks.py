@@ -19,6 +19,7 @@ from edge.daemon.offers import RETRY_AFTER_S, check_offer, decline, decline_for_
 from edge.daemon.tasks import TaskDeclined
 from edge.daemon.uploader import Uploader
 from edge.policy import payment
+from edge.policy._flips import postpones_flips
 from edge.policy.offers import Admission, Subject, admit, in_the_way, is_over, labelled_in, outlasts_round, subject
 from edge.policy.snapshot import Run, Tasks
 from edge.policy.work import Course, steer
@@ -140,18 +141,19 @@ class TrainingTasks:
             case admission:
                 self._accept(offer, admission)
 
-    def steer(self) -> None:
-        """End the running task early if its energy is gone."""
+    def steer(self, *, has_new_rung: bool = False) -> None:
+        """End the running task early if its energy is gone, or if its flips hold up a rung."""
         task = self._journal.record.task
         if task is None or self._context.lifecycle is not Lifecycle.TRAINING:
             return
         if self._course is Course.GO_ON:
             run = Run(task.offer, self._accepted_j_per_day, self._context.reporter.progress)
             self._course = steer(run, self._health.budgeting.energy)
-        if self._course is Course.FINISH:
-            self._work.trainer.finish_early()
-        elif self._course is Course.STOP:
+        is_in_the_way = postpones_flips(task.offer, self._queue.values(), has_new_rung=has_new_rung)
+        if self._course is Course.STOP:
             self._work.trainer.stop()
+        elif self._course is Course.FINISH or is_in_the_way:
+            self._work.trainer.finish_early()
 
     def give_way(self) -> None:
         """Drop a waiting task that trains weights, because training in the background replaces it."""

@@ -4,6 +4,7 @@ Shapes: N pictures, C channels, H rows, W columns; G groups of channels; O outpu
 one output (channels of the group times K·K); P output pixels.
 """
 
+from functools import reduce
 from typing import Any
 
 import numpy as np
@@ -18,7 +19,9 @@ Values = npt.NDArray[Any]
 
 def maxpool(layer: Layer, x: Values) -> Values:
     """Apply max pooling. Its inputs are non-negative, so zero padding does not affect the result."""
-    return _windows(layer, _padded(layer, x, 0)).max(axis=(4, 5))
+    windows = _windows(layer, _padded(layer, x, 0))
+    shifted = (windows[..., row, column] for row, column in np.ndindex(layer.kernel, layer.kernel))
+    return reduce(np.maximum, shifted)  # many times as fast as `max` over two short axes
 
 
 def features(what: Values, where: Values) -> Values:

@@ -1,6 +1,6 @@
 """Which devices are asked for a probe or for turned copies, and what their offers say.
 
-Both come with a device's feature sums. A round that is opened only for them makes way for labels at once.
+Both come with a device's feature sums. A round that is opened only for them makes way for labels and rungs immediately.
 Sums without copies are stored too, so that a flip can be forbidden while their device is away.
 """
 

@@ -3,13 +3,13 @@
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from sqlalchemy import ColumnElement, Select, func, select
+from sqlalchemy import ColumnElement, Select, exists, func, select
 
 from aggregator.policy.urgency import BudgetedDevice
 from aggregator.storage import columns
 from aggregator.storage.queries import OWN_JOB, as_dict, as_first, as_rows, as_set
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, DeviceSums
+from aggregator.storage.tables import Device, DeviceSums, Export
 from protocol.wire.messages import Status
 
 _IS_ONLINE: Final = Device.status == Status.ONLINE.value
@@ -86,6 +86,14 @@ def run_or_wanted(session: JobSession) -> set[str]:
 @as_rows
 def _run_or_wanted() -> Select[str, str]:
     return select(Device.precision, columns.WANTS).where(IS_MEMBER).distinct()
+
+
+@as_set
+def rungs_being_installed() -> Select[str]:
+    """Name the rungs of online members that still run another one, or have yet to time their first."""
+    runs_another = exists().where(Export.digest == Device.model_digest, Export.precision != Device.precision)
+    rows = select(Device.precision).where(IS_MEMBER, _IS_ONLINE)
+    return rows.where((columns.WANTS == "") | runs_another).distinct()
 
 
 def on_budget(session: JobSession) -> dict[str, BudgetedDevice]:

@@ -5,6 +5,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from shutil import rmtree
+from threading import Event
 
 import numpy as np
 import pytest
@@ -19,7 +20,7 @@ from support.inputs.photographs import photographs
 
 from aggregator import config
 from aggregator.api import export_plan
-from aggregator.ladder import freshness, requests
+from aggregator.ladder import freshness, requests, state
 from aggregator.ladder.sums import collected_sums, inputs
 from aggregator.ladder.turns.decisions import Basis, plan_of
 from aggregator.models import scores, versions
@@ -39,6 +40,9 @@ from protocol.wire.messages import Cost, EnergySource, Status
 from protocol.wire.tasks import KEEPS_BUDGET, is_tuning
 
 KINDS = ("flower", "pagoda", "person")
+BUDGET = {"budget_j_per_day": 50_000.0, "inferences_per_day": 1000}
+COSTS = tuple(Cost(rung, mj, mj, EnergySource.MEASURED) for rung, mj in {"W8A8": 1e5, "W8A8@24": 1.0}.items())
+"""Only the lower rung fits into the budget."""
 
 
 def views(first: int, last: int, prefix: str = "") -> dict:
@@ -371,3 +375,47 @@ def test_flips_is_the_same_setting_as_turns(start) -> None:
     assert start(flips="vertical").context.job.turns == "vertical"
     with pytest.raises(config.ConfigError, match="same setting"):
         start(flips="vertical", turns="none")
+
+
+@pytest.mark.scenario
+def test_flips_wait_until_a_device_on_a_budget_has_timed_its_model_and_runs_its_rung(start, monkeypatch) -> None:
+    monkeypatch.setattr(state, "_INSTALLING_S", 3600.0)  # an idle fleet's clock skips a minute
+    fleet = start(precisions=["W8A8", "W8A8@24"])
+
+    def asks_for_flips(runs: str = "") -> bool:
+        if runs:
+            digest = bytes.fromhex(fleet.devices["a"].made(runs)[1].digest)
+            fleet.label("a", {}, costs=COSTS, model_digest=digest, **BUDGET)
+        return any(offers["a"].most_turned for offers in fleet.rest())
+
+    fleet.label("a", views(0, 16), **BUDGET)
+    assert not asks_for_flips()
+    assert not asks_for_flips(runs="W8A8")
+    assert asks_for_flips(runs="W8A8@24")
+
+
+@pytest.mark.scenario
+def test_flips_do_not_wait_long_for_a_device_that_installs_nothing(start) -> None:
+    fleet = start()
+    fleet.label("a", views(0, 16), **BUDGET)
+    fleet.rest()
+    assert fleet.turned == {"a": 48}
+
+
+@pytest.mark.scenario
+def test_a_new_budget_interrupts_the_flips_which_are_finished_later(start, monkeypatch) -> None:
+    fleet = start(precisions=["W8A8", "W8A8@24"])
+    fleet.label("a", views(0, 16))
+    fleet.round()
+    probing = fleet.aggregator.next_offers()["a"]
+    fleet.label("a", {}, costs=COSTS, **BUDGET)
+    urgent = fleet.aggregator.next_offers()["a"]
+    assert not urgent.most_turned
+    with monkeypatch.context() as patch:
+        patch.setattr(feature_tasks, "finishing", Event())
+        feature_tasks.finishing.set()
+        fleet.devices["a"].work(probing, threads=1)
+    assert len(cache_in(fleet.folder / "a/work", fleet.model()).rows) == 48 + 3 * turned_copies.BLOCK
+    fleet.devices["a"].work(urgent, threads=1)
+    fleet.rest()
+    assert Turn.HORIZONTAL in fleet.questions[0].turns

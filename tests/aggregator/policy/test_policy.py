@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from aggregator.policy import training
-from aggregator.policy.actions import Merge, Solve, Train
+from aggregator.policy.actions import MakeRung, Measure, Merge, Solve, Train, TurnPictures
 from aggregator.policy.candidates import ENOUGH_DEVICES, PATIENCE_S, Judgement, judge
 from aggregator.policy.coverage import MissingData, covers, gap_of
 from aggregator.policy.pretrained import next_action, reasons
@@ -172,3 +172,36 @@ def test_every_reason_has_a_sentence(why):
 
 def test_the_hint_to_forget_names_a_device_and_not_a_leaf():
     assert str(Wait(Why.ABSENT_SUMS, names=[f"{LEAF}north", "porch"])).endswith("forget porch'.")
+
+
+ABSENT = MissingData(classes=("cat",), holders=("a",))
+
+
+@pytest.mark.parametrize(
+    ("lower", "action"),
+    [
+        (RungState("int4", is_quantized=False), None),
+        (RungState("int4", candidate=Version(6, gap=replace(ABSENT, is_arriving=True))), None),
+        (RungState("int4", is_quantized=False, failure="no memory"), TurnPictures("int8", 5)),
+        (RungState("int4", candidate=Version(6, gap=ABSENT)), TurnPictures("int8", 5)),
+        (RungState("int4", RELEASED), TurnPictures("int8", 5)),
+    ],
+)
+def test_flips_and_the_work_after_them_wait_only_for_a_rung_that_is_on_its_way(lower, action):
+    top = with_released(lacks_turns=True, can_measure=True).top
+    assert next_action(replace(FLEET, rungs=[lower, top])).action == action
+
+
+def test_training_does_not_begin_together_with_the_quantizing_of_a_rung():
+    plan = next_action(replace(FLEET, rungs=[RungState("int4", is_quantized=False), TOP]))
+    assert (plan.action, plan.to_quantize) == (None, ("int4",))
+
+
+def test_a_rung_is_finished_before_another_is_made():
+    begun = RungState("int4", candidate=Version(6, can_measure=True))
+    assert next_action(replace(FLEET, rungs=[RungState("int2"), begun, TOP])).action == Measure("int4", 6)
+
+
+def test_a_missing_rung_comes_before_the_fine_tuned_version_of_a_cheaper_one():
+    tuned = RungState("int2", RELEASED, Version(6, is_trained=True, has_classifier=False, can_ask=True))
+    assert next_action(replace(FLEET, rungs=[tuned, RungState("int4"), TOP])).action == MakeRung("int4")
