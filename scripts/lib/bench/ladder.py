@@ -4,6 +4,12 @@
 
 Each FOLDER has `train` with a folder for each class, and gets an aggregator and three agents. The devices get 100, 60
 and 30 % of the top rung's energy, and do not fine-tune.
+
+    scripts/bench/ladder --part start --data FOLDER... --budgets J...    processor time until a lower rung runs
+    scripts/bench/ladder --part tuning --data FOLDER...                  the same until a fine-tuned model, and writes
+
+In these parts, each FOLDER is one device. Set BITFLEET_CACHE=off to measure with an empty cache. Writes count only if
+the fleet's folder is on a disk.
 """
 
 import threading
@@ -22,6 +28,7 @@ from bitfleet.machine.evidence import Bound, Figure, at_most, measured
 from aggregator.allocation import options as allocation
 from aggregator.models.falls import Drop, Rating
 from aggregator.storage.records import DeviceChoice
+from bench import ladder_start
 from bench.harness import console, finish, limited, options, resident_peak_mb, scratch
 from edge.machine.board import processor
 from protocol.cli.terminal import shown
@@ -64,13 +71,29 @@ class Results:
 def main() -> None:
     parser = options(__doc__, quick="no limits")
     parser.add_argument("--data", type=Path, nargs="+", required=True, metavar="FOLDER", help="pictures")
-    parser.add_argument("--part", choices=["budgets"], help="the only part")
+    parser.add_argument("--part", choices=["budgets", "start", "tuning"], default="budgets", help="what to measure")
+    parser.add_argument("--budgets", type=float, nargs="+", default=[], metavar="J", help="a day, for each folder")
+    parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep the files of start or tuning in this folder")
     arguments = parser.parse_args()
+    sites = [each.resolve() for each in arguments.data]
+    folder = (arguments.keep or scratch()).resolve()
+    if arguments.part == "start":
+        if len(arguments.budgets) != len(sites):
+            parser.error(f"{len(arguments.budgets)} budgets: expected one for each of the {len(sites)} folders")
+        figures = ladder_start.until_lower_rung(folder, dict(zip(sites, arguments.budgets, strict=True)))
+    elif arguments.part == "tuning":
+        figures = ladder_start.until_fine_tuned(folder, sites)
+    else:
+        figures = _of_budgets(sites)
+    finish(arguments, limited(figures, arguments), ("numpy", "onnxruntime"))
+
+
+def _of_budgets(sets: list[Path]) -> Iterator[Figure]:
     results = Results()
-    for data in map(Path.resolve, arguments.data):
+    for data in sets:
         with _fleet(data) as fleet:
             _budgets(fleet, data, results)
-    finish(arguments, limited(list(_figures(results)), arguments), ("numpy", "onnxruntime"))
+    return _figures(results)
 
 
 def _budgets(fleet: PhotoFleet, data: Path, results: Results) -> None:

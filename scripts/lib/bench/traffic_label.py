@@ -4,17 +4,16 @@ import random
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-import psutil
 from bitfleet.local.photo_fleet import PATIENCE_S, Photographs
 from bitfleet.local.traffic import Kind
 from bitfleet.machine.evidence import Figure, at_most, averaged
 from PIL import Image
 
+from bench.ladder_start import usage_of
 from bench.traffic_fleet import UNREACHABLE_MS, CountedFleet
 
 LABELLER: Final = "labeller"
@@ -103,11 +102,9 @@ def _totals(fleet: CountedFleet) -> Mapping[str, float]:
     for kind in (Kind.HELD_OUT, Kind.MODEL_FILES):
         totals[f"other.received.{kind}"] = traffic[OTHER].received[kind] / KB
     for name, child in {"aggregator": fleet.aggregator, **fleet.agents}.items():
-        parent = psutil.Process(child.pid)
-        for process in (parent, *parent.children(recursive=True)):
-            with suppress(psutil.NoSuchProcess):
-                totals[f"{name}.cpu"] += sum(process.cpu_times()[:4])
-                totals[f"{name}.written"] += process.io_counters().write_bytes / KB
+        usage = usage_of(child)
+        totals[f"{name}.cpu"] = usage.cpu_s
+        totals[f"{name}.written"] = usage.written_bytes / KB
     return totals
 
 
