@@ -18,6 +18,7 @@ from export.card_facts import (
     FLEET_ACCURACY,
     FLEET_AGE,
     FLEET_RECORD,
+    FLEET_UNTRAINED_SITES,
     FLEET_VALIDATION,
     PRETRAINED,
     PRETRAINED_LICENCE,
@@ -146,6 +147,8 @@ def _data(architecture: Architecture, facts: Mapping[str, str]) -> list[str]:
         text += f" {markdown(facts[turns.IN_WORDS][:2000])}"
     elif confidence.SCALE in facts and not _is_float(facts):  # such a file does not note its flips
         text += " Its classifier was fitted without flipped copies of pictures."
+    if sites := facts.get(FLEET_UNTRAINED_SITES):
+        text += f" It was fine-tuned without the pictures of {_plain(sites)} of the devices that use it."
     if FLEET_AGE in facts:
         text += f" {markdown(facts[FLEET_AGE][:2000])}"
     return ["## Data", "", f"{compared} {text}"]

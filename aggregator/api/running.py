@@ -6,6 +6,7 @@ from pydantic import BaseModel, Field
 
 from aggregator.context import JobContext
 from aggregator.models import _device_accuracy, evaluation, exports
+from aggregator.models._untrained_sites import fine_tuned_without
 from aggregator.models.deployed import Deployed
 from aggregator.policy.accuracy import ModelAccuracy
 from aggregator.pretrained import credit
@@ -24,6 +25,7 @@ class RunningModel(BaseModel):
     fine_tuned: bool
     devices: int = Field(description="number of devices that run this rung")
     accuracy_record: ModelAccuracy | None = Field(description="null until it is measured")
+    fine_tuned_without: list[str] = Field(default=[], description="its devices whose pictures did not fine-tune it")
 
 
 def running_models(session: JobSession, context: JobContext, running: Sequence[Deployed]) -> list[RunningModel]:
@@ -44,6 +46,7 @@ def running_models(session: JobSession, context: JobContext, running: Sequence[D
                 fine_tuned=bool(row.trained),
                 devices=file.devices,
                 accuracy_record=evaluation.accuracy_of(session, context, row),
+                fine_tuned_without=fine_tuned_without(session, row),
             )
     return list(by_rung.values())
 

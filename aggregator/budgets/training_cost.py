@@ -3,7 +3,7 @@
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from sqlalchemy import func, select
 
@@ -17,7 +17,7 @@ from aggregator.context import JobContext
 from aggregator.pretrained.credit import last_move
 from aggregator.settings.job import TOP, Job
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Round, RoundCode, Task, Update
+from aggregator.storage.tables import TOP_RUNG, Device, Round, RoundCode, Task, Update
 from aggregator.tasks import offer_of
 from protocol import networks
 from protocol.cli.spelling import spell
@@ -28,7 +28,7 @@ from protocol.costs.training_time import inferences_per_sample, training_work
 from protocol.model._trained_weights import centres_of
 from protocol.model.method import Method
 from protocol.model.rungs import network_of, parse_rung
-from protocol.wire.tasks import KEEPS_BUDGET
+from protocol.wire.tasks import ENDS_EARLY, KEEPS_BUDGET
 
 PASS_COST: Final = inferences_per_sample(networks.parse(networks.DEFAULT_NETWORK.imported))
 """`inferences_per_sample` of the default network."""
@@ -36,6 +36,19 @@ GOOD_PART: Final = 0.5
 """A device that cannot pay this share of a round before the deadline adds too little to it."""
 AMPLE_ROUNDS: Final = 8
 """A burst that pays for this many rounds lasts through a usual training, with its downloads and updates."""
+LEAST_STEPS: Final = 2
+"""Adam's first step is only the sign of one batch's gradient."""
+SHORT_TASK_PASSES: Final = 64
+"""A shorter task spends much of its energy on loading and validating, so it says little about a longer one."""
+METERED_SHARE: Final = 0.1
+"""The share of a metered link's monthly limit that the base model of another device's rung may take."""
+
+
+class PassCost(NamedTuple):
+    """What training on one picture has taken, scaled to the top rung. 0 if unknown."""
+
+    energy_j: float
+    time_s: float
 
 
 def accounts(session: JobSession, context: JobContext, rows: Collection[Device]) -> dict[str, Account]:
@@ -47,21 +60,28 @@ def accounts(session: JobSession, context: JobContext, rows: Collection[Device])
 
 def _last_passes_j(session: JobSession, context: JobContext, names: Collection[str]) -> dict[str, float]:
     """Return `Account.pass_j` for those of the devices that have trained."""
+    return {name: cost.energy_j for name, cost in last_pass_costs(session, context, names).items()}
+
+
+def last_pass_costs(session: JobSession, context: JobContext, names: Collection[str]) -> dict[str, PassCost]:
+    """Return the cost in each device's newest update. It is too low if the device has ended that task early."""
     if not names:
         return {}
     is_recent = Round.opened_at > context.fleet.clock() - COST_KNOWN_S
     trainings = select(Round.number).where(Round.kind == RoundCode.TUNE, is_recent, Round.number > last_move(session))
     newest = select(Update.device, func.max(Update.round).label("round")).group_by(Update.device)
     last = newest.where(Update.accepted, Update.device.in_(names), Update.round.in_(trainings)).subquery()
-    rows = select(Task, Update.samples, Update.energy_mj).join(Update, Update.task == Task.id)
+    rows = select(Task, Update.samples, Update.energy_mj, Update.train_s).join(Update, Update.task == Task.id)
     rows = rows.join(last, (Update.device == last.c.device) & (Update.round == last.c.round))
     found = {}
-    for task, samples, energy_mj in session.execute(rows):
+    for task, samples, energy_mj, train_s in session.execute(rows):
         offer = offer_of(task)
         passes = min(offer.most_steps * offer.batch or inf, offer.epochs * samples)
         work = training_work(networks.parse(offer.architecture), centres=Method.parse(offer.method).centres)
-        size = work / training_work(context.job.network)
-        found[task.device] = energy_mj / MJ_PER_J / max(1, passes) / size
+        top_passes = max(1, passes) * work / training_work(context.job.network)
+        is_short = 0 < offer.most_steps * offer.batch < SHORT_TASK_PASSES
+        energy_j = 0.0 if is_short else energy_mj / MJ_PER_J
+        found[task.device] = PassCost(energy_j / top_passes, train_s / top_passes)
     return found
 
 
@@ -99,15 +119,59 @@ def short_of_credit(
     return short
 
 
+def ample_steps(job: Job, device: Device, rung: str, account: Account) -> int:
+    """Return the steps in a round with which a device's energy lasts through a training."""
+    round_j = min(account.limit_j * BURST_S / DAY_S / AMPLE_ROUNDS, account.limit_j - account.spent_j)
+    step_j = _cost(job, device, rung, account, job.batch).training_j
+    if not step_j:
+        return job.training_passes
+    return max(LEAST_STEPS, int(round_j / step_j))
+
+
+def has_spare_energy(job: Job, device: Device, rung: str, account: Account) -> bool:
+    """Whether a device can pay for the download and the shortest task, and would stop when its credit is low."""
+    if ENDS_EARLY not in device.info.codecs or device.info.lacks_energy:
+        return False
+    passes = LEAST_STEPS * job.batch
+    needed_j = _download_j(job) + _cost(job, device, rung, account, passes).training_j
+    return needed_j <= account.limit_j * BURST_S / DAY_S and _lacking_j(job, device, rung, account, passes) <= 0
+
+
+def link_allows_download(job: Job, device: Device) -> bool:
+    """A base model has a byte for each weight."""
+    limit_bytes = device.info.metered_mb_per_month * 1e6 or inf
+    return job.network.parameters <= METERED_SHARE * limit_bytes
+
+
+def paying_for_others(job: Job, team: Sequence[Device], rung: str, accounts: Mapping[str, Account]) -> set[str]:
+    """Name the devices that would train from their budget, but neither run the result nor wait for it."""
+    served = {rung, *map(str, job.sharing_rungs)} if rung == TOP_RUNG else {rung}
+    paying = (row for row in team if row.id in accounts and accounts[row.id].is_leftover)
+    return {row.id for row in paying if served.isdisjoint([row.precision, *row.choice.wants.split()])}
+
+
 def not_waited_for(
     job: Job, team: Sequence[Device], rung: str, accounts: Mapping[str, Account], passes: int
 ) -> set[str]:
-    """Name the devices that must not pause to save up energy, because richer ones would wait for them."""
+    """Name the devices that give only spare energy, and never pause to save up more.
+
+    A round always waits for some: the richest, and among those the ones that need the rung.
+    """
     on_credit = {row.id for row in team if _trains_on_credit(row, accounts.get(row.id))}
     if len(on_credit) < len(team):
         return on_credit
     short = short_of_credit(job, team, rung, accounts, passes)
-    return short if len(short) < len(team) else set()
+    for_others = paying_for_others(job, team, rung, accounts)
+    return next((names for names in (short | for_others, short, for_others) if names != on_credit), set())
+
+
+def poor_contributors(
+    job: Job, team: Sequence[Device], rung: str, accounts: Mapping[str, Account], passes: int
+) -> set[str]:
+    """Name the devices that add what they can to a round, instead of doing a share of it."""
+    short = short_of_credit(job, team, rung, accounts, passes)
+    ending_early = {row.id for row in team if ENDS_EARLY in row.info.codecs}
+    return short & ending_early & not_waited_for(job, team, rung, accounts, passes)
 
 
 def unable_to_finish(
@@ -154,13 +218,18 @@ def shortfall(job: Job, able: Sequence[Device], rung: str, accounts: Mapping[str
 
 
 def bits_of(
-    job: Job, invited: Sequence[Device], rung: str, accounts: Mapping[str, Account], passes: int, rounds_left: int
+    job: Job,
+    invited: Sequence[Device],
+    rung: str,
+    accounts: Mapping[str, Account],
+    passes: Mapping[str, int],
+    rounds_left: int,
 ) -> dict[str, Bits]:
     """Choose each device's bits for a round."""
     chosen = {row.id: round_bits.choices(job)[0] for row in invited}
     for row in invited:
         if account := accounts.get(row.id):
-            cost = _cost(job, row, rung, account, passes)
+            cost = _cost(job, row, rung, account, passes[row.id])
             chosen[row.id] = round_bits.best(job, cost, account.limit_j - account.spent_j, rounds_left)
     return chosen
 
@@ -182,7 +251,7 @@ def _cost(job: Job, device: Device, rung: str, account: Account, passes: int) ->
     centres = _centres.all_support_centres([device]) and _centres.wants_centres(job, rung, is_constrained=True)
     trained = centres_of(network.spec) if centres else network
     pass_j = top_pass_j * training_work(network, centres=centres) / training_work(job.network)
-    download_j = job.link.down_mj(network.parameters) / MJ_PER_J
+    download_j = _download_j(job)
     sums_bytes = traffic_of(job, device).sums_bytes(device.info.samples)
     radio_j = download_j + job.link.up_mj(sums_bytes) / MJ_PER_J
     afterwards_j = radio_j + device.info.samples * inference_j if account.is_leftover else 0.0
@@ -192,6 +261,10 @@ def _cost(job: Job, device: Device, rung: str, account: Account, passes: int) ->
         up_j=job.link.up_mj(trained.parameters // 8) / MJ_PER_J,
         down_j=job.link.down_mj(trained.parameters // 8) / MJ_PER_J,
     )
+
+
+def _download_j(job: Job) -> float:
+    return job.link.down_mj(job.network.parameters) / MJ_PER_J
 
 
 def _top_mj(device: Device) -> float:

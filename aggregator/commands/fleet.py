@@ -137,6 +137,11 @@ def _summary(answer: Json, *, verbose: bool) -> list[str]:
     """Describe a pretrained fleet's models and its work."""
     models = answer["models"]
     lines = [f"{model_title(model)}: {model_accuracy(model)}" for model in models] or ["No model yet."]
+    lines += [
+        f"{model['name']} was fine-tuned without the pictures of {some_of(model['fine_tuned_without'])}."
+        for model in models
+        if model.get("fine_tuned_without")
+    ]
     evaluation = answer["evaluation"]
     if evaluation and not (verbose or evaluation["range"]):
         lines.append(evaluation["advice"])

@@ -14,7 +14,7 @@ from aggregator.api.paging import Window
 from aggregator.api.progress import read as read_progress
 from aggregator.api.rounds import RoundView, round_views
 from aggregator.api.running import RunningModel, running_models
-from aggregator.api.words import model_title
+from aggregator.api.words import model_title, some_of
 from aggregator.dashboard import attention, ladder, progress, questions, rounds
 from aggregator.dashboard.devices import offer_devices
 from aggregator.dashboard.dialogs import offer
@@ -139,6 +139,8 @@ def _model(model: RunningModel) -> None:
         say(record.figure if record else "Not measured yet", "stat-value", "div")
         if record:
             say(record.text.removeprefix(record.figure).strip(), "soft small", "div")
+        if model.fine_tuned_without:
+            say(f"Fine-tuned without the pictures of {some_of(model.fine_tuned_without)}", "soft small", "div")
         link(plural(model.devices, "device"), f"/devices?precision={model.rung}", "small")
 
 

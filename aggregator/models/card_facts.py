@@ -2,18 +2,21 @@
 
 from aggregator.context import JobContext
 from aggregator.models import evaluation
+from aggregator.models._untrained_sites import fine_tuned_without
 from aggregator.pretrained import credit
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Model
-from export.card_facts import FLEET_ACCURACY, FLEET_RECORD, FLEET_VALIDATION
+from export.card_facts import FLEET_ACCURACY, FLEET_RECORD, FLEET_UNTRAINED_SITES, FLEET_VALIDATION
 
 
 def of_version(session: JobSession, row: Model, precision: str, context: JobContext | None = None) -> dict[str, str]:
-    """Return the pretrained network and, if this precision was measured, its accuracy."""
+    """Return the pretrained network, what fine-tuning lacked and, if this precision was measured, its accuracy."""
     facts = credit.of_version(session, row.version)
     if precision == row.rung and (accuracy := evaluation.accuracy_of(session, context, row)):
         caveat = "" if accuracy.range else " Expect less on other days or objects."
         facts[FLEET_ACCURACY] = f"{accuracy.value:.6f}"
         facts[FLEET_VALIDATION] = accuracy.method + caveat
         facts[FLEET_RECORD] = accuracy.model_dump_json()
+    if names := fine_tuned_without(session, row):
+        facts[FLEET_UNTRAINED_SITES] = str(len(names))
     return facts

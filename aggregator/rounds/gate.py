@@ -166,6 +166,7 @@ class Size(NamedTuple):
     samples: int
     kind: str
     is_sparse: bool = False
+    steps: int = 0
 
 
 def outliers(sizes: Mapping[str, Size], distances: Mapping[str, float]) -> dict[str, str]:
@@ -188,7 +189,11 @@ def _outliers_among(sizes: Mapping[str, Size], distances: Mapping[str, float]) -
             continue
         norm = median(each.norm for each in peers.values())
         samples = median(each.samples for each in peers.values())
+        steps = median(each.steps for each in peers.values())
         for task, size in peers.items():
+            if size.steps > steps > 0 and size.norm <= norm * size.steps / steps:
+                found.pop(task, None)  # it was given more work than the others
+                continue
             more = max(1.0, size.samples / max(1, samples))  # the norm grows at most as fast as the number of steps
             if size.norm > FAR_FACTOR * more * norm > 0:
                 found[task] = FAR_LARGER

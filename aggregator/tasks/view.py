@@ -117,3 +117,5 @@ class Part:
     flips: bytes = b""
     is_substitute: bool = False
     """Whether these are earlier feature sums of a sender whose newest are held back."""
+    steps: int = 0
+    """The steps that a task of fine-tuning was offered."""

@@ -12,7 +12,6 @@ from aggregator import devices
 from aggregator.budgets import _centres, training_cost
 from aggregator.budgets.training_budget import Account
 from aggregator.context import JobContext
-from aggregator.ladder.sums import budgeted
 from aggregator.ladder.training import schedule
 from aggregator.leaves.messages import LeafLadder
 from aggregator.merge import MAX_UPDATES
@@ -37,12 +36,16 @@ class LeftOut(StrEnum):
     OTHER_RUNG = "other-rung"
     TOO_COSTLY = "too-costly"
     TOO_SLOW = "too-slow"
+    METERED = "metered"
+    OLD_AGENT = "old-agent"
 
 
 _WHY_LEFT_OUT: Final = {
-    LeftOut.OTHER_RUNG: "it would pay from its budget for a rung that it does not run",
+    LeftOut.OTHER_RUNG: "it had no energy to spare for a rung that it does not run",
     LeftOut.TOO_COSTLY: "its budget did not cover a round",
     LeftOut.TOO_SLOW: "saving up the energy would keep the others waiting",
+    LeftOut.METERED: "its metered link is too small for a rung that it does not run",
+    LeftOut.OLD_AGENT: "its agent is too old to keep energy for its own rung",
 }
 
 
@@ -62,28 +65,59 @@ class Team:
 
 
 def choose(view: FleetView, able: Sequence[Device], rung: str) -> Team:
-    """Select those whose budget covers a round.
+    """Select those whose budget covers a share of a round, and add those that can spare some energy for it.
 
-    While there are enough others, leave out the devices that would pay from their budget for a rung that is not theirs,
-    and then those that would keep the round waiting.
+    Devices that would keep the round waiting train only if there are too few others.
     """
     job = view.context.job
     accounts = training_cost.accounts(view.session, view.context, able)
     passes = partial(schedule.usual_passes, job)
     affording = partial(training_cost.affording, job, rung=rung, accounts=accounts, passes=passes)
-    bystanders = {name for name in _bystanders(view, rung) & accounts.keys() if accounts[name].is_leftover}
-    concerned = affording([row for row in able if row.id not in bystanders])
+    excused = _excused_from_share(job, able, rung, accounts)
+    concerned = affording([row for row in able if row.id not in excused])
     ladders = _ladders(view.context)
     leaves = {name: count for name, each in ladders.items() if (count := each.trainers.get(rung))}
     willing = {name: count for name, count in leaves.items() if rung not in ladders[name].last_resort}
     slow = _too_slow(job, concerned, rung, accounts, has_others=bool(willing or view.context.fleet.root))
     best = Team(rung, affording([row for row in concerned if row.id not in slow]), willing)
-    for team in (best, Team(rung, concerned, willing, is_last_resort=True)):
+    reasons = dict.fromkeys(slow, LeftOut.TOO_SLOW) | excused
+    reachable = [row for row in able if excused.get(row.id) is not LeftOut.METERED]
+    for sharing in (best, Team(rung, concerned, willing, is_last_resort=True)):
+        team = _with_spare_energy(job, sharing, reachable, accounts)
         if team.count >= job.least:
-            reasons = dict.fromkeys(slow, LeftOut.TOO_SLOW) | dict.fromkeys(bystanders, LeftOut.OTHER_RUNG)
             return _with_reasons(team, able, reasons)
     anyone = affording(able)
     return _with_reasons(Team(rung, anyone, leaves, is_last_resort=len(anyone) > len(best.devices)), able, {})
+
+
+def _excused_from_share(
+    job: Job, able: Sequence[Device], rung: str, accounts: Mapping[str, Account]
+) -> dict[str, LeftOut]:
+    """Say for which devices a full share of another's rung would come at the expense of their own."""
+    for_others = training_cost.paying_for_others(job, able, rung, accounts)
+    rows = [row for row in able if row.id in for_others]
+    short = training_cost.short_of_credit(job, rows, rung, accounts, schedule.usual_passes(job, max(1, len(able))))
+    reasons = dict.fromkeys(short, LeftOut.OTHER_RUNG)
+    for row in rows:
+        if ENDS_EARLY not in row.info.codecs:
+            reasons[row.id] = LeftOut.OLD_AGENT
+        elif not training_cost.link_allows_download(job, row):
+            reasons[row.id] = LeftOut.METERED
+    return reasons
+
+
+def _with_spare_energy(job: Job, team: Team, able: Sequence[Device], accounts: Mapping[str, Account]) -> Team:
+    """Add the devices that can contribute something without being waited for."""
+    names = {row.id for row in team.devices}
+    others = (row for row in able if row.id not in names and row.id in accounts)
+    spare = [row for row in others if training_cost.has_spare_energy(job, row, team.rung, accounts[row.id])]
+    if job.per_round:  # otherwise a round might draw only these, and wait for them
+        spare = spare[: max(0, job.per_round - len(names))]
+    if not (names and spare):
+        return team
+    rows = [*team.devices, *spare]
+    names |= training_cost.not_waited_for(job, rows, team.rung, accounts, schedule.usual_passes(job, len(rows)))
+    return replace(team, devices=[row for row in able if row.id in names])
 
 
 def _too_slow(
@@ -123,12 +157,6 @@ def why_left_out(session: JobSession, device: Device) -> str:
 
 def _describe(rung: str, why: str) -> str:
     return f"left out of the last fine-tuning of {rung}, because {_WHY_LEFT_OUT[LeftOut(why)]}"
-
-
-def _bystanders(view: FleetView, rung: str) -> set[str]:
-    """The top rung's training also serves the rungs that share it."""
-    served = {rung, *map(str, view.context.job.sharing_rungs)} if rung == TOP_RUNG else {rung}
-    return set.intersection(*(budgeted.bystanders(view.session, each) for each in served))
 
 
 def _ladders(context: JobContext) -> dict[str, LeafLadder]:

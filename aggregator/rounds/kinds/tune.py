@@ -18,7 +18,14 @@ from aggregator import _background, classes
 from aggregator.budgets import _sparse_coding, round_bits, training_cost, training_limit
 from aggregator.context import JobContext
 from aggregator.ladder import candidates
-from aggregator.ladder.training import paused_training, schedule, training_base, training_start, training_team
+from aggregator.ladder.training import (
+    _workload,
+    paused_training,
+    schedule,
+    training_base,
+    training_start,
+    training_team,
+)
 from aggregator.ladder.training.schedule import Schedule
 from aggregator.ladder.turns.decisions import plan_of
 from aggregator.leaves.messages import RoundTerms
@@ -140,6 +147,7 @@ class Tune(WeightKind):
         with context.store.reading() as session:
             turns = plan_of(session, context).allowed
             accounts = training_cost.accounts(session, context, rows)
+            steps = _workload.steps_by_device(session, context, terms, rows, accounts)
         share = schedule.usual_passes(job, len(rows))
         optional = training_cost.not_waited_for(job, rows, terms.rung, accounts, share)
         coding = Coding.of(job, number, current.coding)
@@ -153,12 +161,12 @@ class Tune(WeightKind):
             "rungs": tuple(terms.rungs),
             "turns": turns,
             "epochs": job.epochs,
-            "most_steps": terms.most_steps,
             "codec_steps": tuple(terms.steps),
         }
         work = dict[Device, Work]()
         for row in rows:
             own = fields | {"background": bool(terms.first_round) and BACKGROUND in row.info.codecs}
+            own["most_steps"] = steps[row.id]
             if row.id in optional and ENDS_EARLY in row.info.codecs:
                 own["may_wait"] = True
             work[row] = Work(precision, model, coding.recipe(row), len(rows) > 1 and not is_patched, own)
@@ -249,8 +257,10 @@ def _coding(context: JobContext, current: Round, step: Step, place: Schedule) ->
         return adaptive_rates.decide(context, current.number, start, step.devices, names, among_others=True)
     with context.store.reading() as session:
         accounts = training_cost.accounts(session, context, step.devices)
+        steps = _workload.steps_by_device(session, context, terms, step.devices, accounts)
     rounds_left = place.rounds - place.done
-    chosen = training_cost.bits_of(job, step.devices, step.rung, accounts, terms.most_steps * job.batch, rounds_left)
+    passes = {name: count * job.batch for name, count in steps.items()}
+    chosen = training_cost.bits_of(job, step.devices, step.rung, accounts, passes, rounds_left)
     coding = round_bits.coding(job, chosen)
     if not Method.parse(terms.method).centres and _sparse_coding.should_send_sparse(job, step.devices):
         return _sparse_coding.with_sparse_recipes(coding, job, step.rung, context.models.read(terms.start))
@@ -276,11 +286,10 @@ def _without_poor(context: JobContext, step: Step) -> Step:
     with context.store.reading() as session:
         accounts = training_cost.accounts(session, context, step.devices)
     share = schedule.usual_passes(job, _device_count(step))
-    short = training_cost.short_of_credit(job, step.devices, step.rung, accounts, share)
-    rich = [row for row in step.devices if row.id not in short or ENDS_EARLY not in row.info.codecs]
-    able = training_cost.affording(job, rich, step.rung, accounts, partial(schedule.usual_passes, job))
-    can_take_over = len(short) < len(step.devices) and len(able) == len(rich)
-    return replace(step, devices=rich) if can_take_over else step
+    poor = training_cost.poor_contributors(job, step.devices, step.rung, accounts, share)
+    sharing = [row for row in step.devices if row.id not in poor]
+    able = training_cost.affording(job, sharing, step.rung, accounts, partial(schedule.usual_passes, job))
+    return replace(step, devices=sharing) if len(able) == len(sharing) else step
 
 
 def _device_count(step: Step) -> int:

@@ -106,6 +106,7 @@ class WeightSum(Sum):
                 part.samples,
                 gate.HEAD_KIND if part.task in self._alone else part.precision,
                 is_sparse=part.task in self._sparse,
+                steps=part.steps,
             )
             for part in self.parts
         }

@@ -9,7 +9,8 @@ from aggregator.rounds import kinds
 from aggregator.settings.job import Job
 from aggregator.storage.job_state import stored_sums
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Model, Round, Task, Update
+from aggregator.storage.tables import Device, Model, Round, RoundCode, Task, Update
+from aggregator.tasks import offer_of
 from aggregator.tasks.view import Part
 
 
@@ -30,15 +31,26 @@ def parts(session: JobSession, current: Round) -> list[Part]:
             )
             for row in stored_sums.usable_sums(session, backbone)
         ]
-    columns = select(
-        Update.digest, Update.samples, Update.device, Update.task, Task.precision, Update.norm, Round.base_version
-    )
+    columns = select(Update.digest, Update.samples, Update.norm, Round.base_version, Task)
     of_round = (Round.job == Update.job) & (Round.number == Update.round)
-    joined = columns.join(Task, Task.id == Update.task).join(Device, Device.id == Update.device).join(Round, of_round)
+    joined = (
+        columns.select_from(Update)
+        .join(Task, Task.id == Update.task)
+        .join(Device, Device.id == Update.device)
+        .join(Round, of_round)
+    )
     rows = joined.where(Update.merged == current.number, Device.quarantined == "").order_by(Update.task)
     return [
-        Part(digest, late_weight(samples, current.base_version - version), device, "", task, precision, norm)
-        for digest, samples, device, task, precision, norm, version in session.execute(rows)
+        Part(
+            digest,
+            late_weight(samples, current.base_version - version),
+            task.device,
+            task=task.id,
+            precision=task.precision,
+            norm=norm,
+            steps=offer_of(task).most_steps if current.kind == RoundCode.TUNE else 0,
+        )
+        for digest, samples, norm, version, task in session.execute(rows)
     ]
 
 

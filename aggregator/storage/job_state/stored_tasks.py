@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 from sqlalchemy import Row, Select, case, exists, func, select, update
 
 from aggregator.storage import columns
-from aggregator.storage.job_state.stored_devices import has_capability
+from aggregator.storage.job_state.stored_devices import IS_MEMBER, has_capability
 from aggregator.storage.job_state.stored_rounds import IS_TUNING
 from aggregator.storage.queries import as_dict, as_list, as_rows, as_set, once_per_reading
 from aggregator.storage.store import JobSession
@@ -153,6 +153,14 @@ def rounds_that_merged(device: str, *kinds: RoundCode) -> Select[int]:
 @as_set
 def devices_merged_in(numbers: tuple[int, ...]) -> Select[str]:
     return select(Update.device).where(Update.merged.in_(numbers))
+
+
+@as_list
+def users_not_merged_in(rung: str, numbers: tuple[int, ...]) -> Select[str]:
+    """List the members with pictures that are assigned a rung, and have no update in these rounds."""
+    merged = select(Update.device).where(Update.merged.in_(numbers))
+    users = select(Device.id).where(IS_MEMBER, Device.precision == rung, columns.HAS_SAMPLES)
+    return users.where(Device.id.not_in(merged)).order_by(Device.id)
 
 
 def reject_unmerged(session: JobSession, device: str, reason: str) -> None:

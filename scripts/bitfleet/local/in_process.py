@@ -70,6 +70,8 @@ class Aggregator:
 
     def upload(self, name: str, offer: Offer, payload: bytes, report: Report) -> None:
         manifest = replace(manifest_of(offer, payload, report.samples), loss=report.loss, accuracy=report.accuracy)
+        if offer.most_steps:  # an invented time would change how the next round is divided
+            manifest = replace(manifest, train_s=0.0)
         self._send(name, self._topics.manifest(offer.shard, name, offer.task), manifest)
         for number in range(chunk_count(len(payload), manifest.chunk_bytes)):
             topic = self._topics.chunk(offer.shard, name, offer.task, number)

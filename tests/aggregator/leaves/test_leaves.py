@@ -51,6 +51,7 @@ from protocol.model import _trained_weights
 from protocol.wire.enrolment import join_bytes
 from protocol.wire.messages import ModelOffer, Status
 from protocol.wire.signing import SigningKey
+from protocol.wire.tasks import ENDS_EARLY
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -188,6 +189,19 @@ def test_leaves_train_only_centres_if_all_their_devices_can(tree, current):
     methods = {offer.method for ladder in ladders.values() for offer in ladder.trainings()}
     assert methods == {"oqfl+stored+tune+centres" if current == "ab" else "oqfl+stored+tune"}
     assert not any(row.refusal for row in root.rows(LeafSum))
+
+
+def test_a_leaf_divides_its_work_by_speed_and_adds_spare_energy(tree):
+    job = replace(LADDER, precisions=LADDER.precisions[:1], min_devices=3, training_passes=2880, batch=8, epochs=16)
+    grown = tree("north", devices=3, rounds=0, job=job)
+    ladder = Ladder(grown.fleets["north"], {"W8A8": (80, 90)})
+    grown.answer = ladder.answer
+    ladder.join("fast")
+    ladder.join("slow", energy_mj={"W8A8": 500.0})
+    poor = ladder.join_on_budget("poor", 500)
+    poor.say_birth(codecs=(*poor.birth["codecs"], ENDS_EARLY))
+    grown.until(lambda: len(ladder.trainings()) >= 3)
+    assert [ladder.trainings(name)[0].most_steps for name in ("fast", "slow", "poor")] == [50, 10, 2]
 
 
 def test_leaves_share_the_devices_that_measure_a_version(tree, monkeypatch):

@@ -167,6 +167,7 @@ def test_all_surfaces_agree_through_fine_tuning_a_move_and_test_pictures(fleet: 
     assert f"{before['figure']} → {after['text']}: too few to tell" in run_command(http, "rounds")
     fleet_commands.set_training_budget(fleet.context.fleet, "cellar", None)
     assert "left out of the last fine-tuning of W8A8@32, because its budget" in run_command(http, "explain", "cellar")
+    assert "W8A8@32 was fine-tuned without the pictures of cellar." in run_command(http, "status")
     for command in (["status"], ["explain", "attic"], ["explain", "cellar"]):
         assert len(run_command(http, *command).split()) <= MOST_WORDS
 
