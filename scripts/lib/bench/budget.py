@@ -25,6 +25,8 @@ PARTS: Final = {
     "kept": "whether real cameras, agents and trainers keep their budgets, by the kernel's count",
     "rungs": "whether budgets lead three real devices to 8, 4 and 1 bits, and are then met",
     "poor": "whether a poor device slows down the fine-tuning of two on mains power",
+    "slow": "the same for a device that is five times slower",
+    "together": "whether devices with different budgets and bits all fine-tune each other's rungs",
 }
 
 
@@ -35,7 +37,14 @@ def main() -> None:
     parser.add_argument(
         "--data", type=Path, metavar="FOLDER", help="for price, account and kept: class folders in train and test"
     )
-    parser.add_argument("--sites", type=Path, nargs=3, metavar="FOLDER", help="for rungs and poor: class folders")
+    parser.add_argument(
+        "--sites",
+        type=Path,
+        nargs=3,
+        metavar="FOLDER",
+        help="for rungs, poor and slow: class folders; for together: with train and test",
+    )
+    parser.add_argument("--mains", action="store_true", help="for together: run the same fleet without budgets")
     parser.add_argument("--minutes", type=int, default=30, help="for kept: how long the devices are measured")
     arguments = parser.parse_args()
     if arguments.minutes < 1:
@@ -45,6 +54,8 @@ def main() -> None:
         "bench.budget_account": {"data": arguments.data},
         "bench.budget_kept": {"data": arguments.data, "minutes": arguments.minutes},
         "bench.budget_rungs": {"sites": arguments.sites},
+        "bench.budget_slow": {"sites": arguments.sites},
+        "bench.budget_together": {"sites": arguments.sites, "on_mains": arguments.mains},
         "bench.budget_poor": {"sites": arguments.sites},
     }
     parts = [import_module(f"bench.budget_{name}") for name in arguments.part or PARTS]

@@ -33,14 +33,14 @@ def figures(*, quick: bool, sites: Sequence[Path] | None = None) -> Iterator[Fig
     with console.status("") as status, PhotoFleet(scratch() / "rungs", status.update, job) as fleet:
         for name, pictures in pictures_by_device(sites).items():
             fleet.join(name, pictures, meter="none", inferences_per_day=INFERENCES[name])
-        fleet.wait(lambda: all(_runs_its_rung(fleet, name) for name in NAMES), "all have timed the top rung")
+        fleet.wait(lambda: all(runs_its_rung(fleet, name) for name in NAMES), "all have timed the top rung")
         advised_j = [_try_budget(fleet, "door", tried_j)["needs_j_per_day"] for tried_j in (0, 100, 1000, 1500)]
-        _set_budget(fleet, "attic", README_J)
-        _set_budget(fleet, "door", advised_j[0])
-        _set_budget(fleet, "yard", advised_j[0])
+        set_budget(fleet, "attic", README_J)
+        set_budget(fleet, "door", advised_j[0])
+        set_budget(fleet, "yard", advised_j[0])
         fleet.wait(lambda: _all_fit(fleet), "the advised budgets are met")
         while parse_rung((yard := _device(fleet, "yard"))["precision"]).weight_bits > 1:
-            _set_budget(fleet, "yard", _idle_agent_j(fleet, "yard") + TOO_SMALL * need_of(yard).j_per_day)
+            set_budget(fleet, "yard", idle_agent_j(fleet, "yard") + TOO_SMALL * need_of(yard).j_per_day)
             fleet.wait(lambda: _has_left(fleet, "yard", yard["precision"]), "yard has moved down")
         fleet.wait(lambda: _has_stopped(fleet), "the fleet rests, or saves up energy")
         yield measured("rungs.advised", len(set(filter(None, advised_j))), "different budgets", at_most(1))
@@ -60,7 +60,7 @@ def _device(fleet: PhotoFleet, name: str) -> Json:
     return dict(fleet.api.get(f"/api/v1/devices/{name}"))
 
 
-def _set_budget(fleet: PhotoFleet, name: str, j_per_day: float) -> None:
+def set_budget(fleet: PhotoFleet, name: str, j_per_day: float) -> None:
     fleet.api.put(f"/api/v1/devices/{name}/budget", {"joules_per_day": ceil(j_per_day)})
 
 
@@ -69,11 +69,11 @@ def _try_budget(fleet: PhotoFleet, name: str, j_per_day: float) -> Json:
     return dict(fleet.api.post("/api/v1/bulk/change", preview)["effects"][0])
 
 
-def _idle_agent_j(fleet: PhotoFleet, name: str) -> float:
+def idle_agent_j(fleet: PhotoFleet, name: str) -> float:
     return float(_try_budget(fleet, name, 0)["waiting_j_per_day"])
 
 
-def _runs_its_rung(fleet: PhotoFleet, name: str) -> bool:
+def runs_its_rung(fleet: PhotoFleet, name: str) -> bool:
     """Whether a device has installed and timed the rung that was chosen for it."""
     if not fleet.api.is_online(name):
         return False
@@ -83,11 +83,11 @@ def _runs_its_rung(fleet: PhotoFleet, name: str) -> bool:
 
 
 def _has_left(fleet: PhotoFleet, name: str, rung: str) -> bool:
-    return _runs_its_rung(fleet, name) and _device(fleet, name)["precision"] != rung
+    return runs_its_rung(fleet, name) and _device(fleet, name)["precision"] != rung
 
 
 def _all_fit(fleet: PhotoFleet) -> bool:
-    return all(_runs_its_rung(fleet, name) and _device(fleet, name)["feasible"] for name in NAMES)
+    return all(runs_its_rung(fleet, name) and _device(fleet, name)["feasible"] for name in NAMES)
 
 
 def _has_stopped(fleet: PhotoFleet) -> bool:
@@ -100,7 +100,7 @@ def _outcome(fleet: PhotoFleet, name: str) -> Iterator[Figure]:
     device = _device(fleet, name)
     need = need_of(device)
     budget_j = device["budget_j_per_day"]
-    forecast_j = _idle_agent_j(fleet, name) + need.j_per_day
+    forecast_j = idle_agent_j(fleet, name) + need.j_per_day
     yield measured(f"rungs.{name}.budget", budget_j, "J a day")
     yield measured(f"rungs.{name}.bits", parse_rung(need.precision).weight_bits, "bits", note=need.precision)
     yield measured(f"rungs.{name}.accuracy", 100 * (need.accuracy or 0.0), "%", note="the fleet's validation")

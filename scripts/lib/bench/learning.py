@@ -112,6 +112,7 @@ def _runs(arguments: Namespace) -> list[Run]:
             job,
             arguments.metered,
             trains=not arguments.untrained,
+            slow=tuple(arguments.slow),
         )
         for per_class in arguments.per_class
         for seed in range(arguments.seeds)
@@ -150,6 +151,9 @@ def _parser() -> ArgumentParser:
     parser.add_argument("--data", type=Path, nargs="+", required=True, metavar="FOLDER", help="sets of pictures")
     parser.add_argument("--rung", nargs="+", default=["W4A4@96"], help="what the devices want, in turn (W4A4@96)")
     parser.add_argument("--metered", type=int, default=0, metavar="N", help="devices on a metered link (0)")
+    parser.add_argument(
+        "--slow", type=int, nargs="+", default=[], metavar="N", help="five times slower devices, from 0"
+    )
     parser.add_argument("--case", choices=CASES, default=CASES[0], help="how the pictures are divided (even)")
     parser.add_argument("--by-site", nargs="*", choices=TRIALS, metavar="TRIAL", help="test each site (all trials)")
     parser.add_argument("--seeds", type=int, default=1, metavar="N", help="fleets for each set (1)")

@@ -46,6 +46,8 @@ from protocol.wire.tasks import is_tuning, update_architecture
 
 METERED_MB: Final = 10_000.0
 """A month's limit that is too high to affect the choice of rungs."""
+LATENCY_MS: Final = 100.0
+SLOW_LATENCY_MS: Final = 5 * LATENCY_MS
 _HEAD_BYTES: Final = len(feature_cache.MAGIC) + 32
 
 
@@ -182,7 +184,8 @@ def _device(run: Run, fleet: Aggregator, folder: Path, index: int) -> LoneDevice
     name = f"device-{index}"
     data = folder / name / "pictures"
     (work := folder / name / "work").mkdir()
-    costs = tuple(Cost(str(each), 1, 1, EnergySource.MODELLED) for each in fleet.context.job.precisions)
+    latency_ms = SLOW_LATENCY_MS if index in run.slow else LATENCY_MS
+    costs = tuple(Cost(str(each), latency_ms, 1, EnergySource.MODELLED) for each in fleet.context.job.precisions)
     birth = replace(birth_of(data), costs=costs, metered_mb_per_month=METERED_MB if index < run.metered else 0.0)
     device = LoneDevice(fleet, data, work, birth, lambda _: None, name)
     device.want(run.rungs[index % len(run.rungs)])

@@ -36,6 +36,8 @@ class Run:
     trains: bool = True
     alone: int | None = None
     """The only device that joins."""
+    slow: Sequence[int] = ()
+    """The devices that report being five times slower."""
 
     @property
     def network(self) -> str:
