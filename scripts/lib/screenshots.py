@@ -16,8 +16,7 @@ from typing import Final
 
 import bitfleet
 from bitfleet.demo.cli import deal_pictures
-from bitfleet.demo.ladder_fleet import Ladder, LadderFleet
-from bitfleet.demo.launch import INFERENCES_PER_DAY
+from bitfleet.demo.ladder_fleet import INFERENCES_PER_DAY, Ladder, LadderFleet
 from bitfleet.local.photo_fleet import PATIENCE_S
 from bitfleet.local.processes import Child, Children, ProcessFleet, configure
 from bitfleet.machine import installed

@@ -97,11 +97,12 @@ def test_three_devices_gain_from_the_fleet_within_their_budgets(tmp_path: Path) 
     assert done.returncode == 0, done.stdout + done.stderr
     devices = json.loads((tmp_path / "result.json").read_text())["devices"]
     assert [(each["precision"], each["budget_j_per_day"], each["needs_j_per_day"]) for each in devices] == [
-        ("W8A8", None, 21_000),
-        ("W4A4@64", 19_000, 10_000),
-        ("W1A4@32", 9_000, 4_000),
+        ("W8A8", None, 105_000),
+        ("W4A4@64", 75_000, 50_000),
+        ("W1A4@32", 32_000, 20_000),
     ]
-    assert re.findall(r"gets a budget of ([\d,]+)", done.stdout) == ["19,000", "9,000"]
+    assert re.findall(r"gets a budget of ([\d,]+)", done.stdout) == ["75,000", "32,000"]
+    assert done.stdout.count("merged updates from device-0 (8-bit), device-1 (4-bit), device-2 (1-bit)") == 2
     assert "step 4 of 5: fine-tuning" in done.stdout
     assert set(re.findall(r" (W8A8[@\d]*)", done.stdout)) == {"W8A8@96"}
     for each in devices:

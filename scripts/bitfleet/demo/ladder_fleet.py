@@ -33,6 +33,8 @@ JOB: Final = {
     "required_gain": -1,  # the table shows what fine-tuning does, even if validation sees no gain
     "turns": "none",  # a device alone has none here, and the fleet must not be credited with them
 }
+INFERENCES_PER_DAY: Final = 5_000_000
+"""About two video streams. A device can save up an hour of its budget, which must pay for the whole demo."""
 FAST_HEAP: Final = (
     f"glibc.malloc.mmap_threshold={32 << 20}:glibc.malloc.trim_threshold={64 << 20}:glibc.malloc.hugetlb=1"
 )
@@ -43,6 +45,7 @@ class Ladder(NamedTuple):
     """The top rung's input width, and each lower rung with its budget as a share of the top rung's energy.
 
     Each rung has fewer pixels than the one above. Bits alone save too little on some processors to set a budget by.
+    A share lies midway between two rungs, so that noisy timings do not change the choice.
     """
 
     top_pixels: int
@@ -94,7 +97,7 @@ class LadderFleet(PhotoFleet):
         for name, share in zip(self.agents, cycle([None, *self._shares.values()]), strict=False):
             if share is not None:
                 budget_j = round(reading_j(devices[name]) + share * _top_j(devices[name]))
-                self.set_budget(name, budget_j)
+                self.api.put(f"/api/v1/devices/{name}/budget", {"joules_per_day": budget_j})
                 basis = f"its pictures' reading, and {100 * share:.0f} % of what {self._top} takes"
                 say(f"{name} gets a budget of {budget_j:,} J a day: {basis}")
 
@@ -123,6 +126,7 @@ class LadderFleet(PhotoFleet):
 
     def fine_tuned(self) -> dict[str, Json]:
         """Print each round of fine-tuning until the last, and return the devices by id."""
+        say(str(Step.FINE_TUNING))
         self.until(self._is_done, "the rungs are fine-tuned", TRAINING_S, POLL_S)
         return self.on_their_rungs()
 
@@ -160,7 +164,7 @@ class LadderFleet(PhotoFleet):
             self._printed.add(row["number"])
             sizes = f"{size(row['update_bytes'])} instead of {size(row['update_fp32_bytes'])}"
             rung = row["rung"] if row["rung"] in self._shares else self._top
-            say(f"fine-tuning {rung}: {plural(updates, 'one-bit update')}, {sizes}")
+            say(f"fine-tuning {rung}: merged {plural(updates, 'one-bit update')}, {sizes}")
 
 
 def _are_idle(rungs: Sequence[Json]) -> bool:

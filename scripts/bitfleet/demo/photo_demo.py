@@ -16,8 +16,8 @@ from aggregator.storage.tables import TOP_RUNG
 from bitfleet.demo import results
 from bitfleet.demo.alone import accuracy_alone
 from bitfleet.demo.dealing import Dealt, count
-from bitfleet.demo.ladder_fleet import Ladder, LadderFleet, reading_j
-from bitfleet.demo.launch import INFERENCES_PER_DAY, PREFIX, DemoError, Step, console, name_of, say
+from bitfleet.demo.ladder_fleet import INFERENCES_PER_DAY, Ladder, LadderFleet, reading_j
+from bitfleet.demo.launch import PREFIX, DemoError, Step, console, name_of, say
 from bitfleet.demo.results import Row
 from bitfleet.errors import Error
 from bitfleet.local.photo_fleet import Json, Photographs, infer, link, need_of
@@ -25,8 +25,9 @@ from bitfleet.local.status_line import status_line
 from bitfleet.model import Model, load
 from edge.measure._disturbance import present_disturbance
 from protocol.classifier.class_names import same_names
+from protocol.model.rungs import parse_rung
 
-FOR_DIGITS: Final = Ladder(96, {"W4A4@64": 0.9, "W1A4@32": 0.4})
+FOR_DIGITS: Final = Ladder(96, {"W4A4@64": 0.7, "W1A4@32": 0.27})
 FOR_PHOTOGRAPHS: Final = Ladder(160, {"W4A4@128": 0.85, "W1A4@80": 0.4})
 """A real fleet's top rung has 224 pixels, which would take minutes longer."""
 TRIED: Final = frozenset({Why.UP_TO_DATE, Why.RESTING, Why.SHARES_TRAINING})
@@ -64,6 +65,7 @@ def photo_demo(pictures: Dealt, ladder: Ladder, folder: Path, *, output: Path, b
             files = {each["precision"]: fleet.file_of(each) for each in devices.values()}
             rungs = {each["precision"]: each for each in fleet.rungs()}
             updates = [each for each in fleet.api.every("/api/v1/updates") if each["accepted"] and each["loss"]]
+            merged = list(_merge_notes(devices, fleet.api.every("/api/v1/rounds"), updates))
             mains = devices[name_of(0)]
             evaluation = fleet.api.get(f"/api/v1/models/{mains['model_version']}")["evaluation"]
             background.map(tested, files.values())
@@ -75,7 +77,7 @@ def photo_demo(pictures: Dealt, ladder: Ladder, folder: Path, *, output: Path, b
             accuracies = alone(name, untrained[rung]), tested(untrained[rung]).accuracy, tested(files[rung]).accuracy
             rows.append(_row(device, shares[name], rungs[rung], updates, *accuracies))
         top = files[mains["precision"]]
-        notes = [*results.notes(rows, tested(top)), *_rung_notes(devices, rungs, untrained)]
+        notes = [*results.notes(rows, tested(top)), *merged, *_rung_notes(devices, rungs, untrained)]
         notes = list(map(ladder.with_pixels, notes))
         report = output / "demo-report.html"
         report.write_text(results.report(rows, notes, pictures, load(top), tested(top)), encoding="utf-8")
@@ -132,6 +134,16 @@ def _row(
         update_bytes=sum(each["payload_bytes"] for each in sent),
         update_fp32_bytes=sum(each["fp32_bytes"] for each in sent),
     )
+
+
+def _merge_notes(devices: Mapping[str, Json], rounds: Sequence[Json], updates: Sequence[Json]) -> Iterator[str]:
+    """Say whose updates went into each fine-tuning, and at how many bits those devices run."""
+    rungs = {row["number"]: row["rung"] for row in rounds}
+    bits = {name: parse_rung(device["precision"]).weight_bits for name, device in devices.items()}
+    for rung in sorted({rungs[update["round"]] for update in updates}, reverse=True):
+        senders = sorted({update["device"] for update in updates if rungs[update["round"]] == rung})
+        named = ", ".join(f"{name} ({bits[name]}-bit)" for name in senders)
+        yield f"Fine-tuning {rung} merged updates from {named}."
 
 
 def _rung_notes(devices: Mapping[str, Json], rungs: Mapping[str, Json], files: Mapping[str, Path]) -> Iterator[str]:

@@ -8,7 +8,7 @@ from rich import box
 from rich.table import Table
 
 from bitfleet.demo.dealing import Dealt
-from bitfleet.demo.launch import INFERENCES_PER_DAY
+from bitfleet.demo.ladder_fleet import INFERENCES_PER_DAY
 from bitfleet.evaluation import Evaluation
 from bitfleet.model import Model
 from bitfleet.report.model import render
@@ -79,10 +79,10 @@ def notes(rows: Sequence[Row], tested: Evaluation) -> Iterator[str]:
     sources = " or ".join(sorted({row.energy_source for row in rows}))
     yield "Each device runs a rung: the model at one precision and input size. W4A4@64 is 4 bits, at 64 pixels."
     yield f"Accuracy is on {plural(tested.pictures, 'test picture')}. Alone is without fine-tuning."
-    yield f"Energy is {sources}, for {INFERENCES_PER_DAY:,} inferences a day. The budgets do not limit fine-tuning."
+    yield f"Energy is {sources}, for {INFERENCES_PER_DAY:,} inferences a day. Spare energy pays for fine-tuning."
     if update_bytes := sum(row.update_bytes for row in rows):
         ratio = sum(row.update_fp32_bytes for row in rows) / update_bytes
-        yield f"Updates are 1/{ratio:.0f} of their size at fp32. Each device also downloads and fine-tunes every rung."
+        yield f"Updates are 1/{ratio:.0f} of their size at fp32. Each device also downloads every rung."
     for row in rows:
         if len(rows) > 1 and row.percent_after <= row.percent_alone:
             yield f"The fleet does not help {row.name} on these pictures."
