@@ -56,6 +56,7 @@ def figures(*, quick: bool, sites: Sequence[Path] | None = None, on_mains: bool 
             _set_budgets(fleet)
         began_s = time.monotonic()
         fleet.change(training_share=0.01)
+        _request_rungs(fleet, train=True)
         fleet.wait(lambda: all(is_fine_tuned(fleet, rung) for rung in RUNGS.values()), "all are fine-tuned", TRAINING_S)
         devices = fleet.settled()
         took_s = time.monotonic() - began_s
@@ -71,9 +72,13 @@ def figures(*, quick: bool, sites: Sequence[Path] | None = None, on_mains: bool 
 
 def _make_rungs(fleet: PhotoFleet) -> None:
     fleet.wait(lambda: all(runs_its_rung(fleet, name) for name in NAMES), "all have timed the top rung")
-    for rung in RUNGS.values():
-        fleet.api.put(f"/api/v1/ladder/{rung}/request", {"train": True})
+    _request_rungs(fleet, train=False)
     fleet.wait(lambda: all(rung["version"] for rung in fleet.api.get("/api/v1/ladder")["rungs"]), "the rungs are made")
+
+
+def _request_rungs(fleet: PhotoFleet, *, train: bool) -> None:
+    for rung in RUNGS.values():
+        fleet.api.put(f"/api/v1/ladder/{rung}/request", {"train": train})
 
 
 def _set_budgets(fleet: PhotoFleet) -> None:
