@@ -32,7 +32,6 @@ JOB: Final = {
     "training_passes": 1440,
     "passes_per_picture": 0,
     "training_share": 0.0,  # until the budgets are set
-    "min_per_precision": 1,
     "turns": "none",
     "gather_s": 5.0,
 }
@@ -55,8 +54,7 @@ def figures(*, quick: bool, sites: Sequence[Path] | None = None, on_mains: bool 
         if not on_mains:
             _set_budgets(fleet)
         began_s = time.monotonic()
-        fleet.change(training_share=0.01)
-        _request_rungs(fleet, train=True)
+        first_rungs = _start_training(fleet)
         fleet.wait(lambda: all(is_fine_tuned(fleet, rung) for rung in RUNGS.values()), "all are fine-tuned", TRAINING_S)
         devices = fleet.settled()
         took_s = time.monotonic() - began_s
@@ -67,7 +65,7 @@ def figures(*, quick: bool, sites: Sequence[Path] | None = None, on_mains: bool 
             accuracy = load(files[RUNGS[name]]).evaluate(site / "test").accuracy
             yield measured(f"together.{name}.accuracy", 100 * accuracy, "%", note=RUNGS[name])
         if not on_mains:
-            yield from _spending(devices, took_s)
+            yield from _spending(devices, first_rungs, took_s)
 
 
 def _make_rungs(fleet: PhotoFleet) -> None:
@@ -89,6 +87,16 @@ def _set_budgets(fleet: PhotoFleet) -> None:
             set_budget(fleet, name, needed_j / (1 - SPARE))
 
 
+def _start_training(fleet: PhotoFleet) -> dict[str, str]:
+    """Turn fine-tuning on, which takes a restart, and return each device's rung."""
+    fleet.api.post("/api/v1/rounds/pause")
+    fleet.change(training_share=0.01)
+    _request_rungs(fleet, train=True)
+    rungs = {name: device["precision"] for name, device in fleet.settled().items()}
+    fleet.api.post("/api/v1/rounds/resume")
+    return rungs
+
+
 def _inferences_j(device: Json, rung: str) -> float:
     need = DeviceChoice.view(device["decision"]).alternative(rung)
     assert need is not None
@@ -104,10 +112,11 @@ def _merged_updates(fleet: PhotoFleet) -> Iterator[Figure]:
         yield measured(f"together.{name}.updates", len(senders), "updates", note=rung)
 
 
-def _spending(devices: Mapping[str, Json], took_s: float) -> Iterator[Figure]:
+def _spending(devices: Mapping[str, Json], first_rungs: Mapping[str, str], took_s: float) -> Iterator[Figure]:
     for name, device in devices.items():
         budget_j = device["budget_j_per_day"]
-        used_j = device["budget_used"] * budget_j + _inferences_j(device, device["precision"]) * took_s / DAY_S
+        used_j = device["budget_used"] * budget_j + _inferences_j(device, RUNGS[name]) * took_s / DAY_S
         allowed_j = budget_j * (BURST_S + took_s) / DAY_S
-        yield measured(f"together.{name}.budget", budget_j, "J a day", note=f"ends on {device['precision']}")
+        rungs = f"from {first_rungs[name]} to {device['precision']}"
+        yield measured(f"together.{name}.budget", budget_j, "J a day", note=rungs)
         yield measured(f"together.{name}.used", 100 * used_j / allowed_j, "%", at_most(100), "of its credit")
