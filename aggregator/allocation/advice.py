@@ -9,13 +9,12 @@ from typing import Final
 
 from aggregator.allocation import allowance
 from aggregator.allocation.allowance import expected_waiting_j
-from aggregator.allocation.explain import at_least, figure
+from aggregator.allocation.explain import at_least, describe_rest, figure
 from aggregator.allocation.limits import ENERGY
-from aggregator.storage.records import Alternative, DeviceChoice, DeviceInfo
+from aggregator.storage.records import Alternative, DeviceChoice
 from aggregator.storage.tables import Device
 from export.prediction import Source
 from protocol.costs._inference import daily_j
-from protocol.costs._picture_price import BOOKED, READING_DOMINATES
 from protocol.costs.budget import J_PER_WH, LEAST_LOOKS, smallest_budget_j
 
 PREDICTION_MARGIN: Final = 1.5
@@ -148,20 +147,6 @@ def describe_loss(device: Device) -> str:
     if chosen is None or advised is None:
         return ""
     return f"{chosen.precision} is {chosen.lost_points} points below the best rung; a budget of {advised} avoids that"
-
-
-def describe_rest(info: DeviceInfo, chosen: Alternative | None) -> str:
-    """Say what a picture takes besides the network, where that figure is from, and what helps if it dominates."""
-    if info.camera:
-        return f"each frame takes {figure(info.frame_mj)} mJ"
-    source = "by its account" if BOOKED in info.codecs else "by a timing of its own files"
-    text = f"reading a picture takes another {figure(info.frame_mj)} mJ (modelled, {source})"
-    if chosen is None:
-        return text
-    text += f", so {figure(chosen.energy_mj + info.frame_mj)} in all"
-    if info.frame_mj <= chosen.energy_mj:
-        return text
-    return f"{text}: {READING_DOMINATES}"
 
 
 def clauses(device: Device) -> list[str]:

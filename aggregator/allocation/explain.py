@@ -8,6 +8,8 @@ from math import ceil, floor, log10
 
 from aggregator.allocation.limits import DOWNLOADS, ENERGY, LATENCY, MEMORY, Limits, contradiction
 from aggregator.allocation.options import RETURN_ROOM, ROOM, STAY, Member, Option
+from aggregator.storage.records import Alternative, DeviceInfo
+from protocol.costs._picture_price import BOOKED, READING_DOMINATES
 
 _MEGABYTE = 1e6
 
@@ -105,6 +107,20 @@ def infeasible(member: Member, options: Sequence[Option], option: Option) -> str
         f"{limit} {_amount(limit, needs[limit] or 0.0)}" for limit in limits.broken(needs) if needs[limit] is not None
     )
     return f"{contradict}; {name} comes closest: it would work with {would}"
+
+
+def describe_rest(info: DeviceInfo, chosen: Alternative | None) -> str:
+    """Say what a picture takes besides the network, where that figure is from, and what helps if it dominates."""
+    if info.camera:
+        return f"each frame takes {figure(info.frame_mj)} mJ"
+    source = "by its account" if BOOKED in info.codecs else "by a timing of its own files"
+    text = f"reading a picture takes another {figure(info.frame_mj)} mJ (modelled, {source})"
+    if chosen is None:
+        return text
+    text += f", so {figure(chosen.energy_mj + info.frame_mj)} in all"
+    if info.frame_mj <= chosen.energy_mj:
+        return text
+    return f"{text}: {READING_DOMINATES}"
 
 
 def smallest(limits: Limits, options: Sequence[Option]) -> float | None:

@@ -11,9 +11,8 @@ import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from aggregator.allocation.advice import describe_rest
 from aggregator.allocation.backends import described
-from aggregator.allocation.explain import figure
+from aggregator.allocation.explain import describe_rest, figure
 from aggregator.allocation.limits import ENERGY
 from aggregator.allocation.savings import credited
 from aggregator.api.columns import Columns
