@@ -294,9 +294,9 @@ def test_a_choice_of_kernels_applies_only_on_the_machine_that_made_it(
     expected = unpack(archive, tmp_path)
     assert answers(tmp_path / "probe", "--state", tmp_path / "porch") == expected["answers of porch"]
     file = tmp_path / "porch" / kernel_choice.CHOICES_FILE
-    monkeypatch.setattr(kernel_choice, "machine", lambda: json.loads(file.read_text())["machine"])
+    monkeypatch.setattr(kernel_choice, "describe_machine", lambda: json.loads(file.read_text())["machine"])
     assert {"porch": kernel_choice._read(file)} == expected["kernel choices"]
-    monkeypatch.setattr(kernel_choice, "machine", lambda: "another machine")
+    monkeypatch.setattr(kernel_choice, "describe_machine", lambda: "another machine")
     assert kernel_choice._read(file) == {}
 
 
