@@ -303,7 +303,7 @@ def test_the_birth_prices_a_picture_by_its_files_and_then_by_the_account(
     device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """BF-230."""
-    monkeypatch.setattr("edge.daemon.pictures.LOOK_EVERY_S", 0.2)
+    monkeypatch.setattr("edge.daemon.pictures.LOOK_EVERY_S", 3600.0)
     monkeypatch.setattr("edge.daemon._pricing.LOOK_EVERY_S", 0.2)
     pictures = device.folder / "pictures"
     add_picture(pictures / "cat" / "1.png")

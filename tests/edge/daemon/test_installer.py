@@ -21,6 +21,7 @@ from edge.machine.board import work_mj
 from edge.machine.stopwatch import Calls
 from edge.meters.base import ModelledMeter
 from edge.storage.journal import Journal
+from protocol.costs._picture_price import BookedPrice
 from protocol.wire.messages import Cost, ModelOffer
 
 
@@ -120,7 +121,9 @@ def test_the_timings_of_another_machine_are_dropped(tmp_path: Path, board: Simpl
     installer.install(2, "W4A8")
     monkeypatch.setattr(backends, "describe_machine", lambda: "another board")
     moved = Installer(tmp_path)
+    moved.journal.note(read_source="ab", booked_price=BookedPrice("W4A8", 50.0))
     moved.update.compare()
+    assert (moved.journal.record.read_source, moved.journal.record.booked_price.mean_mj) == ("", 0)
     assert moved.latencies() == {"W4A8": 10.0}
 
 
