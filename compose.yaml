@@ -40,6 +40,7 @@ services:
       BITFLEET_AGGREGATOR: ${AGGREGATOR:-}
       BITFLEET_JOIN_TOKEN: ${TOKEN:-}
     volumes: ["agent:/state", "${PICTURES:-~/pictures}:/pictures:ro"]
+    shm_size: 128m # for the weights during fine-tuning, which would otherwise go to the disk
     mem_limit: ${AGENT_MEMORY:-2g}
 
 volumes:
