@@ -27,7 +27,7 @@ SLOW: Final = NAMES[0]
 SLOWER: Final = 5
 TURN_S: Final = 0.2
 PIXELS: Final = 128
-JOB: Final = {"precisions": ["W8A8"], "passes_per_picture": 0, "turns": "none", "gather_s": 0}
+JOB: Final = {"precisions": ["W8A8"], "passes_per_picture": 0, "gather_s": 0}
 SLOW_TIMINGS: Final = f"""
 import sys
 
@@ -55,11 +55,12 @@ def figures(*, quick: bool, sites: Sequence[Path] | None = None) -> Iterator[Fig
 
 
 def _fine_tune_s(job: Json, pictures: Mapping[str, Photographs]) -> float:
-    folder = scratch()
+    folder = scratch() / f"slow-{len(pictures)}"
+    folder.mkdir()
     (folder / "sitecustomize.py").write_text(SLOW_TIMINGS)
     settings = {"start": str(resized_network(folder / "network", PIXELS)), "page": False}
     job = job | {"min_devices": len(pictures)}
-    with console.status("") as status, PhotoFleet(folder / "slow", status.update, job, settings) as fleet:
+    with console.status("") as status, PhotoFleet(folder / "fleet", status.update, job, settings) as fleet:
         fleet.children.environment[_NORMAL_PRIORITY] = "1"
         for name, own in pictures.items():
             fleet.add(name, own)
