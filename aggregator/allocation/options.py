@@ -1,6 +1,6 @@
 """A device's options, with their daily cost and their gain for the fleet.
 
-Latency limits apply to measured latencies, and to precisions that should be slower than one that was too slow.
+Latency limits apply to measured latencies, and to precisions that are all but certain to be too slow.
 The energy of updates counts only if the job sets the rounds per day.
 """
 
@@ -28,6 +28,8 @@ from protocol.wire.messages import Cost, EnergySource
 LEAST_BUSY: Final = 0.02
 """An inference keeps a core busy for at least this share of its latency. A lower energy was stored by the first
 release, whose model of energy gave a thousandth."""
+_CLEARLY_SLOWER: Final = 1.5
+"""A rung that is predicted to take this many times the limit is not worth a trial. Predictions err by a quarter."""
 
 
 def inferences(
@@ -302,17 +304,18 @@ def _option(
 
 
 def _latency_ms(common: Common, member: Member, name: str) -> float | None:
-    """Return the measured latency, or a prediction if even a faster precision has exceeded the limit."""
+    """Return the measured latency, or a prediction if the timing of a faster precision rules this one out."""
     limit_ms = member.limits.latency_ms
     if name in member.latency_ms or limit_ms is None:
         return member.latency_ms.get(name)
     relative = common.relative_times(member.kernels)
-    scaled_ms = [
-        time_ms * relative[name] / relative[other]
-        for other, time_ms in member.latency_ms.items()
-        if time_ms > limit_ms and other in relative and relative[other] < relative[name]
-    ]
-    return min(scaled_ms, default=None)
+    too_slow_ms = []
+    for other, time_ms in member.latency_ms.items():
+        if other in relative and relative[other] < relative[name]:
+            scaled_ms = time_ms * relative[name] / relative[other]
+            if time_ms > limit_ms or scaled_ms > _CLEARLY_SLOWER * limit_ms:
+                too_slow_ms.append(scaled_ms)
+    return min(too_slow_ms, default=None)
 
 
 def memory_bytes(network: Architecture, precision: Precision) -> int:
