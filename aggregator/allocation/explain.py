@@ -113,7 +113,9 @@ def describe_rest(info: DeviceInfo, chosen: Alternative | None) -> str:
     """Say what a picture takes besides the network, where that figure is from, and what helps if it dominates."""
     if info.camera:
         return f"each frame takes {figure(info.frame_mj)} mJ"
-    source = "by its account" if BOOKED in info.codecs else "by a timing of its own files"
+    source = (
+        "by its account, which includes starting commands" if BOOKED in info.codecs else "by a timing of its own files"
+    )
     text = f"reading a picture takes another {figure(info.frame_mj)} mJ (modelled, {source})"
     if chosen is None:
         return text

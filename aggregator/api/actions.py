@@ -114,7 +114,7 @@ def _budget(joules: float | str | None) -> str:
         return "the device's own limit"
     if isinstance(joules, str) and "Wh" in joules:
         return joules
-    return "no limit" if float(joules) >= MAINS_J_PER_DAY else f"{float(joules):g} J/day"
+    return "no limit" if float(joules) >= MAINS_J_PER_DAY else f"{float(joules):.10g} J/day"
 
 
 def _value(name: str, value: Any) -> str:

@@ -219,7 +219,7 @@ def _set_budget(bulk: Bulk, arguments: list[str] | None, action: str, kind: str,
     if budget.is_mains:
         bulk.change(devices, typed, f"has no {kind} limit", f"have no {kind} limit")
     else:
-        amount = budget if budget.includes_idle else f"{budget.joules:g} J/day"
+        amount = budget if budget.includes_idle else f"{budget.joules:.10g} J/day"
         limit = f"{'an' if kind == 'energy' else 'a'} {kind} budget of {amount}"
         bulk.change(devices, typed, f"has {limit}", f"each have {limit}")
 

@@ -441,12 +441,13 @@ def _problem(kind: Kind, troubles: Sequence[_Trouble]) -> Problem:
         details[trouble.detail or wording.cause] += len(trouble.devices)
     cause = max(details, key=details.__getitem__)
     example = "" if len(details) == 1 else "for example, "
+    named = min(name for trouble in troubles if (trouble.detail or wording.cause) == cause for name in trouble.devices)
     return Problem(
         kind,
         wording.severity,
         f"{subject(devices)} {wording.one if len(devices) == 1 else wording.several}: {example}{cause}",
         wording.remedy,
-        wording.command.format(device=devices[0]),
+        wording.command.format(device=named),
         wording.action,
         min((trouble.since for trouble in troubles if trouble.since), default=0.0),
         max(trouble.until for trouble in troubles),

@@ -106,6 +106,8 @@ def measure(
     from protocol.cli.terminal import say  # noqa: PLC0415
 
     if compare is not None:
+        if plot or markdown:
+            say("--plot and --markdown do not apply to --compare", label="warning", style="yellow", stderr=True)
         measuring.compare(*compare, json_file)
         return
     keep_small()  # as the agent does; otherwise a model's peak of memory depends on those before it

@@ -46,12 +46,14 @@ class Pricing:
         self._due_s = -inf
         self._reading_mj = 0.0
         self._announced_mj = 0.0
+        self._announced_rungs = 0
         self.advance()
 
     def announce(self) -> Price:
         """Return the price for a birth message."""
         price = self._price()
         self._announced_mj = self._total_mj(price)
+        self._announced_rungs = len(price.costs)
         return price
 
     def advance(self) -> bool:
@@ -71,11 +73,13 @@ class Pricing:
         self._pictures.input_shape = slot.network.input_shape
         self._reading_mj = record.reading_mj
         self._journal.note(booked_price=booked)
-        change_mj = self._total_mj(self._price()) - self._announced_mj
+        price = self._price()
+        change_mj = self._total_mj(price) - self._announced_mj
         if is_new_rung:
             with suppress(OSError):  # later pictures need no write, since the account has them after a restart
                 self._journal.change()
-        return not -FALL * self._announced_mj <= change_mj <= RISE * self._announced_mj
+        is_noise = -FALL * self._announced_mj <= change_mj <= RISE * self._announced_mj
+        return not is_noise or len(price.costs) > self._announced_rungs  # `measure` may have added some
 
     def _price(self) -> Price:
         """A camera knows what its frames will take once it is paced, which its account cannot show yet."""

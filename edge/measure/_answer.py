@@ -44,7 +44,7 @@ def _name(subject: Measured) -> str:
 def _described(subject: Measured, limits: Limits) -> str:
     latency = as_judged(subject).latency
     assert latency is not None
-    figures = [f"{latency.p50_ms:.3g} ms", f"{daily_j_text(subject, limits) or 0} J a day"]
+    figures = [f"{latency.p50_ms:.3g} ms", f"{daily_j_text(subject, limits) or 0} J a day for the network"]
     if limits.max_latency_ms is not None and subject.after_pause_ms:
         figures.insert(1, f"{subject.after_pause_ms:.3g} after a pause")
     if subject.facts.accuracy is not None:

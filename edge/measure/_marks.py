@@ -82,6 +82,6 @@ def described_limits(limits: Limits) -> str:
     budget = "and there is no budget"
     if limits.j_per_day is not None:
         budget = f"for which the budget leaves {floor(limits.j_per_day):,} J"
-        budget += f" after {limits.rest_mj:,.1f} mJ for reading each" if limits.rest_mj else ""
+        budget += f" after a planned {limits.rest_mj:,.1f} mJ for reading each" if limits.rest_mj else ""
     latency = "" if limits.max_latency_ms is None else f" A picture may take {limits.max_latency_ms:g} ms."
     return f"{day}, {budget}.{latency}"

@@ -1,26 +1,23 @@
 """Adds the reading of a file to a measurement of networks, and describes what a whole picture takes."""
 
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 
-from edge.data import DataError
-from edge.data.load import open_source
-from edge.data.source import StoredFiles
 from edge.machine.board import work_mj
 from edge.machine.stopwatch import MS_PER_S
 from edge.measure._marks import as_judged
 from edge.measure._reading import time_reading
 from edge.measure.document import Document, Limits, Measured
+from edge.measure.pictures import picture_files
 from protocol.costs._inference import daily_j
 from protocol.costs._picture_price import READING_DOMINATES
 
 
 def with_reading(document: Document, source: Path | None, limits: Limits | None) -> Document:
     """Time a few files for each input size. Unless a fleet has done so, also take their reading from the `limits`."""
-    reading_ms = cache(partial(time_reading, _picture_files(source)))
+    reading_ms = cache(partial(time_reading, picture_files(source)))
     subjects = tuple(
         replace(subject, reading_ms=reading_ms(subject.facts.input_shape) or None)
         if _is_one_picture(subject)
@@ -34,15 +31,6 @@ def with_reading(document: Document, source: Path | None, limits: Limits | None)
         left_j = max(0.0, limits.j_per_day - daily_j(rest_mj, limits.pictures_per_day))
         limits = replace(limits, j_per_day=left_j, rest_mj=rest_mj)
     return replace(document, limits=limits)
-
-
-def _picture_files(source: Path | None) -> Sequence[Path]:
-    """Return no files if a source cannot be read, or has all its pictures in one."""
-    for held_out in (False, True):
-        with suppress(DataError, OSError):
-            pictures = source and open_source(source, held_out=held_out).pictures
-            return pictures.paths if isinstance(pictures, StoredFiles) else ()
-    return ()
 
 
 def picture_figures(document: Document) -> Iterator[tuple[str, dict[str, float | None]]]:
@@ -70,6 +58,8 @@ def describe_picture_figures(document: Document) -> str:
     text += " Reading was timed on a few of your files, and its energy is modelled."
     if main.reading_ms > main.latency.processor_ms:
         text += f" It takes longer than the network, so {READING_DOMINATES}."
+    if document.limits and document.limits.rest_mj not in {0.0, _reading_mj(main)}:
+        text += " What fits is judged by the reading that the agent has reported, and not by this one."
     return text
 
 

@@ -1,16 +1,22 @@
 """The pictures that a model is timed with. The kernels skip zeros, so the time depends a little on what they show."""
 
+from collections.abc import Sequence
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
 from edge.data import DataError
-from edge.data.dataset import _OnlyTestPictures
+from edge.data.class_folders import pictures_of
+from edge.data.dataset import NoLabels, _OnlyTestPictures
 from edge.data.load import open_source
 from edge.inference.session import Pictures
 from protocol.model.architecture import Shape
+
+if TYPE_CHECKING:
+    from edge.data.source import LabelledPictures
 
 PICTURES: Final = 8
 
@@ -19,11 +25,31 @@ def pictures_for(shape: Shape, source: Path | None = None) -> Pictures:
     """Return a few pictures of a source as uint8[N, C, H, W], or noise without one. Raises DataError."""
     if source is None:
         return np.random.default_rng(0).integers(0, 256, (1, *shape), dtype=np.uint8)
+    return _open_pictures(source).read(shape, PICTURES).pictures_NCHW
+
+
+def picture_files(source: Path | None) -> Sequence[Path]:
+    """Return no files if a source cannot be read, or has all its pictures in one."""
+    from edge.data.source import StoredFiles  # noqa: PLC0415 (it loads Pillow)
+
+    with suppress(DataError, OSError):
+        if source and isinstance(pictures := _open_pictures(source).pictures, StoredFiles):
+            return pictures.paths
+    return ()
+
+
+def _open_pictures(source: Path) -> "LabelledPictures":
+    """A timing needs no labels, so a plain folder counts as one class."""
+    from edge.data.source import LabelledPictures, StoredFiles  # noqa: PLC0415 (it loads Pillow)
+
     try:
-        found = open_source(source)
+        return open_source(source)
     except _OnlyTestPictures:
-        found = open_source(source, held_out=True)
-    return found.read(shape, PICTURES).pictures_NCHW
+        return open_source(source, held_out=True)
+    except NoLabels:
+        if not (files := list(islice(pictures_of(source), PICTURES))):
+            raise
+        return LabelledPictures(source=source, pictures=StoredFiles(files), labels_N=np.zeros(len(files), np.int64))
 
 
 def pictures_or_noise(shape: Shape, source: Path | None) -> Pictures:

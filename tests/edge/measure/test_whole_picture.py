@@ -18,6 +18,7 @@ from edge.measure._marks import Mark, marks_of
 from edge.measure._whole_picture import with_reading
 from edge.measure.document import Limits
 from edge.measure.history import entries_of
+from edge.measure.pictures import pictures_for
 from edge.measure.report import summary
 from protocol.cli import _spinner
 
@@ -41,6 +42,11 @@ def test_reading_is_shown_and_taken_from_the_budget_once(pictures: Path) -> None
     assert "a lower rung saves little" in summary(run)
     of_fleet = Limits(1000, 40.0, None, rest_mj=7.0)
     assert with_reading(document(QUICK), pictures, of_fleet).limits == of_fleet
+
+
+def test_a_folder_without_classes_can_be_timed(pictures: Path) -> None:
+    assert pictures_for((3, 8, 8), pictures / "cat").shape == (1, 3, 8, 8)
+    assert with_reading(document(QUICK), pictures / "cat", None).subjects[0].reading_ms > 0
 
 
 def test_without_files_no_reading_is_claimed(tmp_path: Path) -> None:
