@@ -79,6 +79,8 @@ def energy_retry_s(offer: Offer, energy: Energy) -> float:
     """
     if offer.backbone or offer.may_wait:
         return 0.0
+    if payment.can_pay(payment.of_task(offer, energy), energy):  # the task was only sized for its former budget
+        return 0.0
     if energy.credit is None or energy.training_budget_j is not None:
         return TRAINING_RETRY_S
     return max(TRAINING_RETRY_S, energy.credit.refill_s)

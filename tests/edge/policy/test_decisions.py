@@ -94,6 +94,10 @@ def test_a_device_in_debt_is_not_asked_to_train_until_it_could_have_saved_up() -
     assert energy_retry_s(BESIDE_RICHER, energy(-200)) == 0
 
 
+def test_a_device_with_credit_may_be_asked_again_after_a_new_budget_has_ended_its_task() -> None:
+    assert energy_retry_s(TUNE, energy(100)) == 0
+
+
 def test_labels_that_miss_their_round_are_in_a_later_version() -> None:
     assert labelled_in(LABELS, RoundState(5, "collecting", 4), 0) == 5
     assert labelled_in(LABELS, RoundState(6, "announced", 6), 0) == 7
