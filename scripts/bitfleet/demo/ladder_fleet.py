@@ -87,6 +87,8 @@ class LadderFleet(PhotoFleet):
         for rung in self._shares:
             self.api.put(f"/api/v1/ladder/{rung}/request", {"train": True})
         self._progress(str(Step.FIRST_MODEL), None)
+        self.until(lambda: self.newest()["version"], "there is a model", PATIENCE_S, POLL_S)
+        self.api.post("/api/v1/rounds/pause")  # with cached rungs, fine-tuning would begin before `set_budgets`
         self.until(lambda: self.running(1) >= self.agents.keys(), "the devices have a model", PATIENCE_S, POLL_S)
         self.until(lambda: all(map(_is_timed, self._devices().values())), "they have timed it", PATIENCE_S, POLL_S)
         return self.file_of(self.api.get(f"/api/v1/devices/{min(self.agents)}"))
@@ -100,6 +102,7 @@ class LadderFleet(PhotoFleet):
                 self.api.put(f"/api/v1/devices/{name}/budget", {"joules_per_day": budget_j})
                 basis = f"its pictures' reading, and {100 * share:.0f} % of what {self._top} takes"
                 say(f"{name} gets a budget of {budget_j:,} J a day: {basis}")
+        self.api.post("/api/v1/rounds/resume")
 
     def untrained_files(self) -> dict[str, Path]:
         """Wait until fine-tuning begins, or turns out not to, and return the file of each rung."""
