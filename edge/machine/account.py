@@ -365,6 +365,7 @@ class Account:
         self._uncharged = NOTHING
         self._uncharged_since_s = book.at.uptime_s
         self._is_new_limit = False
+        self._stated_idle_w = None
         self._is_metered = False
         if saved is None:
             self._hand_to_owner(file)

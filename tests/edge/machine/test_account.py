@@ -285,6 +285,8 @@ def test_a_new_budget_is_not_charged_with_what_other_processes_had_yet_to_save(b
 
 def test_all_processes_book_the_idle_power_that_the_owner_has_stated(board: Board) -> None:
     program = board.process()
+    program.state_idle_power(9.0)  # a camera, before the device has joined a fleet
+    program.save()
     for stated_w, total_mj in ((0.5, 50_000), (0.0, 250_000)):
         with board.process() as agent:
             agent.state_idle_power(stated_w)
