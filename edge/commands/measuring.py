@@ -1,6 +1,7 @@
 """The steps of `bitfleet measure`."""
 
 import json
+import re
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing
@@ -268,10 +269,9 @@ def _batches(option: str, text: str) -> tuple[int, ...]:
 
 
 def _input_size(text: str) -> tuple[int, int]:
+    is_size = re.fullmatch(r"[1-9][0-9]{0,8}(x[1-9][0-9]{0,8})?", text.lower())
     sides = text.lower().split("x")
-    if len(sides) > 2 or not all(
-        side.isdecimal() and len(side) < 9 and 1 <= int(side) <= _MAX_PIXELS for side in sides
-    ):
+    if not is_size or max(map(int, sides)) > _MAX_PIXELS:
         raise MeasureError(f"--pixels {text}: expected a size like 320 or 640x480, with at most {_MAX_PIXELS} a side")
     return int(sides[0]), int(sides[-1])
 
