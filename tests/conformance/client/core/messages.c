@@ -110,6 +110,7 @@ static const struct field BIRTH_FIELDS[] = {
     [BIRTH_STAGES] = {LIST_TO(8, &STAGE), LATER},
     [BIRTH_SCORE] = {BYTES_TO(64), LATER},
     [BIRTH_VALIDATION_ACCURACY] = {NUMBER_TO(1), LATER},
+    [BIRTH_IDLE_W] = {NUMBER_TO(1000), LATER},
     {0},
 };
 static const struct field SPENDING_FIELDS[] = {
