@@ -250,9 +250,10 @@ def test_a_device_masks_its_sums_for_the_helpers_that_it_trusts(folder: Path, ag
         assert_equal(sums, expected(folder, model_of(0)))
         judges = held_out.decode(held_out.encode(ridge.solve(sums, 1.0).held_out))
         offered = offer_model(aggregator, judges, 1)
-        aggregator.wait_for(Birth, lambda birth: birth.model_digest == offered.digest)
-        assert not aggregator.wait_for(Birth).answers
-    assert "the model is correct for" in (folder / "agent.log").read_text()
+        first = aggregator.wait_for(Birth, lambda birth: birth.model_digest == offered.digest)
+        eventually(lambda: "the model is correct for" in (folder / "agent.log").read_text(), "the evaluation")
+    with agent(folder, *options(folder, aggregator), "--config", folder / "edge.toml"):
+        assert not aggregator.wait_for(Birth, lambda birth: birth.answers or birth.session != first.session).answers
 
 
 @pytest.mark.processes
@@ -291,7 +292,7 @@ def test_a_device_reports_how_good_each_model_is(folder: Path, aggregator: Scrip
         for version, precision in ((1, "W8A8"), (2, "W4A8")):
             offered = offer_model(aggregator, judges, version, precision)
             aggregator.wait_for(Birth, lambda birth, digest=offered.digest: birth.model_digest == digest)
-            birth = aggregator.wait_for(Birth)
+            birth = aggregator.wait_for(Birth, lambda birth: birth.rated)
             assert birth.rated == offered.held_out
             assert set(birth.answers) == expected_answers(folder, judges, precision)
     with agent(folder, *options(folder, aggregator)):
