@@ -2,7 +2,7 @@
 #pragma once
 #include "msgpack.h"
 
-enum { KEYS = 52 }; /* one more than the largest key */
+enum { KEYS = 53 }; /* one more than the largest key */
 
 /* A field's value. A list holds its packed items, with their number in `integer`. An enumeration holds its word, with
  * that word's index in `integer`. */
