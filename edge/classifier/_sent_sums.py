@@ -1,7 +1,7 @@
 """The sums that a device has sent, from which it makes the patch for the next ones (BF-292).
 
 Each set is a file beside the feature cache, named by its digest. It has the bytes that were sent, so a label writes a
-few kilobytes. A patch names its base, and a chain that has grown long is replaced with whole sums.
+few kilobytes. A patch names its base. A new chain begins when one has grown long, or has a deleted picture in it.
 
 An offer says which sums the aggregator has. So receipts play no part, and a lost or damaged file only costs bytes.
 """
@@ -89,7 +89,7 @@ class _SentSums:
                 self._write(header.digest, patch)
             return patch
         whole = feature_sums.encode_with_header(header, sums)
-        self._write(header.digest, whole)
+        self._write(header.digest, _start_of_chain(header, sums, whole))
         return min(whole, patch or whole, key=len)
 
     def forget_others(self) -> None:
@@ -142,6 +142,15 @@ class _SentSums:
 
     def _path(self, digest: bytes) -> Path:
         return self._cache.with_suffix(f".{digest.hex()}{SENT_SUFFIX}")
+
+
+def _start_of_chain(header: SumsHeader, sums: FeatureSums, whole: bytes) -> bytes:
+    """Sums of few pictures are far smaller as a patch without a base. That is slower to read, so it must save half."""
+    least_rank = sums.count + sums.turned
+    if least_rank > MAX_RANK // 2:
+        return whole
+    patch = _sums_patch.make(FeatureSums.none(sums.inputs), b"", header, sums)
+    return patch if patch and 2 * len(patch) <= len(whole) else whole
 
 
 def _nearest(stored: StoredSums, sums: FeatureSums) -> bytes:

@@ -111,6 +111,24 @@ def test_a_deleted_picture_leaves_the_files_of_the_device(sender):
     assert [feature_sums.read(path.read_bytes())[1].count for path in sender.folder.iterdir()] == [40, 40]
 
 
+def test_few_pictures_are_stored_in_a_fraction_of_their_whole_sums(tmp_path):
+    codes_NI = np.random.default_rng(0).integers(0, 256, (31, 512), np.uint8)
+
+    def send(pictures, base):
+        sums = feature_sums.FeatureSums.of(codes_NI[pictures], pictures % 2, pictures % FOLDS)
+        header = header_of(sums, bytes(32), bytes(32))
+        upload = encode_upload(tmp_path / "cache.features", StoredSums(plain=base), (header, sums))
+        return _sums_patch.read(upload.labelled), feature_sums.encode_with_header(header, sums)
+
+    first, _ = send(np.arange(30), b"")
+    deletion, whole = send(np.arange(1, 30), first.header.digest)
+    (file,) = tmp_path.iterdir()
+    assert _sums_patch.read(file.read_bytes()).rank == 29
+    assert 4 * file.stat().st_size < len(whole)
+    label, _ = send(np.arange(1, 31), deletion.header.digest)
+    assert (deletion.rank, label.rank) == (1, 1)
+
+
 def test_a_correction_can_be_undone(sender):
     for label in (0, 1, 0):
         sender.pictures[0] = 1, label, 1
