@@ -5,6 +5,7 @@
     scripts/bench/learning --data SETS/waste --split val --job optimizer=fedavgm:0.5 --against optimizer=fedavg
     scripts/bench/learning --data SETS/{meters,pcb} --case sites --alone --untrained --keep RUNS
     scripts/bench/learning --data SETS/{traffic,wheels,office} --by-site --rung W8A8 --alone --untrained --seeds 3
+    scripts/bench/learning --data SETS/{wheels,office} --unequal --seeds 4
 
 Without --by-site, --alone does not fine-tune.
 A fleet has the real aggregator and the agents' tasks, without a broker. Choose settings with `--split val`.
@@ -39,7 +40,7 @@ from bitfleet.machine import evidence
 from bitfleet.machine.evidence import Figure
 from bitfleet.package import source
 
-from bench import learning_figures, learning_making, learning_runs, learning_sites
+from bench import learning_figures, learning_making, learning_runs, learning_sites, learning_unequal
 from bench.harness import console, finish, limited, options, scratch
 from bench.learning_fleet import outcome_of
 from bench.learning_pictures import CASES, has_sites
@@ -63,7 +64,7 @@ def main() -> None:
         parser.error("--plot needs --by-site")
     arguments.start = arguments.start or start_of(PRETRAINED[arguments.network])
     runs = _runs(arguments)
-    if arguments.by_site is not None:
+    if arguments.by_site is not None or arguments.unequal:
         _by_site(parser, arguments, runs)
     baseline_runs, baseline = _baseline(parser, arguments.against, runs)
     wanted = [*runs, *baseline_runs]
@@ -84,14 +85,17 @@ def main() -> None:
 
 
 def _by_site(parser: ArgumentParser, arguments: Namespace, runs: Sequence[Run]) -> None:
-    """Measure, and exit. Seeds only draw the labels, so each set has one run."""
+    """Measure, and exit. In trials, seeds only draw the labels, so each set has one run."""
     for name in NOT_BY_SITE:
         if getattr(arguments, name) != parser.get_default(name):
             parser.error(f"--by-site cannot be combined with --{name.replace('_', '-')}")
     if len(arguments.rung) > 1:
         parser.error("--by-site takes one --rung")
     try:
-        learning_sites.main(arguments, [run for run in runs if not run.seed])
+        if arguments.unequal:
+            learning_unequal.main(arguments, runs)
+        else:
+            learning_sites.main(arguments, [run for run in runs if not run.seed])
     except DataError as error:
         parser.error(str(error))
 
@@ -112,7 +116,6 @@ def _runs(arguments: Namespace) -> list[Run]:
             job,
             arguments.metered,
             trains=not arguments.untrained,
-            slow=tuple(arguments.slow),
         )
         for per_class in arguments.per_class
         for seed in range(arguments.seeds)
@@ -151,9 +154,7 @@ def _parser() -> ArgumentParser:
     parser.add_argument("--data", type=Path, nargs="+", required=True, metavar="FOLDER", help="sets of pictures")
     parser.add_argument("--rung", nargs="+", default=["W4A4@96"], help="what the devices want, in turn (W4A4@96)")
     parser.add_argument("--metered", type=int, default=0, metavar="N", help="devices on a metered link (0)")
-    parser.add_argument(
-        "--slow", type=int, nargs="+", default=[], metavar="N", help="five times slower devices, from 0"
-    )
+    parser.add_argument("--unequal", action="store_true", help="by site, compare equal devices with unequal ones")
     parser.add_argument("--case", choices=CASES, default=CASES[0], help="how the pictures are divided (even)")
     parser.add_argument("--by-site", nargs="*", choices=TRIALS, metavar="TRIAL", help="test each site (all trials)")
     parser.add_argument("--seeds", type=int, default=1, metavar="N", help="fleets for each set (1)")
