@@ -15,9 +15,10 @@ import numpy as np
 import numpy.typing as npt
 from PIL import Image, ImageCms
 
+from edge.data._crop import crop_box
 from edge.data.dataset import DataError, Pictures
 from protocol.cli.text import plural
-from protocol.model.architecture import Shape, crop_of
+from protocol.model.architecture import Shape
 from protocol.model.precision import Float32, UInt8
 
 MAX_PADDING: Final = 4
@@ -127,19 +128,7 @@ def _resized(picture: Image.Image, input_shape: Shape) -> Image.Image:
     _, height, width = input_shape
     if _nearly_fits(input_shape, picture.height, picture.width):
         return picture
-    return picture.resize((width, height), Image.Resampling.BICUBIC, _crop_box(picture, input_shape))
-
-
-def _crop_box(picture: Image.Image, input_shape: Shape) -> tuple[float, float, float, float]:
-    """Return the box (left, top, right, bottom) that the network sees: the whole picture or a centre crop."""
-    _, height, width = input_shape
-    crop = crop_of(input_shape)
-    if not crop:
-        return 0, 0, picture.width, picture.height
-    scale = min(picture.width / width, picture.height / height) * crop / 100
-    left = max(0, picture.width - width * scale) / 2
-    top = max(0, picture.height - height * scale) / 2
-    return left, top, picture.width - left, picture.height - top
+    return picture.resize((width, height), Image.Resampling.BICUBIC, crop_box(picture.size, input_shape))
 
 
 def _padded(pictures: Pictures, input_shape: Shape) -> Pictures:

@@ -7,29 +7,23 @@ import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from importlib import import_module
+from io import BytesIO
 from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
-from PIL import ExifTags, Image, UnidentifiedImageError
+from PIL import Image, UnidentifiedImageError
 from PIL.JpegImagePlugin import JpegImageFile
 
+from edge.data._fast_fit import draft_jpeg, fit_fast, least_size_for
+from edge.data._orientation import pop_orientation
 from edge.data.dataset import DataError
 from edge.data.fit import Colours, colours_to_eight_bits, fit_picture
 from edge.data.memory_limit import usable_memory_bytes
+from protocol.cli.text import plural
 from protocol.model.architecture import Shape
 
-_ORIENTATIONS: Final[dict[Any, Image.Transpose]] = {
-    2: Image.Transpose.FLIP_LEFT_RIGHT,
-    3: Image.Transpose.ROTATE_180,
-    4: Image.Transpose.FLIP_TOP_BOTTOM,
-    5: Image.Transpose.TRANSPOSE,
-    6: Image.Transpose.ROTATE_270,
-    7: Image.Transpose.TRANSVERSE,
-    8: Image.Transpose.ROTATE_90,
-}
-"""The transform that makes a picture upright, by EXIF orientation (CIPA DC-008, 4.6.4)."""
 MAX_PIXELS: Final = 64_000_000
 """256 MB when decoded: more than such a device's camera produces, but not enough to exhaust its memory."""
 DECODED_BYTES: Final = 8
@@ -42,7 +36,7 @@ So is a smaller one whose sides are multiples of 8. Other sides are rounded up, 
 REDUCED: Final = 4
 """A reduced JPEG stays at least this many times the network's input size. One above `LARGE_PIXELS` stays half that.
 
-Reducing saves much of the decoding time, but can change a few predictions.
+These two rules decide the pixels of stored features, so they must not change. Inferences reduce further.
 """
 _HEIC: Final = (b"heic", b"heix", b"heim", b"heis", b"hevc", b"hevx", b"mif1", b"msf1")
 """Brands of ISO/IEC 23008-12, in bytes 8 to 11."""
@@ -59,37 +53,47 @@ def memory_limit_bytes() -> int:
     return memory_bytes if limit_bytes == resource.RLIM_INFINITY else min(memory_bytes, limit_bytes)
 
 
-def read_picture(path: Path, input_shape: Shape, colours: Colours | None = None) -> npt.NDArray[np.uint8]:
+class _Contents(BytesIO):
+    """A file's bytes, with a name for messages."""
+
+    def __str__(self) -> str:
+        return plural(len(self.getvalue()), "byte")
+
+
+def read_picture(
+    path: Path | bytes, input_shape: Shape, colours: Colours | None = None, *, fast: bool = False
+) -> npt.NDArray[np.uint8]:
     """Read a picture, or an animation's first frame, as uint8[C, H, W], applying its EXIF orientation.
+
+    `path` may also be a file's contents. Inferences read `fast`, which gives slightly different pixels.
 
     Raises:
         DataError: the file is not a picture, is damaged, or is too large.
     """
-    if path.exists() and not path.is_file():
-        raise DataError(f"{path}: not a file")  # opening a pipe would block until it has a writer
+    file = _Contents(path) if isinstance(path, bytes) else path
+    if isinstance(file, Path) and file.exists() and not file.is_file():
+        raise DataError(f"{file}: not a file")  # opening a pipe would block until it has a writer
     try:
-        with quietly(), _opened(path) as picture:
-            _reduce(picture, path, input_shape)
-            return fit_picture(_upright(picture, path), input_shape, colours)
+        with quietly(), _opened(file) as picture:
+            return _decoded(picture, file, input_shape, colours, fast=fast)
     except DataError:
         raise
     except UnidentifiedImageError:
-        raise DataError(f"{path}: not a picture in a format that Pillow reads") from None
+        raise DataError(f"{file}: not a picture in a format that Pillow reads") from None
     except (FileNotFoundError, PermissionError) as error:
-        raise DataError(f"{path}: {error.strerror}") from None
+        raise DataError(f"{file}: {error.strerror}") from None
     except MemoryError:
-        raise DataError(f"{path}: not enough memory to decode it") from None
+        raise DataError(f"{file}: not enough memory to decode it") from None
     except Exception as error:  # decoders raise all kinds: SyntaxError for a broken PNG chunk, struct.error, …
-        raise DataError(f"{path}: damaged picture: {error}") from error
+        raise DataError(f"{file}: damaged picture: {error}") from error
 
 
 def read_image(picture: Image.Image, input_shape: Shape) -> npt.NDArray[np.uint8]:
-    """Like `read_picture`, for a caller's image, which is left as it is."""
+    """Like a fast `read_picture`, for a caller's image, which is left as it is."""
     try:
         with quietly():
-            copy = picture.copy()
-            turn = _pop_orientation(copy)
-            return fit_picture(copy if turn is None else copy.transpose(turn), input_shape)
+            turn = pop_orientation(picture.crop((0, 0, 1, 1)))  # a copy of the tags, without the pixels
+            return fit_fast(picture, input_shape, turn=turn)
     except Exception as error:  # decoders raise all kinds
         raise DataError(f"the image is damaged, empty or closed: {error}") from error
 
@@ -109,29 +113,29 @@ def quietly() -> Iterator[None]:
             filters.remove(_IGNORED)
 
 
-def _opened(path: Path) -> Image.Image:
+def _opened(file: Path | _Contents) -> Image.Image:
     try:
-        return Image.open(path)
+        return Image.open(file)
     except Image.DecompressionBombError:
-        return _opened_large(path)
+        return _opened_large(file)
     except UnidentifiedImageError:
-        with path.open("rb") as file:
-            header = file.read(12)
+        with file.open("rb") if isinstance(file, Path) else BytesIO(file.getvalue()) as stream:
+            header = stream.read(12)
         if header[4:8] != b"ftyp" or header[8:] not in _HEIC:
             raise
     try:
         import_module("pillow_heif").register_heif_opener()
     except ImportError:
-        raise DataError(f"{path}: HEIC requires the package pillow-heif, which is not installed") from None
-    return Image.open(path)
+        raise DataError(f"{file}: HEIC requires the package pillow-heif, which is not installed") from None
+    return Image.open(file)
 
 
-def _opened_large(path: Path) -> Image.Image:
+def _opened_large(file: Path | _Contents) -> Image.Image:
     """Open a JPEG above Pillow's limit of 179 megapixels. This is safe because it is decoded at a reduced size."""
     try:
-        return JpegImageFile(path)
+        return JpegImageFile(file if isinstance(file, Path) else BytesIO(file.getvalue()))
     except SyntaxError:
-        raise DataError(f"{path}: more than 178 million pixels, expected at most {MAX_PIXELS}") from None
+        raise DataError(f"{file}: more than 178 million pixels, expected at most {MAX_PIXELS}") from None
 
 
 def reduce_jpeg(picture: Image.Image, input_shape: Shape) -> None:
@@ -143,50 +147,54 @@ def reduce_jpeg(picture: Image.Image, input_shape: Shape) -> None:
         picture.draft(None, (side, side))
 
 
-def _reduce(picture: Image.Image, path: Path, input_shape: Shape) -> None:
-    """Reduce a JPEG, and reject pictures that are still too large."""
-    width, height = picture.size
-    reduce_jpeg(picture, input_shape)
-    if not picture.info.get("progressive"):  # a progressive JPEG is held at full size until its last pass
-        width, height = picture.size
+def _decoded(
+    picture: Image.Image, file: Path | _Contents, input_shape: Shape, colours: Colours | None, *, fast: bool
+) -> npt.NDArray[np.uint8]:
+    full_size = picture.size
+    extent = None
+    if fast and isinstance(picture, JpegImageFile):
+        extent = draft_jpeg(picture, least_size_for(input_shape))
+    else:
+        reduce_jpeg(picture, input_shape)
+    # A progressive JPEG is held at full size until its last pass.
+    _require_memory(file, *(full_size if picture.info.get("progressive") else picture.size))
+    turn = _load(picture, file)
+    if fast:
+        return fit_fast(picture, input_shape, colours, turn=turn, extent=extent)
+    return fit_picture(picture if turn is None else picture.transpose(turn), input_shape, colours)
+
+
+def _require_memory(file: Path | _Contents, width: int, height: int) -> None:
     if width * height > MAX_PIXELS:
-        raise DataError(f"{path}: {width}×{height} pixels, expected at most {MAX_PIXELS}")
+        raise DataError(f"{file}: {width}×{height} pixels, expected at most {MAX_PIXELS}")
     if width * height * DECODED_BYTES > memory_limit_bytes() / 2:
-        raise DataError(f"{path}: {width}×{height} pixels, which take more than half of the memory")
+        raise DataError(f"{file}: {width}×{height} pixels, which take more than half of the memory")
 
 
-def _upright(picture: Image.Image, path: Path) -> Image.Image:
-    """Load the pixels and apply the EXIF orientation, if it is readable.
+def _load(picture: Image.Image, file: Path | _Contents) -> Image.Transpose | None:
+    """Load the pixels, and return the turn that makes them upright, if the EXIF orientation is readable.
 
     `ImageOps.exif_transpose` would rewrite all EXIF data, and fails on tags of an unexpected type.
     """
     tiles = getattr(picture, "tile", [])
     # Pillow calls `exif_transpose` on a TIFF unless the tag is removed first. A PNG may store it after the pixels.
-    turn = _pop_orientation(picture) if picture.format == "TIFF" else None
+    turn = pop_orientation(picture) if picture.format == "TIFF" else None
     picture.load()
     if picture.mode in {"RGB", "RGBA"} and any(";16" in _raw_mode(tile) for tile in tiles):
-        _add_low_bytes(picture, path, tiles)
-    turn = turn or _pop_orientation(picture)
-    return picture if turn is None else picture.transpose(turn)
+        _add_low_bytes(picture, file, tiles)
+    return turn or pop_orientation(picture)
 
 
-def _pop_orientation(picture: Image.Image) -> Image.Transpose | None:
-    try:
-        return _ORIENTATIONS.get(picture.getexif().pop(ExifTags.Base.Orientation, None))
-    except Exception:  # noqa: BLE001 (struct.error, SyntaxError, TypeError …: the pixels are fine)
-        return None
-
-
-def _add_low_bytes(picture: Image.Image, path: Path, tiles: list[Any]) -> None:
+def _add_low_bytes(picture: Image.Image, file: Path | _Contents, tiles: list[Any]) -> None:
     """Brighten 16-bit colours that use fewer bits. Pillow keeps only the high bytes, which may all be 0.
 
     Reading the file again with the opposite byte order yields the low bytes.
     """
     if np.asarray(picture.getextrema())[:3].max() >= _DARK:
         return
-    with Image.open(path) as other:
+    with Image.open(file) as other:
         other.tile = [_swapped(tile) for tile in tiles]
-        _pop_orientation(other)
+        pop_orientation(other)
         low = np.asarray(other.convert("RGB"))
     values = np.asarray(picture.convert("RGB")).astype(np.uint16) << 8 | low
     brightened = Image.fromarray(colours_to_eight_bits(values))

@@ -16,8 +16,10 @@ import numpy.typing as npt
 from PIL import Image
 
 from edge.data import DataError, Pictures
+from edge.data._crop import Size
+from edge.data._fast_fit import fit_fast, least_size_for
 from edge.data.class_folders import ANY_CLASS, PICTURES, TABLES, by_class, files_below, is_picture, is_unlabelled
-from edge.data.fit import Colours, fit_array, fit_picture
+from edge.data.fit import Colours, fit_array
 from edge.data.picture_file import MAX_PIXELS, read_picture
 from protocol.model.architecture import Shape
 
@@ -80,16 +82,29 @@ class FrameFormat:
     def frame_bytes(self) -> int:
         return self.row_bytes * self.height * (3 if self.pixels == "yuv420p" else 2) // 2
 
-    def picture(self, frame: bytes | bytearray) -> Image.Image:
+    def picture(self, frame: bytes | bytearray, least_size: Size | None = None) -> Image.Image:
+        """Convert a frame. With `least_size`, it is first reduced like a JPEG, as far as it keeps that size."""
+        factor = self._reduction(least_size) if least_size else 1
         first, others = np.split(np.frombuffer(frame, np.uint8), [self.row_bytes * self.height])
         rows = first.reshape(self.height, self.row_bytes)[:, : self.width * _BYTES_OF_A_PIXEL[self.pixels]]
         if self.pixels == "rgb24":
-            return Image.fromarray(rows.reshape(self.height, self.width, 3))
+            return _reduced(rows.reshape(self.height, self.width, 3), factor)
+        luma = _reduced(rows, factor)
         if self.pixels == "gray":
-            return Image.fromarray(rows)
+            return luma
         halves = others.reshape(2, self.height // 2, self.row_bytes // 2)[:, :, : self.width // 2]
-        planes = [Image.fromarray(plane) for plane in (rows, *halves.repeat(2, axis=1).repeat(2, axis=2))]
-        return Image.merge("YCbCr", planes).convert("RGB")
+        chroma = [_reduced(half, factor // 2).resize(luma.size, Image.Resampling.NEAREST) for half in halves]
+        return Image.merge("YCbCr", [luma, *chroma]).convert("RGB")
+
+    def _reduction(self, least_size: Size) -> int:
+        most = min(self.width // least_size[0], self.height // least_size[1])
+        whole = (factor for factor in (8, 4, 2) if self.width % factor == self.height % factor == 0)
+        return next((factor for factor in whole if factor <= most), 1)
+
+
+def _reduced(pixels: npt.NDArray[np.uint8], factor: int) -> Image.Image:
+    picture = Image.fromarray(pixels)
+    return picture.reduce(factor) if factor > 1 else picture
 
 
 def read_frames(stream: RawIOBase, frame_bytes: int) -> Iterator[bytearray]:
@@ -171,7 +186,7 @@ def _frames(stream: FileIO, frame_format: FrameFormat, colours: Colours) -> Iter
     number = 0
     try:
         for number, frame in enumerate(read_frames(stream, frame_format.frame_bytes), 1):
-            yield Item(f"frame {number - 1}", partial(fit_picture, frame_format.picture(frame), colours=colours))
+            yield Item(f"frame {number - 1}", partial(_fit_frame, frame_format, frame, colours))
     except TruncatedFrame as error:
         yield _unreadable(f"frame {number}", error)
     except OSError as error:
@@ -270,6 +285,12 @@ def _file(path: Path, colours: Colours, label: str = "") -> Item:
     return Item(str(path), partial(_read_file, path, colours), label, path)
 
 
+def _fit_frame(
+    frame_format: FrameFormat, frame: bytearray, colours: Colours, input_shape: Shape
+) -> npt.NDArray[np.uint8]:
+    return fit_fast(frame_format.picture(frame, least_size_for(input_shape)), input_shape, colours)
+
+
 def _fit_one(picture_CHW: npt.NDArray[np.uint8], colours: Colours, input_shape: Shape) -> npt.NDArray[np.uint8]:
     return fit_array(picture_CHW[None], input_shape, colours)[0]
 
@@ -278,7 +299,7 @@ def _read_file(path: Path, colours: Colours, input_shape: Shape) -> npt.NDArray[
     # Opening a pipe would block until it has a writer.
     if path.exists() and not path.is_file():
         raise DataError(f"{path}: not a file; raw frames need --frames")
-    return read_picture(path, input_shape, colours)
+    return read_picture(path, input_shape, colours, fast=True)
 
 
 def _unreadable(name: str, error: DataError) -> Item:

@@ -1,4 +1,4 @@
-"""Times the way from a picture file to the network's input."""
+"""Times the way from a picture file to the network's input, as an inference takes it."""
 
 import time
 from collections.abc import Sequence
@@ -23,7 +23,7 @@ def time_reading(files: Sequence[Path], shape: Shape) -> float:
     for file in files[:: max(1, len(files) // FILES)][:FILES]:
         began_s = time.thread_time()
         with suppress(DataError):
-            read_picture(file, shape)
+            read_picture(file, shape, fast=True)
             times_s.append(time.thread_time() - began_s)
         if sum(times_s) > PATIENCE_S:
             break

@@ -21,8 +21,8 @@ from bitfleet._training_pictures import count_learned
 from bitfleet.errors import Error, as_error, hiding_file
 from bitfleet.evaluation import Evaluation, Prediction
 from bitfleet.selection import Splits, evaluate_split, open_splits
+from edge.data._fast_fit import fit_pixels_fast
 from edge.data.dataset import DataError
-from edge.data.fit import fit_picture
 from edge.data.picture_file import read_image, read_picture
 from edge.inference import answers
 from edge.inference._heat_maps import HeatMapper, draw, read_for_drawing
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from edge.training.reference._module import TorchClassifier
 
 StrPath: TypeAlias = str | PathLike[str]
-Picture: TypeAlias = StrPath | Image.Image | npt.NDArray[Any]
+Picture: TypeAlias = StrPath | bytes | bytearray | Image.Image | npt.NDArray[Any]
 OnProgress: TypeAlias = Callable[[str, float | None], object]
 """Called with the current step, and the fraction of it that is done if that is known."""
 
@@ -302,7 +302,7 @@ class Model:
     @overload
     def classify(self, picture: list[Any] | tuple[Picture, ...]) -> list[Answer]: ...
     def classify(self, picture: Picture | Sequence[Picture]) -> Answer | list[Answer]:
-        """Classify a file, a PIL image, or an array uint8[H, W] or [H, W, C] in RGB order. Any size will do.
+        """Classify a file or its bytes, a PIL image, or an array uint8[H, W] or [H, W, C] in RGB order, of any size.
 
         A list or tuple of these gives a list of answers. For an array [N, H, W, C], pass `list(array)`.
         """
@@ -499,7 +499,9 @@ def _for_target(onnx: bytes, path: Path, target: str, pictures: StrPath | None) 
 
 def _reader(picture: object) -> Read:
     if isinstance(picture, str | PathLike):
-        return partial(read_picture, path_of(picture))
+        return partial(read_picture, path_of(picture), fast=True)
+    if isinstance(picture, bytes | bytearray):
+        return partial(read_picture, bytes(picture), fast=True)
     if isinstance(picture, Image.Image) and all(picture.size):
         return partial(read_image, picture)
     try:
@@ -512,4 +514,4 @@ def _reader(picture: object) -> Read:
         raise Error(
             f"picture {found}: expected a path, a PIL image, or uint8[H, W] or [H, W, C] with 1, 3 or 4 channels"
         )
-    return partial(fit_picture, Image.fromarray(pixels))
+    return partial(fit_pixels_fast, pixels)

@@ -13,7 +13,8 @@ from bitfleet.evaluation import Evaluation, Prediction
 from edge.data.dataset import DataError, Numbers, _OnlyTestPictures
 from edge.data.fit import Colours
 from edge.data.load import open_source
-from edge.data.source import LabelledPictures, Stored
+from edge.data.picture_file import read_picture
+from edge.data.source import LabelledPictures, Stored, StoredFiles
 from edge.inference.sources import Item
 from protocol.classifier.class_names import listed, match, positions, quoted
 from protocol.cli.progress import ignore
@@ -51,6 +52,8 @@ class Selection:
 
     def _item(self, number: int) -> Item:
         def read(shape: Shape) -> npt.NDArray[np.uint8]:
+            if isinstance(self.stored, StoredFiles):
+                return read_picture(self.stored.paths[number], shape, fast=True)
             pictures_NCHW, reasons = self.stored.read(np.array([number]), shape, Colours(), ignore)
             if reasons:
                 raise DataError(reasons[number])

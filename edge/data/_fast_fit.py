@@ -1,0 +1,101 @@
+"""The fast way from a picture to a network's input, for inferences.
+
+It averages blocks of pixels before the bicubic filter, and converts and turns only the small result. That differs
+slightly from the result of `edge.data.fit`, whose exact pixels stored features and sums depend on.
+"""
+
+from math import ceil
+from typing import Final
+
+import numpy as np
+from PIL import Image
+
+from edge.data._crop import Box, Size, crop_box
+from edge.data._orientation import turned_size
+from edge.data.fit import Colours, fit_picture
+from protocol.model.architecture import InputShape, Shape, crop_of
+from protocol.model.precision import UInt8
+
+BOX_GAP: Final = 1.5
+"""Box filters, which include a JPEG's reduced decoding, leave at least this many times the final size.
+
+The bicubic filter then removes much of their aliasing. With 1, the pixels are about twice as far from the exact ones.
+"""
+_MOST_ROWS: Final = 256
+"""The sum of this many rows fits into 16 bits."""
+_AVERAGED_MODES: Final = frozenset({"L", "RGB", "RGBA", "CMYK"})
+"""Others, such as palettes and 16 bits, must be converted first."""
+
+
+def least_size_for(input_shape: Shape) -> Size:
+    """Return the size that a decoder may reduce a picture to. It is square, since the picture may be turned later."""
+    side = ceil(BOX_GAP * max(input_shape[1:]) * 100 / (crop_of(input_shape) or 100))
+    return side, side
+
+
+def draft_jpeg(picture: Image.Image, least_size: Size) -> tuple[float, float]:
+    """Make a JPEG decode at the smallest scale that gives this size.
+
+    Returns the picture's exact width and height at that scale, which `picture.size` rounds up.
+    """
+    drafted = picture.draft(None, least_size)
+    return drafted[1][2:] if drafted else picture.size
+
+
+def shrink(picture: Image.Image, size: Size, box: Box) -> Image.Image:
+    """Resize a part of a picture, without touching the rest."""
+    if picture.mode == "RGBA":  # Pillow would skip the box filter
+        return shrink(picture.convert("RGBa"), size, box).convert("RGBA")
+    return picture.resize(size, Image.Resampling.BICUBIC, box, reducing_gap=BOX_GAP)
+
+
+def fit_fast(
+    picture: Image.Image,
+    input_shape: Shape,
+    colours: Colours | None = None,
+    *,
+    turn: Image.Transpose | None = None,
+    extent: tuple[float, float] | None = None,
+) -> UInt8:
+    """Like `fit_picture`. `turn` makes the picture upright, and `extent` is the result of `draft_jpeg`."""
+    channels, height, width = input_shape
+    width, height = turned_size((width, height), turn)
+    is_larger = picture.width > width or picture.height > height
+    if is_larger and picture.mode in _AVERAGED_MODES and "transparency" not in picture.info:
+        box = crop_box(extent or picture.size, InputShape((channels, height, width), crop_of(input_shape)))
+        picture = shrink(picture, (width, height), box)
+    return fit_picture(picture if turn is None else picture.transpose(turn), input_shape, colours)
+
+
+def fit_pixels_fast(pixels: UInt8, input_shape: Shape) -> UInt8:
+    """Like `fit_fast`, for uint8[H, W] or [H, W, C]. Averaging rows first saves most of the copy into Pillow."""
+    height, width = pixels.shape[:2]
+    left, top, right, bottom = crop_box((width, height), input_shape)
+    factor = min(int((bottom - top) / input_shape[1] / BOX_GAP), _MOST_ROWS)
+    has_alpha = pixels.shape[2:] == (4,)
+    if factor < 2 or has_alpha:
+        return fit_fast(_image_of(pixels), input_shape)
+    picture = _image_of(_averaged_rows(pixels, factor))
+    box = left, top / factor, right, bottom / factor
+    return fit_picture(shrink(picture, (input_shape[2], input_shape[1]), box), input_shape)
+
+
+def _averaged_rows(pixels: UInt8, factor: int) -> UInt8:
+    """Replace each `factor` rows, and any that remain, by their mean."""
+    if pixels.strides[-1] < 0:  # as in `frame[:, :, ::-1]`, which NumPy would add up three bytes at a time
+        return _averaged_rows(pixels[..., ::-1], factor)[..., ::-1]
+    whole = len(pixels) // factor * factor
+    sums = pixels[:whole].reshape(-1, factor, *pixels.shape[1:]).sum(axis=1, dtype=np.uint16)
+    sums += factor // 2
+    sums //= factor
+    means = sums.astype(np.uint8)
+    if whole == len(pixels):
+        return means
+    return np.concatenate([means, _averaged_rows(pixels[whole:], len(pixels) - whole)])
+
+
+def _image_of(pixels: UInt8) -> Image.Image:
+    if pixels.ndim == 2 or pixels.strides[2] == 1:
+        return Image.fromarray(np.ascontiguousarray(pixels))
+    planes = [_image_of(plane) for plane in pixels.transpose(2, 0, 1)]  # several times as fast as one strided copy
+    return Image.merge("RGBA"[: len(planes)], planes)
