@@ -7,7 +7,7 @@ cd "$folder/../.."
 source scripts/lib/environment.sh
 case $name in
 budget) environment bench,dev ;; # with the tests' cameras and fleets
-inference | training) environment bench ;;
+inference | pictures | training) environment bench ;;
 camera | chaos | cluster | histories | page | versions) environment dev ;;
 flower | merge | private)
     environment demo

@@ -2,6 +2,7 @@
 
     scripts/bench/sets FOLDER                  all sets; downloads several gigabytes with git, once
     scripts/bench/sets FOLDER --set meters     one set and its larger forms; may be given several times
+    scripts/bench/sets FOLDER --full-size      do not reduce the pictures, for scripts/bench/pictures
 
 Each set is FOLDER/NAME/PART/CLASS, with the labels of its authors. NAME/SOURCE.txt credits them.
 
@@ -181,13 +182,14 @@ def main() -> None:
     parser.add_argument("folder", type=Path, metavar="FOLDER", help="where the sets go")
     parser.add_argument("--set", choices=ALL_SOURCES, action="append", dest="names", help="build this set (all)")
     parser.add_argument("--clones", type=Path, metavar="FOLDER", help="has or gets OWNER/NAME of each source (.clones)")
+    parser.add_argument("--full-size", action="store_true", help="keep the original files, and cut out twice as much")
     arguments = parser.parse_args()
     for name in arguments.names or ALL_SOURCES:
         source = ALL_SOURCES[name]
         try:
             clone = _cloned(source, arguments.clones or arguments.folder / ".clones")
             for form, pictures in forms_of(name).items():
-                build(arguments.folder / form, pictures, source, clone)
+                build(arguments.folder / form, pictures, source, clone, full_size=arguments.full_size)
                 console.print(f"{form}: {len(pictures):,} pictures")
         except (OSError, subprocess.CalledProcessError) as error:
             sys.exit(f"{name} was not built from {source.repository}: {error}")
@@ -233,14 +235,14 @@ def _cloned(source: Source, clones: Path) -> Path:
     return clone
 
 
-def build(folder: Path, pictures: list[Picture], source: Source, clone: Path) -> None:
+def build(folder: Path, pictures: list[Picture], source: Source, clone: Path, *, full_size: bool = False) -> None:
     """Write a set, in place of an earlier one. Its folder appears only when it is complete."""
     unfinished = folder.with_name(f".{folder.name}")
     rmtree(unfinished, ignore_errors=True)
     for picture, data in zip(pictures, _contents(clone, source.commit, pictures), strict=True):
         file = unfinished / picture.part / picture.label / picture.name
         file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_bytes(_reduced(data, picture.box, source))
+        file.write_bytes(_unreduced(data, picture.box, source) if full_size else _reduced(data, picture.box, source))
     origin = f"github.com/{source.repository}, commit {source.commit}"
     (unfinished / "SOURCE.txt").write_text(f"{source.credit}\n{origin}\n", encoding="utf-8")
     if (folder / "SOURCE.txt").exists():
@@ -262,6 +264,19 @@ def _contents(clone: Path, commit: str, pictures: list[Picture]) -> Iterator[byt
         if not size.isdigit():
             raise FileNotFoundError(f"the clone lacks {picture.path}")
         yield stream.read(int(size) + 1)[:-1]
+
+
+def _unreduced(data: bytes, box: tuple[int, ...], source: Source) -> bytes:
+    """Return the file itself, or a square around the box that is twice as wide, as far as the picture allows."""
+    if not box:
+        return data
+    image = Image.open(BytesIO(data))
+    left, top, right, bottom = box
+    side = min(2 * (right - left), *image.size)
+    left = min(max(0, (left + right - side) // 2), image.width - side)
+    top = min(max(0, (top + bottom - side) // 2), image.height - side)
+    image.crop((left, top, left + side, top + side)).save(file := BytesIO(), "JPEG", quality=source.quality)
+    return file.getvalue()
 
 
 def _reduced(data: bytes, box: tuple[int, ...], source: Source) -> bytes:
