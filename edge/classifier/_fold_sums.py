@@ -9,7 +9,6 @@ from functools import reduce
 from operator import add
 from pathlib import Path
 from typing import Final
-from zlib import crc32
 
 import numpy as np
 import numpy.typing as npt
@@ -73,7 +72,7 @@ def _write(path: Path, keys_N: Keys, sums: FeatureSums) -> None:
         "labelled": np.stack([sums.labelled[kind] for kind in sums.pictures]),
         "flipped": np.array([sums.turned]),
     }
-    write_arrays(path, arrays, {"checksum": _checksum(arrays)}, lasting=False)
+    write_arrays(path, arrays, {}, lasting=False)
 
 
 def _read(path: Path, keys_N: Keys) -> tuple[npt.NDArray[np.bool_], FeatureSums] | None:
@@ -82,7 +81,7 @@ def _read(path: Path, keys_N: Keys) -> tuple[npt.NDArray[np.bool_], FeatureSums]
         arrays, values = read_arrays(path)
     except (OSError, DamagedArrays):
         return None
-    if values.get("checksum") != _checksum(arrays):
+    if values:  # earlier releases kept their own checksum here, and their file is summed again
         return None
     is_stored_N = np.isin(keys_N, arrays["keys"])
     if not np.array_equal(np.sort(keys_N[is_stored_N]), np.sort(arrays["keys"])):
@@ -91,10 +90,3 @@ def _read(path: Path, keys_N: Keys) -> tuple[npt.NDArray[np.bool_], FeatureSums]
     labelled = dict(zip(pictures, arrays["labelled"], strict=True))
     products_II = symmetric(arrays["products"], arrays["labelled"].shape[1])
     return is_stored_N, FeatureSums(products_II, labelled, pictures, turned=int(arrays["flipped"][0]))
-
-
-def _checksum(arrays: Arrays) -> int:
-    checksum = 0
-    for name, array in arrays.items():
-        checksum = crc32(f"{name} {array.dtype.str} {array.shape}".encode(), crc32(array.tobytes(), checksum))
-    return checksum

@@ -7,6 +7,8 @@ import logging
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -15,7 +17,7 @@ from edge.camera import status
 from edge.daemon.backends import Backends
 from edge.daemon.context import AgentContext, Models
 from edge.inference.runtime import ModelSlot, model_path
-from edge.inference.session import ModelRefused, PersonalClassifier
+from edge.inference.session import PERSONAL_SUFFIX, ModelRefused, PersonalClassifier
 from edge.meters.base import Meter
 from edge.policy import payment
 from edge.policy.credit import has_surplus
@@ -56,7 +58,7 @@ class ModelUpdate:
         self.is_fetching = False
         self._due_s = 0.0
         self._pause_s = RETRY_S
-        self._verify_at_s = time.monotonic() + VERIFY_S
+        self._verify_at_s = time.monotonic()
 
     def on_offer(self, offer: ModelOffer) -> None:
         self._offer = offer
@@ -91,11 +93,28 @@ class ModelUpdate:
             self.verify()
 
     def verify(self) -> None:
-        """Check the installed file. If it is damaged, the new birth makes the aggregator offer it again."""
+        """Check the installed files. If the model is damaged, the new birth makes the aggregator offer it again."""
         self._verify_at_s = time.monotonic() + VERIFY_S
         if note := self._models.runtime.drop_damaged():
             log.warning("device %s: %s", self._context.device.name, note)
             self._context.announce()
+        else:
+            self._verify_own_classifier()
+
+    def _verify_own_classifier(self) -> None:
+        """Replace a damaged one by the common classifier, until the next evaluation has learned it again."""
+        runtime = self._models.runtime
+        path = model_path(self._models.folder, runtime.digest.hex()).with_suffix(PERSONAL_SUFFIX)
+        if not path.exists() or PersonalClassifier.read(path) is not None:
+            return
+        note = f"classifier {path}: damaged; learning it again"
+        log.warning("device %s: %s", self._context.device.name, note)
+        self._context.reporter.note = note
+        if judgement := self._context.journal.record.judgement:
+            self._context.journal.note(judgement=replace(judgement, answers=None))
+        with suppress(OSError):  # the classifier's file is gone even if the disk is full
+            runtime.personalize(None)
+        self._context.announce()
 
     @property
     def ready(self) -> bool:

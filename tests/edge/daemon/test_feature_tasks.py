@@ -403,6 +403,12 @@ def test_a_device_adapts_the_classifier_to_its_pictures(folder: Path, aggregator
         assert held_out.decode_score(birth.score).right == len(labels_N) // 3, "that of the fleet's classifier"
     logits_NC = Runtime.restore(folder / "models")[0].infer(pictures_NHW[:, None])
     assert (logits_NC[:, :3].argmax(axis=1) == labels_N).mean() > 0.6, "the fleet's is right for a third"
+    (file,) = (folder / "models").glob("*.personal")
+    intact = file.read_bytes()
+    file.write_bytes(intact[:-100] + bytes([intact[-100] ^ 1]) + intact[-99:])
+    with agent(folder, *run):
+        eventually(lambda: own_classifier(folder), "the damaged classifier is learned again")
+    assert file.read_bytes() == intact
     with agent(folder, *run, "--no-personal"):
         eventually(lambda: not list((folder / "models").glob("*.personal")), "the fleet's classifier again")
 
