@@ -36,6 +36,11 @@ _DATE: Final = re.compile(
 _UNIX_TIME: Final = re.compile(r"(?<![0-9a-z])(1[5-9]\d{8})(?:\d{3})?(?![0-9a-z])")
 _DAY_NUMBER: Final = re.compile(r"(?<![a-z])day[-_ ]?(\d{1,5})(?!\d)")
 _PREFIX: Final = re.compile(r"([^\W\d_][^\W_]*)[-_ ]")
+TAG_LETTERS: Final = 8
+"""Sorting adds an underscore and this many letters to a name that is taken."""
+_TAG: Final = re.compile(rf"_[a-z]{{{TAG_LETTERS}}}(?=\.\w+$)")
+_SERIAL_NAME: Final = re.compile(r"[A-Z][A-Z\d]{3}\d{4}(?![^\W_])(?!.*\d{3})")
+"""How cameras number each card's pictures (DCF), as in `IMAG0001 (2).JPG`. Another number would count an object's."""
 _SIDE: Final = 8
 _RECORD: Final = np.dtype([("key", "V16"), ("taken_s", "<f8"), ("look", "u1", _SIDE * _SIDE), ("check", "V4")])
 
@@ -63,8 +68,11 @@ def are_possible(times_N: npt.NDArray[np.float64]) -> npt.NDArray[np.bool_]:
 
 
 def prefix_of(name: str) -> str:
-    """Return the first word of a name like `gate2_0815.jpg`, unless it is a date."""
-    return found[1].lower() if (found := _PREFIX.match(name)) and np.isnan(time_in(found[1])) else ""
+    """Return the first word of a name like `gate2_0815.jpg`, unless it is a date or a picture's own number."""
+    found = _PREFIX.match(_TAG.sub("", name))
+    if found is None or _SERIAL_NAME.match(name) or not np.isnan(time_in(found[1])):
+        return ""
+    return found[1].lower()
 
 
 class Looks:

@@ -27,6 +27,7 @@ from edge.data import DataError
 from edge.data._identity import identity_of
 from edge.data._set_aside import RECORD_FILE, SET_ASIDE, UNKNOWN_FOLDER, UNSURE_FOLDER
 from edge.data._source_layout import read_layout
+from edge.data.captures import TAG_LETTERS
 from edge.data.class_folders import COLLECTIONS, HELD_OUT, TRAINING, is_unlabelled, is_visible
 from edge.inference._sort_record import Entry, SortRecord, State, folded, open_record
 from edge.inference._sorted_layout import SortedLayout, station_folders
@@ -39,7 +40,6 @@ from protocol.cli.text import plural
 
 MAX_STEM_BYTES: Final = 200
 """A name may have 255 bytes. The rest is for a tag and a suffix."""
-TAG_LETTERS: Final = 8
 """Letters, because digits in a name may be read as a date."""
 _NEVER: Final = re.compile(r"[/\\\x00-\x1f]")
 _NOT_ON_FAT: Final = re.compile(r'[":*?<>|\ud800-\udfff]|[. ]$')

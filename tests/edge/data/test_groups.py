@@ -11,6 +11,7 @@ from PIL import ExifTags, Image
 from edge.data import captures
 from edge.data.captures import DAY_S, time_in
 from edge.data.groups import groups_of
+from edge.inference._sorting import tag_of
 from edge.storage import fold_order
 from protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
 from protocol.wire.messages import FOLD_ORDERS
@@ -91,6 +92,23 @@ def test_words_that_mark_copies_are_no_sites(grouped):
     found = grouped(lambda at: f"{('plain', 'bright', 'dark')[at % 3]}_{at // 3}.jpg", look_of=lambda at: at // 3)
     assert found.held_back == ""
     assert stay_together(found, 3)
+
+
+@pytest.mark.parametrize(
+    "name", ["IMAG{:04}_{}.JPG", "frame{}_{}.jpg", "IMAG{0:04} ({2}).JPG", "DSCF{0:04}_{2}.JPG", "DSC{:05} - {}.JPG"]
+)
+def test_the_numbers_of_several_cards_are_no_sites(grouped, name):
+    def name_of(at: int) -> str:
+        return name.format(at % 6, tag_of(bytes([at, 7] * 4)), at // 6)
+
+    found = grouped(name_of, time_of=lambda at: NOON_S + at // 12 * DAY_S)
+    assert found.held_back == "days"
+    assert stay_together(found, 12)
+
+
+@pytest.mark.parametrize("name", ["gate2_0815_kqzvhtmb.jpg", "gate2_entrance_7.jpg", "MTR01234_0001.JPG"])
+def test_a_site_stays_one_beside_a_tag_or_a_number(name):
+    assert captures.prefix_of(name) == name.partition("_")[0].lower()
 
 
 def test_the_visits_of_one_day_stay_together(grouped):
