@@ -237,6 +237,8 @@ def _features(request: dict[str, Any], model: FeatureModel, folder: Path, send: 
             stamped = replace(source, pictures=_StampedFiles(source.pictures.paths))
         state = stamped.state(names)
         labelled = in_fleet(stamped, names, fleet).grouped(folder)
+        if model.is_trained:
+            labelled.assume_folds(folder)
         try:
             file = cache_in(folder, model)
             features = features_of(labelled, model, folder, lambda done: progress(Progress(done, 0, 0.0)), file)

@@ -18,6 +18,7 @@ from edge.machine.binaries import installed_version
 from edge.machine.board import processor
 from edge.machine.kernels import cost_of_missing_kernels
 from edge.meters.base import Accuracy
+from edge.storage.files import ASSUMED_FOLDS_FILE
 from edge.storage.opened_rounds import OpenedRounds
 from edge.training.process import TRAINABLE, can_train, has_engine
 from protocol._plugins import codec_stages
@@ -32,7 +33,7 @@ from protocol.privacy import masked_sums, votes
 from protocol.privacy.sealing import introduce
 from protocol.wire.messages import MAX_ANSWERS, REASON, Answers, Birth, Fault
 from protocol.wire.schema import MAX_MAP_BYTES, to_map
-from protocol.wire.tasks import BACKGROUND, ENDS_EARLY, KEEPS_BUDGET, SHARED, VALIDATION_ACCURACY
+from protocol.wire.tasks import BACKGROUND, ENDS_EARLY, KEEPS_BUDGET, REMEMBERS_FOLDS, SHARED, VALIDATION_ACCURACY
 
 _MIN_PACKET_BYTES = 1024
 """The smallest packet size that a birth can state. A broker with a lower limit is unusable anyway."""
@@ -53,6 +54,7 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
     faults = {**parts.health.faults, "kernels": cost_of_missing_kernels()}
     choice = parts.backends.choice
     price = parts.pricing.announce()
+    assumes_folds = (parts.work.folder / ASSUMED_FOLDS_FILE).exists()
     birth = Birth(
         session=session,
         trains=record.samples > 0 and can_train(),
@@ -96,6 +98,7 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
             _sums_patch.CAPABILITY,
             *_own_classifier(parts),
             *([BOOKED] if price.is_booked else []),
+            *([] if assumes_folds else [REMEMBERS_FOLDS]),
         ),
     )
     if record.backends and parts.backends.has_options:

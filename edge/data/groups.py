@@ -12,7 +12,8 @@ pictures well enough is used:
 
 Only objects and days show the accuracy on new pictures. A group's fold depends on nothing but its name or date, so
 that it stays the same as pictures are added and is the same on all devices. The exceptions are the oldest groups,
-which the devices spread over the folds, or a young fleet would hold back half of its pictures at once.
+which the devices spread over the folds, or a young fleet would hold back half of its pictures at once. And
+once a device has fine-tuned, its groups keep their folds (`_trained_folds`).
 """
 
 import os
@@ -20,7 +21,7 @@ import re
 import time
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from hashlib import sha256
 from math import nan
@@ -30,11 +31,12 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from edge.data import _trained_folds
 from edge.data.captures import DAY_S, FROM_CAMERA, Looks, are_possible, has_day_number, prefix_of, time_in
 from edge.data.dataset import Labels, Numbers
 from edge.storage import fold_order
 from protocol.classifier.confidence import spans_folds
-from protocol.classifier.feature_sums import FOLDS
+from protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
 from protocol.wire.messages import HeldBack
 
 VISIT_GAP_S: Final = 10.0
@@ -46,6 +48,8 @@ LARGEST_SHARE: Final = 0.85
 """If one fold has more of the pictures, too few are left to learn from while it is held back."""
 FIRST_FOLDS: Final = ((2, 0), (3, 4, 1), (5, 1, 7), (6, 7, 0))
 """The folds of the oldest groups, by fold order. The first is never held back from training, which may have used it."""
+ENOUGH_VALIDATION: Final = 10
+"""After fine-tuning, another grouping must leave this many validation pictures, or half of the present ones."""
 COMPARED: Final = 500
 _BLOCK: Final = 4096
 """`COMPARED` thumbnails are compared with this many at a time, which takes 8 MB."""
@@ -69,12 +73,26 @@ class Groups:
 
 
 def groups_of(paths: Sequence[Path], labels_N: Labels, cache: Path | None = None, *, decodes: bool = True) -> Groups:
-    """Group labelled picture files. `cache` and `decodes` are as in `Looks`; the fold order is beside `cache`."""
+    """Group labelled picture files. `cache` and `decodes` are as in `Looks`; the stored folds are beside `cache`."""
     files = _Files(paths, labels_N, cache, decodes)
-    found = next((each for each in files.candidates() if _divides(each, labels_N)), None) or files.singles()
+    remembered_N = np.full(len(paths), _trained_folds.NEW)
+    if cache:
+        remembered_N = _trained_folds.remembered_folds(cache.parent, paths)
+    least = min(ENOUGH_VALIDATION, _count_validation(remembered_N) / 2)
+
+    def with_kept_folds(found: Groups) -> Groups:
+        return replace(found, folds_N=_trained_folds.keep_folds(found.groups_N, found.folds_N, remembered_N))
+
+    candidates = map(with_kept_folds, files.candidates())
+    usable = (each for each in candidates if _divides(each, labels_N) and _count_validation(each.folds_N) >= least)
+    found = next(usable, None) or with_kept_folds(files.singles())
     if cache and decodes and found.held_back:
         fold_order.settle(cache.parent, int(found.groups_N.max()) + 1)
     return found
+
+
+def _count_validation(folds_N: Numbers) -> int:
+    return int(np.isin(folds_N, range(HELD_OUT_FOLDS)).sum())
 
 
 def _divides(found: Groups, labels_N: Labels) -> bool:

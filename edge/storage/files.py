@@ -15,6 +15,9 @@ from typing import Final
 from protocol.cli.os_errors import naming
 from protocol.errors import ExpectedError
 
+TRAINED_FOLDS_FILE: Final = "trained-folds"
+ASSUMED_FOLDS_FILE: Final = "trained-folds.assumed"
+"""In the work folder. The second stands in for the first if that is missing (`edge.data._trained_folds`)."""
 CAMERA_FOLDER: Final = "camera"
 CAMERA_PICTURES: Final = f"{CAMERA_FOLDER}/pictures"
 """Where a camera keeps its pictures if `data` is not set."""

@@ -425,6 +425,7 @@ def _read_pictures(
             with on_threads(threads):
                 if Method.parse(task.method).leaves_classifier:
                     labelled = labelled.grouped(folder)
+                    labelled.remember_folds(folder)
                 labelled = remembering(labelled, folder / "pictures.npz")
                 dataset = labelled.dataset(networks.parse(task.architecture).input_shape, fleet or names)
         except DataError:

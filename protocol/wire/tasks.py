@@ -11,6 +11,8 @@ from protocol.wire.messages import Offer
 
 BACKGROUND: Final = "background"
 """Among `Birth.codecs`: the device supports `Offer.background`."""
+REMEMBERS_FOLDS: Final = "remembers-folds"
+"""Among `Birth.codecs`: the device knows which of its pictures it has fine-tuned on (BF-240)."""
 VALIDATION_ACCURACY: Final = "validation-accuracy"
 """Among `Birth.codecs`: the manifest of a score has the accuracy on the validation pictures alone (BF-155)."""
 SHARED: Final = "shared-training"

@@ -42,6 +42,7 @@ from protocol.costs.boards import SHORT_NAMES
 from protocol.costs.budget import MAINS_J_PER_DAY
 from protocol.networks import PRETRAINED, pretrained_named
 from protocol.wire.messages import Birth, ClassSource
+from protocol.wire.tasks import REMEMBERS_FOLDS
 
 log = logging.getLogger("bitfleet")
 
@@ -210,6 +211,7 @@ def _birth_of(source: LabelledPictures, known: tuple[str, ...] = ()) -> Birth:
     if len([name for name in given if not is_left_unlabelled(name, known)]) < 2:
         raise Error(f"{data}: it has readable pictures only of {listed(sorted(given))}: expected at least two classes")
     birth = replace(BIRTH, trains=can_train(), samples=len(labels_N), source=source.state(None), **abilities())
+    birth = replace(birth, codecs=(*birth.codecs, REMEMBERS_FOLDS))
     return replace(birth, classes=sendable(names), class_source=ClassSource.FOLDERS)
 
 
