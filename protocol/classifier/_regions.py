@@ -37,6 +37,8 @@ DIRECTIONS: Final = 16
 """Twice as many catch about as many unrelated pictures."""
 TIMES_USUAL: Final = 2.1
 """The least limit, in mean residuals. About 2 % of the photographs of other days are further away."""
+ONE_FOLD_SHARE: Final = 0.8
+"""A class that cannot be cross-validated raises the limit to at most this share of the residual of noise."""
 FINE_TUNED_SHARE: Final = 1.0
 """The least limit after fine-tuning, as a share of the variance. Later pictures of fixed cameras reach about 0.9."""
 FEW_PICTURES: Final = 120
@@ -82,6 +84,7 @@ class Region:
         # The centre is that of rounded codes. If pictures hardly vary, each feature may be off by half a unit.
         of_rounding = float(np.square(weights_I * (_UNIT / 2)).sum())
         limit = max(TIMES_USUAL * max(spread.usual_residual(), of_rounding), noise_share * to_noise)
+        limit = max(limit, min(TIMES_USUAL * spread.most_variance_in_one_fold(), ONE_FOLD_SHARE * to_noise))
         most_widening = 1 + FEW_PICTURES / sums.count if is_fine_tuned else 1
         widening = float(np.clip(FINE_TUNED_SHARE * spread.variances().sum() / limit, 1, most_widening))
         region = replace(region, limit=round(widening * limit))
@@ -227,7 +230,7 @@ class _Spread:
 
     def usual_residual(self) -> float:
         """Estimate the mean residual of pictures of other days or sites. A rare class may raise it."""
-        is_judged_C = np.bincount(self.classes_C)[self.classes_C] > 1  # without its only fold, a class is a stranger
+        is_judged_C = self._spans_folds_C  # without its only fold, a class is a stranger
         if not is_judged_C.any():
             return float(np.trace(self.within_II))
         residuals_M = self._held_out_residuals(set(self.folds_C[is_judged_C].tolist()))[is_judged_C]
@@ -236,6 +239,15 @@ class _Spread:
         of_all = np.average(residuals_M, weights=pictures_M) + self._residual_within()
         by_class_K = np.bincount(classes_M, pictures_M * residuals_M) / np.bincount(classes_M, pictures_M).clip(1)
         return float(max(of_all, by_class_K.max()))
+
+    def most_variance_in_one_fold(self) -> float:
+        """Bound the variance of the classes that have only one fold. A still scene may hide it in the common one."""
+        pictures = self.pictures_C[~self._spans_folds_C].sum()
+        return float(np.trace(self.within_II) * self.pictures_C.sum() / pictures) if pictures else 0.0
+
+    @property
+    def _spans_folds_C(self) -> Mask:
+        return np.asarray(np.bincount(self.classes_C)[self.classes_C] > 1)
 
     def _held_out_residuals(self, folds: set[int]) -> Float64:
         """Return the residuals of these folds' means, each from the directions of the other folds."""

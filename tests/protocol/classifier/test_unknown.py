@@ -51,6 +51,20 @@ def test_other_subjects_are_unknown_although_the_centres_miss_them(facts):
     assert Centres.parse(facts).strangers(subject(2, 200)).mean() < 0.8
 
 
+def test_a_large_still_scene_does_not_make_small_classes_of_one_day_unknown():
+    labels_N = np.repeat([0, 1, 2], [300, 8, 8])
+    folds_N = np.where(labels_N == 0, np.arange(len(labels_N)) % FOLDS, 3)
+    rng = np.random.default_rng(0)
+
+    def varied(number: int, count: int) -> np.ndarray:
+        return (subject(number, count, varies=0) + rng.normal(0, 16, (count, INPUTS))).clip(0, 255).astype(np.uint8)
+
+    sums = FeatureSums.of(np.vstack([subject(0, 300, varies=0.1), varied(1, 8), varied(2, 8)]), labels_N, folds_N)
+    rule = _unknown.parse(confidence.decode(confidence.encode(sums, 0, noise_NI=NOISE_NI)))
+    assert rule.strangers(np.vstack([varied(1, 100), varied(2, 100)])).mean() <= 0.05
+    assert rule.strangers(subject(99, 20, seed=1, varies=0.1)).all()
+
+
 def test_a_file_of_an_earlier_release_keeps_its_rule_and_new_ones_have_it_too(facts):
     before = Centres.of(sums_of(subject(0, 40), subject(1, 40)), 0, NOISE_NI[:2]).facts()
     assert before.items() <= facts.items()
