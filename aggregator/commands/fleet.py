@@ -142,6 +142,8 @@ def _summary(answer: Json, *, verbose: bool) -> list[str]:
         for model in models
         if model.get("fine_tuned_without")
     ]
+    records = filter(None, (model["accuracy_record"] for model in models))
+    lines += dict.fromkeys(caveat for record in records for caveat in record.get("caveats", ()))
     evaluation = answer["evaluation"]
     if evaluation and not (verbose or evaluation["range"]):
         lines.append(evaluation["advice"])

@@ -139,6 +139,8 @@ def _model(model: RunningModel) -> None:
         say(record.figure if record else "Not measured yet", "stat-value", "div")
         if record:
             say(record.text.removeprefix(record.figure).strip(), "soft small", "div")
+            for caveat in record.caveats:
+                say(caveat, "soft small", "div")
         if model.fine_tuned_without:
             say(f"Fine-tuned without the pictures of {some_of(model.fine_tuned_without)}", "soft small", "div")
         link(plural(model.devices, "device"), f"/devices?precision={model.rung}", "small")

@@ -15,7 +15,7 @@ def of_version(session: JobSession, row: Model, precision: str, context: JobCont
     if precision == row.rung and (accuracy := evaluation.accuracy_of(session, context, row)):
         caveat = "" if accuracy.range else " Expect less on other days or objects."
         facts[FLEET_ACCURACY] = f"{accuracy.value:.6f}"
-        facts[FLEET_VALIDATION] = accuracy.method + caveat
+        facts[FLEET_VALIDATION] = " ".join([accuracy.method + caveat, *accuracy.caveats])
         facts[FLEET_RECORD] = accuracy.model_dump_json()
     if names := fine_tuned_without(session, row):
         facts[FLEET_UNTRAINED_SITES] = str(len(names))

@@ -13,10 +13,12 @@ from aggregator.models import _test_pictures, scores, versions
 from aggregator.models.scores import Scores
 from aggregator.policy.accuracy import ModelAccuracy, Result, Results, estimate, on_test_pictures, paired_with
 from aggregator.storage import entries
-from aggregator.storage.job_state import stored_devices
+from aggregator.storage.job_state import stored_devices, stored_models, stored_tasks
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Model
+from protocol.classifier._few_pictures import are_too_few
 from protocol.classifier.accuracy import are_most
+from protocol.wire.tasks import REMEMBERS_FOLDS
 
 _VALIDATED: Final = "validated"
 _TESTED: Final = "tested"
@@ -94,9 +96,25 @@ def _renew(session: JobSession, row: Model) -> None:
         present |= stored_devices.trusted_among(session, frozenset(absent))
     references = {rung: _results(scores.only(scores.decode(stored[rung], 0), present)) for rung in stored}
     reference = references.pop(row.rung, {})
-    store_validated(row, estimate(row.version, len(row.coverage), own, [reference, *references.values()]))
+    accuracy = estimate(row.version, len(row.coverage), own, [reference, *references.values()])
+    store_validated(row, accuracy and _with_circumstances(session, row, accuracy))
     if not row.trained and (own.keys() >= reference.keys() or not paired_with(own, reference)):
         entries.REFERENCE_SCORES.put(session, stored | {row.rung: {device: row.scores[device] for device in own}})
+
+
+def _with_circumstances(session: JobSession, row: Model, accuracy: ModelAccuracy) -> ModelAccuracy:
+    """Add what its reader needs to know, and what could not be told later."""
+    unrecorded = stored_tasks.merged_without(session, tuple(row.trained_in), REMEMBERS_FOLDS) if row.trained else ()
+    circumstances = {
+        "fleet_pictures": row.pictures,
+        "fleet_devices": stored_devices.count_with_pictures(session) or 0,
+        "has_small_classes": bool(row.coverage) and are_too_few(row.coverage.values()),
+        "unrecorded_devices": len(row.scores.keys() & unrecorded),
+    }
+    accuracy = accuracy.model_copy(update=circumstances)
+    before = stored_models.validated_before(session, row.rung, row.version)
+    earlier = _read(before, _VALIDATED) if before else None
+    return accuracy.following(earlier, row.made_at) if earlier else accuracy
 
 
 def _own_results(row: Model) -> Results:

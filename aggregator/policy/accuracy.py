@@ -14,6 +14,7 @@ from typing import Final
 
 from pydantic import BaseModel, ConfigDict, Field, computed_field
 
+from protocol.classifier._few_pictures import LEAST_PER_CLASS
 from protocol.classifier._grouping import Grouping
 from protocol.classifier.accuracy import APPLIES_TO, Claim, are_most
 from protocol.classifier.gain import with_range
@@ -25,6 +26,11 @@ MOST_CHANGE: Final = 0.25
 """A reference no longer applies to a device whose number of pictures has changed by this share."""
 LEARNED_BY_HEART: Final = 0.95
 """A model classifies at least this share of its training pictures correctly."""
+FEW_DEVICES: Final = 10
+FEW_PICTURES: Final = 50
+"""A figure from fewer says so, if they are at most half of the fleet's devices, or a fifth of its pictures."""
+NEW_BASIS_S: Final = 7 * 86_400.0
+"""For this long after a figure's basis has changed, new versions mention it too."""
 COPIES_WARNING: Final = "That is far more than the devices measure: check that they have no copies of test pictures"
 
 
@@ -54,6 +60,12 @@ class ModelAccuracy(BaseModel):
     groups: int = Field(description="the days or objects among the measured pictures, or else their number")
     devices: int = Field(default=0, description="those that have the pictures")
     may_be_copies: bool = Field(default=False, description="whether test pictures are suspiciously easy")
+    fleet_pictures: int = Field(default=0, description="all that the version has learned from")
+    fleet_devices: int = Field(default=0, description="all that had pictures when it was measured")
+    has_small_classes: bool = Field(default=False, description="whether most are too small to cross-validate")
+    unrecorded_devices: int = Field(default=0, description="those that may validate with pictures they fine-tuned on")
+    previous_basis: Basis | None = Field(default=None, description="that of the rung's figure until `basis_since`")
+    basis_since: float = Field(default=0.0, description="in seconds since 1970; 0 without a `previous_basis`")
 
     @computed_field(description="holds the accuracy nine times out of ten; null if the value is only an upper bound")  # type: ignore[prop-decorator]
     @property
@@ -64,7 +76,37 @@ class ModelAccuracy(BaseModel):
     @property
     def text(self) -> str:
         text = f"{self.figure} {self.applies_to}"
+        if 0 < self.devices < FEW_DEVICES and 2 * self.devices <= self.fleet_devices:
+            text += f", from {self.devices} of {self.fleet_devices:,} devices"
+        elif self.measured < FEW_PICTURES and 5 * self.measured <= self.fleet_pictures:
+            text += f", from {self.measured} of {self.fleet_pictures:,} pictures"
         return f"{text}. {COPIES_WARNING}" if self.may_be_copies else text
+
+    @computed_field(description="sentences on why the figure may mislead")  # type: ignore[prop-decorator]
+    @property
+    def caveats(self) -> list[str]:
+        found = []
+        if self.previous_basis:
+            before = self.model_copy(update={"basis": self.previous_basis}).applies_to
+            found.append(
+                f"The method has changed: earlier figures were {before}, and cannot be compared with this one."
+            )
+        if self.has_small_classes:
+            found.append(f"Most classes have fewer than {LEAST_PER_CLASS} pictures, so the figure may be far too low.")
+        if self.unrecorded_devices:
+            devices = plural(self.unrecorded_devices, "device")
+            found.append(f"The figure may be too high: {devices} cannot tell which pictures fine-tuned the model.")
+        return found
+
+    def following(self, earlier: "ModelAccuracy", made_at: float) -> "ModelAccuracy":
+        """Note a change of basis since the rung's `earlier` figure, or one that is still recent."""
+        if Basis.UNKNOWN in {self.basis, earlier.basis}:
+            return self
+        if earlier.basis is not self.basis:
+            return self.model_copy(update={"previous_basis": earlier.basis, "basis_since": made_at})
+        if made_at - earlier.basis_since < NEW_BASIS_S:
+            return self.model_copy(update=earlier.model_dump(include={"previous_basis", "basis_since"}))
+        return self
 
     @property
     def claim(self) -> Claim:

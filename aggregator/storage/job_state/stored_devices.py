@@ -30,6 +30,11 @@ def _count_members() -> Select[int]:
     return select(func.count()).where(IS_MEMBER)
 
 
+@as_first
+def count_with_pictures() -> Select[int]:
+    return select(func.count()).where(IS_MEMBER, columns.HAS_SAMPLES)
+
+
 @as_dict
 def online_members(*, with_pictures: bool = False) -> Select[str, float]:
     """Return the `retry_at` of each member that is online."""

@@ -40,6 +40,14 @@ def released_before(rung: str, version: int) -> Select[int]:
 
 
 @as_first
+def validated_before(rung: str, version: int) -> Select[Model]:
+    """Return a rung's last release before a version that has an accuracy on the devices' pictures."""
+    is_validated = Model.accuracies["validated"]["basis"].as_string().is_not(None)
+    released = select(Model).where(Model.job == OWN_JOB, Model.released, Model.rung == rung, is_validated)
+    return released.where(Model.version < version).order_by(Model.version.desc()).limit(1)
+
+
+@as_first
 def released_with(held_out: str) -> Select[Model]:
     """Return the newest released version that has these held-out classifiers."""
     rows = select(Model).where(Model.held_out == held_out, Model.released)

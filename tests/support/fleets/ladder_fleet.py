@@ -21,7 +21,7 @@ from protocol.model.method import STORED, TUNE
 from protocol.model.rungs import parse_rung
 from protocol.wire.messages import Cost, EnergySource, ModelOffer, Offer, Status, Telemetry
 from protocol.wire.spending import BudgetUse
-from protocol.wire.tasks import BACKGROUND, KEEPS_BUDGET, SHARED
+from protocol.wire.tasks import BACKGROUND, KEEPS_BUDGET, REMEMBERS_FOLDS, SHARED
 
 ENERGY_MJ = {"W8A8": 100.0, "W4A4": 40.0, "W1A4": 20.0}
 """With 1,000 inferences a day, these are also the joules per day."""
@@ -34,7 +34,7 @@ class Ladder:
     """A fleet, and the percent right by rung before and after each training. The last one stays.
 
     `loss_of` gives the loss that a device reports for an offer of training, and `reported` its manifest's other fields.
-    `validation_accuracy` gives that of a score's manifest, by its pictures right.
+    `validation_accuracy` gives that of a score's manifest, by its pictures right, and `grouping` follows each score.
     """
 
     fleet: Fleet
@@ -45,6 +45,7 @@ class Ladder:
     loss_of: Callable[[str, Offer], float] = lambda _device, _offer: 0.5
     reported: dict[str, float] = field(default_factory=dict)
     validation_accuracy: dict[int, float] = field(default_factory=dict)
+    grouping: bytes = b""
 
     @classmethod
     def of(cls, open_fleet: Opener, right: dict[str, tuple[int, ...]], names: str = "a", **job) -> "Ladder":
@@ -57,7 +58,7 @@ class Ladder:
         device = joined(self.fleet, name, **pictures)
         costs = tuple(Cost(rung, mj, mj, EnergySource.MEASURED) for rung, mj in energy_mj.items())
         usual = {
-            "codecs": (*device.birth["codecs"], STORED, TUNE, BACKGROUND, SHARED, rungs.CAPABILITY),
+            "codecs": (*device.birth["codecs"], STORED, TUNE, BACKGROUND, SHARED, REMEMBERS_FOLDS, rungs.CAPABILITY),
             "precisions": tuple(ENERGY_MJ),
             "costs": costs,
             "inferences_per_day": 1000,
@@ -130,7 +131,8 @@ class Ladder:
             score = Score(
                 device.samples, right, device.samples // 4, 2 * (device.samples // 4) * right / device.samples
             )
-            device.upload(offer, encode_score(score), loss=0.0, accuracy=self.validation_accuracy.get(right, 0.0))
+            payload = encode_score(score) + self.grouping
+            device.upload(offer, payload, loss=0.0, accuracy=self.validation_accuracy.get(right, 0.0))
             receipt = device.receipt()
         elif offer.epochs:
             device.upload(
