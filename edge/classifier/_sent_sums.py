@@ -89,7 +89,11 @@ class _SentSums:
                 self._write(header.digest, patch)
             return patch
         whole = feature_sums.encode_with_header(header, sums)
-        self._write(header.digest, _start_of_chain(header, sums, whole))
+        without_base = patch if patch and not base.digest else _patch_if_few(header, sums)
+        if without_base and 2 * len(without_base) <= len(whole):  # it is slower to read, so it must save half
+            self._write(header.digest, without_base)
+        else:
+            self._write(header.digest, whole)
         return min(whole, patch or whole, key=len)
 
     def forget_others(self) -> None:
@@ -144,13 +148,12 @@ class _SentSums:
         return self._cache.with_suffix(f".{digest.hex()}{SENT_SUFFIX}")
 
 
-def _start_of_chain(header: SumsHeader, sums: FeatureSums, whole: bytes) -> bytes:
-    """Sums of few pictures are far smaller as a patch without a base. That is slower to read, so it must save half."""
+def _patch_if_few(header: SumsHeader, sums: FeatureSums) -> bytes | None:
+    """Sums of few pictures are far smaller as a patch without a base."""
     least_rank = sums.count + sums.turned
     if least_rank > MAX_RANK // 2:
-        return whole
-    patch = _sums_patch.make(FeatureSums.none(sums.inputs), b"", header, sums)
-    return patch if patch and 2 * len(patch) <= len(whole) else whole
+        return None
+    return _sums_patch.make(FeatureSums.none(sums.inputs), b"", header, sums)
 
 
 def _nearest(stored: StoredSums, sums: FeatureSums) -> bytes:
