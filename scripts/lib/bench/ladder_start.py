@@ -28,7 +28,7 @@ class Usage(NamedTuple):
     written_bytes: int
 
 
-def usage_of(child: Child) -> Usage:
+def process_usage(child: Child) -> Usage:
     parent = psutil.Process(child.pid)
     cpu_s = 0.0
     written_bytes = 0
@@ -44,8 +44,8 @@ def until_lower_rung(folder: Path, budgets_j: Mapping[Path, float]) -> Iterator[
     with PhotoFleet(folder, lambda _: None) as fleet:
         for site, budget_j in budgets_j.items():
             _join(fleet, site, budget_j_per_day=budget_j, inferences_per_day=INFERENCES)
-        yield _reach(fleet, "first_model", lambda: all(_rungs(fleet)))
-        yield _reach(fleet, "lower_rung", lambda: set(_rungs(fleet)) != {TOP_RUNG})
+        yield _time_until(fleet, "first_model", lambda: all(_installed_rungs(fleet)))
+        yield _time_until(fleet, "lower_rung", lambda: set(_installed_rungs(fleet)) != {TOP_RUNG})
         fleet.wait(lambda: not _is_quantizing(fleet), "the cache has all rungs for the next run")
 
 
@@ -54,10 +54,10 @@ def until_fine_tuned(folder: Path, sites: list[Path]) -> Iterator[Figure]:
     with PhotoFleet(folder, lambda _: None, {"training_share": 0.01}) as fleet:
         for site in sites:
             _join(fleet, site)
-        yield _reach(fleet, "first_model", lambda: all(_rungs(fleet)))
-        yield _reach(fleet, "fine_tuned", lambda: all(_is_fine_tuned(fleet, name) for name in fleet.agents))
+        yield _time_until(fleet, "first_model", lambda: all(_installed_rungs(fleet)))
+        yield _time_until(fleet, "fine_tuned", lambda: all(_is_fine_tuned(fleet, name) for name in fleet.agents))
         fleet.settled()
-        written_mb = [usage_of(agent).written_bytes / 1e6 for agent in fleet.agents.values()]
+        written_mb = [process_usage(agent).written_bytes / 1e6 for agent in fleet.agents.values()]
         yield measured("written", max(written_mb), "MB", WRITTEN_MB, "the most on a device", values=written_mb)
 
 
@@ -65,17 +65,17 @@ def _join(fleet: PhotoFleet, site: Path, **settings: float) -> None:
     fleet.join(site.name, found_in(site / "train"), torch=True, trainer_threads=1, **settings)
 
 
-def _reach(fleet: PhotoFleet, name: str, condition: Callable[[], bool]) -> Figure:
+def _time_until(fleet: PhotoFleet, name: str, condition: Callable[[], bool]) -> Figure:
     """Conditions read the devices' files, because asking the aggregator would add to its time."""
     fleet.until(condition, name, TRAINING_S, every_s=0.5)
-    aggregator_s = usage_of(fleet.aggregator).cpu_s
-    total_s = aggregator_s + sum(usage_of(agent).cpu_s for agent in fleet.agents.values())
-    note = f"{aggregator_s:.0f} s on the aggregator; devices run {', '.join(_rungs(fleet))}"
+    aggregator_s = process_usage(fleet.aggregator).cpu_s
+    total_s = aggregator_s + sum(process_usage(agent).cpu_s for agent in fleet.agents.values())
+    note = f"{aggregator_s:.0f} s on the aggregator; devices run {', '.join(_installed_rungs(fleet))}"
     console.print(f"{name}: {total_s:.0f} s, of which {note}")
     return measured(name, total_s, "s", note=note)
 
 
-def _rungs(fleet: PhotoFleet) -> list[str]:
+def _installed_rungs(fleet: PhotoFleet) -> list[str]:
     """Return each device's rung, which is empty before its first model."""
     installed = (read_slots(fleet.folder / name / MODELS_FOLDER / SLOTS_FILE)[0] for name in fleet.agents)
     return [slots[0].precision if slots else "" for slots in installed]

@@ -13,7 +13,7 @@ from bitfleet.local.traffic import Kind
 from bitfleet.machine.evidence import Figure, at_most, averaged
 from PIL import Image
 
-from bench.ladder_start import usage_of
+from bench.ladder_start import process_usage
 from bench.traffic_fleet import UNREACHABLE_MS, CountedFleet
 
 LABELLER: Final = "labeller"
@@ -102,7 +102,7 @@ def _totals(fleet: CountedFleet) -> Mapping[str, float]:
     for kind in (Kind.HELD_OUT, Kind.MODEL_FILES):
         totals[f"other.received.{kind}"] = traffic[OTHER].received[kind] / KB
     for name, child in {"aggregator": fleet.aggregator, **fleet.agents}.items():
-        usage = usage_of(child)
+        usage = process_usage(child)
         totals[f"{name}.cpu"] = usage.cpu_s
         totals[f"{name}.written"] = usage.written_bytes / KB
     return totals
