@@ -5,6 +5,7 @@ from typing import Final
 import numpy as np
 from PIL import Image, ImageFilter
 
+from edge.camera.sources.frames import at_full_size
 from edge.data.fit import is_grey
 from protocol.model.precision import Float32
 
@@ -39,12 +40,20 @@ def is_blank(frame: Image.Image) -> bool:
 
 def _is_card(frame: Image.Image) -> bool:
     """Whether a program has drawn the frame, as text on grey: it has no noise, and nothing but thin lines."""
-    pixels_HWC = np.asarray(frame.resize((SIDE, SIDE), Image.Resampling.NEAREST), np.int16)
-    level = int(np.median(pixels_HWC))
-    if level not in CARD_LEVELS or (np.abs(pixels_HWC - level) <= 1).mean() < CARD_SHARE:
+    if _grey_share(frame) < CARD_SHARE / 2:
+        return False
+    frame = at_full_size(frame)  # reducing blurs text, and hides noise
+    if _grey_share(frame) < CARD_SHARE:
         return False
     without_text = frame.resize((2 * SIDE, 2 * SIDE), Image.Resampling.NEAREST).filter(ImageFilter.MedianFilter(7))
     return bool(np.ptp(np.asarray(without_text)) < 2 * FLAT)
+
+
+def _grey_share(frame: Image.Image) -> float:
+    """Return the share of the pixels that have the median level, or 0 if no card has that level."""
+    pixels_HWC = np.asarray(frame.resize((SIDE, SIDE), Image.Resampling.NEAREST), np.int16)
+    level = int(np.median(pixels_HWC))
+    return float((np.abs(pixels_HWC - level) <= 1).mean()) if level in CARD_LEVELS else 0.0
 
 
 class Changes:

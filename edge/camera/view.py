@@ -15,7 +15,7 @@ from edge.camera.pace import Pace
 from edge.camera.smoothing import Answer
 from edge.camera.sources.choose import source_of
 from edge.camera.sources.feed import Feed
-from edge.camera.sources.frames import IS_OLD
+from edge.camera.sources.frames import IS_OLD, at_full_size
 from edge.camera.watching import Watcher, cut
 from edge.settings.camera import CameraConfig
 
@@ -38,7 +38,7 @@ class View:
     """Reads its source until `close`. Raises DataError if the settings are unusable.
 
     Attributes:
-        frame: the latest picture; None while there is none.
+        frame: the latest picture, reduced to what the regions need; None while there is none.
         visit: increases when a picture begins a new visit, which those of a continuous source never do.
         saves_energy: whether a still scene is looked at less often.
         has_turn: whether the budget allows a look.
@@ -138,7 +138,7 @@ class View:
         return was_looking
 
     def _take(self, within_s: float) -> bool:
-        frame = self._feed.next_picture(within_s)
+        frame = self._feed.next_picture(within_s, self.watcher.least_size)
         if frame is None:
             return False
         now_s = time.monotonic()
@@ -199,7 +199,7 @@ class View:
 
     def look_once(self, within_s: float) -> bool:
         """Wait for a frame, close the source, and classify the frame. Returns whether that is done, or has failed."""
-        frame = self._feed.next_picture(within_s)
+        frame = self._feed.next_picture(within_s, self.watcher.least_size)
         if frame is None:
             return self._feed.has_failed
         self.close()
@@ -239,14 +239,13 @@ class View:
         """Return what a region shows now, undistorted. Empty if there is no frame."""
         if self.frame is None:
             return b""
+        frame = at_full_size(self.frame)
         left, top, right, bottom = box = self.watcher.regions[region].region.box
-        width = (right - left) * self.frame.width
-        height = (bottom - top) * self.frame.height
+        width = (right - left) * frame.width
+        height = (bottom - top) * frame.height
         scale = min(1.0, PICTURE_SIDE / max(width, height))
         data = BytesIO()
-        cut(self.frame, box, (max(1, round(scale * width)), max(1, round(scale * height)))).save(
-            data, "JPEG", quality=85
-        )
+        cut(frame, box, (max(1, round(scale * width)), max(1, round(scale * height)))).save(data, "JPEG", quality=85)
         return data.getvalue()
 
     @property

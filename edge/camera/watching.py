@@ -1,11 +1,13 @@
 """Follows the regions of a camera frame by frame: classifies them, and keeps pictures that are worth labelling."""
 
 from collections.abc import Mapping
+from math import ceil
 from typing import Final
 
 import numpy as np
 from PIL import Image
 
+from edge.camera.changes import SIDE as COMPARED_SIDE
 from edge.camera.changes import Changes, is_blank
 from edge.camera.classifier import Classifier
 from edge.camera.demand import Demand
@@ -14,11 +16,15 @@ from edge.camera.learning import Learner
 from edge.camera.library import NoSpace, Picture
 from edge.camera.model import Model, Outputs
 from edge.camera.smoothing import WINDOW, Answer, Smoother
-from edge.camera.sources.frames import IS_OLD
-from edge.camera.zoom import Zoom, within
+from edge.camera.sources.frames import IS_OLD, at_full_size
+from edge.camera.zoom import LEAST_SHARE, Zoom, within
+from edge.data._crop import Size, crop_box
+from edge.data._fast_fit import least_size_for, shrink
 from edge.data.fit import fit_picture
 from edge.settings.camera import ALL, Box, Region
 from protocol.classifier._linear import UNKNOWN_ANSWER
+from protocol.model.architecture import Shape
+from protocol.model.precision import UInt8
 from protocol.wire.spending import Use
 
 SIDE: Final = 256
@@ -27,10 +33,26 @@ REFRESH_S: Final = 60.0
 """An unchanged scene goes through the network only this often, which saves nearly all processor time."""
 
 
-def cut(frame: Image.Image, box: Box, size: tuple[int, int] = (SIDE, SIDE)) -> Image.Image:
+def cut(frame: Image.Image, box: Box, size: Size = (SIDE, SIDE)) -> Image.Image:
+    """Return a region for labelling or the history, from all the pixels of its frame."""
+    frame = at_full_size(frame)
+    return frame.resize(size, Image.Resampling.BICUBIC, _in_pixels(frame, box), reducing_gap=2.0)
+
+
+def _cut_fast(frame: Image.Image, box: Box, size: Size) -> Image.Image:
+    return shrink(frame, size, _in_pixels(frame, box))
+
+
+def _in_pixels(frame: Image.Image, box: Box) -> Box:
     left, top, right, bottom = box
-    pixels = left * frame.width, top * frame.height, right * frame.width, bottom * frame.height
-    return frame.resize(size, Image.Resampling.BICUBIC, pixels, reducing_gap=2.0)
+    return left * frame.width, top * frame.height, right * frame.width, bottom * frame.height
+
+
+def _network_input(frame: Image.Image, box: Box, input_shape: Shape) -> UInt8:
+    """Return what the network would see of a region's `cut`, in one step."""
+    _, height, width = input_shape
+    seen = within(box, crop_box((1, 1), input_shape))
+    return fit_picture(_cut_fast(frame, seen, (width, height)), input_shape)
 
 
 class Watched:
@@ -51,7 +73,7 @@ class Watched:
         self._zoom = Zoom()
         self.focus = ALL
         self._smoother = Smoother(WINDOW if is_continuous else 1)
-        self._picture: Image.Image | None = None
+        self._frame: Image.Image | None = None
         self._outputs: Outputs | None = None
         self._model_name = ""
         self._refresh_at_s = 0.0
@@ -61,21 +83,32 @@ class Watched:
         self._had_changed = False
         self.changed_at_s = float("-inf")
 
+    @property
+    def least_size(self) -> Size:
+        """The smallest frame in which this region has enough pixels for the network, and to notice changes."""
+        model = self._learner.model
+        side = float(least_size_for(model.input_shape)[0] if model else 0)
+        if self.region.zoom:
+            side /= LEAST_SHARE
+        side = max(side, COMPARED_SIDE)
+        left, top, right, bottom = self.region.box
+        return ceil(side / (right - left)), ceil(side / (bottom - top))
+
     def see(self, frame: Image.Image, now_s: float, stands_for: float = 1.0, *, is_alone: bool = False) -> bool:
         """Handle a frame, and return whether it was kept. Raises NoSpace, but only after updating the answer."""
-        self._picture = cut(frame, self.region.box)
+        self._frame = frame
         model = self._learner.model
         if model is None and not self._learner.awaits_model:
             return False
-        has_changed = self._changes.has_changed(self._picture, now_s)
-        if self.region.zoom:
-            self.focus = self._zoom.focus(self._picture) if has_changed else self.focus
-            self._picture = cut(frame, within(self.region.box, self.focus))
+        thumbnail = _cut_fast(frame, self.region.box, (COMPARED_SIDE, COMPARED_SIDE))
+        has_changed = self._changes.has_changed(thumbnail, now_s)
+        if self.region.zoom and has_changed:
+            self.focus = self._zoom.focus(thumbnail)
         self._is_new |= has_changed
         if has_changed:
             self.changed_at_s = now_s
         if model is None:
-            return self._keep_unseen(self._picture, now_s)
+            return self._keep_unseen(frame, now_s)
         if has_changed or _name_of(model) != self._model_name or now_s >= self._refresh_at_s:
             self._demand.count(self._wanted(now_s, stands_for, has_changed=has_changed))
             self._outputs = None
@@ -93,12 +126,12 @@ class Watched:
         wanted = self.keeper.wants(outputs.features_I, now_s, has_changed=is_new, is_unsure=is_unsure, is_old=is_old)
         return wanted and self.keep(now_s) is not None
 
-    def _keep_unseen(self, picture: Image.Image, now_s: float) -> bool:
+    def _keep_unseen(self, frame: Image.Image, now_s: float) -> bool:
         """Keep what has changed, although there is no network yet."""
         is_settled = not self._is_continuous or now_s >= self._changes.settled_at_s
         if not (self._is_new and is_settled and self.keeper.wants_unseen(now_s, is_continuous=self._is_continuous)):
             return False
-        self.keeper.store(picture, now_s)
+        self.keeper.store(cut(frame, self._box), now_s)
         self._is_new = False
         return True
 
@@ -111,7 +144,7 @@ class Watched:
     def reclassify(self) -> None:
         """Answer from the latest picture alone, if the answer is missing or outdated and the network is not needed."""
         model = self._learner.model
-        if model is None or self._picture is None or self._outputs is None or _name_of(model) != self._model_name:
+        if model is None or self._frame is None or self._outputs is None or _name_of(model) != self._model_name:
             return
         if self.answer is None or self.is_outdated:
             self._classify(model, self._outputs, is_alone=True)
@@ -119,13 +152,13 @@ class Watched:
     def keep(self, now_s: float) -> Picture | None:
         """Keep the latest picture. Returns None if there is no picture or no model yet. Raises NoSpace."""
         model = self._learner.model
-        if self._picture is None or model is None:
+        if self._frame is None or model is None:
             return None
-        return self.keeper.keep(self._picture, self._run(model).features_I, model, now_s)
+        return self.keeper.keep(cut(self._frame, self._box), self._run(model).features_I, model, now_s)
 
     def forget(self) -> None:
         self._smoother.clear()
-        self._picture = self.answer = None
+        self._frame = self.answer = None
 
     @property
     def is_outdated(self) -> bool:
@@ -134,14 +167,18 @@ class Watched:
         return self._learner.model is not None and not is_classified
 
     @property
+    def _box(self) -> Box:
+        return within(self.region.box, self.focus)
+
+    @property
     def _newest(self) -> Classifier | None:
         return self._learner.of(self.region.question).classifier
 
     def _run(self, model: Model) -> Outputs:
-        assert self._picture is not None
+        assert self._frame is not None
         if self._outputs is None or _name_of(model) != self._model_name:
             with self._learner.timesheet.timing(Use.ANSWERS, pictures=1):
-                self._outputs = model.run(fit_picture(self._picture, model.input_shape))
+                self._outputs = model.run(_network_input(self._frame, self._box, model.input_shape))
             self._model_name = _name_of(model)
         return self._outputs
 
@@ -197,6 +234,12 @@ class Watcher:
     def _watched(self, region: Region) -> Watched:
         return Watched(region, self._learner, self._demand, is_continuous=self._is_continuous)
 
+    @property
+    def least_size(self) -> Size:
+        """The smallest frame that is large enough for every region."""
+        sizes = [(COMPARED_SIDE, COMPARED_SIDE), *(region.least_size for region in self.regions.values())]
+        return max(width for width, _ in sizes), max(height for _, height in sizes)
+
     def see(self, frame: Image.Image, now_s: float, stands_for: float = 1.0, *, is_alone: bool = False) -> None:
         """Handle a frame. On a budget it `stands_for` several, and may be too long after the last to be averaged."""
         self.is_blank = is_blank(frame)
@@ -224,7 +267,7 @@ class Watcher:
         """Apply new regions, models and classifiers to the last frame of a source whose next may be hours away."""
         if not self.is_outdated:
             return False
-        self.see(frame, now_s)
+        self.see(at_full_size(frame), now_s)
         return True
 
     def forget(self) -> None:

@@ -11,6 +11,7 @@ from PIL import Image
 
 from edge.camera.camera import Camera
 from edge.camera.library import Picture
+from edge.camera.sources.frames import at_full_size
 from edge.camera.watching import SIDE
 from edge.data.picture_file import read_picture
 
@@ -77,7 +78,10 @@ def jpeg_at(camera: Camera, path: str) -> bytes | None:
     """Return the picture at a path that was signed; None if it is gone. Raises OSError or DataError."""
     if path.startswith(LIVE):
         frame = next((view.frame for name, view in camera.views.items() if live_path(name) == path), None)
-        return jpeg_of(frame.reduce(ceil(max(frame.size) / LIVE_SIDE))) if frame else None
+        if frame is None:
+            return None
+        frame = at_full_size(frame)
+        return jpeg_of(frame.reduce(ceil(max(frame.size) / LIVE_SIDE)))
     if path.startswith(VISITS):
         visit = camera.visits.get(int(path.removeprefix(VISITS)))
         return camera.visits.picture(visit) if visit else None

@@ -5,15 +5,26 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from functools import cache, partial, reduce
 from queue import Empty, Full, Queue
 from traceback import format_tb
 from typing import Final, Self
-from zlib import crc32
 
 from PIL import Image
 
 from edge.camera.reasons import CameraError, LoginRejected
-from edge.camera.sources.frames import FIRST_FRAME_S, KEY_FRAMES, DamagedFrame, Frame, Patience, Source
+from edge.camera.sources.frames import (
+    FIRST_FRAME_S,
+    FULL_SIZE,
+    KEY_FRAMES,
+    DamagedFrame,
+    Frame,
+    Patience,
+    Source,
+    at_full_size,
+)
+from edge.data._crop import Size
+from edge.data._orientation import turned_size
 
 log = logging.getLogger(__name__)
 
@@ -165,12 +176,16 @@ class Feed:
         is_overdue = self.is_continuous and now_s - max(self.last_frame_s, self._resumed_s) > silent_s + self._every_s
         return NO_INTACT if is_overdue and not self.is_resting else ""
 
-    def next_picture(self, within_s: float) -> Image.Image | None:
-        """Return the next intact picture, or None if there is none in time. See also `IS_OLD`."""
+    def next_picture(self, within_s: float, least_size: Size | None = None) -> Image.Image | None:
+        """Return the next intact picture, or None if there is none in time. See also `IS_OLD`.
+
+        The picture may be reduced as far as it keeps `least_size`. `at_full_size` undoes that.
+        """
         while self.is_paced and self._frames.qsize() > 1:
             self._discard()
         try:
-            picture = self._frames.get(timeout=within_s)()
+            frame = self._frames.get(timeout=within_s)
+            picture = self._upright(frame, least_size)
         except Empty:
             return None
         except DamagedFrame as error:
@@ -178,11 +193,16 @@ class Feed:
             self._damaged = self._damaged + 1
             return None
         self._damaged = 0
+        if least_size:
+            picture.info[FULL_SIZE] = cache(partial(self._upright, frame, None))
         if self.is_continuous:
             self._repeats.see(picture, time.monotonic())
-        for turn in self._source.turns:
-            picture = picture.transpose(turn)
         return None if self._repeats.is_frozen else picture
+
+    def _upright(self, frame: Frame, least_size: Size | None) -> Image.Image:
+        turns = self._source.turns
+        picture = frame(least_size and reduce(turned_size, turns, least_size))
+        return reduce(Image.Image.transpose, turns, picture)
 
     def _run(self) -> None:
         failures = rejections = 0
@@ -276,18 +296,24 @@ class _Repeats:
 
     def __init__(self, limit_s: float) -> None:
         self._limit_s = limit_s
-        self._checksum = -1
+        self._first: Image.Image | None = None
         self._since_s = 0.0
         self._key_frames = None
         self.is_frozen = False
 
     def see(self, picture: Image.Image, now_s: float) -> None:
-        checksum = crc32(picture.tobytes())
         key_frames = picture.info.get(KEY_FRAMES)
-        if checksum != self._checksum:
-            self._checksum = checksum
+        if self._is_new(picture, now_s):
+            self._first = picture
             self._since_s = now_s
             self._key_frames = key_frames
             self.is_frozen = False
         elif key_frames is None or key_frames != self._key_frames:  # between key frames, encoders leave out the noise
             self.is_frozen = now_s - self._since_s >= self._limit_s
+
+    def _is_new(self, picture: Image.Image, now_s: float) -> bool:
+        """Reducing can average a sensor's noise away, so the full pictures decide before one counts as frozen."""
+        if self._first is None or picture.tobytes() != self._first.tobytes():
+            return True
+        is_due = not self.is_frozen and now_s - self._since_s >= self._limit_s
+        return is_due and at_full_size(picture).tobytes() != at_full_size(self._first).tobytes()

@@ -2,13 +2,18 @@
 
 import time
 from collections.abc import Callable, Generator
+from contextlib import suppress
 from dataclasses import dataclass
 from io import BytesIO
-from typing import Final
+from typing import Final, Protocol, cast
 
 from PIL import Image, ImageOps, UnidentifiedImageError
+from PIL.JpegImagePlugin import JpegImageFile
 
 from edge.camera.sources.jpeg import open_ended
+from edge.data._crop import Size
+from edge.data._fast_fit import draft_jpeg, shrink
+from edge.data._orientation import pop_orientation, turned_size
 from edge.data.fit import to_eight_bits
 
 STALL_S: Final = 5.0
@@ -26,9 +31,18 @@ IS_OLD: Final = "is_old"
 """In a picture's `info`: it was there before the source was opened, so it may give the answer but is not an event."""
 KEY_FRAMES: Final = "key_frames"
 """In the `info` of a picture from a video: the number of key frames so far."""
+FULL_SIZE: Final = "full_size"
+"""In the `info` of a picture that may be reduced: a function that decodes it at its full size."""
 
-Frame = Callable[[], Image.Image]
-"""Decodes a frame to RGB, or raises DamagedFrame. Most frames of a stream are never needed."""
+
+class Frame(Protocol):
+    """A frame that is not decoded yet. Most frames of a stream are never needed."""
+
+    def __call__(self, least_size: Size | None = None, /) -> Image.Image:
+        """Decode it to RGB, reduced as far as it keeps `least_size`. Raises DamagedFrame."""
+        ...
+
+
 Frames = Generator[Frame | None, None, None]
 """None means that the source is working, but has no new frame."""
 
@@ -94,17 +108,42 @@ class Patience:
         return self.usual_s(least_s * (3 if self._waits == 1 else 1)) if self._waits else FIRST_FRAME_S
 
 
-def decode(data: bytes, *, is_old: bool = False) -> Image.Image:
+def at_full_size(picture: Image.Image) -> Image.Image:
+    """Return a feed's picture with all its detail, for people to look at. Otherwise return the picture itself."""
+    with suppress(KeyError, DamagedFrame):  # it may have too many pixels
+        return cast("Image.Image", picture.info[FULL_SIZE]())
+    return picture
+
+
+def decode(data: bytes, least_size: Size | None = None, *, is_old: bool = False) -> Image.Image:
     """Decode a picture file to RGB. Raises DamagedFrame."""
     try:
         with Image.open(BytesIO(open_ended(data))) as picture:
-            picture.draft(None, (MAX_SIDE, MAX_SIDE))
-            if picture.width * picture.height <= MAX_PIXELS:
-                upright = to_eight_bits(ImageOps.exif_transpose(picture)).convert("RGB")
-                upright.info = {IS_OLD: True} if is_old else {}
-                return upright
+            if least_size and isinstance(picture, JpegImageFile):
+                upright = _reduced_jpeg(picture, least_size)
+            else:
+                picture.draft(None, (MAX_SIDE, MAX_SIDE))
+                _require_few_pixels(picture)
+                upright = to_eight_bits(ImageOps.exif_transpose(picture))
+            rgb = upright.convert("RGB")
     except UnidentifiedImageError:
         raise DamagedFrame("not a picture") from None
     except Exception as error:  # decoders raise all kinds
         raise DamagedFrame(str(error)) from error
-    raise DamagedFrame(f"{picture.width}×{picture.height} pixels, expected at most {MAX_PIXELS:,}")
+    rgb.info = {IS_OLD: True} if is_old else {}
+    return rgb
+
+
+def _reduced_jpeg(picture: Image.Image, least_size: Size) -> Image.Image:
+    turn = pop_orientation(picture)
+    width, height = turned_size(least_size, turn)
+    extent = draft_jpeg(picture, (min(width, MAX_SIDE), min(height, MAX_SIDE)))
+    _require_few_pixels(picture)
+    if extent != picture.size:  # its last row or column is only partly inside, which would shift the regions
+        picture = shrink(picture, picture.size, (0, 0, *extent))
+    return picture if turn is None else picture.transpose(turn)
+
+
+def _require_few_pixels(picture: Image.Image) -> None:
+    if picture.width * picture.height > MAX_PIXELS:
+        raise DamagedFrame(f"{picture.width}×{picture.height} pixels, expected at most {MAX_PIXELS:,}")

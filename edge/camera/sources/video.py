@@ -4,6 +4,7 @@ While nothing changes, only key frames are decoded. The packets since the last o
 at any moment: when a key frame differs, when a packet is unusually large, or when no key frame comes.
 """
 
+import threading
 from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final, TypeAlias
@@ -18,6 +19,7 @@ from PIL import Image
 
 from edge.camera.changes import SIDE, Changes
 from edge.camera.sources.frames import KEY_FRAMES, Frame, decode
+from edge.data._crop import Size
 
 AWAKE_S: Final = 8.0
 """After a change, all frames are decoded for this long."""
@@ -57,7 +59,8 @@ class Video:
         self._decodes_all = decode_all
         self._changes = [Changes() for _ in range(TILES**2)]
         self._compared_HWC = np.full(1, np.inf)
-        self._for_changes, self._for_pictures = _Scaler(), _Scaler()  # another thread asks for the pictures
+        self._for_changes, self._for_pictures = _Scaler(), _Scaler()  # other threads ask for the pictures
+        self._scaling_picture = threading.Lock()
         self._held: list[Packet] = []
         """The packets since the last key frame, if they have not been decoded."""
         self._key_frames = self._largest_bytes = self._still_bytes = 0
@@ -115,9 +118,12 @@ class Video:
             self._awake_until_s = now_s + AWAKE_S
         return newest
 
-    def _picture(self, frame: av.VideoFrame, key_frames: int) -> Image.Image:
+    def _picture(self, frame: av.VideoFrame, key_frames: int, least_size: Size | None = None) -> Image.Image:
         factor = 1 if self._decodes_all else -(-frame.width // MAX_WIDTH)
-        picture = self._for_pictures.image(frame, frame.width // factor, frame.height // factor)
+        if least_size:
+            factor = max(factor, min(frame.width // least_size[0], frame.height // least_size[1]))
+        with self._scaling_picture:
+            picture = self._for_pictures.image(frame, frame.width // factor, frame.height // factor)
         picture.info[KEY_FRAMES] = key_frames
         return picture
 

@@ -67,6 +67,13 @@ def test_only_key_frames_are_decoded_until_something_changes(codec: str, options
     assert found[110].tobytes() == everything[110].tobytes()
 
 
+def test_a_frame_is_scaled_to_the_size_that_is_needed() -> None:
+    with av.open(BytesIO(b"".join(encoded(map(scene, range(3)), "h264", RATE, 10)))) as opened:
+        (frame,) = Video(opened.streams.video[0]).frames(next(opened.demux(video=0)), 0)
+        sizes = [frame(least_size).size for least_size in ((40, 30), (70, 30), (400, 30), None)]
+    assert sizes == [(40, 32), (80, 64), (160, 128), (160, 128)]
+
+
 @pytest.mark.scenario
 @CODECS
 def test_the_decoder_catches_up_with_a_visit_between_two_key_frames(codec: str) -> None:
