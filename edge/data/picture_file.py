@@ -71,7 +71,7 @@ def read_picture(
         DataError: the file is not a picture, is damaged, or is too large.
     """
     file = _Contents(path) if isinstance(path, bytes) else path
-    if isinstance(file, Path) and file.exists() and not file.is_file():
+    if isinstance(file, Path) and not file.is_file() and file.exists():
         raise DataError(f"{file}: not a file")  # opening a pipe would block until it has a writer
     try:
         with quietly(), _opened(file) as picture:

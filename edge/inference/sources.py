@@ -297,7 +297,7 @@ def _fit_one(picture_CHW: npt.NDArray[np.uint8], colours: Colours, input_shape: 
 
 def _read_file(path: Path, colours: Colours, input_shape: Shape) -> npt.NDArray[np.uint8]:
     # Opening a pipe would block until it has a writer.
-    if path.exists() and not path.is_file():
+    if not path.is_file() and path.exists():
         raise DataError(f"{path}: not a file; raw frames need --frames")
     return read_picture(path, input_shape, colours, fast=True)
 

@@ -20,7 +20,7 @@ from PIL import Image
 from scipy.stats import binomtest
 from sklearn.metrics import accuracy_score, confusion_matrix, precision_recall_fscore_support
 from support.inputs.foreign_networks import write_network
-from support.inputs.photographs import photographs
+from support.inputs.photographs import park, photographs
 from support.servers.chromium import chromium
 
 from export.calibration import synthetic
@@ -235,9 +235,20 @@ def test_threads_leave_the_warning_filters_alone(model) -> None:
 def test_an_image_with_odd_exif_is_turned_like_its_file(model, tmp_path: Path) -> None:
     turned_with_text_for_a_number = struct.pack("<IH HHII HHI4s I", 8, 2, 0x112, 3, 1, 6, 0x11A, 2, 3, b"72", 0)
     with Image.open(photographs("person")[0]) as image:
-        image.convert("RGB").save(tmp_path / "a.jpg", exif=b"Exif\0\0II*\0" + turned_with_text_for_a_number)
+        unreduced = image.convert("RGB").resize((model.pixels + 20, model.pixels + 10))
+    unreduced.save(tmp_path / "a.jpg", exif=b"Exif\0\0II*\0" + turned_with_text_for_a_number)
     with Image.open(tmp_path / "a.jpg") as image:
         assert model([image, image]) == [model(tmp_path / "a.jpg")] * 2
+
+
+@pytest.mark.scenario
+def test_a_large_file_its_bytes_and_an_evaluation_get_the_same_answer(model, tmp_path: Path) -> None:
+    (tmp_path / "pagoda").mkdir()
+    park().save(file := tmp_path / "pagoda" / "a.jpg")
+    answer = model(file)
+    assert model([file.read_bytes(), bytearray(file.read_bytes())]) == [answer] * 2
+    (prediction,) = model.evaluate(tmp_path).predictions
+    assert (prediction.answer, prediction.confidence) == (answer.label, answer.confidence)
 
 
 @pytest.mark.scenario

@@ -17,6 +17,8 @@ from protocol.model.architecture import InputShape
 from protocol.networks import cnn4
 
 NETWORK = cnn4(input_shape=(3, 32, 32), classes=2, crop=95)
+BOX_FILTER_LEVELS = 3
+"""Inferences shrink by a box filter first. A shift by one pixel of the photograph would change more than this."""
 Picture = npt.NDArray[np.uint8]
 
 
@@ -44,7 +46,8 @@ def test_every_program_cuts_out_the_same_middle(folder: Path) -> None:
     shape, plain = NETWORK.input_shape, tuple(NETWORK.input_shape)
     assert np.array_equal(load(folder, input_shape=shape).pictures_NCHW, wanted), "trainer"
     assert np.array_equal(load_pictures(folder, NETWORK).pictures_NCHW, wanted), "exporter and aggregator"
-    assert np.array_equal([item.read(shape) for item in stored([folder]).items], wanted), "infer"
+    inferred = np.stack([item.read(shape) for item in stored([folder]).items])
+    assert np.abs(inferred.astype(int) - wanted).max() <= BOX_FILTER_LEVELS, "infer"
     assert not np.array_equal(load(folder, input_shape=plain).pictures_NCHW, wanted), "a shape alone squeezes"
 
 
@@ -53,7 +56,7 @@ def test_frames_and_arrays_are_cut_as_files_are(tmp_path: Path) -> None:
     frames.write_bytes(picture.tobytes())
     np.savez(array, x=np.asarray(picture)[None], y=[1])
     (frame,) = streamed(frames, FrameFormat(200, 120, "rgb24")).items
-    assert np.array_equal(frame.read(NETWORK.input_shape), expected(picture))
+    assert np.abs(frame.read(NETWORK.input_shape).astype(int) - expected(picture)).max() <= BOX_FILTER_LEVELS
     assert np.array_equal(load(array, input_shape=NETWORK.input_shape).pictures_NCHW[0], expected(picture))
 
 

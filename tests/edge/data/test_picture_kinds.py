@@ -39,12 +39,14 @@ def difference(picture_CHW: np.ndarray, expected: np.ndarray) -> float:
     return float(np.abs(quarters - (expected if expected.ndim == 3 else expected[..., None])).max())
 
 
-def test_every_kind_of_file_shows_its_picture(written: dict[Path, Kind]) -> None:
+@pytest.mark.parametrize("fast", [False, True])
+def test_every_kind_of_file_shows_its_picture(written: dict[Path, Kind], fast: bool) -> None:
     assert len(written) >= 40
     wrong = {}
     for path, kind in written.items():
         in_grey = kind.quarters @ LUMA if kind.quarters.ndim == 3 else kind.quarters
-        off = difference(read_picture(path, COLOUR), kind.quarters), difference(read_picture(path, GREY), in_grey)
+        colour, grey = (read_picture(path, shape, fast=fast) for shape in (COLOUR, GREY))
+        off = difference(colour, kind.quarters), difference(grey, in_grey)
         if off[0] > kind.tolerance or off[1] > kind.tolerance + 1:
             wrong[path.name] = off
     assert wrong == {}
@@ -59,8 +61,9 @@ def test_every_program_reads_them_alike(written: dict[Path, Kind], tmp_path: Pat
     inference = np.stack([item.read(COLOUR) for item in source.items])
     assert trainer.skipped == ()
     assert trainer.notes == source.colours.notes
-    for pictures_NCHW in (trainer.pictures_NCHW, exporter.pictures_NCHW, inference):
+    for pictures_NCHW in (trainer.pictures_NCHW, exporter.pictures_NCHW):
         assert np.array_equal(pictures_NCHW, one_by_one)
+    assert np.array_equal(inference, [read_picture(kind.data, COLOUR, fast=True) for kind in written.values()])
     labels = [int(path.parent.name) for path in written]
     assert trainer.labels_N.tolist() == labels
     assert exporter.labels_N is not None
