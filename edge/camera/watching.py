@@ -39,8 +39,9 @@ def cut(frame: Image.Image, box: Box, size: Size = (SIDE, SIDE)) -> Image.Image:
     return frame.resize(size, Image.Resampling.BICUBIC, _in_pixels(frame, box), reducing_gap=2.0)
 
 
-def _cut_fast(frame: Image.Image, box: Box, size: Size) -> Image.Image:
-    return shrink(frame, size, _in_pixels(frame, box))
+def _thumbnail(frame: Image.Image, box: Box) -> Image.Image:
+    """Return a region at the size at which pictures are compared."""
+    return frame.resize((COMPARED_SIDE, COMPARED_SIDE), Image.Resampling.BOX, _in_pixels(frame, box), reducing_gap=2.0)
 
 
 def _in_pixels(frame: Image.Image, box: Box) -> Box:
@@ -52,7 +53,7 @@ def _network_input(frame: Image.Image, box: Box, input_shape: Shape) -> UInt8:
     """Return what the network would see of a region's `cut`, in one step."""
     _, height, width = input_shape
     seen = within(box, crop_box((1, 1), input_shape))
-    return fit_picture(_cut_fast(frame, seen, (width, height)), input_shape)
+    return fit_picture(shrink(frame, (width, height), _in_pixels(frame, seen)), input_shape)
 
 
 class Watched:
@@ -100,7 +101,7 @@ class Watched:
         model = self._learner.model
         if model is None and not self._learner.awaits_model:
             return False
-        thumbnail = _cut_fast(frame, self.region.box, (COMPARED_SIDE, COMPARED_SIDE))
+        thumbnail = _thumbnail(frame, self.region.box)
         has_changed = self._changes.has_changed(thumbnail, now_s)
         if self.region.zoom and has_changed:
             self.focus = self._zoom.focus(thumbnail)
