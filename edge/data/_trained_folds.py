@@ -6,7 +6,8 @@ it may be deleted and come back.
 """
 
 import os
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from hashlib import blake2b, file_digest
 from pathlib import Path
@@ -61,12 +62,12 @@ def remembered_folds(folder: Path, paths: Sequence[Path]) -> Numbers:
     if not record:
         return folds_N
     sizes = {entry.size for entry in record.values()}
-    by_stamp = _folds_by_stamp(record)
+    known = _digests_by_stamp(record)
     for at, path in enumerate(paths):
         with suppress(OSError):  # a picture that cannot be read is not validated either
             size, stamp = _size_and_stamp(path)
-            if stamp in by_stamp:
-                folds_N[at] = by_stamp[stamp]
+            if stamp in known:
+                folds_N[at] = record[known[stamp]].fold
             elif size in sizes and (entry := record.get(_digest_file(path))):
                 folds_N[at] = entry.fold
     return folds_N
@@ -74,9 +75,10 @@ def remembered_folds(folder: Path, paths: Sequence[Path]) -> Numbers:
 
 def remember_folds(folder: Path, paths: Sequence[Path], folds_N: Numbers) -> None:
     """Add the pictures of a fine-tuning, before it begins. Raises OSError if the disk is full."""
-    before = _read_file(folder / TRAINED_FOLDS_FILE)
-    record = _read_record(folder) | _entries_of(paths, folds_N)
-    if record != before:
+    stored = _read_file(folder / TRAINED_FOLDS_FILE)
+    before = stored or _read_file(folder / ASSUMED_FOLDS_FILE)
+    record = before | _entries_of(paths, folds_N, before)
+    if record != stored:
         _write_file(folder / TRAINED_FOLDS_FILE, record)
     (folder / ASSUMED_FOLDS_FILE).unlink(missing_ok=True)
 
@@ -85,27 +87,33 @@ def assume_folds(folder: Path, paths: Sequence[Path], folds_N: Numbers) -> None:
     """Take the present folds for those of a fine-tuning, if its record is missing or damaged."""
     if not _read_record(folder):
         with suppress(OSError):  # a full disk must not hold up the labels
-            _write_file(folder / ASSUMED_FOLDS_FILE, _entries_of(paths, folds_N))
+            _write_file(folder / ASSUMED_FOLDS_FILE, _entries_of(paths, folds_N, {}))
 
 
-def _entries_of(paths: Sequence[Path], folds_N: Numbers) -> _Record:
+def _entries_of(paths: Sequence[Path], folds_N: Numbers, record: _Record) -> _Record:
     """Of identical files, the one in the highest fold counts. Validation has the lowest."""
-    record = _Record()
+    entries = dict[Path, _Entry]()
     for fold, path in sorted(zip(folds_N.tolist(), paths, strict=True)):
         with suppress(OSError):  # a picture that cannot be read is not trained on either
-            record[_digest_file(path)] = _Entry(fold, *_size_and_stamp(path))
-    return record
+            entries[path] = _Entry(fold, *_size_and_stamp(path))
+    known = _digests_by_stamp(record)
+    unique = _unique_stamps(entries.values())
+    added = _Record()
+    for path, entry in entries.items():
+        with suppress(OSError):
+            is_known = entry.stamp in known and entry.stamp in unique
+            added[known[entry.stamp] if is_known else _digest_file(path)] = entry
+    return added
 
 
-def _folds_by_stamp(record: _Record) -> dict[int, int]:
-    """Leave out stamps that several pictures share, as uncompressed files from one archive can."""
-    folds = dict[int, int]()
-    shared = set[int]()
-    for entry in record.values():
-        if entry.stamp in folds:
-            shared.add(entry.stamp)
-        folds[entry.stamp] = entry.fold
-    return {stamp: fold for stamp, fold in folds.items() if stamp not in shared}
+def _digests_by_stamp(record: _Record) -> dict[int, int]:
+    unique = _unique_stamps(record.values())
+    return {entry.stamp: digest for digest, entry in record.items() if entry.stamp in unique}
+
+
+def _unique_stamps(entries: Iterable[_Entry]) -> set[int]:
+    """Uncompressed files from one archive may share their name, size and time."""
+    return {stamp for stamp, count in Counter(entry.stamp for entry in entries).items() if count == 1}
 
 
 def _size_and_stamp(path: Path) -> tuple[int, int]:

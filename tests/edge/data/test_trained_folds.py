@@ -5,9 +5,11 @@ import random
 import shutil
 from pathlib import Path
 
+import numpy as np
 import pytest
 from PIL import Image
 
+from edge.data._trained_folds import remember_folds, remembered_folds
 from edge.data.captures import DAY_S
 from edge.data.source import open_folder
 from edge.storage import fold_order
@@ -135,6 +137,17 @@ def test_a_damaged_record_is_replaced_by_the_present_folds_until_the_next_fine_t
     device.fine_tune()
     assert not (device.work / ASSUMED_FOLDS_FILE).exists()
     assert device.validation() == before
+
+
+def test_files_with_one_name_size_and_time_are_told_apart(tmp_path):
+    paths = [tmp_path / name / "1.bmp" for name in CLASSES]
+    for path in paths:
+        path.parent.mkdir()
+        path.write_text(path.parent.name)
+        date(path, 10)
+    remember_folds(tmp_path, paths[:1], np.array([0]))
+    remember_folds(tmp_path, paths, np.array([0, 5]))
+    assert remembered_folds(tmp_path, paths).tolist() == [0, 5]
 
 
 def change_at_random(device: Device, rng: random.Random, deleted: list[bytes]) -> None:
