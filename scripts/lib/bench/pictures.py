@@ -1,6 +1,6 @@
 """The whole way from a picture to its answer: its time beside OpenCV's and the limit, and what it does to the accuracy.
 
-    scripts/bench/pictures FOLDER… --part time         about four minutes
+    scripts/bench/pictures FOLDER… --part time         about seven minutes
     scripts/bench/pictures FOLDER… --part accuracy     about three minutes for each folder
 
 Each FOLDER has `train` and `test`, with pictures of their original size (scripts/bench/sets --full-size).
@@ -42,7 +42,7 @@ FRAME: Final = "frame"
 """The 720p picture, already decoded."""
 TILE: Final = 256
 QUALITY: Final = 88
-TURNS: Final = 31
+TURNS: Final = 17
 INT8_RUNGS: Final = {224: "W8A8", 160: "W8A8@160", 128: "W8A8@128", 96: "W8A8@96"}
 REDUCED_FLAGS: Final = {8: cv2.IMREAD_REDUCED_COLOR_8, 4: cv2.IMREAD_REDUCED_COLOR_4, 2: cv2.IMREAD_REDUCED_COLOR_2}
 OVER_LIMIT: Final = {
@@ -77,12 +77,15 @@ def _time_figures(folders: Sequence[Path], turns: int) -> Iterator[Figure]:
     for name, file in files.items():
         yield measured(f"{name}.file", file.stat().st_size / 1e3, "kB")
     models = learned(folders[0] / "train", tuple(dict.fromkeys([*RUNGS, *INT8_RUNGS.values()])))
-    for rung in progress(RUNGS, "taking turns"):
+    cases = dict[tuple[str, str], Programs]()
+    for rung in RUNGS:
         model = Model(models[rung].onnx)
         int8 = runtimes.onnxruntime(models[INT8_RUNGS[model.pixels]].onnx, standard=True)
-        for name, file in files.items():
-            yield from _compared(rung, name, _file_programs(model, int8, file), turns)
-        yield from _compared(rung, FRAME, _frame_programs(model, int8, files["720p"]), turns)
+        cases |= {(rung, name): _file_programs(model, int8, file) for name, file in files.items()}
+        cases[rung, FRAME] = _frame_programs(model, int8, files["720p"])
+    timings = [{case: _take_turn(each) for case, each in cases.items()} for _ in progress(range(turns), "taking turns")]
+    for case, programs in cases.items():
+        yield from _compared(*case, {name: [turn[case][name] for turn in timings] for name in programs})
 
 
 def _mosaic(photographs: Sequence[Path], size: tuple[int, int]) -> Path:
@@ -136,11 +139,12 @@ def _classify_with_opencv(int8: runtimes.Infer, side: int, bgr_HWC: Any) -> int:
     return int(np.argmax(int8(np.ascontiguousarray(rgb_HWC.transpose(2, 0, 1))[None])))
 
 
-def _compared(rung: str, picture: str, programs: Programs, turns: int) -> Iterator[Figure]:
+def _take_turn(programs: Programs) -> dict[str, float]:
     """Each timed call follows an untimed one, which warms the caches as the previous picture would."""
-    times_ms: dict[str, list[float]] = {name: [] for name in programs}
-    for _, (name, program) in product(range(turns), programs.items()):
-        times_ms[name].append(inference_ms(program, repeats=1))
+    return {name: inference_ms(program, repeats=1) for name, program in programs.items()}
+
+
+def _compared(rung: str, picture: str, times_ms: Mapping[str, list[float]]) -> Iterator[Figure]:
     for name, values in times_ms.items():
         yield typical(f"{rung}.{picture}.{name}", values, "ms", digits=2)
     limit_ms = np.add(times_ms["network"], times_ms.get("eighth", 0.0)).tolist()
