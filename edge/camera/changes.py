@@ -5,7 +5,7 @@ from typing import Final
 import numpy as np
 from PIL import Image, ImageFilter
 
-from edge.camera.sources.frames import at_full_size
+from edge.camera._full_size import at_full_size
 from edge.data.fit import is_grey
 from protocol.model.precision import Float32
 

@@ -10,12 +10,13 @@ from typing import Final
 
 from PIL import Image
 
+from edge.camera._full_size import at_full_size
 from edge.camera.learning import Learner
 from edge.camera.pace import Pace
 from edge.camera.smoothing import Answer
 from edge.camera.sources.choose import source_of
 from edge.camera.sources.feed import Feed
-from edge.camera.sources.frames import IS_OLD, at_full_size
+from edge.camera.sources.frames import IS_OLD
 from edge.camera.watching import Watcher, cut
 from edge.settings.camera import CameraConfig
 

@@ -7,6 +7,7 @@ from typing import Final
 import numpy as np
 from PIL import Image
 
+from edge.camera._full_size import at_full_size
 from edge.camera.changes import SIDE as COMPARED_SIDE
 from edge.camera.changes import Changes, is_blank
 from edge.camera.classifier import Classifier
@@ -16,7 +17,7 @@ from edge.camera.learning import Learner
 from edge.camera.library import NoSpace, Picture
 from edge.camera.model import Model, Outputs
 from edge.camera.smoothing import WINDOW, Answer, Smoother
-from edge.camera.sources.frames import IS_OLD, at_full_size
+from edge.camera.sources.frames import IS_OLD
 from edge.camera.zoom import LEAST_SHARE, Zoom, within
 from edge.data._crop import Size, crop_box
 from edge.data._fast_fit import least_size_for, shrink

@@ -9,9 +9,9 @@ from urllib.parse import quote, unquote
 
 from PIL import Image
 
+from edge.camera._full_size import at_full_size
 from edge.camera.camera import Camera
 from edge.camera.library import Picture
-from edge.camera.sources.frames import at_full_size
 from edge.camera.watching import SIDE
 from edge.data.picture_file import read_picture
 

@@ -12,17 +12,9 @@ from typing import Final, Self
 
 from PIL import Image
 
+from edge.camera._full_size import FULL_SIZE, at_full_size
 from edge.camera.reasons import CameraError, LoginRejected
-from edge.camera.sources.frames import (
-    FIRST_FRAME_S,
-    FULL_SIZE,
-    KEY_FRAMES,
-    DamagedFrame,
-    Frame,
-    Patience,
-    Source,
-    at_full_size,
-)
+from edge.camera.sources.frames import FIRST_FRAME_S, KEY_FRAMES, DamagedFrame, Frame, Patience, Source
 from edge.data._crop import Size
 from edge.data._orientation import turned_size
 
@@ -194,7 +186,7 @@ class Feed:
             return None
         self._damaged = 0
         if least_size:
-            picture.info[FULL_SIZE] = cache(partial(self._upright, frame, None))
+            picture.info[FULL_SIZE] = cache(partial(self._in_full, frame))
         if self.is_continuous:
             self._repeats.see(picture, time.monotonic())
         return None if self._repeats.is_frozen else picture
@@ -203,6 +195,12 @@ class Feed:
         turns = self._source.turns
         picture = frame(least_size and reduce(turned_size, turns, least_size))
         return reduce(Image.Image.transpose, turns, picture)
+
+    def _in_full(self, frame: Frame) -> Image.Image | None:
+        try:
+            return self._upright(frame, None)
+        except DamagedFrame:  # it may have too many pixels
+            return None
 
     def _run(self) -> None:
         failures = rejections = 0

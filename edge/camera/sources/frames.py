@@ -2,10 +2,9 @@
 
 import time
 from collections.abc import Callable, Generator
-from contextlib import suppress
 from dataclasses import dataclass
 from io import BytesIO
-from typing import Final, Protocol, cast
+from typing import Final, Protocol
 
 from PIL import Image, ImageOps, UnidentifiedImageError
 from PIL.JpegImagePlugin import JpegImageFile
@@ -31,8 +30,6 @@ IS_OLD: Final = "is_old"
 """In a picture's `info`: it was there before the source was opened, so it may give the answer but is not an event."""
 KEY_FRAMES: Final = "key_frames"
 """In the `info` of a picture from a video: the number of key frames so far."""
-FULL_SIZE: Final = "full_size"
-"""In the `info` of a picture that may be reduced: a function that decodes it at its full size."""
 
 
 class Frame(Protocol):
@@ -106,13 +103,6 @@ class Patience:
     def timeout_s(self, least_s: float) -> float:
         """Return when to give up. The first wait tells little, because a slow stream may start immediately."""
         return self.usual_s(least_s * (3 if self._waits == 1 else 1)) if self._waits else FIRST_FRAME_S
-
-
-def at_full_size(picture: Image.Image) -> Image.Image:
-    """Return a feed's picture with all its detail, for people to look at. Otherwise return the picture itself."""
-    with suppress(KeyError, DamagedFrame):  # it may have too many pixels
-        return cast("Image.Image", picture.info[FULL_SIZE]())
-    return picture
 
 
 def decode(data: bytes, least_size: Size | None = None, *, is_old: bool = False) -> Image.Image:

@@ -11,10 +11,11 @@ from PIL import ExifTags, Image, ImageDraw
 from source_support import reading
 from support.inputs.photographs import park
 
+from edge.camera._full_size import FULL_SIZE, at_full_size
 from edge.camera.changes import is_blank
 from edge.camera.keeping import QUALITY
 from edge.camera.sources import feed
-from edge.camera.sources.frames import FULL_SIZE, at_full_size, decode
+from edge.camera.sources.frames import decode
 from edge.camera.watching import Watcher, _network_input, cut
 from edge.data.fit import fit_picture
 from edge.settings.camera import ALL, WHOLE, Box, Region
