@@ -47,7 +47,7 @@ def keep_folds(groups_N: Numbers, folds_N: Numbers, remembered_N: Numbers) -> Nu
     np.add.at(counts_GF, (groups_N[is_known_N], remembered_N[is_known_N]), 1)
     is_trained_G = counts_GF[:, HELD_OUT_FOLDS:].sum(axis=1) > STRAY_SHARE * counts_GF.sum(axis=1)
     counts_GF[is_trained_G, :HELD_OUT_FOLDS] = 0
-    is_new_N = ~counts_GF.any(axis=1)[groups_N]
+    is_new_N = counts_GF.sum(axis=1)[groups_N] == 0
     kept_N = np.where(is_new_N, folds_N, counts_GF.argmax(axis=1)[groups_N])
     if kept_N.min() >= HELD_OUT_FOLDS and is_new_N.any():
         kept_N[groups_N == groups_N[is_new_N].min()] = 0
