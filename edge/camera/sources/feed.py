@@ -193,7 +193,7 @@ class Feed:
 
     def _upright(self, frame: Frame, least_size: Size | None) -> Image.Image:
         turns = self._source.turns
-        picture = frame(least_size and reduce(turned_size, turns, least_size))
+        picture = frame(reduce(turned_size, turns, least_size)) if least_size else frame()
         return reduce(Image.Image.transpose, turns, picture)
 
     def _in_full(self, frame: Frame) -> Image.Image | None:
