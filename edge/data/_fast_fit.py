@@ -63,21 +63,28 @@ def fit_fast(
     is_larger = picture.width > width or picture.height > height
     if is_larger and picture.mode in _AVERAGED_MODES and "transparency" not in picture.info:
         box = crop_box(extent or picture.size, InputShape((channels, height, width), crop_of(input_shape)))
-        picture = shrink(picture, (width, height), box)
+        factor, box = _row_reduction(box, height)
+        picture = shrink(picture.reduce((1, factor)) if factor > 1 else picture, (width, height), box)
     return fit_picture(picture if turn is None else picture.transpose(turn), input_shape, colours)
 
 
 def fit_pixels_fast(pixels: UInt8, input_shape: Shape) -> UInt8:
-    """Like `fit_fast`, for uint8[H, W] or [H, W, C]. Averaging rows first saves most of the copy into Pillow."""
+    """Equals `fit_fast`, for uint8[H, W] or [H, W, C]. Averaging the rows here saves most of the copy into Pillow."""
     height, width = pixels.shape[:2]
-    left, top, right, bottom = crop_box((width, height), input_shape)
-    factor = min(int((bottom - top) / input_shape[1] / BOX_GAP), _MOST_ROWS)
+    factor, box = _row_reduction(crop_box((width, height), input_shape), input_shape[1])
     has_alpha = pixels.shape[2:] == (4,)
     if factor < 2 or has_alpha:
         return fit_fast(_image_of(pixels), input_shape)
     picture = _image_of(_averaged_rows(pixels, factor))
-    box = left, top / factor, right, bottom / factor
     return fit_picture(shrink(picture, (input_shape[2], input_shape[1]), box), input_shape)
+
+
+def _row_reduction(box: Box, height: int) -> tuple[int, Box]:
+    """Return how many rows to average first, and the box after that. Pillow rounds exactly only for powers of two."""
+    left, top, right, bottom = box
+    most = min(max(1, int((bottom - top) / height / BOX_GAP)), _MOST_ROWS)
+    factor = 1 << (most.bit_length() - 1)
+    return factor, (left, top / factor, right, bottom / factor)
 
 
 def _averaged_rows(pixels: UInt8, factor: int) -> UInt8:
@@ -91,7 +98,7 @@ def _averaged_rows(pixels: UInt8, factor: int) -> UInt8:
     means = sums.astype(np.uint8)
     if whole == len(pixels):
         return means
-    return np.concatenate([means, _averaged_rows(pixels[whole:], len(pixels) - whole)])
+    return np.concatenate([means, _image_of(pixels[whole:]).reduce((1, factor))])
 
 
 def _image_of(pixels: UInt8) -> Image.Image:

@@ -10,7 +10,7 @@ from PIL import ExifTags, Image
 from support.inputs.photographs import park
 
 from edge.data import DataError
-from edge.data._fast_fit import fit_pixels_fast, least_size_for
+from edge.data._fast_fit import fit_fast, fit_pixels_fast, least_size_for
 from edge.data.fit import fit_picture
 from edge.data.picture_file import read_image, read_picture
 from edge.inference.sources import FrameFormat
@@ -126,3 +126,13 @@ def test_damaged_bytes_are_described_by_their_length() -> None:
         read_picture(b"hello", SQUARE, fast=True)
     with pytest.raises(DataError, match=r"^2,000 bytes: damaged picture"):
         read_picture(jpeg(PARK)[:2000], SQUARE, fast=True)
+
+
+@pytest.mark.parametrize("crop", [0, 95])
+@pytest.mark.parametrize("shape", [(101, 300), (203, 150, 3), (359, 333, 3), (1001, 64, 3), (203, 150, 4)])
+def test_an_array_gets_exactly_the_pixels_of_its_image(shape, crop):
+    pixels = np.random.default_rng(0).integers(0, 256, shape, np.uint8)
+    input_shape = InputShape((3, 32, 32), crop)
+    for view in (pixels, pixels[..., ::-1]):
+        image = Image.fromarray(np.ascontiguousarray(view))
+        assert np.array_equal(fit_pixels_fast(view, input_shape), fit_fast(image, input_shape))
