@@ -9,6 +9,7 @@ from functools import reduce
 from operator import add
 from pathlib import Path
 from typing import Final
+from zlib import crc32
 
 import numpy as np
 import numpy.typing as npt
@@ -81,7 +82,7 @@ def _read(path: Path, keys_N: Keys) -> tuple[npt.NDArray[np.bool_], FeatureSums]
         arrays, values = read_arrays(path)
     except (OSError, DamagedArrays):
         return None
-    if values:  # earlier releases kept their own checksum here, and their file is summed again
+    if "checksum" in values and values["checksum"] != _earlier_checksum(arrays):
         return None
     is_stored_N = np.isin(keys_N, arrays["keys"])
     if not np.array_equal(np.sort(keys_N[is_stored_N]), np.sort(arrays["keys"])):
@@ -90,3 +91,11 @@ def _read(path: Path, keys_N: Keys) -> tuple[npt.NDArray[np.bool_], FeatureSums]
     labelled = dict(zip(pictures, arrays["labelled"], strict=True))
     products_II = symmetric(arrays["products"], arrays["labelled"].shape[1])
     return is_stored_N, FeatureSums(products_II, labelled, pictures, turned=int(arrays["flipped"][0]))
+
+
+def _earlier_checksum(arrays: Arrays) -> int:
+    """Earlier releases stored this among the values, since their `write_arrays` had no checksum."""
+    checksum = 0
+    for name, array in arrays.items():
+        checksum = crc32(f"{name} {array.dtype.str} {array.shape}".encode(), crc32(array.tobytes(), checksum))
+    return checksum
