@@ -4,12 +4,13 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 
 from edge.classifier._fold_sums import fold_sums, total_sums
+from edge.classifier._held_out_unknown import with_unknown
 from edge.classifier._own_classifier import OwnLearner
 from edge.classifier.feature_cache import Features, few_rows_of
 from edge.classifier.feature_model import FeatureModel, Scale
@@ -26,7 +27,19 @@ from protocol.classifier.held_out import HeldOut, Score, encode_score
 from protocol.model.pooling import roots_of
 from protocol.model.precision import Float32, UInt8
 
-_Block = tuple[HeldOut, UInt8 | Float32, Labels, Numbers]
+
+class _Block(NamedTuple):
+    """Pictures of one question with its classifiers. Either all or none of them `are_unknown` to validation."""
+
+    held_out: HeldOut
+    values_BI: UInt8 | Float32
+    labels_B: Labels
+    folds_B: Numbers
+    are_unknown: bool
+
+    def score(self, scale: Scale) -> Score:
+        x_BI = scale.real(self.values_BI)
+        return Score.of(self.held_out, x_BI, self.labels_B, self.folds_B, are_unknown=self.are_unknown)
 
 
 def judged(features: Features, held_out: HeldOut, folds: int) -> Features:
@@ -44,18 +57,20 @@ def _by_question(features: Features, held_out: HeldOut, folds: int, names: Seque
     some = judged(features, held_out, folds)
     for labels in questions_of(held_out, names):
         classifiers = held_out.only(labels)
-        part = some.take(np.flatnonzero(np.isin(some.labels_N, labels)))
-        yield from ((classifiers, *block) for block in part.blocks())
+        for are_unknown in (False, True):
+            part = some.take(np.flatnonzero(np.isin(some.labels_N, labels) & (some.is_unknown_N == are_unknown)))
+            yield from (_Block(classifiers, *block, are_unknown) for block in part.blocks())
 
 
 def _held_out_answers(
     blocks: Iterator[_Block], scale: Scale, rule: _unknown.Rule | None = None
 ) -> Iterator[tuple[Labels, Labels]]:
     """Yield the answers and the labels of each block."""
-    for held_out, values_BI, labels_B, folds_B in blocks:
+    for held_out, values_BI, labels_B, folds_B, are_unknown in blocks:
         classifier = LinearClassifier(positions(len(held_out.labels_K)), rule)
         answers_B, best_B, _ = classifier.decide(held_out.logits(scale.real(values_BI), folds_B), values_BI)
-        yield np.where(answers_B == UNKNOWN_ANSWER, REPORTED_UNKNOWN, held_out.labels_K[best_B]), labels_B
+        is_unknown_B = (answers_B == UNKNOWN_ANSWER) | are_unknown
+        yield np.where(is_unknown_B, REPORTED_UNKNOWN, held_out.labels_K[best_B]), labels_B
 
 
 def answers_of(
@@ -77,8 +92,7 @@ def score_of(
     features: Features, scale: Scale, held_out: HeldOut, folds: int = FOLDS, names: Sequence[str] = ()
 ) -> Score:
     """Score the classifiers on the `judged` pictures."""
-    blocks = _by_question(features, held_out, folds, names)
-    return sum((Score.of(each, scale.real(values_BI), *rest) for each, values_BI, *rest in blocks), Score())
+    return sum((block.score(scale) for block in _by_question(features, held_out, folds, names)), Score())
 
 
 def _unseen(
@@ -138,6 +152,7 @@ def evaluate(
     """
     unseen = _unseen(features, model, held_out, request.get("fleet_pictures", 0), own)
     folds = request.get("folds") or model.folds
+    features = with_unknown(features, model, folds)
     score = encode_score(score_of(features, model.scale, unseen, folds, request["fleet"]))
     if request.get("folds"):
         score += _grouping.encode(_grouping_of(judged(features, unseen, folds), questions_of(unseen, request["fleet"])))

@@ -141,7 +141,7 @@ class Comparison:
                 blocks = self.features.take(numbers_M).blocks()
                 answers = [answer(self.model.scale.real(values_BI), folds_B) for values_BI, _, folds_B in blocks]
                 correct_N[numbers_M] = np.concatenate(answers) == self.features.labels_N[numbers_M]
-        return correct_N
+        return correct_N & ~self.features.is_unknown_N
 
     def _counted(self, correct: dict[str, Mask], counts_N: Mask) -> Arrays:
         groups = self.features.groups

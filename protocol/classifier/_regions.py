@@ -9,7 +9,7 @@ The limit is the hard part. Pictures of other days show the usual residual, but 
 that of another camera, and those of a fixed camera may hardly vary. So the limit also leaves room in proportion to the
 residual of noise, which shows how far apart this backbone puts unrelated pictures. `scripts/bench/unknown` tests both.
 Fine-tuning pulls the training pictures onto a few directions, which later pictures do not keep to. The limit then also
-leaves room in proportion to the whole variance, and may contain noise.
+leaves room in proportion to the whole variance and to the worse validation fold, and may contain noise.
 The direction towards noise adds to the residual as far as it takes to keep noise outside.
 
 Shapes: I features, D directions, N pictures, and C or M cells. A cell has the pictures of one class in one fold.
@@ -25,7 +25,7 @@ from typing import Any, Final, Self
 import numpy as np
 import numpy.typing as npt
 
-from protocol.classifier.feature_sums import COARSENESS_BITS, FeatureSums, Int64
+from protocol.classifier.feature_sums import COARSENESS_BITS, HELD_OUT_FOLDS, FeatureSums, Int64
 from protocol.classifier.ridge import Float64
 from protocol.model.precision import Float32, Int8, UInt8
 
@@ -43,6 +43,8 @@ FINE_TUNED_SHARE: Final = 1.0
 """The least limit after fine-tuning, as a share of the variance. Later pictures of fixed cameras reach about 0.9."""
 FEW_PICTURES: Final = 120
 """With this many, that at most doubles the limit. The more there are, the less fine-tuning learns them by heart."""
+LEAST_IN_FOLD: Final = 10
+"""A validation fold with fewer pictures may consist of strays, and does not widen the limit."""
 OF_RANDOM_PIXELS: Final = 2
 """The first pictures of noise. The others are smoother."""
 _NOISE_MARGIN: Final = 1.6
@@ -85,8 +87,10 @@ class Region:
         of_rounding = float(np.square(weights_I * (_UNIT / 2)).sum())
         limit = max(TIMES_USUAL * max(spread.usual_residual(), of_rounding), noise_share * to_noise)
         limit = max(limit, min(TIMES_USUAL * spread.most_variance_in_one_fold(), ONE_FOLD_SHARE * to_noise))
-        most_widening = 1 + FEW_PICTURES / sums.count if is_fine_tuned else 1
-        widening = float(np.clip(FINE_TUNED_SHARE * spread.variances().sum() / limit, 1, most_widening))
+        widening = 1.0
+        if is_fine_tuned:
+            for_variance = min(FINE_TUNED_SHARE * spread.variances().sum() / limit, 1 + FEW_PICTURES / sums.count)
+            widening = max(1.0, float(for_variance), TIMES_USUAL * spread.worst_validation_residual() / limit)
         region = replace(region, limit=round(widening * limit))
         return region.excluding(noise_NI[:OF_RANDOM_PIXELS].mean(axis=0), widening * (1 + _MOST_GAIN) - 1)
 
@@ -239,6 +243,16 @@ class _Spread:
         of_all = np.average(residuals_M, weights=pictures_M) + self._residual_within()
         by_class_K = np.bincount(classes_M, pictures_M * residuals_M) / np.bincount(classes_M, pictures_M).clip(1)
         return float(max(of_all, by_class_K.max()))
+
+    def worst_validation_residual(self) -> float:
+        """Estimate the mean residual in the worse of the folds that fine-tuning has not seen. 0 if both are small."""
+        pictures_C = self.pictures_C * self._spans_folds_C
+        folds = {fold for fold in range(HELD_OUT_FOLDS) if pictures_C[self.folds_C == fold].sum() >= LEAST_IN_FOLD}
+        if not folds:
+            return 0.0
+        residuals_C = self._held_out_residuals(folds)
+        of_means = max(np.average(residuals_C, weights=pictures_C * (self.folds_C == fold)) for fold in folds)
+        return float(of_means + self._residual_within())
 
     def most_variance_in_one_fold(self) -> float:
         """Bound the variance of the classes that have only one fold. A still scene may hide it in the common one."""

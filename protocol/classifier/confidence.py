@@ -191,10 +191,14 @@ def encode(
     centres = Centres.of(sums, roots, None if noise_NI is None else noise_NI[: _regions.OF_RANDOM_PIXELS])
     rule = centres.facts() if centres else {}
     if centres and noise_NI is not None:
-        noise_share = (pretrained_of(spec) or DEFAULT_NETWORK).noise_share
-        region = _regions.Region.of(sums, roots, noise_NI, noise_share, is_fine_tuned=is_fine_tuned)
+        region = region_for(sums, roots, noise_NI, spec, is_fine_tuned=is_fine_tuned)
         rule[_regions.KEY] = _regions.encode([region])
     return json.dumps({SCALE: f"{scale:.1f}"} | rule | dict(more or {})).encode()
+
+
+def region_for(sums: FeatureSums, roots: int, noise_NI: UInt8, spec: str, *, is_fine_tuned: bool) -> _regions.Region:
+    noise_share = (pretrained_of(spec) or DEFAULT_NETWORK).noise_share
+    return _regions.Region.of(sums, roots, noise_NI, noise_share, is_fine_tuned=is_fine_tuned)
 
 
 def decode(data: bytes) -> dict[str, str]:

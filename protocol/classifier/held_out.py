@@ -124,11 +124,13 @@ class Score:
         return Score(*(one + more for one, more in zip(astuple(self), astuple(other), strict=True)))
 
     @classmethod
-    def of(cls, held_out: HeldOut, x_NI: Float32, labels_N: Int64, folds_N: Int64) -> "Score":
-        """Score pictures of the classifiers' classes."""
+    def of(
+        cls, held_out: HeldOut, x_NI: Float32, labels_N: Int64, folds_N: Int64, *, are_unknown: bool = False
+    ) -> "Score":
+        """Score pictures of the classifiers' classes. If they `are_unknown`, none is right."""
         logits_NK = held_out.logits(x_NI, folds_N)
         truth_NK = labels_N[:, None] == held_out.labels_K
-        is_right_N = logits_NK.argmax(axis=1) == truth_NK.argmax(axis=1)
+        is_right_N = (logits_NK.argmax(axis=1) == truth_NK.argmax(axis=1)) & (not are_unknown)
         is_held_back_N = folds_N < HELD_OUT_FOLDS
         cosine_N = (_direction(logits_NK) * _direction(truth_NK.astype(np.float32))).sum(axis=1).clip(-1, 1)
         merit = float((is_right_N + cosine_N)[is_held_back_N].sum())

@@ -15,7 +15,6 @@ from typing import Self
 
 import numpy as np
 
-from aggregator.models.noise import _pictures as pictures_of_noise
 from bench.learning_fleet import file_of_fleet
 from bench.learning_runs import Run
 from bench.learning_site_trials import Site, SiteSet, Trial
@@ -29,6 +28,7 @@ from edge.data.picture_file import read_picture
 from export.files import write_together
 from protocol.classifier import confidence, ridge
 from protocol.classifier._linear import LinearClassifier
+from protocol.classifier._noise import noise_pictures as pictures_of_noise
 from protocol.classifier._site import MOST_UNLABELLED
 from protocol.classifier._site_file import for_stored_features
 from protocol.classifier.feature_sums import FeatureSums, Int64

@@ -15,7 +15,6 @@ from typing import Final
 import numpy as np
 from bitfleet.machine.evidence import at_least, measured
 
-from aggregator.models.noise import _pictures as noise_pictures
 from bench.harness import finish, limited, options, progress, scratch
 from bench.unknown import Trial, codes_of, run_backbone
 from edge.classifier._own_classifier import OwnLearner
@@ -24,6 +23,7 @@ from edge.classifier.feature_cache import Features, sums_of
 from edge.classifier.feature_model import FeatureModel
 from protocol.classifier import confidence, ridge
 from protocol.classifier._linear import LinearClassifier
+from protocol.classifier._noise import noise_pictures
 from protocol.classifier._site_file import for_stored_features
 from protocol.classifier._start import StartClassifier
 from protocol.model.pooling import roots_of

@@ -24,7 +24,6 @@ import bitfleet
 import numpy as np
 from bitfleet.machine.evidence import Bound, Figure, at_least, at_most, measured
 
-from aggregator.models.noise import _pictures as noise_pictures
 from aggregator.policy import candidates, training
 from aggregator.policy.reasons import Wait
 from aggregator.policy.snapshot import RungState, Snapshot
@@ -38,6 +37,7 @@ from edge.data.load import open_source
 from edge.inference.session import session_of, verified_session, with_features
 from export.writer import attach_metadata
 from protocol.classifier import _regions, _unknown, confidence
+from protocol.classifier._noise import noise_pictures
 from protocol.model.pooling import roots_of
 from protocol.model.precision import UInt8
 
