@@ -15,6 +15,7 @@ from aggregator.api.routing import DeviceName
 from aggregator.context import FleetContext, JobContext
 from aggregator.errors import AggregatorError
 from aggregator.models import _timing_store, evaluation
+from aggregator.policy.accuracy import Basis
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.tables import Device
 from protocol.errors import Forged
@@ -49,11 +50,14 @@ def timing_files(api: ApiDep, name: DeviceName, signature: _Signature) -> Respon
 
 
 def _with_accuracies(context: JobContext, files: tuple[TimingFile, ...]) -> tuple[TimingFile, ...]:
+    """`measure` compares the bare figures, so it gets only those with the best basis."""
     if not files:
         return files
     with context.fleet.store.of(context.name).reading() as session:
-        measured = evaluation.of_rungs(session, context)
-    return tuple(replace(each, accuracy=measured[each.rung].value) if each.rung in measured else each for each in files)
+        records = evaluation.of_rungs(session, context)
+    best = min((record.basis for record in records.values()), key=list(Basis).index, default=None)
+    values = {rung: each.value for rung, each in records.items() if each.basis is best and not each.has_small_classes}
+    return tuple(replace(each, accuracy=values.get(each.rung, each.accuracy)) for each in files)
 
 
 def _member(fleet: FleetContext, name: str, signature: str) -> Device:

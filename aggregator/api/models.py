@@ -226,7 +226,7 @@ def evaluation_view(found: Evaluation | None) -> EvaluationView | None:
     if found is None:
         return None
     classes = [view(ClassAccuracyView, each) for each in found.accuracy.classes]
-    record = found.record if found.record and found.record.range else None
+    record = found.record if found.record and found.record.predicts_new_pictures else None
     return view(
         EvaluationView,
         found,

@@ -143,10 +143,11 @@ def _summary(answer: Json, *, verbose: bool) -> list[str]:
         if model.get("fine_tuned_without")
     ]
     records = filter(None, (model["accuracy_record"] for model in models))
-    lines += dict.fromkeys(caveat for record in records for caveat in record.get("caveats", ()))
+    notes = [caveat for record in records for caveat in record.get("caveats", ())]
     evaluation = answer["evaluation"]
-    if evaluation and not (verbose or evaluation["range"]):
-        lines.append(evaluation["advice"])
+    if evaluation and evaluation["accuracy"] is None and not verbose:
+        notes.append(evaluation["advice"])
+    lines += dict.fromkeys(notes)
     progress = answer["progress"]
     is_waiting = not (progress["is_idle"] or progress["is_timed"])
     now = answer["activity"] if is_waiting else ""

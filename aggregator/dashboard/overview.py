@@ -126,7 +126,7 @@ def _models(view: View) -> None:
                 _model(model)
         if not view.models:
             say("No model yet", "stat-value", "div")
-        elif view.evaluation and not view.evaluation.range:
+        elif view.evaluation and view.evaluation.accuracy is None:
             say(view.evaluation.advice, "soft small gap", "p")
         elif view.how_to_rate:
             say(view.how_to_rate, "soft small gap", "p")
@@ -138,8 +138,8 @@ def _model(model: RunningModel) -> None:
         link(model_title(model.model_dump()), f"/models?version={model.version}", "stat-label")
         say(record.figure if record else "Not measured yet", "stat-value", "div")
         if record:
-            say(record.text.removeprefix(record.figure).strip(), "soft small", "div")
-            for caveat in record.caveats:
+            say(record.text.removeprefix(record.figure).strip(", "), "soft small", "div")
+            for caveat in () if record.has_small_classes else record.caveats:  # the card ends with that advice
                 say(caveat, "soft small", "div")
         if model.fine_tuned_without:
             say(f"Fine-tuned without the pictures of {some_of(model.fine_tuned_without)}", "soft small", "div")

@@ -16,6 +16,8 @@ def describe_on(device: Device, row: Model, of_fleet: ModelAccuracy) -> str:
     """Say what is known of the accuracy on a device, and give the fleet's."""
     if not device.info_or_blank.samples:
         return f"not known on this device, which has no labels; the fleet's is {of_fleet.text}"
+    if of_fleet.has_small_classes:
+        return of_fleet.text
     own = _own_accuracy(device, row, of_fleet)
     if own is None:
         return f"not measured on this device yet; the fleet's is {of_fleet.text}"
@@ -35,7 +37,7 @@ def _own_accuracy(device: Device, row: Model, of_fleet: ModelAccuracy) -> ModelA
         version=row.version,
         value=right / pictures,
         basis=Basis.SEEN if of_fleet.basis is Basis.SEEN else basis,
-        pictures=pictures,
+        pictures=max(pictures, info.samples) if row.trained else pictures,
         measured=pictures,
         groups=info.groups if is_grouped else pictures,
         devices=1,

@@ -12,8 +12,9 @@ from export.card_facts import FLEET_ACCURACY, FLEET_RECORD, FLEET_UNTRAINED_SITE
 def of_version(session: JobSession, row: Model, precision: str, context: JobContext | None = None) -> dict[str, str]:
     """Return the pretrained network, what fine-tuning lacked and, if this precision was measured, its accuracy."""
     facts = credit.of_version(session, row.version)
-    if precision == row.rung and (accuracy := evaluation.accuracy_of(session, context, row)):
-        caveat = "" if accuracy.range else " Expect less on other days or objects."
+    accuracy = evaluation.accuracy_of(session, context, row) if precision == row.rung else None
+    if accuracy and not accuracy.has_small_classes:
+        caveat = "" if accuracy.predicts_new_pictures else " Expect less on other days or objects."
         facts[FLEET_ACCURACY] = f"{accuracy.value:.6f}"
         facts[FLEET_VALIDATION] = " ".join([accuracy.method + caveat, *accuracy.caveats])
         facts[FLEET_RECORD] = accuracy.model_dump_json()

@@ -28,6 +28,7 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, Model
 from export._fine_tuning import START_FINE_TUNED
 from protocol.classifier import _grouping
+from protocol.classifier._few_pictures import ADVICE, TOO_FEW
 from protocol.classifier._grouping import Grouping
 from protocol.classifier._linear import REPORTED_UNKNOWN
 from protocol.classifier.accuracy import APPLIES_TO, CURE, NOT_KNOWN, Accuracy, ClassAccuracy
@@ -95,6 +96,8 @@ class Evaluation:
         record = self.record
         if record is None:
             return f"{NOT_KNOWN}, as too few classes can be measured"
+        if record.has_small_classes:
+            return f"{NOT_KNOWN}, {TOO_FEW}"
         text = record.text
         if record.basis is Basis.SIMILAR:
             why = _WHY_NOT_KNOWN.get(self.held_back, "too few classes have pictures of several days or objects")
@@ -115,6 +118,8 @@ class Evaluation:
             return ""
         if self.record and self.record.basis is Basis.SEEN:
             return "To measure the accuracy, add test pictures."
+        if self.record and self.record.has_small_classes:
+            return ADVICE
         if self.held_back == HeldBack.COPIES:
             return "To measure the accuracy, remove the copies. Training varies the pictures itself."
         if not self.held_back:
@@ -204,9 +209,11 @@ def of_rungs(session: JobSession, context: JobContext | None) -> dict[str, Model
 def _validated(session: JobSession, context: JobContext | None, row: Model) -> ModelAccuracy | None:
     """Devices cannot tell which of their pictures the job's start file has learned from."""
     accuracy = _on_devices(session, context, row)
-    if accuracy is not None and (row.is_inherited or START_FINE_TUNED in credit.of_version(session, row.version)):
-        return accuracy.model_copy(update={"basis": Basis.SEEN})
-    return accuracy
+    if accuracy is None:
+        return None
+    is_seen = row.is_inherited or START_FINE_TUNED in credit.of_version(session, row.version)
+    basis = Basis.SEEN if is_seen else accuracy.basis
+    return accuracy.model_copy(update={"basis": basis, "has_small_classes": stored_accuracy.has_small_classes(row)})
 
 
 def _on_devices(session: JobSession, context: JobContext | None, row: Model) -> ModelAccuracy | None:
@@ -269,7 +276,7 @@ def _evaluation(
     new_site = None
     if validated and row.new_site is not None:
         new_site = min(row.new_site, validated.value)  # it is no easier than the sites that are known
-    held_back = validated.basis.value if validated and validated.range else total.held_back
+    held_back = validated.basis.value if validated and validated.basis in APPLIES_TO else total.held_back
     record = best_of(stored_accuracy.tested(row), validated)
     return Evaluation(row.version, devices, accuracy, validated, record, new_site, unjudged, held_back)
 

@@ -21,6 +21,7 @@ from aggregator.settings import shared_job
 from aggregator.storage import audit, entries
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, Export, Model
+from protocol.classifier.accuracy import APPLIES_TO
 
 BY_DEVICES: Final = ""
 """The value of `Rating.precision` for an evaluation by devices."""
@@ -130,7 +131,7 @@ def _rating(found: Evaluation) -> Rating:
 
 
 def _held_back(found: Evaluation) -> str:
-    return found.held_back if found.validated and found.validated.range else ""
+    return found.held_back if found.validated and found.validated.basis in APPLIES_TO else ""
 
 
 def _compared_on(session: JobSession) -> str:

@@ -40,6 +40,11 @@ def tested(row: Model) -> ModelAccuracy | None:
     return _read(row, _TESTED)
 
 
+def has_small_classes(row: Model) -> bool:
+    """Whether a version's pictures are too few to cross-validate. Its accuracy on them is then not shown."""
+    return bool(row.coverage) and are_too_few(row.coverage.values())
+
+
 def last_measured(session: JobSession, row: Model) -> Model:
     """Return a released version or, until that is measured, the last one on its backbone that was."""
     if row.scores or tested(row):
@@ -108,13 +113,12 @@ def _with_circumstances(session: JobSession, row: Model, accuracy: ModelAccuracy
     circumstances = {
         "fleet_pictures": row.pictures,
         "fleet_devices": stored_devices.count_with_pictures(session) or 0,
-        "has_small_classes": bool(row.coverage) and are_too_few(row.coverage.values()),
         "unrecorded_devices": len(row.scores.keys() & unrecorded),
     }
     accuracy = accuracy.model_copy(update=circumstances)
     before = stored_models.validated_before(session, row.rung, row.version)
-    earlier = _read(before, _VALIDATED) if before else None
-    return accuracy.following(earlier, row.made_at) if earlier else accuracy
+    earlier = _read(before, _VALIDATED) if before and not has_small_classes(before) else None
+    return accuracy.with_change_of_basis(earlier, row.made_at) if earlier else accuracy
 
 
 def _own_results(row: Model) -> Results:

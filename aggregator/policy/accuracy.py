@@ -14,10 +14,10 @@ from typing import Final
 
 from pydantic import BaseModel, ConfigDict, Field, computed_field
 
-from protocol.classifier._few_pictures import LEAST_PER_CLASS
+from protocol.classifier._few_pictures import ADVICE, TOO_FEW
 from protocol.classifier._grouping import Grouping
 from protocol.classifier.accuracy import APPLIES_TO, Claim, are_most
-from protocol.classifier.gain import with_range
+from protocol.classifier.gain import FEW_GROUPS, with_range
 from protocol.cli.text import plural
 
 GROUPED_SHARE: Final = 0.25
@@ -67,38 +67,62 @@ class ModelAccuracy(BaseModel):
     previous_basis: Basis | None = Field(default=None, description="that of the rung's figure until `basis_since`")
     basis_since: float = Field(default=0.0, description="in seconds since 1970; 0 without a `previous_basis`")
 
-    @computed_field(description="holds the accuracy nine times out of ten; null if the value is only an upper bound")  # type: ignore[prop-decorator]
+    @computed_field(description="otherwise the value is an upper bound or, with small classes, only ranks versions")  # type: ignore[prop-decorator]
+    @property
+    def predicts_new_pictures(self) -> bool:
+        return self.basis in {Basis.TEST, Basis.DAYS, Basis.OBJECTS} and not self.has_small_classes
+
+    @property
+    def _is_gain_on_few_groups(self) -> bool:
+        return self.predicts_new_pictures and self.measured < self.pictures and self.groups <= FEW_GROUPS
+
+    @computed_field(description="holds the accuracy nine times out of ten; null if the pictures cannot give one")  # type: ignore[prop-decorator]
     @property
     def range(self) -> tuple[float, float] | None:
-        return None if self.basis in {Basis.SIMILAR, Basis.UNKNOWN, Basis.SEEN} else self.claim.range
+        return self.claim.range if self.predicts_new_pictures and not self._is_gain_on_few_groups else None
 
     @computed_field(description="value, range and basis, as every screen shows them")  # type: ignore[prop-decorator]
     @property
     def text(self) -> str:
+        if self.has_small_classes:
+            return f"{self.figure}, {TOO_FEW}"
         text = f"{self.figure} {self.applies_to}"
-        if 0 < self.devices < FEW_DEVICES and 2 * self.devices <= self.fleet_devices:
-            text += f", from {self.devices} of {self.fleet_devices:,} devices"
-        elif self.measured < FEW_PICTURES and 5 * self.measured <= self.fleet_pictures:
-            text += f", from {self.measured} of {self.fleet_pictures:,} pictures"
+        if self._small_parts:
+            text += f", from {' and '.join(self._small_parts)}"
         return f"{text}. {COPIES_WARNING}" if self.may_be_copies else text
+
+    @property
+    def _small_parts(self) -> list[str]:
+        """Name what the figure rests on, if that is little."""
+        parts = []
+        if 0 < self.devices < FEW_DEVICES and 2 * self.devices <= self.fleet_devices:
+            parts.append(f"{self.devices} of {self.fleet_devices:,} devices")
+        elif self.measured < FEW_PICTURES and 5 * self.measured <= self.fleet_pictures:
+            parts.append(f"{self.measured} of {self.fleet_pictures:,} pictures")
+        if self._is_gain_on_few_groups:
+            parts.append(f"only {plural(self.groups, 'day' if self.basis is Basis.DAYS else 'object')}")
+        return parts
 
     @computed_field(description="sentences on why the figure may mislead")  # type: ignore[prop-decorator]
     @property
     def caveats(self) -> list[str]:
+        if self.has_small_classes:
+            return [ADVICE]
         found = []
         if self.previous_basis:
             before = self.model_copy(update={"basis": self.previous_basis}).applies_to
             found.append(
                 f"The method has changed: earlier figures were {before}, and cannot be compared with this one."
             )
-        if self.has_small_classes:
-            found.append(f"Most classes have fewer than {LEAST_PER_CLASS} pictures, so the figure may be far too low.")
         if self.unrecorded_devices:
             devices = plural(self.unrecorded_devices, "device")
-            found.append(f"The figure may be too high: {devices} cannot tell which pictures fine-tuned the model.")
+            found.append(
+                f"The figure may be too high: {devices} cannot tell which pictures fine-tuned the model."
+                " Test pictures would give a reliable one."
+            )
         return found
 
-    def following(self, earlier: "ModelAccuracy", made_at: float) -> "ModelAccuracy":
+    def with_change_of_basis(self, earlier: "ModelAccuracy", made_at: float) -> "ModelAccuracy":
         """Note a change of basis since the rung's `earlier` figure, or one that is still recent."""
         if Basis.UNKNOWN in {self.basis, earlier.basis}:
             return self
@@ -116,6 +140,8 @@ class ModelAccuracy(BaseModel):
     @computed_field(description="value and range in words")  # type: ignore[prop-decorator]
     @property
     def figure(self) -> str:
+        if self.has_small_classes:
+            return "not known yet"
         shown = min(self.value, 0.99) if self.value < 1 else 1
         return with_range(shown, self.range) if self.range else f"{shown:.0%}"
 
@@ -203,7 +229,7 @@ def on_test_pictures(version: int, value: float, pictures: int) -> ModelAccuracy
 
 def best_of(tested: ModelAccuracy | None, validated: ModelAccuracy | None) -> ModelAccuracy | None:
     """Test pictures come first. The aggregator cannot see whether devices have them, only that they are too easy."""
-    if tested is None or validated is None:
+    if tested is None or validated is None or validated.has_small_classes:
         return tested or validated
     is_far_above = tested.claim.range[0] > validated.claim.range[1]
     return tested.model_copy(update={"may_be_copies": is_far_above and tested.value >= LEARNED_BY_HEART})

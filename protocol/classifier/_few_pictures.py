@@ -6,6 +6,8 @@ from typing import Final
 
 LEAST_PER_CLASS: Final = 10
 """With five pictures a class, it gave 18 % for a camera trap's model that was right 60 % of the time."""
+TOO_FEW: Final = "as there are too few pictures"
+ADVICE: Final = f"To measure it, each class needs about {LEAST_PER_CLASS} pictures, of several days or objects."
 
 
 def are_too_few(pictures_K: Iterable[int]) -> bool:

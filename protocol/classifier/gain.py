@@ -10,6 +10,8 @@ from protocol.classifier.accuracy import APPLIES_TO, Claim
 from protocol.wire.messages import Stage, StageResult
 
 TITLES: Final = {"alone": "alone", "fleet": "with the fleet", "fine_tuned": "fine-tuned"}
+FEW_GROUPS: Final = 2
+"""A gain on so few days or objects says little about the next one, however many pictures they have."""
 _OWN: Final = (Stage.ALONE, Stage.OWN_CLASSIFIER, Stage.ONLY_DEVICE)
 _STAGES: Final = frozenset(Stage)
 
@@ -58,7 +60,7 @@ class Gain:
         return Gain(stages, self.held_back, self.devices + other.devices, self.unhelped + other.unhelped)
 
     def __str__(self) -> str:
-        return ", ".join(f"{TITLES[key]} {with_range(each.accuracy, each.range)}" for key, each in self.claims.items())
+        return ", ".join(f"{TITLES[key]} {_figure(claim)}" for key, claim in self.claims.items())
 
     @property
     def is_proven(self) -> bool:
@@ -109,6 +111,10 @@ class Gain:
     def _classes(self, *stages: Stage) -> int | None:
         found = self._first(*stages)
         return round(found.classes / self.devices) if found else None
+
+
+def _figure(claim: Claim) -> str:
+    return with_range(claim.accuracy, claim.range) if claim.groups > FEW_GROUPS else f"{claim.accuracy:.0%}"
 
 
 def _sum(one: StageResult, other: StageResult) -> StageResult:

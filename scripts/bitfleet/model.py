@@ -123,7 +123,10 @@ class HeatMap:
 
 @dataclass(frozen=True)
 class Accuracy:
-    """What to expect on other days or objects. `value` and `range` are None if the pictures cannot tell."""
+    """What to expect on other days or objects. `value` and `range` are None if the pictures cannot tell.
+
+    A fine-tuned model that was validated on only one or two of them has a `value`, but no `range`.
+    """
 
     value: float | None
     range: tuple[float, float] | None
@@ -474,10 +477,13 @@ def _stated_accuracy(facts: Mapping[str, str]) -> Accuracy | None:
 def _from_record(record: Mapping[str, Any]) -> Accuracy:
     """Convert the JSON of a fleet's `ModelAccuracy`."""
     value = float(record["value"])
-    if record["range"] is None:
-        return Accuracy(None, None, str(record["text"]), "", on_similar=value)
-    low, high = record["range"]
-    return Accuracy(value, (low, high), str(record["text"]), "")
+    text = str(record["text"])
+    if record["range"] is not None:
+        low, high = record["range"]
+        return Accuracy(value, (low, high), text, "")
+    if record.get("predicts_new_pictures"):
+        return Accuracy(value, None, text, "")
+    return Accuracy(None, None, text, "", on_similar=None if record.get("has_small_classes") else value)
 
 
 def _for_target(onnx: bytes, path: Path, target: str, pictures: StrPath | None) -> Exported:

@@ -9,7 +9,7 @@ from aggregator.models import evaluation as held_back
 from bitfleet.evaluation import Evaluation
 from bitfleet.model import Accuracy
 from edge.data._set_aside import count_set_aside
-from protocol.classifier._few_pictures import LEAST_PER_CLASS, are_too_few
+from protocol.classifier._few_pictures import ADVICE, TOO_FEW
 from protocol.classifier.accuracy import NOT_KNOWN
 from protocol.classifier.class_names import listed
 from protocol.cli.spelling import spell
@@ -24,18 +24,18 @@ def cross_validated(found: held_back.Evaluation | None, pictures: Mapping[str, i
     set_aside = count_set_aside(source)
     hard = plural(set_aside, "hard picture")
     picking = f"Label those that '{spell('pick FOLDER')}' lists, or add test pictures."
-    if found is None or are_too_few(0 if name in found.unjudged else count for name, count in pictures.items()):
-        advice = f"To measure it, each class needs about {LEAST_PER_CLASS} pictures, of several days or objects."
+    if found is None or found.validated is None or found.validated.has_small_classes:
+        advice = ADVICE
         if set_aside:
             advice += f" Sorting has set {hard} aside. {picking}"
-        return Accuracy(None, None, f"{NOT_KNOWN}, as there are too few pictures", advice)
+        return Accuracy(None, None, f"{NOT_KNOWN}, {TOO_FEW}", advice)
     record = found.record
     if record is not None and set_aside >= NOTICEABLE_SHARE * (set_aside + sum(pictures.values())):
         summary = f"{found.figure:.0%} without the {hard} that sorting set aside, so it says little about new pictures"
         return Accuracy(None, None, summary, picking)
     mistakes = found.accuracy.confusions
     summary = str(found).replace(" on 1 device", "") + (f". {mistakes}" if mistakes else "")
-    if record is None or record.range is None:
+    if record is None or not record.predicts_new_pictures:
         return Accuracy(None, None, summary, found.advice, found.figure)
     return Accuracy(record.value, record.range, summary, found.advice)
 

@@ -94,8 +94,8 @@ def _of_set(found: Outcome) -> Iterator[Figure]:
         note = "on similar pictures; the fleet says that the accuracy is not known yet"
         yield measured(f"{name}.similar", percent(evaluation), "%", note=note, of=evaluation["pictures"], digits=1)
     else:
-        low, high = (round(100 * end) for end in evaluation["range"])
-        note = f"the fleet says {low} to {high} % {evaluation['applies_to']}"
+        ends = " to ".join(f"{100 * end:.0f}" for end in evaluation["range"] or [evaluation["accuracy"]])
+        note = f"the fleet says {ends} % {evaluation['applies_to']}"
         yield measured(f"{name}.claimed", 100 * evaluation["accuracy"], "%", note=note, digits=1)
     note = "of the test pictures; unknown counts as wrong"
     yield measured(f"{name}.right", percent(found.right), "%", note=note, of=found.right["pictures"], digits=1)

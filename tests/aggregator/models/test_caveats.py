@@ -26,12 +26,27 @@ def test_the_headline_says_if_it_rests_on_a_small_part_of_the_fleet(facts, endin
     assert ON_DAYS.model_copy(update=facts).text.endswith(ending)
 
 
+@pytest.mark.parametrize(
+    ("facts", "text"),
+    [
+        ({"groups": 2}, "76% (39 to 94) on other days"),
+        ({"groups": 2, "measured": 40}, "76% on other days, from only 2 days"),
+        ({"groups": 1, "measured": 40, "fleet_devices": 2}, "76% on other days, from 1 of 2 devices and only 1 day"),
+        ({"groups": 3, "measured": 40}, "76% (44 to 92) on other days"),
+    ],
+)
+def test_a_gain_on_one_or_two_days_has_no_range(facts, text):
+    accuracy = ON_DAYS.model_copy(update=facts)
+    assert accuracy.text == text
+    assert accuracy.predicts_new_pictures
+
+
 def test_a_change_of_basis_is_mentioned_for_a_week():
-    changed = ON_DAYS.following(SIMILAR, 1e9)
+    changed = ON_DAYS.with_change_of_basis(SIMILAR, 1e9)
     assert "earlier figures were on similar pictures" in changed.caveats[0]
-    assert ON_DAYS.following(changed, 1e9 + 60).caveats == changed.caveats
-    assert not ON_DAYS.following(changed, 1e9 + NEW_BASIS_S).caveats
-    assert not ON_DAYS.following(ON_DAYS, 1e9).caveats
+    assert ON_DAYS.with_change_of_basis(changed, 1e9 + 60).caveats == changed.caveats
+    assert not ON_DAYS.with_change_of_basis(changed, 1e9 + NEW_BASIS_S).caveats
+    assert not ON_DAYS.with_change_of_basis(ON_DAYS, 1e9).caveats
 
 
 def stated(ladder: Ladder) -> ModelAccuracy:
@@ -48,14 +63,17 @@ def test_a_fleet_counts_the_trainers_without_a_record(open_fleet: Opener):
     older.say_birth(codecs=tuple(each for each in older.birth["codecs"] if each != REMEMBERS_FOLDS))
     accuracy = stated(ladder)
     assert (accuracy.fleet_devices, accuracy.fleet_pictures) == (2, 200)
-    assert accuracy.caveats == ["The figure may be too high: 1 device cannot tell which pictures fine-tuned the model."]
+    (caveat,) = accuracy.caveats
+    assert caveat.startswith("The figure may be too high: 1 device cannot tell which pictures fine-tuned the model.")
 
 
 @pytest.mark.scenario
-def test_a_fleet_warns_of_classes_for_which_learn_gives_no_figure(open_fleet: Opener):
+def test_a_fleet_gives_no_figure_for_small_classes(open_fleet: Opener):
     ladder = Ladder.of(open_fleet, {"W8A8": (80,)}, "")
     ladder.join("a", {"ant": range(30), "bee": range(5), "cat": range(5)})
-    assert "fewer than 10 pictures" in stated(ladder).caveats[0]
+    accuracy = stated(ladder)
+    assert (accuracy.text, accuracy.range) == ("not known yet, as there are too few pictures", None)
+    assert "about 10 pictures" in accuracy.caveats[0]
 
 
 @pytest.mark.scenario
