@@ -180,9 +180,9 @@ def _last_training(view: FleetView, rung: str, released: Model | None) -> Traini
     age_s = abs(view.context.fleet.clock() - (last.closed_at or 0.0))
     terms = terms_of(last)
     is_unfinished = schedule.is_unfinished(view.session, view.context.job, last)
-    return Training(
-        terms.trained_pictures, terms.trained_classes, max(wanted_sums.PACE_S, took_s), age_s, is_unfinished
-    )
+    took_s = max(wanted_sums.PACE_S, took_s)
+    goes_on = is_unfinished and place.goes_on
+    return Training(terms.trained_pictures, terms.trained_classes, took_s, age_s, is_unfinished, goes_on)
 
 
 def _duration_s(view: FleetView, row: Round) -> float:

@@ -5,6 +5,7 @@ from aggregator.context import JobContext
 from aggregator.ladder import stages
 from aggregator.ladder.stages import Stage
 from aggregator.ladder.sums import budgeted, wanted_sums
+from aggregator.ladder.training import schedule
 from aggregator.models import scores, versions
 from aggregator.models.scores import Scores
 from aggregator.policy.coverage import MissingData
@@ -78,6 +79,7 @@ def _comparison(session: JobSession, context: JobContext, candidate: Model, base
         outstanding=max(0, able - len(after)),
         waited_s=context.fleet.clock() - candidate.made_at,
         required_sigmas=None if repairs_rounding else context.job.required_gain,
+        tolerates_chance=not schedule.is_second_run(session, candidate),
     )
 
 

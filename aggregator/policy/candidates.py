@@ -70,7 +70,7 @@ def outcome_of(comparison: Comparison) -> Outcome | None:
     difference = Difference.of_scores(before.validation_score, after.validation_score, after.held_back)
     if difference.is_loss(SIGNIFICANT_SIGMAS) and -difference.gain > DIVERGENCE_LOSS:
         return Outcome.RUINED
-    if difference.is_loss(TOLERATED_SIGMAS):
+    if difference.is_loss(TOLERATED_SIGMAS) or (not comparison.tolerates_chance and difference.gain < -_ROUNDING):
         return Outcome.WORSE
     required = comparison.required_sigmas if after.held_back < SMALL_FLEET else None
     if required is not None and difference.gain <= required * difference.error + _ROUNDING:

@@ -16,6 +16,7 @@ class Comparison:
         outstanding: the devices, online or not, that have yet to measure one of them.
         waited_s: the age of the trained version.
         required_sigmas: the gain that a small fleet must exceed, in standard errors, if any.
+        tolerates_chance: whether a loss that may be chance is accepted.
     """
 
     before: Score = field(default_factory=Score)
@@ -24,6 +25,7 @@ class Comparison:
     outstanding: int = 0
     waited_s: float = 0.0
     required_sigmas: float | None = None
+    tolerates_chance: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +79,7 @@ class Version:
 class Training:
     """A rung's last training: how many pictures and classes the fleet had, how long it took, and how long ago.
 
-    It `is_unfinished` if it has diverged, or was still gaining.
+    It `is_unfinished` if it has diverged, was still gaining, or `goes_on` with a second run.
     """
 
     pictures: int
@@ -85,6 +87,7 @@ class Training:
     took_s: float
     age_s: float
     is_unfinished: bool = False
+    goes_on: bool = False
 
 
 @dataclass(frozen=True, slots=True)

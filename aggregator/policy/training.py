@@ -75,7 +75,8 @@ def _why_not_begin(fleet: Snapshot, rung: RungState, released: Version) -> Wait 
     trained_together = [rung, *(each for each in fleet.rungs if rung.is_top and each.shares_training)]
     scores = [each.released.score for each in trained_together if each.released]
     is_requested = any(each.is_training_requested for each in trained_together)
-    if all(score.right == score.pictures for score in scores) and not (is_useless or is_requested):
+    goes_on = rung.last_training is not None and rung.last_training.goes_on  # a few perfect answers prove little
+    if all(score.right == score.pictures for score in scores) and not (is_useless or is_requested or goes_on):
         return Wait(Why.NO_ERRORS, rung.name)
     if released.score.held_back < LEAST_HELD_BACK:
         return Wait(Why.TOO_FEW_PICTURES, rung.name, count=4 * LEAST_HELD_BACK)

@@ -1,4 +1,8 @@
-"""The length and the rate of a rung's training. Each of its rounds keeps them in its terms."""
+"""The length and the rate of a rung's training. Each of its rounds keeps them in its terms.
+
+A few validation pictures rarely prove a gain, although most fleets are still improving after one run. So a second run
+follows unless the first was rejected. It has longer rounds rather than more, since each round and each run costs bytes.
+"""
 
 from dataclasses import dataclass, replace
 from math import ceil, cos, pi
@@ -10,7 +14,7 @@ from aggregator.models import backbone, versions
 from aggregator.policy.candidates import Outcome
 from aggregator.policy.reasons import Ending
 from aggregator.settings.job import Job
-from aggregator.storage.job_state import stored_rounds
+from aggregator.storage.job_state import stored_devices, stored_rounds
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, Model, Round
 from aggregator.tasks.planning import terms_of
@@ -19,6 +23,8 @@ LEAST_PASSES: Final = 80
 """Pictures per device and round. With fewer, an update would hardly be worth its bytes."""
 ENOUGH_ROUNDS: Final = 12
 """A training that needs more rounds makes them longer first, since each costs every device an update."""
+SECOND_LENGTH: Final = 2
+"""How many times as long the second run is."""
 SLOWER: Final = 1 / 3
 """The factor for the rate after a training has diverged."""
 SLOWEST: Final = 0.1
@@ -34,12 +40,16 @@ class Schedule:
         rate_share: the training's highest rate, as a share of the usual one.
         round_passes: the pictures that the fleet should train on in a round, if `passes_per_picture` asks for more
             than `training_passes`. Otherwise 0.
+        length: how many times as long as usual its rounds are.
+        goes_on: whether a second run follows if this one is released.
     """
 
     rounds: int
     done: int = 0
     rate_share: float = 1.0
     round_passes: int = 0
+    length: int = 1
+    goes_on: bool = False
 
     @property
     def rate(self) -> float:
@@ -51,12 +61,22 @@ class Schedule:
         return self.done + 1 == self.rounds
 
     @property
+    def is_second(self) -> bool:
+        return self.length > 1
+
+    @property
     def can_slow_down(self) -> bool:
         return self.rate_share * SLOWER >= SLOWEST
 
     def into(self, terms: RoundTerms) -> RoundTerms:
         return replace(
-            terms, rounds=self.rounds, rounds_done=self.done, rate_share=self.rate_share, round_passes=self.round_passes
+            terms,
+            rounds=self.rounds,
+            rounds_done=self.done,
+            rate_share=self.rate_share,
+            round_passes=self.round_passes,
+            length=self.length,
+            goes_on=self.goes_on,
         )
 
 
@@ -64,7 +84,9 @@ def of_round(row: Round, base: Model) -> Schedule:
     """Return a training round's schedule. In earlier releases, all trainings of a rung had the same length."""
     terms = terms_of(row)
     if terms.rounds:
-        return Schedule(terms.rounds, terms.rounds_done, terms.rate_share, terms.round_passes)
+        return Schedule(
+            terms.rounds, terms.rounds_done, terms.rate_share, terms.round_passes, terms.length, terms.goes_on
+        )
     rounds = rounds_in_earlier_releases(base.rung)
     return Schedule(rounds, base.trained % rounds)
 
@@ -82,8 +104,13 @@ def following(session: JobSession, base: Model) -> Schedule:
     return replace(before, done=before.done + 1)
 
 
-def first(session: JobSession, job: Job, rung: str, pictures: int, devices: int, rungs: int = 1) -> Schedule:
-    """Return the schedule of a new training. If several `rungs` share it, it takes half as long as they would alone."""
+def first(
+    session: JobSession, job: Job, rung: str, pictures: int, devices: int, rungs: int = 1, *, may_go_on: bool = False
+) -> Schedule:
+    """Return the schedule of a new training. If several `rungs` share it, it takes half as long as they would alone.
+
+    `may_go_on` says whether the fleet has the energy and the bytes for a second run.
+    """
     wanted = job.passes_per_picture * pictures
     rounds = ROUNDS
     round_passes = 0
@@ -93,7 +120,11 @@ def first(session: JobSession, job: Job, rung: str, pictures: int, devices: int,
         rounds = max(ROUNDS, min(short_rounds, ENOUGH_ROUNDS), long_rounds)
         round_passes = ceil(wanted / rounds)
     longer = max(1, rungs / 2)
-    return Schedule(int(rounds * longer), rate_share=_rate_share(session, job, rung), round_passes=round_passes)
+    rate_share, length = _rate_and_length(session, job, rung)
+    if not may_go_on:
+        length = 1
+    goes_on = may_go_on and length == 1 and bool(job.passes_per_picture)
+    return Schedule(int(rounds * longer), 0, rate_share, round_passes, length, goes_on)
 
 
 def usual_passes(job: Job, devices: int) -> int:
@@ -102,9 +133,9 @@ def usual_passes(job: Job, devices: int) -> int:
 
 
 def wanted_passes(job: Job, schedule: Schedule, devices: int) -> int:
-    """Like `usual_passes`, but more in a long training. Never more than one device alone would do in a round."""
+    """Like `usual_passes`, but more in a long training. Never more than one device alone would do in its rounds."""
     share = min(ceil(schedule.round_passes / devices), usual_passes(job, 1))
-    return max(usual_passes(job, devices), share)
+    return schedule.length * max(usual_passes(job, devices), share)
 
 
 def last_rounds(session: JobSession, rung: str, count: int) -> list[Round]:
@@ -124,14 +155,15 @@ def has_diverged(last: Round) -> bool:
 def is_unfinished(session: JobSession, job: Job, last: Round) -> bool:
     """Whether the training that ended with this round is followed by another, on the same pictures.
 
-    Unless its length is fixed, it goes on while it gains clearly and is in use.
+    A fleet that cannot afford a second run repeats the first while that gains clearly, unless its length is fixed.
     """
     schedule = of_stored(session, last)
     if has_diverged(last):
         return schedule.can_slow_down
-    if terms_of(last).outcome != Outcome.GAINED or not job.passes_per_picture:
+    is_in_use = any(last.number in row.trained_in for row in versions.released(session).values())
+    if schedule.is_second or not (is_in_use and job.passes_per_picture):
         return False
-    return any(last.number in row.trained_in for row in versions.released(session).values())
+    return terms_of(last).outcome == Outcome.GAINED or (schedule.goes_on and not stored_devices.count_metered(session))
 
 
 def note_outcome(session: JobSession, candidate: Model, outcome: Outcome) -> None:
@@ -141,9 +173,18 @@ def note_outcome(session: JobSession, candidate: Model, outcome: Outcome) -> Non
         last.terms = last.terms | {"outcome": outcome.value}
 
 
-def _rate_share(session: JobSession, job: Job, rung: str) -> float:
+def is_second_run(session: JobSession, candidate: Model) -> bool:
+    """Whether a trained version comes from its rung's second run."""
+    last = session.get(Round, candidate.trained_in[-1]) if candidate.trained_in else None
+    return last is not None and terms_of(last).rung == candidate.rung and of_stored(session, last).is_second
+
+
+def _rate_and_length(session: JobSession, job: Job, rung: str) -> tuple[float, int]:
+    """A run that has diverged begins again at a lower rate."""
     for last in last_rounds(session, rung, 1):
         if is_unfinished(session, job, last):
-            share = of_stored(session, last).rate_share
-            return share * SLOWER if has_diverged(last) else share
-    return 1.0
+            before = of_stored(session, last)
+            if has_diverged(last):
+                return before.rate_share * SLOWER, before.length
+            return before.rate_share, SECOND_LENGTH if before.goes_on else 1
+    return 1.0, 1

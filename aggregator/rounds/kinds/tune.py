@@ -43,7 +43,7 @@ from aggregator.rounds.kinds.weights import WeightKind, WeightSum
 from aggregator.rounds.steps import announced
 from aggregator.settings.job import Job
 from aggregator.storage import columns
-from aggregator.storage.job_state import stored_rounds, stored_tasks
+from aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Update
 from aggregator.tasks.planning import Coding, Work, terms_of
@@ -91,7 +91,9 @@ class Tune(WeightKind):
             pictures = versions.current(session).fleet_pictures
             known = classes.known(session)
             if row.released:
-                place = schedule.first(session, job, rung, pictures, _device_count(carrying), len(sharing))
+                may_go_on = _affords_second_run(session, context, carrying)
+                devices = _device_count(carrying)
+                place = schedule.first(session, job, rung, pictures, devices, len(sharing), may_go_on=may_go_on)
                 names = list(sharing) if len(sharing) > 1 else []
                 method_before = ""
             else:
@@ -290,6 +292,19 @@ def _without_poor(context: JobContext, step: Step) -> Step:
     sharing = [row for row in step.devices if row.id not in poor]
     able = training_cost.affording(job, sharing, step.rung, accounts, partial(schedule.usual_passes, job))
     return replace(step, devices=sharing) if len(able) == len(sharing) else step
+
+
+def _affords_second_run(session: JobSession, context: JobContext, step: Step) -> bool:
+    """It takes a trainer with ample energy. Every device must then send new sums, so no link may be metered.
+
+    Neither is known of the devices behind leaves.
+    """
+    if step.leaves or stored_devices.count_metered(session):
+        return False
+    job = context.job
+    accounts = training_cost.accounts(session, context, step.devices)
+    passes = schedule.SECOND_LENGTH * schedule.usual_passes(job, _device_count(step))
+    return len(training_cost.short_of_credit(job, step.devices, step.rung, accounts, passes)) < len(step.devices)
 
 
 def _device_count(step: Step) -> int:

@@ -35,6 +35,11 @@ def count_with_pictures() -> Select[int]:
     return select(func.count()).where(IS_MEMBER, columns.HAS_SAMPLES)
 
 
+@as_first
+def count_metered() -> Select[int]:
+    return select(func.count()).where(IS_MEMBER, columns.METERED_MB_PER_MONTH > 0)
+
+
 @as_dict
 def online_members(*, with_pictures: bool = False) -> Select[str, float]:
     """Return the `retry_at` of each member that is online."""

@@ -45,7 +45,7 @@ class Fleet:
     def rounds(self, *, once: bool) -> Iterator[Mapping[str, Offer]]:
         """Yield each round's offers, and then let the devices work on them, until the fleet is at rest.
 
-        With `once`, a requested training is not repeated, so that all systems see the same number of pictures.
+        With `once`, a requested training has no second run, so that all systems see the same number of pictures.
         """
         while offers := self.aggregator.next_offers(self._steps.on_quantizing):
             self._check()

@@ -1,4 +1,4 @@
-"""A training is as long as its pictures need, goes on while it gains, and slows down if it diverges."""
+"""A training is as long as its pictures need, goes on unless it does harm, and slows down if it diverges."""
 
 import pytest
 from sqlalchemy import select
@@ -62,11 +62,55 @@ def test_rounds_get_longer_only_if_every_device_can_afford_that(open_fleet: Open
 
 
 @pytest.mark.scenario
-def test_a_long_training_is_repeated_until_it_gains_no_more(open_fleet: Opener) -> None:
+def test_with_a_metered_link_a_training_is_repeated_until_it_gains_no_more(open_fleet: Opener) -> None:
     ladder = fleet_of(open_fleet, {"W8A8": (70, 80, 85, 86)}, training_share=1.0)
+    ladder.fleet.devices["c"].say_birth(metered_mb_per_month=10_000.0)
     ladder.rest()
     assert first_rates(ladder) == [1, 1, 1]
+    assert len(set(passes(ladder, "a"))) == 1
     assert ladder.rung("W8A8").accuracy == 0.86
+
+
+def small_fleet(open_fleet: Opener, *right: int) -> Ladder:
+    return Ladder.of(open_fleet, {"W8A8": right}, "ab", passes_per_picture=3.0, batch=8, training_share=1.0)
+
+
+def lengths(ladder: Ladder) -> list[int]:
+    """Return the length of each round, relative to the first."""
+    return [each // passes(ladder, "a")[0] for each in passes(ladder, "a")]
+
+
+@pytest.mark.scenario
+@pytest.mark.parametrize(
+    ("right", "kept"), [((90, 91, 92, 99), 0.92), ((60, 80, 95, 99), 0.95), ((90, 100, 100), 1), ((90, 92, 91), 0.92)]
+)
+def test_one_longer_run_follows_the_first_and_the_better_result_stays(open_fleet: Opener, right, kept) -> None:
+    ladder = small_fleet(open_fleet, *right)
+    for _ in range(2):
+        ladder.rest()
+    assert lengths(ladder) == [1] * ROUNDS + [2] * ROUNDS
+    assert ladder.rung("W8A8").accuracy == kept
+
+
+@pytest.mark.scenario
+def test_no_run_follows_one_that_was_worse(open_fleet: Opener) -> None:
+    ladder = small_fleet(open_fleet, 90, 80, 99)
+    for _ in range(2):
+        ladder.rest()
+    assert (lengths(ladder), ladder.released().trained) == ([1] * ROUNDS, 0)
+
+
+@pytest.mark.scenario
+@pytest.mark.parametrize(("metered_mb", "second_run"), [(0.0, [2] * ROUNDS), (10_000.0, [])])
+def test_the_second_run_rests_and_survives_a_restart_but_not_a_metered_link(open_fleet, metered_mb, second_run):
+    ladder = Ladder.of(open_fleet, {"W8A8": (90, 91, 92)}, "ab", passes_per_picture=3.0, batch=8)
+    ladder.rest()
+    assert ladder.waits(Why.RESTING)
+    ladder.fleet.restart()
+    ladder.fleet.devices["b"].say_birth(metered_mb_per_month=metered_mb)
+    ladder.fleet.clock.pass_(86_400)
+    ladder.rest()
+    assert lengths(ladder) == [1] * ROUNDS + second_run
 
 
 @pytest.mark.scenario
@@ -144,7 +188,7 @@ def test_a_training_of_an_earlier_release_is_finished(open_fleet: Opener) -> Non
         ladder.step()
     with ladder.fleet.context.store.transaction() as session:
         for row in session.scalars(select(Round)):
-            new = {"rounds", "rounds_done", "rate_share", "round_passes", "outcome", "rungs"}
+            new = {"rounds", "rounds_done", "rate_share", "round_passes", "outcome", "rungs", "length", "goes_on"}
             row.terms = {key: value for key, value in row.terms.items() if key not in new}
     ladder.fleet.restart()
     ladder.rest()
