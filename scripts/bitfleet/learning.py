@@ -80,7 +80,8 @@ def learn(
         board: choose by the predicted costs on this board, such as "pi4", instead of those on this machine.
         rung: take this rung, such as "W4A4@96", instead of choosing by limits.
         all_rungs: also make the other rungs, for their accuracy. They are the model's `others`.
-        train: also train the network's other layers. The result is kept if it passes validation.
+        train: also train the network's other layers. The result is kept if it passes validation. After Ctrl-C, it
+            returns the last result that has, if there is one.
         network: "resnet18", "mobilenetv2" or "dinov2". By default the first; with a board or a limit, the more
             accurate of the first two.
         start: a model that bitfleet wrote, to go on from its backbone; or other pretrained weights: a checkpoint, a
@@ -162,13 +163,18 @@ def _best_network(attempt_with: Callable[[str], Attempt], steps: Steps, *, all_r
     attempts = dict[str, Attempt]()
     problems = dict[str, str]()
     for name, network in PRETRAINED.items():
-        if network.is_frozen:
+        if network.is_frozen or steps.is_interrupted:
             continue
         steps.prefix = f"{network.title}: "
         try:
             attempts[name] = attempt_with(name)
         except (NoFit, StartError) as error:
             problems[name] = str(error)
+        except KeyboardInterrupt:
+            if not any(each.result.fine_tuned for each in attempts.values()):
+                raise
+            steps.is_interrupted = True
+            steps.warn(f"interrupted: {network.title} is left out")
     steps.prefix = ""
     if not attempts:
         raise Error(". ".join(f"{PRETRAINED[name].title}: {problem}" for name, problem in problems.items()))

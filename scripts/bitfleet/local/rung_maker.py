@@ -3,13 +3,15 @@
 import json
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
+from math import ceil
 from typing import Final
 
 from aggregator.ladder.turns import words as turn_words
 from aggregator.models import evaluation as held_back
 from aggregator.policy.reasons import Why
-from aggregator.storage.tables import Export
+from aggregator.storage.tables import Export, Round
 from aggregator.storage.tables import Model as Version
+from aggregator.tasks.planning import terms_of
 from bitfleet._training_pictures import sample_facts
 from bitfleet.errors import Error
 from bitfleet.evaluation import Evaluation, Prediction
@@ -27,9 +29,10 @@ from export.writer import attach_metadata
 from protocol import networks
 from protocol.classifier._learned import LearnedFrom
 from protocol.cli._earlier import LEARNED_ACCURACY
+from protocol.cli.text import plural
 from protocol.model._rung_names import with_pixels
 from protocol.wire.messages import Offer
-from protocol.wire.tasks import TaskKind, kind_of
+from protocol.wire.tasks import TaskKind, is_tuning, kind_of
 
 DOING: Final = {TaskKind.SUM: "reading the pictures", TaskKind.SCORE: "validating", TaskKind.TUNE: "fine-tuning"}
 
@@ -165,10 +168,27 @@ class RungMaker:
         return bool(self.fleet.context.job.training_share)
 
     def work(self) -> None:
-        """Do the fleet's tasks until it is at rest."""
-        while offer := self.fleet.next_offers(self._on_quantizing).get(self.device.name):
-            self.steps.begin(_describe(offer))
-            self.costs.measure(self.device.work, offer)
+        """Do the fleet's tasks until it is at rest. Ctrl-C only ends a fine-tuning that already has a result."""
+        tuned = ""
+        try:
+            while not self.steps.is_interrupted and (offer := self._next_offer()):
+                self.steps.begin(_describe(offer, self.costs.seconds_left(self.fleet.context, offer)))
+                tuned = self._rung_of(offer) if is_tuning(offer) else tuned
+                self.costs.measure(self.device.work, offer)
+        except KeyboardInterrupt:
+            has_several_runs = self.fleet.context.job.passes_per_picture  # a search has one, and handles Ctrl-C itself
+            made = self.device.made(tuned) if tuned and has_several_runs else None
+            if made is None or not made[0].trained:
+                raise
+            self.steps.is_interrupted = True
+            self.steps.warn("interrupted: keeping the last validated result of the fine-tuning")
+
+    def _next_offer(self) -> Offer | None:
+        return self.fleet.next_offers(self._on_quantizing).get(self.device.name)
+
+    def _rung_of(self, offer: Offer) -> str:
+        with self.fleet.context.store.reading() as session:
+            return terms_of(session.get_one(Round, offer.round)).rung
 
     def _on_quantizing(self, rung: str, fraction: float) -> None:
         self.steps.on_quantizing(self._named(rung), fraction)
@@ -177,9 +197,10 @@ class RungMaker:
         return with_pixels(text, self.fleet.context.job.network)
 
 
-def _describe(offer: Offer) -> str:
+def _describe(offer: Offer, left_s: float) -> str:
     doing = "trying flips" if offer.probes else DOING.get(kind_of(offer), "training")
-    return f"{doing} at {with_pixels(offer.precision, networks.parse(offer.architecture))}, round {offer.round}"
+    text = f"{doing} at {with_pixels(offer.precision, networks.parse(offer.architecture))}, round {offer.round}"
+    return f"{text}, about {plural(ceil(left_s / 60), 'minute')} left" if left_s else text
 
 
 def _finished(onnx: bytes, accuracy: Accuracy, tested: Evaluation | None, steps: Steps) -> Model:

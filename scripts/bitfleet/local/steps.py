@@ -13,11 +13,12 @@ log = logging.getLogger("bitfleet")
 
 
 class Steps:
-    """Passes on the progress of the steps, and logs each note once."""
+    """Passes on the progress of the steps, and logs each note once. If it `is_interrupted`, no new work begins."""
 
     def __init__(self, progress: OnProgress | None) -> None:
         self.progress = progress or _in_notebook()
         self.prefix = ""
+        self.is_interrupted = False
         self._step = ""
         self._noted = set[str]()
 

@@ -3,15 +3,22 @@
 import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
+from typing import Final
 
 from aggregator.api.round_words import MORE_PICTURES, UNPROVEN, accuracy_change, training_state
 from aggregator.context import JobContext
 from aggregator.ladder.training.history import TrainingState, TrainingView, recent
+from aggregator.ladder.training.schedule import SECOND_LENGTH
+from aggregator.storage.tables import Round
+from aggregator.tasks.planning import terms_of
 from bitfleet.model import Training
 from edge.machine.board import work_mj
 from protocol.classifier._change import Change
 from protocol.model._rung_names import with_pixels
 from protocol.wire.messages import Offer
+from protocol.wire.tasks import is_tuning
+
+_LEAST_ROUND_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +45,16 @@ class TaskCosts:
 
     def offers(self, rounds: Collection[int]) -> list[Offer]:
         return [task.offer for task in self._tasks if task.offer.round in rounds]
+
+    def seconds_left(self, context: JobContext, offer: Offer) -> float:
+        """Estimate a fine-tuning's remaining time from its last round. 0 if that is unknown, or came from the cache."""
+        last = next((task for task in reversed(self._tasks) if is_tuning(task.offer)), None)
+        if not is_tuning(offer) or last is None or last.wall_s < _LEAST_ROUND_S:
+            return 0.0
+        with context.store.reading() as session:
+            terms = terms_of(session.get_one(Round, offer.round))
+        rounds = terms.rounds - terms.rounds_done + terms.goes_on * SECOND_LENGTH * terms.rounds
+        return rounds * last.wall_s * offer.most_steps / last.offer.most_steps
 
     def trainings(self, context: JobContext) -> tuple[Training, ...]:
         with context.store.reading() as session:
