@@ -15,7 +15,7 @@ import pytest
 from bitfleet.commands._model_file import ModelFile
 from bitfleet.commands.learn import learn
 from bitfleet.learning import birth_of
-from bitfleet.local import _search
+from bitfleet.local import _search, task_costs
 from bitfleet.local._fleets import fleet_settings
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
@@ -29,10 +29,14 @@ from support.inputs.photographs import photographs
 from aggregator import classes, config, health
 from aggregator.api import fleet_commands
 from aggregator.config import ConfigError
+from aggregator.ladder.training import schedule
+from aggregator.ladder.training.rungs import ROUNDS
 from aggregator.models import evaluation, versions
 from aggregator.models.versions import JobMismatch
+from aggregator.policy import candidates
 from aggregator.policy.accuracy import Basis
 from aggregator.policy.reasons import Why
+from aggregator.rounds.kinds import tune
 from aggregator.storage.backup import tarfile
 from aggregator.storage.tables import TOP_RUNG, Device, Export
 from edge.classifier.feature_model import Extractor
@@ -352,6 +356,32 @@ def test_a_search_goes_on_where_it_was_interrupted(home, work, tmp_path, monkeyp
     before = dict(work)
     assert_same_answers(search(), resumed, tolerance=0)
     assert work == before
+
+
+@pytest.mark.parametrize("rounds", [2, 6])
+def test_ctrl_c_keeps_the_first_run_of_a_fine_tuning(home, work, tmp_path, monkeypatch, caplog, rounds) -> None:
+    monkeypatch.setattr(candidates, "outcome_of", lambda _: candidates.Outcome.LEVEL)  # random weights gain by chance
+    monkeypatch.setattr(tune, "_divergence", lambda *_: "")
+    monkeypatch.setattr(schedule, "usual_passes", lambda *_: 16)
+    monkeypatch.setattr(task_costs, "_LEAST_ROUND_S", 0.0)
+    steps = []
+
+    def interrupt(step: str, _) -> None:
+        steps.append(step)
+        if work["rounds"] == rounds and step.startswith("fine-tuning"):
+            raise KeyboardInterrupt
+
+    def fine_tune() -> Model:
+        data = mixed_pictures(tmp_path / "pictures")
+        return bitfleet.learn(data, train=True, rung="W8A8", start=home / "small", progress=interrupt, **QUICK)
+
+    if rounds < ROUNDS:
+        with pytest.raises(KeyboardInterrupt):
+            fine_tune()
+    else:
+        assert [each.state for each in fine_tune().trainings] == ["in-use"]
+        assert "keeping the last validated result" in caplog.text
+    assert any(step.endswith(" left") for step in steps)
 
 
 def test_an_unfinished_search_keeps_a_better_model_of_the_same_pictures(home, tmp_path) -> None:

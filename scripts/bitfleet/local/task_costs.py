@@ -57,8 +57,10 @@ class TaskCosts:
         return rounds * last.wall_s * offer.most_steps / last.offer.most_steps
 
     def trainings(self, context: JobContext) -> tuple[Training, ...]:
+        """Leave out one that was interrupted."""
         with context.store.reading() as session:
-            trainings = map(self._training, reversed(recent(session, context)))
+            ended = [each for each in recent(session, context) if each.ended_at is not None]
+        trainings = map(self._training, reversed(ended))
         return tuple(replace(each, summary=with_pixels(each.summary, context.job.network)) for each in trainings)
 
     def _training(self, found: TrainingView) -> Training:

@@ -171,3 +171,15 @@ def test_after_fine_tuning_later_pictures_have_room_beside_the_main_directions()
     assert unknown(wider, 0, days=8) < 0.03
     assert unknown(wider, 2) == 1
     assert _unknown.parse(wider).strangers(noise_NI).all()
+
+
+@pytest.mark.parametrize(("pictures", "is_wider"), [(160, True), (32, False)])
+def test_after_fine_tuning_the_limit_leaves_room_for_the_worse_validation_day(pictures, is_wider):
+    def limit(odd_fold: int) -> float:
+        folds_N = np.arange(pictures) % FOLDS
+        offset_I = np.random.default_rng(0).choice([-25, 25], INPUTS)
+        codes_NI = (subject(0, pictures) + np.outer(folds_N == odd_fold, offset_I)).clip(0, 255).astype(np.uint8)
+        sums = FeatureSums.of(codes_NI, np.zeros(pictures, np.int64), folds_N)
+        return _regions.Region.of(sums, 0, codes_NI[:4], 0.0, is_fine_tuned=True).limit
+
+    assert (limit(1) > 1.2 * limit(5)) == is_wider
