@@ -171,7 +171,7 @@ class Job:
     training_passes: Annotated[int, Field(ge=1, le=10**9, description="1 to 1e9")] = 2880
     """How many pictures the whole fleet trains on to improve one rung, counting repeats."""
     passes_per_picture: Annotated[float, Field(ge=0, le=1000, description="0 (a fixed length) to 1000")] = 0.0
-    """If this asks for more than `training_passes`, a training takes that long. With 0, no training is repeated."""
+    """If this asks for more than `training_passes`, a training takes that long. With 0, there is no second run."""
     unlabelled_pictures: Annotated[int, Field(ge=0, le=10_000, description="0 (none) to 10000")] = 0
     """How many unlabelled pictures of a device the top rung labels for the lower rungs."""
     turns: Annotated[

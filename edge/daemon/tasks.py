@@ -28,7 +28,7 @@ from protocol.errors import ExpectedError, RemoteProtocolError
 from protocol.model.architecture import Tensors
 from protocol.wire.messages import DeclineReason, Offer, Teacher
 from protocol.wire.signing import SigningKey
-from protocol.wire.tasks import TaskKind, base_content_of, content_of, update_architecture
+from protocol.wire.tasks import TaskKind, base_content_of, content_of, is_tuning, update_architecture
 
 BASE_FILE: Final = "base.msgpack"
 """The base model that a task begins from."""
@@ -144,9 +144,9 @@ def _training_task(offer: Offer, device: str) -> TrainingTask:
 
 
 def _encode_weights(site: Site, offer: Offer, result: TrainingResult) -> Encoded:
-    samples = result.report.samples
+    measured = 0 if is_tuning(offer) else result.report.samples  # fine-tuning keeps the moments, so none are sent
     architecture = update_architecture(offer)
-    header = Header(architecture, offer.recipe, offer.precision, content_of(offer), samples, offer.codec_seed)
+    header = Header(architecture, offer.recipe, offer.precision, content_of(offer), measured, offer.codec_seed)
     rng = np.random.default_rng(_seed(offer, site.name, "rounding"))
     return Encoded(*encode_with_feedback(header, result.tensors, site.residual(offer), rng, offer.codec_steps))
 
