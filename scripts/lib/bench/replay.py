@@ -23,6 +23,7 @@ from bitfleet.machine.evidence import Figure, measured
 from bitfleet.model import Model
 from bitfleet.report import plots
 from matplotlib.figure import Figure as Chart
+from pydantic import TypeAdapter
 
 from aggregator.models import evaluation
 from bench.harness import console, finish, options, scratch
@@ -31,7 +32,6 @@ from bench.learning_pictures import _site_of
 from bench.learning_runs import Run
 from export.blas import one_thread
 from protocol.cli.terminal import shown
-from protocol.wire.messages import Birth
 
 RUNG: Final = "W4A4@96"
 SAMPLES: Final = 960
@@ -58,21 +58,34 @@ class Point:
         return bool(self.range) and not self.range[0] <= self.tested <= self.range[1]
 
 
+_POINTS: Final = TypeAdapter(list[Point])
+
+
 def main() -> None:
     parser = options(__doc__, quick="two instalments of the first set")
     parser.add_argument("sets", type=Path, nargs="+", metavar="FOLDER", help="sets of pictures")
     parser.add_argument("--instalments", type=int, default=10, metavar="N", help="parts of each set (10)")
     parser.add_argument("--seed", type=int, default=0, metavar="N", help="for the order of arrival (0)")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="write the chart, as SVG")
+    parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep each replay here, and reuse those found")
     arguments = parser.parse_args()
     sets = arguments.sets[:1] if arguments.quick else arguments.sets
     instalments = 2 if arguments.quick else arguments.instalments
-    replays = {data.name: list(_replay(data.resolve(), instalments, arguments.seed)) for data in sets}
+    replays = {data.name: _kept(arguments.keep or scratch(), data, instalments, arguments.seed) for data in sets}
     if arguments.plot:
         arguments.plot.write_text(plots.svg(_chart(replays)), encoding="utf-8")
     figures = [figure for name, points in replays.items() for figure in _figures(name, points)]
     runs = [asdict(point) for points in replays.values() for point in points]
     finish(arguments, figures, ("numpy", "onnxruntime"), runs=runs)
+
+
+def _kept(folder: Path, data: Path, instalments: int, seed: int) -> list[Point]:
+    file = folder / f"{data.name}-{instalments}-{seed}.json"
+    if not file.exists():
+        points = list(_replay(data.resolve(), instalments, seed))
+        folder.mkdir(parents=True, exist_ok=True)
+        file.write_bytes(_POINTS.dump_json(points))
+    return _POINTS.validate_json(file.read_bytes())
 
 
 def _replay(data: Path, instalments: int, seed: int) -> Iterator[Point]:
@@ -112,15 +125,11 @@ def _announce(fleet: Aggregator, devices: dict[str, LoneDevice], folder: Path) -
     name = folder.name
     birth = birth_of(folder / "pictures")
     if name in devices:
-        fleet.announce(name, _lending(birth))
+        fleet.announce(name, birth)
         return
     (folder / "work").mkdir()
     devices[name] = LoneDevice(fleet, folder / "pictures", folder / "work", birth, lambda _: None, name)
     devices[name].want(RUNG)
-
-
-def _lending(birth: Birth) -> Birth:
-    return replace(birth, max_latency_ms=0.0, budget_j_per_day=0.0)
 
 
 def _measure(fleet: Aggregator, tests: Sequence[Path], name: str, instalment: int) -> Point:
@@ -134,9 +143,9 @@ def _measure(fleet: Aggregator, tests: Sequence[Path], name: str, instalment: in
     point = Point(name, instalment, version.pictures, version.trained, tested, unknown)
     with fleet.context.store.reading() as session:
         record = evaluation.of_rungs(session, fleet.context).get(RUNG)
-    if record is None:
+    if record is None or record.has_small_classes:
         return point
-    text = " ".join([f"{record.text}.", *getattr(record, "caveats", ())])  # earlier releases have none
+    text = " ".join([f"{record.text}.", *record.caveats])
     return replace(point, stated=100 * record.value, range=tuple(100 * end for end in record.range or ()), text=text)
 
 
