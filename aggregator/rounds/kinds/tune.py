@@ -90,6 +90,7 @@ class Tune(WeightKind):
         with context.store.reading() as session:
             pictures = versions.current(session).fleet_pictures
             known = classes.known(session)
+            class_count = len(known.classes) if known else 0
             if row.released:
                 may_go_on = _affords_second_run(session, context, carrying)
                 devices = _device_count(carrying)
@@ -101,6 +102,9 @@ class Tune(WeightKind):
                 before = terms_of(session.get_one(Round, row.version))
                 names = before.rungs
                 method_before = before.method
+                # What arrives during a run gets only its last, small steps, and so counts towards the next run.
+                pictures = before.trained_pictures or pictures
+                class_count = before.trained_classes or class_count
             centres = training_team.trains_centres(session, context, step, method_before)
         method = training_team.method_of(job, is_shared=bool(names), centres=centres)
         if row.released:
@@ -119,7 +123,7 @@ class Tune(WeightKind):
             architecture=start.architecture,
             most_steps=_most_steps(context, carrying, place),
             trained_pictures=pictures,
-            trained_classes=len(known.classes) if known else 0,
+            trained_classes=class_count,
             first_round=number,
         )
         return place.into(terms)

@@ -93,6 +93,17 @@ def test_one_longer_run_follows_the_first_and_the_better_result_stays(open_fleet
 
 
 @pytest.mark.scenario
+def test_pictures_that_arrive_during_a_run_get_another(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (90, 91, 92)}, training_share=1.0)
+    while len(ladder.trainings()) < 2:
+        ladder.step()
+    ladder.label("a", ant=range(200))
+    for _ in range(2):
+        ladder.rest()
+    assert first_rates(ladder) == [1, 1]
+
+
+@pytest.mark.scenario
 def test_no_run_follows_one_that_was_worse(open_fleet: Opener) -> None:
     ladder = small_fleet(open_fleet, 90, 80, 99)
     for _ in range(2):
