@@ -140,7 +140,7 @@ def _grouping_of(features: Features, questions: Sequence[Sequence[int]]) -> Grou
     classes = _grouping.class_bits(counted.labels_N.tolist())
     if counted.groups is None or not counted.groups.held_back:
         return Grouping("", 0, classes)
-    return Grouping(counted.groups.held_back, len(np.unique(counted.groups.groups_N)), classes)
+    return Grouping(counted.groups.held_back, counted.groups.count(), classes)
 
 
 def evaluate(

@@ -152,7 +152,7 @@ def _run(request: dict[str, Any], model: FeatureModel, folder: Path, send: Send)
         _write_own(request, own, found.labelled, folder, send)
     report = replace(report, held_out_accuracy=float(tensors.pop("accuracy")))
     if (groups := judged(features, held_out, model.folds).groups) and groups.held_back:
-        report = replace(report, held_back=groups.held_back, groups=len(np.unique(groups.groups_N)))
+        report = replace(report, held_back=groups.held_back, groups=groups.count())
     return tensors, report
 
 

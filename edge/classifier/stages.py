@@ -145,7 +145,7 @@ class Comparison:
 
     def _counted(self, correct: dict[str, Mask], counts_N: Mask) -> Arrays:
         groups = self.features.groups
-        in_groups = len(np.unique(groups.groups_N[counts_N])) if groups else counts_N.sum()
+        in_groups = groups.take(np.flatnonzero(counts_N)).count() if groups else counts_N.sum()
         found = Arrays()
         for stage, correct_N in correct.items():
             labels_M = self.held_out.labels_K if stage in {Stage.FLEET, Stage.FINE_TUNED} else self.features.labels_N

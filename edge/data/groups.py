@@ -50,6 +50,8 @@ FIRST_FOLDS: Final = ((2, 0), (3, 4, 1), (5, 1, 7), (6, 7, 0))
 """The folds of the oldest groups, by fold order. The first is never held back from training, which may have used it."""
 ENOUGH_VALIDATION: Final = 10
 """After fine-tuning, another grouping must leave this many validation pictures, or half of the present ones."""
+LEAST_SIZE: Final = 0.2
+"""A day or object counts if it has this share of their mean number of pictures."""
 COMPARED: Final = 500
 _BLOCK: Final = 4096
 """`COMPARED` thumbnails are compared with this many at a time, which takes 8 MB."""
@@ -70,6 +72,11 @@ class Groups:
 
     def take(self, numbers_M: Numbers) -> "Groups":
         return Groups(self.groups_N[numbers_M], self.folds_N[numbers_M], self.held_back)
+
+    def count(self) -> int:
+        """Leave out the groups that are too small to make an accuracy more certain."""
+        sizes_G = np.unique(self.groups_N, return_counts=True)[1]
+        return int((sizes_G * len(sizes_G) >= LEAST_SIZE * len(self.groups_N)).sum())
 
 
 def groups_of(paths: Sequence[Path], labels_N: Labels, cache: Path | None = None, *, decodes: bool = True) -> Groups:

@@ -116,6 +116,13 @@ def test_a_third_station_validates_only_if_it_has_enough_pictures(tmp_path, pict
     assert not device.validation() & device.trained
 
 
+def test_a_single_picture_is_not_counted_as_a_further_day(device):
+    device.add(20, pictures=1)
+    assert device.grouped().groups.count() == 3
+    device.add(20, pictures=3)
+    assert device.grouped().groups.count() == 4
+
+
 def test_a_fleet_of_one_day_validates_with_the_next(tmp_path):
     device = Device(tmp_path)
     device.add(10, pictures=40)
