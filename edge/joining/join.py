@@ -194,7 +194,8 @@ def confirmed(config: Config, membership: Membership, key: SigningKey, http: url
 def _other_fleet(membership: Membership, config: Config) -> OtherFleet:
     return OtherFleet(
         f"device {membership.device} is a member of fleet {membership.fleet}, but not of the one whose aggregator is at"
-        f" {config.aggregator}: that aggregator belongs to another fleet, or was reinstalled"
+        f" {config.aggregator}: that aggregator belongs to another fleet, or was reinstalled, or this device's key or"
+        " membership file is damaged"
     )
 
 
