@@ -30,7 +30,7 @@ from aggregator.devices import suggestion
 from aggregator.errors import CommandRefused, Fault
 from aggregator.ladder import assignment, forgetting, other_network
 from aggregator.members import certificates, labels, placing
-from aggregator.models import exports
+from aggregator.models import exports, stored_accuracy, versions
 from aggregator.storage.records import Alternative, DeviceChoice
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export, Model, Task
@@ -308,7 +308,8 @@ def _choice(session: JobSession, device: Device, need: Alternative) -> Choice:
     measured = session.once(_accuracies)
     precision = need.precision
     if device.choice.is_on_ladder:
-        measured = {precision: need.accuracy or 0.0} if need.accuracy_source == "rated" else {}
+        is_known = need.accuracy_source == "rated" and not session.once(_has_too_few_pictures)
+        measured = {precision: need.accuracy or 0.0} if is_known else {}
     return Choice(
         job=device.job,
         precision=precision,
@@ -316,6 +317,11 @@ def _choice(session: JobSession, device: Device, need: Alternative) -> Choice:
         estimated=bool(measured) and precision not in measured,
         j_per_day=need.j_per_day,
     )
+
+
+def _has_too_few_pictures(session: JobSession) -> bool:
+    top = versions.current(session)
+    return stored_accuracy.has_small_classes(top) and not stored_accuracy.tested(top)
 
 
 def _accuracies(session: JobSession) -> dict[str, float | None]:

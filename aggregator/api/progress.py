@@ -114,9 +114,8 @@ def _of_round(session: JobSession, context: JobContext, current: Round) -> Progr
     if left_s is not None:
         left_s += (rounds - over - 1) * (usual_s or own_s or 0.0)
     done = (over + min((each.report.progress for each in working), default=0.0)) / rounds
-    return Progress(
-        f"Fine-tuning {name}", f"Step {over + 1} of {rounds}.", done, is_timed=True, left_s=left_s, waits=waits
-    )
+    step = f"{'Second run, step' if place.is_second else 'Step'} {over + 1} of {rounds}."
+    return Progress(f"Fine-tuning {name}", step, done, is_timed=True, left_s=left_s, waits=waits)
 
 
 def _waits(context: JobContext, saving: Sequence[_Worker]) -> Iterator[str]:

@@ -58,7 +58,8 @@ def round_state(state: str, ending: str = "") -> str:
 def training_title(training: Json) -> str:
     rounds = training["rounds"]
     which = f"rounds {rounds[0]} to {rounds[-1]}" if len(rounds) > 1 else f"round {rounds[0]}"
-    return f"{', '.join(training['rungs'])}, {which}"
+    run = ", second run" if training.get("is_second_run") else ""
+    return f"{', '.join(training['rungs'])}{run}, {which}"
 
 
 def training_state(training: Json) -> str:

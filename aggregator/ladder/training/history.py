@@ -78,6 +78,7 @@ class TrainingView(BaseModel):
     results: list[TrainingResult] = Field(description="also of the rungs that were made from it")
     cost: TrainingCost | None = Field(description="null if not recorded, or if devices behind leaves took part")
     is_unproven: bool = Field(default=False, description="whether the validation pictures resemble those of training")
+    is_second_run: bool = Field(default=False, description="whether it is the longer run that follows a released one")
 
 
 @dataclass
@@ -202,13 +203,17 @@ def _view(
         ended_at=max(row.closed_at or row.opened_at for row in rows) if is_over else None,
         results=[complete(result) for entry in entries for result in entry.results.values()],
         cost=_cost(entries) if is_complete else None,
+        is_second_run=terms_of(training.tuning[0]).length > 1,
     )
 
 
 def _result(session: JobSession, context: JobContext, logged: Validation) -> TrainingResult:
     """Add the figures that both versions have everywhere else. A rejected one was not run on the test pictures."""
     before, after = _accuracies(session, context, logged)
-    if before and after and (before.basis, before.pictures) == (after.basis, after.pictures):
+    if after and after.has_small_classes:
+        change = Change.TOO_FEW
+        before = after = None
+    elif before and after and (before.basis, before.pictures) == (after.basis, after.pictures):
         change = judge_change(before.value, after.value, after.claim.worth)
     else:
         worth = after.claim.worth if after and after.basis is not Basis.TEST else logged.pictures

@@ -3,7 +3,6 @@
 import json
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
-from math import ceil
 from typing import Final
 
 from aggregator.ladder.turns import words as turn_words
@@ -11,7 +10,6 @@ from aggregator.models import evaluation as held_back
 from aggregator.policy.reasons import Why
 from aggregator.storage.tables import Export, Round
 from aggregator.storage.tables import Model as Version
-from aggregator.tasks.planning import terms_of
 from bitfleet._training_pictures import sample_facts
 from bitfleet.errors import Error
 from bitfleet.evaluation import Evaluation, Prediction
@@ -26,10 +24,9 @@ from edge.data.dataset import DataError
 from edge.data.load import open_source
 from edge.data.source import in_fleet
 from export.writer import attach_metadata
-from protocol import networks
 from protocol.classifier._learned import LearnedFrom
 from protocol.cli._earlier import LEARNED_ACCURACY
-from protocol.cli.text import plural
+from protocol.cli.text import span
 from protocol.model._rung_names import with_pixels
 from protocol.wire.messages import Offer
 from protocol.wire.tasks import TaskKind, is_tuning, kind_of
@@ -172,8 +169,11 @@ class RungMaker:
         tuned = ""
         try:
             while not self.steps.is_interrupted and (offer := self._next_offer()):
-                self.steps.begin(_describe(offer, self.costs.seconds_left(self.fleet.context, offer)))
-                tuned = self._rung_of(offer) if is_tuning(offer) else tuned
+                rung = self._rung_of(offer)
+                self.steps.begin(
+                    _describe(offer, self._named(rung), self.costs.seconds_left(self.fleet.context, offer))
+                )
+                tuned = rung if is_tuning(offer) else tuned
                 self.costs.measure(self.device.work, offer)
         except KeyboardInterrupt:
             has_several_runs = self.fleet.context.job.passes_per_picture  # a search has one, and handles Ctrl-C itself
@@ -188,7 +188,7 @@ class RungMaker:
 
     def _rung_of(self, offer: Offer) -> str:
         with self.fleet.context.store.reading() as session:
-            return terms_of(session.get_one(Round, offer.round)).rung
+            return session.get_one(Version, session.get_one(Round, offer.round).base_version).rung
 
     def _on_quantizing(self, rung: str, fraction: float) -> None:
         self.steps.on_quantizing(self._named(rung), fraction)
@@ -197,10 +197,10 @@ class RungMaker:
         return with_pixels(text, self.fleet.context.job.network)
 
 
-def _describe(offer: Offer, left_s: float) -> str:
+def _describe(offer: Offer, rung: str, left_s: float) -> str:
     doing = "trying flips" if offer.probes else DOING.get(kind_of(offer), "training")
-    text = f"{doing} at {with_pixels(offer.precision, networks.parse(offer.architecture))}, round {offer.round}"
-    return f"{text}, about {plural(ceil(left_s / 60), 'minute')} left" if left_s else text
+    text = f"{doing} at {rung}, round {offer.round}"
+    return f"{text}, about {span(left_s)} left" if left_s else text
 
 
 def _finished(onnx: bytes, accuracy: Accuracy, tested: Evaluation | None, steps: Steps) -> Model:
