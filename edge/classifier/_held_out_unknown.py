@@ -17,7 +17,6 @@ from edge.storage.arrays import DamagedArrays, read_arrays, write_arrays
 from protocol.classifier import confidence
 from protocol.classifier._noise import noise_pictures
 from protocol.classifier._regions import Region
-from protocol.classifier._unknown import Regions
 from protocol.classifier.feature_sums import HELD_OUT_FOLDS, FeatureSums
 from protocol.model.pooling import roots_of
 from protocol.model.precision import UInt8
@@ -35,8 +34,8 @@ def with_unknown(features: Features, model: FeatureModel, folds: int) -> Feature
         is_held_N = np.isin(features.folds_N, part)
         if region := _region_of(features.take(np.flatnonzero(~is_held_N)), model):
             blocks = features.take(np.flatnonzero(is_held_N)).blocks()
-            rule = Regions((region,))
-            is_unknown_N[is_held_N] = np.concatenate([rule.strangers(codes_BI) for codes_BI, *_ in blocks])
+            residuals = [region.residuals(codes_BI.astype(np.uint8)) for codes_BI, *_ in blocks]
+            is_unknown_N[is_held_N] = np.concatenate(residuals) > region.limit
     return replace(features, unknown_rows_M=features.rows_N[is_unknown_N])
 
 

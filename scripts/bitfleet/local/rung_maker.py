@@ -170,9 +170,8 @@ class RungMaker:
         try:
             while not self.steps.is_interrupted and (offer := self._next_offer()):
                 rung = self._rung_of(offer)
-                self.steps.begin(
-                    _describe(offer, self._named(rung), self.costs.seconds_left(self.fleet.context, offer))
-                )
+                left_s = self.costs.seconds_left(self.fleet.context, offer)
+                self.steps.begin(_describe(offer, self._named(rung), left_s))
                 tuned = rung if is_tuning(offer) else tuned
                 self.costs.measure(self.device.work, offer)
         except KeyboardInterrupt:

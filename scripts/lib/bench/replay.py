@@ -137,7 +137,7 @@ def _measure(fleet: Aggregator, tests: Sequence[Path], name: str, instalment: in
     if made is None:
         raise SystemExit(f"{name}: instalment {instalment} gives no model; choose fewer instalments")
     version, file = made
-    answers = Model(fleet.blobs.get(file.digest)).classify(tests)
+    answers = Model(fleet.blobs.get(file.digest)).classify(list(tests))
     tested = 100 * fmean(answer.label == test.parent.name for answer, test in zip(answers, tests, strict=True))
     unknown = 100 * fmean(answer.is_unknown for answer in answers)
     point = Point(name, instalment, version.pictures, version.trained, tested, unknown)
