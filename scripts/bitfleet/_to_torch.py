@@ -8,7 +8,7 @@ from protocol.model._rung_names import network_title
 from protocol.model.architecture import Architecture
 
 if TYPE_CHECKING:
-    from edge.training.reference._module import TorchClassifier
+    from bitfleet._torch_module import TorchClassifier
 
 
 def torch_module(onnx: bytes, network: Architecture) -> "TorchClassifier":
@@ -17,7 +17,7 @@ def torch_module(onnx: bytes, network: Architecture) -> "TorchClassifier":
     if problem := hiding_file("export"):
         raise Error(problem)
     try:
-        from edge.training.reference._module import TorchClassifier  # noqa: PLC0415 (PyTorch is optional)
+        from bitfleet._torch_module import TorchClassifier  # noqa: PLC0415 (PyTorch is optional)
         from export._read_back import read_back  # noqa: PLC0415 (a user's export.py may hide the package)
         from export.usage import read_class_names  # noqa: PLC0415
     except ModuleNotFoundError as error:

@@ -44,7 +44,7 @@ from protocol.model._rung_names import network_name
 from protocol.networks import PRETRAINED
 
 if TYPE_CHECKING:
-    from edge.training.reference._module import TorchClassifier
+    from bitfleet._torch_module import TorchClassifier
 
 StrPath: TypeAlias = str | PathLike[str]
 Picture: TypeAlias = StrPath | bytes | bytearray | Image.Image | npt.NDArray[Any]

@@ -1,5 +1,6 @@
 """A loaded model gives a PyTorch module that behaves like any other."""
 
+import io
 import pickle
 import sys
 
@@ -11,8 +12,10 @@ from bitfleet._to_torch import torch_module
 from PIL import Image
 from safetensors.torch import load, save
 from support.inputs.photographs import photographs
+from torch import nn
 
 from export import ort
+from export._read_back import read_back
 from export.batch import ExportJob
 from export.calibration.calibrate import stepped
 from export.weights import Weights
@@ -41,15 +44,90 @@ def model():
     return bitfleet.Model(file_at(RESNET, "W8A8"))
 
 
+def assert_has_the_files_logits(logits_NL, file):
+    (expected_NL,) = ort.run(ort.session(file), PICTURES_NCHW, [LOGITS])
+    np.testing.assert_allclose(np.asarray(logits_NL), expected_NL, atol=1e-5 * np.abs(expected_NL).max())
+
+
 @pytest.mark.scenario
 @pytest.mark.parametrize(
-    ("spec", "precision"), [(RESNET, "fp32"), (RESNET, "W4A4"), (RESNET, "W2A4"), (RESNET, "W1A4"), (MOBILENET, "W8A8")]
+    ("spec", "precision"),
+    [
+        *((RESNET, name) for name in ("fp32", "W4A4", "W2A4", "W1A4")),
+        (MOBILENET, "W8A8"),
+        ("cnn4:width=0.25,input=3x32x32,classes=3", "W4A4"),
+        ("resnet18:width=0.0625,stem=3x3,input=3x32x32,classes=3", "W8A8"),
+        ("binary18:width=0.0625,stem=3x3s2,input=3x32x32,classes=3", "W8A8"),
+    ],
 )
 def test_the_module_computes_the_files_logits(spec, precision):
     file = file_at(spec, precision)
-    (expected_NL,) = ort.run(ort.session(file), PICTURES_NCHW, [LOGITS])
-    logits_NL = bitfleet.Model(file).to_torch()(torch.from_numpy(PICTURES_NCHW)).detach().numpy()
-    np.testing.assert_allclose(logits_NL, expected_NL, atol=1e-5 * np.abs(expected_NL).max())
+    assert_has_the_files_logits(bitfleet.Model(file).to_torch()(torch.from_numpy(PICTURES_NCHW)).detach(), file)
+
+
+def exported(module, example):
+    program = torch.export.export(module, (example,), dynamic_shapes=({0: torch.export.Dim("batch")},))
+    values = [node.meta.get("val") for node in program.graph.nodes]
+    assert {each.dtype for each in values if isinstance(each, torch.Tensor)} == {torch.float32}
+    return program.module()
+
+
+def traced(module, example):
+    return torch.jit.load(io.BytesIO(torch.jit.trace(module, example).save_to_buffer()))
+
+
+def as_onnx(module, example):
+    file = io.BytesIO()
+    names = {"input_names": ["x"], "dynamic_axes": {"x": {0: "batch"}}}
+    torch.onnx.export(module, (example,), file, dynamo=False, **names)
+    return lambda x: ort.session(file.getvalue()).run(None, {"x": x.numpy()})[0]
+
+
+@pytest.mark.scenario
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")  # PyTorch is retiring its tracer
+@pytest.mark.parametrize("convert", [exported, traced, as_onnx])
+@pytest.mark.parametrize(("spec", "precision"), [(RESNET, "fp32"), (RESNET, "W1A4"), (MOBILENET, "W8A8")])
+def test_a_converted_module_takes_another_batch_size(spec, precision, convert):
+    file = file_at(spec, precision)
+    pictures_NCHW = torch.from_numpy(PICTURES_NCHW).float()
+    converted = convert(bitfleet.Model(file).to_torch(), pictures_NCHW[:2])
+    with torch.no_grad():
+        assert_has_the_files_logits(converted(pictures_NCHW), file)
+
+
+@pytest.mark.scenario
+def test_every_layer_is_called_and_a_new_head_trains(model):
+    module = model.to_torch()
+    module.classifier = nn.Linear(module.classifier.in_features, 4)
+    layers = [each for each in module.modules() if not list(each.children())]
+    called = set()
+    for layer in layers:
+        layer.register_forward_hook(lambda layer, *_: called.add(layer))
+    optimizer = torch.optim.Adam(module.classifier.parameters(), 0.01)
+    for _ in range(40):
+        logits_NL = module(torch.from_numpy(PICTURES_NCHW))
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(logits_NL, torch.arange(4)).backward()
+        optimizer.step()
+    assert logits_NL.argmax(1).tolist() == [0, 1, 2, 3]
+    assert called == set(layers)
+    assert {nn.Conv2d, nn.ReLU, nn.MaxPool2d} <= set(map(type, layers))
+
+
+@pytest.mark.scenario
+def test_the_module_runs_on_the_device_meta(model):
+    assert model.to_torch().to("meta")(torch.empty(5, 3, 32, 32, device="meta")).shape == (5, 3)
+
+
+@pytest.mark.scenario
+def test_the_state_of_an_earlier_release_loads():
+    """It held the tensors that are read back from the file."""
+    file = file_at(RESNET, "W4A4")
+    state = {name: torch.tensor(values) for name, values in read_back(file).weights.tensors.items()}
+    module = bitfleet.Model(file).to_torch()
+    nn.init.zeros_(module.stem.conv.weight)
+    module.load_state_dict(state)
+    assert_has_the_files_logits(module(torch.from_numpy(PICTURES_NCHW)).detach(), file)
 
 
 @pytest.mark.scenario
@@ -79,7 +157,7 @@ def test_the_module_can_be_trained_copied_and_saved(model):
 
 @pytest.mark.scenario
 def test_a_missing_pytorch_is_named_with_its_extra(model, monkeypatch):
-    monkeypatch.delitem(sys.modules, "edge.training.reference._module", raising=False)
+    monkeypatch.delitem(sys.modules, "bitfleet._torch_module", raising=False)
     monkeypatch.setitem(sys.modules, "torch", None)
     with pytest.raises(bitfleet.Error, match=r"needs the extra 'edge-train' \(torch is not installed\)"):
         model.to_torch()
