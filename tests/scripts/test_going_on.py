@@ -46,6 +46,7 @@ from export._read_back import exported_facts
 from export.writer import attach_metadata
 from protocol.classifier._learned import LearnedFrom
 from protocol.classifier._linear import LinearClassifier
+from protocol.classifier._noise import noise_pictures
 from protocol.wire.tasks import TaskKind, kind_of
 
 pytestmark = pytest.mark.scenario
@@ -289,7 +290,7 @@ def test_a_model_that_was_trained_from_scratch_goes_on_as_a_whole(tmp_path) -> N
 
 @pytest.fixture
 def work(tmp_path, monkeypatch) -> dict[str, int]:
-    """Count the pictures that go through a backbone, and the rounds of fine-tuning, with a new cache."""
+    """Count the user's pictures that go through a backbone, and the rounds of fine-tuning, with a new cache."""
     shutil.copytree(Path(os.environ["BITFLEET_CACHE"], "networks"), tmp_path / "cache" / "networks")
     monkeypatch.setenv("BITFLEET_CACHE", str(tmp_path / "cache"))
     counts = {"pictures": 0, "rounds": 0}
@@ -297,7 +298,8 @@ def work(tmp_path, monkeypatch) -> dict[str, int]:
     answer = trainer.answer
 
     def count_pictures(self, pictures_NCHW):
-        counts["pictures"] += len(pictures_NCHW)
+        is_noise = np.array_equal(pictures_NCHW, noise_pictures(pictures_NCHW.shape[1:]))  # for the rule for unknown
+        counts["pictures"] += 0 if is_noise else len(pictures_NCHW)
         return stored(self, pictures_NCHW)
 
     def count_round(*arguments):
