@@ -109,6 +109,11 @@ class Inside:
         if sent and self.read(name) != sent:  # mcopy cuts its input short without an error
             raise FlashError(f"the boot partition is full: {name} does not fit")
 
+    def free_bytes(self) -> int:
+        """Mdir groups the digits with spaces."""
+        last_line = self._run("mdir", "::/").decode(errors="replace").strip().splitlines()[-1]
+        return int("".join(filter(str.isdigit, last_line)))
+
     def _run(self, program: str, *arguments: str, sent: bytes = b"") -> bytes:
         if shutil.which(program) is None:
             raise FlashError(f"the program {program} is not installed: on Debian, apt-get install mtools")

@@ -17,6 +17,7 @@ import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from hashlib import file_digest
+from math import ceil
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -376,8 +377,10 @@ def _rehearse_mounted(folder: Path, fill: Callable[[BootPartition], None]) -> No
         before_bytes = _size_bytes(scratch)
         fill(find(scratch))
         lacking_bytes = _size_bytes(scratch) - before_bytes - shutil.disk_usage(folder).free
+        if (scratch / pictures.FILE).exists():
+            pictures.require_room(lacking_bytes)
     if lacking_bytes > 0:
-        raise FlashError(f"{folder}: the boot partition is {lacking_bytes / 1e6:.0f} MB too small: copy fewer pictures")
+        raise FlashError(f"{folder}: the boot partition is {ceil(lacking_bytes / 1e6)} MB too small for the agent")
 
 
 def _size_bytes(folder: Path) -> int:

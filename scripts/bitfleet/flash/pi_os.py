@@ -18,12 +18,12 @@ from secrets import token_hex
 from typing import Any, Final
 
 from bitfleet.flash import FlashError, cloud_init, installer, time_zones
+from bitfleet.flash._login import GROUPS, with_login
 from bitfleet.flash.boot_partition import BootPartition
 from bitfleet.flash.wifi import FILE, WiFi
 from edge.first_boot.boot_file import NAME, BootFile
 from protocol.cli.text_files import NotText, text_of
 
-GROUPS: Final = "adm,dialout,gpio,i2c,netdev,plugdev,render,spi,sudo,users,video"
 MEMORY_LIMITS: Final = "cgroup_enable=memory"
 """Off by default in Raspberry Pi OS; without it, a trainer that runs out of memory stops the whole board."""
 PACKAGE_HEAD: Final = b"!<arch>\ndebian-binary"
@@ -115,13 +115,10 @@ def user_data(person: Person | None, own: Mapping[str, Any] | None = None) -> by
     wanted: dict[str, Any] = {"manage_etc_hosts": True, "ssh_pwauth": False, **(own or {})}
     if own and own.get("enable_ssh") and "ssh_pwauth" not in own:
         del wanted["ssh_pwauth"]
-    commands = [each for each in wanted.pop("runcmd", None) or () if each[: len(OLD_INSTALL)] != OLD_INSTALL]
     if person is not None:  # otherwise a stock card has only the default user, with neither password nor key
-        others = [
-            each for each in wanted.get("users") or () if isinstance(each, str) or each.get("name") != person.name
-        ]
-        wanted["users"] = [*others, _user(person)]
-        commands = _ending_with(commands, START_SSH)
+        wanted = with_login(wanted, person.name, person.ssh_key)
+        wanted["runcmd"] = _ending_with(wanted.get("runcmd") or (), START_SSH)
+    commands = [each for each in wanted.pop("runcmd", None) or () if each[: len(OLD_INSTALL)] != OLD_INSTALL]
     if commands:
         wanted["runcmd"] = commands
     wanted["bootcmd"] = _ending_with(wanted.get("bootcmd") or (), installer.AT_EVERY_BOOT)
@@ -155,17 +152,6 @@ def renew_instance(boot: BootPartition, host: str = "") -> None:
     if "cmdline.txt" in boot.names():
         line = INSTANCE_ON_COMMAND_LINE.sub(rf"\g<1>{instance}", boot.read("cmdline.txt").decode())
         boot.write("cmdline.txt", line.encode())
-
-
-def _user(person: Person) -> dict[str, Any]:
-    return {
-        "name": person.name,
-        "groups": GROUPS,
-        "shell": "/bin/bash",
-        "lock_passwd": True,
-        "sudo": "ALL=(ALL) NOPASSWD:ALL",
-        "ssh_authorized_keys": person.ssh_key.splitlines(),
-    }
 
 
 def _json(values: dict[str, Any]) -> bytes:

@@ -3,12 +3,13 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from math import ceil
 from pathlib import Path
 from typing import Final
 from zipfile import ZipFile
 
 from bitfleet.flash import FlashError
-from bitfleet.flash.boot_partition import BootPartition
+from bitfleet.flash.boot_partition import BootPartition, Inside
 from bitfleet.flash.installer import BOARD_FOLDER
 from edge.data.archive import is_archive
 from edge.data.class_folders import files_below
@@ -19,6 +20,9 @@ from edge.storage.temporary import temporary_folder
 FILE: Final = "pictures.zip"
 MOST_BYTES: Final = 500_000_000
 """The whole boot partition of Raspberry Pi OS is hardly larger."""
+_SPARE_BYTES: Final = 100_000
+"""For the settings, which are written afterwards."""
+_REMEDY: Final = "copy fewer or smaller pictures"
 
 
 @contextmanager
@@ -37,9 +41,8 @@ def packed(data: Path | None, file: BootFile) -> Iterator[Path | None]:
         raise FlashError(f"--data {data}: expected a folder or a zip file")
     names = [name for name in files_below(data) if (data / name).is_file()]
     if (size_bytes := sum((data / name).stat().st_size for name in names)) > MOST_BYTES:
-        raise FlashError(
-            f"--data {data}: {size_bytes / 1e6:,.0f} MB do not fit on a boot partition: reduce the pictures"
-        )
+        room = f"a boot partition, which holds at most {MOST_BYTES / 1e6:.0f} MB"
+        raise FlashError(f"--data {data}: {size_bytes / 1e6:,.0f} MB do not fit on {room}: {_REMEDY}")
     with temporary_folder() as folder:
         with ZipFile(archive := folder / FILE, "w", strict_timestamps=False) as opened:
             for name in names:
@@ -51,5 +54,16 @@ def put(boot: BootPartition, archive: Path | None, file: BootFile) -> BootFile:
     """Copy the zip file, if there is one, and return the boot file that names it."""
     if archive is None:
         return file
+    if isinstance(boot, Inside):  # a mounted card is checked as a whole
+        replaced_bytes = len(boot.read(FILE)) if FILE in boot.names() else 0
+        require_room(archive.stat().st_size + _SPARE_BYTES - replaced_bytes - boot.free_bytes())
     boot.write(FILE, archive)
     return replace(file, settings={**file.settings, "data": f"{BOARD_FOLDER}/{FILE}"})
+
+
+def require_room(lacking_bytes: int) -> None:
+    """Raises FlashError if the pictures lack any."""
+    if lacking_bytes > 0:
+        raise FlashError(
+            f"--data does not fit: the boot partition is {ceil(lacking_bytes / 1e6)} MB too small: {_REMEDY}"
+        )

@@ -3,16 +3,18 @@
 import json
 import platform
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
-from bitfleet.flash import FlashError
+from bitfleet.flash import FlashError, pi_os, pictures
+from bitfleet.flash.boot_partition import find
 from bitfleet.flash.fleet import Fleet
 from bitfleet.flash.installer import AT_EVERY_BOOT
 from bitfleet.local.photo_fleet import link
 from bitfleet.package.release_key import make_key
 from support.commands.flash_command import AGGREGATOR, flash
-from support.inputs.cards import PI_OS, package
+from support.inputs.cards import PI_OS, card, package
 from support.inputs.photographs import photographs
 
 from edge.data.load import open_source
@@ -134,6 +136,33 @@ def test_the_settings_of_imager_stay_even_if_windows_has_saved_them(boot: Path, 
     assert (boot / "network-config").read_text() == NETWORK
     assert "Wi-Fi: set" in said
     assert "login: set" in said
+
+
+def with_user(name: str, own: dict) -> dict:
+    return json.loads(pi_os.user_data(pi_os.Person(name, "ssh-ed25519 AAAA it's mine"), own).partition(b"\n")[2])
+
+
+@pytest.mark.parametrize("own", [{"user": {"name": "bob"}}, {"users": [{"name": "bob"}]}, {"users": ["bob"]}])
+def test_a_second_login_is_not_left_to_cloud_init_which_would_rename_the_first(own: dict) -> None:
+    found = with_user("ada", with_user("ada", own))
+    assert {key: found[key] for key in ("user", "users") if key in found} == own
+    adding, starting = found["runcmd"]
+    assert (adding[-2:], starting) == (["ada", "ssh-ed25519 AAAA it's mine"], pi_os.START_SSH)
+    subprocess.run(["sh", "-n", *adding[1:]], check=True)
+
+
+def test_new_keys_for_the_first_login_keep_it_first() -> None:
+    found = with_user("bob", {"users": [{"name": "bob"}, {"name": "ada"}]})
+    assert [each["name"] for each in found["users"]] == ["bob", "ada"]
+    assert found["users"][0]["ssh_authorized_keys"] == ["ssh-ed25519 AAAA it's mine"]
+
+
+@pytest.mark.processes
+def test_pictures_that_do_not_fit_on_an_image_are_rejected_with_the_excess(tmp_path: Path) -> None:
+    boot = find(card(tmp_path / "card.img", PI_OS))
+    (archive := tmp_path / "pictures.zip").write_bytes(bytes(boot.free_bytes() + 2_500_000))
+    with pytest.raises(FlashError, match="--data does not fit: the boot partition is 3 MB too small"):
+        pictures.put(boot, archive, BootFile("https://192.168.1.9:8700", "bf1.secret.print"))
 
 
 @pytest.mark.processes
