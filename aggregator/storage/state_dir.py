@@ -24,7 +24,7 @@ from urllib.parse import urlsplit
 from aggregator.addresses import ports
 from aggregator.errors import AggregatorError, of_file
 from aggregator.security.secret_files import close_to_others, write_whole
-from protocol.cli.os_errors import naming
+from protocol.cli.os_errors import naming, without_locks
 
 DATABASE: Final = "bitfleet.db"
 DATABASE_URL: Final = "database-url"
@@ -85,6 +85,8 @@ def locked(folder: Path) -> Iterator[None]:
                 f"state folder {folder} is in use by process {file.read().strip() or 'unknown'};"
                 " stop that aggregator, or give this one its own --state"
             ) from error
+        except OSError as error:
+            raise StateDirError(without_locks(folder, error)) from error
         file.truncate(0)
         with naming(folder):
             os.write(file.fileno(), str(os.getpid()).encode())
@@ -188,7 +190,7 @@ def noted(state: Path) -> Iterator[None]:
     """Register a running aggregator during the block, so that the same user's commands find it without --state.
 
     The note is skipped if the home folder is read-only. A killed process leaves its note behind, so `running` also
-    checks the process id in the lock file.
+    checks the folder's lock.
     """
     state = state.resolve()
     name = sha256(os.fsencode(state)).hexdigest()[:16]
@@ -219,8 +221,16 @@ def likely_state_dir() -> Path:
 
 
 def is_running(state: Path) -> bool:
+    """Another process may have the id of a killed aggregator, so the lock decides.
+
+    It is tried only if that id exists, because holding it for a moment would turn away an aggregator that is starting.
+    """
     try:
-        os.kill(int((state / LOCK).read_bytes()), 0)
+        with (state / LOCK).open("rb") as file:
+            os.kill(int(file.read()), 0)
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
     except (OSError, ValueError):
         return False
-    return True
+    return False

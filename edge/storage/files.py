@@ -12,7 +12,7 @@ from hashlib import file_digest
 from pathlib import Path
 from typing import Final
 
-from protocol.cli.os_errors import naming
+from protocol.cli.os_errors import naming, without_locks
 from protocol.errors import ExpectedError
 
 TRAINED_FOLDS_FILE: Final = "trained-folds"
@@ -175,4 +175,6 @@ def exclusive_lock(lock: Path) -> Iterator[None]:
             raise AlreadyRunning(
                 f"{lock.parent}: another agent is running here; stop it, or give this one its own --state"
             ) from error
+        except OSError as error:
+            raise OSError(without_locks(lock.parent, error)) from error
         yield

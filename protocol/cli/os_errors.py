@@ -30,3 +30,8 @@ def naming(path: object) -> Iterator[None]:
         if error.errno is not None:
             error.filename = str(path)
         raise
+
+
+def without_locks(folder: object, error: OSError) -> str:
+    """Explain that a state folder could not be locked, as on some NFS mounts."""
+    return f"state folder {folder} has no file locks ({error.strerror}): choose a folder on a local disk with --state"

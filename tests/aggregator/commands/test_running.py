@@ -1,5 +1,8 @@
 """Commands find the running aggregator, and never send its token anywhere else."""
 
+import errno
+import fcntl
+import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -13,7 +16,9 @@ from aggregator.api.client import DEFAULT_URL, Client, ClientError, find
 from aggregator.cli import app
 from aggregator.storage.state_dir import (
     Endpoint,
+    StateDirError,
     default_state_dir,
+    is_running,
     likely_state_dir,
     locked,
     noted,
@@ -21,6 +26,7 @@ from aggregator.storage.state_dir import (
     running,
     write_endpoint,
 )
+from edge.storage.files import exclusive_lock
 
 
 @pytest.fixture(autouse=True)
@@ -76,6 +82,24 @@ def test_a_stale_endpoint_file_is_ignored(tmp_path: Path) -> None:
         (state / "lock").write_text("4194304")  # above any process id
         assert running() == []
         assert likely_state_dir() == default_state_dir()
+
+
+def test_a_process_that_has_a_stopped_aggregators_id_is_not_taken_for_it(tmp_path: Path) -> None:
+    with aggregator(tmp_path / "a", DEFAULT_URL) as state:
+        assert is_running(state)
+    assert (state / "lock").read_text() == str(os.getpid())
+    assert not is_running(state)
+
+
+@pytest.mark.parametrize("lock", [locked, lambda folder: exclusive_lock(folder / "lock")], ids=["aggregator", "agent"])
+def test_a_folder_without_locks_is_named_with_a_remedy(lock, tmp_path: Path, monkeypatch) -> None:
+    def fail(*_) -> None:
+        raise OSError(errno.ENOLCK, "No locks available")
+
+    monkeypatch.setattr(fcntl, "flock", fail)
+    message = f"state folder {tmp_path} has no file locks .*local disk"
+    with pytest.raises((StateDirError, OSError), match=message), lock(tmp_path):
+        pass
 
 
 def test_a_token_is_sent_only_to_its_own_aggregator(tmp_path: Path) -> None:
