@@ -1,6 +1,8 @@
 """Compiles the kernels on all cores. Everything else is in pyproject.toml."""
 
 import os
+import sys
+import sysconfig
 from concurrent.futures import ThreadPoolExecutor
 from copy import copy
 from pathlib import Path
@@ -31,5 +33,8 @@ class ParallelBuild(build_ext):
         own.build_temp = str(Path(self.build_temp, extension.name))
         build_ext.build_extension(own, extension)
 
+
+if sysconfig.get_config_var("Py_GIL_DISABLED"):  # it lacks the stable interface that the kernels use
+    sys.exit("bitfleet does not support free-threaded Python: use the standard build of Python 3.11 to 3.14")
 
 setup(cmdclass={"build_ext": ParallelBuild})

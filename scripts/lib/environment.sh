@@ -229,9 +229,11 @@ pip_install() {
 }
 
 newest_python() {
-    local candidate found=
+    local candidate found='' check='
+import sys, sysconfig
+sys.exit(not (3, 11) <= sys.version_info < (3, 15) or bool(sysconfig.get_config_var("Py_GIL_DISABLED")))'
     for candidate in python3.14 python3.13 python3.12 python3.11 python3; do
-        if "$candidate" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' 2>/dev/null; then
+        if "$candidate" -c "$check" 2>/dev/null; then
             if "$candidate" -c 'import ensurepip, venv' 2>/dev/null; then
                 optimized_build "$candidate" || echo "$candidate"
                 return
@@ -240,6 +242,9 @@ newest_python() {
         fi
     done
     [ -z "$found" ] || stop "$found lacks its venv module: on Debian and Ubuntu, sudo apt install $found-venv"
+    if python3 -VV 2>&1 | grep -q free-threading; then
+        stop "python3 is free-threaded, which bitfleet does not support: install the standard build of Python 3.13"
+    fi
     stop "Python 3.11 to 3.14 is needed, and python3 is '$(python3 --version 2>&1 | tail -n 1)': install Python 3.13." \
         "If your system has no such package, like Ubuntu 22.04, get uv and run 'uv python install 3.13'"
 }
@@ -249,7 +254,7 @@ newest_python() {
 optimized_build() {
     local python check='
 import ensurepip, os, sys, sysconfig, venv
-assert (3, 11) <= sys.version_info < (3, 15)
+assert (3, 11) <= sys.version_info < (3, 15) and not sysconfig.get_config_var("Py_GIL_DISABLED")
 assert os.path.exists(os.path.join(sysconfig.get_path("include"), "Python.h"))
 assert "--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS") or sys.base_prefix == "/usr"'
     while read -r python; do
