@@ -317,7 +317,7 @@ class JobContext:
     @property
     def waits_for(self) -> str:
         """The first of `waits` that a user should know, as a sentence. Empty if there is none."""
-        return next((str(wait) for wait in self.waits if not wait.is_routine), "")
+        return next((wait.sentence(self.job.rung_name) for wait in self.waits if not wait.is_routine), "")
 
     def in_background(self, number: int, work: Callable[[], T]) -> T:
         """Return the result of round `number`'s long work, or raise its error. The first call starts it.

@@ -16,6 +16,7 @@ from aggregator.storage.tables import Device
 from export.prediction import Source
 from protocol.costs._inference import daily_j
 from protocol.costs.budget import J_PER_WH, LEAST_LOOKS, smallest_budget_j
+from protocol.model._rung_names import RungNamer
 
 PREDICTION_MARGIN: Final = 1.5
 """A precision that a device has not run may take this many times its predicted energy. Predictions for a type of
@@ -140,16 +141,17 @@ def as_budget(needed_j: float, idle_wh: float) -> str:
     return f"{at_least(idle_wh + needed_j / J_PER_WH)} Wh a day" if idle_wh else f"{at_least(needed_j)} J/day"
 
 
-def describe_loss(device: Device) -> str:
+def describe_loss(device: Device, named: RungNamer = str) -> str:
     """Say how much accuracy a device's budget costs it, and which budget would not. Empty unless that is much."""
     chosen = device.choice.alternative(device.precision)
     advised = _budget_without_loss(device, device.choice, device.precision)
     if chosen is None or advised is None:
         return ""
-    return f"{chosen.precision} is {chosen.lost_points} points below the best rung; a budget of {advised} avoids that"
+    loss = f"{named(chosen.precision)} is {chosen.lost_points} points below the best rung"
+    return f"{loss}; a budget of {advised} avoids that"
 
 
-def clauses(device: Device) -> list[str]:
+def clauses(device: Device, named: RungNamer = str) -> list[str]:
     """Return what a budget adds to the reason for the device's choice."""
     if allowance.budget_of(device).is_mains:
         return []
@@ -162,7 +164,7 @@ def clauses(device: Device) -> list[str]:
     if is_too_small(device) and (advised := smallest(device)):
         purpose = "with room for labels and new models, " if device.choice.feasible else ""
         found.append(f"{purpose}the smallest budget that works is {advised}")
-    if loss := describe_loss(device):
+    if loss := describe_loss(device, named):
         found.append(loss)
     if device.info.budget_share < 1:
         found.append(f"while its battery is low, it may spend only {device.info.budget_share:.0%} of any budget")

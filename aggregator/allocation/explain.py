@@ -20,7 +20,7 @@ def chosen(member: Member, option: Option, better: Option | None, *, kept: str =
     `better` is the cheapest option at the next better precision, if any. `kept` is the reason to give if `better` is
     within the device's limits but was not chosen.
     """
-    name = str(option.precision)
+    name = option.name
     if better is None:
         reason = f"{name} is the best it can run"
         if member.limits.j_per_day is None:
@@ -35,7 +35,7 @@ def chosen(member: Member, option: Option, better: Option | None, *, kept: str =
 
 def exceeds(member: Member, option: Option, limit: str) -> str:
     """Explain how an option exceeds one of the device's limits."""
-    name = str(option.precision)
+    name = option.name
     limits = member.limits
     if limit == LATENCY:
         return f"{name} takes {figure(option.latency_ms or 0.0)} ms, its limit is {figure(limits.latency_ms or 0.0)}"
@@ -58,9 +58,9 @@ def exceeds(member: Member, option: Option, limit: str) -> str:
 def stays(option: Option, better: Option) -> str:
     """Explain that the gain is too small to justify a change. Its size is given only if it was measured."""
     if {option.accuracy.source, better.accuracy.source} != {"rated"}:
-        return f"{better.precision} is assumed to be hardly better: not switching"
+        return f"{better.name} is assumed to be hardly better: not switching"
     points = 100 * (better.gain - option.gain)
-    return f"{better.precision} promises {points:.2g} points more, a change requires {100 * STAY:.2g}: not switching"
+    return f"{better.name} promises {points:.2g} points more, a change requires {100 * STAY:.2g}: not switching"
 
 
 def lacks_room(member: Member, better: Option) -> str:
@@ -68,32 +68,32 @@ def lacks_room(member: Member, better: Option) -> str:
     budget_j = member.limits.j_per_day or 0.0
     needs, leaves = apart(better.j_per_day, budget_j)
     room = RETURN_ROOM if str(better.precision) in member.outgrown else ROOM
-    return f"{better.precision} needs {needs} of {leaves} J/day, a change must leave {room:.0%}: not switching"
+    return f"{better.name} needs {needs} of {leaves} J/day, a change must leave {room:.0%}: not switching"
 
 
 def saves_nothing(option: Option, narrower: Option) -> str:
     """Return a clause saying that fewer bits would not save energy."""
     saved_mb = (option.memory_bytes - narrower.memory_bytes) / _MEGABYTE
     return (
-        f"; {narrower.precision} would take the same {figure(option.inference.time_ms)} ms: it saves"
+        f"; {narrower.name} would take the same {figure(option.inference.time_ms)} ms: it saves"
         f" {figure(saved_mb)} MB of memory and nothing else"
     )
 
 
 def wanted(option: Option, devices: int) -> str:
     """Explain that the fleet needs devices at this precision."""
-    return f"the fleet wants {devices} or more at {option.precision}, so that it is trained (min_per_precision)"
+    return f"the fleet wants {devices} or more at {option.name}, so that it is trained (min_per_precision)"
 
 
 def granted_elsewhere(better: Option) -> str:
     """Explain that the fleet's budget is better spent on other devices."""
-    return f"{better.precision} fits this device's limits, but other devices gain more from the fleet's budget"
+    return f"{better.name} fits this device's limits, but other devices gain more from the fleet's budget"
 
 
 def infeasible(member: Member, options: Sequence[Option], option: Option) -> str:
     """Explain which limits no option can satisfy, and what limits would work."""
     limits = member.limits
-    name = str(option.precision)
+    name = option.name
     against = contradiction(limits, [each.needs for each in options])
     if against == (ENERGY,):
         limit = f"{figure(limits.j_per_day or 0.0)} J/day"

@@ -20,6 +20,7 @@ from protocol.costs.boards import board_of
 from protocol.costs.energy import MJ_PER_J, backbone_bytes, inference_energy, model_bytes
 from protocol.costs.speed import ENGINE_STEP, relative_time, speed_up, work
 from protocol.costs.training_time import pytorch_inferences, training_work
+from protocol.model._rung_names import RungNamer
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Precision
 from protocol.model.rungs import network_of, parse_rung
@@ -160,6 +161,7 @@ class Common:
     uplink_bytes: float | None = None
     least: Mapping[str, int] = field(default_factory=dict)
     tie: float = EQUAL
+    named: RungNamer = str
 
     @cached_property
     def relative_times(self) -> Callable[[str], dict[str, float]]:
@@ -241,6 +243,12 @@ class Option:
     rounds: float = 0.0
     """The rounds per day that `uplink_j` and `training_j` cover."""
     download_bytes: int | None = None
+    named: RungNamer = field(default=str, compare=False, repr=False)
+
+    @property
+    def name(self) -> str:
+        """For people."""
+        return self.named(str(self.precision))
 
     @property
     def energy_mj(self) -> float:
@@ -300,6 +308,7 @@ def _option(
         learning=learning(way, member.samples, common.mean_samples),
         rounds=rounds,
         download_bytes=member.download_bytes.get(name),
+        named=common.named,
     )
 
 
@@ -351,7 +360,7 @@ class Believed:
     doubts: tuple[str, ...]
 
 
-def filter_measurements(costs: Iterable[Cost], history: Mapping[str, float]) -> Believed:
+def filter_measurements(costs: Iterable[Cost], history: Mapping[str, float], named: RungNamer = str) -> Believed:
     """Accept new measurements unless they differ from earlier ones by a factor of ten or more.
 
     Such a jump means a moved sensor, a meter with a different unit or a false report. The earlier value is kept until
@@ -367,16 +376,16 @@ def filter_measurements(costs: Iterable[Cost], history: Mapping[str, float]) -> 
             believed[cost.precision] = cost.energy_mj
         else:
             believed[cost.precision] = before_mj
-            doubts.append(_doubt(cost, before_mj))
+            doubts.append(_doubt(cost, before_mj, named))
     return Believed(believed, tuple(doubts))
 
 
-def _doubt(cost: Cost, before_mj: float) -> str:
+def _doubt(cost: Cost, before_mj: float, named: RungNamer) -> str:
     more = cost.energy_mj > before_mj
     factor = cost.energy_mj / before_mj if more else before_mj / cost.energy_mj
     return (
-        f"{cost.precision} at {cost.energy_mj:.3g} mJ is {factor:.3g} times {'more' if more else 'less'} than the"
-        f" {before_mj:.3g} mJ it measured before: ignored as implausible"
+        f"{named(cost.precision)} at {cost.energy_mj:.3g} mJ is {factor:.3g} times {'more' if more else 'less'}"
+        f" than the {before_mj:.3g} mJ it measured before: ignored as implausible"
     )
 
 

@@ -69,8 +69,8 @@ def with_others(
     reason = decision.reason
     if awaited := choice.next_rung:
         if exceeded := member.limits.broken(decision.option.needs):
-            reason = f"{decision.option.precision} exceeds its {' and '.join(exceeded)}"
-        reason += f"; {awaited.precision} would fit, but {awaited.objection}"
+            reason = f"{decision.option.name} exceeds its {' and '.join(exceeded)}"
+        reason += f"; {common.named(awaited.precision)} would fit, but {awaited.objection}"
     return replace(decision, reason=reason, inputs=choice.stored)
 
 
@@ -133,7 +133,7 @@ def with_passed_over(decision: Decision, member: Member, measured: Mapping[str, 
     own = str(decision.option.precision)
     if names[:1] != [own] or (best := max(names, key=measured.__getitem__)) == own:
         return decision
-    lead = f"{best} measures higher, but is not clearly better on the same pictures"
+    lead = f"{decision.option.named(best)} measures higher, but is not clearly better on the same pictures"
     return replace(decision, reason=f"{decision.reason}; {lead}")
 
 
@@ -183,7 +183,7 @@ def with_trial(decision: Decision, common: Common, member: Member, top: Precisio
     option = next(each for each in options_of(common, member) if each.precision == top)
     if _is_too_large(member, option):
         return decision
-    reason = f"it tries {top} on {', '.join(untried)}, and takes {decision.option.precision} unless that fits"
+    reason = f"it tries {option.name} on {', '.join(untried)}, and takes {decision.option.name} unless that fits"
     choice = _choice(decision) | DeviceChoice(backend=member.backends.get(str(top), ""))
     return replace(decision, option=option, reason=reason, inputs=choice.stored)
 

@@ -9,6 +9,7 @@ from aggregator.allocation.options import Common, Member
 from aggregator.storage.records import DeviceChoice, Saving
 from export.prediction import Source
 from protocol.costs.speed import relative_size
+from protocol.model._rung_names import RungNamer
 from protocol.model.precision import Precision
 from protocol.model.rungs import network_of, precision_of
 
@@ -53,16 +54,16 @@ def _share_of_pixels(of_size: float, relative_time: float) -> float:
     return log(of_size) / log(relative_time) if of_size < 1 else 0.0
 
 
-def credited(choice: DeviceChoice) -> Iterator[str]:
+def credited(choice: DeviceChoice, named: RungNamer = str) -> Iterator[str]:
     """Yield a sentence for each rung below the top."""
     for each in choice.savings:
         file = f" Fewer bits make its file {each.of_file:.1f}× smaller." if _saves(each.of_file) else ""
-        yield f"{each.precision} takes {_energy(each)}.{file}"
+        yield f"{named(each.precision)} takes {_energy(each, named)}.{file}"
 
 
-def _energy(saving: Saving) -> str:
+def _energy(saving: Saving, named: RungNamer) -> str:
     factor = saving.by_pixels * saving.by_bits
-    less = f"less energy than {saving.against} ({saving.source})"
+    less = f"less energy than {named(saving.against)} ({saving.source})"
     if not _saves(factor):
         return f"no {less}"
     if _saves(saving.by_pixels) and _saves(saving.by_bits):

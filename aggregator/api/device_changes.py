@@ -11,7 +11,6 @@ from aggregator import devices
 from aggregator.allocation import advice, allowance
 from aggregator.allocation.explain import at_least, figure
 from aggregator.allocation.limits import ENERGY
-from aggregator.api._rung_spelling import job_rung_namer
 from aggregator.api.bulk_schemas import (
     Change,
     ChangeAnswer,
@@ -37,6 +36,7 @@ from aggregator.storage.tables import Device, Export, Model, Task
 from aggregator.tasks import mark_missed, quarantine
 from protocol.cli.text import plural
 from protocol.costs.budget import J_PER_WH, MAINS_J_PER_DAY, Budget
+from protocol.model._rung_names import RungNamer
 from protocol.model.rungs import parse_rung
 from protocol.wire.tasks import KEEPS_BUDGET
 
@@ -159,7 +159,11 @@ def _answer(
     before: Sequence[Choice | None],
     warnings: list[str],
 ) -> ChangeAnswer:
-    answer = describe(change, [effect_on(session, *pair) for pair in zip(rows, before, strict=True)], fleet)
+    effects = [
+        effect_on(session, row, earlier, _rung_namer_of(fleet, row.job))
+        for row, earlier in zip(rows, before, strict=True)
+    ]
+    answer = describe(change, effects, fleet)
     answer.warnings += warnings
     if change.action == "set_budget":
         advised = (other_network.advise(session, *each) for each in _by_job(session, fleet, rows))
@@ -261,7 +265,7 @@ def choice_of(session: JobSession, device: Device) -> Choice | None:
     return _choice(session, device, need) if need else None
 
 
-def effect_on(session: JobSession, device: Device, before: Choice | None) -> Effect:
+def effect_on(session: JobSession, device: Device, before: Choice | None, named: RungNamer = str) -> Effect:
     """The effect on a device whose row has been changed."""
     chosen = _chosen(device) or Alternative()
     excluded = [need for need in device.choice.needs if list(need.exceeds) == [ENERGY]]
@@ -282,7 +286,7 @@ def effect_on(session: JobSession, device: Device, before: Choice | None) -> Eff
         better=_choice(session, device, min(better, key=lambda need: need.j_per_day)) if better else None,
         needs_j_per_day=advised.j_per_day if advised else None,
         smallest_budget=str(advised or ""),
-        loss=advice.describe_loss(device),
+        loss=advice.describe_loss(device, named),
         fits_answers=not advice.fits_no_precision(device),
         waiting_j_per_day=allowance.expected_waiting_j(device),
         is_waiting_measured=bool(allowance.measured_waiting_j(device)),
@@ -339,16 +343,19 @@ def describe(change: Change, effects: list[Effect], fleet: FleetContext | None =
     summary = []
     for same in _grouped(effects, _transition):
         named = _rung_namer_for(fleet, same)
-        summary.append(named(f"{_names(same)}: {' '.join(_outcome(same))}"))
-    warnings = map(_rung_namer_for(fleet, effects), _warnings(effects))
-    return ChangeAnswer(effects=effects, summary=summary, warnings=list(warnings))
+        summary.append(f"{_names(same)}: {' '.join(_outcome(same, named))}")
+    return ChangeAnswer(effects=effects, summary=summary, warnings=list(_warnings(effects)))
 
 
-def _rung_namer_for(fleet: FleetContext | None, effects: Sequence[Effect]) -> Callable[[str], str]:
+def _rung_namer_for(fleet: FleetContext | None, effects: Sequence[Effect]) -> RungNamer:
     """The pixels of the top rung are known if all these devices work for one pretrained job."""
     names = {each.after.job for each in effects if each.after}
-    context = fleet.jobs.get(names.pop()) if fleet and len(names) == 1 else None
-    return job_rung_namer(context.job) if context else str
+    return _rung_namer_of(fleet, names.pop()) if fleet and len(names) == 1 else str
+
+
+def _rung_namer_of(fleet: FleetContext, job: str) -> RungNamer:
+    context = fleet.jobs.get(job)
+    return context.job.rung_name if context else str
 
 
 def _grouped(effects: Iterable[Effect], key: Callable[[Effect], Hashable]) -> Iterable[list[Effect]]:
@@ -368,7 +375,7 @@ def _names(effects: Sequence[Effect]) -> str:
     return some_of([each.device for each in effects], 3)
 
 
-def _outcome(same: Sequence[Effect]) -> Iterator[str]:
+def _outcome(same: Sequence[Effect], named: RungNamer) -> Iterator[str]:
     before = same[0].before
     after = same[0].after
     better = same[0].better
@@ -377,23 +384,23 @@ def _outcome(same: Sequence[Effect]) -> Iterator[str]:
         return
     energy = _range(each.after for each in same)
     if before is None or before.job != after.job:
-        yield f"{_weights(after)} in job {after.job}, accuracy {_accuracy(after)}, {energy} J/day."
+        yield f"{_weights(after, named)} in job {after.job}, accuracy {_accuracy(after)}, {energy} J/day."
     elif before.precision == after.precision:
-        yield f"still {_weights(after)}, accuracy {_accuracy(after)}."
+        yield f"still {_weights(after, named)}, accuracy {_accuracy(after)}."
     else:
         accuracy = _accuracy(after) if after.accuracy is None else f"{_accuracy(before)} → {_accuracy(after)}"
         earlier = _range(each.before for each in same)
-        yield f"{before.precision} → {_weights(after)}, accuracy {accuracy}, {earlier} → {energy} J/day."
+        yield f"{named(before.precision)} → {_weights(after, named)}, accuracy {accuracy}, {earlier} → {energy} J/day."
     if awaited := same[0].awaited:
         energy = _range(each.awaited for each in same)
-        yield f"{_weights(awaited)} fits with {energy} J/day, and is used once devices have measured it."
+        yield f"{_weights(awaited, named)} fits with {energy} J/day, and is used once devices have measured it."
     if closer := same[0].closer_rung:
-        yield f"{closer} comes closer to the limits, and is used once devices have found it useful."
+        yield f"{named(closer)} comes closer to the limits, and is used once devices have found it useful."
     if better:
         needed = at_least(max(each.better.j_per_day for each in same if each.better))
         gain = "" if better.accuracy is None else f" ({_accuracy(better)})"
         part = " for the network alone" if same[0].waiting_j_per_day else ""
-        yield f"The next better precision, {better.precision}{gain}, needs {needed} J/day{part}."
+        yield f"The next better precision, {named(better.precision)}{gain}, needs {needed} J/day{part}."
     if pictures := [each.pictures_per_day for each in same if each.pictures_per_day]:
         yield f"That is for {_between(pictures)} pictures a day."
     if days := [each.battery_days for each in same if each.battery_days]:
@@ -436,8 +443,8 @@ def _loss(before: Choice | None, after: Choice | None) -> float:
     return before.accuracy - after.accuracy
 
 
-def _weights(choice: Choice) -> str:
-    return f"{choice.precision} ({parse_rung(choice.precision).weight_bits}-bit weights)"
+def _weights(choice: Choice, named: RungNamer) -> str:
+    return f"{named(choice.precision)} ({parse_rung(choice.precision).weight_bits}-bit weights)"
 
 
 def _accuracy(choice: Choice) -> str:

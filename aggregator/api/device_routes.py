@@ -6,6 +6,7 @@ from typing import Annotated
 
 from anyio import from_thread
 from fastapi import Depends, Query, Request
+from pydantic import AfterValidator
 
 from aggregator.api import device_schemas, fleet_commands, leaf_routes, queries
 from aggregator.api.auth import ApiDep
@@ -16,9 +17,18 @@ from aggregator.api.paging import PAGED, Page, PagerDep
 from aggregator.api.routing import MISSING, DeviceName, found, reading_router, require_device, writing_router
 from aggregator.context import LOG_WAIT_S
 from aggregator.coordinator import Busy
+from protocol.errors import Unsupported
+from protocol.model._rung_names import parse_typed
 
 reading = reading_router()
 writing = writing_router(Depends(at_its_leaf))
+
+
+def _rung(typed: str) -> str:
+    try:
+        return typed and str(parse_typed(typed))
+    except Unsupported as error:
+        raise ValueError(str(error)) from error
 
 
 @reading.get("/devices", responses=PAGED)
@@ -28,7 +38,7 @@ def devices(
     pager: PagerDep,
     name: Annotated[str, Query(max_length=64, description="part of the id or name")] = "",
     status: Annotated[str, Query(pattern="^(online|offline|quarantined|revoked|)$")] = "",
-    precision: Annotated[str, Query(pattern="^(fp32|W[0-9]{1,2}A[0-9]{1,2}|)$")] = "",
+    precision: Annotated[str, Query(description="a rung or a precision, such as W4A4@96"), AfterValidator(_rung)] = "",
     group: Annotated[str, Query(max_length=64)] = "",
     job: Annotated[str, Query(max_length=64)] = "",
 ) -> list[device_schemas.DeviceView]:
@@ -37,7 +47,7 @@ def devices(
     A root aggregator lists its own devices first, then those of each reachable leaf.
     """
     window = pager.window
-    only = queries.DeviceFilter(name, status, precision, group, job)
+    only = queries.DeviceFilter(name, status, precision, group, job).in_fleet(api.fleet)
     if leaf_routes.is_in_leaves(window):
         page: Page[device_schemas.DeviceView] = Page([])
     else:

@@ -8,7 +8,6 @@ from typing import Annotated, Final
 from pydantic import Field
 
 from aggregator import ladder
-from aggregator.api._rung_spelling import job_rung_namer
 from aggregator.context import JobContext
 from aggregator.errors import CommandRefused, Fault
 from aggregator.ladder import activity, freshness, requests, status, work
@@ -73,15 +72,7 @@ def plan(
     number = last.number if last else 0
     view = eligibility.fleet_view(session, context, number + 1) if context else None
     chosen = _of_ladder(session, job, order, view, after) if job.solves else _of_trained(session, job, order)
-    named = job_rung_namer(job)
-    return replace(
-        chosen,
-        name=named(chosen.rung),
-        text=named(chosen.text),
-        warnings=tuple(map(named, chosen.warnings)),
-        cost=order.cost(chosen.rung, job.network),
-        round=number,
-    )
+    return replace(chosen, name=job.rung_name(chosen.rung), cost=order.cost(chosen.rung, job.network), round=number)
 
 
 def with_card_facts(
@@ -112,13 +103,14 @@ def _of_ladder(session: JobSession, job: Job, order: Order, view: FleetView | No
     first = fitting[0]
     if view is None:
         if not usable:
-            return _stopped(session, first)
+            return _stopped(session, job, first)
     elif doing := _awaited_work(view, first, rows.get(first), after):
         return _under_way(session, view.context, doing, [name for name in usable if name != first])
     found = _best(session, job, {name: rows[name] for name in usable}, view.context if view else None)
     if first in usable:
         return found
-    return replace(found, warnings=(*found.warnings, f"{first} fits too, but only a running fleet can make it"))
+    warning = f"{job.rung_name(first)} fits too, but only a running fleet can make it"
+    return replace(found, warnings=(*found.warnings, warning))
 
 
 def _is_usable(session: JobSession, row: Model) -> bool:
@@ -139,7 +131,8 @@ def _awaited_work(view: FleetView, rung: str, row: Model | None, after: int | No
         return doing
     if not _can_advance(view, row, assessed):
         return None
-    return doing if doing.is_busy else replace(doing, text=str(Wait(Why.QUEUED, name)), is_busy=True)
+    queued = Wait(Why.QUEUED, name).sentence(view.context.job.rung_name)
+    return doing if doing.is_busy else replace(doing, text=queued, is_busy=True)
 
 
 def _can_advance(view: FleetView, row: Model, assessed: Freshness) -> bool:
@@ -167,22 +160,23 @@ def _best(session: JobSession, job: Job, rows: Mapping[str, Model], context: Job
         return not assessed[name].is_stale, name not in objections, accuracies.get(rows[name].rung, 1)
 
     best = max(rows, key=merit)
+    name = job.rung_name(best)
     warnings = []
-    advice = "" if rows[best].trained else f". To fine-tune it: '{spell(f'model request {best} --train')}'"
+    advice = "" if rows[best].trained else f". To fine-tune it: '{spell(f'model request {name} --train')}'"
     if best in objections:
-        warnings.append(f"the fleet gives {best} to no device: {objections[best]}{advice}")
+        warnings.append(f"the fleet gives {name} to no device: {objections[best]}{advice}")
     elif best in statuses and statuses[best].lost_points:
-        warnings.append(f"{best} is {statuses[best].lost_points} points below the best rung{advice}")
-    warnings += assessed[best].describe(best)
+        warnings.append(f"{name} is {statuses[best].lost_points} points below the best rung{advice}")
+    warnings += assessed[best].describe(name)
     return ExportPlan(best, ExportState.READY, version=rows[best].version, warnings=tuple(warnings))
 
 
-def _stopped(session: JobSession, rung: str) -> ExportPlan:
+def _stopped(session: JobSession, job: Job, rung: str) -> ExportPlan:
     needed = _due(session, rung)
     what = "is out of date" if needed and rung in versions.released(session) else "has not been made yet"
     text = (
-        f"{rung} {what}, and the aggregator is not running. Start it with '{spell('serve')}', connect"
-        f" {some_of(needed) or 'devices with pictures'}, and export again."
+        f"{job.rung_name(rung)} {what}, and the aggregator is not running. Start it with '{spell('serve')}',"
+        f" connect {some_of(needed) or 'devices with pictures'}, and export again."
     )
     return ExportPlan(rung, ExportState.BLOCKED, text, away=tuple(needed[:MOST_NAMED]))
 
@@ -197,7 +191,7 @@ def _under_way(session: JobSession, context: JobContext, doing: RungActivity, ot
     if away:
         sentences.append(f"Offline: {some_of(away)}.")
     if others and not doing.is_busy:
-        sentences.append(f"The rung {others[0]} fits too, and is ready.")
+        sentences.append(f"The rung {context.job.rung_name(others[0])} fits too, and is ready.")
     state = ExportState.WORKING if doing.is_busy else ExportState.BLOCKED
     quantized, fraction = quantizing.under_way(context) or ("", None)
     return ExportPlan(

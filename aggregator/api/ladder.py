@@ -97,8 +97,8 @@ class LadderView(BaseModel):
     architecture: str = ""
     turns: str = Field(default="", description="which flips the job learns from, in words")
 
-    def named(self, text: str) -> str:
-        return rung_namer(self.architecture)(text)
+    def named(self, rung: str) -> str:
+        return rung_namer(self.architecture)(rung)
 
 
 def ladder_view(

@@ -124,7 +124,7 @@ def _waits(context: JobContext, saving: Sequence[_Worker]) -> Iterator[str]:
     if saving:
         yield f"To go faster, add a device on mains power, or run: {spell('training-budget')} {saving[0].name} mains"
     if running := quantizing.as_wait(context):
-        yield str(running)
+        yield running.sentence(context.job.rung_name)
 
 
 def _title(current: Round, base: Model, rung: str) -> str:

@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from sqlalchemy import ColumnElement, exists, func, or_, select
@@ -46,6 +46,7 @@ from aggregator.storage.tables import (
     Update,
 )
 from aggregator.tasks import newest_round, quarantine
+from protocol.model._rung_names import parse_typed, stored_name
 from protocol.networks import pretrained_of
 from protocol.wire.messages import Purpose, Status
 
@@ -62,7 +63,8 @@ LAYERS = (
 class DeviceFilter:
     """A device filter. Empty fields match all but revoked devices, and `name` matches part of an id or display name.
 
-    `ids` restricts the result to these devices, unless it is None.
+    `ids` restricts the result to these devices, unless it is None. `jobs_without_size` store `precision` without its
+    pixels, because those are their network's own.
     """
 
     name: str = ""
@@ -71,6 +73,15 @@ class DeviceFilter:
     group: str = ""
     job: str = ""
     ids: Collection[str] | None = None
+    jobs_without_size: Collection[str] = ()
+
+    def in_fleet(self, fleet: FleetContext) -> "DeviceFilter":
+        """Read `precision` as people type it. Raises Unsupported."""
+        if not self.precision:
+            return self
+        rung = str(parse_typed(self.precision))
+        jobs = [name for name, context in fleet.jobs.items() if stored_name(rung, context.job.network) != rung]
+        return replace(self, precision=rung, jobs_without_size=jobs)
 
 
 EVERY = DeviceFilter()
@@ -87,7 +98,10 @@ def _conditions(only: DeviceFilter) -> list[ColumnElement[bool]]:
         conditions.append(Device.quarantined != "")
     elif only.status and only.status != "revoked":
         conditions.append(Device.status == only.status)
-    equal = ((Device.precision, only.precision), (Device.group, only.group), (Device.job, only.job))
+    if only.precision:
+        is_at_own_size = Device.job.in_(only.jobs_without_size) & (Device.precision == only.precision.partition("@")[0])
+        conditions.append((Device.precision == only.precision) | is_at_own_size)
+    equal = ((Device.group, only.group), (Device.job, only.job))
     conditions += [column == value for column, value in equal if value]
     if only.ids is not None:
         conditions.append(Device.id.in_(only.ids))
@@ -151,7 +165,7 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> device
         model=model,
         accuracy=_accuracy_on(session, row, model),
         rung_accuracies=evaluation.of_rungs(session, context) if context.job.solves else {},
-        not_fine_tuning=training_team.why_left_out(session, row),
+        not_fine_tuning=training_team.why_left_out(session, row, context.job.rung_name),
         receipts=[view(device_schemas.Receipt, update) for update in session.scalars(newest)],
         refusals={count.refusal: count.count for count in counts},
         quarantine=_quarantine(session, row),
@@ -263,7 +277,7 @@ def live(session: JobSession, context: JobContext) -> list[device_schemas.Live]:
             progress=row.report.progress,
             not_asked=excluded.get(row.id),
             gain=gains.of_device(session, context, row) if at < MOST_DEVICES else None,
-            not_fine_tuning=training_team.why_left_out(session, row),
+            not_fine_tuning=training_team.why_left_out(session, row, context.job.rung_name),
         )
         for at, row in enumerate(rows)
     ]

@@ -7,6 +7,7 @@ from aggregator.policy.reasons import Ending
 from protocol.classifier._change import Change
 from protocol.cli.text import plural, span
 from protocol.costs.energy import MJ_PER_J
+from protocol.model._rung_names import RungNamer
 
 _KINDS: Final = {
     "train": "training",
@@ -55,11 +56,11 @@ def round_state(state: str, ending: str = "") -> str:
     return ROUTINE_ENDINGS.get(ending) or _STATES.get(state, state)
 
 
-def training_title(training: Json) -> str:
+def training_title(training: Json, named: RungNamer = str) -> str:
     rounds = training["rounds"]
     which = f"rounds {rounds[0]} to {rounds[-1]}" if len(rounds) > 1 else f"round {rounds[0]}"
     run = ", second run" if training.get("is_second_run") else ""
-    return f"{', '.join(training['rungs'])}{run}, {which}"
+    return f"{', '.join(map(named, training['rungs']))}{run}, {which}"
 
 
 def training_state(training: Json) -> str:
@@ -80,15 +81,15 @@ def accuracy_change(result: Json) -> str:
     return f"{points:+} points on {plural(result['pictures'], 'validation picture')}: {verdict}"
 
 
-def training_facts(training: Json) -> dict[str, str]:
+def training_facts(training: Json, named: RungNamer = str) -> dict[str, str]:
     """Return what is known of a training, by label."""
-    return training_results(training) | training_costs(training)
+    return training_results(training, named) | training_costs(training)
 
 
-def training_results(training: Json) -> dict[str, str]:
+def training_results(training: Json, named: RungNamer = str) -> dict[str, str]:
     facts = {}
     for result in training["results"]:
-        label = "Accuracy" if [result["rung"]] == training["rungs"] else result["rung"]
+        label = "Accuracy" if [result["rung"]] == training["rungs"] else named(result["rung"])
         facts[label] = accuracy_change(result)
     if training["is_unproven"]:
         facts["Note"] = f"{UNPROVEN}."

@@ -166,7 +166,7 @@ def round_views(session: JobSession, window: Window, *, newest_first: bool, job:
 
 
 def _named_summary(session: JobSession, job: Job | None, row: Round) -> str:
-    return rung_namer_at(session, job, row.number)(summary(row))
+    return summary(row, rung_namer_at(session, job, row.number))
 
 
 def round_detail(session: JobSession, number: int, job: Job | None = None) -> RoundDetail | None:

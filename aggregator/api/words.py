@@ -1,7 +1,7 @@
 """Text formatting shared by the command line and the web page."""
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -10,7 +10,7 @@ from aggregator.storage.records import DeviceChoice
 from protocol import networks
 from protocol.cli.spelling import spell
 from protocol.cli.text import span
-from protocol.model._rung_names import with_pixels
+from protocol.model._rung_names import RungNamer, with_pixels
 from protocol.wire.messages import Status
 
 Json = dict[str, Any]
@@ -61,9 +61,14 @@ def model_title(model: Json) -> str:
     return model["name"] + (", fine-tuned" if model["fine_tuned"] else "")
 
 
-def rung_namer(architecture: str | None) -> Callable[[str], str]:
-    """Return a function that adds the pixels to the rungs in a text, if the network is known."""
+def rung_namer(architecture: str | None) -> RungNamer:
+    """Without a network, the names stay as they are stored."""
     return partial(with_pixels, network=networks.parse(architecture)) if architecture else str
+
+
+def rung_heading(has_rungs: object) -> str:
+    """A job that trains from scratch has only precisions."""
+    return "rung" if has_rungs else "precision"
 
 
 def model_accuracy(model: Json) -> str:
@@ -162,11 +167,11 @@ def _days(days: float) -> str:
     return f"{days:.1f} days" if days < 10 else f"{days:,.0f} days"
 
 
-def running(device: Json) -> str:
-    """Return `W8A8`, or `W8A8, moving to W4A4`."""
+def running(device: Json, named: RungNamer = str) -> str:
+    """Return `W8A8@224`, or `W8A8@224, moving to W4A4@96`."""
     if device.get("moving_to"):
-        return f"{device['model_precision']}, moving to {device['moving_to']}"
-    return device["precision"]
+        return f"{named(device['model_precision'])}, moving to {named(device['moving_to'])}"
+    return named(device["precision"])
 
 
 def doing(device: Json) -> str:

@@ -26,6 +26,7 @@ from aggregator.api.words import (
     not_fine_tuning,
     not_offered,
     presence,
+    rung_heading,
     rung_namer,
     running,
     size,
@@ -49,12 +50,10 @@ from aggregator.commands.fleet import first_device
 from aggregator.commands.gains import gain_lines
 from aggregator.settings.mains import MAINS_J_PER_DAY
 from aggregator.storage.records import Alternative, DeviceChoice, DeviceInfo
-from protocol import networks
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import Table, console, say, shown
 from protocol.cli.text import plural
-from protocol.model._rung_names import stored_name
-from protocol.model.rungs import parse_rung
+from protocol.model._rung_names import RungNamer, parse_typed
 from protocol.wire.messages import NEEDS_OPERATOR
 
 
@@ -71,7 +70,7 @@ def devices(
     *,
     name: Annotated[str, typer.Option(help="Only devices whose id or name contains this.")] = "",
     status: Annotated[DeviceState | None, typer.Option(help="Only devices in this state.")] = None,
-    precision: Annotated[str, typer.Option(help="Only devices at this precision, such as W4A8.")] = "",
+    precision: Annotated[str, typer.Option(help="Only devices at this rung, such as W4A4@96.")] = "",
     group: Annotated[str, typer.Option(help="Only devices of this group.")] = "",
     job: Annotated[str, typer.Option(help="Only devices of this job.")] = "",
     server: Server,
@@ -81,10 +80,7 @@ def devices(
 
     [bold]bitfleet device list --status offline --group lab[/bold]
     """
-    precision = precision and str(parse_rung(precision))
-    if "@" in precision:
-        jobs = (networks.parse(row["architecture"]) for row in server.get("/jobs") if row["name"] == (job or "main"))
-        precision = next((stored_name(precision, network) for network in jobs), precision)
+    precision = precision and str(parse_typed(precision))
     found = server.every(query("/devices", name=name, status=status, precision=precision, group=group, job=job))
     if found or as_json:
         show(found, device_table, as_json=as_json)
@@ -104,7 +100,7 @@ def device_table(answer: list[Json], url: str = "") -> RenderableType:
         "device": "id",
         "name": "display_name",
         "status": _standing,
-        "precision": lambda row: rung_namer(row.get("architecture"))(running(row)),
+        rung_heading(answer[0].get("architecture")): lambda row: running(row, rung_namer(row.get("architecture"))),
         "model": _version,
         "pictures": "samples",
         "budget J/day": _budget,
@@ -170,12 +166,12 @@ def explanation(device: Json, *, verbose: bool = False) -> RenderableType:
         return Group(name + shown(f": no precision yet; {why}"), *lines)
     choice = DeviceChoice.view(device["decision"])
     named = rung_namer(device.get("architecture"))
-    answer = [name + shown(named(f" runs {running(device)}: {device['reason']}")), *_part(device, choice)]
+    answer = [name + shown(f" runs {running(device, named)}: {device['reason']}"), *_part(device, choice, named)]
     if model := device.get("model"):
         accuracy = f"accuracy {device['accuracy']}" if device.get("accuracy") else model_accuracy(model)
         answer.append(shown(f"{model_title(model)}: {accuracy}"))
     if device.get("not_fine_tuning") and not excluded:
-        lines.append(shown(named(not_fine_tuning(device))))
+        lines.append(shown(not_fine_tuning(device)))
     lines += (shown(f"round {cause['round']}: {cause['reason']}") for cause in device["quarantine"]["causes"][-5:])
     return Group(*answer, *lines, *(_details(device, choice) if verbose else ()))
 
@@ -195,13 +191,13 @@ def _details(device: Json, choice: DeviceChoice) -> list[RenderableType]:
         )
     else:
         basis = "Accuracy has not been measured for each precision, so more bits are assumed to be better."
-    objections = not_offered({need.precision: need.objection for need in choice.barred})
+    objections = not_offered({named(need.precision): need.objection for need in choice.barred})
     return [
         shown(f"{'When asked, it' if device.get('not_asked') else 'It'} trains {device['trains']}."),
         *gain_lines(device.get("gain")),
         *([shown(device["turns"])] if device.get("turns") else []),
         _table(choice, accuracies, named),
-        *(shown(named(line)) for line in (*credited(choice), *objections)),
+        *map(shown, (*credited(choice, named), *objections)),
         *map(shown, _whole_picture(DeviceInfo.view(device["birth"]), choice.alternative(device["precision"]))),
         *map(shown, described(device["birth"], device["precision"])),
         shown(basis),
@@ -214,10 +210,10 @@ def _whole_picture(info: DeviceInfo, chosen: Alternative | None) -> list[str]:
     return [f"The network takes {figure(chosen.energy_mj)} mJ ({chosen.source}); {describe_rest(info, chosen)}."]
 
 
-def _table(choice: DeviceChoice, accuracies: dict[str, str], named: Callable[[str], str]) -> Table:
+def _table(choice: DeviceChoice, accuracies: dict[str, str], named: RungNamer) -> Table:
     needs = choice.alternatives
     columns: dict[str, Callable[[Alternative], str]] = {
-        "precision": lambda need: named(need.precision),
+        rung_heading(choice.is_on_ladder): lambda need: named(need.precision),
         "mJ/inference": lambda need: f"{need.energy_mj:.3g}",
         "source": lambda need: need.source,
         "J/day": lambda need: _joules(need.j_per_day),
@@ -239,16 +235,14 @@ def _joules(value: float) -> str:
     return f"{value:,.0f}" if value >= 1000 else f"{value:.3g}"
 
 
-def _part(device: Json, choice: DeviceChoice) -> list[Text]:
+def _part(device: Json, choice: DeviceChoice, named: RungNamer) -> list[Text]:
     lines = []
     if choice.recipe:
         lines.append(shown(f"in a round: {plural(choice.epochs, 'epoch')}, updates compressed with {choice.recipe}"))
     if share := used(device.get("budget_used")):
         lines.append(shown(f"Its budget is {device['budget']}, {share} used."))
     if awaited := choice.awaited(device["precision"]):
-        lines.append(
-            shown(f"It changes to {rung_namer(device.get('architecture'))(awaited.precision)} once that is ready.")
-        )
+        lines.append(shown(f"It changes to {named(awaited.precision)} once that is ready."))
     elif not choice.feasible:
         least = device.get("smallest_budget")
         would = f"; the smallest budget that works is {least}" if least and least not in device["reason"] else ""
@@ -256,7 +250,9 @@ def _part(device: Json, choice: DeviceChoice) -> list[Text]:
         limits = " and ".join(chosen.exceeds) if chosen and chosen.exceeds else "fleet's limits"
         lines.append(Text("its limits cannot be met", "red") + shown(f": it exceeds its {limits}{would}"))
         if closer := choice.closer_rung(device["precision"]):
-            lines.append(shown(f"It changes to {closer}, which comes closer, once devices have found that useful."))
+            lines.append(
+                shown(f"It changes to {named(closer)}, which comes closer, once devices have found that useful.")
+            )
     return lines
 
 

@@ -26,6 +26,7 @@ from aggregator.api.words import (
     not_fine_tuning,
     outlook,
     presence,
+    rung_heading,
     rung_namer,
     running,
     some_of,
@@ -117,7 +118,7 @@ def status_table(answer: Json, url: str = "", *, every: bool = False, verbose: b
     if has_ladder:
         named = rung_namer(answer["architecture"])
         live = [device | {key: named(device[key]) for key in _RUNG_KEYS} for device in live]
-        parts += (shown(named(line)) for line in _summary(answer, verbose=verbose))
+        parts += map(shown, _summary(answer, verbose=verbose))
     else:
         in_headline = well and any(file["accuracy"] for file in answer["running"])
         parts += [
@@ -129,7 +130,9 @@ def status_table(answer: Json, url: str = "", *, every: bool = False, verbose: b
         parts += gain_table(live) if every or 1 < len(live) <= MOST_ROWS else []
     if others:
         parts.append(_leaf_table(others))
-    parts += _devices(live, found, every=every, columns=DEVICES if verbose or not has_ladder else _FEW_COLUMNS)
+    columns = DEVICES if verbose or not has_ladder else _FEW_COLUMNS
+    headed = {rung_heading(has_ladder) if title == "precision" else title: cell for title, cell in columns.items()}
+    parts += _devices(live, found, every=every, columns=headed)
     return Group(*parts)
 
 
@@ -168,7 +171,7 @@ def _rungs(answer: Json) -> list[str]:
     rungs = answer.get("rungs", [])
     unused = [each["rung"] for each in rungs if each["code"] == Why.UNUSED]
     lines = [each["text"] for each in rungs if each["rung"] not in unused and each["text"] != answer["activity"]]
-    return [*lines, unused_rungs(unused)] if unused else lines
+    return [*lines, unused_rungs(list(map(rung_namer(answer["architecture"]), unused)))] if unused else lines
 
 
 def _all_is_well(headline: Json | None) -> list[Text]:

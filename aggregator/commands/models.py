@@ -69,12 +69,12 @@ def _ladder_table(ladder: Json) -> RenderableType:
         "devices": "devices",
     }
     lines = [rung["activity"]["text"] for rung in rungs if rung.get("activity")]
-    lines += not_offered({rung["precision"]: rung["objection"] for rung in rungs})
-    if for_export := [rung["precision"] for rung in rungs if rung.get("export_only")]:
+    lines += not_offered({named(rung["precision"]): rung["objection"] for rung in rungs})
+    if for_export := [named(rung["precision"]) for rung in rungs if rung.get("export_only")]:
         lines.append(f"For export only, since the job's precisions do not list them: {', '.join(for_export)}.")
     if unused:
-        lines.append(unused_rungs(unused))
-    return Group(table_of(rungs, columns), *(shown(named(line)) for line in lines))
+        lines.append(unused_rungs(list(map(named, unused))))
+    return Group(table_of(rungs, columns), *map(shown, lines))
 
 
 def _accuracy(row: Json) -> str:
@@ -164,7 +164,7 @@ def reset(
     """
     path = "/models/reset" if rung is None else f"/ladder/{quote(rung, safe='')}/reset"
     if rungs := server.post(query(path, job=job))["rungs"]:
-        names = fleet_rung_namer(server, job)(", ".join(rungs))
+        names = ", ".join(map(fleet_rung_namer(server, job), rungs))
         say(f"{names}: devices get the pretrained network as soon as they have sent sums for it")
     else:
         say(f"{rung} has no fine-tuned layers of its own" if rung else "no fine-tuned layers are in use")
@@ -190,11 +190,10 @@ def request(
         say(f"{rung} is no longer requested")
         return
     answer = server.put(path, {"train": train})
-    named = fleet_rung_namer(server, job)
-    name = named(answer["rung"])
+    name = fleet_rung_namer(server, job)(answer["rung"])
     say(f"{name} is requested{' with fine-tuning' if train else ''}; '{spell('status')}' shows its progress")
     if not answer["is_busy"]:
-        say(named(answer["text"]))
+        say(answer["text"])
 
 
 def undo(server: Server, job: JobOption = "main") -> None:

@@ -1,7 +1,6 @@
 """Commands that list and control rounds, and show their privacy cost."""
 
 import sys
-from collections.abc import Callable
 from functools import partial
 from typing import Annotated
 
@@ -16,6 +15,7 @@ from aggregator.api.words import Json, at, size
 from aggregator.commands.console import JobOption, JsonOption, Server, fleet_rung_namer, query, show
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import Table, say, shown
+from protocol.model._rung_names import RungNamer
 
 
 def rounds(
@@ -57,9 +57,9 @@ def round_table(answer: list[Json]) -> RenderableType:
     return table
 
 
-def _training(named: Callable[[str], str], training: Json) -> RenderableType:
-    title = shown(f"Fine-tuning of {named(training_title(training))}: {training_state(training)}", "bold")
-    return Group("", title, *(shown(f"  {named(label)}: {text}") for label, text in training_facts(training).items()))
+def _training(named: RungNamer, training: Json) -> RenderableType:
+    title = shown(f"Fine-tuning of {training_title(training, named)}: {training_state(training)}", "bold")
+    return Group("", title, *(shown(f"  {label}: {text}") for label, text in training_facts(training, named).items()))
 
 
 def pause(server: Server, job: JobOption = "main") -> None:

@@ -14,7 +14,7 @@ from aggregator.allocation.savings import credited
 from aggregator.api import queries, summaries
 from aggregator.api.device_schemas import DeviceAgentView, DeviceDetail, Receipt, limit_j
 from aggregator.api.ladder import LadderView, ladder_view
-from aggregator.api.words import expected_accuracies, model_title, not_offered, used
+from aggregator.api.words import expected_accuracies, model_title, not_offered, running, used
 from aggregator.budgets import energy_ledger
 from aggregator.dashboard import ladder, questions, words
 from aggregator.dashboard.devices import budget, runs
@@ -145,7 +145,7 @@ def show(context: PageContext, view: View) -> None:
             _not_asked(context, device, device.not_asked)
         elif device.not_fine_tuning:
             with box("notice w12", key="not fine-tuning"):
-                say(view.ladder.named(f"It was {device.not_fine_tuning}."), tag="p")
+                say(f"It was {device.not_fine_tuning}.", tag="p")
         if device.left_out:
             _left_out(device)
         if device.error:
@@ -270,7 +270,7 @@ def _model(view: View) -> None:
         say(f"{model_title(view.device.model.model_dump())}, ")
     link(f"version {version}", f"/models?version={version}&job={view.device.job}")
     if view.device.moving_to:
-        say(view.ladder.named(f" at {view.device.model_precision}, moving to {view.device.moving_to}"))
+        say(f" at {running(view.device.model_dump(), view.ladder.named)}")
     if view.file:
         say(" · ")
         download(version, view.file.precision, view.file.digest)
@@ -357,7 +357,7 @@ def _precision(view: View) -> None:
     with card(title, view.ladder.named(device.precision), "w12 flush") as element:
         element.key = "precision"
         say(
-            view.ladder.named(device.reason) or "No precision yet. One is chosen when the next round starts.",
+            device.reason or "No precision yet. One is chosen when the next round starts.",
             "inset",
             "p",
         )
@@ -367,9 +367,11 @@ def _precision(view: View) -> None:
             ladder.chart(view.ladder)
             if choice.alternatives:
                 _options(view, choice)
-            objections = not_offered({need.precision: need.objection for need in choice.barred})
-            for note in (*objections, *credited(choice), *described(device.birth, device.precision), *device.doubts):
-                say(view.ladder.named(note), "inset soft small", "p")
+            named = view.ladder.named
+            objections = not_offered({named(need.precision): need.objection for need in choice.barred})
+            savings = credited(choice, named)
+            for note in (*objections, *savings, *described(device.birth, device.precision), *device.doubts):
+                say(note, "inset soft small", "p")
 
 
 def _options(view: View, choice: DeviceChoice) -> None:

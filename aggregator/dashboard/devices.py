@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -10,7 +11,6 @@ from sqlalchemy.orm import InstrumentedAttribute
 
 from aggregator import health
 from aggregator.api import queries, summaries
-from aggregator.api._rung_spelling import job_rung_namer
 from aggregator.api.auth import sent_by_root
 from aggregator.api.columns import APPLICANTS, TOKENS
 from aggregator.api.device_schemas import DeviceView
@@ -48,6 +48,7 @@ from aggregator.health import Problem
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
 from protocol.cli.text import plural
+from protocol.errors import Unsupported
 
 STEP: Final = 50
 STATES: Final = {"": "All", "revoked": "Removed"}
@@ -71,11 +72,14 @@ class View:
         kind = query.get("problem", "")
         order = query.get("sort", "")
         self.problem = _problem(session, context, kind) if kind else None
-        self.filter = only = DeviceFilter(
+        only = DeviceFilter(
             **{name: query.get(name, "") for name in ("name", "status", "precision", "group")},
             job=context.api.context.name,
             ids=(self.problem.devices if self.problem else ()) if kind else None,
         )
+        with suppress(Unsupported):  # it then matches no device
+            only = only.in_fleet(fleet)
+        self.filter = only
         by = ORDERS.get(order.lstrip("-"))
         window = Window(context.shown(STEP))
         found = queries.device_views(session, fleet, window, only, by=[by] if by else [], descending=order[:1] == "-")
@@ -86,7 +90,7 @@ class View:
         precisions = select(Device.precision).where(Device.precision != "", Device.job == only.job).distinct()
         self.precisions = sorted(session.scalars(precisions), key=summaries.weight_bits, reverse=True)
         job = context.api.context.job
-        self.named = job_rung_namer(job)
+        self.named = job.rung_name
         self.applicants = applicant_views(session) if context.may("applicants") else []
         self.tokens = token_views(session, context.now) if context.may("tokens") else []
         self.leaves = queries.leaf_views(fleet)
@@ -190,9 +194,10 @@ def _why_not(row: DeviceView) -> str:
 
 
 def _runs(row: DeviceView) -> None:
-    runs(rung_namer(row.architecture)(row.model_precision or row.precision))
+    named = rung_namer(row.architecture)
+    runs(named(row.model_precision or row.precision))
     if row.moving_to:
-        say(f"moving to {row.moving_to}", "soft small", "div")
+        say(f"moving to {named(row.moving_to)}", "soft small", "div")
 
 
 def runs(precision: str) -> None:

@@ -3,7 +3,6 @@
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Final
 
 from aggregator.allocation.objections import Blocked
@@ -97,7 +96,7 @@ def show(rows: Sequence[Row], query: Mapping[str, str], version: int, ladder: La
         Column("Per picture", _cost, number=True),
         Column("Devices", _devices, number=True),
         Column("File", _file, number=True),
-        Column("State", partial(_state, ladder), wide=True),
+        Column("State", _state, wide=True),
     ]
     chosen = next((at for at, row in enumerate(rows) if row.file and row.file.version == version), None)
     with card("Ladder", "each device runs the most accurate rung that fits its budget", "flush rungs"):
@@ -150,11 +149,11 @@ def _file(row: Row) -> object:
     return None
 
 
-def _state(ladder: LadderView, row: Row) -> None:
+def _state(row: Row) -> None:
     if description := _description(row):
-        small(ladder.named(description))
+        small(description)
     if (activity := row.rung.activity) and (activity.requested or activity.code is not Why.UP_TO_DATE):
-        _below(ladder.named(f"Requested. {activity.text}" if activity.requested else activity.text))
+        _below(f"Requested. {activity.text}" if activity.requested else activity.text)
 
 
 def _description(row: Row) -> str:

@@ -19,12 +19,12 @@ def show(progress: Progress, activity: str, ladder: LadderView) -> None:
         element.key = "now"
         say("Now", "stat-label", "div")
         say(progress.title, "stat-value", "div")
-        say(ladder.named(summary), "soft", "p")
+        say(summary, "soft", "p")
         if progress.done is not None:
             bar([(progress.done, "good")], label=progress.step or progress.title)
         for wait in progress.waits:
-            say(ladder.named(wait), "gap", "p")
+            say(wait, "gap", "p")
         with disclosure("Each rung"):
             for text in dict.fromkeys(details):
                 if text not in {"", summary, *progress.waits}:
-                    say(ladder.named(text), "soft small", "p")
+                    say(text, "soft small", "p")

@@ -33,7 +33,6 @@ from aggregator.security.roles import GIVEN
 from protocol.cli.spelling import spell
 from protocol.cli.text import plural
 from protocol.costs.budget import MAINS, MAINS_J_PER_DAY, Budget
-from protocol.model._rung_names import with_pixels
 from protocol.networks import PRETRAINED
 
 SIGNATURE: Final = re.compile("[0-9a-f]{128}")
@@ -93,7 +92,7 @@ def reset_model() -> Question:
         "Reset to the pretrained network?",
         "Classes and labels stay. The fine-tuning of every rung is discarded permanently, and starts again.",
         "Reset",
-        lambda api, _: with_pixels(", ".join(api.job_command(fleet_commands.reset_model)), api.context.job.network),
+        lambda api, _: ", ".join(map(api.context.job.rung_name, api.job_command(fleet_commands.reset_model))),
         lambda rungs: f"Devices will get the pretrained network at {rungs}" if rungs else "Nothing to reset",
         danger=True,
     )

@@ -187,7 +187,7 @@ def _offers(view: View) -> None:
     columns: list[Column[TaskView]] = [
         Column("Device", lambda task: show_device(task.device, view.devices.get(task.device))),
         Column("Update", _answer),
-        Column("Works on", lambda task: runs(view.named(task.precision))),
+        Column("Works on", lambda task: runs("+".join(map(view.named, task.precision.split("+"))))),
         Column("Sent", lambda task: words.size(task.payload_bytes) if task.received_at else NOTHING, number=True),
         Column("Worked for", lambda task: words.seconds(task.train_s) if task.received_at else NOTHING, number=True),
         Column("Note", lambda task: small(task.doubt or task.note or task.refusal.replace("-", " ")), wide=True),

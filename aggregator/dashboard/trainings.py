@@ -1,6 +1,6 @@
 """A training on the page: its result, its cost and its loss curve."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -8,6 +8,7 @@ from aggregator.api.round_words import training_costs, training_results, trainin
 from aggregator.dashboard import charts
 from aggregator.dashboard.parts import badge, box, card, disclosure, facts, tabs, when
 from aggregator.ladder.training.history import TrainingState, TrainingView
+from protocol.model._rung_names import RungNamer
 
 _BADGES: Final = {
     TrainingState.RUNNING: "collecting",
@@ -18,20 +19,19 @@ _BADGES: Final = {
 }
 
 
-def show(found: Sequence[TrainingView], query: Mapping[str, str], named: Callable[[str], str] = str) -> None:
+def show(found: Sequence[TrainingView], query: Mapping[str, str], named: RungNamer = str) -> None:
     """Show the first training, or the one that its tab has chosen."""
     if not found:
         return
     by_key = {"": found[0]} | {str(each.rounds[0]): each for each in found[1:]}
-    titles = {key: named(training_title(each.model_dump())) for key, each in by_key.items()}
+    titles = {key: training_title(each.model_dump(), named) for key, each in by_key.items()}
     chosen = by_key.get(query.get("training", ""), found[0])
     plain = chosen.model_dump()
     with card("What did fine-tuning gain?", titles[""] if len(found) == 1 else ""), box("stack"):
         if len(found) > 1:
             tabs("Fine-tuning runs", titles, query, "training")
         state = partial(badge, _BADGES.get(chosen.state, ""), training_state(plain))
-        results = {named(label): text for label, text in training_results(plain).items()}
-        facts({"State": state, **results})
+        facts({"State": state, **training_results(plain, named)})
         with disclosure("Loss and cost"):
             facts({**training_costs(plain), "Started": partial(when, chosen.began_at, "at")})
             losses = {step.round: step.loss for step in chosen.steps if step.loss is not None}

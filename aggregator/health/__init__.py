@@ -19,7 +19,6 @@ from aggregator.models.deployed import Deployed
 from aggregator.storage.store import JobSession
 from aggregator.upkeep.repair import Scrubber
 from protocol.cli.text import plural
-from protocol.model._rung_names import with_pixels
 
 __all__ = ["Headline", "Kind", "Problem", "Severity", "current", "find", "headline", "verdict", "watching"]
 
@@ -55,14 +54,7 @@ def current(session: JobSession, fleet: FleetContext) -> list[Problem]:
     found += of_budgets  # only now, because they do not explain a difference
     is_well = not any(problem.needs_attention for problem in found)
     fleet.well_since = (fleet.well_since or fleet.clock()) if is_well else 0.0
-    return sorted((_with_pixels(fleet, problem) for problem in found), key=urgency)
-
-
-def _with_pixels(fleet: FleetContext, problem: Problem) -> Problem:
-    context = fleet.jobs.get(problem.job)
-    if context is None or not context.job.solves:
-        return problem
-    return replace(problem, summary=with_pixels(problem.summary, context.job.network))
+    return sorted(found, key=urgency)
 
 
 def _of_leaf(leaf: str, reported: Mapping[str, Any]) -> Problem:

@@ -39,20 +39,21 @@ def problems(session: JobSession, context: JobContext) -> Iterator[Problem]:
     distinct = list(_without_mirrored(objections))
     for objection in distinct[:MOST_PROBLEMS]:
         problem = _problem(context, objection, [quoted(names.get(label, str(label))) for label in objection.labels])
-        yield replace(problem, summary=problem.summary + _describe_lost(session, objection, names))
+        yield replace(problem, summary=problem.summary + _describe_lost(session, context, objection, names))
     if more := [each.sender for each in distinct[MOST_PROBLEMS:]]:
         summary = f"The labels of {some_of(more)} conflict with those of other devices too"
         remedy = "Correct or accept the labels of the other devices first, to see the details."
         yield Problem(Kind.LABELS, Severity.WARNING, summary, remedy, devices=_devices(more))
 
 
-def _describe_lost(session: JobSession, objection: Objection, names: Mapping[int, str]) -> str:
+def _describe_lost(session: JobSession, context: JobContext, objection: Objection, names: Mapping[int, str]) -> str:
     by_rung = _label_check.lost_labels(session, objection.sender) if objection.is_held_back else {}
     named_already = objection.labels[:1] if objection.cause is Cause.HEAVY_CLASS else ()
     for rung in sorted(by_rung, key=lambda each: each != TOP_RUNG):
         labels = by_rung[rung].difference(named_already)
         if lost := [quoted(name) for label, name in names.items() if label in labels]:
-            return f". Meanwhile, {'the model' if rung == TOP_RUNG else rung} does not know {some_of(lost)}"
+            model = "the model" if rung == TOP_RUNG else context.job.rung_name(rung)
+            return f". Meanwhile, {model} does not know {some_of(lost)}"
     return ""
 
 

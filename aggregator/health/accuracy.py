@@ -54,7 +54,8 @@ def _of_incident(context: JobContext, incident: Incident, elsewhere: Sequence[Pr
 def _summary(context: JobContext, incident: Incident, elsewhere: Sequence[Problem]) -> str:
     before = incident.fall.before
     after = incident.fall.after
-    fall = f"from {before.accuracy:.1%} to {after.accuracy:.1%}{f' at {after.precision}' if after.precision else ''}"
+    at_rung = f" at {context.job.rung_name(after.precision)}" if after.precision else ""
+    fall = f"from {before.accuracy:.1%} to {after.accuracy:.1%}{at_rung}"
     if incident.kind is Kind.HARMFUL:
         effect = f"in round {incident.round}, accuracy would have fallen {fall}"
         return f"{subject(incident.suspects)} sent harmful updates, which were left out: {effect}"
@@ -113,6 +114,7 @@ def _weak_precisions(session: JobSession, context: JobContext) -> Iterator[Probl
     version = session.once(versions.exported) or 0
     files = exports.kept_of(session, version)
     rated = sorted(ratings.of_files(version, files), key=lambda each: each.accuracy)
+    named = context.job.rung_name
     for low in rated[:-1]:
         best = rated[-1]
         is_weak = 2 * low.accuracy < best.accuracy + 1 / context.job.network.classes
@@ -123,9 +125,9 @@ def _weak_precisions(session: JobSession, context: JobContext) -> Iterator[Probl
             yield Problem(
                 Kind.LOW_ACCURACY,
                 Severity.WARNING,
-                f"Accuracy is only {low.accuracy:.1%} on {subject(names)} at {low.precision}, against"
-                f" {best.accuracy:.1%} at {best.precision}",
-                f"Raise the limit that led to {low.precision}, or remove it from the job's precisions.",
+                f"Accuracy is only {low.accuracy:.1%} on {subject(names)} at {named(low.precision)}, against"
+                f" {best.accuracy:.1%} at {named(best.precision)}",
+                f"Raise the limit that led to {named(low.precision)}, or remove it from the job's precisions.",
                 spell("explain", names[0]),
                 devices=names,
             )

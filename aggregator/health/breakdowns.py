@@ -90,7 +90,7 @@ def _missing_pictures(session: JobSession, context: JobContext) -> Iterator[Prob
             yield Problem(
                 Kind.MISSING_PICTURES,
                 Severity.WARNING,
-                f"The model at {row.rung} lacks {pictures} of {subject(names)}",
+                f"The model at {context.job.rung_name(row.rung)} lacks {pictures} of {subject(names)}",
                 "Connect them, or forget a device that is gone for good.",
                 devices=tuple(name for name in names if not name.startswith(LEAF)),
             )

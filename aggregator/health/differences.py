@@ -200,7 +200,7 @@ def _moved_at(session: JobSession, context: JobContext, row: Model) -> dict[str,
 
 def _problem(session: JobSession, context: JobContext, kind: DriftKind, ages_s: Mapping[Difference, float]) -> Problem:
     names = tuple(sorted({each.device for each in ages_s} - {""}))
-    rungs = " and ".join(sorted({each.rung for each in ages_s}))
+    rungs = " and ".join(sorted({context.job.rung_name(each.rung) for each in ages_s}))
     summary = _SUMMARIES[kind].format(rungs=rungs, devices=subject(names) if names else "")
     since = context.fleet.clock() - max(ages_s.values())
     if not names:

@@ -7,6 +7,7 @@ from typing import Final
 from aggregator.policy.reasons import Wait
 from aggregator.rounds.eligibility import Exclusion
 from aggregator.storage.tables import FINISHED
+from protocol.model._rung_names import RungNamer
 from protocol.wire.messages import Fault, Status
 
 CLOCK_OFF_S: Final = 300.0
@@ -147,6 +148,7 @@ class JobFacts:
     waits: tuple[Wait, ...] = ()
     sums_are_free: bool = False
     needs_answer: bool = False
+    named: RungNamer = str
 
     @property
     def is_running(self) -> bool:

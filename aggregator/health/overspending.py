@@ -66,7 +66,7 @@ def problems(session: JobSession, context: JobContext) -> Iterator[Problem]:
     if older := tuple(each.reading.name for each in budgeted if not each.reading.keeps_budget):
         yield _older_agents(older)
     if budgeted:
-        yield from _large_losses(session)
+        yield from _large_losses(session, context)
     yield from _of_fleet(session, context)
 
 
@@ -154,12 +154,12 @@ def _older_agents(names: tuple[str, ...]) -> Problem:
     return Problem(Kind.OLD_AGENT, Severity.WARNING, summary, "Update the agent.", command, devices=names)
 
 
-def _large_losses(session: JobSession) -> Iterator[Problem]:
+def _large_losses(session: JobSession, context: JobContext) -> Iterator[Problem]:
     losing = select(Device.id).where(devices.belongs(session), columns.HAS_LARGE_LOSS.is_(True))
     names = tuple(session.scalars(losing.order_by(Device.id)))
     if not names:
         return
-    loss = advice.describe_loss(session.get_one(Device, names[0]))
+    loss = advice.describe_loss(session.get_one(Device, names[0]), context.job.rung_name)
     summary = f"{names[0]} loses much accuracy to its budget: {loss}"
     if len(names) > 1:
         summary = f"{subject(names)} lose much accuracy to their budgets: on {names[0]}, {loss}"

@@ -40,4 +40,5 @@ def waiting_work(known: FleetFacts, job: JobFacts) -> Iterator[Problem]:
             severity, remedy = _WAITS[wait.why]
             if job.at_leaves and wait.rung not in {"", TOP_RUNG} and is_obstacle(wait.why, wait.rung):
                 severity = Severity.WARNING  # a leaf does not know of this wait, so it reports no unmet limit
-            yield Problem(Kind.WORK_WAITS, severity, str(wait).removesuffix("."), remedy, devices=wait.devices)
+            summary = wait.sentence(job.named).removesuffix(".")
+            yield Problem(Kind.WORK_WAITS, severity, summary, remedy, devices=wait.devices)

@@ -301,6 +301,7 @@ def _job(session: JobSession, context: JobContext, members: int) -> JobFacts:
         bool(planning.resumes_at(context)),
         context.waits,
         context.job.solves and not context.job.helpers,
+        named=context.job.rung_name,
         needs_answer=bool(question) and classes.needs_answer(session, context),
     )
 

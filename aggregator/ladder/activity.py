@@ -53,11 +53,12 @@ def of_rungs(session: JobSession, context: JobContext, also: Sequence[str] = ())
     requested = session.once(requests.stored)
     in_use = {TOP_RUNG, *ladder.in_demand(session, context)}
     open_rung = _rung_of_open_round(session)
+    named = context.job.rung_name
     found = list[RungActivity]()
     for name in dict.fromkeys([*requests.all_rungs(session, context.job), *also]):
         rounds = _last_rounds(session, name) if name in in_use or name == open_rung else []
         wait = _work(session, context, name, rounds) or _wait(session, context, name, is_in_use=name in in_use)
-        sentence = str(wait) if wait.rung else f"{name}: {wait}"
+        sentence = wait.sentence(named) if wait.rung else f"{named(name)}: {wait}"
         activity = RungActivity(
             rung=name,
             code=wait.why,

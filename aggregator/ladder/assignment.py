@@ -30,6 +30,7 @@ from protocol.codec.recipe import Recipe
 from protocol.costs.boards import board_of
 from protocol.costs.energy import MJ_PER_J, passes_of
 from protocol.costs.training_memory import ENGINE
+from protocol.model._rung_names import RungNamer
 from protocol.model.precision import FP32, Precision
 from protocol.wire.messages import EnergySource
 from protocol.wire.tasks import is_private
@@ -88,7 +89,7 @@ def choose_rungs(session: JobSession, context: JobContext) -> set[str]:
         before = {row.id: _offered_with(row) for row in rows}
         found |= {
             row.precision
-            for row in apply(_on_ladder(session, job, rows, (), least))
+            for row in apply(_on_ladder(session, job, rows, (), least), job.rung_name)
             if _offered_with(row) != before[row.id]
         }
         session.flush()
@@ -119,10 +120,10 @@ def assign(session: JobSession, job: Job, *rows: Device) -> None:
     wanted = [str(each) for each in job.precisions if running[str(each)] < job.min_per_precision]
     held = Counter(row.precision or wanted[0] for row in rows if wanted)
     least = {name: min(held[name], job.min_per_precision - running[name]) for name in wanted if held[name]}
-    apply(_chosen(session, job, rows, others, least, trained, over=over))
+    apply(_chosen(session, job, rows, others, least, trained, over=over), job.rung_name)
 
 
-def apply(choices: Choices) -> list[Device]:
+def apply(choices: Choices, named: RungNamer = str) -> list[Device]:
     """Write the choices to the device rows, and return the rows that changed."""
     changed = []
     for device, choice in choices:
@@ -133,7 +134,7 @@ def apply(choices: Choices) -> list[Device]:
             device.precision = precision
             device.choice = basis
         if precision:
-            reason = "; ".join([reason, *advice.clauses(device)])
+            reason = "; ".join([reason, *advice.clauses(device, named)])
         if (precision, reason, basis.stored) != before:
             device.reason = reason
             changed.append(device)
@@ -276,6 +277,7 @@ def _common(
         j_per_day=left(job.fleet_j_per_day, FLEET_ENERGY),
         uplink_bytes=left(job.fleet_uplink_bytes, FLEET_UPLINK),
         least=least,
+        named=job.rung_name,
     )
 
 
@@ -309,7 +311,8 @@ def _member(session: JobSession, job: Job, row: Device, precisions: Sequence[Pre
     before = row.choice.backends
     history = row.choice.history_mj
     # Another backend may well take a tenth of the energy.
-    believed = filter_measurements(costs, {at: mj for at, mj in history.items() if before.get(at) == names.get(at)})
+    comparable_mj = {at: mj for at, mj in history.items() if before.get(at) == names.get(at)}
+    believed = filter_measurements(costs, comparable_mj, job.rung_name)
     return Member(
         name=row.id,
         precisions=tuple(precisions),

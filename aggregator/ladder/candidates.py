@@ -56,9 +56,9 @@ def make_rung(context: JobContext, number: int, rung: str) -> None:
     if origin.backbone != first.backbone:
         note = "the fleet moves to another network, or to new features"
     elif row.is_approved:
-        note = f"{rung} returned to the pretrained network"
+        note = f"{context.job.rung_name(rung)} returned to the pretrained network"
     else:
-        note = f"{rung} was made from the pretrained network"
+        note = f"{context.job.rung_name(rung)} was made from the pretrained network"
     record(context, Round(note=note, base_version=first.version, terms={"rung": rung}), row, file)
 
 

@@ -51,7 +51,8 @@ def derive(context: JobContext, number: int, rung: str) -> None:
     row = Model(version=number, rung=rung, digest=digest, held_out="", is_approved=False)
     row.trained = teacher.trained
     row.trained_in = teacher.trained_in
-    made = Round(note=f"{rung} was made from the fine-tuned {teacher.rung}", base_version=teacher.version)
+    named = context.job.rung_name
+    made = Round(note=f"{named(rung)} was made from the fine-tuned {named(teacher.rung)}", base_version=teacher.version)
     made.terms = {"rung": rung, "scored": teacher.backbone}
     candidates.record(context, made, row, candidates.features(context, row))
 

@@ -112,7 +112,7 @@ def checked_name(context: JobContext, rung: str) -> str:
         raise CommandRefused(Fault.CONFLICT, f"job {context.name} uses secure aggregation, so it has only one rung")
     if context.fleet.root is not None:
         raise CommandRefused(Fault.CONFLICT, "this is a leaf aggregator: ask its root for the rung")
-    name = stored_name(rung.upper(), context.job.network)
+    name = stored_name(rung, context.job.network)
     if name in map(str, context.job.rungs):
         return name
     possible = rungs_at_precision(rung, context.job)[0] if integer_bits(rung) else parse_possible(rung, context.job)

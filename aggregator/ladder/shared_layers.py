@@ -36,6 +36,6 @@ def make_candidate(context: JobContext, number: int, rung: str) -> None:
     row = Model(version=number, rung=rung, digest=context.models.write(own), held_out="", is_approved=False)
     row.trained = top.trained
     row.trained_in = top.trained_in
-    made = Round(note=f"{rung} was made from the fine-tuned layers", base_version=top.version)
+    made = Round(note=f"{context.job.rung_name(rung)} was made from the fine-tuned layers", base_version=top.version)
     made.terms = {"rung": rung, "scored": top.backbone}
     candidates.record(context, made, row, candidates.features(context, row))

@@ -6,10 +6,10 @@ from aggregator.errors import CommandRefused, Fault
 from aggregator.settings.job import TOP, Job
 from export.graph import is_signed_recode
 from protocol.errors import ProtocolError
-from protocol.model._rung_names import network_title, stored_name
+from protocol.model._rung_names import network_title, parse_typed, stored_name
 from protocol.model.architecture import Architecture
 from protocol.model.precision import FP32, OF_AGENTS, Precision
-from protocol.model.rungs import Resized, network_of, parse_rung, precision_of
+from protocol.model.rungs import Resized, network_of, precision_of
 
 
 def integer_bits(typed: str) -> int | None:
@@ -21,13 +21,13 @@ def integer_bits(typed: str) -> int | None:
 def parse_possible(typed: str, job: Job) -> Precision:
     """Read a rung, or fp32, in either case. Raises CommandRefused if the job cannot make it."""
     network = job.network
-    name = stored_name(typed, network).upper().replace("FP32", str(FP32))
+    name = stored_name(typed, network)
     supported = list(map(str, _supported_precisions(network)))
-    if name.partition("@")[0] not in supported:
+    if stored_name(typed.partition("@")[0], network) not in supported:
         expected = f"expected one of {', '.join(supported)}, or a short name such as int8"
         raise CommandRefused(Fault.NOT_FOUND, f"{network_title(network)} has no precision {typed[:32]!r}: {expected}")
     try:
-        rung = parse_rung(name)
+        rung = parse_typed(name)
         objection = _size_objection(rung, network) if isinstance(rung, Resized) else ""
     except ProtocolError as error:
         raise CommandRefused(Fault.NOT_FOUND, str(error)) from error

@@ -12,6 +12,7 @@ from protocol.costs._limits import ENERGY, LATENCY, Limits
 from protocol.costs._ranges import as_range
 from protocol.costs.boards import BOARDS, SHORT_NAMES
 from protocol.costs.budget import J_PER_WH, USUAL_INFERENCES, Budget, idle_j_per_day
+from protocol.model._rung_names import stored_name
 from protocol.model.architecture import Architecture
 from protocol.model.rungs import parse_rung
 
@@ -94,13 +95,12 @@ class Order:
     def _named(self, rungs: Sequence[str], network: Architecture) -> list[str]:
         if bits := integer_bits(self.rung or self.precision or ""):
             return [rung for rung in rungs if parse_rung(rung).weight_bits == bits]
-        return [rung for rung in rungs if self._names(rung) or self._names(f"{rung}@{network.input_shape[-1]}")]
-
-    def _names(self, rung: str) -> bool:
-        name = rung.upper()
-        if self.rung is not None:
-            return self.rung.upper() == name
-        return self.precision is None or self.precision.upper() in {name, name.partition("@")[0]}
+        typed = self.precision if self.rung is None else self.rung
+        if typed is None:
+            return list(rungs)
+        name = stored_name(typed, network)
+        has_any_size = self.rung is None and "@" not in typed
+        return [rung for rung in rungs if name == (rung.partition("@")[0] if has_any_size else rung)]
 
     def _allows(self, cost: BoardCost) -> bool:
         return not Limits(self._allowed_j(), self.max_ms).broken({ENERGY: cost.j_per_day, LATENCY: cost.latency_ms})

@@ -155,5 +155,7 @@ def as_wait(context: JobContext) -> Wait | None:
 def progress(context: JobContext, rung: str) -> str:
     """Say in a sentence that a rung is being quantized, or why that failed."""
     if has_failed(context, rung):
-        return str(Wait(Why.NOT_QUANTIZED, rung, detail=failure(context, rung)))
-    return str(as_wait(context) or Wait(Why.QUANTIZING, rung))
+        wait = Wait(Why.NOT_QUANTIZED, rung, detail=failure(context, rung))
+    else:
+        wait = as_wait(context) or Wait(Why.QUANTIZING, rung)
+    return wait.sentence(context.job.rung_name)

@@ -7,6 +7,7 @@ from typing import Final
 
 from protocol.cli.spelling import spell
 from protocol.cli.text import plural, span
+from protocol.model._rung_names import RungNamer
 
 NAMED: Final = 3
 """The most devices or classes that a sentence names."""
@@ -107,8 +108,11 @@ class Wait:
         return self.why in _ROUTINE
 
     def __str__(self) -> str:
+        return self.sentence(str)
+
+    def sentence(self, named: RungNamer) -> str:
         sentence = SENTENCES[self.why].format(
-            rung=self.rung,
+            rung=named(self.rung),
             names=some_of(self.names),
             classes=some_of(self.classes),
             count=self.count,

@@ -58,8 +58,9 @@ def _between_rounds(session: JobSession, context: JobContext) -> str:
         behind, running = _running(session, row)
         if behind:
             return f"Version {row.version} is on its way: {running} of {running + behind} devices run it."
-    wait = quantizing.as_wait(context) or context.waits_for
-    return str(wait or "The next version is made when pictures, classes or devices change.")
+    wait = quantizing.as_wait(context)
+    waiting = wait.sentence(context.job.rung_name) if wait else context.waits_for
+    return waiting or "The next version is made when pictures, classes or devices change."
 
 
 def _of_round(session: JobSession, context: JobContext, current: Round) -> str:
@@ -74,7 +75,7 @@ def _of_round(session: JobSession, context: JobContext, current: Round) -> str:
     at_leaves = leaves.tally(session, context, current)
     sent = counts[TaskState.ACCEPTED] + at_leaves.updates
     asked = counts.total() + at_leaves.devices
-    what = kinds.of_round(current).sent.format(rung=terms_of(current).rung)
+    what = kinds.of_round(current).sent.format(rung=context.job.rung_name(terms_of(current).rung))
     awaited = _awaited(session, context, current, at_leaves.awaited)
     return f"Round {current.number}: {sent:,} of {asked:,} devices have sent {what}.{awaited}"
 

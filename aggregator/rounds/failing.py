@@ -35,7 +35,7 @@ def fail(context: JobContext, to: RoundState, note: str, ending: Ending, harm: d
         current.deadline_at = now + kind.pause_s(context.job, was_harmful=bool(harm))
         if not (kind.keeps_sums or kind.outlasts):
             mark_missed(session, Task.round == current.number)
-    log.info("round %d has ended: %s", current.number, summary(current))
+    log.info("round %d has ended: %s", current.number, summary(current, context.job.rung_name))
 
 
 def resting_until(context: JobContext, last: Round | None) -> float:

@@ -161,7 +161,8 @@ def _release_again(context: JobContext, asked: Model, old: Model, why: str, endi
                 scores.renumber(session, old, made.version)
             else:
                 stored_models.delete_other_scores(session, ())
-            assignment.apply(assignment.choose_all(session, context.job, (), over=False))
+            choices = assignment.choose_all(session, context.job, (), over=False)
+            assignment.apply(choices, context.job.rung_name)
         exports.offer_to_members(session, context, release.of(context.job).to_run(session, row.number, old.precisions))
         if old.is_top:
             ratings.set_baseline(session, row.number)

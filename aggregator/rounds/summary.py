@@ -6,6 +6,7 @@ from aggregator.policy.reasons import Ending
 from aggregator.storage.tables import FINISHED, TOP_RUNG, Round, RoundCode
 from aggregator.tasks.planning import terms_of
 from protocol.cli.text import plural
+from protocol.model._rung_names import RungNamer
 
 _PAUSED: Final[dict[str, str]] = {
     RoundCode.SOLVE: "left the remaining feature sums for {rung} to a later round",
@@ -13,21 +14,21 @@ _PAUSED: Final[dict[str, str]] = {
 }
 
 
-def summary(row: Round) -> str:
-    rung = terms_of(row).rung or TOP_RUNG
+def summary(row: Round, named: RungNamer = str) -> str:
+    rung = named(terms_of(row).rung or TOP_RUNG)
     if row.ending == Ending.PAUSED:
         if row.kind in _PAUSED:
             return _PAUSED[row.kind].format(rung=rung)
         if row.kind == RoundCode.TUNE and row.deadline_at <= (row.closed_at or 0.0):  # an operator's abort holds it
-            return f"began {_step(row, rung)}, and left the updates to a later round"
-    return row.note if row.ending else _work(row, rung)
+            return f"began {_step(row, rung, named)}, and left the updates to a later round"
+    return row.note if row.ending else _work(row, rung, named)
 
 
-def _work(row: Round, rung: str) -> str:
+def _work(row: Round, rung: str, named: RungNamer) -> str:
     is_over = row.state in FINISHED
     match row.kind:
         case RoundCode.TUNE:
-            return f"{'fine-tuned' if is_over else 'fine-tuning'} {_step(row, rung)}"
+            return f"{'fine-tuned' if is_over else 'fine-tuning'} {_step(row, rung, named)}"
         case RoundCode.SCORE:
             return f"{'measured' if is_over else 'measuring'} the accuracy of {rung}"
         case RoundCode.SOLVE:
@@ -42,7 +43,7 @@ def _work(row: Round, rung: str) -> str:
     return row.note
 
 
-def _step(row: Round, rung: str) -> str:
+def _step(row: Round, rung: str, named: RungNamer) -> str:
     terms = terms_of(row)
-    names = " and ".join(terms.rungs or [rung])
+    names = " and ".join(map(named, terms.rungs)) or rung
     return f"{names}, step {terms.rounds_done + 1} of {terms.rounds}" if terms.rounds else names

@@ -10,8 +10,8 @@ from pydantic.dataclasses import dataclass
 
 from protocol.cli.urls import without_secrets
 from protocol.errors import ProtocolError
+from protocol.model._rung_names import parse_typed
 from protocol.model.precision import Precision
-from protocol.model.rungs import parse_rung
 
 T = TypeVar("T")
 WORDS: Final = {
@@ -26,7 +26,7 @@ WORDS: Final = {
 
 def _precision(value: object) -> object:
     try:
-        return parse_rung(value) if isinstance(value, str) else value
+        return parse_typed(value) if isinstance(value, str) else value
     except ProtocolError as error:
         raise ValueError(str(error)) from error
 

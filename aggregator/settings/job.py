@@ -26,7 +26,7 @@ from protocol.classifier.feature_sums import MAX_INPUTS
 from protocol.codec.recipe import DEFAULT_RECIPE, Recipe
 from protocol.costs.channel import USUAL_KM
 from protocol.costs.link_energy import CELL, Link, link_of
-from protocol.model._rung_names import network_title
+from protocol.model._rung_names import network_title, with_pixels
 from protocol.model.architecture import Architecture, Norm
 from protocol.model.method import DEFAULT_METHOD, Method
 from protocol.model.precision import FP32, MAX_PROFILES, Precision
@@ -361,6 +361,10 @@ class Job:
     def solves(self) -> bool:
         """Whether the classifier is solved from feature sums instead of being trained."""
         return self.classifier == SOLVED
+
+    def rung_name(self, rung: str) -> str:
+        """Return the name that people read. A job that trains from scratch has only precisions, without pixels."""
+        return with_pixels(rung, self.network) if self.solves else rung
 
     @property
     def lower_rungs(self) -> tuple[Precision, ...]:

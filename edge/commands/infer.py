@@ -39,6 +39,7 @@ from protocol.cli._tables import EXCEL_HELP, EXCEL_WITHOUT_TABLE
 from protocol.cli.spelling import spell
 from protocol.cli.text import plural, printable
 from protocol.costs.backends import CPU
+from protocol.model._rung_names import typed_precision
 from protocol.wire.spending import Use
 
 if TYPE_CHECKING:
@@ -130,6 +131,7 @@ def infer(
     source = _source(pictures or [], frames, written, sort)
     if precision is not None and model is None:
         raise DataError(f"--precision {precision}: chooses from a nested file; expected one with --model")
+    precision = precision and str(typed_precision(precision))
     with _models(settings, model, precision, batch, source.total, watch=watch) as models:
         require_classes(models())  # before anything is read
         classifier = Classifier(models, _names_of(settings, installed=model is None), batch, top)

@@ -41,7 +41,7 @@ from edge.meters.choose import open_meter
 from edge.meters.power import seconds_for
 from edge.storage.files import JOURNAL_FILE, MODELS_FOLDER, write_atomic
 from protocol.cli.terminal import console, say
-from protocol.model.precision import Precision
+from protocol.model._rung_names import typed_precision
 
 USUAL: Final = Plan(baseline_s=15.0)
 QUICK: Final = Plan(windows=5, window_s=0.5, warm_up_s=3.0, baseline_s=3.0)
@@ -277,4 +277,4 @@ def _input_size(text: str) -> tuple[int, int]:
 
 
 def _precisions(text: str | None) -> tuple[str, ...]:
-    return () if text is None else tuple(dict.fromkeys(str(Precision.parse(part.strip())) for part in text.split(",")))
+    return () if text is None else tuple(dict.fromkeys(str(typed_precision(part)) for part in text.split(",")))

@@ -34,6 +34,7 @@ from export.weights import Weights, load_weights
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import progress_bar, say
 from protocol.cli.text_files import text_of
+from protocol.model._rung_names import typed_precision
 from protocol.model.architecture import Architecture
 from protocol.model.nested import Nested, require_nestable
 from protocol.model.precision import Precision, join, parse_several
@@ -91,9 +92,7 @@ def export_models(
     """
     loaded = load_weights(weights)
     _warn_of_fleet_weights(loaded)
-    named = (
-        [loaded.precision] if precision is None else [Precision.parse(name.strip()) for name in precision.split(",")]
-    )
+    named = [loaded.precision] if precision is None else [typed_precision(name) for name in precision.split(",")]
     targets = list(dict.fromkeys(named))
     several = len(targets) > 1
     if accelerator and (several or key or out.suffix != ".onnx"):
@@ -276,7 +275,7 @@ def cut(
     """
     with about(path):
         nested_file = Nested.parse(path.read_bytes())
-        wanted = Precision.parse(precision)
+        wanted = typed_precision(precision)
         model = nested_file.cut(wanted)
     save(out, model)
     facts = _file_facts(out, model) | {"architecture": nested_file.architecture.spec, "precision": str(wanted)}

@@ -1,18 +1,46 @@
 """A rung at the network's own size is stored as `W8A8`. People read, and may type, `W8A8@224`."""
 
-import re
+from collections.abc import Callable
 
 from protocol import networks
+from protocol.errors import Unsupported
 from protocol.model.architecture import Architecture
+from protocol.model.precision import FP32, Precision
+from protocol.model.rungs import Resized, parse_rung, precision_of
+
+RungNamer = Callable[[str], str]
+"""Turns a rung's stored name into the one that people read. `str` leaves it as it is."""
 
 
-def with_pixels(text: str, network: Architecture) -> str:
-    """Add the network's size to every rung in a text that has none."""
-    return re.sub(r"\bW\d+A\d+\b(?!@)", rf"\g<0>@{network.input_shape[-1]}", text)
+def with_pixels(rung: str, network: Architecture) -> str:
+    """Add the network's size to a stored name that has none. `fp32` and the empty name stay as they are."""
+    if rung in {"", str(FP32)} or "@" in rung:
+        return rung
+    return f"{rung}@{network.input_shape[-1]}"
+
+
+def parse_typed(typed: str) -> Precision:
+    """Read a rung as people type it, in either case. Raises Unsupported."""
+    name = typed.strip()
+    if name.lower().startswith(str(FP32)):
+        return parse_rung(name.lower())
+    return parse_rung(name.upper() if name.startswith(("w", "W")) else name)
+
+
+def typed_precision(typed: str) -> Precision:
+    """Like `parse_typed`, where the input size is already given. Raises Unsupported."""
+    rung = parse_typed(typed)
+    if isinstance(rung, Resized):
+        raise Unsupported(f"precision {typed!r}: expected no input size here, as in {precision_of(rung)}")
+    return rung
 
 
 def stored_name(typed: str, network: Architecture) -> str:
-    return typed.removesuffix(f"@{network.input_shape[-1]}")
+    """Return the stored name of a typed rung. Other text is returned as it is, for the caller's own message."""
+    try:
+        return str(parse_typed(typed)).removesuffix(f"@{network.input_shape[-1]}")
+    except Unsupported:
+        return typed
 
 
 def network_name(network: Architecture) -> str:

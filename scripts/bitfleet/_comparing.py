@@ -26,6 +26,7 @@ from edge.storage.temporary import temporary_folder
 from protocol import networks
 from protocol.cli.terminal import say
 from protocol.cli.text import plural
+from protocol.model._rung_names import typed_precision
 from protocol.model.precision import Precision
 
 PUBLISHED: Final = ("fbq", "qrfl", "oqfl", "fedaq", "fedzip")
@@ -103,7 +104,7 @@ def compare(
     names = checked("presets", presets, list[str])
     own_systems = list(_own_systems(checked("own", own or {}, dict[str, dict[str, Any]])))
     with as_error(), working_folder(folder) as place:
-        wanted = [Precision.parse(name) for name in checked("precisions", precisions, list[str])]
+        wanted = [typed_precision(name) for name in checked("precisions", precisions, list[str])]
         if data is None:
             data = _samples(place)
             if shared.keys().isdisjoint({"start", "network"}):

@@ -164,7 +164,8 @@ def _end_if_empty(context: JobContext, paused: Round) -> None:
     if found.updates or found.working:
         return
     if not is_wanted:  # it would keep other rungs from training until its devices are back
-        end(context, paused, Ending.SUPERSEDED, f"no device needed {terms_of(paused).rung} any more")
+        rung = context.job.rung_name(terms_of(paused).rung)
+        end(context, paused, Ending.SUPERSEDED, f"no device needed {rung} any more")
     elif not found.away:
         why = without_updates(found)
         end(context, paused, why.ending, why.note)

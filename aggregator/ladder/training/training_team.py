@@ -21,6 +21,7 @@ from aggregator.storage.job_state import stored_sums
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, Device
 from aggregator.tasks.view import FleetView, Step
+from protocol.model._rung_names import RungNamer
 from protocol.model.method import TUNE as CAPABILITY
 from protocol.model.method import Method
 from protocol.model.precision import Precision
@@ -148,11 +149,11 @@ def record_left_out(session: JobSession, rung: str, left_out: Mapping[str, str])
         entries.LEFT_OUT.put(session, stored | {rung: dict(left_out)})
 
 
-def why_left_out(session: JobSession, device: Device) -> str:
+def why_left_out(session: JobSession, device: Device, named: RungNamer = str) -> str:
     """Say why a device took no part in the last round for its own rung, or else for another. Empty if it did."""
     stored = session.once(entries.LEFT_OUT.get) or {}
     rungs = (rung for rung in (device.precision, *stored) if device.id in stored.get(rung, ()))
-    return next((_describe(rung, stored[rung][device.id]) for rung in rungs), "")
+    return next((_describe(named(rung), stored[rung][device.id]) for rung in rungs), "")
 
 
 def _describe(rung: str, why: str) -> str:

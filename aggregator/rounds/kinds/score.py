@@ -102,8 +102,8 @@ class Score(RoundKind):
         shares = {name: ceil(count * room / able) for name, count in step.leaves.items()}
         return RoundTerms(leaves=shares, scored=step.model.backbone, ladder=True, rung=step.rung)
 
-    def prepare(self, context: JobContext, current: Round, step: Step) -> None:  # noqa: ARG002
-        current.note = f"{step.rung} is being measured"
+    def prepare(self, context: JobContext, current: Round, step: Step) -> None:
+        current.note = f"{context.job.rung_name(step.rung)} is being measured"
 
     def work_for(self, context: JobContext, current: Round, base: Model, rows: Sequence[Device]) -> dict[Device, Work]:  # noqa: ARG002
         work = solve.with_features(context, base)
@@ -184,9 +184,8 @@ class Score(RoundKind):
                     if found is Judgement.NO_BETTER and needs_training(parse_rung(base.rung)):
                         assignment.offer_rungs(session, context, current.number)  # devices may now run it untrained
             if found in {Judgement.NO_BETTER, Judgement.NOT_COMPARED}:
-                return candidates.drop(
-                    context, current, _objection(rung.name, found, candidate.comparison), Ending.NO_BETTER
-                )
+                objection = _objection(context.job.rung_name(rung.name), found, candidate.comparison)
+                return candidates.drop(context, current, objection, Ending.NO_BETTER)
             is_approved = found is Judgement.APPROVED
             if is_current and can_release(rung, replace(candidate, is_approved=is_approved)):
                 made = candidates.successor(

@@ -311,7 +311,8 @@ class Solve(RoundKind):
                 found.inputs |= _inherited.lacking_record(start, total.names, sums.labels)
             found.coverage = collected_sums.coverage_of(session, sums)
             if taught:
-                moved.note = f"{base.rung} has also learned from {taught[model_labelled.COUNT]} model-labelled pictures"
+                rung = context.job.rung_name(base.rung)
+                moved.note = f"{rung} has also learned from {taught[model_labelled.COUNT]} model-labelled pictures"
             moved.candidate = digest
             moved.terms = moved.terms | {"held_out": classifiers, "solved": found.solved}
         return None

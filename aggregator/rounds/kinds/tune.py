@@ -136,9 +136,10 @@ class Tune(WeightKind):
         except BudgetError:
             if not _hanging_plugin(context.job):  # a pause would also stop labels, so only this round fails
                 raise
-        current.note = f"{step.rung} is being fine-tuned, step {place.done + 1} of {place.rounds}"
+        named = context.job.rung_name
+        current.note = f"{named(step.rung)} is being fine-tuned, step {place.done + 1} of {place.rounds}"
         if others := terms_of(current).rungs[1:]:
-            current.note += f", together with {', '.join(others)}"
+            current.note += f", together with {', '.join(map(named, others))}"
 
     def work_for(self, context: JobContext, current: Round, base: Model, rows: Sequence[Device]) -> dict[Device, Work]:
         job = context.job
@@ -203,12 +204,12 @@ class Tune(WeightKind):
         if tally.is_waiting:
             return None
         if tally.must_yield:
-            return _pause(current, "while other work is done")
+            return _pause(view.context.job, current, "while other work is done")
         if tally.ready:
             return RoundState.MERGING
         left = paused_training.in_fleet(view.session, view.context, current)
         if left.can_pause and not tally.time_is_up and (left.away or left.working or left.updates):
-            return _pause(current, "until its devices are back")
+            return _pause(view.context.job, current, "until its devices are back")
         return paused_training.without_updates(left)
 
     def new_sum(self, context: JobContext, current: Round) -> WeightSum:
@@ -218,9 +219,8 @@ class Tune(WeightKind):
 
     def finish(self, context: JobContext, current: Round, collect: Collect) -> Rejection | None:
         if divergence := _divergence(context, current):
-            why = (
-                f"fine-tuning of {terms_of(current).rung} has diverged, and begins again at a lower rate: {divergence}"
-            )
+            rung = context.job.rung_name(terms_of(current).rung)
+            why = f"fine-tuning of {rung} has diverged, and begins again at a lower rate: {divergence}"
             return candidates.drop(context, current, why, Ending.DIVERGED)
 
         def merge() -> tuple[WeightSum, GlobalModel, bytes]:
@@ -273,8 +273,9 @@ def _coding(context: JobContext, current: Round, step: Step, place: Schedule) ->
     return coding
 
 
-def _pause(current: Round, until: str) -> Rejection:
-    return Rejection(f"fine-tuning of {terms_of(current).rung} goes on in the background {until}", ending=Ending.PAUSED)
+def _pause(job: Job, current: Round, until: str) -> Rejection:
+    rung = job.rung_name(terms_of(current).rung)
+    return Rejection(f"fine-tuning of {rung} goes on in the background {until}", ending=Ending.PAUSED)
 
 
 def _resumed(context: JobContext, step: Step, paused: Round) -> RoundTerms:

@@ -32,8 +32,8 @@ from edge.data import DataError
 from edge.data.idx import has_idx
 from edge.storage.temporary import temporary_folder
 from protocol.errors import ProtocolError
+from protocol.model._rung_names import typed_precision
 from protocol.model.architecture import Architecture
-from protocol.model.precision import Precision
 from protocol.networks import resnet18
 
 FROM_SCRATCH: Final = frozenset({"scratch", "width", "rounds", "precisions"})
@@ -183,7 +183,7 @@ def _network(width: float, classes: int) -> Architecture:
 
 def _precisions(text: str) -> list[str]:
     try:
-        return [str(Precision.parse(name.strip())) for name in text.split(",")]
+        return [str(typed_precision(name)) for name in text.split(",")]
     except ProtocolError as error:
         raise DemoError(f"--precisions {text}: {error}") from error
 

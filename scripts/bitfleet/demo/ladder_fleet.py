@@ -1,7 +1,6 @@
 """The demo's pretrained fleet: three rungs with small inputs, and budgets that lead one device to each."""
 
 import json
-import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from itertools import cycle
@@ -52,8 +51,8 @@ class Ladder(NamedTuple):
     budget_shares: Mapping[str, float]
 
     def with_pixels(self, text: str) -> str:
-        """Give the top rung its size wherever a text names it."""
-        return re.sub(rf"\b{TOP_RUNG}\b(?!@)", f"{TOP_RUNG}@{self.top_pixels}", text)
+        """Give the top rung's name its size."""
+        return f"{text}@{self.top_pixels}" if text == TOP_RUNG else text
 
     def for_devices(self, count: int) -> "Ladder":
         """Leave out the rungs that no device would run."""

@@ -25,6 +25,7 @@ from bitfleet.local.status_line import status_line
 from bitfleet.model import Model, load
 from edge.measure._disturbance import present_disturbance
 from protocol.classifier.class_names import same_names
+from protocol.model._rung_names import RungNamer
 from protocol.model.rungs import parse_rung
 
 FOR_DIGITS: Final = Ladder(96, {"W4A4@64": 0.7, "W1A4@32": 0.27})
@@ -65,7 +66,7 @@ def photo_demo(pictures: Dealt, ladder: Ladder, folder: Path, *, output: Path, b
             files = {each["precision"]: fleet.file_of(each) for each in devices.values()}
             rungs = {each["precision"]: each for each in fleet.rungs()}
             updates = [each for each in fleet.api.every("/api/v1/updates") if each["accepted"] and each["loss"]]
-            merged = list(_merge_notes(devices, fleet.api.every("/api/v1/rounds"), updates))
+            merged = list(_merge_notes(devices, fleet.api.every("/api/v1/rounds"), updates, ladder.with_pixels))
             mains = devices[name_of(0)]
             evaluation = fleet.api.get(f"/api/v1/models/{mains['model_version']}")["evaluation"]
             background.map(tested, files.values())
@@ -77,8 +78,11 @@ def photo_demo(pictures: Dealt, ladder: Ladder, folder: Path, *, output: Path, b
             accuracies = alone(name, untrained[rung]), tested(untrained[rung]).accuracy, tested(files[rung]).accuracy
             rows.append(_row(device, shares[name], rungs[rung], updates, *accuracies))
         top = files[mains["precision"]]
-        notes = [*results.notes(rows, tested(top)), *merged, *_rung_notes(devices, rungs, untrained)]
-        notes = list(map(ladder.with_pixels, notes))
+        notes = [
+            *results.notes(rows, tested(top)),
+            *merged,
+            *_rung_notes(devices, rungs, untrained, ladder.with_pixels),
+        ]
         report = output / "demo-report.html"
         report.write_text(results.report(rows, notes, pictures, load(top), tested(top)), encoding="utf-8")
     console.print(results.table(rows))
@@ -136,27 +140,32 @@ def _row(
     )
 
 
-def _merge_notes(devices: Mapping[str, Json], rounds: Sequence[Json], updates: Sequence[Json]) -> Iterator[str]:
+def _merge_notes(
+    devices: Mapping[str, Json], rounds: Sequence[Json], updates: Sequence[Json], named: RungNamer
+) -> Iterator[str]:
     """Say whose updates went into each fine-tuning, and at how many bits those devices run."""
     rungs = {row["number"]: row["rung"] for row in rounds}
     bits = {name: parse_rung(device["precision"]).weight_bits for name, device in devices.items()}
     for rung in sorted({rungs[update["round"]] for update in updates}, reverse=True):
         senders = sorted({update["device"] for update in updates if rungs[update["round"]] == rung})
-        named = ", ".join(f"{name} ({bits[name]}-bit)" for name in senders)
-        yield f"Fine-tuning {rung} merged updates from {named}."
+        names = ", ".join(f"{name} ({bits[name]}-bit)" for name in senders)
+        yield f"Fine-tuning {named(rung)} merged updates from {names}."
 
 
-def _rung_notes(devices: Mapping[str, Json], rungs: Mapping[str, Json], files: Mapping[str, Path]) -> Iterator[str]:
+def _rung_notes(
+    devices: Mapping[str, Json], rungs: Mapping[str, Json], files: Mapping[str, Path], named: RungNamer
+) -> Iterator[str]:
     """Say what each rung in use saves by its pixels and by its bits, and why it is not fine-tuned if it is not."""
     for name, device in {each["precision"]: each for each in devices.values()}.items():
         savings = DeviceChoice.view(device["decision"]).savings
         sized = Saving(of_file=files[TOP_RUNG].stat().st_size / files[name].stat().st_size)  # instead of an estimate
-        for sentence in credited(DeviceChoice(savings=[each | sized for each in savings if each.precision == name])):
+        choice = DeviceChoice(savings=[each | sized for each in savings if each.precision == name])
+        for sentence in credited(choice, named):
             yield f"On {device['id']}, {sentence}"
         activity = rungs[name]["activity"]
         if not rungs[name]["trained"]:
             why = "Validation showed no need, or no gain." if activity["code"] in TRIED else activity["text"]
-            yield f"{name} is not fine-tuned. {why}"
+            yield f"{named(name)} is not fine-tuned. {why}"
 
 
 def _sample(rows: Sequence[Json], seed: int) -> Json:

@@ -140,9 +140,10 @@ class LoneDevice:
         context = self._fleet.context
         with context.store.reading() as session:
             found = status.of_rungs(session, context.job)[rung]
+        name = context.job.rung_name(rung)
         if found.blocked_reason:
-            return f"a fleet would not use {rung}: {found.blocked_reason}"
-        return f"{rung} is {found.lost_points} points below the best rung" if found.lost_points else ""
+            return f"a fleet would not use {name}: {found.blocked_reason}"
+        return f"{name} is {found.lost_points} points below the best rung" if found.lost_points else ""
 
     def _obstacle(self) -> str:
         context = self._fleet.context

@@ -27,7 +27,6 @@ from export.writer import attach_metadata
 from protocol.classifier._learned import LearnedFrom
 from protocol.cli._earlier import LEARNED_ACCURACY
 from protocol.cli.text import span
-from protocol.model._rung_names import with_pixels
 from protocol.wire.messages import Offer
 from protocol.wire.tasks import TaskKind, is_tuning, kind_of
 
@@ -72,7 +71,7 @@ class RungMaker:
 
     def insist_on(self, rung: str) -> str:
         if not self.make(rung):
-            raise Error(f"{rung} could not be made. {self.device.activity(rung).text}")
+            raise Error(f"{self._named(rung)} could not be made. {self.device.activity(rung).text}")
         return rung
 
     def make(self, rung: str) -> bool:
@@ -94,7 +93,7 @@ class RungMaker:
         """Cross-validate a rung that has been made."""
         if rung in self._closed:
             return self._closed[rung].evaluation
-        self.steps.begin(self._named(f"testing {rung}"))
+        self.steps.begin(f"testing {self._named(rung)}")
         return self.device.evaluate(*self.made(rung))
 
     def close_validation(self, rung: str) -> None:
@@ -112,7 +111,7 @@ class RungMaker:
         if self._trains and not version.trained:
             activity = self.device.activity(rung)
             why = "fine-tuning did not improve it" if activity.code is Why.UP_TO_DATE else activity.text
-            self.steps.warn(self._named(f"the layers are unchanged at {rung}: {why}"))
+            self.steps.warn(f"the layers are unchanged at {self._named(rung)}: {why}")
         validated = self.validate(rung)
         learned = LearnedFrom(self.device.source.hex(), version.coverage, validated.figure if validated else None)
         names = tuple(version.coverage)
@@ -192,8 +191,8 @@ class RungMaker:
     def _on_quantizing(self, rung: str, fraction: float) -> None:
         self.steps.on_quantizing(self._named(rung), fraction)
 
-    def _named(self, text: str) -> str:
-        return with_pixels(text, self.fleet.context.job.network)
+    def _named(self, rung: str) -> str:
+        return self.fleet.context.job.rung_name(rung)
 
 
 def _describe(offer: Offer, rung: str, left_s: float) -> str:

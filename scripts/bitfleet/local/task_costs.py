@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Callable, Collection
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final
 
 from aggregator.api.round_words import MORE_PICTURES, UNPROVEN, accuracy_change, training_state
@@ -14,7 +14,7 @@ from aggregator.tasks.planning import terms_of
 from bitfleet.model import Training
 from edge.machine.board import work_mj
 from protocol.classifier._change import Change
-from protocol.model._rung_names import with_pixels
+from protocol.model._rung_names import RungNamer
 from protocol.wire.messages import Offer
 from protocol.wire.tasks import is_tuning
 
@@ -60,15 +60,15 @@ class TaskCosts:
         """Leave out one that was interrupted."""
         with context.store.reading() as session:
             ended = [each for each in recent(session, context) if each.ended_at is not None]
-        trainings = map(self._training, reversed(ended))
-        return tuple(replace(each, summary=with_pixels(each.summary, context.job.network)) for each in trainings)
+        return tuple(self._training(each, context.job.rung_name) for each in reversed(ended))
 
-    def _training(self, found: TrainingView) -> Training:
+    def _training(self, found: TrainingView, named: RungNamer) -> Training:
         rung = found.rungs[0]
         tasks = [each for each in self._tasks if each.offer.round in found.rounds]
         models = {each.offer.newest.digest: each.offer.newest.payload_bytes for each in tasks}
         own = next((each for each in found.results if each.rung == rung), None)
-        sentences = [f"{each.rung}: {accuracy_change(each.model_dump())}" for each in found.results] or [rung]
+        changes = [f"{named(each.rung)}: {accuracy_change(each.model_dump())}" for each in found.results]
+        sentences = changes or [named(rung)]
         sentences[0] += f"; {'second run, ' if found.is_second_run else ''}{training_state(found.model_dump())}"
         is_tested = self._has_test_pictures and found.state is TrainingState.IN_USE
         if found.is_unproven and not is_tested:

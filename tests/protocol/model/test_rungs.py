@@ -6,6 +6,7 @@ import pytest
 from protocol.classifier.feature_sums import FOLDS
 from protocol.classifier.held_out import HeldOut, Score, decode_score, encode_score
 from protocol.errors import RemoteProtocolError, Unsupported
+from protocol.model._rung_names import parse_typed, stored_name, typed_precision, with_pixels
 from protocol.model.pooling import cells
 from protocol.model.rungs import network_of, parse_rung, precision_of
 from protocol.networks import resnet18_layout
@@ -22,6 +23,22 @@ def test_a_rung_is_a_precision_and_a_width() -> None:
 def test_other_names_are_rejected(name: str) -> None:
     with pytest.raises(Unsupported):
         parse_rung(name)
+
+
+@pytest.mark.parametrize(
+    ("typed", "stored", "shown"),
+    [("w4a4@96", "W4A4@96", "W4A4@96"), (" W8A8@224 ", "W8A8", "W8A8@224"), ("FP32", "fp32", "fp32")],
+)
+def test_a_name_is_typed_in_either_case_and_shown_with_its_pixels(typed: str, stored: str, shown: str) -> None:
+    network = resnet18_layout(input_shape=(3, 224, 224))
+    assert str(parse_typed(typed)) == shown
+    assert stored_name(typed, network) == stored
+    assert with_pixels(stored, network) == shown
+
+
+def test_a_precision_takes_no_pixels() -> None:
+    with pytest.raises(Unsupported, match="no input size here, as in W4A4"):
+        typed_precision("w4a4@96")
 
 
 def test_the_cells_of_a_layout_overlap_where_four_does_not_divide_the_side() -> None:
