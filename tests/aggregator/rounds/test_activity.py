@@ -19,7 +19,7 @@ def test_a_fleet_says_what_it_is_waiting_for(open_fleet: Opener) -> None:
         with fleet.context.store.reading() as session:
             return activity(session, fleet.context)
 
-    assert told() == "The network is being quantized at W8A8: 0% done."
+    assert told() == "The network is being quantized at W8A8@8: 0% done."
     ready(fleet)
     assert told() == "The first round begins as soon as devices have pictures of two classes."
     a, _ = joined(fleet, "a", ant=range(20), bee=range(20)), joined(fleet, "b", ant=range(20))

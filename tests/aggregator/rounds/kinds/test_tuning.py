@@ -57,7 +57,7 @@ def test_a_rung_that_training_makes_worse_stays_as_it_was(open_fleet: Opener) ->
     ladder = Ladder.of(open_fleet, {"W8A8": (90, 80)})
     ladder.rest()
     assert len(ladder.trainings()) == ROUNDS
-    assert "fine-tuned W8A8 was worse on 25 validation pictures" in notes(ladder)
+    assert "fine-tuned W8A8@8 was worse on 25 validation pictures" in notes(ladder)
     with ladder.fleet.context.store.reading() as session:
         assert {each.state for each in recent(session, ladder.fleet.context)} == {"rejected"}
     assert {offer.version for offer in ladder.models["a"]} == {1}
