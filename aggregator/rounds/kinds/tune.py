@@ -54,10 +54,13 @@ from protocol.model._trained_weights import trained_network
 from protocol.model.architecture import Architecture
 from protocol.model.method import Method
 from protocol.model.precision import join
+from protocol.model.rungs import parse_rung
 from protocol.wire.tasks import BACKGROUND, ENDS_EARLY
 
 RATE: Final = 0.15
 """Adam's rate for a `learning_rate` of 1, as a fraction of the weights' range."""
+ONE_BIT_FACTOR: Final = 2.5
+"""On `RATE`, when all weights of a one-bit rung train. Agents limit what it adds to their higher rate for signs."""
 LEAST_GUESSING_LOSS: Final = 1.0
 """Guessing between two classes has a loss of 0.69, which a few wrong labels can reach too."""
 _HOPELESS: Final = 2.0
@@ -112,7 +115,7 @@ class Tune(WeightKind):
         else:
             start = context.models.read(row.digest)
         terms = RoundTerms(
-            learning_rate=job.learning_rate * RATE * place.rate,
+            learning_rate=job.learning_rate * _usual_rate(rung, centres=centres) * place.rate,
             steps=list(_codec_steps(context, row, start, trained_network(start.architecture, method))),
             leaves=dict(step.leaves),
             method=method,
@@ -362,6 +365,12 @@ def _median_loss(session: JobSession, number: int) -> float:
 
 def _precisions(terms: RoundTerms) -> str:
     return join(training_team.distinct_precisions(terms.rungs or [terms.rung]))
+
+
+def _usual_rate(rung: str, *, centres: bool) -> float:
+    """Centres keep `RATE` at one bit, because agents already move them five times as fast."""
+    has_one_bit = parse_rung(rung).weight_bits == 1
+    return ONE_BIT_FACTOR * RATE if has_one_bit and not centres else RATE
 
 
 def _codec_steps(context: JobContext, row: Model, start: GlobalModel, trained: Architecture) -> tuple[float, ...]:

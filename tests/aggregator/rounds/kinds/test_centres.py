@@ -209,3 +209,13 @@ def test_a_metered_link_or_a_budget_freezes_the_weights_of_the_top_rung(open_fle
     assert {(Method.parse(offer.method).centres, offer.recipe) for offer in ladder.trainings()} == {
         (bool(birth), "eden:1")
     }
+
+
+@pytest.mark.scenario
+def test_centres_of_one_bit_are_offered_the_usual_rate(open_fleet: Opener) -> None:
+    ladder = fleet_of(open_fleet, "ab")
+    ladder.budget("a", 25)
+    ladder.rest()
+    first = {each.precision: each for each in reversed(ladder.trainings())}
+    assert Method.parse(first["W1A4"].method).centres
+    assert first["W1A4"].learning_rate == first["W8A8"].learning_rate

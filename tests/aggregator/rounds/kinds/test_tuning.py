@@ -342,18 +342,18 @@ def test_one_bit_training_must_not_lose_to_the_untrained_rung(open_fleet: Opener
     ladder = Ladder.of(open_fleet, {"W8A8": (100, 100), "W4A4": (100, 100), "W1A4": (99, 91)})
     ladder.budget("a", 25)
     ladder.rest()
-    assert "fine-tuned W1A4 was worse" in notes(ladder)
+    assert "fine-tuned W1A4@8 was worse" in notes(ladder)
     assert not ladder.rung("W1A4").trained
     assert ladder.runs("a") == "W1A4"
 
 
 @pytest.mark.scenario
-def test_one_bit_offers_have_the_usual_rate_since_earlier_agents_apply_it_to_all_tensors(open_fleet: Opener) -> None:
+def test_all_weights_of_one_bit_are_offered_a_higher_rate(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER, "ab")
     ladder.budget("a", 25)
     ladder.rest()
     first = {each.precision: each.learning_rate for each in reversed(ladder.trainings())}
-    assert first["W1A4"] == first["W8A8"]
+    assert first["W1A4"] == pytest.approx(2.5 * first["W8A8"])
 
 
 @pytest.mark.scenario
@@ -364,7 +364,7 @@ def test_one_bit_training_that_diverges_stops_in_its_first_round(open_fleet: Ope
     ladder.until_training()
     for _ in range(3):  # W4A4 is made meanwhile, since W1A4 only guesses
         ladder.step()
-    assert "fine-tuning of W1A4 has diverged" in notes(ladder)
+    assert "fine-tuning of W1A4@8 has diverged" in notes(ladder)
     assert not any(row.trained for row in ladder.fleet.rows(Model))
 
 
