@@ -2,7 +2,7 @@
 
     scripts/bench/fedavg SETS/{meters,fruit,trail,office}    about 45 minutes
     scripts/bench/fedavg SETS/meters --quick                 the shortest training on both sides
-    scripts/bench/fedavg SETS/meters --only flower --rates 1e-3 --samples 2880 --keep RUNS
+    scripts/bench/fedavg SETS/meters --only flower --rates 1e-3 --samples 2880 8640 --keep RUNS
 
 Both sides run as real processes on loopback, with the same pictures on the same devices: three, or one for each site.
 Flower gets the input size, crop, augmentation and flips of a fleet at W4A4@96. Its rate is chosen at the first length,
@@ -31,7 +31,8 @@ from bench.harness import console, finish, inference_ms, options, scratch
 from edge.data import DataError, load
 
 RATES: Final = (1e-3, 3e-4)
-SAMPLES: Final = (2880, 5760)
+SAMPLES: Final = (8640,)
+"""As many as both runs of a default fleet."""
 QUICK_SAMPLES: Final = 96
 TURNS: Final = 100
 """How often each file is timed."""
