@@ -104,7 +104,7 @@ def test_a_large_loss_is_a_warning_that_names_the_budget_which_avoids_it(ladder:
     (problem,) = alarms(ladder)
     assert (ladder.runs("a"), problem.kind) == ("W1A4", Kind.LOW_ACCURACY)
     assert problem.summary.endswith(f"W1A4@8 {loss}")
-    assert ladder.fleet.device("a").reason.endswith(f"W1A4 {loss}")
+    assert ladder.fleet.device("a").reason.endswith(f"W1A4@8 {loss}")
     assert not set_budget(ladder, 5130).warnings
     assert not alarms(ladder)
 
@@ -145,7 +145,7 @@ def test_the_status_says_which_rung_is_being_made_and_how_far_that_is(open_fleet
     said = *beside_round, ladder.activity("W1A4").text
     may_finish.set()
     ladder.rest()
-    assert said == ("The network is being quantized at W4A4: 50% done.", "W1A4 waits for its turn.")
+    assert said == ("The network is being quantized at W4A4@8: 50% done.", "W1A4@8 waits for its turn.")
 
 
 def test_if_nothing_fits_the_forecast_names_the_rung_that_comes(open_fleet: Opener) -> None:

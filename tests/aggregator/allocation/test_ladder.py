@@ -57,7 +57,7 @@ def test_no_rung_is_made_until_a_device_needs_it(ladder: Ladder) -> None:
 def test_a_device_moves_down_only_after_the_rung_was_measured(ladder: Ladder) -> None:
     """BF-154, BF-155."""
     ladder.budget("a", 60)
-    assert "W4A4 would fit, but devices have not measured its accuracy yet" in ladder.fleet.device("a").reason
+    assert "W4A4@8 would fit, but devices have not measured its accuracy yet" in ladder.fleet.device("a").reason
     while ladder.rung("W4A4").accuracy is None:
         assert ladder.runs("a") == "W8A8"
         ladder.step()

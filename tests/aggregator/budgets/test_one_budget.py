@@ -91,7 +91,7 @@ def test_the_idle_power_that_an_owner_states_is_planned_with(zero: Ladder) -> No
 def test_export_warns_until_the_rung_that_fits_is_ready(zero: Ladder) -> None:
     set_budget(zero, "a", 60)
     with zero.fleet.context.store.reading() as session:
-        assert _over_limits(session)["a"].startswith("its file does not fit yet: W8A8 exceeds its budget; W4A4")
+        assert _over_limits(session)["a"].startswith("its file does not fit yet: W8A8@8 exceeds its budget; W4A4@8")
     zero.rest()
     with zero.fleet.context.store.reading() as session:
         assert not _over_limits(session)

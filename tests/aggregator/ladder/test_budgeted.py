@@ -70,7 +70,7 @@ def test_a_rung_waits_for_the_energy_of_a_device_whose_pictures_it_needs(ladder:
     assert work(ladder, "a") == {"sums W8A8"}
     problem = problems(ladder.fleet)[Kind.WORK_WAITS]
     assert (problem.devices, problem.needs_attention) == (("a",), False)
-    assert "W4A4 waits for a to save up energy" in ladder.says()
+    assert "W4A4@8 waits for a to save up energy" in ladder.says()
     device.say_birth(lacks_energy=False)
     assert work(ladder, "a") == {"sums W4A4 later", "score W4A4 later", "score W8A8 later"}
     assert ladder.runs("b") == "W4A4"

@@ -60,7 +60,7 @@ def test_what_a_device_decides_is_shown_with_its_rung(open_fleet: Opener) -> Non
     report(device, task=offer.task, note="training is paused")
     assert (
         ladder.activity().text
-        == "W8A8 is being fine-tuned: devices are training on their pictures. a reports: training is paused."
+        == "W8A8@8 is being fine-tuned: devices are training on their pictures. a reports: training is paused."
     )
 
     device.send(TOPICS.response("a", offer.task), Decline(offer.task, DeclineReason.SLEEPING, "battery at 70 %", 600.0))

@@ -77,7 +77,7 @@ def test_a_small_fleet_requires_a_gain_at_eight_bits(open_fleet: Opener, require
     ladder = Ladder.of(open_fleet, {"W8A8": (80, after)}, devices, required_gain=required)
     ladder.rest()
     assert bool(ladder.released().trained) == is_used
-    assert ("fine-tuned W8A8 gained too little on 25 validation pictures" in notes(ladder)) != is_used
+    assert ("fine-tuned W8A8@8 gained too little on 25 validation pictures" in notes(ladder)) != is_used
     with ladder.fleet.context.store.reading() as session:
         assert (recent(session, ladder.fleet.context)[0].state == "rejected") != is_used
 
@@ -125,7 +125,7 @@ def test_a_paused_round_that_nobody_needs_does_not_wait_for_its_devices(open_fle
     assert ladder.fleet.rows(Round)[-1].ending == Ending.PAUSED
     ladder.budget("a", MAINS_J_PER_DAY)
     ladder.rest()
-    assert ladder.fleet.rows(Round)[-1].note == "no device needed W4A4 any more"
+    assert ladder.fleet.rows(Round)[-1].note == "no device needed W4A4@8 any more"
 
 
 @pytest.mark.slow
