@@ -26,7 +26,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 LAST_ROUND = 31
 """Of the main fleet."""
-CENTRES_BYTES = range(5000, 7000)
+CENTRES_BYTES = range(3000, 5000)
+"""The stored update is larger, since it still has the moments."""
 
 
 @pytest.fixture
