@@ -109,7 +109,8 @@ def first(
 ) -> Schedule:
     """Return the schedule of a new training. If several `rungs` share it, it takes half as long as they would alone.
 
-    `may_go_on` says whether the fleet has the energy and the bytes for a second run.
+    `may_go_on` says whether the fleet has the energy and the bytes for a second run. The first run decides that, so
+    a trainer that is briefly away later does not cost the rung its second run.
     """
     wanted = job.passes_per_picture * pictures
     rounds = ROUNDS
@@ -121,8 +122,6 @@ def first(
         round_passes = ceil(wanted / rounds)
     longer = max(1, rungs / 2)
     rate_share, length = _rate_and_length(session, job, rung)
-    if not may_go_on:
-        length = 1
     goes_on = may_go_on and length == 1 and bool(job.passes_per_picture)
     return Schedule(int(rounds * longer), 0, rate_share, round_passes, length, goes_on)
 
@@ -163,7 +162,7 @@ def is_unfinished(session: JobSession, job: Job, last: Round) -> bool:
     is_in_use = any(last.number in row.trained_in for row in versions.released(session).values())
     if schedule.is_second or not (is_in_use and job.passes_per_picture):
         return False
-    return terms_of(last).outcome == Outcome.GAINED or (schedule.goes_on and not stored_devices.count_metered(session))
+    return terms_of(last).outcome == Outcome.GAINED or _gets_second_run(session, schedule)
 
 
 def note_outcome(session: JobSession, candidate: Model, outcome: Outcome) -> None:
@@ -186,5 +185,9 @@ def _rate_and_length(session: JobSession, job: Job, rung: str) -> tuple[float, i
             before = of_stored(session, last)
             if has_diverged(last):
                 return before.rate_share * SLOWER, before.length
-            return before.rate_share, SECOND_LENGTH if before.goes_on else 1
+            return before.rate_share, SECOND_LENGTH if _gets_second_run(session, before) else 1
     return 1.0, 1
+
+
+def _gets_second_run(session: JobSession, first_run: Schedule) -> bool:
+    return first_run.goes_on and not stored_devices.count_metered(session)

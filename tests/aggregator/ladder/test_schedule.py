@@ -125,6 +125,21 @@ def test_the_second_run_rests_and_survives_a_restart_but_not_a_metered_link(open
 
 
 @pytest.mark.scenario
+def test_the_second_run_follows_although_the_trainer_with_ample_energy_is_away_at_first(open_fleet) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (90, 91, 92)}, "b", passes_per_picture=3.0, batch=8)
+    ladder.join_on_budget("a", 10_000.0)
+    ladder.rest()
+    ladder.sleep("b")
+    ladder.fleet.clock.pass_(86_400)
+    before = len(ladder.trainings("a"))
+    while len(ladder.trainings("a")) == before:
+        assert ladder.step()
+    ladder.wake("b")
+    ladder.rest()
+    assert [row.terms["length"] for row in ladder.fleet.rows(Round) if row.kind == "tune"][ROUNDS:] == [2] * ROUNDS
+
+
+@pytest.mark.scenario
 def test_a_long_training_is_not_repeated_after_the_operator_has_gone_back(open_fleet: Opener) -> None:
     ladder = fleet_of(open_fleet, {"W8A8": (70, 80, 85)})
     ladder.rest()
