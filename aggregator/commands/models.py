@@ -1,6 +1,7 @@
 """Commands that list, download and roll back model versions, and name their classes."""
 
 from dataclasses import fields
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 from urllib.parse import quote
@@ -10,7 +11,7 @@ from rich.console import Group, RenderableType
 
 from aggregator.api.client import Client, ClientError
 from aggregator.api.columns import Columns
-from aggregator.api.words import Json, is_unused, not_offered, rung_namer, size, unused_rungs
+from aggregator.api.words import Json, is_unused, not_offered, rung_heading, rung_namer, size, unused_rungs
 from aggregator.commands.console import (
     JobOption,
     JsonOption,
@@ -49,8 +50,10 @@ def models(
         newest = {model.get("rung"): model for model in reversed(found) if model["exports"]}
         for model in newest.values() or found[:1]:
             download_newest(server, model, download)
-    show(found, _model_table, as_json=as_json)
-    if not as_json and found and "rung" in found[0] and (ladder := server.get(query("/ladder", job=job)))["rungs"]:
+    may_have_ladder = not as_json and found and "rung" in found[0]
+    ladder = server.get(query("/ladder", job=job)) if may_have_ladder else {}
+    show(found, partial(_model_table, heading=rung_heading(ladder.get("rungs"))), as_json=as_json)
+    if ladder.get("rungs"):
         show(ladder, _ladder_table, as_json=False)
 
 
@@ -83,10 +86,10 @@ def _accuracy(row: Json) -> str:
     return "" if row["accuracy"] is None else f"{row['accuracy']:.1%}"
 
 
-def _model_table(answer: list[Json]) -> RenderableType:
+def _model_table(answer: list[Json], heading: str) -> RenderableType:
     columns: Columns = {
         "version": "version",
-        "precision": lambda row: row.get("name") or row["precision"],
+        heading: lambda row: row.get("name") or row["precision"],
         "size": lambda row: size(row["model_bytes"]),
         "accuracy": _accuracy,
         "pictures checked": "pictures",

@@ -72,7 +72,7 @@ def test_test_pictures_show_the_change_and_are_not_asked_for(home) -> None:
     before = pretrained.evaluate(home / "set").accuracy
     after = model.evaluation.accuracy
     summary = model.trainings[-1].summary
-    assert summary.endswith(f"On the test pictures: {before:.0%} before fine-tuning, {after:.0%} after")
+    assert summary.endswith(f"On the test pictures: {before:.0%} before any fine-tuning, {after:.0%} in the end")
     assert "Add " not in summary
     assert "unproven" not in summary
 

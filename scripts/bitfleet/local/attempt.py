@@ -159,7 +159,7 @@ def _require_possible(job: Job, classes: int, rung: str | None) -> None:
         raise Error(f"{classes:,} classes: expected at most {job.network.classes:,}")
     names = list(map(str, (TOP, *job.lower_rungs)))
     if rung is not None and rung not in names:
-        raise Error(f"rung = {rung!r}: expected one of {', '.join(names)}")
+        raise Error(f"rung = {rung!r}: expected one of {', '.join(map(job.rung_name, names))}")
 
 
 def _require_a_fit(rungs: Sequence[Rung], birth: Birth, board: str | None) -> None:

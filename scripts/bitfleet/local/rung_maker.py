@@ -5,11 +5,13 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Final
 
+from aggregator.ladder.training.schedule import SECOND_LENGTH
 from aggregator.ladder.turns import words as turn_words
 from aggregator.models import evaluation as held_back
 from aggregator.policy.reasons import Why
 from aggregator.storage.tables import Export, Round
 from aggregator.storage.tables import Model as Version
+from aggregator.tasks.planning import terms_of
 from bitfleet._training_pictures import sample_facts
 from bitfleet.errors import Error
 from bitfleet.evaluation import Evaluation, Prediction
@@ -157,7 +159,7 @@ class RungMaker:
         file = self.device.before_fine_tuning(rung)
         if file is None or after is None or (before := self._test(file)) is None:
             return ""
-        return f"On the test pictures: {before.accuracy:.0%} before fine-tuning, {after.accuracy:.0%} after"
+        return f"On the test pictures: {before.accuracy:.0%} before any fine-tuning, {after.accuracy:.0%} in the end"
 
     @property
     def _trains(self) -> bool:
@@ -169,8 +171,7 @@ class RungMaker:
         try:
             while not self.steps.is_interrupted and (offer := self._next_offer()):
                 rung = self._rung_of(offer)
-                left_s = self.costs.seconds_left(self.fleet.context, offer)
-                self.steps.begin(_describe(offer, self._named(rung), left_s))
+                self.steps.begin(self._describe(offer, rung))
                 tuned = rung if is_tuning(offer) else tuned
                 self.costs.measure(self.device.work, offer)
         except KeyboardInterrupt:
@@ -188,17 +189,19 @@ class RungMaker:
         with self.fleet.context.store.reading() as session:
             return session.get_one(Version, session.get_one(Round, offer.round).base_version).rung
 
+    def _describe(self, offer: Offer, rung: str) -> str:
+        with self.fleet.context.store.reading() as session:
+            is_second_run = terms_of(session.get_one(Round, offer.round)).length == SECOND_LENGTH
+        doing = "trying flips" if offer.probes else DOING.get(kind_of(offer), "training")
+        text = f"{doing} at {self._named(rung)}, {'second run, ' if is_second_run else ''}round {offer.round}"
+        left_s = self.costs.seconds_left(self.fleet.context, offer)
+        return f"{text}, about {span(left_s)} left in all" if left_s else text
+
     def _on_quantizing(self, rung: str, fraction: float) -> None:
         self.steps.on_quantizing(self._named(rung), fraction)
 
     def _named(self, rung: str) -> str:
         return self.fleet.context.job.rung_name(rung)
-
-
-def _describe(offer: Offer, rung: str, left_s: float) -> str:
-    doing = "trying flips" if offer.probes else DOING.get(kind_of(offer), "training")
-    text = f"{doing} at {rung}, round {offer.round}"
-    return f"{text}, about {span(left_s)} left" if left_s else text
 
 
 def _finished(onnx: bytes, accuracy: Accuracy, tested: Evaluation | None, steps: Steps) -> Model:
