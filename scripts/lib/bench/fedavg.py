@@ -1,6 +1,6 @@
 """Compare a fleet's whole job with Flower's FedAvg of the whole ResNet18 in PyTorch, followed by ONNX Runtime's int8.
 
-    scripts/bench/fedavg SETS/{meters,fruit,trail,office}    about 45 minutes
+    scripts/bench/fedavg SETS/{meters,fruit,trail,office}    about an hour
     scripts/bench/fedavg SETS/meters --quick                 the shortest training on both sides
     scripts/bench/fedavg SETS/meters --only flower --rates 1e-3 --samples 2880 8640 --keep RUNS
 
