@@ -1,12 +1,12 @@
 """Routes of the HTTP API for devices: their state, logs, budgets, quarantine and removal."""
 
+from contextlib import suppress
 from dataclasses import asdict
 from http import HTTPStatus
 from typing import Annotated
 
 from anyio import from_thread
 from fastapi import Depends, Query, Request
-from pydantic import AfterValidator
 
 from aggregator.api import device_schemas, fleet_commands, leaf_routes, queries
 from aggregator.api.auth import ApiDep
@@ -18,17 +18,10 @@ from aggregator.api.routing import MISSING, DeviceName, found, reading_router, r
 from aggregator.context import LOG_WAIT_S
 from aggregator.coordinator import Busy
 from protocol.errors import Unsupported
-from protocol.model._rung_names import parse_typed
+from protocol.model._rung_names import TYPED_PATTERN
 
 reading = reading_router()
 writing = writing_router(Depends(at_its_leaf))
-
-
-def _rung(typed: str) -> str:
-    try:
-        return typed and str(parse_typed(typed))
-    except Unsupported as error:
-        raise ValueError(str(error)) from error
 
 
 @reading.get("/devices", responses=PAGED)
@@ -38,7 +31,7 @@ def devices(
     pager: PagerDep,
     name: Annotated[str, Query(max_length=64, description="part of the id or name")] = "",
     status: Annotated[str, Query(pattern="^(online|offline|quarantined|revoked|)$")] = "",
-    precision: Annotated[str, Query(description="a rung or a precision, such as W4A4@96"), AfterValidator(_rung)] = "",
+    precision: Annotated[str, Query(pattern=f"^({TYPED_PATTERN}|)$", description="a rung, such as W4A4@96")] = "",
     group: Annotated[str, Query(max_length=64)] = "",
     job: Annotated[str, Query(max_length=64)] = "",
 ) -> list[device_schemas.DeviceView]:
@@ -47,7 +40,9 @@ def devices(
     A root aggregator lists its own devices first, then those of each reachable leaf.
     """
     window = pager.window
-    only = queries.DeviceFilter(name, status, precision, group, job).in_fleet(api.fleet)
+    only = queries.DeviceFilter(name, status, precision, group, job)
+    with suppress(Unsupported):  # a rung that cannot exist, such as W99A8, matches no device
+        only = only.in_fleet(api.fleet)
     if leaf_routes.is_in_leaves(window):
         page: Page[device_schemas.DeviceView] = Page([])
     else:

@@ -1,12 +1,16 @@
 """A rung at the network's own size is stored as `W8A8`. People read, and may type, `W8A8@224`."""
 
 from collections.abc import Callable
+from typing import Final
 
 from protocol import networks
 from protocol.errors import Unsupported
 from protocol.model.architecture import Architecture
 from protocol.model.precision import FP32, Precision
 from protocol.model.rungs import Resized, parse_rung, precision_of
+
+TYPED_PATTERN: Final = "([Ff][Pp]32|[Ww][0-9]{1,2}[Aa][0-9]{1,2})(@[0-9]{1,5})?"
+"""The shape of a typed rung, for the API's schema. `parse_typed` also checks the numbers."""
 
 RungNamer = Callable[[str], str]
 """Turns a rung's stored name into the one that people read. `str` leaves it as it is."""

@@ -242,7 +242,7 @@ sys.exit(not (3, 11) <= sys.version_info < (3, 15) or bool(sysconfig.get_config_
         fi
     done
     [ -z "$found" ] || stop "$found lacks its venv module: on Debian and Ubuntu, sudo apt install $found-venv"
-    if python3 -VV 2>&1 | grep -q free-threading; then
+    if [[ $(python3 -VV 2>&1) == *free-threading* ]]; then
         stop "python3 is free-threaded, which bitfleet does not support: install the standard build of Python 3.13"
     fi
     stop "Python 3.11 to 3.14 is needed, and python3 is '$(python3 --version 2>&1 | tail -n 1)': install Python 3.13." \

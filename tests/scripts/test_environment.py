@@ -360,6 +360,8 @@ def test_an_unsuitable_python_is_reported(new: Place) -> None:
     new.python("python3.13", 'echo "Python 3.10.13"; exit 1')
     new.python("python3", 'echo "Python 3.10.13"; exit 1')
     assert "Python 3.11 to 3.14 is needed, and python3 is 'Python 3.10.13'" in new.fails()
+    new.python("python3", 'echo "Python 3.14.0 free-threading build"; exit 1')
+    assert "python3 is free-threaded" in new.fails()
 
 
 @pytest.mark.linux

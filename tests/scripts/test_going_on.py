@@ -383,7 +383,8 @@ def test_ctrl_c_keeps_the_first_run_of_a_fine_tuning(home, work, tmp_path, monke
     else:
         assert [each.state for each in fine_tune().trainings] == ["in-use"]
         assert "keeping the last validated result" in caplog.text
-    assert any(step.endswith(" left") for step in steps)
+    assert any(step.endswith(" left in all") for step in steps)
+    assert any("second run" in step for step in steps) == (rounds > ROUNDS)
 
 
 def test_an_unfinished_search_keeps_a_better_model_of_the_same_pictures(home, tmp_path) -> None:

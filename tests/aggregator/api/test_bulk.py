@@ -142,6 +142,7 @@ def test_commands_select_and_filter_by_group(http: httpx.Client) -> None:
     assert "w1a8, w2a8 are revoked" in run_command(http, "revoke", "--group", "yard")
     assert run_command(http, "devices", "--group", "yard") == "No matching device.\n"
     is_problem(http.get("/api/v1/devices?precision=foo"), 422, "precision")
+    assert http.get("/api/v1/devices?precision=W99A8").json() == []
 
 
 @pytest.mark.processes
