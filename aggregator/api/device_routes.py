@@ -1,6 +1,5 @@
 """Routes of the HTTP API for devices: their state, logs, budgets, quarantine and removal."""
 
-from contextlib import suppress
 from dataclasses import asdict
 from http import HTTPStatus
 from typing import Annotated
@@ -17,7 +16,6 @@ from aggregator.api.paging import PAGED, Page, PagerDep
 from aggregator.api.routing import MISSING, DeviceName, found, reading_router, require_device, writing_router
 from aggregator.context import LOG_WAIT_S
 from aggregator.coordinator import Busy
-from protocol.errors import Unsupported
 from protocol.model._rung_names import TYPED_PATTERN
 
 reading = reading_router()
@@ -40,9 +38,7 @@ def devices(
     A root aggregator lists its own devices first, then those of each reachable leaf.
     """
     window = pager.window
-    only = queries.DeviceFilter(name, status, precision, group, job)
-    with suppress(Unsupported):  # a rung that cannot exist, such as W99A8, matches no device
-        only = only.in_fleet(api.fleet)
+    only = queries.DeviceFilter(name, status, precision, group, job).in_fleet(api.fleet)
     if leaf_routes.is_in_leaves(window):
         page: Page[device_schemas.DeviceView] = Page([])
     else:

@@ -46,6 +46,7 @@ from aggregator.storage.tables import (
     Update,
 )
 from aggregator.tasks import newest_round, quarantine
+from protocol.errors import Unsupported
 from protocol.model._rung_names import parse_typed, stored_name
 from protocol.networks import pretrained_of
 from protocol.wire.messages import Purpose, Status
@@ -76,10 +77,13 @@ class DeviceFilter:
     jobs_without_size: Collection[str] = ()
 
     def in_fleet(self, fleet: FleetContext) -> "DeviceFilter":
-        """Read `precision` as people type it. Raises Unsupported."""
+        """Read `precision` as people type it. A rung that cannot exist, such as W99A8, matches no device."""
         if not self.precision:
             return self
-        rung = str(parse_typed(self.precision))
+        try:
+            rung = str(parse_typed(self.precision))
+        except Unsupported:
+            return self
         jobs = [name for name, context in fleet.jobs.items() if stored_name(rung, context.job.network) != rung]
         return replace(self, precision=rung, jobs_without_size=jobs)
 

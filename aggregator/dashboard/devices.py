@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -48,7 +47,6 @@ from aggregator.health import Problem
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
 from protocol.cli.text import plural
-from protocol.errors import Unsupported
 
 STEP: Final = 50
 STATES: Final = {"": "All", "revoked": "Removed"}
@@ -76,9 +74,7 @@ class View:
             **{name: query.get(name, "") for name in ("name", "status", "precision", "group")},
             job=context.api.context.name,
             ids=(self.problem.devices if self.problem else ()) if kind else None,
-        )
-        with suppress(Unsupported):  # it then matches no device
-            only = only.in_fleet(fleet)
+        ).in_fleet(fleet)
         self.filter = only
         by = ORDERS.get(order.lstrip("-"))
         window = Window(context.shown(STEP))
