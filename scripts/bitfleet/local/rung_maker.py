@@ -5,13 +5,12 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Final
 
-from aggregator.ladder.training.schedule import SECOND_LENGTH
+from aggregator.ladder.training.schedule import Schedule, of_round
 from aggregator.ladder.turns import words as turn_words
 from aggregator.models import evaluation as held_back
 from aggregator.policy.reasons import Why
 from aggregator.storage.tables import Export, Round
 from aggregator.storage.tables import Model as Version
-from aggregator.tasks.planning import terms_of
 from bitfleet._training_pictures import sample_facts
 from bitfleet.errors import Error
 from bitfleet.evaluation import Evaluation, Prediction
@@ -170,8 +169,8 @@ class RungMaker:
         tuned = ""
         try:
             while not self.steps.is_interrupted and (offer := self._next_offer()):
-                rung = self._rung_of(offer)
-                self.steps.begin(self._describe(offer, rung))
+                rung, place = self._rung_and_schedule(offer)
+                self.steps.begin(self._describe(offer, rung, place))
                 tuned = rung if is_tuning(offer) else tuned
                 self.costs.measure(self.device.work, offer)
         except KeyboardInterrupt:
@@ -185,15 +184,15 @@ class RungMaker:
     def _next_offer(self) -> Offer | None:
         return self.fleet.next_offers(self._on_quantizing).get(self.device.name)
 
-    def _rung_of(self, offer: Offer) -> str:
+    def _rung_and_schedule(self, offer: Offer) -> tuple[str, Schedule]:
         with self.fleet.context.store.reading() as session:
-            return session.get_one(Version, session.get_one(Round, offer.round).base_version).rung
+            row = session.get_one(Round, offer.round)
+            base = session.get_one(Version, row.base_version)
+            return base.rung, of_round(row, base)
 
-    def _describe(self, offer: Offer, rung: str) -> str:
-        with self.fleet.context.store.reading() as session:
-            is_second_run = terms_of(session.get_one(Round, offer.round)).length == SECOND_LENGTH
+    def _describe(self, offer: Offer, rung: str, place: Schedule) -> str:
         doing = "trying flips" if offer.probes else DOING.get(kind_of(offer), "training")
-        text = f"{doing} at {self._named(rung)}, {'second run, ' if is_second_run else ''}round {offer.round}"
+        text = f"{doing} at {self._named(rung)}, {'second run, ' if place.is_second else ''}round {offer.round}"
         left_s = self.costs.seconds_left(self.fleet.context, offer)
         return f"{text}, about {span(left_s)} left in all" if left_s else text
 
