@@ -158,7 +158,7 @@ def _working(session: JobSession, current: Round) -> list[_Worker]:
 
 
 def _usual_s(session: JobSession, current: Round, rung: str) -> float | None:
-    """Return how long this rung's last rounds of the same kind took.
+    """Return how long this rung's last rounds of the same kind took, scaled to this round's length.
 
     Sums have no usual time: a new backbone takes a pass over all pictures, and a new label takes a moment.
     """
@@ -166,5 +166,5 @@ def _usual_s(session: JobSession, current: Round, rung: str) -> float | None:
         return None
     is_alike = (Round.kind == current.kind) & (columns.ROUND_RUNG == rung) & (Round.state == RoundState.ANNOUNCED)
     earlier = session.scalars(select(Round).where(is_alike).order_by(Round.number.desc()).limit(_EARLIER_ROUNDS)).all()
-    durations_s = [row.closed_at - _began_at(session, row) for row in earlier if row.closed_at]
-    return median(durations_s) if durations_s else None
+    durations_s = [(row.closed_at - _began_at(session, row)) / terms_of(row).length for row in earlier if row.closed_at]
+    return median(durations_s) * terms_of(current).length if durations_s else None

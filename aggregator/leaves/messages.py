@@ -113,6 +113,10 @@ class RoundTerms:
     goes_on: bool = False
 
     @property
+    def is_second_run(self) -> bool:
+        return self.length > 1
+
+    @property
     def update_architecture(self) -> str:
         """The network that the updates of a fine-tuning round name. Empty in other kinds of round."""
         return self.architecture and trained_network(self.architecture, self.method).spec

@@ -46,4 +46,7 @@ def _work(row: Round, rung: str, named: RungNamer) -> str:
 def _step(row: Round, rung: str, named: RungNamer) -> str:
     terms = terms_of(row)
     names = " and ".join(map(named, terms.rungs)) or rung
-    return f"{names}, step {terms.rounds_done + 1} of {terms.rounds}" if terms.rounds else names
+    if not terms.rounds:
+        return names
+    run = "second run, " if terms.is_second_run else ""
+    return f"{names}, {run}step {terms.rounds_done + 1} of {terms.rounds}"

@@ -203,7 +203,7 @@ def _view(
         ended_at=max(row.closed_at or row.opened_at for row in rows) if is_over else None,
         results=[complete(result) for entry in entries for result in entry.results.values()],
         cost=_cost(entries) if is_complete else None,
-        is_second_run=terms_of(training.tuning[0]).length > 1,
+        is_second_run=terms_of(training.tuning[0]).is_second_run,
     )
 
 

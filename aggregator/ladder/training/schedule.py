@@ -175,7 +175,7 @@ def note_outcome(session: JobSession, candidate: Model, outcome: Outcome) -> Non
 def is_second_run(session: JobSession, candidate: Model) -> bool:
     """Whether a trained version comes from its rung's second run."""
     last = session.get(Round, candidate.trained_in[-1]) if candidate.trained_in else None
-    return last is not None and terms_of(last).rung == candidate.rung and of_stored(session, last).is_second
+    return last is not None and terms_of(last).rung == candidate.rung and terms_of(last).is_second_run
 
 
 def _rate_and_length(session: JobSession, job: Job, rung: str) -> tuple[float, int]:

@@ -5,11 +5,12 @@ from sqlalchemy import select
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import LADDER, Ladder
 
-from aggregator.api import fleet_commands
+from aggregator.api import fleet_commands, progress
 from aggregator.config import load
 from aggregator.ladder.training.history import recent
 from aggregator.ladder.training.rungs import ROUNDS
 from aggregator.policy.reasons import Ending, Why
+from aggregator.rounds.summary import summary
 from aggregator.storage.tables import Round
 
 LEVEL = {"W8A8": (90, 90)}
@@ -101,6 +102,21 @@ def test_pictures_that_arrive_during_a_run_get_another(open_fleet: Opener) -> No
     for _ in range(2):
         ladder.rest()
     assert first_rates(ladder) == [1, 1]
+
+
+@pytest.mark.scenario
+def test_the_second_run_is_named_and_expected_to_take_twice_as_long(open_fleet: Opener) -> None:
+    ladder = small_fleet(open_fleet, 90, 91, 92)
+    fleet = ladder.fleet
+    while not any(row.terms.get("length") == 2 for row in fleet.rows(Round)):
+        fleet.clock.pass_(20)
+        ladder.step()
+        fleet.run_and_quantize()
+    with fleet.context.store.reading() as session:
+        now = progress.read(session, fleet.context)
+    assert (now.step, now.left_s) == ("Second run, step 1 of 4.", pytest.approx(ROUNDS * 2 * 20, abs=1))
+    first, *_, second = (summary(row) for row in fleet.rows(Round) if row.kind == "tune")
+    assert (first, second) == ("fine-tuned W8A8, step 1 of 4", "fine-tuning W8A8, second run, step 1 of 4")
 
 
 @pytest.mark.scenario
