@@ -253,8 +253,11 @@ def _possible_trainers(session: JobSession, context: JobContext, base: Model, ro
 def _objection(rung: str, found: Judgement, comparison: Comparison) -> str:
     if found is Judgement.NOT_COMPARED:
         return f"fine-tuned {rung} was not used: no device had compared it on validation pictures"
-    before = comparison.before
-    after = comparison.after
-    values = f"validation score {after.validation_score:.2f}, before {before.validation_score:.2f}"
-    verdict = "gained too little" if outcome_of(comparison) is Outcome.UNPROVEN else "was worse"
-    return f"fine-tuned {rung} {verdict} on {after.held_back} validation pictures: {values}"
+    before = round(comparison.before.validation_score, 2)
+    after = round(comparison.after.validation_score, 2)
+    if outcome_of(comparison) is Outcome.UNPROVEN:
+        verdict = "gained too little"
+    else:
+        verdict = "was slightly worse" if after == before else "was worse"
+    values = f"validation score {after:.2f}, before {before:.2f}"
+    return f"fine-tuned {rung} {verdict} on {comparison.after.held_back} validation pictures: {values}"

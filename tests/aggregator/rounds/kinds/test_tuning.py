@@ -14,7 +14,10 @@ from aggregator.ladder.training.history import recent
 from aggregator.ladder.training.rungs import ROUNDS
 from aggregator.models.trainable import trainable
 from aggregator.mqtt.presence import GRACE_S
+from aggregator.policy.candidates import Judgement
 from aggregator.policy.reasons import Ending, Why
+from aggregator.policy.snapshot import Comparison
+from aggregator.rounds.kinds.score import _objection
 from aggregator.settings.mains import MAINS_J_PER_DAY
 from aggregator.storage import uploads
 from aggregator.storage.disk_space import Keep
@@ -24,6 +27,7 @@ from export.calibration import synthetic
 from export.calibration.calibrate import calibrated
 from export.reference import reference_of
 from export.weights import Weights
+from protocol.classifier.held_out import Score
 from protocol.model.initial import initial_tensors
 from protocol.model.precision import FP32, Precision
 from protocol.networks import resnet18_layout
@@ -66,6 +70,13 @@ def test_a_rung_that_training_makes_worse_stays_as_it_was(open_fleet: Opener) ->
     released = ladder.fleet.rows(Model)[1]
     assert released.digest in ladder.fleet.shared.blobs
     assert released.held_out in ladder.fleet.shared.blobs
+
+
+def test_a_loss_that_the_rounded_scores_hide_is_called_slight() -> None:
+    comparison = Comparison(Score(25, 22, 25, 44.1), Score(25, 22, 25, 44.0), tolerates_chance=False)
+    assert _objection("W4A4@96", Judgement.NO_BETTER, comparison) == (
+        "fine-tuned W4A4@96 was slightly worse on 25 validation pictures: validation score 1.76, before 1.76"
+    )
 
 
 @pytest.mark.scenario
