@@ -81,15 +81,23 @@ def devices(
     [bold]bitfleet device list --status offline --group lab[/bold]
     """
     precision = precision and str(parse_typed(precision))
-    found = server.every(query("/devices", name=name, status=status, precision=precision, group=group, job=job))
+    matching = partial(query, "/devices", name=name, status=status, group=group, job=job)
+    found = server.every(matching(precision=precision))
     if found or as_json:
         show(found, device_table, as_json=as_json)
+    elif precision and (sized := _with_sizes(precision, server.every(matching()))):
+        say(f"No matching device. Did you mean {' or '.join(sized)}?")
     elif name or status or precision or group or job:
         say("No matching device.")
     else:
         waiting = [each for each in server.get("/problems")["problems"] if each["kind"] == "approval"]
         lines = [shown(f"{each['summary']}: {each['command']}") for each in waiting]
         console().print(Group(*lines) if waiting else device_table([], server.url))
+
+
+def _with_sizes(precision: str, rows: list[Json]) -> list[str]:
+    """List the devices' rungs that have this precision at a smaller input size."""
+    return sorted({row["precision"] for row in rows if row["precision"].startswith(f"{precision}@")})
 
 
 def device_table(answer: list[Json], url: str = "") -> RenderableType:

@@ -5,6 +5,7 @@ from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import LADDER, Ladder
 
 from aggregator.policy.reasons import Wait, Why
+from aggregator.storage.tables import Device
 
 RIGHT = {"W8A8": (100,), "W4A4": (92, 92)}
 
@@ -23,6 +24,16 @@ def test_devices_are_filtered_by_the_name_that_the_list_prints(open_fleet: Opene
         heading, row, *_ = run_command(http, "devices", "--precision", "w8a8@8").splitlines()
     assert "rung" in heading.split()
     assert "W8A8@8" in row.split()
+
+
+def test_a_filter_without_a_size_suggests_the_smaller_rung(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, RIGHT)
+    ladder.rest()
+    with ladder.fleet.context.store.transaction() as session:
+        session.get_one(Device, "a").precision = "W4A4@4"
+    with client_of(api_context_of(ladder.fleet)) as http:
+        assert run_command(http, "devices", "--precision", "w4a4") == "No matching device. Did you mean W4A4@4?\n"
+        assert run_command(http, "devices", "--precision", "w4a4", "--group", "yard") == "No matching device.\n"
 
 
 def test_a_class_that_is_named_like_a_rung_keeps_its_name() -> None:
