@@ -9,7 +9,7 @@ from pydantic import Field
 from aggregator import devices, ladder
 from aggregator.context import JobContext
 from aggregator.devices.failures import decline_detail
-from aggregator.ladder import requests, stages
+from aggregator.ladder import few_bits, requests, stages
 from aggregator.ladder.stages import Stage
 from aggregator.ladder.training import paused_training
 from aggregator.models import quantizing, versions
@@ -63,13 +63,19 @@ def of_rungs(session: JobSession, context: JobContext, also: Sequence[str] = ())
             rung=name,
             code=wait.why,
             text=" ".join([sentence, *_from_devices(session, context, wait.why, rounds)]),
-            is_busy=found[0].is_busy if wait.why is Why.SHARES_TRAINING else wait.why in _BUSY,
+            is_busy=_is_busy(context, name, wait.why, found),
             stage=stages.of(newest[name]) if name in newest else None,
             requested=name in requested,
             training_requested=requested.get(name, False),
         )
         found.append(activity)
     return found
+
+
+def _is_busy(context: JobContext, rung: str, why: Why, above: Sequence[RungActivity]) -> bool:
+    """A rung that waits for another one's training is busy while that one is."""
+    leader = {Why.SHARES_TRAINING: TOP_RUNG, Why.AWAITS_TEACHER: few_bits.teacher_of(context.job, rung)}.get(why)
+    return next((each.is_busy for each in above if each.rung == leader), why in _BUSY)
 
 
 def _rung_of_open_round(session: JobSession) -> str:

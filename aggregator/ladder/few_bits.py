@@ -1,7 +1,8 @@
 """Rungs below four bits, which are fitted to a teacher (`export.calibration.refit`).
 
 The first teacher is the pretrained network. Whenever the four-bit rung of the same size has been trained, it teaches a
-candidate. That inherits its rounds of training, so it is withdrawn together with them.
+candidate. That inherits its rounds of training, so it is withdrawn together with them. The teacher's runs take the
+place of the rung's own second run.
 """
 
 from aggregator import ladder
@@ -19,13 +20,19 @@ from export.calibration.refit import can_refit
 from protocol.model.rungs import at_four_bits, needs_training, parse_rung
 
 
+def teacher_of(job: Job, rung: str) -> str:
+    """Name the four-bit rung that can teach a rung. Empty if it takes no teacher."""
+    precision = parse_rung(rung)
+    return str(at_four_bits(precision)) if needs_training(precision) and can_refit(job.network) else ""
+
+
 def untried_teacher(session: JobSession, job: Job, rung: str) -> Model | None:
     """Return the trained four-bit version that a rung is due to be fitted to, if there is one."""
-    if not (needs_training(parse_rung(rung)) and can_refit(job.network)):
+    if not (name := teacher_of(job, rung)):
         return None
     released = versions.released(session)
     own = released.get(rung)
-    teacher = released.get(str(at_four_bits(parse_rung(rung))))
+    teacher = released.get(name)
     if own is None or teacher is None or not teacher.trained_in or teacher.trained_in[-1] in own.trained_in:
         return None
     if ladder.is_withdrawn(session, teacher) or ladder.is_withdrawn(session, own):
@@ -55,6 +62,12 @@ def derive(context: JobContext, number: int, rung: str) -> None:
     made = Round(note=f"{named(rung)} was made from the fine-tuned {named(teacher.rung)}", base_version=teacher.version)
     made.terms = {"rung": rung, "scored": teacher.backbone}
     candidates.record(context, made, row, candidates.features(context, row))
+
+
+def is_derived(session: JobSession, row: Model) -> bool:
+    """Whether a version has the weights that were fitted to its trained teacher, with no training of its own."""
+    last = session.get(Round, row.trained_in[-1]) if row.trained_in else None
+    return last is not None and needs_training(parse_rung(row.rung)) and terms_of(last).rung != row.rung
 
 
 def is_derived_since(row: Model | None, training: Round) -> bool:

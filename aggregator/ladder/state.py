@@ -104,6 +104,7 @@ def _rung(
         has_start=row is not None and row.is_inherited,
         has_teacher=teacher is not None,
         is_superseded=is_moving or (row is not None and few_bits.is_discarded(view.session, row)),
+        teacher=few_bits.teacher_of(view.context.job, rung),
     )
 
 

@@ -5,7 +5,7 @@ turns: each model in use gets the new labels, then one round does something else
 """
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from aggregator.policy import training
 from aggregator.policy.actions import Action, Derive, MakeRung, Measure, ShareLayers, Solve, TurnPictures
@@ -59,8 +59,7 @@ def _reason(fleet: Snapshot, rung: RungState) -> Wait:
         return queued
     if rung.candidate is not None and not rung.candidate.is_in_training and rung.is_wanted:
         return Wait(Why.BEING_TRIED, rung.name)
-    paused = fleet.paused if fleet.paused and fleet.paused.rung == rung.name else None
-    found = training.next_round(replace(fleet, paused=paused, is_quantizing=False), rung)  # other rungs only delay it
+    found = training.next_round_alone(fleet, rung)
     return found if isinstance(found, Wait) else queued
 
 
@@ -118,7 +117,7 @@ def _other_work(fleet: Snapshot, *, is_idle: bool, trains: bool) -> Iterator[Act
     for rung in (fleet.top, *fleet.rungs[:-1]):
         yield from _first_scores(fleet, rung)
     for rung in sorted(fleet.rungs, key=_urgency):
-        yield from _next_backbone(rung)
+        yield from _next_backbone(fleet, rung)
         yield from _late_sums(rung)
     if trains:  # no round makes way for optional work
         yield from _optional_work(fleet, is_idle=is_idle)
@@ -186,12 +185,12 @@ def _first_scores(fleet: Snapshot, rung: RungState) -> Iterator[Action | Wait]:
             yield _for_scores(version, Wait(Why.NO_SCORER, rung.name))
 
 
-def _next_backbone(rung: RungState) -> Iterator[Action | Wait]:
+def _next_backbone(fleet: Snapshot, rung: RungState) -> Iterator[Action | Wait]:
     candidate = rung.candidate
     if candidate is None:
         if rung.released is None or rung.released.is_withdrawn or rung.is_superseded:
             yield from _once_quantized(rung, MakeRung(rung.name))
-        elif rung.has_teacher and rung.released.score.pictures:
+        elif rung.has_teacher and rung.released.score.pictures and not training.awaits_teacher(fleet, rung):
             yield from _once_quantized(rung, Derive(rung.name))
         elif rung.lacks_shared_layers and rung.is_wanted and rung.released.score.pictures:
             yield ShareLayers(rung.name)

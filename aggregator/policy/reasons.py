@@ -63,6 +63,7 @@ class Why(StrEnum):
     ABORTED = "aborted"
     DEVICES_TRAIN = "devices-train"
     SHARES_TRAINING = "shares-training"
+    AWAITS_TEACHER = "awaits-teacher"
     SOLVING = "solving"
     MEASURING = "measuring"
     TRAINING = "training"
@@ -139,6 +140,7 @@ _ROUTINE: Final = frozenset(
         Why.UP_TO_DATE,
         Why.JUST_FAILED,
         Why.SHARES_TRAINING,
+        Why.AWAITS_TEACHER,
         Why.START_UNCHANGED,
         Why.START_KNOWS_MORE,
     }
@@ -179,6 +181,7 @@ SENTENCES: Final[Mapping[Why, str]] = {
     Why.ABORTED: f"Fine-tuning was aborted. It resumes in {{span}}, or immediately with '{spell('resume')}'.",
     Why.DEVICES_TRAIN: "{rung} is being fine-tuned on {devices}. The fleet still learns new labels during training.",
     Why.SHARES_TRAINING: "{rung} is fine-tuned together with the top rung.",
+    Why.AWAITS_TEACHER: "{rung} waits until its four-bit teacher is fine-tuned, and is then refitted to it.",
     Why.SOLVING: "The classifier of {rung} is being fitted to the devices' pictures.",
     Why.MEASURING: "Devices are measuring the accuracy of {rung}.",
     Why.TRAINING: "{rung} is being fine-tuned: devices are training on their pictures.",

@@ -105,6 +105,7 @@ class RungState:
         has_teacher: whether it has yet to be made from the trained four-bit rung. `is_quantized` then refers to that.
         is_superseded: whether it is to be made again, from another network or in place of an earlier release's weights.
         is_training_requested: whether someone has asked for its training, which then begins even without errors.
+        teacher: the four-bit rung that it is made from once that is trained, if any.
     """
 
     name: str
@@ -123,11 +124,17 @@ class RungState:
     has_start: bool = False
     is_superseded: bool = False
     is_training_requested: bool = False
+    teacher: str = ""
 
     @property
     def is_awaited(self) -> bool:
         """Whether it is a lower rung that no device can move to yet, because it is new or has rested."""
         return not self.is_top and (self.released is None or not self.released.score.pictures)
+
+    @property
+    def goes_on(self) -> bool:
+        """Whether its second run is still to come."""
+        return self.last_training is not None and self.last_training.goes_on
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,5 +1,6 @@
 """Whether a rung is trained now. `next_round` answers the question "why does this fleet not train?"."""
 
+from dataclasses import replace
 from typing import Final
 
 from aggregator.policy.actions import Merge, Train
@@ -57,6 +58,28 @@ def next_round(fleet: Snapshot, rung: RungState) -> Train | Merge | Wait:  # noq
     return Train(rung.name, fleet.paused.version if fleet.paused else base.number)
 
 
+def next_round_alone(fleet: Snapshot, rung: RungState) -> Train | Merge | Wait:
+    """Like `next_round`, but disregard the work on other rungs, which only delays it."""
+    paused = fleet.paused if fleet.paused and fleet.paused.rung == rung.name else None
+    return next_round(replace(fleet, paused=paused, is_quantizing=False), rung)
+
+
+def awaits_teacher(fleet: Snapshot, rung: RungState) -> bool:
+    """Whether a rung's refit or second run is put off, because its teacher's next result would replace it.
+
+    A rung without a trained version never waits, since devices may be unable to run it.
+    """
+    teacher = next((each for each in fleet.rungs if each.name == rung.teacher), None)
+    if teacher is None or rung.released is None or not rung.released.is_trained:
+        return False
+    if not (teacher.may_train and (rung.has_teacher or rung.goes_on)):
+        return False
+    found = next_round_alone(fleet, teacher)
+    if not isinstance(found, Wait):
+        return True
+    return found.why in {Why.DEVICES_TRAIN, Why.BEING_TRIED} or (found.why is Why.RESTING and teacher.goes_on)
+
+
 def _after_pause(paused: PausedRound, rung: RungState) -> Merge | Wait | None:
     """Devices train for one round at a time. None if the paused round's devices are all away, so that others may."""
     if paused.working:
@@ -67,6 +90,8 @@ def _after_pause(paused: PausedRound, rung: RungState) -> Merge | Wait | None:
 
 
 def _why_not_begin(fleet: Snapshot, rung: RungState, released: Version) -> Wait | None:
+    if awaits_teacher(fleet, rung):
+        return Wait(Why.AWAITS_TEACHER, rung.name)
     if rung.is_superseded or (rung.has_teacher and not rung.failure):
         return Wait(Why.BEING_TRIED, rung.name)
     if rung.shares_training and fleet.find_trainers(fleet.top.name).count >= fleet.least_trainers:
@@ -75,8 +100,8 @@ def _why_not_begin(fleet: Snapshot, rung: RungState, released: Version) -> Wait 
     trained_together = [rung, *(each for each in fleet.rungs if rung.is_top and each.shares_training)]
     scores = [each.released.score for each in trained_together if each.released]
     is_requested = any(each.is_training_requested for each in trained_together)
-    goes_on = rung.last_training is not None and rung.last_training.goes_on  # a few perfect answers prove little
-    if all(score.right == score.pictures for score in scores) and not (is_useless or is_requested or goes_on):
+    is_perfect = all(score.right == score.pictures for score in scores)
+    if is_perfect and not (is_useless or is_requested or rung.goes_on):  # a few perfect answers prove little
         return Wait(Why.NO_ERRORS, rung.name)
     if released.score.held_back < LEAST_HELD_BACK:
         return Wait(Why.TOO_FEW_PICTURES, rung.name, count=4 * LEAST_HELD_BACK)

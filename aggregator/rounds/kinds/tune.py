@@ -17,7 +17,7 @@ from typing import Any, Final
 from aggregator import _background, classes
 from aggregator.budgets import _sparse_coding, round_bits, training_cost, training_limit
 from aggregator.context import JobContext
-from aggregator.ladder import candidates
+from aggregator.ladder import candidates, few_bits
 from aggregator.ladder.training import (
     _workload,
     paused_training,
@@ -95,7 +95,7 @@ class Tune(WeightKind):
             known = classes.known(session)
             class_count = len(known.classes) if known else 0
             if row.released:
-                may_go_on = _affords_second_run(session, context, carrying)
+                may_go_on = not few_bits.is_derived(session, row) and _affords_second_run(session, context, carrying)
                 devices = _device_count(carrying)
                 place = schedule.first(session, job, rung, pictures, devices, len(sharing), may_go_on=may_go_on)
                 names = list(sharing) if len(sharing) > 1 else []

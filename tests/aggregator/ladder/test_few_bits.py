@@ -14,6 +14,7 @@ from aggregator.ladder.training.rungs import ROUNDS
 from aggregator.models import calibrating
 from aggregator.policy.reasons import Ending, Why
 from aggregator.storage.tables import QuantizedBackbone, Round, RoundCode
+from aggregator.tasks.planning import terms_of
 from export.calibration import refit
 
 RESNET = "resnet18-8:width=0.0625,stem=3x3,input=1x8x8,classes=12"
@@ -51,6 +52,53 @@ def test_a_rung_that_was_trained_before_its_teacher_is_trained_again_from_it(ope
     ladder = requested(Ladder.of(open_fleet, RIGHT, architecture=RESNET), "W1A4", train=True)
     requested(ladder, "W4A4", train=True)
     assert ladder.released("W1A4").trained_in[:-ROUNDS] == ladder.released("W4A4").trained_in
+
+
+def with_second_runs(open_fleet: Opener, one_bit: tuple[int, ...], **job) -> Ladder:
+    right = RIGHT | {"W4A4": (86, 94, 96), "W1A4": one_bit}
+    ladder = Ladder.of(open_fleet, right, architecture=RESNET, passes_per_picture=3.0, batch=8, **job)
+    ladder.rest()
+    for rung in ("W1A4", "W4A4"):
+        request_rung(ladder.fleet.context, rung, train=True)
+    ladder.fleet.context.trains_for_devices = False
+    ladder.rest()
+    return ladder
+
+
+def runs(ladder: Ladder) -> list[str]:
+    """List the refits and the runs of the lower rungs, in their order."""
+    found = []
+    for row in ladder.fleet.rows(Round):
+        terms = terms_of(row)
+        if "from the fine-tuned" in row.note:
+            found.append("refit")
+        elif row.kind == RoundCode.TUNE and not terms.rounds_done and terms.rung != "W8A8":
+            found.append(terms.rung + " again" * terms.is_second_run)
+    return found
+
+
+@pytest.mark.scenario
+def test_the_teachers_runs_take_the_place_of_the_second_run(open_fleet: Opener) -> None:
+    ladder = with_second_runs(open_fleet, (50, 80, 88, 90), training_share=1.0)
+    assert runs(ladder) == ["W1A4", "W4A4", "W4A4 again", "refit", "W1A4"]
+    assert ladder.released("W1A4").trained_in[:-ROUNDS] == ladder.released("W4A4").trained_in
+
+
+@pytest.mark.scenario
+def test_the_second_run_follows_if_the_refit_is_worse(open_fleet: Opener) -> None:
+    ladder = with_second_runs(open_fleet, (50, 90, 78), training_share=1.0)
+    assert runs(ladder) == ["W1A4", "W4A4", "W4A4 again", "refit", "W1A4 again"]
+
+
+@pytest.mark.scenario
+def test_a_rung_waits_while_its_teacher_rests_but_not_once_that_is_no_longer_trained(open_fleet: Opener) -> None:
+    ladder = with_second_runs(open_fleet, (50, 80, 88, 90))
+    ladder.fleet.restart()
+    ladder.rest()
+    assert runs(ladder) == ["W1A4", "W4A4"]
+    assert ladder.waits(Why.AWAITS_TEACHER).rung == "W1A4"
+    requested(ladder, "W4A4")
+    assert runs(ladder) == ["W1A4", "W4A4", "refit", "W1A4"]
 
 
 @pytest.mark.scenario
