@@ -89,13 +89,18 @@ def training_facts(training: Json, named: RungNamer = str) -> dict[str, str]:
 def training_results(training: Json, named: RungNamer = str) -> dict[str, str]:
     facts = {}
     for result in training["results"]:
-        label = "Accuracy" if [result["rung"]] == training["rungs"] else named(result["rung"])
-        facts[label] = accuracy_change(result)
+        facts[_result_label(result["rung"], training["rungs"], named)] = accuracy_change(result)
     if training["is_unproven"]:
         facts["Note"] = f"{UNPROVEN}."
     elif any(result.get("change") == Change.TOO_FEW for result in training["results"]):
         facts["Note"] = f"{MORE_PICTURES}."
     return facts
+
+
+def _result_label(rung: str, trained: list[str], named: RungNamer) -> str:
+    if rung not in trained:
+        return f"{named(rung)}, made from it"
+    return named(rung) if len(trained) > 1 else "Accuracy"
 
 
 def training_costs(training: Json) -> dict[str, str]:

@@ -59,7 +59,8 @@ def derive(context: JobContext, number: int, rung: str) -> None:
     row.trained = teacher.trained
     row.trained_in = teacher.trained_in
     named = context.job.rung_name
-    made = Round(note=f"{named(rung)} was made from the fine-tuned {named(teacher.rung)}", base_version=teacher.version)
+    note = f"{named(rung)} was refitted to the fine-tuned {named(teacher.rung)}"
+    made = Round(note=note, base_version=teacher.version)
     made.terms = {"rung": rung, "scored": teacher.backbone}
     candidates.record(context, made, row, candidates.features(context, row))
 

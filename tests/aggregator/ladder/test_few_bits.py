@@ -9,6 +9,7 @@ from support.fleets.shared_starts import built_once
 
 from aggregator.api import fleet_commands
 from aggregator.errors import CommandRefused
+from aggregator.ladder import activity
 from aggregator.ladder.requests import request_rung
 from aggregator.ladder.training.rungs import ROUNDS
 from aggregator.models import calibrating
@@ -70,7 +71,7 @@ def runs(ladder: Ladder) -> list[str]:
     found = []
     for row in ladder.fleet.rows(Round):
         terms = terms_of(row)
-        if "from the fine-tuned" in row.note:
+        if "was refitted" in row.note:
             found.append("refit")
         elif row.kind == RoundCode.TUNE and not terms.rounds_done and terms.rung != "W8A8":
             found.append(terms.rung + " again" * terms.is_second_run)
@@ -82,6 +83,8 @@ def test_the_teachers_runs_take_the_place_of_the_second_run(open_fleet: Opener) 
     ladder = with_second_runs(open_fleet, (50, 80, 88, 90), training_share=1.0)
     assert runs(ladder) == ["W1A4", "W4A4", "W4A4 again", "refit", "W1A4"]
     assert ladder.released("W1A4").trained_in[:-ROUNDS] == ladder.released("W4A4").trained_in
+    with client_of(api_context_of(ladder.fleet)) as http:
+        assert "W1A4@8, made from it: " in run_command(http, "rounds")
 
 
 @pytest.mark.scenario
@@ -96,7 +99,9 @@ def test_a_rung_waits_while_its_teacher_rests_but_not_once_that_is_no_longer_tra
     ladder.fleet.restart()
     ladder.rest()
     assert runs(ladder) == ["W1A4", "W4A4"]
-    assert ladder.waits(Why.AWAITS_TEACHER).rung == "W1A4"
+    with ladder.fleet.context.store.reading() as session:
+        *_, teacher, own = activity.of_rungs(session, ladder.fleet.context)
+    assert (teacher.code, own.code, own.is_busy) == (Why.RESTING, Why.AWAITS_TEACHER, False)
     requested(ladder, "W4A4")
     assert runs(ladder) == ["W1A4", "W4A4", "refit", "W1A4"]
 
@@ -142,7 +147,7 @@ def test_a_refit_whose_teacher_is_reset_meanwhile_is_not_used(open_fleet: Opener
     monkeypatch.setattr(calibrating, "derive", overtaken)
     requested(ladder, "W1A4")
     assert not any(ladder.released(name).trained for name in ("W4A4", "W1A4"))
-    assert not any("from the fine-tuned" in row.note for row in ladder.fleet.rows(Round))
+    assert not any("was refitted" in row.note for row in ladder.fleet.rows(Round))
 
 
 @pytest.mark.scenario
