@@ -121,8 +121,10 @@ def first(
         rounds = max(ROUNDS, min(short_rounds, ENOUGH_ROUNDS), long_rounds)
         round_passes = ceil(wanted / rounds)
     longer = max(1, rungs / 2)
-    rate_share, length = _rate_and_length(session, job, rung)
-    goes_on = may_go_on and length == 1 and bool(job.passes_per_picture)
+    before = _unfinished(session, job, rung)
+    rate_share, length = _rate_and_length(session, before) if before else (1.0, 1)
+    is_planned = before is None or terms_of(before).goes_on
+    goes_on = may_go_on and is_planned and length == 1 and bool(job.passes_per_picture)
     return Schedule(int(rounds * longer), 0, rate_share, round_passes, length, goes_on)
 
 
@@ -178,15 +180,17 @@ def is_second_run(session: JobSession, candidate: Model) -> bool:
     return last is not None and terms_of(last).rung == candidate.rung and terms_of(last).is_second_run
 
 
-def _rate_and_length(session: JobSession, job: Job, rung: str) -> tuple[float, int]:
+def _unfinished(session: JobSession, job: Job, rung: str) -> Round | None:
+    """Return the last round of the run that a new one follows up, if any."""
+    return next((last for last in last_rounds(session, rung, 1) if is_unfinished(session, job, last)), None)
+
+
+def _rate_and_length(session: JobSession, last: Round) -> tuple[float, int]:
     """A run that has diverged begins again at a lower rate."""
-    for last in last_rounds(session, rung, 1):
-        if is_unfinished(session, job, last):
-            before = of_stored(session, last)
-            if has_diverged(last):
-                return before.rate_share * SLOWER, before.length
-            return before.rate_share, SECOND_LENGTH if _gets_second_run(session, before) else 1
-    return 1.0, 1
+    before = of_stored(session, last)
+    if has_diverged(last):
+        return before.rate_share * SLOWER, before.length
+    return before.rate_share, SECOND_LENGTH if _gets_second_run(session, before) else 1
 
 
 def _gets_second_run(session: JobSession, first_run: Schedule) -> bool:

@@ -88,6 +88,12 @@ def test_the_teachers_runs_take_the_place_of_the_second_run(open_fleet: Opener) 
 
 
 @pytest.mark.scenario
+def test_a_clear_gain_after_the_refit_repeats_the_run_but_adds_no_second(open_fleet: Opener) -> None:
+    ladder = with_second_runs(open_fleet, (40, 50, 55, 90, 91), training_share=1.0)
+    assert runs(ladder)[3:] == ["refit", "W1A4", "W1A4"]
+
+
+@pytest.mark.scenario
 def test_the_second_run_follows_if_the_refit_is_worse(open_fleet: Opener) -> None:
     ladder = with_second_runs(open_fleet, (50, 90, 78), training_share=1.0)
     assert runs(ladder) == ["W1A4", "W4A4", "W4A4 again", "refit", "W1A4 again"]
