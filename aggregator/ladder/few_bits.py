@@ -3,6 +3,9 @@
 The first teacher is the pretrained network. Whenever the four-bit rung of the same size has been trained, it teaches a
 candidate. That inherits its rounds of training, so it is withdrawn together with them. The teacher's runs take the
 place of the rung's own second run.
+
+Devices do not run the teacher. Matching its features on their pictures adds less than two points to the refit, and
+would cost each of them a download and a third more time a step.
 """
 
 from aggregator import ladder
