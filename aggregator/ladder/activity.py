@@ -74,8 +74,10 @@ def of_rungs(session: JobSession, context: JobContext, also: Sequence[str] = ())
 
 def _is_busy(context: JobContext, rung: str, why: Why, above: Sequence[RungActivity]) -> bool:
     """A rung that waits for another one's training is busy while that one is."""
-    leader = {Why.SHARES_TRAINING: TOP_RUNG, Why.AWAITS_TEACHER: few_bits.teacher_of(context.job, rung)}.get(why)
-    return next((each.is_busy for each in above if each.rung == leader), why in _BUSY)
+    if why not in {Why.SHARES_TRAINING, Why.AWAITS_TEACHER}:
+        return why in _BUSY
+    awaited = TOP_RUNG if why is Why.SHARES_TRAINING else few_bits.teacher_of(context.job, rung)
+    return any(each.is_busy for each in above if each.rung == awaited)
 
 
 def _rung_of_open_round(session: JobSession) -> str:

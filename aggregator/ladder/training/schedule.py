@@ -121,9 +121,9 @@ def first(
         rounds = max(ROUNDS, min(short_rounds, ENOUGH_ROUNDS), long_rounds)
         round_passes = ceil(wanted / rounds)
     longer = max(1, rungs / 2)
-    before = _unfinished(session, job, rung)
-    rate_share, length = _rate_and_length(session, before) if before else (1.0, 1)
-    is_planned = before is None or terms_of(before).goes_on
+    last = _last_round_if_unfinished(session, job, rung)
+    rate_share, length = _rate_and_length(session, last) if last else (1.0, 1)
+    is_planned = last is None or terms_of(last).goes_on
     goes_on = may_go_on and is_planned and length == 1 and bool(job.passes_per_picture)
     return Schedule(int(rounds * longer), 0, rate_share, round_passes, length, goes_on)
 
@@ -180,7 +180,7 @@ def is_second_run(session: JobSession, candidate: Model) -> bool:
     return last is not None and terms_of(last).rung == candidate.rung and terms_of(last).is_second_run
 
 
-def _unfinished(session: JobSession, job: Job, rung: str) -> Round | None:
+def _last_round_if_unfinished(session: JobSession, job: Job, rung: str) -> Round | None:
     """Return the last round of the run that a new one follows up, if any."""
     return next((last for last in last_rounds(session, rung, 1) if is_unfinished(session, job, last)), None)
 
