@@ -119,7 +119,10 @@ class Network:
 
     wifi: Annotated[str, typer.Option(help="Wi-Fi network name; prompts for the password.")] = ""
     wifi_password: Annotated[
-        str, typer.Option(envvar="BITFLEET_WIFI_PASSWORD", help="Its password.", show_default=False)
+        str,
+        typer.Option(
+            envvar="BITFLEET_WIFI_PASSWORD", help="Its password, or its key of 64 hex digits.", show_default=False
+        ),
     ] = ""
     country: Annotated[str, typer.Option(help="Two-letter country code; required for Wi-Fi.")] = ""
 

@@ -3,6 +3,7 @@
 import re
 from dataclasses import dataclass
 from hashlib import pbkdf2_hmac
+from string import hexdigits
 from typing import Final
 from unicodedata import category
 
@@ -15,11 +16,13 @@ LONGEST_NAME: Final = 32
 """The maximum length of an SSID in bytes (IEEE 802.11)."""
 NOT_IN_A_NAME: Final = frozenset({"Cc", "Cs", "Zl", "Zp"})
 """Categories of control characters and line breaks, which YAML reads as something else."""
+KEY_DIGITS: Final = 64
+"""A WPA key has 256 bits. A password is at least one character shorter, so the two cannot be confused."""
 
 
 @dataclass(frozen=True)
 class WiFi:
-    """A network to join: SSID, WPA password of 8 to 63 characters, and country, without which the radio stays off."""
+    """A network to join: SSID, WPA password or key, and country, without which the radio stays off."""
 
     name: str
     password: str
@@ -31,14 +34,19 @@ class WiFi:
             raise FlashError(
                 f"Wi-Fi {self.name!r}: expected a name of 1 to {LONGEST_NAME} bytes without control characters"
             )
-        if not 8 <= len(self.password) <= 63:
-            raise FlashError(f"Wi-Fi {self.name}: expected a password of 8 to 63 characters")
+        if not 8 <= len(self.password) < KEY_DIGITS and not _is_key(self.password):
+            raise FlashError(
+                f"Wi-Fi {self.name}: expected a password of 8 to 63 characters,"
+                f" or a key of {KEY_DIGITS} hexadecimal digits (0-9, a-f)"
+            )
         if not re.fullmatch("[A-Z]{2}", self.country):
             raise FlashError(f"Wi-Fi {self.name}: country {self.country!r}: expected two letters like DE")
 
     @property
     def key(self) -> str:
-        """The WPA key derived from the password, so that the card need not hold the password itself."""
+        """The WPA key, as given or derived from the password, so that the card need not hold the password itself."""
+        if _is_key(self.password):
+            return self.password
         return pbkdf2_hmac("sha1", self.password.encode(), self.name.encode(), 4096, 32).hex()
 
     @property
@@ -46,3 +54,7 @@ class WiFi:
         """The configuration of wpa_supplicant, with the name as hex digits, since it may hold any character."""
         network = f"\tssid={self.name.encode().hex()}\n\tpsk={self.key}\n"
         return f"country={self.country}\nnetwork={{\n{network}}}\n".encode()
+
+
+def _is_key(password: str) -> bool:
+    return len(password) == KEY_DIGITS and set(password) <= set(hexdigits)

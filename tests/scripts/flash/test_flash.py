@@ -12,6 +12,7 @@ from bitfleet.flash.batch import Card, read_cards
 from bitfleet.flash.boot_partition import find
 from bitfleet.flash.installer import AT_EVERY_BOOT
 from bitfleet.flash.pi_os import Person
+from bitfleet.flash.wifi import WiFi
 from support.commands.flash_command import AGGREGATOR, flash
 from support.fleets.api_contexts import TOKEN, api_context_of, served
 from support.fleets.fleet import Fleet
@@ -95,6 +96,25 @@ def test_wifi_settings_go_where_the_cards_system_looks_for_them(tmp_path: Path) 
     assert "expected two letters" in flash(
         "identity", "--image", tmp_path, *AGGREGATOR, "--token", "x", *wifi[:4], expect=1
     )
+
+
+@pytest.mark.parametrize("key", [IEEE_TEST_KEY, IEEE_TEST_KEY.upper(), "1" * 64])
+def test_a_wifi_key_of_64_digits_is_passed_through(tmp_path: Path, key: str) -> None:
+    options = ("identity", "--image", tmp_path, *AGGREGATOR, "--token", "x", "--wifi", "Attic", "--country", "DE")
+    (tmp_path / "config.txt").touch()
+    flash(*options, "--wifi-password", key)
+    assert f"\tpsk={key}\n" in (tmp_path / "bitfleet-wifi.conf").read_text()
+    for name, text in PI_OS.items():
+        (tmp_path / name).write_text(text)
+    flash(*options, sent=f"{key}\n")
+    network = json.loads((tmp_path / "network-config").read_text())["network"]
+    assert network["wifis"]["wlan0"]["access-points"] == {"Attic": {"password": key}}
+
+
+@pytest.mark.parametrize("password", ["a" * 7, "a" * 63 + "g", "a" * 63 + "\n", "\uff11" * 64, "a" * 65])
+def test_what_is_neither_a_wifi_password_nor_a_key_is_rejected(password: str) -> None:
+    with pytest.raises(FlashError, match="a password of 8 to 63 characters, or a key of 64 hexadecimal digits"):
+        WiFi("Attic", password, "DE")
 
 
 @pytest.mark.parametrize(
