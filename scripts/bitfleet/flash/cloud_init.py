@@ -6,6 +6,7 @@ from typing import Any
 import yaml
 
 from bitfleet.flash import FlashError
+from bitfleet.flash._login import added_logins
 from bitfleet.flash.boot_partition import BootPartition
 from protocol.cli.text_files import NotText, text_of
 
@@ -28,4 +29,7 @@ def has_wifi(boot: BootPartition) -> bool:
 
 
 def has_login(user_data: Mapping[str, Any]) -> bool:
-    return any(user_data.get(key) for key in ("users", "user", "ssh_authorized_keys", "password"))
+    """Whether `user_data` sets up a login. The default user alone has neither password nor key."""
+    names_users = user_data.get("users") not in (None, [], ["default"])
+    has_settings = any(user_data.get(key) for key in ("user", "ssh_authorized_keys", "password"))
+    return names_users or has_settings or bool(added_logins(user_data))

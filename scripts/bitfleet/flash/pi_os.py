@@ -11,6 +11,7 @@ import re
 import shutil
 import subprocess
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -18,7 +19,7 @@ from secrets import token_hex
 from typing import Any, Final
 
 from bitfleet.flash import FlashError, cloud_init, installer, time_zones
-from bitfleet.flash._login import GROUPS, with_login
+from bitfleet.flash._login import AGENT_USERS_GROUP, GROUPS, with_login, with_upgraded_logins
 from bitfleet.flash.boot_partition import BootPartition
 from bitfleet.flash.wifi import FILE, WiFi
 from edge.first_boot.boot_file import NAME, BootFile
@@ -46,7 +47,7 @@ BOOTS: Final = ("cmdline.txt", "config.txt", "extlinux", "grub", "vmlinuz")
 
 @dataclass(frozen=True)
 class Person:
-    """A new user who may log in over SSH. `ssh_key` holds one public key per line."""
+    """A user who may log in over SSH. `ssh_key` holds one public key per line."""
 
     name: str
     ssh_key: str
@@ -54,7 +55,7 @@ class Person:
     def __post_init__(self) -> None:
         if not re.fullmatch("[a-z_][a-z0-9_-]{0,31}", self.name):
             raise FlashError(f"--user {self.name!r}: expected 1 to 32 of a-z, 0-9, _ and -, beginning with a letter")
-        if self.name in f"{SYSTEM_USERS},{GROUPS}".split(","):
+        if self.name in f"{SYSTEM_USERS},{GROUPS},{AGENT_USERS_GROUP}".split(","):
             raise FlashError(f"--user {self.name}: this name is reserved by the system and cannot be used to log in")
 
 
@@ -112,7 +113,7 @@ def radio_rules(wifi: WiFi) -> str:
 
 def user_data(person: Person | None, own: Mapping[str, Any] | None = None) -> bytes:
     """Return cloud-init's instructions for the first boot, added to the card's `own`."""
-    wanted: dict[str, Any] = {"manage_etc_hosts": True, "ssh_pwauth": False, **(own or {})}
+    wanted: dict[str, Any] = {"manage_etc_hosts": True, "ssh_pwauth": False, **with_upgraded_logins(own or {})}
     if own and own.get("enable_ssh") and "ssh_pwauth" not in own:
         del wanted["ssh_pwauth"]
     if person is not None:  # otherwise a stock card has only the default user, with neither password nor key
@@ -224,7 +225,18 @@ def give(boot: BootPartition, file: BootFile, wifi: WiFi | None = None) -> None:
         boot.write(FILE, wifi.supplicant)
     if (file.device or wifi) and "meta-data" in names:
         renew_instance(boot, file.device)
+        _upgrade_logins(boot)
     own = cloud_init.read(boot, "user-data") if file.device else {}
     if "hostname" in own or (own and "vendor-data" in names):  # a host name in either overrides the one above
         boot.write("user-data", cloud_config(own | {"hostname": file.device}))
     boot.write(NAME, content)
+
+
+def _upgrade_logins(boot: BootPartition) -> None:
+    """Replace the logins of earlier releases, which would lock a password when cloud-init applies them again."""
+    own: dict[str, Any] = {}
+    with suppress(FlashError):  # `user-data` may be a script, which has none of our logins
+        own = cloud_init.read(boot, "user-data")
+    upgraded = with_upgraded_logins(own)
+    if upgraded != own:
+        boot.write("user-data", cloud_config(upgraded))

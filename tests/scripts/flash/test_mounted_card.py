@@ -3,11 +3,10 @@
 import json
 import platform
 import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
-from bitfleet.flash import FlashError, pi_os, pictures
+from bitfleet.flash import FlashError, pictures
 from bitfleet.flash.boot_partition import find
 from bitfleet.flash.fleet import Fleet
 from bitfleet.flash.installer import AT_EVERY_BOOT
@@ -136,25 +135,6 @@ def test_the_settings_of_imager_stay_even_if_windows_has_saved_them(boot: Path, 
     assert (boot / "network-config").read_text() == NETWORK
     assert "Wi-Fi: set" in said
     assert "login: set" in said
-
-
-def with_user(name: str, own: dict) -> dict:
-    return json.loads(pi_os.user_data(pi_os.Person(name, "ssh-ed25519 AAAA it's mine"), own).partition(b"\n")[2])
-
-
-@pytest.mark.parametrize("own", [{"user": {"name": "bob"}}, {"users": [{"name": "bob"}]}, {"users": ["bob"]}])
-def test_a_second_login_is_not_left_to_cloud_init_which_would_rename_the_first(own: dict) -> None:
-    found = with_user("ada", with_user("ada", own))
-    assert {key: found[key] for key in ("user", "users") if key in found} == own
-    adding, starting = found["runcmd"]
-    assert (adding[-2:], starting) == (["ada", "ssh-ed25519 AAAA it's mine"], pi_os.START_SSH)
-    subprocess.run(["sh", "-n", *adding[1:]], check=True)
-
-
-def test_new_keys_for_the_first_login_keep_it_first() -> None:
-    found = with_user("bob", {"users": [{"name": "bob"}, {"name": "ada"}]})
-    assert [each["name"] for each in found["users"]] == ["bob", "ada"]
-    assert found["users"][0]["ssh_authorized_keys"] == ["ssh-ed25519 AAAA it's mine"]
 
 
 @pytest.mark.processes

@@ -7,6 +7,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from bitfleet.flash._login import added_logins
 from support.commands.flash_command import AGGREGATOR, flash
 from support.fleets.api_contexts import TOKEN, api_context_of, served
 from support.fleets.fleet import Fleet
@@ -50,8 +51,8 @@ def test_a_private_ssh_key_is_rejected_with_the_name_of_the_public_one(boot: Pat
     public = key.with_suffix(".pub").read_text().strip()
     key.with_suffix(".pub").write_text(f'# mine\n{public}\n\nno-pty,command="a b" {public}\n')
     prepared(boot, "--user", "ada", "--ssh-key", key.with_suffix(".pub"))
-    (user,) = json.loads((boot / "user-data").read_text().partition("\n")[2])["users"]
-    assert user["ssh_authorized_keys"] == [public, f'no-pty,command="a b" {public}']
+    user_data = json.loads((boot / "user-data").read_text().partition("\n")[2])
+    assert added_logins(user_data) == {"ada": f'{public}\nno-pty,command="a b" {public}'}
 
 
 @pytest.mark.processes
@@ -62,7 +63,7 @@ def test_a_file_without_a_key_is_not_an_ssh_key(boot: Path, tmp_path: Path, cont
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("name", ["Ada L", "video", "bitfleet", "www-data"])
+@pytest.mark.parametrize("name", ["Ada L", "video", "bitfleet", "bitfleet-users", "www-data"])
 def test_a_user_who_could_not_log_in_is_rejected(boot: Path, key: Path, name: str) -> None:
     said = prepared(boot, "--user", name, "--ssh-key", key.with_suffix(".pub"), expect=1)
     assert re.search(f"--user '?{name}'?: ", said)
