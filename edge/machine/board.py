@@ -67,11 +67,6 @@ def processor() -> str:
     return board_name() or platform.processor() or platform.machine()
 
 
-def top_clock_held_s() -> float:
-    """Raspberry Pi OS keeps the top clock this long after a load, at which a Pi 5 idles with 2.0 W instead of 1.72."""
-    return 5.0 if processor().startswith("Raspberry Pi") else 0.0
-
-
 def work_mj(processor_s: float) -> float:
     """Estimate the energy of this much CPU time, from the power that a busy core of this board draws."""
     return MJ_PER_J * processor_s * board_of(processor()).core_w

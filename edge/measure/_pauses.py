@@ -1,15 +1,12 @@
 """The latency of an occasional inference, which finds the clock low and the caches cold."""
 
-import time
 from collections.abc import Callable
 from statistics import median
 from typing import Final
 
-from edge.machine.board import top_clock_held_s
+from edge.machine._cpu_clock import wait_for_idle_clock
 from edge.machine.stopwatch import Calls
 
-PAUSE_S: Final = 0.15
-"""Longer than the period in which Linux's governors sample the load."""
 CALLS: Final = 3
 
 
@@ -17,7 +14,7 @@ def time_after_pause(run: Callable[[float, int], Calls], *, is_on_cpu: bool = Tr
     """Return the median ms of single calls of `run(seconds, least calls)`, without any waiting for a core."""
     times_ms = []
     for _ in range(CALLS):
-        time.sleep(PAUSE_S + top_clock_held_s())
+        wait_for_idle_clock()
         call = run(0, 1)
         times_ms.append(min(call.p50_ms, call.cpu_p50_ms) if is_on_cpu else call.p50_ms)
     return median(times_ms)

@@ -8,7 +8,6 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from math import hypot
 from statistics import fmean
 from typing import Final
@@ -19,7 +18,7 @@ from edge.machine.board import processor, work_mj
 from edge.machine.stopwatch import MS_PER_S, NS_PER_MS, Calls
 from edge.measure.subject import ADDED_LATER, Subject
 from edge.meters.base import Accuracy, Description, Meter
-from edge.meters.power import Power, load_of, power_of, seconds_for, watch
+from edge.meters.power import Power, idle_power, load_of, power_of, seconds_for
 from protocol.costs.boards import idle_watts
 from protocol.wire.messages import EnergySource
 
@@ -150,14 +149,6 @@ class CallEnergy:
     def planned_mj(self) -> float | None:
         """What a budget pays for a call."""
         return self.board_mj or self.net_mj
-
-
-def idle_power(
-    meter: Meter, for_s: float, skip_s: float = 0.0, sleep: Callable[[float], None] = time.sleep
-) -> Power | None:
-    """Rest, and return the power after the first `skip_s`. None if the meter gave too few readings."""
-    _, samples_mw = watch(meter, partial(sleep, for_s), skip_s)
-    return power_of(meter.description, samples_mw)
 
 
 def idle_power_mw(meter: Meter, for_s: float, sleep: Callable[[float], None] = time.sleep) -> float | None:

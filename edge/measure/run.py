@@ -28,13 +28,12 @@ from edge.measure.per_call import (
     WindowEnergy,
     baseline_of,
     energy_of,
-    idle_power,
     latency_of,
     warm_up,
 )
 from edge.measure.subject import InProcess, Kind, Subject
 from edge.meters.base import Accuracy, Meter
-from edge.meters.power import Power, watch
+from edge.meters.power import Power, idle_power, watch
 from protocol.costs.backends import CPU
 from protocol.wire.messages import EnergySource
 

@@ -3,13 +3,11 @@
 import threading
 import time
 from dataclasses import replace
-from functools import partial
 from math import inf
 from typing import Final
 
-from edge.machine.board import top_clock_held_s
 from edge.meters.base import Accuracy, Meter, Passive, Reading
-from edge.meters.power import Power, dated, delay_s, power_of, watch
+from edge.meters.power import Power, dated, delay_s, idle_power
 
 FRESH_S: Final = 600.0
 """How long measurements share one reading of the idle power."""
@@ -32,9 +30,8 @@ class AboveIdle(Passive):
     def idle(self, for_s: float) -> Power | None:
         """Return the idle power, after a rest of `for_s` unless it is fresh. No other work may run meanwhile."""
         if time.monotonic() - self._rested_s > FRESH_S:
-            time.sleep(top_clock_held_s())
-            _, samples_mw = watch(self.whole, partial(time.sleep, for_s))
-            if (seen := power_of(self.description, samples_mw)) is not None:
+            seen = idle_power(self.whole, for_s)
+            if seen is not None:
                 self._idle = seen
                 self._rested_s = time.monotonic()
         return self._idle

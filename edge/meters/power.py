@@ -9,11 +9,13 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import pairwise
 from math import hypot, inf, remainder, sqrt
 from statistics import fmean, stdev
 from typing import Final, TypeVar
 
+from edge.machine._cpu_clock import wait_for_idle_clock
 from edge.meters.base import Accuracy, Description, Meter, MeterError, Reading
 
 T = TypeVar("T")
@@ -106,6 +108,20 @@ def power_of(meter: Description, samples_mw: Sequence[float]) -> Power | None:
     if meter.accuracy is Accuracy.WALL and _are_whole_watts(samples_mw):
         error_mw = max(error_mw, _HALF_WATT_MW)
     return Power(fmean(samples_mw), error_mw)
+
+
+def idle_power(
+    meter: Meter, for_s: float, skip_s: float = 0.0, sleep: Callable[[float], None] = time.sleep
+) -> Power | None:
+    """Wait until the clock has fallen, rest for `for_s`, and return the power after the first `skip_s` of that.
+
+    None if the meter gave too few readings. No other work may run meanwhile.
+    """
+    if meter.description.accuracy is Accuracy.MODEL:
+        return None
+    wait_for_idle_clock(sleep)
+    _, samples_mw = watch(meter, partial(sleep, for_s), skip_s)
+    return power_of(meter.description, samples_mw)
 
 
 def _are_whole_watts(samples_mw: Sequence[float]) -> bool:
