@@ -18,7 +18,7 @@ from aggregator.storage.records import DeviceInfo, DeviceReport
 from aggregator.storage.store import JobSession, per_job
 from aggregator.storage.tables import Device
 from protocol import networks
-from protocol.costs.training_memory import ENGINE, TORCH_MEMORY_BYTES, peak_bytes
+from protocol.costs.training_memory import AGENT_BYTES, ENGINE, TORCH_MEMORY_BYTES, peak_bytes
 from protocol.model import rungs
 from protocol.model.architecture import Architecture
 from protocol.model.method import Method
@@ -26,9 +26,9 @@ from protocol.model.precision import FP32, Precision
 from protocol.wire.messages import TELEMETRY_S, Birth, Cost, State, Status, Telemetry
 
 MODEL_MEMORY: Final = 0.5
-"""The fraction of a device's memory that a model may use. The system, agent, trainer and pictures need the rest."""
-SYSTEM_BYTES: Final = 128 << 20
-"""What the operating system and the agent take while the engine trains."""
+"""The fraction of a device's memory that a model may use. The agent, trainer and pictures need the rest."""
+SYSTEM_BYTES: Final = AGENT_BYTES
+"""The former name of `AGENT_BYTES`."""
 PICTURE_SHARE: Final = 4
 """A device loads pictures into at most a quarter of its memory."""
 SUGGESTED_FROM: Final = 1000
@@ -187,7 +187,7 @@ def lacks_memory(
 def _training_bytes(architecture: str, precisions: tuple[Precision, ...], method: str, batch: int) -> int:
     parsed = Method.parse(method)
     trained = (FP32,) if parsed.base == "fp32" else precisions
-    return SYSTEM_BYTES + peak_bytes(networks.parse(architecture), trained, parsed, batch)
+    return AGENT_BYTES + peak_bytes(networks.parse(architecture), trained, parsed, batch)
 
 
 def trains_everything(job: Job, device: Device) -> bool:

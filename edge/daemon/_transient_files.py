@@ -8,10 +8,9 @@ from typing import Final
 
 from edge.data.memory_limit import usable_memory_bytes
 from edge.storage.temporary import temporary_folder
+from protocol.costs.training_memory import AGENT_BYTES
 
 SHARED_MEMORY: Final = Path("/dev/shm")  # noqa: S108 (each use creates a private folder in it)
-AGENT_BYTES: Final = 128 << 20
-"""The agent's own memory, with its model."""
 FREE_FACTOR: Final = 2
 """The files take at most half of the free space, because other programs use it too."""
 

@@ -6,13 +6,24 @@ from contextlib import suppress
 from functools import cache
 from itertools import product
 from pathlib import Path
+from typing import Final
+
+_SYSTEM_BYTES: Final = 120 << 20
+"""The operating system's share. Our service leaves it about as much on the smallest board, a Zero 2 W."""
+_LIMITS: Final = ("memory.high", "memory.max", "memory.limit_in_bytes")
+"""Above `memory.high`, the kernel slows a process almost to a halt, unless it can swap."""
 
 
 @cache
 def usable_memory_bytes(root: Path = Path("/")) -> int:
-    """The machine's memory, or the lowest limit of the process's control groups and their parents."""
-    limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
-    for folder, name in product(control_groups("memory", root), ("memory.max", "memory.limit_in_bytes")):
+    """Return the memory for this program and its children.
+
+    That is the machine's without the system's share, or the lowest limit of the process's control groups and their
+    parents. The system runs outside these groups, so nothing is subtracted from their limits.
+    """
+    machine_bytes = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    limits = [machine_bytes - min(_SYSTEM_BYTES, machine_bytes // 2)]
+    for folder, name in product(control_groups("memory", root), _LIMITS):
         with suppress(OSError, ValueError):  # "max" means no limit
             limits.append(int((folder / name).read_bytes()))
     return min(limits)

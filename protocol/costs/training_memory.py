@@ -38,6 +38,8 @@ FROZEN_PIECE_BYTES: Final = 16 << 20
 """The limit for frozen layers, whose large activations would otherwise set the peak."""
 PROCESS_BYTES: Final = 64 << 20
 """Python, NumPy, Pillow and the kernels' scratch memory."""
+AGENT_BYTES: Final = 128 << 20
+"""The agent beside its trainer, with its model and libraries. A device reports its memory without the system's."""
 _MOST_FUSED_CHANNELS: Final = 2048
 _MOST_FUSED_FLOATS: Final = 1 << 16
 """The limits of the kernels' scratch memory, as `can_fuse` in the engine's `engine.h` has them."""

@@ -50,7 +50,8 @@ def write(folder: Path, files: dict[str, object]) -> None:
 @pytest.mark.parametrize(
     ("groups", "limits"),
     [
-        ("0::/", {"memory.max": 256}),
+        ("0::/", {"memory.max": 256, "memory.high": "max"}),
+        ("0::/a", {"a/memory.max": 512, "a/memory.high": 256}),
         ("0::/a/b/c", {"a/memory.max": 256, "a/b/memory.max": 512, "a/b/c/memory.max": "max", "d/memory.max": 1}),
         ("5:cpu:/\n4:memory:/docker/1f", {"memory/memory.limit_in_bytes": 256}),
     ],

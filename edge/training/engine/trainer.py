@@ -10,7 +10,7 @@ from edge.training.engine.learner import EngineLearner
 from edge.training.session import train_with
 from edge.training.task import Progress, TrainerError, TrainingResult, TrainingTask, Work, answer_with, serve
 from protocol import networks
-from protocol.costs.training_memory import peak_bytes
+from protocol.costs.training_memory import AGENT_BYTES, peak_bytes
 from protocol.model.method import Method
 from protocol.model.precision import Float32, parse_several
 
@@ -28,13 +28,15 @@ def train(
 
 
 def check_memory(task: TrainingTask, dataset: Dataset) -> None:
-    """Raise TrainerError if the task needs more memory than this process may have."""
+    """Raise TrainerError if the task needs more memory than this process may have beside the agent."""
     network = networks.parse(task.architecture)
     precisions = parse_several(task.precision)
     batch = min(task.batch, max(len(dataset), 1))
     needed_bytes = peak_bytes(network, precisions, Method.parse(task.method), batch) + dataset.pictures_NCHW.nbytes
+    allowed_bytes = max(0, usable_memory_bytes() - AGENT_BYTES)
     limit_bytes, _ = resource.getrlimit(resource.RLIMIT_DATA)
-    allowed_bytes = min(usable_memory_bytes(), limit_bytes) if limit_bytes > 0 else usable_memory_bytes()
+    if limit_bytes > 0:
+        allowed_bytes = min(allowed_bytes, limit_bytes)
     if needed_bytes > allowed_bytes:
         raise TrainerError(
             f"out of memory: training needs {needed_bytes >> 20} MB, and the trainer may use {allowed_bytes >> 20} MB;"
