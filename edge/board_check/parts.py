@@ -23,6 +23,7 @@ from edge.camera.sources.frames import DamagedFrame
 from edge.inference.models import from_file
 from edge.inference.providers import NO_DEVICE, WRONG_ANSWERS, ProviderFailed, selected
 from edge.inference.session import INPUT_NAME, runtime, session_of
+from edge.machine._cpu_clock import wait_for_idle_clock
 from edge.machine.memory import memory
 from edge.machine.stopwatch import Calls, repeat
 from edge.measure.on_provider import Trial
@@ -207,6 +208,8 @@ def training(meter: str, threads: int) -> Training:
 def metering(meter: str) -> Metering:
     with open_meter(meter) as opened:
         what = opened.meter.description
+        if what.accuracy is not Accuracy.MODEL:
+            wait_for_idle_clock()
         return Metering(what.name, what.accuracy, watts_now(opened.meter), "; ".join(opened.notes))
 
 
