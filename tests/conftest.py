@@ -37,6 +37,7 @@ def _new_home() -> str:
 os.environ["HOME"] = _new_home()  # before any module copies the environment
 if "PYTEST_XDIST_WORKER" not in os.environ:  # workers inherit it, so each network is quantized once in a run
     os.environ["BITFLEET_CACHE"] = str(Path.home() / "shared-cache")
+os.environ["_BITFLEET_SYSTEM_ROOT"] = os.environ["HOME"]  # no test may find an agent that is installed here
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # for tests that import onnxruntime before our packages do
 os.environ["_BITFLEET_NORMAL_PRIORITY"] = "1"  # of trainers
 signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it, and its children would

@@ -16,6 +16,7 @@ from edge.connection._size_probe import Fate, probe
 from edge.connection.connection_errors import CLOCK, JOIN, UNKNOWN_AUTHORITY, explain
 from edge.connection.mqtt import Address, LinkError
 from edge.connection.trust import AUTHORITY, CERTIFICATE, FLEET, KEY, Trust, TrustError
+from edge.joining._sharing import fleet_contact, trust_for_http
 from edge.joining.join import JoinError, OtherFleet, TokenRefused, confirmed
 from edge.joining.membership import Membership, MembershipError, device_key, load_membership
 from edge.machine.board import clock_is_unset, local_time
@@ -52,6 +53,12 @@ def check_membership(config: Config) -> Finding:
     return passed(f"device {membership.device} of fleet {membership.fleet}")
 
 
+def check_published_membership(config: Config) -> Finding:
+    """Has the device joined? Without its key, a user cannot ask the aggregator."""
+    contact = fleet_contact(config)
+    return passed(f"device {contact.device} of fleet {contact.fleet}") if contact else failure("not joined", JOIN)
+
+
 def check_aggregator(config: Config) -> Finding:
     url = config.aggregator
     if not url:
@@ -61,7 +68,7 @@ def check_aggregator(config: Config) -> Finding:
     except (urllib3.exceptions.HTTPError, TrustError, OSError) as error:
         usual = str(error), "check that it is running, its address, and any firewall"
         meaning, advice = explain(error) or usual
-        if meaning == UNKNOWN_AUTHORITY and not Trust(config.state_dir).pinned:
+        if meaning == UNKNOWN_AUTHORITY and not trust_for_http(config.state_dir).pinned:
             return warning(f"{url} uses a certificate authority that this device will trust after joining", JOIN)
         return failure(f"{url}: {meaning}", advice)
     if code != 200:
@@ -183,5 +190,5 @@ def check_clock(config: Config) -> Finding:
 
 def _health(config: Config) -> urllib3.BaseHTTPResponse:
     with urllib3.PoolManager() as plain:
-        http = Trust(config.state_dir).connections(plain)
+        http = trust_for_http(config.state_dir).connections(plain)
         return http.request("GET", f"{config.aggregator}/healthz", timeout=TIMEOUT_S, retries=False)

@@ -10,11 +10,12 @@ from typing import Final
 from edge.budget import above_idle_j
 from edge.config import Config
 from edge.inference.runtime import NoModel, Runtime, model_path
-from edge.joining.membership import load_membership
+from edge.joining._sharing import fleet_contact
 from edge.measure._ladder import Ladder, NoLadder, ladder_folder, ladder_of_fleet
 from edge.measure.document import Limits
 from edge.measure.foreign import is_foreign
 from edge.measure.subject import models_in
+from edge.storage._permissions import Access, require_access
 from edge.storage.files import MODELS_FOLDER
 from protocol import networks
 from protocol.cli._spinner import spinner_or_lines
@@ -76,6 +77,7 @@ def ladder_rows(settings: Config, alone: WithoutFleet | None, *, stderr: bool) -
     if alone and alone.learned:
         at_hand = [Row(alone.learned.name, alone.learned.read_bytes(), in_use=True)]
     else:
+        require_access(settings.state_dir, Access.USER)
         at_hand = installed_rows(settings.state_dir / MODELS_FOLDER)
     with ExitStack() as stack:
         try:
@@ -100,12 +102,12 @@ def ladder_rows(settings: Config, alone: WithoutFleet | None, *, stderr: bool) -
 
 
 def _ladder(settings: Config, alone: WithoutFleet | None, at_hand: list[Row], stack: ExitStack) -> Ladder | None:
-    membership = None if alone and alone.learned else load_membership(settings.state_dir)
+    contact = None if alone and alone.learned else fleet_contact(settings)
     timer = StepTimer(time.monotonic)
     timer.update("making the ladder's files; the first time can take minutes", None)
     stack.enter_context(spinner_or_lines(console(stderr=True), timer.__str__))
-    if membership is not None:
-        return ladder_of_fleet(settings, membership, stack.enter_context(ladder_folder()), timer.update)
+    if contact is not None:
+        return ladder_of_fleet(settings, contact, stack.enter_context(ladder_folder()), timer.update)
     if alone is None:
         return None
     files = alone.ladder_files(at_hand[0].architecture if at_hand else "", stack.enter_context(ladder_folder()))

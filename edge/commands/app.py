@@ -11,6 +11,7 @@ from rich.console import Console
 from rich.progress import track
 from rich.text import Text
 
+from edge._finding import find_settings, has_installed_agent, installed_state
 from edge.commands._findings import Finding, Verdict
 from edge.commands.camera import camera, open_page
 from edge.commands.codecs import SHOWN, last_update
@@ -31,9 +32,9 @@ from edge.commands.options import (
     Token,
     Version,
 )
-from edge.commands.settings import settings_of
+from edge.commands.settings import as_agent, own_unless_named, settings_of
 from edge.commands.wake import check_sleep, wake, warn_of_budget
-from edge.config import Config, read_config
+from edge.config import Config
 from edge.daemon import service
 from edge.data import DataError
 from edge.data.class_folders import split_column
@@ -45,6 +46,7 @@ from edge.inference.session import UNTESTED
 from edge.joining.membership import device_key, load_membership
 from edge.meters.choose import Look, probe_meters
 from edge.storage._earlier import keep_earlier
+from edge.storage._permissions import Access, access_to, require_access
 from edge.storage.files import MEMBERSHIP_FILE, MODELS_FOLDER, WORK_FOLDER, act_as_owner, exclusive_lock, write_atomic
 from protocol._plugins import Kind, codec_stages
 from protocol.cli._earlier import is_export
@@ -97,7 +99,7 @@ def meters(config: ConfigFile = None, meter: Meter = None, as_json: AsJson = Fal
 
         bitfleet agent meters --meter shelly:mqtt://10.0.0.2/shellyplugs-a1b2c3 --json
     """
-    looks = probe_meters(read_config(config, {"meter": meter}).meter)
+    looks = probe_meters(find_settings(config, meter=meter).meter)
     if as_json:
         print(json.dumps([look.as_json() for look in looks]))
         return
@@ -127,7 +129,7 @@ def key(config: ConfigFile = None, state: StateDir = None, device: DeviceName = 
     it trusts in the same way (helpers).
 
     Example:
-        ssh pi-hall bitfleet agent key
+        ssh pi-hall sudo bitfleet agent key
     """
     settings = settings_of(config, state, device)
     settings.state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -203,6 +205,8 @@ def run(
         "personal": personal,
     }
     check_sleep(sleep, once=once)
+    if token:
+        state = own_unless_named(config, state)
     settings = settings_of(config, state, device, aggregator, data=data, meter=meter, sleep_s=sleep, **limits)
     # On the first start this is probably a typo. Later it may be a share that is not mounted yet.
     if data is not None and not (settings.state_dir / MEMBERSHIP_FILE).exists() and not split_column(data)[0].exists():
@@ -236,6 +240,10 @@ def join(
     Example:
         bitfleet agent join --aggregator http://10.0.0.2:8700 --token TOKEN --device pi-kitchen
     """
+    is_foreign = has_installed_agent() and access_to(installed_state()) is not Access.FULL
+    if is_foreign and aggregator and not (config or state):
+        say_note("this joins an agent of your own; for the installed one, use sudo")
+        state = own_unless_named(config, state)
     membership = service.join(settings_of(config, state, device, aggregator), token, timeout)
     if membership is not None:
         say(f"device {membership.device} is a member of fleet {membership.fleet}")
@@ -257,7 +265,7 @@ def leave(
     Examples:
         bitfleet agent leave
 
-        bitfleet agent leave --config /etc/bitfleet/edge.toml
+        sudo bitfleet agent leave --new-key
     """
     left = service.leave(settings_of(config, state), new_key=new_key)
     if left is None:
@@ -276,7 +284,7 @@ def rollback(config: ConfigFile = None, state: StateDir = None) -> None:
     Stop the agent first, and start it again afterwards.
 
     Example:
-        bitfleet agent rollback --config /etc/bitfleet/edge.toml
+        sudo bitfleet agent rollback
     """
     settings = settings_of(config, state)
     settings.state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -297,7 +305,9 @@ def save_model(
     Example:
         bitfleet agent save-model door.onnx
     """
-    runtime, _ = Runtime.restore(settings_of(config, state).state_dir / MODELS_FOLDER, batch=UNTESTED)
+    state_dir = find_settings(config, state).state_dir
+    require_access(state_dir, Access.USER)
+    runtime, _ = Runtime.restore(state_dir / MODELS_FOLDER, batch=UNTESTED)
     require_classes(runtime.serving)
     if out.is_file() and not is_export(out.read_bytes()):
         keep_earlier(out, say_note)
@@ -362,18 +372,21 @@ def doctor(
     pictures, names, addresses or secrets, so you can publish it. Stop the agent first for undisturbed figures.
 
     Examples:
-        bitfleet doctor --config /etc/bitfleet/edge.toml
+        bitfleet doctor
 
         bitfleet doctor --aggregator http://10.0.0.2:8700 --json
 
         bitfleet doctor --report board.md
     """
-    if report is None:
-        findings = examine(settings_of(config, state, device, aggregator, data=data, meter=meter))
-    elif data is not None:
+    if report is not None and data is not None:
         raise typer.BadParameter("--report uses only synthetic pictures", param_hint="--data")
+    settings = find_settings(config, state, device=device, aggregator=aggregator, data=data, meter=meter)
+    if report is not None:
+        findings = _check_board(settings, report)
+    elif access_to(settings.state_dir) is Access.FULL:
+        findings = examine(as_agent(settings))
     else:
-        findings = _check_board(read_config(config, {"state_dir": state, "device": device, "meter": meter}), report)
+        findings = examine(settings)
     if as_json:
         print(json.dumps([asdict(finding) for finding in findings]))
     else:

@@ -14,7 +14,7 @@ from edge.camera.launch import replace_process
 from edge.camera.page.address import address_of, host_name, make_certificate
 from edge.camera.page.keys import Keys
 from edge.commands.options import BudgetOption, ConfigFile, DeviceName, Sleep, StateDir
-from edge.commands.settings import settings_of
+from edge.commands.settings import own_unless_named, settings_of
 from edge.commands.wake import check_sleep, end_wake, synchronize, warn_of_budget
 from edge.config import Config, ConfigError
 from edge.joining.membership import load_membership
@@ -77,7 +77,7 @@ def camera(
         bitfleet camera --config /etc/bitfleet/edge.toml
     """
     check_sleep(sleep, once=once)
-    settings = settings_of(config, state, device, sleep_s=sleep, data=data, budget=budget)
+    settings = settings_of(config, own_unless_named(config, state), device, sleep_s=sleep, data=data, budget=budget)
     first = next(iter(source or ()), None)
     others = (source or [])[1:]
     more = {f"camera {number}": {"source": each} for number, each in enumerate(others, 2)}
@@ -87,7 +87,8 @@ def camera(
     if network and model:
         raise ConfigError("--network and --model both choose the model: give only one of them")
     if network and (settings.aggregator or load_membership(settings.state_dir)):
-        raise ConfigError(f"--network: this camera runs its fleet's network; use '{spell('serve')} --network'")
+        remedy = f"use '{spell('serve')} --network' on the aggregator"
+        raise ConfigError(f"--network: this camera runs its fleet's network; {remedy}")
     folder, keys = _prepared(settings)
     keys.note_configured()
     if chosen.has_tls and not once:
@@ -101,7 +102,8 @@ def camera(
     member = load_membership(settings.state_dir)
     place = announced(folder)
     if member is not None and budget is not None:
-        raise ConfigError(f"--budget: this camera is in a fleet; use '{spell('budget')} {member.device}'")
+        remedy = f"use '{spell('budget')} {member.device}' on the aggregator"
+        raise ConfigError(f"--budget: this camera is in a fleet; {remedy}")
     warn_of_budget(settings, once=once)
     is_known = place is not None and place[1].device == settings.device  # to Home Assistant, from before it joined
     arguments = {
@@ -150,7 +152,7 @@ def open_page(
     Examples:
         bitfleet agent open
 
-        sudo bitfleet agent open --config /etc/bitfleet/edge.toml --new
+        sudo bitfleet agent open --new
     """
     settings = settings_of(config, state)
     running = status.read(settings.state_dir)

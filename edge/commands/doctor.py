@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import subprocess
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
@@ -9,12 +10,20 @@ from typing import Final
 
 import psutil
 
+from edge._finding import installed_state
 from edge.budget import budget_in_force
 from edge.camera import status
 from edge.commands._adding_pytorch import how_to_add_pytorch
 from edge.commands._findings import Finding, failure, passed, warning
 from edge.commands._findings import Verdict as Verdict  # noqa: PLC0414 (callers import it from here)
-from edge.commands._fleet_checks import check_aggregator, check_broker, check_certificate, check_clock, check_membership
+from edge.commands._fleet_checks import (
+    check_aggregator,
+    check_broker,
+    check_certificate,
+    check_clock,
+    check_membership,
+    check_published_membership,
+)
 from edge.config import AUTO, ENGINE, TORCH_DEVICES, Config, ConfigError
 from edge.connection.connection_errors import JOIN
 from edge.connection.trust import Trust
@@ -42,6 +51,7 @@ from edge.meters.choose import open_meter, watts_now
 from edge.power import halt
 from edge.power.battery import off_watts
 from edge.power.shortfall import own_shortfall
+from edge.storage._permissions import Access, access_to, how_to_get_access
 from edge.storage.files import JOURNAL_FILE, MEMBERSHIP_FILE, MODELS_FOLDER, NEW_PICTURES
 from edge.storage.journal import read_record
 from edge.training._preference import Outcome, last_choice
@@ -64,6 +74,8 @@ MIN_TRAINING_MEMORY_BYTES: Final = 512 * MEGABYTE
 MIN_CLASSIFIER_MEMORY_BYTES: Final = 192 * MEGABYTE
 """Agent and trainer together (`scripts/bench/light`), with a margin. The engine trains small networks in as little."""
 MIN_DISK_BYTES: Final = 256 * MEGABYTE
+_SYSTEMD_FOLDER: Final = Path("/run/systemd/system")
+"""Exists if systemd has started this machine."""
 METER_ADVICE: Final = (
     f"check its wiring, power and permissions (groups i2c, video); {spell('meters')} lists the available"
     ' meters; meter = "auto" uses the built-in one'
@@ -71,11 +83,42 @@ METER_ADVICE: Final = (
 
 
 def examine(config: Config) -> list[Finding]:
-    """Run every check, in the order of their dependencies."""
+    """Run every check that this user may, in the order of their dependencies."""
     config = replace(config, aggregator=read_record(config.state_dir / JOURNAL_FILE).home(config.aggregator))
+    findings = {"boot file": check_boot_file(), "waiting": check_waiting()}
+    if config.state_dir == installed_state() and _SYSTEMD_FOLDER.is_dir() and not config.sleep_s:
+        findings["service"] = _check_service()
+    match access_to(config.state_dir):
+        case Access.FULL:
+            findings |= _check_everything(config)
+        case Access.USER:
+            findings |= _check_as_user(config)
+        case Access.NONE:
+            detail = f"you may not use the agent in {config.state_dir}"
+            findings["access"] = failure(detail, how_to_get_access(config.state_dir))
+    join = join_command(config)
+    return [
+        replace(finding, check=check, advice=finding.advice.replace(JOIN, join)) for check, finding in findings.items()
+    ]
+
+
+def _check_as_user(config: Config) -> dict[str, Finding]:
+    private = "the key, the certificate, the broker, the pictures, the budget and updates"
+    return {
+        "access": passed(f"you may use the model; 'sudo {spell('doctor')}' also checks {private}"),
+        "membership": check_published_membership(config),
+        "aggregator": check_aggregator(config),
+        "runtime": check_runtime(),
+        "model": check_model(config),
+        "memory": check_memory(config),
+        "disk": check_disk(config),
+        "meter": check_meter(config),
+        "clock": check_clock(config),
+    }
+
+
+def _check_everything(config: Config) -> dict[str, Finding]:
     findings = {
-        "boot file": check_boot_file(),
-        "waiting": check_waiting(),
         "key": check_key(config),
         "membership": check_membership(config),
         "certificate": check_certificate(Trust(config.state_dir)),
@@ -104,10 +147,7 @@ def examine(config: Config) -> list[Finding]:
         findings["roster"] = check_roster(config)
     if launch := Launch.read():
         findings["agent"] = check_agent(launch, config.release_key)
-    join = join_command(config)
-    return [
-        replace(finding, check=check, advice=finding.advice.replace(JOIN, join)) for check, finding in findings.items()
-    ]
+    return findings
 
 
 def _is_device(config: Config) -> bool:
@@ -137,6 +177,14 @@ def check_waiting() -> Finding:
     except OSError as error:
         return warning(str(error), f"run as root: sudo {spell('doctor')}")
     return warning(line, "see the failed checks")
+
+
+def _check_service() -> Finding:
+    asked = subprocess.run(["systemctl", "is-active", "bitfleet-edge"], capture_output=True, text=True, check=False)  # noqa: S607
+    if asked.returncode == 0:
+        return passed("the agent is running")
+    advice = "sudo systemctl start bitfleet-edge; 'sudo journalctl -u bitfleet-edge' says why it has stopped"
+    return warning(f"the agent is {asked.stdout.strip() or 'not running'}, so the model is not updated", advice)
 
 
 def check_key(config: Config) -> Finding:
@@ -382,6 +430,6 @@ def check_agent(launch: Launch, release_key: Path) -> Finding:
     if not found.build:
         return warning(found.failure, "install the package with a release key, or update it only with apt")
     if found.failure:
-        advice = f"the previous agent is running; retry with '{spell('agents resume VERSION')}'"
+        advice = f"the previous agent is running; retry with '{spell('agents resume VERSION')}' on the aggregator"
         return warning(f"a newer one failed here: {found.failure}", advice)
     return passed(f"{launch.slot}, accepts bundles for {found.build}")

@@ -18,8 +18,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from edge._finding import find_settings
 from edge.commands.options import ConfigFile, Provider, StateDir, Threads
-from edge.config import AUTO, Config, read_config
+from edge.config import AUTO, Config
 from edge.cores import when_warm
 from edge.data import DataError
 from edge.data.class_folders import VIDEOS
@@ -32,6 +33,7 @@ from edge.inference.sources import STANDARD_INPUT, FrameFormat, Source, stored, 
 from edge.machine.account import ACCOUNT_FILE, Account
 from edge.machine.process_account import ProcessAccount
 from edge.machine.processor_time import Timesheet
+from edge.storage._permissions import Access, require_access
 from edge.storage.files import CAMERA_FOLDER, CAMERA_PICTURES, JOURNAL_FILE, MEMBERSHIP_FILE, MODELS_FOLDER
 from protocol.classifier.class_names import is_number, positions
 from protocol.classifier.confidence import UNKNOWN
@@ -114,7 +116,7 @@ def infer(
 
         ffmpeg -i door.mp4 -f rawvideo -pix_fmt rgb24 - | bitfleet classify --frames 1280x720:rgb24 -
     """
-    settings = read_config(config, {"state_dir": state, "threads": threads, "provider": provider})
+    settings = find_settings(config, state, threads=threads, provider=provider)
     _check_sorting(sort, min_confidence, frames, link=link)
     if excel and not csv:
         raise DataError(EXCEL_WITHOUT_TABLE)
@@ -304,15 +306,17 @@ def _models(
         yield lambda: serving
         return
 
+    require_access(settings.state_dir, Access.USER)
     batch = batch if watch else UNTESTED  # a stream must not stall or end because of the next model
     runtime, notes = Runtime.restore(settings.state_dir / MODELS_FOLDER, batch=batch, threads=threads, opener=opener)
     for note in notes:
         _warn(note)
     state = settings.state_dir
-    is_lone_camera = (state / CAMERA_FOLDER).is_dir() and not (state / MEMBERSHIP_FILE).exists()
+    is_lone_camera = os.access(state / CAMERA_FOLDER / "lock", os.F_OK) and not (state / MEMBERSHIP_FILE).exists()
     if runtime.current is None and is_lone_camera and not watch:
         pictures = settings.data or state / CAMERA_PICTURES
-        raise NoModel(f"a camera without a fleet has no model file: make one with '{spell('learn', pictures)}'")
+        remedy = f"make one with '{spell('learn', pictures)}', on a computer that has all of bitfleet"
+        raise NoModel(f"a camera without a fleet has no model file: {remedy}")
     if not watch:
         yield lambda: runtime.serving
         return

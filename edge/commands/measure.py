@@ -7,9 +7,9 @@ from typing import Annotated, Any, Final
 import typer
 from typer.core import TyperCommand
 
+from edge._finding import find_settings
 from edge.commands.options import STDOUT, ConfigFile, Provider, StateDir, Threads
 from edge.commands.options import Meter as MeterOption
-from edge.config import read_config
 from edge.inference.backend import InUse
 
 MODELS: Final = (".onnx", ".bfn")
@@ -113,7 +113,7 @@ def measure(
     keep_small()  # as the agent does; otherwise a model's peak of memory depends on those before it
     measuring.check_targets(json_file, plot)
     measuring.check_pictures(data)
-    settings = read_config(config, {"state_dir": state, "data": data, "meter": meter, "provider": provider})
+    settings = find_settings(config, state, data=data, meter=meter, provider=provider)
     usual = InUse.read(settings.state_dir, settings.threads).threads
     stderr = json_file == STDOUT
     plan_of = partial(measuring.plan_of, seconds, windows, usual if threads is None else threads, quick=quick)

@@ -1,6 +1,7 @@
 """The steps of `bitfleet measure`."""
 
 import json
+import os
 import re
 import time
 from collections.abc import Iterator, Sequence
@@ -19,7 +20,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from edge.commands._measuring_ladder import Row, installed_rows
 from edge.commands.options import STDOUT
 from edge.config import Config
-from edge.inference.kernel_choice import chosen_session
+from edge.inference.kernel_choice import chosen_session, has_agents_kernels
 from edge.inference.providers import ProviderFailed, selected
 from edge.inference.runtime import model_path
 from edge.inference.session import Opener, session_of
@@ -40,6 +41,7 @@ from edge.meters.base import Description, Meter
 from edge.meters.choose import open_meter
 from edge.meters.power import seconds_for
 from edge.storage.files import JOURNAL_FILE, MODELS_FOLDER, write_atomic
+from protocol.cli.spelling import spell
 from protocol.cli.terminal import console, say
 from protocol.model._rung_names import typed_precision
 
@@ -171,13 +173,25 @@ def keep(
     document: Document, state_dir: Path, threads: int, *, believe: bool, stderr: bool, after_pause: bool = False
 ) -> None:
     """Add the results to the history of this device's agent, if it has one."""
-    if (state_dir / JOURNAL_FILE).exists():
-        own = [each for each in document.subjects if _is_of_fleet(each.facts, state_dir)]
-        subjects = tuple(each for each in own if believe or not (each.throttled or each.is_disturbed))
-        if len(subjects) < len(own):  # the measurement itself may have heated the board
-            say("throttled or disturbed figures are reported to the aggregator only with --believe", stderr=stderr)
-        entries = entries_of(replace(document, subjects=subjects), threads, after_pause=after_pause)
-        _print_entries(remember(state_dir, entries, believe=believe), stderr=stderr)
+    if not os.access(state_dir / JOURNAL_FILE, os.F_OK):
+        return
+    own = [each for each in document.subjects if _is_of_fleet(each.facts, state_dir)]
+    if own and state_dir.stat().st_uid != os.geteuid() and not has_agents_kernels(state_dir):
+        remedy = f"to time its version, run 'sudo -u {_owner_of(state_dir)} {spell('measure')}'"
+        say(f"not reported to the aggregator, because the agent runs other libraries: {remedy}", stderr=stderr)
+        return
+    subjects = tuple(each for each in own if believe or not (each.throttled or each.is_disturbed))
+    if len(subjects) < len(own):  # the measurement itself may have heated the board
+        say("throttled or disturbed figures are reported to the aggregator only with --believe", stderr=stderr)
+    entries = entries_of(replace(document, subjects=subjects), threads, after_pause=after_pause)
+    _print_entries(remember(state_dir, entries, believe=believe), stderr=stderr)
+
+
+def _owner_of(folder: Path) -> str:
+    try:
+        return folder.owner()
+    except KeyError:  # the volume of a container
+        return f"\\#{folder.stat().st_uid}"
 
 
 def _is_of_fleet(facts: Facts, state_dir: Path) -> bool:

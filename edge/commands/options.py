@@ -7,6 +7,7 @@ from typing import Annotated, Final
 
 import typer
 
+from edge._finding import CONFIG_VARIABLE, STATE_VARIABLE
 from protocol.cli.spelling import spell
 from protocol.costs.backends import PROVIDERS
 from protocol.wire.token_kinds import is_placeholder, is_user_token
@@ -27,16 +28,14 @@ Sleep = Annotated[
 Version = Annotated[
     bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version and exit.")
 ]
-ConfigFile = Annotated[
-    Path | None, typer.Option("--config", envvar="BITFLEET_EDGE_CONFIG", help="TOML file with settings.")
-]
+ConfigFile = Annotated[Path | None, typer.Option("--config", envvar=CONFIG_VARIABLE, help="TOML file with settings.")]
 StateDir = Annotated[
     Path | None,
     typer.Option(
         "--state",
-        envvar="BITFLEET_EDGE_STATE",
+        envvar=STATE_VARIABLE,
         help="Folder for key, journal and models.",
-        show_default="~/.local/state/bitfleet-edge",
+        show_default="~/.local/state/bitfleet-edge, or the installed agent's",
     ),
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
@@ -85,11 +84,11 @@ def join_token(token: str | None) -> str | None:
         if not token:
             raise typer.BadParameter("expected a token on standard input")
     if token and is_placeholder(token):
-        raise typer.BadParameter(f"{token} stands for a join token: '{spell('token')}' prints a real one")
+        raise typer.BadParameter(f"{token} stands for a join token: '{spell('token')}' on the aggregator prints one")
     if token and is_user_token(token):
         if token == os.environ.get(ANY_TOKEN):
             return None
-        raise typer.BadParameter(f"this is a user's token: '{spell('token')}' prints one for devices")
+        raise typer.BadParameter(f"this is a user's token: '{spell('token')}' on the aggregator prints one for devices")
     return token
 
 

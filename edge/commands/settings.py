@@ -3,7 +3,9 @@
 from dataclasses import replace
 from pathlib import Path
 
-from edge.config import Config, read_config
+from edge._finding import find_settings
+from edge.config import Config, default_state_dir
+from edge.storage._permissions import Access, keep_new_files_private, require_access
 from edge.storage.files import CAMERA_PICTURES, JOURNAL_FILE, act_as_owner
 from edge.storage.journal import read_record
 
@@ -15,12 +17,23 @@ def settings_of(
     aggregator: str | None = None,
     **others: float | str | Path | None,
 ) -> Config:
-    """Read the settings, apply the options and switch to the state folder's owner. Raises ConfigError.
+    """Find the settings, apply the options and switch to the state folder's owner. Raises ConfigError or NoAccess.
 
     The aggregator defaults to the one that the device joined, and the pictures to those of its camera.
     """
-    settings = read_config(config, {"state_dir": state, "device": device, "aggregator": aggregator, **others})
+    return as_agent(find_settings(config, state, device=device, aggregator=aggregator, **others))
+
+
+def own_unless_named(config: Path | None, state: Path | None) -> Path | None:
+    """Return the `--state` of a command that sets up something new, which must not take over an installed agent."""
+    return state if config or state else default_state_dir()
+
+
+def as_agent(settings: Config) -> Config:
+    """Like `settings_of`, for settings that have been found."""
+    require_access(settings.state_dir, Access.FULL)
     act_as_owner(settings.state_dir)
+    keep_new_files_private(settings.state_dir)
     if settings.data is None and (settings.state_dir / CAMERA_PICTURES).is_dir():
         settings = replace(settings, data=settings.state_dir / CAMERA_PICTURES)
     joined = read_record(settings.state_dir / JOURNAL_FILE).aggregator

@@ -35,7 +35,8 @@ from edge.measure.on_provider import Trial
 from edge.measure.pictures import pictures_for
 from edge.measure.quick import _cost_of_calls, _log_remarks, read_idle_power
 from edge.meters.base import Meter
-from edge.storage.files import MODELS_FOLDER, write_atomic
+from edge.storage._permissions import make_readable
+from edge.storage.files import MODELS_FOLDER, write_public
 from edge.storage.journal import Journal
 from protocol.costs._picture_price import BookedPrice, scale_timing
 from protocol.costs.backends import CPU, Choice, choose
@@ -253,7 +254,8 @@ class Backends:
             if not stop.is_set():
                 shutil.rmtree(folder, ignore_errors=True)
             return replace(backend, problem=str(error)[: PROBLEM.limit])
-        write_atomic(folder / VERDICT_FILE, b"")
+        make_readable(self._folder)
+        write_public(folder / VERDICT_FILE, b"")
         return backend
 
     def _timed(self, backend: Backend, run: Callable[[float, int], Calls]) -> Backend:

@@ -19,12 +19,14 @@ from edge.daemon.assembly import assembled, open_journal
 from edge.daemon.loop import RETRY_S, Agent, TokenAvailable
 from edge.daemon.power import LOOK_EVERY_S
 from edge.daemon.stay import PATIENCE_S
+from edge.joining._sharing import share_with_users
 from edge.joining.locator import Moved
-from edge.joining.membership import Membership, device_key, leave_fleet, save_membership
+from edge.joining.membership import Membership, MembershipError, device_key, leave_fleet, save_membership
 from edge.joining.provisioning import Provisioner
 from edge.machine.memory import MEMORY_LIMIT_ADVICE, limits_memory, release_memory
 from edge.machine.waiting import ALIVE, READY, notify
 from edge.power import traffic, wakes
+from edge.storage._permissions import close_private_files, is_shared
 from edge.storage.files import (
     close_to_others,
     exclusive_lock,
@@ -33,6 +35,7 @@ from edge.storage.files import (
 from edge.storage.journal import Journal
 from edge.updating.slots import Launch
 from protocol.cli.heap import keep_small
+from protocol.cli.os_errors import describe
 from protocol.cli.text import OneLine
 from protocol.cli.urls import without_login
 
@@ -142,14 +145,33 @@ def _member(
             write_atomic(settings.token_path, token.encode())
         key = device_key(settings.state_dir)
         provisioner = Provisioner(settings, journal, key, http, wait, patience_s=patience_s)
-        yield journal, provisioner.membership(), http
+        _share(settings)  # joining may take days
+        membership = provisioner.membership()
+        _share(settings)
+        yield journal, membership, http
+
+
+def _share(settings: Config) -> None:
+    if is_shared(settings.state_dir):
+        try:
+            share_with_users(settings)
+        except (OSError, MembershipError) as error:
+            log.warning(
+                "other users may not find the model: %s", describe(error) if isinstance(error, OSError) else error
+            )
 
 
 def _make_private(settings: Config) -> None:
-    """Restrict the state folder to its owner, unless it holds pictures, which another user's program may add."""
+    """Restrict the state folder to its owner, unless it holds pictures, which another user's program may add.
+
+    In a shared folder, each private file is restricted instead.
+    """
     folder = settings.state_dir
     data = settings.data
-    if not (data and data.is_relative_to(folder)) and not close_to_others(folder):
+    if is_shared(folder):
+        for path in close_private_files(folder):
+            log.warning("%s is open to the users of the folder's group: run 'sudo chmod o= %s'", path, path)
+    elif not (data and data.is_relative_to(folder)) and not close_to_others(folder):
         log.warning("%s is open to other users of this device: set state_dir to a private folder", folder)
 
 

@@ -35,9 +35,12 @@ class BootFile:
 
     def __post_init__(self) -> None:
         if len(self.token.split()) != 1 or not self.token.isprintable():
-            raise ConfigError(f"token: expected what '{spell('token')}' prints, without spaces or line breaks")
+            expected = f"what '{spell('token')}' prints on the aggregator, without spaces or line breaks"
+            raise ConfigError(f"token: expected {expected}")
         if is_placeholder(self.token):
-            raise ConfigError(f"token: {self.token} only stands for one: '{spell('token')}' prints a real one")
+            raise ConfigError(
+                f"token: {self.token} only stands for one: '{spell('token')}' on the aggregator prints it"
+            )
         parse_config(self.values)
 
     @property

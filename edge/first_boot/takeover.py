@@ -19,7 +19,7 @@ from edge.config import Config, ConfigError, default_device, read_config, read_t
 from edge.first_boot.boot_file import NAME, BootFile, to_toml
 from edge.joining.membership import forget_membership
 from edge.machine.waiting import Waiting, waiting_file
-from edge.storage.files import remove, write_atomic
+from edge.storage.files import owner_ids, remove, write_atomic
 from protocol.cli.spelling import spell
 from protocol.errors import ExpectedError
 
@@ -85,7 +85,7 @@ def _keep_settings(path: Path, values: dict[str, object], config: Config) -> Non
     """Write the settings so that only the agent can read them, because a meter's URL may contain a password."""
     head = f"# From {NAME} on the boot partition. Run {spell('doctor')} to check these settings.\n"
     write_atomic(path, (head + to_toml(values)).encode(), mode=0o640)
-    os.chown(path, -1, config.state_dir.stat().st_gid)
+    os.chown(path, -1, owner_ids(config.state_dir)[1])
 
 
 def _erase(file: Path) -> None:
@@ -103,10 +103,10 @@ def _erase(file: Path) -> None:
 @contextmanager
 def _as_owner(folder: Path) -> Iterator[None]:
     """Access files as the owner of `folder` during the block."""
-    owner = folder.stat()
+    owner, group = owner_ids(folder)
     before = (os.geteuid(), os.getegid())
-    os.setegid(owner.st_gid)
-    os.seteuid(owner.st_uid)
+    os.setegid(group)
+    os.seteuid(owner)
     try:
         yield
     finally:

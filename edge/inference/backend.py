@@ -4,16 +4,15 @@ import json
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, NamedTuple, Self
 
 from edge.cores import usable_cores
 from edge.inference.kernel_choice import chosen_session
 from edge.inference.session import runtime
-from edge.storage.files import WORK_FOLDER, write_atomic
+from edge.storage._permissions import ENGINES_FOLDER as ENGINES_FOLDER  # noqa: PLC0414 (callers import it from here)
+from edge.storage._permissions import IN_USE_FILE
+from edge.storage.files import write_public
 from protocol.costs.backends import CPU
-
-IN_USE_FILE: Final = f"{WORK_FOLDER}/backend.json"
-ENGINES_FOLDER: Final = f"{WORK_FOLDER}/engines"
 
 
 class InUse(NamedTuple):
@@ -40,7 +39,7 @@ class InUse(NamedTuple):
             return cls(CPU, threads or usable_cores())
 
     def write(self, state_dir: Path) -> None:
-        write_atomic(state_dir / IN_USE_FILE, json.dumps(self).encode())
+        write_public(state_dir / IN_USE_FILE, json.dumps(self).encode())
 
     def open(self, state_dir: Path, tell: Callable[[str], None], model: bytes, threads: int) -> Any:
         """Like `chosen_session`. Whenever the provider fails, the CPU takes over, and `tell` gets the reason."""
@@ -54,7 +53,7 @@ class InUse(NamedTuple):
             tell(f"provider {self.provider}: {error}; the CPU runs the model")
             if folder is not None:
                 with suppress(OSError):  # for the agent
-                    write_atomic(folder / providers.VERDICT_FILE, str(error).encode(), mode=0o644)
+                    write_public(folder / providers.VERDICT_FILE, str(error).encode())
 
         runtime().set_default_logger_severity(4)  # it would repeat the reason at length
         try:

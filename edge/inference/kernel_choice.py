@@ -21,7 +21,8 @@ from edge.inference.session import INPUT_NAME, ModelRefused, Pictures, runtime, 
 from edge.machine.binaries import CPUINFO
 from edge.machine.memory import release_memory
 from edge.machine.stopwatch import repeat
-from edge.storage.files import WORK_FOLDER, write_atomic
+from edge.storage._permissions import CHOICES_FILE
+from edge.storage.files import write_public
 from protocol import networks, operators
 from protocol.errors import ProtocolError
 from protocol.model.architecture import Architecture, Shape
@@ -31,7 +32,6 @@ from protocol.operators.library import QUANTIZED
 
 log = logging.getLogger(__name__)
 
-CHOICES_FILE: Final = f"{WORK_FOLDER}/kernels.json"
 _OURS: Final = "bitfleet"
 _STANDARD: Final = "onnxruntime"
 _CALLS: Final = 3
@@ -62,6 +62,14 @@ def timed_session(state_dir: Path, model: bytes, threads: int = 1) -> Any:
             if _faster(model, key) == _STANDARD:
                 _write(path, choices | {key: _STANDARD})
     return chosen_session(state_dir, model, threads)
+
+
+def has_agents_kernels(state_dir: Path) -> bool:
+    """False if the agent has timed its model with other libraries than this process has, as after an update."""
+    try:
+        return bool(json.loads((state_dir / CHOICES_FILE).read_bytes())["machine"] == describe_machine())
+    except (OSError, ValueError, TypeError, KeyError):
+        return True
 
 
 def _faster(model: bytes, key: str) -> str:
@@ -121,7 +129,7 @@ def _read(path: Path) -> dict[str, str]:
 
 def _write(path: Path, choices: dict[str, str]) -> None:
     path.parent.mkdir(exist_ok=True)
-    write_atomic(path, json.dumps({"machine": describe_machine(), "choices": choices}, indent=1).encode())
+    write_public(path, json.dumps({"machine": describe_machine(), "choices": choices}, indent=1).encode())
 
 
 @cache

@@ -28,7 +28,7 @@ from edge.inference.session import (
     with_features,
 )
 from edge.machine.memory import release_memory
-from edge.storage.files import has_digest, write_atomic, write_over
+from edge.storage.files import has_digest, write_atomic, write_over, write_public
 from protocol import networks
 from protocol.cli.spelling import spell
 from protocol.errors import ExpectedError, ProtocolError
@@ -138,8 +138,8 @@ class Runtime:
         """
         if self._serving is None:
             raise NoModel(
-                f"no model in {self._folder}: it arrives after the fleet's first round, whose progress"
-                f" '{spell('status')}' shows; if the agent was started with --state, give the same here"
+                f"no model in {self._folder}: it arrives once the device has joined, after the fleet's first round."
+                f" '{spell('doctor')}' checks the device; if the agent was started with --state, give the same here"
             )
         return self._serving
 
@@ -165,7 +165,7 @@ class Runtime:
         self._folder.mkdir(parents=True, exist_ok=True)
         self._write(self._path(slot), data)
         if personal is not None:
-            personal.write(self._path(slot).with_suffix(PERSONAL_SUFFIX))
+            write_public(self._path(slot).with_suffix(PERSONAL_SUFFIX), *personal.encode())
         # A model offered again under a new version is the same model: keep the older one to roll back to.
         previous = self._previous if self.current and self.current.digest == slot.digest else self.current
         self._switch(serving, previous)
@@ -178,7 +178,7 @@ class Runtime:
                 self._path(self._previous).replace(spare)
         if not write_over(spare, path, data):
             spare.unlink(missing_ok=True)
-            write_atomic(path, data, mode=0o644)
+            write_public(path, data)
 
     def keep_spare(self, file: Path) -> None:
         """Move a copy of the current model here, so that the first of its successors need not be written whole."""
@@ -205,7 +205,7 @@ class Runtime:
         slot = self.require_current()
         path = self._path(slot).with_suffix(PERSONAL_SUFFIX)
         if personal is not None:
-            personal.write(path)
+            write_public(path, *personal.encode())
         elif path.exists():
             path.unlink()
         else:
@@ -281,7 +281,7 @@ class Runtime:
 
     def _switch(self, serving: Serving, previous: ModelSlot | None) -> None:
         slots = [asdict(slot) for slot in (serving.slot, previous) if slot is not None]
-        write_atomic(self._folder / SLOTS_FILE, json.dumps(slots, indent=1).encode())
+        write_public(self._folder / SLOTS_FILE, json.dumps(slots, indent=1).encode())
         self._serving = serving
         self._previous = previous
         self._seen = _stamp(self._folder / SLOTS_FILE)

@@ -16,7 +16,8 @@ import numpy as np
 import numpy.typing as npt
 
 from edge.machine.memory import release_memory
-from edge.storage.arrays import DamagedArrays, read_arrays, write_arrays
+from edge.storage.arrays import DamagedArrays, pack_arrays, read_arrays
+from edge.storage.files import write_atomic
 from protocol import networks, operators
 from protocol.classifier import _site_file, _unknown
 from protocol.classifier._metadata import facts_in, parse_class_names, without_prefix
@@ -81,9 +82,12 @@ class PersonalClassifier:
             return None
 
     def write(self, path: Path) -> None:
+        write_atomic(path, *self.encode())
+
+    def encode(self) -> list[bytes | memoryview]:
         values = {"reads": self.reads, "facts": self.facts, "labelled": self.labelled, "unlabelled": self.unlabelled}
         state = {"keeps_common": self.keeps_common, "is_provisional": self.is_provisional}
-        write_arrays(path, {"labels": self.labels_K, "layer": self.layer_KJ}, values | state, lasting=True)
+        return pack_arrays({"labels": self.labels_K, "layer": self.layer_KJ}, values | state)
 
     @property
     def has_guesses(self) -> bool:

@@ -202,7 +202,8 @@ def _other_fleet(membership: Membership, config: Config) -> OtherFleet:
 def join_command(config: Config) -> str:
     """The join command with this device's settings, for messages."""
     if config.state_dir == PACKAGED:
-        return f"sudo {spell('join --config /etc/bitfleet/edge.toml --token TOKEN')}"
+        address = shlex.quote(config.aggregator or "https://ADDRESS:8700")
+        return f"sudo {spell('join --aggregator', address, '--token TOKEN')}"
     state = str(config.state_dir)
     with suppress(ConfigError):
         state = "" if config.state_dir == default_state_dir() else state

@@ -185,7 +185,7 @@ class Provisioner:
                     return self._ask(member, token, Trust(folder))
                 except Pending:
                     self._enter(Lifecycle.PENDING)
-                    waiting.report(f"approval: {spell('approve')} {self.config.device}")
+                    waiting.report(f"approval: {spell('approve')} {self.config.device}, on the aggregator")
                 except Unavailable as error:
                     left_s = self._left_s(began_s, stays=stays)
                     if left_s <= 0:

@@ -11,28 +11,27 @@ The account keeps its own time, because the wall clock of a board may jump by ye
 It also holds the credit of the device's budget, so that all processes spend from the same one.
 """
 
-import fcntl
 import json
 import os
 import threading
 import time
 import zlib
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, Self
 
 from edge.machine.board import boot_id, clock_is_unset, processor
 from edge.policy.credit import Credit, Limit
-from edge.storage.files import CAMERA_FOLDER, PAGE_BYTES, sync_folder
+from edge.storage import _shared_file
+from edge.storage._permissions import ACCOUNT_FILE as ACCOUNT_FILE  # noqa: PLC0414 (callers import it from here)
+from edge.storage.files import PAGE_BYTES, sync_folder
 from protocol.costs.boards import idle_watts
 from protocol.costs.budget import Budget
 from protocol.costs.energy import MJ_PER_J
 from protocol.wire.spending import NOTHING, Spending, Use
 
-ACCOUNT_FILE: Final = f"{CAMERA_FOLDER}/account"
-"""The camera's service may write to no other part of the state folder."""
 HOUR_S: Final = 3600
 DAY_S: Final = 24 * HOUR_S
 SAVE_EVERY_S: Final = 600.0
@@ -150,7 +149,13 @@ class _Book:
         checksum, _, text = page.rstrip().partition(b" ")
         if checksum != b"%08x" % zlib.crc32(text):
             return None
-        plain = json.loads(text)
+        try:
+            return cls._from_plain(json.loads(text))
+        except (ValueError, TypeError, LookupError, AttributeError):
+            return None
+
+    @classmethod
+    def _from_plain(cls, plain: dict[str, Any]) -> Self:
         return cls(
             at=Moment(*plain["at"]),
             totals=Spending(*plain["totals"]),
@@ -212,6 +217,7 @@ class Account:
         self._limit: Limit | None = None
         self._is_new_limit = False
         self._seen_limit: Limit | None = None
+        self._state_dir = state_dir
         self._path = state_dir / ACCOUNT_FILE
         self._idle_w = idle_watts(processor()) if idle_w is None else idle_w
         self._stated_idle_w: float | None = None
@@ -290,8 +296,7 @@ class Account:
             self._forget_parent()
             self._saved_at_s = self._clock().uptime_s
             try:
-                self._path.parent.mkdir(exist_ok=True, mode=0o700)
-                with self._locked(os.O_RDWR | os.O_CREAT, fcntl.LOCK_EX) as file:
+                with _shared_file.writing(self._state_dir, ACCOUNT_FILE) as file:
                     self._write(file)
             except OSError as error:
                 self.problem = f"energy account {self._path}: {error.strerror}"
@@ -317,7 +322,7 @@ class Account:
 
     def _read(self) -> _Book:
         with self._lock:
-            with suppress(OSError), self._locked(os.O_RDONLY, fcntl.LOCK_SH) as file:
+            with suppress(OSError), _shared_file.reading(self._state_dir, ACCOUNT_FILE) as file:
                 return self._current(_newest(os.pread(file, 2 * PAGE_BYTES, 0)))
             return self._current(None)
 
@@ -368,23 +373,7 @@ class Account:
         self._stated_idle_w = None
         self._is_metered = False
         if saved is None:
-            self._hand_to_owner(file)
-            sync_folder(self._path.parent)
+            with suppress(PermissionError):  # then the agent has created the file
+                sync_folder(self._path.parent)
         if syncs:
             getattr(os, "fdatasync", os.fsync)(file)
-
-    def _hand_to_owner(self, file: int) -> None:
-        """A program that runs as root must not lock the agent out of the file."""
-        if os.geteuid() == 0:
-            state_dir = self._path.parent.parent.stat()
-            os.fchown(file, state_dir.st_uid, state_dir.st_gid)
-            os.chown(self._path.parent, state_dir.st_uid, state_dir.st_gid, follow_symlinks=False)
-
-    @contextmanager
-    def _locked(self, flags: int, lock: int) -> Iterator[int]:
-        file = os.open(self._path, flags | os.O_NOFOLLOW, 0o600)
-        try:
-            fcntl.flock(file, lock)
-            yield file
-        finally:
-            os.close(file)

@@ -13,20 +13,20 @@ import urllib3
 
 from edge.config import Config
 from edge.connection.downloads import CONNECT_TIMEOUT_S, DownloadError, Downloads
-from edge.connection.trust import Trust
+from edge.joining._sharing import trust_for_http
 from edge.joining.join import unreachable
-from edge.joining.membership import Membership, device_key
 from edge.measure.document import Limits
 from edge.measure.subject import MeasureError
-from edge.storage.files import JOURNAL_FILE, has_digest
-from edge.storage.journal import read_record
+from edge.storage._public import FleetContact
+from edge.storage.files import has_digest
 from edge.storage.temporary import temporary_folder
 from protocol.cli._user_cache import cache_location
 from protocol.errors import ProtocolError
 from protocol.model.rungs import parse_rung
-from protocol.wire._ladder import PATH, SIGNATURE_HEADER, LadderListing, TimingFile, decode_listing, request_bytes
+from protocol.wire._ladder import PATH, SIGNATURE_HEADER, LadderListing, TimingFile, decode_listing
 from protocol.wire.schema import MAX_MAP_BYTES
 from protocol.wire.signing import VerifyKey
+from protocol.wire.topics import check_name
 
 MAKING_S: Final = 600.0
 """The aggregator makes the files when it is first asked, which takes minutes on a small board."""
@@ -69,20 +69,19 @@ def file_of(folder: Path, rung: str) -> Path:
 
 def ladder_of_fleet(
     settings: Config,
-    membership: Membership,
+    contact: FleetContact,
     parent: Path,
     on_step: Callable[[str, float | None], object] = lambda *_: None,
 ) -> Ladder:
     """Download the files into a subfolder of `parent`, unless they are there. Raises NoLadder or OSError."""
     if settings.metered_mb_per_month:
         raise NoLadder("its files are not downloaded over a metered link")
-    record = read_record(settings.state_dir / JOURNAL_FILE)
-    url = record.home(settings.aggregator or record.aggregator).rstrip("/")
-    folder = parent / membership.fleet
-    with urllib3.PoolManager() as plain, Trust(settings.state_dir).connections(plain) as http:
+    url = contact.url
+    with urllib3.PoolManager() as plain, trust_for_http(settings.state_dir).connections(plain) as http:
         try:
+            folder = parent / check_name(contact.fleet, "fleet")
             on_step("waiting for the aggregator to make the ladder's files", None)
-            listing = _listing(http, url, settings.state_dir, membership)
+            listing = _listing(http, contact)
             files = {}
             for done, file in enumerate(listing.files):
                 on_step("downloading the ladder's files", done / len(listing.files))
@@ -99,13 +98,13 @@ def ladder_of_fleet(
     return Ladder(files, limits, accuracies)
 
 
-def _listing(http: urllib3.PoolManager, url: str, state_dir: Path, membership: Membership) -> LadderListing:
-    aggregator = VerifyKey(bytes.fromhex(membership.server_key))
-    signature = device_key(state_dir).sign(request_bytes(aggregator, membership.device))
+def _listing(http: urllib3.PoolManager, contact: FleetContact) -> LadderListing:
+    url = contact.url
+    aggregator = VerifyKey(bytes.fromhex(contact.server_key))
     answer = http.request(
         "GET",
-        f"{url}{PATH}/{membership.device}",
-        headers={SIGNATURE_HEADER: signature.hex()},
+        f"{url}{PATH}/{contact.device}",
+        headers={SIGNATURE_HEADER: contact.ladder_signature},
         timeout=urllib3.Timeout(connect=CONNECT_TIMEOUT_S, read=MAKING_S),
         retries=False,
         preload_content=False,

@@ -5,14 +5,15 @@ the CPU or a meter may have failed. It is accepted if the user confirms it, or i
 means that the board has changed.
 
 The history is separate from the journal, which a running agent owns. `bitfleet measure` writes the history, and
-the agent only reads it.
+the agent only reads it. Users cannot replace files in the state folder, so it is written in place. A power cut at that
+moment loses the history, which a new measurement restores.
 """
 
-import fcntl
 import json
+import os
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from datetime import datetime
 from pathlib import Path
@@ -25,14 +26,17 @@ from edge.measure.document import Document, Measured, from_plain
 from edge.measure.per_call import Latency
 from edge.measure.subject import ADDED_LATER, FOREIGN, Kind
 from edge.meters.base import Coverage
-from edge.storage.files import set_aside, write_atomic
+from edge.storage import _shared_file
+from edge.storage._permissions import HISTORY_FILE as HISTORY_FILE  # noqa: PLC0414 (callers import it from here)
+from protocol.cli.os_errors import naming
 from protocol.costs._picture_price import scale_timing
 from protocol.costs.backends import CPU
 from protocol.costs.speed import at_any_size
+from protocol.errors import ProtocolError
 from protocol.model.precision import FP32
 from protocol.wire.messages import Cost, EnergySource
+from protocol.wire.schema import to_map
 
-HISTORY_FILE: Final = "measured.json"
 SCHEMA: Final = "bitfleet/measured/1"
 IMPLAUSIBLE: Final = 10.0
 """A deviation by this factor is more than clock rate or other programs can explain."""
@@ -40,6 +44,8 @@ AGREES: Final = 2.0
 """Two measurements within this factor confirm each other."""
 KEPT: Final = 200
 """The number of entries kept. They take a few kilobytes and cover years of manual measurements."""
+MAX_BYTES: Final = 1 << 20
+"""Ten times what the entries take. A longer file is damaged."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,12 +117,13 @@ def remember(state: Path, new: Iterable[Entry], *, believe: bool = False) -> lis
 
     `new` must have at most one entry per network and precision. With `believe`, nothing is flagged.
     """
-    path = state / HISTORY_FILE
     made = []
-    with _locked(state):
-        past = _load(path)
+    with naming(state / HISTORY_FILE), _shared_file.writing(state, HISTORY_FILE) as file:
+        stored = os.pread(file, MAX_BYTES, 0)
+        past = _decode(stored)
         if past is None:
-            set_aside(path)
+            with suppress(OSError), _shared_file.writing(state, f"{HISTORY_FILE}.damaged") as copy:
+                _overwrite(copy, stored)
             past = []
         for entry in new:
             reason = why_implausible(entry, past)
@@ -127,13 +134,15 @@ def remember(state: Path, new: Iterable[Entry], *, believe: bool = False) -> lis
                 past = [old for old in past if _key(old) != _key(entry)]
             made.append(entry)
         plain = asdict(_File(SCHEMA, (*past, *made)[-KEPT:]))
-        write_atomic(path, json.dumps(plain, indent=1, ensure_ascii=False).encode() + b"\n")
+        _overwrite(file, json.dumps(plain, indent=1, ensure_ascii=False).encode() + b"\n")
     return made
 
 
 def read_history(state: Path) -> list[Entry]:
-    """Every entry, oldest first; none if there is no file or it is damaged."""
-    return _load(state / HISTORY_FILE) or []
+    """Every entry, oldest first; none if the file is missing, damaged or unreadable."""
+    with suppress(OSError), _shared_file.reading(state, HISTORY_FILE) as file:
+        return _decode(os.pread(file, MAX_BYTES, 0)) or []
+    return []
 
 
 def costs_for_birth(
@@ -201,19 +210,24 @@ def _key(entry: Entry) -> tuple[str, str]:
     return entry.architecture, entry.precision
 
 
-def _load(path: Path) -> list[Entry] | None:
-    """The entries of a file, None if it is damaged."""
-    if not path.exists():
-        return []
+def _decode(stored: bytes) -> list[Entry] | None:
+    """The entries of a file. None if it is damaged, or has a figure that a birth message could not carry."""
     try:
-        return list(from_plain(_File, json.loads(path.read_bytes())).entries)
-    except ValueError:
+        entries = list(from_plain(_File, json.loads(stored)).entries) if stored else []
+        for entry in entries:
+            to_map(entry.cost)
+    except (ValueError, RecursionError, ProtocolError):
         return None
+    return entries
 
 
-@contextmanager
-def _locked(state: Path) -> Iterator[None]:
-    """Lock the history against concurrent `measure` commands."""
-    with (state / f"{HISTORY_FILE}.lock").open("wb") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        yield
+def _overwrite(file: int, data: bytes) -> None:
+    """The file first grows by spaces, which JSON ignores. So neither a full disk nor a kill damages it."""
+    size = os.fstat(file).st_size
+    with os.fdopen(file, "r+b", closefd=False) as opened:
+        opened.seek(size)
+        opened.write(b" " * (len(data) - size))
+        opened.seek(0)
+        opened.write(data.ljust(min(size, MAX_BYTES)))
+        opened.truncate(len(data))
+    os.fsync(file)

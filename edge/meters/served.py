@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from edge.meters.base import Absent, Accuracy, Coverage, Description, MeterError, Passive, Reading
+from edge.storage._permissions import how_to_get_access
 
 ANSWER_S: Final = 5.0
 """Longer than any sensor takes for a reading."""
@@ -84,7 +85,8 @@ class _Line:
             self._socket.settimeout(ANSWER_S)
         except OSError as error:
             self.close()
-            raise MeterError(f"{self._name}: {error}") from error
+            remedy = f"; {how_to_get_access(path)}" if isinstance(error, PermissionError) else ""
+            raise MeterError(f"{self._name}: {error.strerror or error}{remedy}") from error
         except MeterError:
             self.close()
             raise

@@ -30,7 +30,11 @@ class DamagedArrays(ValueError):
 def write_arrays(
     path: Path, arrays: Mapping[str, npt.NDArray[Any]], values: Mapping[str, Any], *, lasting: bool
 ) -> None:
-    """Write the arrays from where they are. Packing them first would take three times their memory."""
+    write_atomic(path, *pack_arrays(arrays, values), lasting=lasting)
+
+
+def pack_arrays(arrays: Mapping[str, npt.NDArray[Any]], values: Mapping[str, Any]) -> list[bytes | memoryview]:
+    """Return the file in pieces, which leave the arrays where they are. Joining them would take more memory."""
     packer = msgpack.Packer()
     pieces: list[bytes | memoryview] = [packer.pack_map_header(3), *map(packer.pack, ("values", values, "arrays"))]
     pieces.append(packer.pack_map_header(len(arrays)))
@@ -41,7 +45,7 @@ def write_arrays(
     checksum = 0
     for piece in pieces:
         checksum = crc32(piece, checksum)
-    write_atomic(path, *pieces, checksum.to_bytes(_CHECKSUM_BYTES), lasting=lasting)
+    return [*pieces, checksum.to_bytes(_CHECKSUM_BYTES)]
 
 
 def read_arrays(path: Path) -> tuple[Arrays, dict[str, Any]]:

@@ -33,6 +33,8 @@ JOURNAL_FILE: Final = "journal"
 MEMBERSHIP_FILE: Final = "membership.json"
 MODELS_FOLDER: Final = "models"
 PAGE_BYTES: Final = 4096
+PUBLIC_FOLDER: Final = "public"
+"""What the agent tells the users of a shared state folder (`_public`)."""
 WORK_FOLDER: Final = "work"
 BACKGROUND_FOLDER: Final = f"{WORK_FOLDER}/background"
 """The downloads and the outbox of training in the background."""
@@ -40,7 +42,7 @@ HELD_OUT_FILE: Final = "held_out"
 """In the work folder: the held-out classifiers of the installed model (`_held_out_files`)."""
 SCORED_FILE: Final = "scored"
 """Not used here. Programs that were written for earlier releases may import it."""
-FLEET_FOLDERS: Final = ("arriving", "downloads", MODELS_FOLDER, "outbox", "residuals", WORK_FOLDER)
+FLEET_FOLDERS: Final = ("arriving", "downloads", MODELS_FOLDER, "outbox", PUBLIC_FOLDER, "residuals", WORK_FOLDER)
 """Removed when the device leaves the fleet."""
 
 
@@ -55,7 +57,9 @@ def state_format(state_dir: Path) -> int:
         return 1
 
 
-def write_atomic(path: Path, *pieces: bytes | memoryview, mode: int = 0o600, lasting: bool = True) -> None:
+def write_atomic(
+    path: Path, *pieces: bytes | memoryview, mode: int = 0o600, lasting: bool = True, ignores_umask: bool = False
+) -> None:
     """Replace `path` with the concatenated `pieces`: write, fsync, rename, then fsync the folder.
 
     Without `lasting` there is no fsync. The file is then complete or missing after a kill, but may be damaged by a
@@ -64,6 +68,9 @@ def write_atomic(path: Path, *pieces: bytes | memoryview, mode: int = 0o600, las
     partial = path.with_name(f".{path.name}.partial")  # if a kill leaves this behind, the next write reuses it
     try:
         with naming(path), os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode), "wb") as file:
+            if ignores_umask:
+                with suppress(OSError):  # some file systems have no permissions
+                    os.fchmod(file.fileno(), mode)
             for piece in pieces:
                 file.write(piece)
             file.flush()
@@ -78,6 +85,11 @@ def write_atomic(path: Path, *pieces: bytes | memoryview, mode: int = 0o600, las
         raise
     if lasting:
         sync_folder(path.parent)
+
+
+def write_public(path: Path, *pieces: bytes | memoryview) -> None:
+    """Like `write_atomic`, for a file that the users of a shared state folder need (`_permissions`)."""
+    write_atomic(path, *pieces, mode=0o644, ignores_umask=True)
 
 
 def write_over(spare: Path, path: Path, data: bytes) -> bool:
@@ -150,16 +162,24 @@ def close_to_others(folder: Path) -> bool:
     return not folder.stat().st_mode & 0o077
 
 
+def owner_ids(folder: Path) -> tuple[int, int]:
+    """Return the folder's owner, and that user's own group. A shared folder belongs to another group."""
+    found = folder.stat()
+    try:
+        return found.st_uid, pwd.getpwuid(found.st_uid).pw_gid
+    except KeyError:  # a container's volume may belong to a user without an account
+        return found.st_uid, found.st_gid
+
+
 def act_as_owner(folder: Path, group: str = "") -> None:
     """When run as root, switch to the folder's owner, who could not read files created by root, and add a group."""
-    if os.geteuid() == 0 and folder.is_dir() and (owner := folder.stat().st_uid) != 0:
+    if os.geteuid() == 0 and folder.is_dir() and folder.stat().st_uid != 0:
+        owner, own_group = owner_ids(folder)
         try:
-            account = pwd.getpwuid(owner)
-            os.initgroups(account.pw_name, account.pw_gid)
-            os.setgid(account.pw_gid)
-        except KeyError:  # a container's volume may belong to a user without an account
+            os.initgroups(pwd.getpwuid(owner).pw_name, own_group)
+        except KeyError:
             os.setgroups([])
-            os.setgid(folder.stat().st_gid)
+        os.setgid(own_group)
         with suppress(KeyError):
             os.setgroups([*os.getgroups(), grp.getgrnam(group).gr_gid])
         os.setuid(owner)

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib import import_module
+from importlib.util import find_spec
 from typing import Final
 
 from protocol.cli.encoding import replace_unprintable
@@ -53,6 +54,8 @@ def starting(command: str, extra: str) -> Iterator[None]:
 def lacking(error: ModuleNotFoundError, user: str, extra: str) -> str:
     """Say which extra `user` needs, and how to install it. Empty if no library is to blame."""
     library = (error.name or "bitfleet").partition(".")[0]
+    if library not in sys.stdlib_module_names and find_spec("aggregator") is None:
+        return f"{user} is not part of the agent's package; use a computer that has all of bitfleet"
     if library in {"bitfleet", *PACKAGES, *sys.stdlib_module_names}:
         return ""
     extra = EXTRAS.get(library, extra)

@@ -12,7 +12,7 @@ from typing import Any, Final, Self
 
 from bitfleet.errors import as_error
 from bitfleet.model import Model, StrPath, path_of, require_threads
-from edge.config import read_config
+from edge._finding import find_settings
 from edge.inference.answers import Answer, Skipped
 from edge.inference.backend import InUse
 from edge.inference.models import require_classes
@@ -20,6 +20,7 @@ from edge.inference.runtime import Runtime, Serving
 from edge.inference.sources import Item
 from edge.machine.account import Account
 from edge.machine.board import work_mj
+from edge.storage._permissions import Access, require_access
 from edge.storage.files import MODELS_FOLDER
 from protocol.wire.spending import Use
 
@@ -42,6 +43,7 @@ class DeviceModel(Model):
         self._lock = threading.Lock()
         self._saving: threading.Timer | None = None
         with as_error(), self._counted(Use.OVERHEAD):
+            require_access(state_dir, Access.USER)
             opener = partial(_open, state_dir)
             self._runtime, notes = Runtime.restore(self._folder, threads=threads, opener=opener)
             require_classes(self._runtime.serving)
@@ -118,12 +120,11 @@ class DeviceModel(Model):
 def device(state: StrPath | None = None, *, config: StrPath | None = None, threads: int = 1) -> DeviceModel:
     """Return the model that this device's agent has installed. The agent need not be running.
 
-    `state` and `config` are the agent's `--state` and `--config`.
+    `state` and `config` are the agent's `--state` and `--config`. Without them, it is found as the commands find it.
     """
     require_threads(threads)
     with as_error():
-        given = {"state_dir": None if state is None else path_of(state)}
-        settings = read_config(None if config is None else path_of(config), given)
+        settings = find_settings(None if config is None else path_of(config), None if state is None else path_of(state))
     return DeviceModel(settings.state_dir, threads=threads)
 
 

@@ -34,6 +34,8 @@ from protocol.model.precision import Precision
 pytestmark = pytest.mark.timeout(600)
 
 FIRST_FLEET = "docs/tutorials/first-fleet.md"
+FIRST_BOARD = "docs/tutorials/raspberry-pi.md"
+"""tests/journeys/test_installed_board.py follows this page."""
 
 NOT_RUN = {
     "scripts/demo": "tests/journeys/test_demo.py runs it",
@@ -48,10 +50,7 @@ NOT_RUN = {
     "sha256sum --check ": "likewise",
     "docker ": "needs a container engine; tests/containers runs the images",
     "VERSION=0.2.0 docker ": "likewise",
-    "apt install ": "installs a package of the system",
-    "bitfleet agent join --config /etc/bitfleet/edge.toml": "needs that package",
-    "systemctl ": "needs that package",
-    "sudo ": "sets up Mosquitto and PostgreSQL; tests/aggregator/mqtt/test_broker_files.py and postgres.py start them",
+    "sudo ": "changes the system; test_installed_board.py, test_broker_files.py and postgres.py set up their own",
     "scripts/simulate ": "trains for hours; tests/scripts/simulation/test_simulate.py",
     "dask ": "listens for other machines; tests/scripts/simulation/test_cluster.py has a cluster on loopback",
     "scripts/reproduce/": "takes days; tests/scripts/reproduce/test_reproduce.py",
@@ -188,7 +187,7 @@ def test_the_first_fleet_starts_in_an_empty_home(tmp_path: Path) -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("page", [page for page in PAGES if commands(page) and page != FIRST_FLEET])
+@pytest.mark.parametrize("page", [page for page in PAGES if commands(page) and page not in {FIRST_FLEET, FIRST_BOARD}])
 @pytest.mark.slow
 def test_the_commands_of_a_page_run(page: str, fleet: Path, tmp_path: Path) -> None:
     home, text = tmp_path / "home", "".join(block.text for block in blocks(page))

@@ -7,6 +7,7 @@ from functools import cache
 
 import pytest
 from bitfleet import cli
+from bitfleet.commands.table import OF_THE_AGENT
 from support.commands.advice import VALUE, WORDS, advised, objection, older_commands
 from support.commands.documents import ROOT
 
@@ -131,3 +132,14 @@ def test_a_verb_runs_without_its_noun(capsys: pytest.CaptureFixture[str]) -> Non
         cli.main(["training-budget", "--help"])
     assert ended.value.code == 0
     assert "Usage: bitfleet device training-budget" in capsys.readouterr().out
+
+
+@pytest.mark.scenario
+def test_a_device_says_where_to_run_a_command_that_its_package_lacks() -> None:
+    elsewhere = re.compile(r"aggregator|operator|a computer that has all of bitfleet")
+    wrong = []
+    for place, text in every_text():
+        is_part = text.startswith("bitfleet ") or place.endswith(":1")  # of a longer text, or a file's docstring
+        if place.startswith("edge/") and not is_part and not elsewhere.search(text):
+            wrong += [f"{place}: {line}" for line in commands(text) if line.split()[0] not in OF_THE_AGENT]
+    assert not wrong, "\n".join(wrong)

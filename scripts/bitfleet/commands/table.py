@@ -113,15 +113,21 @@ AGENT_FILES: Final = (
     "__main__.py",
     "_codec_checks.py",
     "_own_packages.py",
+    "_to_torch.py",
+    "_training_pictures.py",
     "cli.py",
     "errors.py",
+    "evaluation.py",
+    "installed.py",
     "methods.py",
+    "model.py",
+    "selection.py",
     "commands/__init__.py",
     "commands/_research.py",
     "commands/table.py",
     "commands/with_model.py",
 )
-"""The files of this package that those commands need."""
+"""The files of this package that those commands and `bitfleet.device` need."""
 
 _RENAMED: Final = {
     "infer": "classify",

@@ -3,15 +3,15 @@
 import os
 import sys
 from collections.abc import Mapping
-from contextlib import suppress
 from functools import wraps
 from pathlib import Path
 from typing import Any, Final
 
 from bitfleet._own_packages import is_agent_only
+from edge._finding import find_settings, has_installed_agent, is_named_by_environment
 from edge.commands import infer as of_infer
 from edge.commands import measure as of_measure
-from edge.config import default_state_dir, read_config
+from edge.config import default_state_dir
 from edge.inference.runtime import NoModel
 from edge.storage.files import MODELS_FOLDER
 from protocol.cli.entry import lacking
@@ -27,8 +27,8 @@ def classify(**options: Any) -> None:
         options |= {"model": LEARNED}
         print(f"model: {LEARNED}", file=sys.stderr)
     elif not (options["model"] or options["state"] or options["config"]):
-        options |= {"state": agent_state()}
-        print(printable(f"model: the agent's, in {options['state']}"), file=sys.stderr)  # `say` takes long to import
+        options |= {"state": _served_state()}
+        print(printable(f"model: the agent's, in {agent_state()}"), file=sys.stderr)  # `say` takes long to import
     of_infer.infer(**options)
 
 
@@ -52,8 +52,7 @@ def _what_to_measure(options: dict[str, Any]) -> dict[str, Any]:
     if not is_agent_only():
         options["context"].obj = WithoutFleet(_ladder_files, learned)
     if not (learned or options["state"] or options["config"]):
-        with suppress(NoModel):
-            return {"state": agent_state()}
+        return {"state": _served_state()}
     return {}
 
 
@@ -75,16 +74,18 @@ def _names_an_agent(options: dict[str, Any]) -> bool:
 
 
 def agent_state() -> Path:
-    """Find this machine's agent: the one that the environment names, that of `run`, or else that of `serve --data`."""
-    state = os.environ.get("BITFLEET_EDGE_STATE")
-    config = os.environ.get("BITFLEET_EDGE_CONFIG")
-    if state or config:
-        return read_config(Path(config) if config else None, {"state_dir": Path(state) if state else None}).state_dir
-    if is_agent_only() or (default_state_dir() / MODELS_FOLDER).exists():
-        return default_state_dir()
+    """Return the state folder of this machine's agent. Raises NoModel if nothing points to one."""
+    state = _served_state() or find_settings().state_dir
+    if is_agent_only() or is_named_by_environment() or has_installed_agent() or state.exists():
+        return state
+    raise NoModel(f"no {LEARNED} here, and no agent: make a model with '{spell('learn FOLDER')}', or name one")
+
+
+def _served_state() -> Path | None:
+    """Return the folder of the agent of `serve --data`, unless another one of this user's comes first."""
+    if is_agent_only() or is_named_by_environment() or (default_state_dir() / MODELS_FOLDER).exists():
+        return None
     from aggregator.storage.state_dir import LOCAL_AGENT, likely_state_dir
 
     served = Path(os.environ.get("BITFLEET_STATE") or likely_state_dir()) / LOCAL_AGENT
-    if not (served.exists() or default_state_dir().exists()):
-        raise NoModel(f"no {LEARNED} here, and no agent: make a model with '{spell('learn FOLDER')}', or name one")
-    return served if served.exists() else default_state_dir()
+    return served if served.exists() else None

@@ -8,9 +8,10 @@ from collections.abc import Mapping
 from itertools import takewhile
 from typing import Any, Final
 
+from edge.storage._permissions import USERS_GROUP
+
 GROUPS: Final = "adm,dialout,gpio,i2c,netdev,plugdev,render,spi,sudo,users,video"
 """A new account joins those that the system has."""
-AGENT_USERS_GROUP: Final = "bitfleet-users"
 SUDO: Final = "ALL=(ALL) NOPASSWD:ALL"
 
 _SCRIPT: Final = rf"""name=$1
@@ -51,8 +52,8 @@ if is_new; then
     done
 fi
 
-groupadd --force --system {AGENT_USERS_GROUP}
-usermod --append --groups {AGENT_USERS_GROUP} "$name"
+groupadd --force --system {USERS_GROUP}
+usermod --append --groups {USERS_GROUP} "$name"
 
 printf '%s\n' "$keys" | runuser -u "$name" -- sh -ec '
     cd

@@ -37,7 +37,7 @@ main() {
     for group in i2c video render; do # sensors and the GPU, if this JetPack has groups for them
         if getent group "$group" >/dev/null; then usermod --append --groups "$group" bitfleet; fi
     done
-    install -d -m 700 -o bitfleet -g bitfleet "$STATE"
+    [ -d "$STATE" ] || install -d -m 700 -o bitfleet -g bitfleet "$STATE"
     install -d /etc/bitfleet
     [ -e "$SETTINGS" ] || echo "state_dir = \"$STATE\"" >"$SETTINGS"
     [ -z "$DATA" ] || [ -e "$DATA" ] || install -d -o bitfleet -g bitfleet "$DATA"
@@ -53,11 +53,12 @@ main() {
     unit edge run
     [ -z "$CAMERA" ] || unit camera camera
     join
+    share
     systemctl daemon-reload
     systemctl enable bitfleet-edge.service ${CAMERA:+bitfleet-camera.service}
     systemctl restart bitfleet-edge.service ${CAMERA:+bitfleet-camera.service}
     echo "bitfleet: installed; journalctl -fu bitfleet-edge shows what it does"
-    [ -z "$CAMERA" ] || echo "bitfleet: for a link to the camera's page: sudo -u bitfleet bitfleet agent open --config $SETTINGS"
+    [ -z "$CAMERA" ] || echo "bitfleet: for a link to the camera's page: sudo bitfleet agent open"
 }
 
 # An upgrade need not repeat --camera.
@@ -153,6 +154,13 @@ join() {
     install -d -m 700 /run/bitfleet-join
     (umask 077 && printf '%s\n' "$BOOT_FILE" >/run/bitfleet-join/bitfleet.toml)
     "$PREFIX/bin/bitfleet-edge" first-boot --config "$SETTINGS" --boot /run/bitfleet-join
+}
+
+# The group may run the model. Whoever has started this script with sudo joins it.
+share() {
+    groupadd --force --system bitfleet-users
+    [ "${SUDO_USER:-root}" = root ] || usermod --append --groups bitfleet-users "$SUDO_USER"
+    "$PREFIX/bin/python" -I -m edge.first_boot._share_state || true # it says why, and the agent still runs
 }
 
 # Writes the unit bitfleet-$1, which runs the agent's command $2.

@@ -19,10 +19,11 @@ from secrets import token_hex
 from typing import Any, Final
 
 from bitfleet.flash import FlashError, cloud_init, installer, time_zones
-from bitfleet.flash._login import AGENT_USERS_GROUP, GROUPS, with_login, with_upgraded_logins
+from bitfleet.flash._login import GROUPS, with_login, with_upgraded_logins
 from bitfleet.flash.boot_partition import BootPartition
 from bitfleet.flash.wifi import FILE, WiFi
 from edge.first_boot.boot_file import NAME, BootFile
+from edge.storage._permissions import USERS_GROUP
 from protocol.cli.text_files import NotText, text_of
 
 MEMORY_LIMITS: Final = "cgroup_enable=memory"
@@ -55,7 +56,7 @@ class Person:
     def __post_init__(self) -> None:
         if not re.fullmatch("[a-z_][a-z0-9_-]{0,31}", self.name):
             raise FlashError(f"--user {self.name!r}: expected 1 to 32 of a-z, 0-9, _ and -, beginning with a letter")
-        if self.name in f"{SYSTEM_USERS},{GROUPS},{AGENT_USERS_GROUP}".split(","):
+        if self.name in f"{SYSTEM_USERS},{GROUPS},{USERS_GROUP}".split(","):
             raise FlashError(f"--user {self.name}: this name is reserved by the system and cannot be used to log in")
 
 

@@ -22,6 +22,7 @@ SYSTEM: Final = ROOT / "edge" / "system"
 HOME: Final = "usr/lib/bitfleet-edge"
 PLACES: Final = {
     "launch.py": f"{HOME}/launch",
+    "python_import.py": "usr/lib/python3/dist-packages/bitfleet.py",
     "edge.toml": "usr/share/bitfleet-edge/edge.toml",
     "sysusers.conf": "usr/lib/sysusers.d/bitfleet-edge.conf",
     "tmpfiles.conf": "usr/lib/tmpfiles.d/bitfleet-edge.conf",

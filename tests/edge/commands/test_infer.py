@@ -399,6 +399,8 @@ def test_invalid_options_are_reported_before_anything_is_read(
 
 
 def test_a_camera_without_a_fleet_says_how_to_get_a_model_file(tmp_path: Path) -> None:
-    (tmp_path / "camera").mkdir()
+    (tmp_path / "camera").mkdir()  # as the package makes it
+    assert "no model in" in edge("infer", "a.png", "--state", tmp_path, expect=1).stderr
+    (tmp_path / "camera" / "lock").touch()
     done = edge("infer", "a.png", "--state", tmp_path, expect=1)
     assert f"'bitfleet learn {tmp_path}/camera/pictures'" in " ".join(done.stderr.split())

@@ -39,7 +39,7 @@ CUDA = "libcudart.so.13 libcublas.so.13 libcublasLt.so.13 libnvrtc.so.13 libcura
 MAKES_FOLDER = 'for last; do :; done; mkdir -p "$last"'
 MAKES_ENVIRONMENT = f'{MAKES_FOLDER}; cp -r "$ROOT/bin" "$last"'
 STAND_INS = {
-    **dict.fromkeys(("apt-get", "usermod", "docker", "python", "bitfleet"), ""),
+    **dict.fromkeys(("apt-get", "groupadd", "usermod", "docker", "python", "bitfleet"), ""),
     "id": "echo 0",
     "install": MAKES_FOLDER,
     "python3": MAKES_ENVIRONMENT,
@@ -147,6 +147,18 @@ def test_jetpack_7_prefers_its_own_cuda_then_a_download_then_the_cpu(root: Path)
     log = install(root, 38, LIBRARIES=CUDA, GPU_STATUS="1")
     assert log.index("onnxruntime-gpu[cuda,cudnn]>=") < log.index("pip install --quiet onnxruntime==1.32.0")
     assert "models run on the CPU" in log
+
+
+@pytest.mark.processes
+def test_whoever_installs_may_use_the_model(root: Path) -> None:
+    log = install(root, 36, SUDO_USER="ada")
+    steps = (
+        "bitfleet-edge first-boot",
+        "--groups bitfleet-users ada",
+        "edge.first_boot._share_state",
+        "systemctl restart",
+    )
+    assert sorted(steps, key=log.index) == list(steps)
 
 
 @pytest.mark.processes

@@ -1,0 +1,79 @@
+"""Finds the agent that a command or a program means. The first of these wins.
+
+1. the one that `--config` or `--state` names, or their environment variables;
+2. the user's own, if the default state folder has one;
+3. the one that a card, the Debian package or the Jetson's installer has installed.
+"""
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from edge.config import Config, ConfigError, default_state_dir, parse_config, read_config
+from edge.storage import _public
+from edge.storage._permissions import Access, access_to
+from edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, MODELS_FOLDER
+
+CONFIG_VARIABLE: Final = "BITFLEET_EDGE_CONFIG"
+STATE_VARIABLE: Final = "BITFLEET_EDGE_STATE"
+_ROOT_VARIABLE: Final = "_BITFLEET_SYSTEM_ROOT"
+"""Keeps tests away from an agent that is installed on the developer's machine."""
+_SIGNS_OF_USE: Final = (MEMBERSHIP_FILE, MODELS_FOLDER, CAMERA_FOLDER, "token")
+"""A failed attempt to join leaves a folder too, but none of these."""
+
+
+def installed_settings() -> Path:
+    return Path(os.environ.get(_ROOT_VARIABLE, "/"), "etc/bitfleet/edge.toml")
+
+
+def installed_state() -> Path:
+    return Path(os.environ.get(_ROOT_VARIABLE, "/"), "var/lib/bitfleet-edge")
+
+
+def has_installed_agent() -> bool:
+    return os.access(installed_settings(), os.F_OK) and os.access(installed_state(), os.F_OK)
+
+
+def is_named_by_environment() -> bool:
+    return bool(os.environ.get(CONFIG_VARIABLE) or os.environ.get(STATE_VARIABLE))
+
+
+def find_settings(config: Path | None = None, state: Path | None = None, **options: Any) -> Config:
+    """Return that agent's settings, overridden by the options that are not None. Raises ConfigError.
+
+    Users who cannot read its settings file get what the agent has published. `require_access` tells what they may do.
+    """
+    if config is None and state is None:
+        config = _from_environment(CONFIG_VARIABLE)
+        state = _from_environment(STATE_VARIABLE)
+    if config is None and state is None and has_installed_agent() and not _has_own_agent():
+        config = installed_settings()
+    if config == installed_settings() and has_installed_agent() and not os.access(config, os.R_OK):
+        config = None
+        state = state or installed_state()
+    given = {key: value for key, value in options.items() if value is not None}
+    if config is None and state is not None and access_to(state) is Access.USER:
+        given = _published_settings(state) | given
+    return read_config(config, given | {"state_dir": state})
+
+
+def _from_environment(variable: str) -> Path | None:
+    return Path(value) if (value := os.environ.get(variable)) else None
+
+
+def _has_own_agent() -> bool:
+    with suppress(ConfigError):  # a user without a home folder
+        return any(os.access(default_state_dir() / name, os.F_OK) for name in _SIGNS_OF_USE)
+    return False
+
+
+def _published_settings(state: Path) -> dict[str, Any]:
+    """Leave out pictures that are private, and values that only a newer agent understands."""
+    usable = {}
+    for key, value in _public.read_settings(state).items():
+        with suppress(ConfigError):
+            parse_config({"state_dir": state, key: value})
+            if key != "data" or os.access(value, os.R_OK):
+                usable[key] = value
+    return usable
