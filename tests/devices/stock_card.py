@@ -7,9 +7,11 @@ firmware, setup wizard and changes to those programs. Building it needs root, an
 import os
 import subprocess
 import time
+from base64 import b64encode
 from pathlib import Path
 from shutil import copyfile, rmtree
 from typing import ClassVar, Final
+from zlib import crc32
 
 from bitfleet.flash.pi_os import MEMORY_LIMITS
 from bitfleet.image.build import ROOT_START, finish
@@ -18,12 +20,12 @@ from board import MEMORY_MB, Board
 
 from aggregator.addresses import ports
 
-SYSTEM: Final = Path("~/.cache/bitfleet/tested-stock.tar").expanduser()
-"""Built if it is missing."""
 PACKAGES: Final = (
     "systemd-sysv,udev,dbus,kmod,iproute2,linux-image-cloud-arm64,python3,libstdc++6,ca-certificates,tzdata,"
-    "cloud-init,netplan.io,network-manager,rfkill,avahi-daemon,openssh-server,sudo"
+    "cloud-init,netplan.io,network-manager,rfkill,avahi-daemon,openssh-server,sudo,python3-numpy,python3-pil"
 )
+SYSTEM: Final = Path(f"~/.cache/bitfleet/tested-stock-{crc32(PACKAGES.encode()):08x}.tar").expanduser()
+"""Built if it is missing."""
 FAT_OPTIONS: Final = "defaults,codepage=437,iocharset=ascii,utf8=0"
 """What `defaults` means to Raspberry Pi's kernel. Debian's would use UTF-8."""
 ROOT_FILES: Final = {
@@ -84,6 +86,12 @@ NETWORK_CONFIG: Final = f"""network:
       access-points:
         "{WIFI}": {{password: "{"5a" * 32}"}}
 """
+DOWNLOADED: Final = {
+    "cmdline.txt": COMMAND_LINE.removesuffix(f" {IMAGER_INSTANCE}"),
+    "meta-data": "instance_id: rpios-image\n",
+    "user-data": "#cloud-config\n",
+    "network-config": "# Only comments.\n",
+}
 
 
 def build_system() -> None:
@@ -96,8 +104,8 @@ def build_system() -> None:
     partial.rename(SYSTEM)
 
 
-def write_card(folder: Path, public_key: str) -> Path:
-    """Return the image of a card with Imager's files."""
+def write_card(folder: Path, public_key: str | None) -> Path:
+    """Return the image of a card with Imager's files. Without a key, it is the image as it is downloaded."""
     root, files, image = (folder / name for name in ("root", "imager", "stock.img"))
     root.mkdir()
     files.mkdir()
@@ -118,7 +126,7 @@ def write_card(folder: Path, public_key: str) -> Path:
         "user-data": USER_DATA.format(user=USER, key=public_key),
         "network-config": NETWORK_CONFIG,
     }
-    for name, text in imager.items():
+    for name, text in (imager if public_key else DOWNLOADED).items():
         (files / name).write_text(text)
     finish(image, files, int(time.time()))
     return image
@@ -159,8 +167,12 @@ class StockBoard(Board):
         self.power()
         self.until(lambda: words in self.console.read_text(errors="replace"), words, BOOT_S)
 
-    def run(self, command: str, timeout_s: float = 300.0) -> str:
-        """Run a command as Imager's user."""
+    def put(self, file: Path, name: str) -> None:
+        """Copy a file into the login's home folder."""
+        self.run(f"echo {b64encode(file.read_bytes()).decode()} | base64 --decode >{name}")
+
+    def run(self, command: str, timeout_s: float = 1200.0) -> str:
+        """Run a command as the card's login."""
         options = [
             "-Fnone",
             "-oBatchMode=yes",

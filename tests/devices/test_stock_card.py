@@ -8,6 +8,7 @@ BITFLEET_PACKAGE names the agent's .deb for arm64; without it, one is built.
 import os
 import subprocess
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -21,6 +22,7 @@ from remote_aggregator import PICTURES, RemoteAggregator
 from stock_card import StockBoard, write_card
 from support.commands.flash_command import flash
 from support.servers.programs import needs
+from tutorial import Tutorial, check_answers, check_privacy, check_reports
 
 pytestmark = [pytest.mark.devices, pytest.mark.timeout(5400)]
 DEVICE = "pi-kitchen"
@@ -38,14 +40,20 @@ def package() -> Path:
 
 
 @pytest.fixture
-def board(tmp_path: Path) -> Iterator[StockBoard]:
+def public_key(tmp_path: Path) -> Path:
+    """Also builds the system."""
     for program in ("qemu-system-aarch64", "mcopy", "ssh"):
         needs(program)
     if not stock_card.SYSTEM.exists():
         needs("mmdebstrap")
         stock_card.build_system()
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", tmp_path / "key"], check=True)
-    made = StockBoard(tmp_path, write_card(tmp_path, (tmp_path / "key.pub").read_text().strip()), cores=1)
+    return tmp_path / "key.pub"
+
+
+@pytest.fixture
+def board(tmp_path: Path, public_key: Path) -> Iterator[StockBoard]:
+    made = StockBoard(tmp_path, write_card(tmp_path, public_key.read_text().strip()), cores=1)
     yield made
     made.cut()
 
@@ -133,3 +141,47 @@ def test_the_commands_make_a_board_join_that_has_booted_before(
     board.until(lambda: [each["status"] for each in aggregator.get("/devices")] == ["online"], "online", 2400)
     assert PROFILE in board.run("nmcli -g name connection").splitlines()
     check_system(board, DEVICE)
+
+
+def test_the_login_of_a_flashed_card_follows_the_tutorial(package: Path, public_key: Path, tmp_path: Path) -> None:
+    needs("mosquitto")
+    image = write_card(tmp_path, None)
+    board = StockBoard(tmp_path, image, cores=1)
+    computer = Tutorial(tmp_path / "home", HOST, stock_card.BOOT_S)
+    computer.reader.variables["BITFLEET_WIFI_PASSWORD"] = "5a" * 32
+
+    def flash_and_switch_on(command: str) -> None:
+        board.card.unlink()
+        files = {"raspios-lite-arm64.img.xz": image, "/dev/sdX": board.card, "~/.ssh/id_ed25519.pub": public_key}
+        words = [str(files.get(word, word)) for word in command.split()]
+        who = f"--aggregator {computer.address} --token {computer.reader.token}"  # only the board has that address
+        computer.reader.type(f"{' '.join(words)} {who} --package {package}")
+        board.boot_until(RESTARTS)
+        board.cut()
+        board.power()
+
+    with computer.reader, ExitStack() as stack:
+        stack.callback(board.cut)
+        computer.follow(board, flash_and_switch_on)
+        print(*computer.said.values(), sep="\n")
+        check_answers(computer)
+        check_privacy(board)
+        assert "the agent is running" in computer.said["bitfleet doctor"]
+        assert board.run("bitfleet agent meters").startswith("no meter")  # the sampler has answered
+
+        session = computer.device()["birth"]["session"]
+        board.run("sudo systemctl restart bitfleet-edge")
+        computer.until(lambda: computer.has_returned(session), "the agent's restart")
+        check_reports(computer)
+
+        session = computer.device()["birth"]["session"]
+        board.run("sudo systemd-run --on-active=1 systemctl reboot")
+        assert board.process is not None
+        board.process.wait(stock_card.BOOT_S)
+        board.cut()
+        board.power()
+        computer.until(lambda: computer.has_returned(session), "the reboot")
+        check_reports(computer)
+        check_privacy(board)
+        assert "seven.png" in board.run("bitfleet classify seven.png")
+        assert board.run("systemctl show --value -p NRestarts bitfleet-edge") == "0"

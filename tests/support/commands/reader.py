@@ -46,6 +46,7 @@ class Reader:
     Attributes:
         home: the home and working folder.
         instead: replacements for text that cannot run as written.
+        variables: added to the environment of all commands.
     """
 
     def __init__(
@@ -54,6 +55,7 @@ class Reader:
         instead: Mapping[str, Callable[["Reader"], str]],
     ) -> None:
         self.home, self.instead = home, instead
+        self.variables: dict[str, str] = {}
         self.database = ""
         """URL of an empty PostgreSQL database."""
         self.port = ports.free_port("127.0.0.1")
@@ -69,15 +71,15 @@ class Reader:
         for command in reversed(list(self._running)):
             self.stop(command)
 
-    def type(self, command: str) -> None:
-        """Run a command until it succeeds or, if it is long-running, until it is ready."""
+    def type(self, command: str) -> str:
+        """Run a command until it succeeds, and return its output. A long-running one only has to get ready."""
         command = self._substitute(command)
         if NEEDS_AGGREGATOR.match(command):
             self.address()
         kind = next((kind for kind in LONG_RUNNING if command.startswith(kind)), "")
         if kind and "--once" not in command:
             self._start(kind, command)
-            return
+            return ""
         done = subprocess.run(
             self._arguments(command), cwd=self.home, env=self._environment, capture_output=True, text=True, check=False
         )
@@ -85,6 +87,7 @@ class Reader:
         assert "Traceback" not in done.stderr, f"{command}\n{done.stderr}"
         if command.split()[:2] == ["bitfleet", "token"]:
             self._token = done.stdout.split()[0]
+        return done.stdout + done.stderr
 
     def broker(self) -> str:
         """Start Mosquitto and return its URL."""
@@ -173,6 +176,7 @@ class Reader:
             "no_proxy": "127.0.0.1",  # for curl
             "PYTHONDONTWRITEBYTECODE": "",  # otherwise every command recompiles all sources
             "OMP_NUM_THREADS": "1",
+            **self.variables,
         }
 
 
