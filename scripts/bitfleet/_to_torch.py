@@ -9,15 +9,17 @@ from protocol.model.architecture import Architecture
 
 if TYPE_CHECKING:
     from bitfleet._torch_module import TorchClassifier
+    from edge.training.reference._module import TorchClassifier as UnfoldedClassifier
 
 
-def torch_module(onnx: bytes, network: Architecture) -> "TorchClassifier":
+def torch_module(onnx: bytes, network: Architecture, *, folded: bool = True) -> "TorchClassifier | UnfoldedClassifier":
     if network.is_frozen:
         raise Error(f"{network_title(network)} has no PyTorch module: expected ResNet18 or MobileNetV2")
     if problem := hiding_file("export"):
         raise Error(problem)
     try:
         from bitfleet._torch_module import TorchClassifier  # noqa: PLC0415 (PyTorch is optional)
+        from edge.training.reference._module import TorchClassifier as UnfoldedClassifier  # noqa: PLC0415
         from export._read_back import read_back  # noqa: PLC0415 (a user's export.py may hide the package)
         from export.usage import read_class_names  # noqa: PLC0415
     except ModuleNotFoundError as error:
@@ -27,4 +29,5 @@ def torch_module(onnx: bytes, network: Architecture) -> "TorchClassifier":
         names = read_class_names(exported.facts) or tuple(map(str, range(network.classes)))
     weights = exported.weights
     unused = ("",) * (network.classes - len(names))
-    return TorchClassifier(weights.architecture, weights.precision, weights.tensors, names + unused).eval()
+    module_type = TorchClassifier if folded else UnfoldedClassifier
+    return module_type(weights.architecture, weights.precision, weights.tensors, names + unused).eval()

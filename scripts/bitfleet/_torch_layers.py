@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from edge.training.hyperparameters import ROOT_EPSILON
+from edge.training.reference._float32 import reject_half
 from export.arithmetic import Coding
 from export.graph import Prelu
 from protocol.model.architecture import Shape
@@ -37,6 +38,7 @@ class Quantize(nn.Module):
         self.high = float(coding.high - coding.zero)
 
     def forward(self, x: Tensor) -> Tensor:
+        reject_half(self.step.dtype)
         return _rounded(self._in_steps(x).clamp(self.low, self.high)) * self.step
 
     def _in_steps(self, x: Tensor) -> Tensor:

@@ -3,39 +3,37 @@
 Shapes: N pictures, C channels, H rows, W columns; O outputs of a layer, X the remaining axes of its weight.
 """
 
-from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Final, Self
 
 import numpy as np
 import torch
 from PIL import Image
-from torch import Tensor, nn
+from torch import Tensor, fx, nn
 
+from bitfleet._torch_blocks import Row, add_at, group_rows, run_rows
 from bitfleet._torch_layers import Add, Quantize, QuantizeSums, RootsAndLayout, ShiftedPReLU, tensor_of
 from edge.data.picture_file import read_image
+from edge.training.reference._float32 import reject_half, without_autocast
 from export import arithmetic
 from export.graph import FoldedFloat, FoldedInteger, Graph, float_numbers, integer_numbers
 from protocol import networks
-from protocol.model.architecture import INPUT, INPUT_STEP, Architecture, Kind, Layer, Tensors
+from protocol.model.architecture import INPUT_STEP, Architecture, Kind, Layer, Tensors
 from protocol.model.precision import Precision
+from protocol.networks.builder import LAYOUT
 
 FoldedGraph = Graph[FoldedFloat] | Graph[FoldedInteger]
 _ZERO: Final = "zero"
-
-
-class _Row(NamedTuple):
-    """A row of the layer table, with the names of the modules that compute it in turn."""
-
-    name: str
-    inputs: tuple[str, ...]
-    modules: tuple[str, ...]
+_Row: Final = Row
+"""The name in pickles of release 95ba9fc4."""
 
 
 class TorchClassifier(nn.Module):
     """Computes an exported file's logits in float32, and rounds activations as the file does.
 
     Normalization is folded into the weights, which start on the file's levels. Gradients pass straight through the
-    rounding. Modules are looked up by name at each call, so any of them can be replaced.
+    rounding. Every stage, block and layer is a module that is called, and can be replaced.
+    A quantized module rejects half precision, and ignores autocast.
 
     Attributes:
         classes: the name of each logit; empty if no class has that output.
@@ -51,24 +49,40 @@ class TorchClassifier(nn.Module):
         self.input_shape = tuple(network.input_shape)
         self._spec = network.spec
         self._precision = precision
-        self._rows = list[_Row]()
         self.register_buffer(_ZERO, tensor_of(network.zero))
         graph = (float_numbers if precision.is_float else integer_numbers)(network, precision, tensors)
+        rows = list[Row]()
         for layer in graph.architecture.layers:
             modules = dict(_modules_of(graph, layer))
             for name, module in modules.items():
-                self._add_at(name, module)
-            self._rows.append(_Row(layer.name, layer.inputs, tuple(modules)))
+                add_at(self, name, module)
+            rows.append(Row(layer.name, layer.inputs, tuple(modules)))
+        self._rows = _with_layout_early(group_rows(self, rows))
         self.register_load_state_dict_pre_hook(_fold_earlier_state)  # type: ignore[no-untyped-call]
 
-    def _add_at(self, name: str, module: nn.Module) -> None:
-        *path, last = name.split(".")
-        parent: nn.Module = self
-        for part in path:
-            if not hasattr(parent, part):
-                parent.add_module(part, nn.Module())
-            parent = parent.get_submodule(part)
-        parent.add_module(last, module)
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Pickles of release 95ba9fc4 have placeholders instead of blocks."""
+        super().__setstate__(state)  # type: ignore[no-untyped-call]
+        self._rows = group_rows(self, self._rows)
+
+    def __prepare_scriptable__(self) -> nn.Module:
+        """`torch.jit.script` cannot look modules up by name, so it compiles the traced graph.
+
+        Scripting a parent leaves that graph in this module's place, so it gets the same attributes and saved state.
+        """
+        traced = fx.symbolic_trace(self)
+        for key in traced.state_dict().keys() - self.state_dict().keys():
+            owner, _, name = key.rpartition(".")
+            traced.get_submodule(owner).register_buffer(name, traced.get_buffer(key), persistent=False)
+        vars(traced).update(classes=self.classes, input_shape=self.input_shape, preprocess=self.preprocess)
+        return traced
+
+    def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> Self:
+        """Every cast passes through here. Reject half precision before it has rounded any weight."""
+        if any(isinstance(module, Quantize) for module in self.modules()):
+            reject_half(fn(self.zero).dtype)
+        super()._apply(fn, recurse)  # type: ignore[no-untyped-call]
+        return self
 
     def preprocess(self, image: Image.Image) -> Tensor:
         """Crop and resize a picture as bitfleet does, to uint8[C, H, W]."""
@@ -76,18 +90,24 @@ class TorchClassifier(nn.Module):
 
     def forward(self, pictures_NCHW: Tensor) -> Tensor:
         """Return the logits of pictures whose values are 0 to 255, of any type."""
-        is_tracing = torch.jit.is_tracing()  # type: ignore[no-untyped-call, attr-defined]
+        is_tracing = isinstance(pictures_NCHW, fx.Proxy) or torch.jit.is_tracing()  # type: ignore[no-untyped-call, attr-defined]
         if not is_tracing and tuple(pictures_NCHW.shape[1:]) != self.input_shape:
             expected = ", ".join(map(str, self.input_shape))
             raise ValueError(f"pictures of shape {list(pictures_NCHW.shape)}: expected [N, {expected}]")
-        outputs = {INPUT: (pictures_NCHW.to(self.zero.dtype) - self.zero) * INPUT_STEP}
-        last_readers = {name: row.name for row in self._rows for name in row.inputs}
-        for row in self._rows:
-            values = [outputs.pop(name) if last_readers[name] == row.name else outputs[name] for name in row.inputs]
-            for name in row.modules:
-                values = [self.get_submodule(name)(*values)]
-            (outputs[row.name],) = values
-        return outputs[self._rows[-1].name]
+        x = (pictures_NCHW.type_as(self.zero) - self.zero) * INPUT_STEP
+        if self._precision.is_float:
+            return run_rows(self, self._rows, x)
+        with without_autocast(self.zero.device):
+            return run_rows(self, self._rows, x)
+
+
+def _with_layout_early(rows: Sequence[Row]) -> list[Row]:
+    """Run the side branch as soon as its input exists. Grad-CAM tools choose the feature map that is computed last."""
+    places: dict[str, float] = {row.name: place for place, row in enumerate(rows)}
+    for row in rows:
+        if row.name == LAYOUT and row.inputs[0] in places:
+            places[LAYOUT] = places[row.inputs[0]] + 0.5
+    return sorted(rows, key=lambda row: places[row.name])
 
 
 def _modules_of(graph: FoldedGraph, layer: Layer) -> Iterator[tuple[str, nn.Module]]:

@@ -1,8 +1,10 @@
 """A loaded model gives a PyTorch module that behaves like any other."""
 
+import copy
 import io
 import pickle
 import sys
+from functools import cache
 
 import bitfleet
 import numpy as np
@@ -11,8 +13,9 @@ import torch
 from bitfleet._to_torch import torch_module
 from PIL import Image
 from safetensors.torch import load, save
+from support.fleets.stored_archives import unpack
 from support.inputs.photographs import photographs
-from torch import nn
+from torch import fx, nn
 
 from export import ort
 from export._read_back import read_back
@@ -28,8 +31,13 @@ RESNET = "resnet18-layout:width=0.0625,stem=7x7,input=3x32x32,classes=3,zero=114
 MOBILENET = "mobilenetv2-layout:width=0.25,input=3x32x32,classes=3,zero=114,crop=90"
 CLASSES = ("ant", "bee", "cat")
 PICTURES_NCHW = np.random.default_rng(0).integers(0, 256, (4, 3, 32, 32), np.uint8)
+without_torchscript_warnings = pytest.mark.filterwarnings(
+    "ignore::DeprecationWarning", "ignore::FutureWarning", "ignore:The TorchScript type system"
+)
+"""PyTorch is retiring TorchScript, which also warns about the source of `torch.fx`."""
 
 
+@cache
 def file_at(spec, name):
     network = networks.parse(spec)
     precision = Precision.parse(name)
@@ -62,14 +70,32 @@ def assert_has_the_files_logits(logits_NL, file):
 )
 def test_the_module_computes_the_files_logits(spec, precision):
     file = file_at(spec, precision)
-    assert_has_the_files_logits(bitfleet.Model(file).to_torch()(torch.from_numpy(PICTURES_NCHW)).detach(), file)
+    module = bitfleet.Model(file).to_torch()
+    called = []
+    for each in module.modules():
+        each.register_forward_hook(lambda each, *_: called.append(each))
+    assert_has_the_files_logits(module(torch.from_numpy(PICTURES_NCHW)).detach(), file)
+    assert sorted(map(id, called)) == sorted(map(id, module.modules())), "every module is called once"
 
 
-def exported(module, example):
-    program = torch.export.export(module, (example,), dynamic_shapes=({0: torch.export.Dim("batch")},))
+def exported(module, example, *, strict=False):
+    program = torch.export.export(module, (example,), dynamic_shapes=({0: torch.export.Dim("batch")},), strict=strict)
     values = [node.meta.get("val") for node in program.graph.nodes]
     assert {each.dtype for each in values if isinstance(each, torch.Tensor)} == {torch.float32}
     return program.module()
+
+
+def exported_strictly(module, example):
+    """The default of PyTorch 2.6."""
+    return exported(module, example, strict=True)
+
+
+def traced_symbolically(module, _):
+    return fx.symbolic_trace(module)
+
+
+def scripted(module, _):
+    return torch.jit.load(io.BytesIO(torch.jit.script(module).save_to_buffer()))
 
 
 def traced(module, example):
@@ -84,8 +110,8 @@ def as_onnx(module, example):
 
 
 @pytest.mark.scenario
-@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")  # PyTorch is retiring its tracer
-@pytest.mark.parametrize("convert", [exported, traced, as_onnx])
+@without_torchscript_warnings
+@pytest.mark.parametrize("convert", [exported, exported_strictly, traced_symbolically, scripted, traced, as_onnx])
 @pytest.mark.parametrize(("spec", "precision"), [(RESNET, "fp32"), (RESNET, "W1A4"), (MOBILENET, "W8A8")])
 def test_a_converted_module_takes_another_batch_size(spec, precision, convert):
     file = file_at(spec, precision)
@@ -93,6 +119,112 @@ def test_a_converted_module_takes_another_batch_size(spec, precision, convert):
     converted = convert(bitfleet.Model(file).to_torch(), pictures_NCHW[:2])
     with torch.no_grad():
         assert_has_the_files_logits(converted(pictures_NCHW), file)
+
+
+@pytest.mark.scenario
+@pytest.mark.parametrize(
+    ("spec", "precision", "stage"),
+    [(RESNET, "fp32", "layer4"), (RESNET, "W1A4", "layer4"), (MOBILENET, "W8A8", "blocks")],
+)
+def test_grad_cam_gets_the_output_and_gradient_of_the_last_stage_and_block(spec, precision, stage):
+    module = bitfleet.Model(file_at(spec, precision)).to_torch()
+    outputs = []
+    for target in (module.get_submodule(stage), module.get_submodule(stage)[-1]):
+        target.register_forward_hook(lambda _, __, output: outputs.append(output))
+    logits_NL = module(torch.from_numpy(PICTURES_NCHW))
+    assert len(outputs) == 2
+    for output_NCHW, gradient_NCHW in zip(outputs, torch.autograd.grad(logits_NL[:, 0].sum(), outputs), strict=True):
+        assert output_NCHW.dim() == 4
+        assert gradient_NCHW.any()
+
+
+@pytest.mark.scenario
+def test_resnets_stages_run_alone_and_the_last_one_computes_the_last_feature_map(model):
+    module = model.to_torch()
+    calls = {}
+    for name, child in module.named_children():
+        child.register_forward_hook(lambda _, inputs, output, name=name: calls.update({name: (inputs[0], output)}))
+    module(torch.from_numpy(PICTURES_NCHW))
+    assert [name for name, (_, output) in calls.items() if output.dim() == 4][-1] == "layer4"
+    expected_NCHW = calls["layer4"][1]
+    backbone = nn.Sequential(module.stem, *module.layer1, module.layer2[:2], module.layer3, module.layer4)
+    assert torch.equal(backbone(calls["stem"][0]), expected_NCHW)
+
+
+@pytest.mark.scenario
+@pytest.mark.parametrize(("spec", "block"), [(RESNET, "layer1.1"), (MOBILENET, "blocks.2.1")])
+def test_a_block_can_be_replaced(spec, block):
+    module = bitfleet.Model(file_at(spec, "W8A8")).to_torch()
+    pictures_NCHW = torch.from_numpy(PICTURES_NCHW)
+    before_NL = module(pictures_NCHW)
+    stage, _, number = block.rpartition(".")
+    module.get_submodule(stage)[int(number)] = nn.Identity()
+    assert not torch.equal(module(pictures_NCHW), before_NL)
+    assert torch.equal(copy.deepcopy(module)(pictures_NCHW), module(pictures_NCHW))
+
+
+@pytest.mark.scenario
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
+@pytest.mark.parametrize(("spec", "precision"), [(RESNET, "W8A8"), (RESNET, "W1A4"), (MOBILENET, "W8A8")])
+def test_a_quantized_module_rejects_half_precision_and_stays_exact(spec, precision, dtype):
+    file = file_at(spec, precision)
+    module = bitfleet.Model(file).to_torch()
+    pictures_NCHW = torch.from_numpy(PICTURES_NCHW).to(dtype)
+    for whole in (module, nn.Sequential(module)):
+        with pytest.raises(TypeError, match=f"cannot compute in {dtype}.*exported at fp32"):
+            whole.to(dtype)
+    with torch.no_grad(), torch.autocast("cpu", dtype):
+        assert_has_the_files_logits(module(pictures_NCHW), file)
+    part = nn.Sequential(*list(module.children())[:3]).to(dtype)
+    with pytest.raises(TypeError, match=f"cannot compute in {dtype}"):
+        part(pictures_NCHW)
+
+
+@pytest.mark.scenario
+@pytest.mark.parametrize("spec", [RESNET, MOBILENET])
+def test_a_float_module_runs_in_half_precision(spec):
+    module = bitfleet.Model(file_at(spec, "fp32")).to_torch().requires_grad_(requires_grad=False)
+    pictures_NCHW = torch.from_numpy(PICTURES_NCHW)
+    expected_NL = module(pictures_NCHW)
+    for each in (fx.symbolic_trace(module), module):
+        logits_NL = each.half()(pictures_NCHW)
+        assert logits_NL.dtype == torch.float16
+        assert torch.equal(logits_NL.argmax(1), expected_NL.argmax(1))
+        assert (logits_NL - expected_NL).abs().max() < 0.03 * expected_NL.abs().max()
+
+
+@pytest.mark.scenario
+def test_an_unfolded_module_rejects_half_precision_and_ignores_autocast(model):
+    module = model.to_torch(folded=False)
+    pictures_NCHW = torch.from_numpy(PICTURES_NCHW)
+    with torch.no_grad(), torch.autocast("cpu", torch.float16):
+        assert_has_the_files_logits(module(pictures_NCHW), file_at(RESNET, "W8A8"))
+    with pytest.raises(TypeError, match=r"cannot compute in torch\.float16"):
+        module.half()(pictures_NCHW)
+
+
+@pytest.mark.scenario
+@pytest.mark.parametrize("folded", [True, False])
+def test_the_module_has_a_devices_own_classifier(tmp_path, folded):
+    unpack("ba948b20/start.tar.xz", tmp_path)
+    with bitfleet.device(tmp_path / "kitchen") as own:
+        common = bitfleet.load(tmp_path / "kitchen" / "models" / f"{own._serving.slot.digest}.onnx")
+        module = own.to_torch(folded=folded)
+        file = own.export(tmp_path / "own.onnx").read_bytes()
+    pictures_NCHW = np.random.default_rng(0).integers(0, 256, (4, *module.input_shape), np.uint8)
+    (expected_NL,) = ort.run(ort.session(file), pictures_NCHW, [LOGITS])
+    with torch.no_grad():
+        np.testing.assert_allclose(module(torch.from_numpy(pictures_NCHW)), expected_NL, atol=1e-3)
+        assert not np.allclose(common.to_torch()(torch.from_numpy(pictures_NCHW)), expected_NL, atol=0.1)
+
+
+@pytest.mark.scenario
+@without_torchscript_warnings
+def test_a_parent_keeps_its_state_when_it_is_scripted(model):
+    parent = nn.Sequential(model.to_torch())
+    torch.jit.script(parent)
+    assert parent[0].classes == CLASSES
+    nn.Sequential(model.to_torch()).load_state_dict(parent.state_dict())
 
 
 @pytest.mark.scenario
@@ -145,14 +277,14 @@ def test_the_module_reads_a_photograph_as_the_model_does(model):
 def test_the_module_can_be_trained_copied_and_saved(model):
     pictures_NCHW = torch.from_numpy(PICTURES_NCHW).float()
     module = model.to_torch()
-    copy = pickle.loads(pickle.dumps(module))
+    twin = pickle.loads(pickle.dumps(module))
     before = module(pictures_NCHW).sum()
     before.backward()
     assert module.stem.conv.weight.grad.any()
     torch.optim.SGD(module.parameters(), 1e-3).step()
-    assert module(pictures_NCHW).sum() < before == copy(pictures_NCHW).sum()
-    copy.load_state_dict(load(save(module.state_dict())))
-    assert torch.equal(copy(pictures_NCHW), module(pictures_NCHW))
+    assert module(pictures_NCHW).sum() < before == twin(pictures_NCHW).sum()
+    twin.load_state_dict(load(save(module.state_dict())))
+    assert torch.equal(twin(pictures_NCHW), module(pictures_NCHW))
 
 
 @pytest.mark.scenario
