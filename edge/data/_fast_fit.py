@@ -33,15 +33,6 @@ def least_size_for(input_shape: Shape) -> Size:
     return side, side
 
 
-def draft_jpeg(picture: Image.Image, least_size: Size) -> tuple[float, float]:
-    """Make a JPEG decode at the smallest scale that gives this size.
-
-    Returns the picture's exact width and height at that scale, which `picture.size` rounds up.
-    """
-    drafted = picture.draft(None, least_size)
-    return drafted[1][2:] if drafted else picture.size
-
-
 def shrink(picture: Image.Image, size: Size, box: Box) -> Image.Image:
     """Resize a part of a picture, without touching the rest."""
     if picture.mode == "RGBA":  # Pillow would skip the box filter
@@ -57,7 +48,7 @@ def fit_fast(
     turn: Image.Transpose | None = None,
     extent: tuple[float, float] | None = None,
 ) -> UInt8:
-    """Like `fit_picture`. `turn` makes the picture upright, and `extent` is the result of `draft_jpeg`."""
+    """Like `fit_picture`. `turn` makes the picture upright, and `extent` is the result of `draft`."""
     channels, height, width = input_shape
     width, height = turned_size((width, height), turn)
     is_larger = picture.width > width or picture.height > height
@@ -69,7 +60,12 @@ def fit_fast(
 
 
 def fit_pixels_fast(pixels: UInt8, input_shape: Shape) -> UInt8:
-    """Equals `fit_fast`, for uint8[H, W] or [H, W, C]. Averaging the rows here saves most of the copy into Pillow."""
+    """Equals `fit_fast`, for uint8[H, W] or [H, W, C]. Averaging the rows here saves most of the copy into Pillow.
+
+    A fourth channel is alpha, unless it is 0 everywhere: that is the padding of formats such as XBGR8888.
+    """
+    if pixels.shape[2:] == (4,) and _is_blank(pixels[:, :, 3]):
+        pixels = pixels[:, :, :3]
     height, width = pixels.shape[:2]
     factor, box = _row_reduction(crop_box((width, height), input_shape), input_shape[1])
     has_alpha = pixels.shape[2:] == (4,)
@@ -77,6 +73,11 @@ def fit_pixels_fast(pixels: UInt8, input_shape: Shape) -> UInt8:
         return fit_fast(_image_of(pixels), input_shape)
     picture = _image_of(_averaged_rows(pixels, factor))
     return fit_picture(shrink(picture, (input_shape[2], input_shape[1]), box), input_shape)
+
+
+def _is_blank(plane_HW: UInt8) -> bool:
+    """The middle row usually decides, and saves reading the rest."""
+    return not plane_HW[len(plane_HW) // 2].any() and not plane_HW.any()
 
 
 def _row_reduction(box: Box, height: int) -> tuple[int, Box]:

@@ -16,7 +16,8 @@ import numpy.typing as npt
 from PIL import Image, UnidentifiedImageError
 from PIL.JpegImagePlugin import JpegImageFile
 
-from edge.data._fast_fit import draft_jpeg, fit_fast, least_size_for
+from edge.data._fast_fit import fit_fast, least_size_for
+from edge.data._jpeg import UnsupportedJpeg, draft, load_pixels
 from edge.data._orientation import pop_orientation
 from edge.data.dataset import DataError
 from edge.data.fit import Colours, colours_to_eight_bits, fit_picture
@@ -80,6 +81,8 @@ def read_picture(
         raise
     except UnidentifiedImageError:
         raise DataError(f"{file}: not a picture in a format that Pillow reads") from None
+    except UnsupportedJpeg as error:
+        raise DataError(f"{file}: {error}") from None
     except (FileNotFoundError, PermissionError) as error:
         raise DataError(f"{file}: {error.strerror}") from None
     except MemoryError:
@@ -92,8 +95,11 @@ def read_image(picture: Image.Image, input_shape: Shape) -> npt.NDArray[np.uint8
     """Like a fast `read_picture`, for a caller's image, which is left as it is."""
     try:
         with quietly():
+            picture = load_pixels(picture)
             turn = pop_orientation(picture.crop((0, 0, 1, 1)))  # a copy of the tags, without the pixels
             return fit_fast(picture, input_shape, turn=turn)
+    except UnsupportedJpeg as error:
+        raise DataError(f"the image is {error}") from None
     except Exception as error:  # decoders raise all kinds
         raise DataError(f"the image is damaged, empty or closed: {error}") from error
 
@@ -144,7 +150,7 @@ def reduce_jpeg(picture: Image.Image, input_shape: Shape) -> None:
     if width * height > LARGE_PIXELS or width % 8 == height % 8 == 0:
         side = REDUCED * max(input_shape[1:])  # square, because the picture may be rotated later
         side //= 2 if width * height > LARGE_PIXELS else 1
-        picture.draft(None, (side, side))
+        draft(picture, (side, side))
 
 
 def _decoded(
@@ -153,12 +159,12 @@ def _decoded(
     full_size = picture.size
     extent = None
     if fast and isinstance(picture, JpegImageFile):
-        extent = draft_jpeg(picture, least_size_for(input_shape))
+        extent = draft(picture, least_size_for(input_shape))
     else:
         reduce_jpeg(picture, input_shape)
     # A progressive JPEG is held at full size until its last pass.
     _require_memory(file, *(full_size if picture.info.get("progressive") else picture.size))
-    turn = _load(picture, file)
+    picture, turn = _load(picture, file)
     if fast:
         return fit_fast(picture, input_shape, colours, turn=turn, extent=extent)
     return fit_picture(picture if turn is None else picture.transpose(turn), input_shape, colours)
@@ -171,18 +177,18 @@ def _require_memory(file: Path | _Contents, width: int, height: int) -> None:
         raise DataError(f"{file}: {width}×{height} pixels, which take more than half of the memory")
 
 
-def _load(picture: Image.Image, file: Path | _Contents) -> Image.Transpose | None:
-    """Load the pixels, and return the turn that makes them upright, if the EXIF orientation is readable.
+def _load(picture: Image.Image, file: Path | _Contents) -> tuple[Image.Image, Image.Transpose | None]:
+    """Return the decoded picture, and the turn that makes it upright, if the EXIF orientation is readable.
 
     `ImageOps.exif_transpose` would rewrite all EXIF data, and fails on tags of an unexpected type.
     """
     tiles = getattr(picture, "tile", [])
     # Pillow calls `exif_transpose` on a TIFF unless the tag is removed first. A PNG may store it after the pixels.
     turn = pop_orientation(picture) if picture.format == "TIFF" else None
-    picture.load()
+    picture = load_pixels(picture)
     if picture.mode in {"RGB", "RGBA"} and any(";16" in _raw_mode(tile) for tile in tiles):
         _add_low_bytes(picture, file, tiles)
-    return turn or pop_orientation(picture)
+    return picture, turn or pop_orientation(picture)
 
 
 def _add_low_bytes(picture: Image.Image, file: Path | _Contents, tiles: list[Any]) -> None:

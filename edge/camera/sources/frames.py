@@ -11,7 +11,8 @@ from PIL.JpegImagePlugin import JpegImageFile
 
 from edge.camera.sources.jpeg import open_ended
 from edge.data._crop import Size
-from edge.data._fast_fit import draft_jpeg, shrink
+from edge.data._fast_fit import shrink
+from edge.data._jpeg import draft, load_pixels
 from edge.data._orientation import pop_orientation, turned_size
 from edge.data.fit import to_eight_bits
 
@@ -110,11 +111,11 @@ def decode(data: bytes, least_size: Size | None = None, *, is_old: bool = False)
     try:
         with Image.open(BytesIO(open_ended(data))) as picture:
             if least_size and isinstance(picture, JpegImageFile):
-                upright = _reduced_jpeg(picture, least_size)
+                upright = _reduced_jpeg(picture, data, least_size)
             else:
-                picture.draft(None, (MAX_SIDE, MAX_SIDE))
+                draft(picture, (MAX_SIDE, MAX_SIDE))
                 _require_few_pixels(picture)
-                upright = to_eight_bits(ImageOps.exif_transpose(picture))
+                upright = to_eight_bits(ImageOps.exif_transpose(load_pixels(picture, data)))
             rgb = upright.convert("RGB")
     except UnidentifiedImageError:
         raise DamagedFrame("not a picture") from None
@@ -124,11 +125,12 @@ def decode(data: bytes, least_size: Size | None = None, *, is_old: bool = False)
     return rgb
 
 
-def _reduced_jpeg(picture: Image.Image, least_size: Size) -> Image.Image:
+def _reduced_jpeg(picture: Image.Image, data: bytes, least_size: Size) -> Image.Image:
     turn = pop_orientation(picture)
     width, height = turned_size(least_size, turn)
-    extent = draft_jpeg(picture, (min(width, MAX_SIDE), min(height, MAX_SIDE)))
+    extent = draft(picture, (min(width, MAX_SIDE), min(height, MAX_SIDE)))
     _require_few_pixels(picture)
+    picture = load_pixels(picture, data)
     if extent != picture.size:  # its last row or column is only partly inside, which would shift the regions
         picture = shrink(picture, picture.size, (0, 0, *extent))
     return picture if turn is None else picture.transpose(turn)

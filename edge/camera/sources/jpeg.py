@@ -6,6 +6,8 @@ Cameras get the boundaries, lengths and content types of Motion JPEG wrong in ev
 import re
 from typing import Final
 
+from edge.data._jpeg import is_arithmetic
+
 START: Final = b"\xff\xd8\xff"
 _START_OF_IMAGE = 0xD8
 _END_OF_IMAGE = 0xD9
@@ -65,11 +67,11 @@ class Splitter:
 
 
 def open_ended(data: bytes) -> bytes:
-    """Remove the end marker from a JPEG with one scan, and return any other file as it is.
+    """Remove the end marker from a Huffman-coded JPEG with one scan, and return any other file as it is.
 
     At an early end marker, libjpeg silently fills the rest of the picture with grey. Without one, it fails.
     """
-    if not data.startswith(START):
+    if not data.startswith(START) or is_arithmetic(data):
         return data
     splitter = Splitter()
     splitter.pending += data
