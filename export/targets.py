@@ -1,4 +1,4 @@
-"""The files for an accelerator: a model that its converter accepts, the classifier, and calibration pictures."""
+"""The files for an accelerator or a runtime: a model that it accepts, the classifier, and calibration pictures."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -31,6 +31,8 @@ MOST_PICTURES: Final = 1024
 """Enough to tell agreement to a point. At 224×224, they make a calibration file of 150 MB."""
 MOST_FEATURE_ERROR: Final = 0.25
 """Rounding moves the features of the default network by a few percent. Beyond this, the file is another network."""
+_CALIBRATED_TARGETS: Final = ("hailo", "imx500")
+"""Their converters quantize the floats, and need pictures for that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +61,7 @@ def form_for(target: str, precision: Precision) -> Form:
     if target not in TARGETS:
         raise ExportError(f"target {target!r}: expected one of {', '.join(TARGETS)}")
     if TARGETS[target] is Form.FLOAT and precision.activation_bits < 8:
-        raise ExportError(f"{precision} relies on rounding below 8 bits, which the floats for {target} lack: use W8A8")
+        raise ExportError(f"{precision} relies on rounding below 8 bits, which the target {target} lacks: use W8A8")
     return Form.FLOAT if precision.is_float else TARGETS[target]
 
 
@@ -85,15 +87,16 @@ def files_for(
     if not feature_error <= MOST_FEATURE_ERROR:
         raise CheckFailed(f"{precision} for {target}: its features differ from the exact file's by {feature_error:.0%}")
     checked = f"{agreement:.1%} of {count} {'real' if pictures else 'synthetic'} pictures"
+    purpose = "in floats" if target == "float" else f"for {target}"
     made = attach_metadata(
         made,
         {"target": target, "features_id": features_id, "agreement": checked},
-        f"Image classifier for {target}, exported by bitfleet. It gives the exact file's class for {checked}.",
+        f"Image classifier {purpose}, exported by bitfleet. It gives the exact file's class for {checked}.",
     )
     classifier = path.with_suffix(".classifier.npz")
     calibration = None
     files = {path: made, classifier: _classifier(exact, facts, features_id)}
-    if TARGETS[target] is Form.FLOAT:
+    if target in _CALIBRATED_TARGETS:
         np.save(buffer := BytesIO(), shown.pictures_NCHW.transpose(0, 2, 3, 1))
         calibration = str(path.with_suffix(".calibration.npy"))
         files[Path(calibration)] = buffer.getvalue()

@@ -20,7 +20,10 @@ def _known(target: str) -> str:
 TargetOption = Annotated[
     str | None,
     typer.Option(
-        "--target", parser=_known, metavar="NAME", help=f"Write files for an accelerator: {', '.join(TARGETS)}."
+        "--target",
+        parser=_known,
+        metavar="NAME",
+        help=f"Write files for an accelerator or another runtime: {', '.join(TARGETS)}.",
     ),
 ]
 

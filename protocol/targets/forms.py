@@ -47,6 +47,7 @@ TARGETS: Final = {
     "openvino": Form.QDQ,
     "hailo": Form.FLOAT,
     "imx500": Form.FLOAT,
+    "float": Form.FLOAT,
 }
 
 

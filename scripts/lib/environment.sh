@@ -3,6 +3,7 @@
 #   environment EXTRAS                     installs bitfleet with these extras in .venv; sets $PYTHON
 #   flower [with-torch]                    creates a separate environment for Flower; sets BITFLEET_FLOWER
 #   converters                             likewise for the converters of accelerators; sets BITFLEET_CONVERTERS
+#   cpu_converters                         likewise for pnnx and onnx2tf, and installs LiteRT; sets BITFLEET_CPU_CONVERTERS
 #   return_to_caller                       goes back to where the script was started; sets $ROOT to the checkout
 #
 # Libraries get the versions in scripts/lib/locks. If those cannot be installed, others do, unless $needs_lock is set.
@@ -14,6 +15,7 @@
 
 # shellcheck shell=bash
 TORCH=2.13.0
+LITERT=2.5.1
 LOCKS=scripts/lib/locks
 TORCH_INDEX=${BITFLEET_TORCH_INDEX:-https://download.pytorch.org/whl/cpu}
 
@@ -108,6 +110,29 @@ converters() {
         install_locked "$lock" "${programs[@]}" || install_unlocked "${programs[@]}"
         printf %s "$warning" >"$ready"
     fi
+}
+
+# onnx2tf needs exact versions of its libraries, including an older LiteRT, and a newer Python than we do.
+cpu_converters() {
+    BITFLEET_CPU_CONVERTERS=$(realpath "${BITFLEET_VENV:-.venv}")/cpu-converters
+    export BITFLEET_CPU_CONVERTERS
+    local lock=$LOCKS/cpu-converters.txt ready
+    ready=$BITFLEET_CPU_CONVERTERS/ready-$LITERT-$(checksum <"$lock")
+    if [ -e "$ready" ] || [ -n "$wants_help" ]; then
+        return
+    fi
+    local litert=(--no-deps "ai-edge-litert==$LITERT") # it needs only NumPy to run a model
+    uv_install "${litert[@]}" || quietly pip_install "${litert[@]}"
+
+    local PYTHON="$BITFLEET_CPU_CONVERTERS/bin/python" new_environment=''
+    attempt python3.12 -m venv --clear "$BITFLEET_CPU_CONVERTERS" ||
+        attempt python3.13 -m venv --clear "$BITFLEET_CPU_CONVERTERS" ||
+        stop "onnx2tf needs Python 3.12 or 3.13, with its venv module"
+    say "installing pnnx and onnx2tf in $BITFLEET_CPU_CONVERTERS (700 MB on disk, once)"
+    install_locked "$lock" --no-deps --requirement "$lock" || stop "$(reason "$output")"
+    # The command only starts this program, but imports PyTorch first.
+    ln -sf "$BITFLEET_CPU_CONVERTERS"/lib/python*/site-packages/pnnx/pnnx "$BITFLEET_CPU_CONVERTERS/bin/pnnx"
+    touch "$ready"
 }
 
 # Paths in a script's arguments are relative to the folder that it was started in.

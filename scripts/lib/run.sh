@@ -21,6 +21,10 @@ targets)
     environment demo
     converters
     ;;
+portability)
+    environment bench
+    cpu_converters
+    ;;
 *) environment demo ;;
 esac
 return_to_caller

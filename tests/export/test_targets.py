@@ -58,6 +58,13 @@ def test_the_learned_model_is_written_for_a_target(export, pictures, target):
         assert np.array_equal(np.load(facts["calibration"]), pictures.transpose(0, 2, 3, 1))
 
 
+def test_the_float_target_has_the_graph_of_the_chips_that_take_floats(export):
+    for target in ("float", "hailo"):
+        export(f"--target {target} --pictures test.npz")
+    plain, hailo = (parse(Path(f"models/model-{target}.onnx").read_bytes()) for target in ("float", "hailo"))
+    assert plain.graph == hailo.graph
+
+
 @pytest.mark.scenario
 def test_weights_are_written_for_a_target(run, make_tensors):
     Path("w.bf").write_bytes(weights_file(Weights(NETWORK, (W8A8,), make_tensors(NETWORK, W8A8))))
@@ -93,7 +100,7 @@ def test_a_new_classifier_fits_the_old_file(make_tensors, pictures):
     ("words", "cause"),
     [
         ("--target coral", "expected one of tensorrt"),
-        ("model.onnx", "needs --target"),
+        ("model.onnx --pictures test.npz", "is for a --target"),
         ("model.onnx --target rknn --device pi", "takes no option"),
         ("--target rknn --device pi", "no fleet"),
         ("--target rknn --state elsewhere", "no fleet"),
@@ -109,7 +116,12 @@ def test_bad_arguments_write_nothing(export, words, cause):
 
 @pytest.mark.parametrize(
     ("precision", "target", "cause"),
-    [("W1A1", "tensorrt", "1-bit activations"), ("W4A4", "hailo", "use W8A8"), ("W8A8", "coral", "expected one of")],
+    [
+        ("W1A1", "tensorrt", "1-bit activations"),
+        ("W4A4", "hailo", "use W8A8"),
+        ("W4A4", "float", "use W8A8"),
+        ("W8A8", "coral", "expected one of"),
+    ],
 )
 def test_a_rung_that_the_target_cannot_express(exported, precision, target, cause):
     with pytest.raises(bitfleet.Error, match=cause):

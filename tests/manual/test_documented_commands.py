@@ -19,7 +19,7 @@ from fleets import postgres
 from PIL import Image
 from safetensors.torch import save_file
 from samples.foreign_resnet import ResNet
-from support.commands.documents import PAGES, blocks, commands
+from support.commands.documents import PAGES, Block, blocks, commands
 from support.commands.reader import ROOT, Reader, move_in, take_pictures
 from support.inputs.bundles import small_bundle
 from support.inputs.foreign_networks import lively, write_network
@@ -36,6 +36,8 @@ pytestmark = pytest.mark.timeout(600)
 FIRST_FLEET = "docs/tutorials/first-fleet.md"
 FIRST_BOARD = "docs/tutorials/raspberry-pi.md"
 """tests/journeys/test_installed_board.py follows this page."""
+EXAMPLE = "example.py"
+"""The file for a Python block without a title."""
 
 NOT_RUN = {
     "scripts/demo": "tests/journeys/test_demo.py runs it",
@@ -56,6 +58,9 @@ NOT_RUN = {
     "scripts/reproduce/": "takes days; tests/scripts/reproduce/test_reproduce.py",
     "scripts/record_meter ": "needs a board with a meter, for ten minutes; tests/edge/meters/test_record.py",
     "bitfleet agent codecs": "needs an update of trained layers; tests/edge/commands/test_cli.py has one",
+    "pnnx ": "needs ncnn's converter; scripts/bench/portability runs it",
+    "onnx2tf ": "needs LiteRT's converter; likewise",
+    "python with_": "needs another runtime; likewise, and tests/export/test_opencv.py",
     "hf ": "downloads; `create_files` writes a file of the same kind",
     "pip ": "downloads; tests/scripts/test_environment.py installs",
     "python3 -m venv ": "as pip",
@@ -156,6 +161,13 @@ def create_files(home: Path) -> None:
     (home / "bitfleet-edge_0.2.0_arm64.tar.xz.sig").write_text(f"{bytes(64).hex()}\n")
 
 
+def typed_for(block: Block) -> list[str]:
+    """Return the commands of a shell block, or the one that runs a Python block."""
+    if block.language == "python":
+        return [f"python {block.file or EXAMPLE}"]
+    return block.commands if block.language == "sh" else []
+
+
 def follow(reader: Reader, page: str) -> None:
     """Type the commands of a page, write its files and run its programs, in order."""
     for block in blocks(page):
@@ -164,9 +176,8 @@ def follow(reader: Reader, page: str) -> None:
         if block.language == "python":
             if "bitfleet.connect(" in block.text:
                 reader.address()
-            reader.write(file := block.file or "example.py", block.text)
-            reader.type(f"python {file}")
-        for command in block.commands if block.language == "sh" else ():
+            reader.write(block.file or EXAMPLE, block.text)
+        for command in typed_for(block):
             if not command.startswith(tuple(NOT_RUN)):
                 for start in (start for start in MEANWHILE if command.startswith(start)):
                     reader.type(MEANWHILE[start])
@@ -205,7 +216,7 @@ def test_the_commands_of_a_page_run(page: str, fleet: Path, tmp_path: Path) -> N
 
 
 def test_only_commands_that_are_documented_are_left_out() -> None:
-    documented = [command for page in PAGES for command in commands(page)]
+    documented = [command for page in PAGES for block in blocks(page) for command in typed_for(block)]
     assert [start for start in NOT_RUN if not any(command.startswith(start) for command in documented)] == []
     programs = [block.text for page in PAGES for block in blocks(page, "python")]
     typed = [*documented, *programs, *MEANWHILE.values()]

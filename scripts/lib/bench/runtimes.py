@@ -32,8 +32,13 @@ def onnxruntime(model: bytes, *, standard: bool = False) -> Infer:
     return lambda picture: ort.run(session, picture, [LOGITS])
 
 
+def disable_openvino_telemetry() -> None:
+    """Call this before importing OpenVINO, which would load its converter, and with it the telemetry."""
+    sys.modules["openvino.tools.ovc"] = None  # type: ignore[assignment]
+
+
 def openvino(model: bytes) -> Infer:
-    sys.modules["openvino.tools.ovc"] = None  # type: ignore[assignment]  # importing it would send telemetry
+    disable_openvino_telemetry()
     import openvino  # noqa: PLC0415 (slow to load)
 
     core = openvino.Core()
