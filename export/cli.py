@@ -34,8 +34,9 @@ from export.weights import load_weights
 from export.writer import parse
 from protocol.cli.os_errors import describe
 from protocol.cli.spelling import spell
-from protocol.cli.terminal import progress_bar, say
+from protocol.cli.terminal import progress_bar, say, say_note
 from protocol.errors import ExpectedError
+from protocol.operators._mending import mended
 from protocol.wire.signing import VerifyKey
 
 app = typer.Typer(
@@ -87,6 +88,10 @@ def check(
     tensors = tensors_for(loaded, precision, calibration_pictures(calibration, loaded.architecture))
     with progress_bar("checking pictures") as progress:
         report = check_model(data, architecture, precision, tensors, shown.pictures_NCHW, progress)
+    if mended(data) != data:
+        say_note(
+            f"an earlier release wrote this file, and other programs may reject it: '{spell('export FILE')}' mends it"
+        )
     facts = {"file": str(path), "precision": str(precision), "pictures": shown.source}
     facts |= check_facts(report, None if shown.labels_N is None else report.accuracy(shown.labels_N))
     show(facts, as_json=as_json, rated=rate(report.predictions_N, shown.labels_N, names))

@@ -22,6 +22,7 @@ import onnx
 from google.protobuf.message import DecodeError  # type: ignore[import-untyped]
 from onnx import FunctionProto, ModelProto, NodeProto, TensorProto, ValueInfoProto, helper, numpy_helper
 
+from export._shapes import shape_faults
 from export.errors import ExportError
 from protocol import operators
 from protocol.classifier._metadata import PREFIX as PREFIX  # noqa: PLC0414 (its old place)
@@ -32,6 +33,7 @@ from protocol.model.architecture import INPUT, Architecture
 from protocol.model.grids import PLANES, Grid, grid_of
 from protocol.model.nested import MAGIC as NESTED
 from protocol.model.precision import Int8, Precision
+from protocol.operators import onnx_file
 
 OPSET: Final = 21
 """The first opset with INT4."""
@@ -45,8 +47,6 @@ IR_VERSION: Final = 10
 PICTURES: Final = "pictures"
 LOGITS: Final = "logits"
 BATCH: Final = "N"
-
-"""The prefix of all our metadata keys."""
 
 
 class Writer:
@@ -221,7 +221,7 @@ def parse(data: bytes) -> ModelProto:
 
 
 def check_valid(model: bytes) -> None:
-    """Run onnx's own checker on a file's bytes, shape inference included.
+    """Run onnx's own checker on a file's bytes, shape inference included, and then our check of shapes.
 
     Raises:
         ExportError: the model is invalid.
@@ -233,6 +233,8 @@ def check_valid(model: bytes) -> None:
         raise ExportError(f"not a valid ONNX model: {message.splitlines()[0]}") from error
     except ValueError as error:  # an unknown type number, or a damaged name that the checker cannot quote as text
         raise ExportError(f"not a valid ONNX model: {str(error)[:200]!r}") from error
+    if fault := next(shape_faults(parse(model)), ""):
+        raise ExportError(f"not a valid ONNX model: {fault}")
 
 
 def valid_file(model: ModelProto) -> bytes:
@@ -245,6 +247,8 @@ def valid_file(model: ModelProto) -> bytes:
 def attach_metadata(model: bytes, metadata: Mapping[str, str], doc_string: str = "") -> bytes:
     """Append `metadata` to a model file, sorted by key so that equal models give equal bytes.
 
+    A key that the file has already is replaced, because ONNX allows it only once.
+
     The graph is not touched, so earlier checks remain valid. Concatenated Protocol Buffers messages are merged when
     read (see "Last One Wins" in the encoding guide), so the weights need not be serialized again.
 
@@ -255,8 +259,9 @@ def attach_metadata(model: bytes, metadata: Mapping[str, str], doc_string: str =
         if not isinstance(value, str):
             raise ExportError(f"metadata {key} = {value!r}: expected a string")
     label = ModelProto(doc_string=doc_string or None)
-    helper.set_model_props(label, {f"{PREFIX}{key}": metadata[key] for key in sorted(metadata)})
-    return model + serialize(label)
+    entries = {f"{PREFIX}{key}": metadata[key] for key in sorted(metadata)}
+    helper.set_model_props(label, entries)
+    return onnx_file.without_metadata(model, entries) + serialize(label)
 
 
 def read_metadata(model: ModelProto) -> dict[str, str]:

@@ -32,6 +32,7 @@ from protocol.codec.payload import MAX_HEADER_BYTES, VOTED, read_header
 from protocol.errors import RemoteProtocolError
 from protocol.model import patch
 from protocol.model.weight_patch import MAX_SOURCES
+from protocol.operators._mending import mended
 from protocol.privacy import masked_sums
 
 blobs = APIRouter()
@@ -107,6 +108,19 @@ def blob(api: ApiDep, request: Request, digest: str, if_none_match: Annotated[st
     return _from_memory(request, memoryview(data), headers, afterwards)
 
 
+@blobs.get(f"{API}/blobs/{{digest}}/onnx", response_class=Response, responses={200: _CONTENT, **MISSING})
+def blob_as_onnx(api: ApiDep, request: Request, digest: str) -> Response:
+    """Download an ONNX file for other programs. That of an earlier release is mended, and so has another SHA-256."""
+    try:
+        with _ASSEMBLING:
+            data = _mended(api.fleet.store, api.fleet.blobs, digest) if digest in api.fleet.blobs else None
+    except BlobError:
+        data = None
+    if data is None:
+        raise HTTPException(HTTPStatus.NOT_FOUND, f"ONNX file {digest} is not known, or is damaged")
+    return _from_memory(request, memoryview(data), {}, _recording(api, request, digest))
+
+
 @blobs.get(f"{API}/blobs/{{digest}}/patch/{{base}}", response_class=Response, responses={200: _CONTENT, **MISSING})
 def blob_patch(api: ApiDep, digest: str, base: str) -> Response:
     """Download the patch from `base` to another ONNX file, or to other classifiers. Not found if too large."""
@@ -149,6 +163,14 @@ def _patch(store: Store, files: BlobReader, digest: str, base: str) -> bytes | N
     data = files.get(digest)
     made = patch.make(files.get(base), bytes.fromhex(base), data)
     return made if PATCH_SHARE * len(made) <= len(data) else None
+
+
+@lru_cache(maxsize=1)
+def _mended(store: Store, files: BlobReader, digest: str) -> bytes:
+    with store.reading() as session:
+        if session.scalar(select(Export.digest).where(Export.digest == digest).limit(1)) is None:
+            raise BlobError("not an export")
+    return mended(files.get(digest))
 
 
 def _has_classifiers(files: BlobReader, digest: str) -> bool:

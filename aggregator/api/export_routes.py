@@ -27,6 +27,7 @@ from aggregator.storage.tables import Export, Model
 from export.card import card
 from protocol.cli.spelling import spell
 from protocol.model.precision import FP32
+from protocol.operators._mending import mended
 
 downloads = APIRouter(
     prefix=API,
@@ -84,7 +85,7 @@ def _read_or_build(context: JobContext, row: Model, rung: str, file: Export | No
     advice = f"{rung} has no intact file: run '{spell('export')}' on the aggregator's machine"
     try:
         if file is not None:
-            return context.fleet.blobs.get(file.digest)
+            return mended(context.fleet.blobs.get(file.digest))
         if rung == str(FP32):
             with _BUILDING:
                 return handout.file_of(context.store, context.fleet.blobs, row, rung, context.fleet.topics.fleet, None)

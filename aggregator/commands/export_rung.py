@@ -39,6 +39,7 @@ from protocol.cli.progress import ProgressLog
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import say, say_note
 from protocol.model.rungs import parse_rung
+from protocol.operators._mending import mended
 
 POLL_S: Final = 1.0
 PATIENCE: Final = 5
@@ -68,7 +69,8 @@ def from_server(server: Client, job: str, order: Order, target: str | None, *, w
         if target:
             form_for(target, parse_rung(plan.rung))  # before devices spend energy on it
         if plan.state is ExportState.READY:
-            return Fetched(plan, server.download(query(f"/export/{rung}/model", job=job, version=plan.version)))
+            model = server.download(query(f"/export/{rung}/model", job=job, version=plan.version))
+            return Fetched(plan, mended(model))  # the aggregator may be older
         blocked = blocked + 1 if plan.state is ExportState.BLOCKED else 0
         if blocked >= PATIENCE and not waits:
             cancel = spell(f"model request {name} --cancel", "" if job == MAIN else f"--job {job}")

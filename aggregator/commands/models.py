@@ -111,12 +111,13 @@ def download_newest(client: Client, model: dict[str, Any], folder: Path) -> None
     from aggregator.merge.global_model import GlobalModel, base_payload
     from protocol.model.precision import Precision
     from protocol.model.rungs import parse_rung
+    from protocol.operators._mending import mended
 
     exports = {parse_rung(made["precision"]): made["digest"] for made in model["exports"]}
     files = {f"model-{int(model['version'])}-{precision}.onnx": digest for precision, digest in exports.items()}
     folder.mkdir(parents=True, exist_ok=True)
     for name, digest in files.items():
-        _write(folder / name, client.blob(digest))
+        _write(folder / name, mended(client.blob(digest)))
     if model.get("rung"):
         return
     weights = GlobalModel.from_bytes(client.blob(model["digest"]))

@@ -56,7 +56,7 @@ def link(words: str, target: str, classes: str = "") -> Node:
 
 def download(version: int, precision: str, digest: str) -> None:
     name = f"model-{version}-{precision}.onnx"
-    link("Download", f"{API}/blobs/{digest}").props |= {"download": name, "aria-label": f"Download {name}"}
+    link("Download", f"{API}/blobs/{digest}/onnx").props |= {"download": name, "aria-label": f"Download {name}"}
 
 
 def choice(words: str, query: Mapping[str, str], classes: str = "") -> Node:

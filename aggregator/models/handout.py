@@ -26,6 +26,7 @@ from export.errors import ExportError
 from export.writer import parse, read_metadata
 from protocol.cli.progress import Progress, ignore
 from protocol.model.precision import FP32
+from protocol.operators._mending import mended
 
 
 class HandoutError(AggregatorError):
@@ -277,9 +278,11 @@ def _kept(session: JobSession, blobs: BlobReader, version: int, wanted: Collecti
     files = {}
     for row in session.scalars(select(Export).where(Export.version == version, Export.precision.in_(wanted))):
         try:
-            files[row.precision] = File(blobs.get(row.digest), kept=True)
+            stored = blobs.get(row.digest)
         except BlobError:
             continue
+        model = mended(stored)
+        files[row.precision] = File(model, kept=model == stored)
     return files
 
 

@@ -32,6 +32,7 @@ LEAST: Final[Mapping[str, Role]] = {
     "prove_identity": Role.ANYONE,
     "join": Role.DEVICE,
     "blob": Role.DEVICE,
+    "blob_as_onnx": Role.DEVICE,
     "blob_patch": Role.DEVICE,
     "blob_weight_patch": Role.DEVICE,
     "network": Role.DEVICE,

@@ -20,6 +20,7 @@ from protocol.model.grids import grid_of
 from protocol.model.pooling import cells
 from protocol.model.precision import Int8, Precision, UInt8, max_code, quantize_weight
 from protocol.model.rungs import network_of, parse_rung, precision_of
+from protocol.operators._mending import weight_zeros
 from protocol.operators.onnx_file import FLOAT, INT4, INT8, INT32, UINT8, Node, Tensor, attribute, declared, new_model
 
 NETWORK: Final = "resnet18-layout:width=1,stem=7x7,input=3x224x224,classes=10,zero=114"
@@ -118,7 +119,7 @@ class _Writer:
             *self._coding(source),
             self._weight(layer, codes_OIKK),
             self._constant(f"{layer.name}.weight_scale", scale_O),
-            self._constant("weight_zero", np.int8(0)),
+            self._constant(weight_zeros(len(scale_O)), np.zeros(len(scale_O), np.int8)),
             *self._coding(layer.name),
             self._constant(f"{layer.name}.bias", bias_O),
         ]

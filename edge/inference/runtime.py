@@ -35,6 +35,7 @@ from protocol.errors import ExpectedError, ProtocolError
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Float32
 from protocol.model.rungs import parse_rung
+from protocol.operators._mending import mended
 
 SLOTS_FILE: Final = "slots.json"
 SPARE_FILE: Final = "spare"
@@ -223,7 +224,7 @@ class Runtime:
         Raises NoModel, OSError, or Unsupported if the file's classifier is not stored in 8 bits.
         """
         serving = self.serving
-        model = self._path(serving.slot).read_bytes()
+        model = mended(self._path(serving.slot).read_bytes())
         personal = serving.session.personal
         return personal.in_file(model) if personal else model
 

@@ -38,6 +38,7 @@ from protocol.model._rung_names import typed_precision
 from protocol.model.architecture import Architecture
 from protocol.model.nested import Nested, require_nestable
 from protocol.model.precision import Precision, join, parse_several
+from protocol.operators._mending import mended
 from protocol.wire.signing import SigningKey
 
 
@@ -276,7 +277,7 @@ def cut(
     with about(path):
         nested_file = Nested.parse(path.read_bytes())
         wanted = typed_precision(precision)
-        model = nested_file.cut(wanted)
+        model = mended(nested_file.cut(wanted))
     save(out, model)
     facts = _file_facts(out, model) | {"architecture": nested_file.architecture.spec, "precision": str(wanted)}
     show(facts | {"file_serves": join(nested_file.rests)}, as_json=as_json)

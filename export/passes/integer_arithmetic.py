@@ -35,6 +35,7 @@ from protocol.model._transformer import Transformer
 from protocol.model.architecture import Kind, Layer
 from protocol.model.grids import grid_of
 from protocol.model.pooling import cells
+from protocol.operators._mending import weight_zeros
 
 
 def integer_arithmetic(graph: Graph[FoldedInteger]) -> ModelProto:
@@ -168,7 +169,7 @@ class _Emitter:
         weight = constant(f"{layer.name}.weight", node.codes_OX)
         scale = constant(f"{layer.name}.weight_scale", node.scale_O)
         bias = constant(f"{layer.name}.bias", node.bias_O)
-        weight_zero = constant("weight_zero", np.int8(0))
+        weight_zero = constant(weight_zeros(len(node.scale_O)), np.zeros(len(node.scale_O), np.int8))
         inputs = [x, *self._coding(layer.inputs[0]), weight, scale, weight_zero, *self._coding(layer.name), bias]
         self._store(layer, "QLinearConv", inputs, output, **grouped_window(layer, padding=padding))
 

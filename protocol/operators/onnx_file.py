@@ -7,7 +7,7 @@ Readers merge repeated graph messages, so bytes appended to a file can extend it
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, Self
 
@@ -200,6 +200,17 @@ def edited(model: bytes, constants: Iterable[Tensor], facts: Mapping[str, str]) 
 
 def metadata(model: bytes) -> dict[str, str]:
     return {pair.text(1): pair.text(2) for pair in map(_Fields, _Fields(model).messages[_METADATA])}
+
+
+def without_metadata(model: bytes, keys: Container[str]) -> bytes:
+    """Remove these entries of the metadata. The rest keeps its bytes."""
+    fields = list(_walk(model))
+    kept = [
+        raw
+        for number, value, raw in fields
+        if number != _METADATA or isinstance(value, int) or _Fields(value).text(1) not in keys
+    ]
+    return model if len(kept) == len(fields) else b"".join(kept)
 
 
 def producer_and_domains(model: bytes) -> tuple[str, set[str]]:

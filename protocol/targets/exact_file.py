@@ -12,6 +12,7 @@ from protocol.model.architecture import INPUT, INPUT_STEP, Kind, Layer
 from protocol.model.pooling import cells
 from protocol.model.precision import Precision
 from protocol.operators import onnx_file
+from protocol.operators._mending import WEIGHT_ZERO
 
 Array = npt.NDArray[Any]
 PREFIX: Final = "bitfleet."
@@ -102,9 +103,12 @@ class ExactFile:
         """Return a short digest of everything that the features depend on."""
         digest = sha256(f"{self.network.input_shape} {self.network.crop}".encode())
         classifier = self.network.layers[-1]
-        for name in sorted(self._constants):
+        stored = {name: each.raw for name, each in self._constants.items() if not name.startswith(WEIGHT_ZERO)}
+        if len(stored) < len(self._constants):
+            stored[WEIGHT_ZERO] = b"\0"  # as earlier releases stored it, so that compiled engines keep their id
+        for name in sorted(stored):
             if not name.startswith(f"{classifier.name}."):
-                digest.update(self._constants[name].raw)
+                digest.update(stored[name])
         return digest.hexdigest()[:16]
 
     def classifier(self) -> tuple[Array, Array]:

@@ -9,7 +9,7 @@ from numbers import Integral
 from os import PathLike
 from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, overload
 
 import numpy as np
 import numpy.typing as npt
@@ -42,9 +42,11 @@ from protocol.cli.os_errors import naming
 from protocol.costs._ranges import as_range
 from protocol.model._rung_names import network_name
 from protocol.networks import PRETRAINED
+from protocol.operators._mending import mended
 
 if TYPE_CHECKING:
     from bitfleet._torch_module import TorchClassifier
+    from edge.training.reference._module import TorchClassifier as UnfoldedClassifier
 
 StrPath: TypeAlias = str | PathLike[str]
 Picture: TypeAlias = StrPath | bytes | bytearray | Image.Image | npt.NDArray[Any]
@@ -391,12 +393,20 @@ class Model:
         if pictures is not None:
             raise Error("pictures are only used to check the file for a target: name one")
         with as_error(), naming(path):
-            write_atomic(file, self._onnx, mode=0o644)
+            write_atomic(file, mended(self._onnx), mode=0o644)
         return file
 
-    def to_torch(self) -> "TorchClassifier":
-        """Return a `torch.nn.Module` with this model's weights. Needs PyTorch, and the extra `export`."""
-        return torch_module(self._onnx, self._serving.slot.network)
+    @overload
+    def to_torch(self, *, folded: Literal[True] = True) -> "TorchClassifier": ...
+    @overload
+    def to_torch(self, *, folded: bool) -> "TorchClassifier | UnfoldedClassifier": ...
+    def to_torch(self, *, folded: bool = True) -> "TorchClassifier | UnfoldedClassifier":
+        """Return a `torch.nn.Module` with this model's weights. Needs PyTorch, and the extra `export`.
+
+        With `folded=False`, normalization and steps are parameters too, and training rounds the weights. That module
+        has no layers to hook or replace.
+        """
+        return torch_module(self._onnx, self._serving.slot.network, folded=folded)
 
     def report(self, path: StrPath, evaluation: Evaluation | None = None) -> Path:
         """Write one HTML file with the rungs and an evaluation, by default that of `learn`. Return its path."""

@@ -186,7 +186,7 @@ def test_it_shows_what_the_api_says(window: Window, fleet: Served) -> None:
         row = window.page.get_by_role("row").filter(has_text=need["precision"])
         expect(row).to_contain_text(f"{exports[need['precision']]['accuracy']:.1%}")
     file = window.page.get_by_role("link", name=f"Download model-{model['version']}-{device['precision']}.onnx")
-    assert file.get_attribute("href") == f"/api/v1/blobs/{exports[device['precision']]['digest']}"
+    assert file.get_attribute("href") == f"/api/v1/blobs/{exports[device['precision']]['digest']}/onnx"
 
 
 def test_it_says_how_good_the_model_is(window: Window) -> None:
