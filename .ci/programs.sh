@@ -36,6 +36,8 @@ install_test_libraries() {
     done
     # An execution provider that runs without an accelerator (tests/edge/daemon/test_providers.py).
     install_into "$venv/onnxruntime/openvino" onnxruntime-openvino==1.24.1
+    # Another runtime for exact files (tests/export/test_opencv.py).
+    install_into "$venv/opencv" opencv-python-headless==5.1.0.95
 }
 
 install_into() {
