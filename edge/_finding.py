@@ -1,7 +1,7 @@
 """Finds the agent that a command or a program means. The first of these wins.
 
 1. the one that `--config` or `--state` names, or their environment variables;
-2. the user's own, if the default state folder has one;
+2. the user's own, if it has joined a fleet. A failed attempt or a camera does not hide the installed one;
 3. the one that a card, the Debian package or the Jetson's installer has installed.
 """
 
@@ -13,14 +13,12 @@ from typing import Any, Final
 from edge.config import Config, ConfigError, default_state_dir, parse_config, read_config
 from edge.storage import _public
 from edge.storage._permissions import Access, access_to
-from edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, MODELS_FOLDER
+from edge.storage.files import INSTALLED_STATE, MEMBERSHIP_FILE
 
 CONFIG_VARIABLE: Final = "BITFLEET_EDGE_CONFIG"
 STATE_VARIABLE: Final = "BITFLEET_EDGE_STATE"
 _ROOT_VARIABLE: Final = "_BITFLEET_SYSTEM_ROOT"
 """Keeps tests away from an agent that is installed on the developer's machine."""
-_SIGNS_OF_USE: Final = (MEMBERSHIP_FILE, MODELS_FOLDER, CAMERA_FOLDER, "token")
-"""A failed attempt to join leaves a folder too, but none of these."""
 
 
 def installed_settings() -> Path:
@@ -28,7 +26,7 @@ def installed_settings() -> Path:
 
 
 def installed_state() -> Path:
-    return Path(os.environ.get(_ROOT_VARIABLE, "/"), "var/lib/bitfleet-edge")
+    return Path(os.environ.get(_ROOT_VARIABLE, "/"), INSTALLED_STATE.relative_to("/"))
 
 
 def has_installed_agent() -> bool:
@@ -64,7 +62,7 @@ def _from_environment(variable: str) -> Path | None:
 
 def _has_own_agent() -> bool:
     with suppress(ConfigError):  # a user without a home folder
-        return any(os.access(default_state_dir() / name, os.F_OK) for name in _SIGNS_OF_USE)
+        return os.access(default_state_dir() / MEMBERSHIP_FILE, os.F_OK)
     return False
 
 

@@ -31,6 +31,7 @@ from edge.measure.document import from_plain
 from edge.measure.quick import PictureCost
 from edge.meters.choose import NONE
 from edge.settings.camera import CameraConfig
+from edge.storage._permissions import Access, access_to
 from edge.storage.files import MODELS_FOLDER
 from edge.storage.temporary import temporary_folder
 from edge.training.process import TrainerChild, has_engine
@@ -150,6 +151,8 @@ def _training(meter: str, threads: int) -> Training | Failure | Skipped:
 
 
 def _cameras(config: Config) -> list[Capture | Failure | Skipped]:
+    if access_to(config.state_dir) is not Access.FULL:
+        return [Skipped("its settings can be read only with sudo")]
     running = status.read(config.state_dir)
     if running and time.time() - status.written_at(config.state_dir) < status.STALE_S:
         if running.problem:

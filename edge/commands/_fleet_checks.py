@@ -62,7 +62,7 @@ def check_published_membership(config: Config) -> Finding:
 def check_aggregator(config: Config) -> Finding:
     url = config.aggregator
     if not url:
-        return failure("no URL", "set aggregator, for example http://10.0.0.2:8700")
+        return failure("no URL", "set aggregator, for example https://10.0.0.2:8700")
     try:
         code = _health(config).status
     except (urllib3.exceptions.HTTPError, TrustError, OSError) as error:

@@ -90,7 +90,7 @@ def ladder_rows(settings: Config, alone: WithoutFleet | None, *, stderr: bool) -
             return at_hand, None
         if ladder is None or not ladder.files:
             if not at_hand:
-                raise NoModel(f"no model in {settings.state_dir / MODELS_FOLDER}: {_ADVICE}")
+                raise NoModel(f"no model in {settings.state_dir / MODELS_FOLDER}: join a fleet, or {_ADVICE}")
             return at_hand, None
         rows = [
             Row(path.name, path.read_bytes(), rung, accuracy=ladder.accuracies.get(rung))

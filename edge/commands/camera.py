@@ -154,7 +154,8 @@ def open_page(
 
         sudo bitfleet agent open --new
     """
-    settings = settings_of(config, state)
+    own = own_unless_named(config, state)
+    settings = settings_of(config, own if own and status.read(own) else state)
     running = status.read(settings.state_dir)
     if running is None and not new:
         raise ConfigError(

@@ -77,8 +77,8 @@ MIN_DISK_BYTES: Final = 256 * MEGABYTE
 _SYSTEMD_FOLDER: Final = Path("/run/systemd/system")
 """Exists if systemd has started this machine."""
 METER_ADVICE: Final = (
-    f"check its wiring, power and permissions (groups i2c, video); {spell('meters')} lists the available"
-    ' meters; meter = "auto" uses the built-in one'
+    f"check its wiring or address, its power and permissions (groups i2c, video); {spell('meters')} lists the"
+    ' available meters; meter = "auto" uses the built-in one'
 )
 
 

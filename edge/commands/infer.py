@@ -33,7 +33,7 @@ from edge.inference.sources import STANDARD_INPUT, FrameFormat, Source, stored, 
 from edge.machine.account import ACCOUNT_FILE, Account
 from edge.machine.process_account import ProcessAccount
 from edge.machine.processor_time import Timesheet
-from edge.storage._permissions import Access, require_access
+from edge.storage._permissions import Access, access_to, require_access
 from edge.storage.files import CAMERA_FOLDER, CAMERA_PICTURES, JOURNAL_FILE, MEMBERSHIP_FILE, MODELS_FOLDER
 from protocol.classifier.class_names import is_number, positions
 from protocol.classifier.confidence import UNKNOWN
@@ -312,10 +312,10 @@ def _models(
     for note in notes:
         _warn(note)
     state = settings.state_dir
-    is_lone_camera = os.access(state / CAMERA_FOLDER / "lock", os.F_OK) and not (state / MEMBERSHIP_FILE).exists()
-    if runtime.current is None and is_lone_camera and not watch:
+    had_camera = access_to(state) is Access.FULL and (state / CAMERA_FOLDER / "lock").exists()
+    if runtime.current is None and had_camera and not (state / MEMBERSHIP_FILE).exists() and not watch:
         pictures = settings.data or state / CAMERA_PICTURES
-        remedy = f"make one with '{spell('learn', pictures)}', on a computer that has all of bitfleet"
+        remedy = f"join one, or run '{spell('learn', pictures)}' on a computer that has all of bitfleet"
         raise NoModel(f"a camera without a fleet has no model file: {remedy}")
     if not watch:
         yield lambda: runtime.serving

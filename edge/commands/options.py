@@ -28,12 +28,16 @@ Sleep = Annotated[
 Version = Annotated[
     bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version and exit.")
 ]
-ConfigFile = Annotated[Path | None, typer.Option("--config", envvar=CONFIG_VARIABLE, help="TOML file with settings.")]
+# A board's users may name the installed agent's settings and folder, although they can read neither.
+ConfigFile = Annotated[
+    Path | None, typer.Option("--config", envvar=CONFIG_VARIABLE, readable=False, help="TOML file with settings.")
+]
 StateDir = Annotated[
     Path | None,
     typer.Option(
         "--state",
         envvar=STATE_VARIABLE,
+        readable=False,
         help="Folder for key, journal and models.",
         show_default="~/.local/state/bitfleet-edge, or the installed agent's",
     ),

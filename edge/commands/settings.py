@@ -34,7 +34,8 @@ def as_agent(settings: Config) -> Config:
     require_access(settings.state_dir, Access.FULL)
     act_as_owner(settings.state_dir)
     keep_new_files_private(settings.state_dir)
-    if settings.data is None and (settings.state_dir / CAMERA_PICTURES).is_dir():
-        settings = replace(settings, data=settings.state_dir / CAMERA_PICTURES)
+    pictures = settings.state_dir / CAMERA_PICTURES
+    if settings.data is None and pictures.is_dir() and any(pictures.iterdir()):  # the package creates an empty one
+        settings = replace(settings, data=pictures)
     joined = read_record(settings.state_dir / JOURNAL_FILE).aggregator
     return settings if settings.aggregator or not joined else replace(settings, aggregator=joined)

@@ -13,7 +13,6 @@ import json
 import shlex
 from contextlib import suppress
 from http import HTTPStatus
-from pathlib import Path
 from typing import Any, Final
 
 import urllib3
@@ -22,6 +21,7 @@ from edge.config import Config, ConfigError, default_device, default_state_dir
 from edge.connection.connection_errors import UNKNOWN_AUTHORITY, explain
 from edge.connection.trust import Trust
 from edge.joining.membership import SYSTEM, Membership, MembershipError
+from edge.storage.files import INSTALLED_STATE
 from protocol.cli.spelling import spell
 from protocol.errors import NeedsPerson
 from protocol.wire.enrolment import join_bytes, proof_bytes
@@ -29,7 +29,7 @@ from protocol.wire.signing import SigningKey
 
 TIMEOUT_S: Final = 15.0
 MAX_ANSWER_BYTES: Final = 64 * 1024
-PACKAGED: Final = Path("/var/lib/bitfleet-edge")
+PACKAGED: Final = INSTALLED_STATE
 """The state folder of the Debian package's service; its settings are in /etc/bitfleet/edge.toml."""
 
 

@@ -15,6 +15,8 @@ from typing import Final
 from protocol.cli.os_errors import naming, without_locks
 from protocol.errors import ExpectedError
 
+INSTALLED_STATE: Final = Path("/var/lib/bitfleet-edge")
+"""The state folder of the service `bitfleet-edge`."""
 TRAINED_FOLDS_FILE: Final = "trained-folds"
 ASSUMED_FOLDS_FILE: Final = "trained-folds.assumed"
 """In the work folder. The second stands in for the first if that is missing (`edge.data._trained_folds`)."""
@@ -192,9 +194,10 @@ def exclusive_lock(lock: Path) -> Iterator[None]:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
-            raise AlreadyRunning(
-                f"{lock.parent}: another agent is running here; stop it, or give this one its own --state"
-            ) from error
+            advice = "stop it, or give this one its own --state"
+            if lock.parent == INSTALLED_STATE:
+                advice = "stop it first, with 'sudo systemctl stop bitfleet-edge'"
+            raise AlreadyRunning(f"{lock.parent}: another agent is running here; {advice}") from error
         except OSError as error:
             raise OSError(without_locks(lock.parent, error)) from error
         yield

@@ -12,6 +12,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
 from bitfleet._own_packages import hiding_file as _hiding_file
+from bitfleet._own_packages import is_agent_only as _is_agent_only
 
 if TYPE_CHECKING:
     from bitfleet._comparing import compare
@@ -127,3 +128,5 @@ def __dir__() -> list[str]:
 _require_own("protocol", "edge", "aggregator")
 if not TYPE_CHECKING:  # type checkers would accept any name
     __getattr__ = _load
+    if _is_agent_only():  # `help` and `import *` load every name
+        __all__ = sorted(name for extra, names in _MODULES.values() if extra == "edge" for name in names)  # noqa: PLE0605

@@ -41,6 +41,7 @@ from protocol.cli.entry import lacking
 from protocol.cli.os_errors import naming
 from protocol.costs._ranges import as_range
 from protocol.model._rung_names import network_name
+from protocol.model.rungs import parse_rung, precision_of
 from protocol.networks import PRETRAINED
 from protocol.operators._mending import mended
 
@@ -295,7 +296,7 @@ class Model:
 
     @property
     def precision(self) -> str:
-        return self._serving.slot.precision
+        return str(precision_of(parse_rung(self._serving.slot.precision)))
 
     @property
     def pixels(self) -> int:

@@ -9,8 +9,10 @@ from support.commands.edge_command import ENVIRONMENT, edge
 
 from edge import _finding
 from edge._finding import find_settings, installed_settings, installed_state
+from edge.commands.settings import settings_of
 from edge.config import default_state_dir
 from edge.storage._permissions import Access
+from edge.storage.files import CAMERA_PICTURES, MEMBERSHIP_FILE
 
 
 @pytest.fixture(autouse=True)
@@ -25,16 +27,17 @@ def _installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_options_win_then_variables_then_an_own_agent_then_the_installed_one(tmp_path: Path, monkeypatch) -> None:
     assert (find_settings().state_dir, find_settings().threads) == (installed_state(), 3)
     assert find_settings(threads=2).threads == 2
-    (default_state_dir() / "models").mkdir(parents=True)
+    default_state_dir().mkdir(parents=True)
+    (default_state_dir() / MEMBERSHIP_FILE).touch()
     assert (find_settings().state_dir, find_settings().threads) == (default_state_dir(), 0)
     monkeypatch.setenv("BITFLEET_EDGE_STATE", str(tmp_path / "named"))
     assert find_settings().state_dir == tmp_path / "named"
     assert find_settings(state=tmp_path / "typed").state_dir == tmp_path / "typed"
 
 
-def test_what_a_failed_attempt_to_join_has_left_is_no_agent() -> None:
+def test_what_a_failed_attempt_to_join_or_a_camera_has_left_is_no_agent() -> None:
     default_state_dir().mkdir(parents=True)
-    for name in ("device.key", "journal", "lock"):
+    for name in ("device.key", "journal", "lock", "token", "camera", "models"):
         (default_state_dir() / name).touch()
     assert find_settings().state_dir == installed_state()
 
@@ -46,6 +49,14 @@ def test_a_user_takes_only_harmless_and_valid_settings_from_the_agent(monkeypatc
     (installed_state() / "public/settings.json").write_text(json.dumps(published))
     found = find_settings(state=installed_state())
     assert (found.threads, found.provider, found.battery_command, found.data) == (2, "auto", (), None)
+
+
+def test_the_empty_folder_that_the_package_makes_for_a_camera_is_not_taken_for_pictures() -> None:
+    pictures = installed_state() / CAMERA_PICTURES
+    pictures.mkdir(parents=True)
+    assert settings_of(None).data is None
+    (pictures / "cat").mkdir()
+    assert settings_of(None).data == pictures
 
 
 @pytest.mark.processes

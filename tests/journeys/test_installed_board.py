@@ -107,6 +107,14 @@ def test_the_login_cannot_read_the_key_or_the_pictures_or_replace_the_model(boar
     assert board.run("sudo bitfleet agent key").startswith(f"{DEVICE} ")
 
 
+def test_the_login_can_name_the_agent_and_keeps_it_after_a_failed_attempt_to_join(board: InstalledSystem) -> None:
+    board.run("bitfleet agent join --aggregator https://127.0.0.1:1 --token bf1.a.b --timeout 0; true")
+    board.run("test -e .local/state/bitfleet-edge/token")
+    for option in ("", f"--state {STATE}", "--config /etc/bitfleet/edge.toml"):
+        board.run(f"{CLASSIFY} {option}")
+    board.run("sudo install -m 644 seven.png /srv && sudo -u bitfleet bitfleet classify /srv/seven.png")
+
+
 def test_the_login_reads_the_meter_through_the_sampler(board: InstalledSystem) -> None:
     (meter,) = json.loads(board.run("bitfleet agent meters --json"))
     assert meter["watts"] == pytest.approx(5.08, rel=0.5)
@@ -169,6 +177,7 @@ def test_python_keeps_debians_libraries_also_in_a_virtual_environment(setting: S
     program = f"import bitfleet; model = bitfleet.device(); {LIBRARIES}; model(numpy.zeros((48, 64, 3), 'uint8'))"
     assert board.run(f'python3 -c "{program}"') == setting.imports_without_package.splitlines()[0]
     assert "not part of the agent's package" in board.run("python3 -c 'import bitfleet; bitfleet.learn'", expect=1)
+    assert "DeviceModel" in board.run("python3 -c 'from bitfleet import *; import bitfleet; help(bitfleet)'")
 
     board.run("python3 -m venv --without-pip --system-site-packages open && open/bin/python which.py")
     board.run("python3 -m venv --without-pip closed")

@@ -23,7 +23,7 @@ LEARNED: Final = Path(MODEL_FILE)
 
 @wraps(of_infer.infer)
 def classify(**options: Any) -> None:
-    if not (options["model"] or _names_an_agent(options)) and LEARNED.is_file() and not options["watch"]:
+    if not (options["model"] or _names_an_agent(options)) and _has_learned_file() and not options["watch"]:
         options |= {"model": LEARNED}
         print(f"model: {LEARNED}", file=sys.stderr)
     elif not (options["model"] or options["state"] or options["config"]):
@@ -46,7 +46,7 @@ def _what_to_measure(options: dict[str, Any]) -> dict[str, Any]:
     """Return the options that lead to the model in use, and let a whole installation make its ladder."""
     from edge.commands._measuring_ladder import WithoutFleet, is_exact_model
 
-    learned = LEARNED if LEARNED.is_file() and not _names_an_agent(options) else None
+    learned = LEARNED if _has_learned_file() and not _names_an_agent(options) else None
     if learned and (is_agent_only() or not is_exact_model(learned)):
         return {"models": [learned]}
     if not is_agent_only():
@@ -65,6 +65,10 @@ def _ladder_files(architecture: str, parent: Path) -> Mapping[str, Path]:
         return ladder_files(architecture, parent)
     except ModuleNotFoundError as error:
         raise NoLadder(lacking(error, "making its files", "local-fleet") or str(error)) from error
+
+
+def _has_learned_file() -> bool:
+    return os.access(LEARNED, os.F_OK) and LEARNED.is_file()  # after `sudo -u`, the current folder may be closed
 
 
 def _names_an_agent(options: dict[str, Any]) -> bool:
