@@ -43,10 +43,16 @@ Logits = Callable[[Pictures], Any]
 
 @dataclass(frozen=True)
 class Section:
-    """The part of the page with a runtime's commands and program. `without` is a setting to remove from the program."""
+    """The part of the page with a runtime's commands and program.
+
+    Attributes:
+        without: a setting to remove from the program.
+        options: words to add to the last command.
+    """
 
     heading: str
     without: str = ""
+    options: tuple[str, ...] = ()
 
 
 PAGE: Final = "docs/reference/runtimes.md"
@@ -58,6 +64,7 @@ SECTIONS: Final = {
     "openvino": Section("OpenVINO"),
     "openvino_default": Section("OpenVINO", without=', "INFERENCE_PRECISION_HINT": "f32"'),
     "ncnn": Section("ncnn"),
+    "ncnn_fp32": Section("ncnn", options=("fp16=0",)),
     "litert": Section("LiteRT"),
 }
 RUNGS: Final = {"W8A8": tuple(SECTIONS), "W4A4@96": ("opencv", "openvino", "openvino_default")}
@@ -144,7 +151,10 @@ def _follow_the_manual(section: Section) -> Subject:
     text = documents.section(PAGE, section.heading)
     source = EXACT.read_bytes()
     *shell_blocks, program = (block for block in documents.blocks(PAGE) if block.text in text)
-    for words in (shlex.split(command) for block in shell_blocks for command in block.commands):
+    commands = [shlex.split(command) for block in shell_blocks for command in block.commands]
+    if section.options:
+        commands[-1] += section.options
+    for words in commands:
         _run(words)
         if "--target" in words:  # read it now, because onnx2tf overwrites it
             target = words[words.index("--target") + 1]
