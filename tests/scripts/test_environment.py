@@ -398,7 +398,9 @@ def test_paths_are_relative_to_where_a_script_was_started(script: str, tmp_path:
     (clone / "scripts" / script).parent.mkdir(exist_ok=True)
     shutil.copy(ROOT / "scripts" / script, clone / "scripts" / script)
     library = (ROOT / "scripts" / "lib" / "environment.sh").read_text()
-    ready = "environment() { PYTHON=.venv/bin/python; }\nflower() { :; }\nconverters() { :; }\n"
+    ready = (
+        "environment() { PYTHON=.venv/bin/python; }\nflower() { :; }\nconverters() { :; }\ncpu_converters() { :; }\n"
+    )
     (clone / "scripts" / "lib" / "environment.sh").write_text(library + ready)
     python = clone / ".venv" / "bin" / "python"
     python.write_text('#!/bin/sh\npwd\necho "$PYTHONPATH" "$@"\n')
