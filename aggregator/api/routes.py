@@ -19,6 +19,8 @@ from aggregator.api.routing import MISSING, REFUSED, DeviceName, open_to_all, re
 from aggregator.errors import CommandRefused
 from aggregator.storage import entries
 from aggregator.storage.audit import AuditedCommand
+from aggregator.tasks import newest_round
+from aggregator.tasks.planning import terms_of
 
 figures = APIRouter(dependencies=[Depends(authorized)], responses=documented(*REFUSED))
 reading = reading_router()
@@ -34,9 +36,9 @@ def healthz() -> fleet_schemas.Health:
 
 @open_to_all.get("/readyz", responses={503: {"model": fleet_schemas.Ready}})
 def readyz(api: ApiDep, response: Response) -> fleet_schemas.Ready:
-    """Whether the broker is connected and the database accepts writes."""
+    """Whether the broker is connected, the database accepts writes, and each job's state can be read."""
     broker = api.connected()
-    database = _writable(api)
+    database = _writable(api) and _readable(api)
     if not (broker and database):
         response.status_code = HTTPStatus.SERVICE_UNAVAILABLE
     return fleet_schemas.Ready(ready=broker and database, broker=broker, database=database)
@@ -49,6 +51,18 @@ def _writable(api: ApiContext) -> bool:
 
     try:
         api.submit(write, READY_WITHIN_S)
+    except Exception:  # noqa: BLE001 (any failure means not ready)
+        return False
+    return True
+
+
+def _readable(api: ApiContext) -> bool:
+    try:
+        for context in list(api.fleet.jobs.values()):
+            with context.store.reading() as session:
+                summaries.status(session, context, "")
+                if current := newest_round(session):
+                    terms_of(current)
     except Exception:  # noqa: BLE001 (any failure means not ready)
         return False
     return True

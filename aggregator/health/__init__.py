@@ -18,6 +18,7 @@ from aggregator.models import deployed
 from aggregator.models.deployed import Deployed
 from aggregator.storage.store import JobSession
 from aggregator.upkeep.repair import Scrubber
+from protocol._stored import from_stored
 from protocol.cli.text import plural
 
 __all__ = ["Headline", "Kind", "Problem", "Severity", "current", "find", "headline", "verdict", "watching"]
@@ -59,10 +60,9 @@ def current(session: JobSession, fleet: FleetContext) -> list[Problem]:
 
 def _of_leaf(leaf: str, reported: Mapping[str, Any]) -> Problem:
     """Parse a problem reported by a leaf, which may run a different version of bitfleet."""
-    values: dict[str, Any] = {name: reported[name] for name in Problem.__dataclass_fields__ if name in reported}
-    values["kind"] = Kind(reported["kind"]) if reported["kind"] in set(Kind) else Kind.ERROR
-    values |= {"severity": Severity(reported["severity"]), "devices": tuple(reported["devices"]), "leaf": leaf}
-    return Problem(**values)
+    kind = Kind(reported["kind"]) if reported["kind"] in set(Kind) else Kind.ERROR
+    severity = Severity(reported["severity"])
+    return from_stored(Problem, reported, kind=kind, severity=severity, devices=tuple(reported["devices"]), leaf=leaf)
 
 
 @dataclass(frozen=True, slots=True)

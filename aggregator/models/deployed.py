@@ -14,6 +14,7 @@ from aggregator.pretrained import credit
 from aggregator.storage.job_state import stored_models
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export, Model
+from protocol._stored import from_stored
 from protocol.cli.text import plural
 
 LISTED: Final = 3
@@ -83,7 +84,7 @@ def in_fleet(session: JobSession, context: JobContext) -> list[Deployed]:
     found = here(session)
     for leaf in context.fleet.leaves.all() if context.fleet.leaves else ():
         if report := leaf.report.jobs.get(context.name):
-            found += (Deployed(**each) for each in report.summary.get("running", ()))
+            found += (from_stored(Deployed, each) for each in report.summary.get("running", ()))
     policy = release.of(context.job)
     counts = Counter[tuple[int, str]]()
     for each in found:

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final, Self
 
+from protocol._stored import from_stored
 from protocol.classifier._difference import Difference
 
 FALL_POINTS: Final = 10.0
@@ -32,7 +33,7 @@ class Drop:
 
     @classmethod
     def stored(cls, harm: Mapping[str, Any]) -> Self:
-        return cls(Rating(**harm["before"]), Rating(**harm["after"]), tuple(harm["left_out"]))
+        return cls(from_stored(Rating, harm["before"]), from_stored(Rating, harm["after"]), tuple(harm["left_out"]))
 
     @property
     def points(self) -> float:

@@ -9,6 +9,7 @@ from dataclasses import asdict
 from types import MappingProxyType
 from typing import Any, Final, Never, Self, dataclass_transform
 
+from protocol._stored import from_stored
 from protocol.wire.messages import Answers, Backend, Birth, Cost, EnergySource, Fault, StageResult, Telemetry
 from protocol.wire.spending import BudgetUse, Spending
 from protocol.wire.tasks import SAVING_ENERGY
@@ -74,23 +75,23 @@ def _list_of(read: Callable[[Json], object]) -> Any:
 
 
 def read_answers(stored: Json) -> Answers:
-    return Answers(**stored)
+    return from_stored(Answers, stored)
 
 
 def read_stage(stored: Json) -> StageResult:
-    return StageResult(**stored)
+    return from_stored(StageResult, stored)
 
 
 def read_fault(stored: Json) -> Fault:
-    return Fault(**stored)
+    return from_stored(Fault, stored)
 
 
 def _cost(stored: Json) -> Cost:
-    return Cost(**{**stored, "source": EnergySource(stored["source"])})
+    return from_stored(Cost, stored, source=EnergySource(stored["source"]))
 
 
 def _backend(stored: Json) -> Backend:
-    return Backend(**{**stored, "source": EnergySource(stored["source"])})
+    return from_stored(Backend, stored, source=EnergySource(stored["source"]))
 
 
 _IRRELEVANT_TO_CHOICE: Final = frozenset(
@@ -244,11 +245,11 @@ class DeviceReport(Record):
 
     @property
     def totals(self) -> Spending:
-        return Spending(**self.account)
+        return from_stored(Spending, self.account)
 
     @property
     def use(self) -> BudgetUse:
-        return BudgetUse(**self.budget_use)
+        return from_stored(BudgetUse, self.budget_use)
 
     @property
     def is_saving_energy(self) -> bool:

@@ -24,6 +24,7 @@ from urllib.parse import urlsplit
 from aggregator.addresses import ports
 from aggregator.errors import AggregatorError, of_file
 from aggregator.security.secret_files import close_to_others, write_whole
+from protocol._stored import from_stored
 from protocol.cli.os_errors import naming, without_locks
 
 DATABASE: Final = "bitfleet.db"
@@ -157,7 +158,7 @@ def write_endpoint(folder: Path, endpoint: Endpoint) -> None:
 def read_endpoint(folder: Path) -> Endpoint | None:
     """Return the last run's endpoint, or None if the file is missing or damaged."""
     try:
-        return Endpoint(**json.loads((folder / ENDPOINT).read_bytes()))
+        return from_stored(Endpoint, json.loads((folder / ENDPOINT).read_bytes()))
     except (OSError, ValueError, TypeError):
         return None
 

@@ -19,6 +19,7 @@ from aggregator.storage import outbox
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Round, RoundState, Task, TaskState
 from aggregator.tasks import OPEN_TASKS, PUT_OFF, newest_round, offer_of, tasks_of
+from protocol._stored import from_stored
 from protocol.codec.recipe import Recipe
 from protocol.wire.chunks import MAX_BROADCAST_BYTES
 from protocol.wire.messages import Offer
@@ -69,7 +70,7 @@ class Work:
 
 
 def terms_of(current: Round) -> RoundTerms:
-    return RoundTerms(**current.terms)
+    return from_stored(RoundTerms, current.terms)
 
 
 def resumes_at(context: JobContext) -> float:

@@ -22,7 +22,6 @@ from aggregator import rounds
 from aggregator.context import FleetContext, JobContext
 from aggregator.ladder import _kept_backbones
 from aggregator.ladder.training import paused_training
-from aggregator.leaves.messages import RoundTerms
 from aggregator.models import backbone, base_models, ratings, versions
 from aggregator.rounds.paths import leaves
 from aggregator.rounds.paths.direct import may_wait
@@ -193,7 +192,7 @@ def in_use(session: JobSession, context: JobContext | None, *, keeps_all_version
     current = newest_round(session)
     if current is not None:
         found |= {current.candidate: Kind.MODEL, current.memory: Kind.MEMORY, current.device_set: Kind.UPDATE}
-        found[RoundTerms(**current.terms).start] = Kind.MODEL
+        found[terms_of(current).start] = Kind.MODEL
         found |= dict.fromkeys(stored_digests.of_masks(session, current), Kind.UPDATE)
         found |= dict.fromkeys(stored_digests.of_bases(session, current.number), Kind.BASE)
         waiting = may_wait(context.job, current) if context else None

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from edge.storage.files import CAMERA_FOLDER, write_atomic
+from protocol._stored import from_stored
 
 REFRESH_S: Final = 60.0
 """The file is touched this often. The number of waiting pictures is updated only then, to hide when visits begin."""
@@ -70,7 +71,7 @@ def write(state_dir: Path, status: Status) -> None:
 def read(state_dir: Path) -> Status | None:
     """Return the last status, or None if the camera has never run or was stopped."""
     try:
-        return Status(**json.loads(_file(state_dir).read_bytes()), frame_mj=_read_frame_mj(state_dir))
+        return from_stored(Status, json.loads(_file(state_dir).read_bytes()), frame_mj=_read_frame_mj(state_dir))
     except (OSError, ValueError, TypeError):
         return None
 

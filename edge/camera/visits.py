@@ -16,6 +16,7 @@ from typing import Final
 from edge.camera.outputs.states import State
 from edge.settings.camera import ALL, Box
 from edge.storage.files import write_atomic
+from protocol._stored import from_stored
 
 MAX_VISITS: Final = 2000
 """Two weeks of a busy door, in about 50 MB."""
@@ -134,7 +135,7 @@ class Visits:
 def _read(file: Path) -> Visit:
     """Raises OSError, ValueError or TypeError."""
     with file.open("rb") as opened:
-        visit = Visit(**json.loads(line := opened.readline(1 << 12)))
+        visit = from_stored(Visit, json.loads(line := opened.readline(1 << 12)))
     is_whole = file.name == f"{visit.number:010}{SUFFIX}" and file.stat().st_size == len(line) + visit.size
     if not (is_whole and 0 <= visit.confidence <= 1.01 and 0 <= visit.at < 1e11):
         raise ValueError(file)

@@ -30,6 +30,7 @@ from edge.inference.session import (
 from edge.machine.memory import release_memory
 from edge.storage.files import has_digest, write_atomic, write_over, write_public
 from protocol import networks
+from protocol._stored import from_stored
 from protocol.cli.spelling import spell
 from protocol.errors import ExpectedError, ProtocolError
 from protocol.model.architecture import Architecture
@@ -341,7 +342,7 @@ def _stamp(path: Path) -> tuple[int, int] | None:
 def read_slots(path: Path) -> tuple[list[ModelSlot], str]:
     """Return the current and the previous model, as far as they exist, and a message if the file is damaged."""
     try:
-        return [ModelSlot(**slot) for slot in json.loads(path.read_bytes())], ""
+        return [from_stored(ModelSlot, slot) for slot in json.loads(path.read_bytes())], ""
     except FileNotFoundError:
         return [], ""
     except (OSError, ValueError, TypeError, ProtocolError) as error:

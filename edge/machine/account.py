@@ -27,6 +27,7 @@ from edge.policy.credit import Credit, Limit
 from edge.storage import _shared_file
 from edge.storage._permissions import ACCOUNT_FILE as ACCOUNT_FILE  # noqa: PLC0414 (callers import it from here)
 from edge.storage.files import PAGE_BYTES, sync_folder
+from protocol._stored import from_stored
 from protocol.costs.boards import idle_watts
 from protocol.costs.budget import Budget
 from protocol.costs.energy import MJ_PER_J
@@ -174,9 +175,9 @@ def _encode_credit(credit: Credit) -> dict[str, Any]:
 
 
 def _decode_credit(plain: dict[str, Any]) -> Credit:
-    limit = Limit(**plain["limit"] | {"budget": Budget(**plain["limit"]["budget"])})
+    limit = from_stored(Limit, plain["limit"], budget=from_stored(Budget, plain["limit"]["budget"]))
     hours_j = {int(hour): joules for hour, joules in plain["hours_j"].items()}
-    return replace(Credit(**plain), limit=limit, hours_j=hours_j)
+    return from_stored(Credit, plain, limit=limit, hours_j=hours_j)
 
 
 def _hour(seconds: float) -> int:

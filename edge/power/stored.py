@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
 from edge.storage.files import write_atomic
+from protocol._stored import from_stored
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
@@ -20,7 +21,7 @@ def load(path: Path, kind: type[Numbers]) -> Numbers | None:
     with suppress(OSError, ValueError, TypeError, AttributeError, OverflowError):
         values = json.loads(path.read_bytes())
         if all(map(math.isfinite, values.values())):
-            return kind(**values)
+            return from_stored(kind, values)
     return None
 
 

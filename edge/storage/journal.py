@@ -19,6 +19,7 @@ from typing import Any, Self
 
 from edge.storage.files import set_aside, write_atomic
 from edge.storage.lifecycle import MEMBER, Lifecycle, check_move
+from protocol._stored import from_stored
 from protocol.costs._picture_price import BookedPrice
 from protocol.errors import ProtocolError
 from protocol.wire.envelope import Stamp
@@ -290,12 +291,12 @@ def _revive(name: str, value: Any) -> Any:
         case "costs" | "backends":
             return tuple(from_map(Cost if name == "costs" else Backend, _from_json(each)) for each in value)
         case "booked_price":
-            value = BookedPrice(**{key: value[key] for key in asdict(BookedPrice()) if key in value})
+            value = from_stored(BookedPrice, value)
         case "stages":
-            value = tuple(StageResult(**each) for each in value)
+            value = tuple(from_stored(StageResult, each) for each in value)
         case "judgement" if value is not None:
             answers = value["answers"]
-            value = Evaluation(**value | {"answers": None if answers is None else tuple(map(tuple, answers))})
+            value = from_stored(Evaluation, value, answers=None if answers is None else tuple(map(tuple, answers)))
         case "starts" | "classes" | "own_classes" | "vanished_classes":
             return None if value is None else tuple(value)
     return value

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 from enum import StrEnum
 from pathlib import Path
-from typing import Any, Final, NoReturn, Self
+from typing import Final, NoReturn, Self
 
 try:
     from backports import tarfile  # extraction filters need Python 3.11.4, which is newer than Debian 12's
@@ -22,6 +22,7 @@ except ModuleNotFoundError:
     import tarfile
 
 from edge.storage.files import remove, sync_folder, write_atomic
+from protocol._stored import from_stored
 from protocol.errors import Malformed
 from protocol.wire.slot import SLOT_FILE, Contents
 
@@ -171,8 +172,7 @@ class Slots:
 def _read(path: Path) -> FailedBundle:
     """The record in a file; empty if it is missing or damaged."""
     try:
-        values: dict[str, Any] = json.loads(path.read_bytes())
-        return FailedBundle(**values)
+        return from_stored(FailedBundle, json.loads(path.read_bytes()))
     except (OSError, ValueError, TypeError):
         return FailedBundle()
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import httpx
 import pytest
+from sqlalchemy import update
 from support.fleets import api_contexts
 from support.fleets.api_contexts import ADMIN, TOKEN, api_context_of, is_problem, never
 from support.fleets.fleet import SERVER_KEY, Fleet
@@ -20,7 +21,7 @@ from aggregator.config import load
 from aggregator.members import joining
 from aggregator.mqtt.broker import BrokerUrl
 from aggregator.service import broker_address
-from aggregator.storage.tables import MAIN, Pause
+from aggregator.storage.tables import MAIN, Pause, Round
 from protocol.model.precision import Precision
 from protocol.wire.enrolment import join_bytes
 from protocol.wire.messages import Offer
@@ -78,6 +79,15 @@ def test_it_is_not_ready_without_broker_or_database(
     answer = client_of(fleet, **trouble).get("/readyz")
     assert answer.status_code == 503
     assert answer.json() == {"ready": False, "broker": True, "database": True} | {missing: False}
+
+
+@pytest.mark.scenario
+def test_it_is_not_ready_if_its_own_state_cannot_be_read(client_of: Opener, trained: Fleet) -> None:
+    client = client_of(trained)
+    assert client.get("/readyz").json()["ready"]
+    with trained.context.store.transaction() as session:
+        session.execute(update(Round).values(terms=["not a record"]))
+    assert client.get("/readyz").json() == {"ready": False, "broker": True, "database": False}
 
 
 @pytest.mark.scenario
