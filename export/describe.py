@@ -12,7 +12,7 @@ from protocol.costs.energy import bops, layer_bops
 from protocol.errors import RemoteProtocolError
 from protocol.model.architecture import Architecture, Layer, Shape
 from protocol.model.precision import Precision
-from protocol.operators._provenance import has_changed_graph
+from protocol.operators._provenance import has_changed_graph, keeps_weights
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,20 +48,20 @@ class Description:
     metadata: Mapping[str, str]
 
 
-def describe(model: bytes) -> Description:
-    """Read a file that bitfleet wrote.
+def describe(model: bytes, *, may_be_changed: bool = False) -> Description:
+    """Read a file that bitfleet wrote. With `may_be_changed`, another program may have changed all but its weights.
 
     Raises:
         ExportError: the file is not ONNX, has no bitfleet metadata, or was changed by another program.
     """
     proto = parse(model)
     architecture, precision, metadata = identify(proto)
-    if has_changed_graph(model):
+    table = architecture.at(precision)
+    if has_changed_graph(model) and not (may_be_changed and keeps_weights(model, table.layers, precision)):
         raise ExportError(
             "another program has changed this model's graph, so its metadata no longer describes it:"
             " expected the file as bitfleet wrote it"
         )
-    table = architecture.at(precision)
     rows = tuple(_row(table, layer, precision, proto) for layer in table.layers)
     return Description(rows, len(model), table.multiply_adds, bops(architecture, precision), metadata)
 

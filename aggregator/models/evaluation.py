@@ -213,7 +213,12 @@ def _validated(session: JobSession, context: JobContext | None, row: Model) -> M
         return None
     is_seen = row.is_inherited or START_FINE_TUNED in credit.of_version(session, row.version)
     basis = Basis.SEEN if is_seen else accuracy.basis
-    return accuracy.model_copy(update={"basis": basis, "has_small_classes": stored_accuracy.has_small_classes(row)})
+    # An upgraded device misses its record only after its score has been stored.
+    unrecorded = max(accuracy.unrecorded_devices, stored_accuracy.count_unrecorded(session, row))
+    has_small_classes = stored_accuracy.has_small_classes(row)
+    return accuracy.model_copy(
+        update={"basis": basis, "has_small_classes": has_small_classes, "unrecorded_devices": unrecorded}
+    )
 
 
 def _on_devices(session: JobSession, context: JobContext | None, row: Model) -> ModelAccuracy | None:

@@ -107,13 +107,19 @@ def _renew(session: JobSession, row: Model) -> None:
         entries.REFERENCE_SCORES.put(session, stored | {row.rung: {device: row.scores[device] for device in own}})
 
 
+def count_unrecorded(session: JobSession, row: Model) -> int:
+    """Count the devices that have fine-tuned and scored a version, and have no record of the pictures they used."""
+    if not row.trained:
+        return 0
+    return len(row.scores.keys() & stored_tasks.merged_without(session, tuple(row.trained_in), REMEMBERS_FOLDS))
+
+
 def _with_circumstances(session: JobSession, row: Model, accuracy: ModelAccuracy) -> ModelAccuracy:
     """Add what its reader needs to know, and what could not be told later."""
-    unrecorded = stored_tasks.merged_without(session, tuple(row.trained_in), REMEMBERS_FOLDS) if row.trained else ()
     circumstances = {
         "fleet_pictures": row.pictures,
         "fleet_devices": stored_devices.count_with_pictures(session) or 0,
-        "unrecorded_devices": len(row.scores.keys() & unrecorded),
+        "unrecorded_devices": count_unrecorded(session, row),
     }
     accuracy = accuracy.model_copy(update=circumstances)
     before = stored_models.validated_before(session, row.rung, row.version)

@@ -155,7 +155,7 @@ def costs_for_birth(
     """
     runs: dict[str, dict[str, Cost]] = {}
     for entry in read_history(state):
-        is_of_machine = entry.machine == describe_machine() if entry.machine else not timed_at
+        is_of_machine = entry.machine in {"", describe_machine()}  # earlier releases did not record it
         if entry.threads == threads and not entry.flag and is_of_machine and (name := _name(entry, architecture, rung)):
             runs.setdefault(entry.when, {})[name] = replace(entry.cost, precision=name)
     own = {cost.precision: cost for cost in installed}

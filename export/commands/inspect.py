@@ -19,9 +19,10 @@ from export.writer import parse, read_metadata
 from protocol.classifier import _regions
 from protocol.classifier.confidence import CENTRES
 from protocol.cli.spelling import spell
-from protocol.cli.terminal import Table, console, say
+from protocol.cli.terminal import Table, console, say, say_note
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Precision
+from protocol.operators._provenance import has_changed_graph
 
 FLIPS_SHOWN: Final = 10
 
@@ -48,7 +49,9 @@ def inspect_model(
     """
     data, architecture, precision = read_model(path)
     with about(path):
-        description = describe(data)
+        description = describe(data, may_be_changed=True)
+    if has_changed_graph(data):
+        say_note("another program has changed this file; the figures are those of the layers that bitfleet wrote")
     found = predict(architecture, precision, _measured(measured))
     if measured is not None and found.latency_ms is None:
         raise ExportError(f"{measured}: no measurement is comparable with {architecture.spec} at {precision}")

@@ -4,6 +4,7 @@ The graph is compared with what the metadata implies, so this works for files of
 values in the same constants, which leave the bits and the cost as they are.
 """
 
+from collections.abc import Sequence
 from typing import Final
 
 from protocol import networks
@@ -31,6 +32,14 @@ def has_changed_graph(model: bytes) -> bool:
     owners = (INPUT, "pictures", "logits", *(layer.name for layer in layers))  # we name each value after its layer
     has_foreign_node = any(not name.startswith(owners) for node in graph.nodes for name in node.outputs)
     return has_foreign_node or any(_is_stored_wider(graph, layer, precision) for layer in layers)
+
+
+def keeps_weights(model: bytes, layers: Sequence[Layer], precision: Precision) -> bool:
+    """Whether each layer still has its weights, under their name and at their width."""
+    graph = onnx_file.Model(model)
+    names = graph.constants.keys() | {name for node in graph.nodes for name in node.outputs}
+    weighted = (layer for layer in layers if layer.weight_shape)
+    return all(f"{layer.name}.weight" in names and not _is_stored_wider(graph, layer, precision) for layer in weighted)
 
 
 def _is_stored_wider(graph: onnx_file.Model, layer: Layer, precision: Precision) -> bool:

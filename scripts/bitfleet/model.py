@@ -128,7 +128,7 @@ class HeatMap:
 class Accuracy:
     """What to expect on other days or objects. `value` and `range` are None if the pictures cannot tell.
 
-    A fine-tuned model that was validated on only one or two of them has a `value`, but no `range`.
+    A fine-tuned model that was validated on only one or two of them has the `range` 0 to 1.
     """
 
     value: float | None
@@ -137,6 +137,10 @@ class Accuracy:
     advice: str
     on_similar: float | None = None
     """If there is no `value`, the accuracy on pictures like those that were learned, which is an upper bound."""
+
+    def __post_init__(self) -> None:
+        if self.value is not None and self.range is None:
+            object.__setattr__(self, "range", (0.0, 1.0))
 
     @property
     def figure(self) -> str:

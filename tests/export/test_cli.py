@@ -383,3 +383,17 @@ def test_a_precision_that_fails_is_reported_and_the_others_are_written(
     assert (code, err) == (1, "bitfleet-export: W4A8: layer stem.conv differs\n")
     assert json.loads(text)["failed"] == [{"precision": "W4A8", "error": "W4A8: layer stem.conv differs"}]
     assert [path.name for path in out.iterdir()] == ["W8A8.onnx"]
+
+
+@pytest.mark.parametrize("precision", [W8A8, Precision(2, 8), FP32], ids=str)
+def test_a_changed_file_with_its_weights_in_place_is_inspected(run: Run, weights: Write, tmp_path: Path, precision):
+    file = tmp_path / "model.onnx"
+    assert run("model", "--weights", weights(precision), "--out", file)[0] == 0
+    before = json.loads(run("inspect", file, "--json")[1])
+    model = onnx.load(file)
+    model.producer_name = "another program"
+    model.graph.node.append(onnx.helper.make_node("Softmax", ["logits"], ["probabilities"]))
+    onnx.save(model, file)
+    code, text, note = run("inspect", file, "--json")
+    assert (code, json.loads(text)["rows"]) == (0, before["rows"])
+    assert "another program has changed this file" in note

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 from sqlalchemy import Row, Select, case, exists, func, select, update
 
 from aggregator.storage import columns
-from aggregator.storage.job_state.stored_devices import IS_MEMBER, capable_members, has_capability
+from aggregator.storage.job_state.stored_devices import IS_MEMBER, has_capability
 from aggregator.storage.job_state.stored_rounds import IS_TUNING
 from aggregator.storage.queries import as_dict, as_list, as_rows, as_set, once_per_reading
 from aggregator.storage.store import JobSession
@@ -155,9 +155,11 @@ def devices_merged_in(numbers: tuple[int, ...]) -> Select[str]:
     return select(Update.device).where(Update.merged.in_(numbers))
 
 
-def merged_without(session: JobSession, numbers: tuple[int, ...], capability: str) -> set[str]:
-    """Name the devices that have an update in these rounds, and do not list a capability."""
-    return devices_merged_in(session, numbers) - capable_members(session, capability)
+@as_set
+def merged_without(numbers: tuple[int, ...], capability: str) -> Select[str]:
+    """Name the members that have an update in these rounds, and do not list a capability."""
+    merged = select(Update.device).where(Update.merged.in_(numbers))
+    return select(Device.id).where(IS_MEMBER, ~has_capability(capability), Device.id.in_(merged))
 
 
 @as_list

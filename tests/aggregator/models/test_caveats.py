@@ -1,6 +1,7 @@
 """A fleet's accuracy says when it rests on little, and when its method has changed."""
 
 import pytest
+from bitfleet.model import _from_record
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
@@ -68,6 +69,15 @@ def test_a_fleet_counts_the_trainers_without_a_record(open_fleet: Opener):
 
 
 @pytest.mark.scenario
+def test_a_device_that_misses_its_record_after_it_has_scored_is_counted_too(open_fleet: Opener):
+    ladder = Ladder.of(open_fleet, {"W8A8": (80, 90)}, "ab")
+    assert not stated(ladder).caveats
+    upgraded = ladder.fleet.devices["b"]
+    upgraded.say_birth(codecs=tuple(each for each in upgraded.birth["codecs"] if each != REMEMBERS_FOLDS))
+    assert stated(ladder).unrecorded_devices == 1
+
+
+@pytest.mark.scenario
 def test_a_fleet_gives_no_figure_for_small_classes(open_fleet: Opener):
     ladder = Ladder.of(open_fleet, {"W8A8": (80,)}, "")
     ladder.join("a", {"ant": range(30), "bee": range(5), "cat": range(5)})
@@ -86,3 +96,9 @@ def test_the_next_versions_keep_a_change_of_basis(open_fleet: Opener):
         ladder.label("a", ant=range(count))
         accuracy = stated(ladder)
         assert (accuracy.basis, accuracy.previous_basis) == (Basis.DAYS, Basis.SIMILAR)
+
+
+def test_in_python_a_value_always_has_a_range():
+    record = ON_DAYS.model_copy(update={"groups": 2, "measured": 40}).model_dump(mode="json")
+    assert record["range"] is None
+    assert (_from_record(record).value, _from_record(record).range) == (0.76, (0, 1))

@@ -155,3 +155,6 @@ def test_a_graph_that_another_program_has_changed_is_no_longer_ours(tmp_path: Pa
     for read in (describe, card):
         with pytest.raises(ExportError, match="another program has changed"):
             read(changed.read_bytes())
+    if change in {quantize_dynamic, unpack_a_weight}:
+        with pytest.raises(ExportError, match="another program has changed"):
+            describe(changed.read_bytes(), may_be_changed=True)

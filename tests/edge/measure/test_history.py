@@ -109,17 +109,17 @@ def test_energy_that_was_not_resolved_is_modelled_and_says_so() -> None:
 
 
 @pytest.mark.parametrize(
-    ("when", "of_machine", "expected"),
+    ("when", "timed_on", "expected"),
     [
-        ("2026-06-02T00:00:00+00:00", True, {"W8A8": 2.0, "W1A8": 1.0}),
-        ("2026-05-01T00:00:00+00:00", True, {"W8A8": 10.0, "W1A8": 5.0}),
-        ("2126-06-02T00:00:00+00:00", True, {"W8A8": 10.0, "W1A8": 5.0}),
-        ("2026-06-02T00:00:00+00:00", False, {"W8A8": 10.0}),
+        ("2026-06-02T00:00:00+00:00", describe_machine(), {"W8A8": 2.0, "W1A8": 1.0}),
+        ("2026-05-01T00:00:00+00:00", describe_machine(), {"W8A8": 10.0, "W1A8": 5.0}),
+        ("2126-06-02T00:00:00+00:00", describe_machine(), {"W8A8": 10.0, "W1A8": 5.0}),
+        ("2026-06-02T00:00:00+00:00", "another board", {"W8A8": 10.0}),
+        ("2026-05-01T00:00:00+00:00", "", {"W8A8": 10.0, "W1A8": 5.0}),
     ],
-    ids=["later", "earlier", "wrong clock", "another machine"],
+    ids=["later", "earlier", "wrong clock", "another machine", "earlier release"],
 )
-def test_a_measurement_yields_to_a_later_timing_of_the_agent(tmp_path: Path, when, of_machine, expected) -> None:
-    timed_on = describe_machine() if of_machine else "another board"
+def test_a_measurement_yields_to_a_later_timing_of_the_agent(tmp_path: Path, when, timed_on, expected) -> None:
     run = {"W8A8": 2.0, "W1A8": 1.0}
     remember(tmp_path, [Entry(when, SPEC, name, ms, ms, MEASURED, machine=timed_on) for name, ms in run.items()])
     timed_at = datetime(2026, 6, 1, tzinfo=UTC).timestamp()
