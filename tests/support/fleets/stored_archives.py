@@ -61,9 +61,9 @@ def serve(folder: Path) -> AbstractContextManager[tuple[Service, httpx.Client]]:
     return running(load(folder / "fleet.toml", environment={}, overrides=overrides))
 
 
-def stored_agent(folder: Path, name: str, aggregator: str) -> AbstractContextManager[object]:
+def stored_agent(folder: Path, name: str, aggregator: str, *options: str | Path) -> AbstractContextManager[object]:
     own = ("--device", name, "--data", folder / f"{name}-pictures", "--meter", "none")
-    return agent(folder / name, "--aggregator", aggregator, *own)
+    return agent(folder / name, "--aggregator", aggregator, *own, *options)
 
 
 def label_owls(folder: Path, device: str = "kitchen") -> Path:
