@@ -1,17 +1,19 @@
 """`--target`, in the commands and in Python."""
 
 import json
+from hashlib import sha256
 from pathlib import Path
 
 import bitfleet
 import numpy as np
 import pytest
 from bitfleet.cli import main
+from support.fleets.stored_archives import COMPATIBILITY
 
 from export import targets
 from export.check import export_model
 from export.weights import Weights, weights_file
-from export.writer import attach_metadata, parse, read_metadata
+from export.writer import attach_metadata, check_valid, parse, read_metadata
 from protocol import networks
 from protocol.classifier.confidence import Centres
 from protocol.model.precision import Precision
@@ -94,6 +96,21 @@ def test_a_new_classifier_fits_the_old_file(make_tensors, pictures):
     assert logits == pytest.approx(targets.exact_answers(model, pictures)[0][:, [0, 2]], abs=0.01)
     tensors["layer2.0.conv1.weight"] *= -1
     assert written("trained.onnx")[1].features_id != old.features_id
+
+
+def test_a_file_that_is_mended_in_place_keeps_its_accuracy_link_and_permissions(export):
+    old = (COMPATIBILITY / "95ba9fc4" / "one-bit.onnx").read_bytes()
+    Path("old.onnx").write_bytes(old)
+    Path("old.onnx").chmod(0o600)
+    Path("link.onnx").symlink_to("old.onnx")
+    Path("devices.json").write_text(json.dumps({"metadata": {sha256(old).hexdigest(): {"fleet_accuracy": "0.95"}}}))
+    assert "needed mending" in export("link.onnx --out link.onnx")
+    new = Path("old.onnx").read_bytes()
+    check_valid(new)
+    assert read_metadata(parse(new))["fleet_accuracy"] == "0.95"
+    assert (Path("link.onnx").is_symlink(), Path("old.onnx").stat().st_mode & 0o777) == (True, 0o600)
+    assert "was valid already" in export("old.onnx")
+    assert Path("models/old.onnx").read_bytes() == new
 
 
 @pytest.mark.parametrize(
