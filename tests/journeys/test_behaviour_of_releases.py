@@ -4,13 +4,14 @@ tests/golden/compatibility/README.md explains the scenarios and their records.
 """
 
 import json
-import os
 
 import pytest
 from compatibility.behaviour import SNAPSHOTS, Player, unpack
 from compatibility.differences import corrected, corrections, differences
+from compatibility.release import PACKAGES, ROOT, environment_of
 from compatibility.scenarios import SCENARIOS
 from compatibility.steps import Run
+from fleets import launcher
 
 RECORDS = {
     file.parent.name: json.loads(file.read_text(encoding="utf-8"))
@@ -21,7 +22,7 @@ UPDATES = [name for name, scenario in SCENARIOS.items() if scenario.before_updat
 
 @pytest.fixture(scope="module")
 def player(tmp_path_factory):
-    return Player(tmp_path_factory.mktemp("player"), os.environ)
+    return Player(tmp_path_factory.mktemp("player"), environment_of(ROOT))
 
 
 def assert_unchanged(name, today, releases) -> None:
@@ -46,8 +47,26 @@ def test_commands_go_on_in_a_folder_as_the_release_that_left_it_would(player, tm
     assert_unchanged(name, today, [release])
 
 
+@pytest.mark.processes
+def test_commands_run_the_checkout_under_test_although_another_is_installed(tmp_path, monkeypatch) -> None:
+    checkout = tmp_path / "checkout"
+    for package in PACKAGES:
+        (checkout / package).mkdir(parents=True)
+        (checkout / package / "__init__.py").touch()
+    (checkout / "bitfleet" / "__main__.py").write_text("raise SystemExit(42)")
+    monkeypatch.setattr(launcher, "ROOT", checkout)
+    (observation,) = Player(tmp_path, environment_of(checkout)).play([Run("--version")], tmp_path / "owner")
+    assert observation["status"] == 42
+
+
+@pytest.mark.processes
+def test_a_checkout_that_lacks_a_package_does_not_borrow_the_installed_one(tmp_path) -> None:
+    with pytest.raises(ImportError, match="expected the code in"):
+        environment_of(tmp_path)
+
+
 def test_each_release_was_recorded_with_these_scenarios() -> None:
-    assert RECORDS.keys() >= {"ba948b20", "2db4d125"}
+    assert RECORDS.keys() >= {"ba948b20", "2db4d125", "95ba9fc4"}
     lines = {name: [step.line for step in SCENARIOS[name].steps if isinstance(step, Run)] for name in SCENARIOS}
     for release, record in RECORDS.items():
         recorded = {name: [observation["command"] for observation in record[name]] for name in record}

@@ -1,4 +1,4 @@
-"""Takes a release's code from git, and runs it with the libraries of this environment."""
+"""Runs the code of a checkout, or of a release from git, with the libraries of this environment."""
 
 import os
 import subprocess
@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-ROOT: Final = Path(__file__).parents[3]
+ROOT: Final = Path(__file__).resolve().parents[3]
 PACKAGES: Final = ("protocol", "export", "edge", "aggregator", "bitfleet")
 _PRINT_FILES: Final = "import sys; print(*(__import__(name).__file__ for name in sys.argv[1:]), sep='\\n')"
 
@@ -22,12 +22,26 @@ def check_out(commit: str, folder: Path) -> dict[str, str]:
     The kernels are not compiled, so the release runs as it does on a machine without a C compiler.
     """
     subprocess.run(["tar", "-x", "-C", folder], input=_git("archive", commit), check=True)  # noqa: S607
-    search_path = (folder, folder / "scripts", folder / "scripts" / "lib")
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, search_path))}
-    for file in run_python(environment, _PRINT_FILES, *PACKAGES).splitlines():
-        if not Path(file).is_relative_to(folder):
-            raise ImportError(f"Python imports {file}: expected the code of {commit}, in {folder}")
+    return environment_of(folder)
+
+
+def environment_of(checkout: Path) -> dict[str, str]:
+    """Return the environment in which Python imports a checkout's code, even if another checkout is installed."""
+    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    if _foreign_files(environment, checkout):
+        environment["PYTHONSAFEPATH"] = "1"  # also avoids the tests' fork server, which has imported the installed code
+    search_path = (checkout, checkout / "scripts", checkout / "scripts" / "lib")
+    environment["PYTHONPATH"] = os.pathsep.join(map(str, search_path))
+    if files := _foreign_files(environment, checkout):
+        raise ImportError(f"Python imports {files[0]}: expected the code in {checkout}")
     return environment
+
+
+def _foreign_files(environment: dict[str, str], checkout: Path) -> list[str]:
+    """Return the files of our packages that Python would import from elsewhere."""
+    homes = {checkout.resolve(), checkout.resolve() / "scripts"}
+    files = run_python(environment, _PRINT_FILES, *PACKAGES).splitlines()
+    return [file for file in files if Path(file).resolve().parents[1] not in homes]
 
 
 def run_python(environment: dict[str, str], code: str, *arguments: str | Path) -> str:
