@@ -157,7 +157,7 @@ def test_an_agent_that_dies_is_rolled_back(board: Board, aggregator: RemoteAggre
     taken_s = time.monotonic() - began_s
     note = "from the offer of an agent that dies to the old one's word"
     figures.append(timed("update.rolled_back", taken_s, note, 180))
-    assert online(aggregator)
+    board.until(lambda: online(aggregator), "the previous agent to be online", 120)  # that follows its birth
 
 
 def test_a_raspberry_pi_3_joins_from_its_own_card_reader(
