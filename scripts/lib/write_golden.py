@@ -6,6 +6,7 @@ A snapshot in tests/golden/compatibility records what a release offers, stores a
     stored.tar.xz   what a small fleet stores (`stored_fleet`)
     behaviour.json  what its commands do (`behaviour`)
     updates.tar.xz  the folders that it leaves before an update (`scenarios`)
+    python.json     the types of its documented attributes (`python_types`)
 """
 
 import json
@@ -25,13 +26,14 @@ MAKE_FLEET: Final = "import sys, pathlib, fleets.stored_fleet as fleet; fleet.ma
 
 
 def write_snapshot(commit: str) -> None:
-    """Run a commit's code, and record it. Of an existing snapshot, only the behaviour is recorded again."""
+    """Run a commit's code, and record it. Of an existing snapshot, only behaviour and types are recorded again."""
     folder = behaviour.SNAPSHOTS / release.short_name(commit)
     with tempfile.TemporaryDirectory() as code:
         environment = release.check_out(commit, Path(code))
         if not (folder / "surface.json").exists():
             write_interface(folder, environment)
         write_behaviour(folder, environment)
+        write_python_types(folder, environment)
 
 
 def write_interface(folder: Path, environment: dict[str, str]) -> None:
@@ -52,6 +54,12 @@ def write_behaviour(folder: Path, environment: dict[str, str]) -> None:
         pack(owner, folder / "updates.tar.xz")
         record = {name: player.play(scenario.steps, owner / name) for name, scenario in SCENARIOS.items()}
     (folder / "behaviour.json").write_text(behaviour.as_json(record), encoding="utf-8")
+
+
+def write_python_types(folder: Path, environment: dict[str, str]) -> None:
+    with tempfile.TemporaryDirectory() as scratch:
+        record = behaviour.Player(Path(scratch), environment).python_types()
+    (folder / "python.json").write_text(behaviour.as_json(record), encoding="utf-8")
 
 
 def pack(made: Path, archive: Path) -> None:

@@ -1,4 +1,4 @@
-"""Everyday commands do what they did in each release, except for the results that corrected.toml lists.
+"""Everyday commands and Python's types are as in each release, except for the results that corrected.toml lists.
 
 tests/golden/compatibility/README.md explains the scenarios and their records.
 """
@@ -6,17 +6,20 @@ tests/golden/compatibility/README.md explains the scenarios and their records.
 import json
 
 import pytest
-from compatibility.behaviour import SNAPSHOTS, Player, unpack
+from compatibility.behaviour import SNAPSHOTS, Player, Record, unpack
 from compatibility.differences import corrected, corrections, differences
 from compatibility.release import PACKAGES, ROOT, environment_of
 from compatibility.scenarios import SCENARIOS
 from compatibility.steps import Run
 from fleets import launcher
 
-RECORDS = {
-    file.parent.name: json.loads(file.read_text(encoding="utf-8"))
-    for file in sorted(SNAPSHOTS.glob("*/behaviour.json"))
-}
+
+def read_records(name: str) -> dict[str, Record]:
+    return {file.parent.name: json.loads(file.read_bytes()) for file in sorted(SNAPSHOTS.glob(f"*/{name}"))}
+
+
+RECORDS = read_records("behaviour.json")
+TYPES = read_records("python.json")
 UPDATES = [name for name, scenario in SCENARIOS.items() if scenario.before_update]
 
 
@@ -25,9 +28,9 @@ def player(tmp_path_factory):
     return Player(tmp_path_factory.mktemp("player"), environment_of(ROOT))
 
 
-def assert_unchanged(name, today, releases) -> None:
-    found = {release: differences(RECORDS[release][name], today) for release in releases}
-    listed = {release: corrected(release, name) for release in releases}
+def assert_unchanged(name, today, records) -> None:
+    found = {release: differences(record[name], today) for release, record in records.items()}
+    listed = {release: corrected(release, name) for release in records}
     assert found == listed, f"today's values that differ: {json.dumps(found, ensure_ascii=False)}"
 
 
@@ -44,7 +47,14 @@ def test_commands_do_what_they_did_in_each_release(player, tmp_path, name) -> No
 def test_commands_go_on_in_a_folder_as_the_release_that_left_it_would(player, tmp_path, name, release) -> None:
     unpack(SNAPSHOTS / release / "updates.tar.xz", tmp_path / "owner")
     today = player.play(SCENARIOS[name].steps, tmp_path / "owner" / name)
-    assert_unchanged(name, today, [release])
+    assert_unchanged(name, today, {release: RECORDS[release]})
+
+
+@pytest.mark.processes
+def test_documented_attributes_have_the_types_that_they_had_in_each_release(player) -> None:
+    assert TYPES.keys() == RECORDS.keys()
+    for name, today in player.python_types().items():
+        assert_unchanged(name, today, TYPES)
 
 
 @pytest.mark.processes
@@ -77,7 +87,7 @@ def test_each_corrected_result_has_a_record_and_a_reason() -> None:
     for correction in corrections():
         assert correction.reason
         assert correction.now
-        assert correction.now.keys() <= RECORDS[correction.release].keys()
+        assert correction.now.keys() <= RECORDS[correction.release].keys() | TYPES[correction.release].keys()
 
 
 @pytest.mark.parametrize(

@@ -73,6 +73,10 @@ class Player:
                 step.apply(folder, self._inputs)
         return observations
 
+    def python_types(self) -> Record:
+        command = [sys.executable, str(Path(__file__).with_name("python_types.py")), str(self._inputs)]
+        return json.loads(subprocess.check_output(command, env=self._environment, stdin=subprocess.DEVNULL))
+
     def _observe(self, line: str, folder: Path) -> Observation:
         words = shlex.split(line)
         before = _visible_files(folder)
@@ -114,6 +118,10 @@ def as_json(record: Record) -> str:
 
     scenarios = (f'"{name}": [\n' + ",\n".join(map(lines, observations)) + "]" for name, observations in record.items())
     return "{" + ",\n".join(scenarios) + "}\n"
+
+
+def json_keys(document: Any) -> set[str]:
+    return {key for key, _ in _entries(document) if not key.endswith("[]")}
 
 
 def _visible_files(folder: Path) -> dict[str, int]:
