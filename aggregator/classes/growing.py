@@ -18,7 +18,7 @@ from unicodedata import combining, normalize
 
 from aggregator.classes.lists import ClassList, Proposal, own_names
 from aggregator.storage.tables import Device
-from protocol.classifier._unsorted import is_unsorted
+from protocol.classifier._unsorted import is_ambiguous, is_unsorted
 from protocol.classifier.class_names import (
     MAX_BYTES,
     class_list_error,
@@ -82,6 +82,7 @@ class GrowingList(ClassList):
         titles: for each position, the display name of its class; empty for an alias, and for a removed class.
         removed: the positions whose pictures are not learned.
         absent: the names that placeholders stand for. Devices are not told of them.
+        accepted: the names that look like a camera's folder, and that an operator has declared to be classes.
     """
 
     outputs: int = 0
@@ -89,6 +90,7 @@ class GrowingList(ClassList):
     titles: tuple[str, ...] = ()
     removed: tuple[int, ...] = ()
     absent: tuple[_AbsentName, ...] = ()
+    accepted: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, names: Iterable[str], outputs: int, *, confirmed: bool = False) -> Self:
@@ -116,6 +118,12 @@ class GrowingList(ClassList):
     def ignored(self) -> tuple[int, ...]:
         """The removed positions that devices may still have pictures of."""
         return tuple(at for at in self.removed if self.names[at] != vacant(at))
+
+    @property
+    def ambiguous(self) -> tuple[str, ...]:
+        """The classes that may be a camera's folders, and that no operator has accepted or renamed."""
+        unchanged = (title for at, title in self.classes.items() if title == self.names[at])
+        return tuple(name for name in unchanged if is_ambiguous(name) and name not in self.accepted)
 
     def summed(self, own: tuple[str, ...] = ()) -> tuple[str, ...]:
         """Return `names` with a placeholder for each removed one, except for a device's `own`."""
@@ -147,16 +155,18 @@ class GrowingList(ClassList):
     def doubts(self, own: tuple[str, ...]) -> tuple[Doubt, ...]:
         return _new_and_doubtful(own, self.names, self.outputs)[1]
 
-    def with_names(self, own: tuple[str, ...]) -> Self:
-        """Bring back a device's absent classes, and add those of its names that are clearly new classes."""
-        return self._with_returned(own)._with_new(own)  # noqa: SLF001
+    def with_names(self, own: tuple[str, ...], *, adds_ambiguous: bool = False) -> Self:
+        """Bring back a device's absent classes, and add those of its names that are clearly new classes.
+
+        `adds_ambiguous` also adds names such as `100_EURO`, which is right for the first list and for the settings.
+        """
+        found = self._with_returned(own)
+        new, _ = _new_and_doubtful(own, found.names, self.outputs, adds_ambiguous=adds_ambiguous)
+        return found._with(*new)  # noqa: SLF001
 
     def with_absent(self, name: str) -> Self:
         """Bring back a class that no device has any more, if it had this name."""
         return self._with_returned((name,))
-
-    def _with_new(self, own: tuple[str, ...]) -> Self:
-        return self._with(*_new_and_doubtful(own, self.names, self.outputs)[0])
 
     def _with(self, *names: str) -> Self:
         """Add names. An absent class that had one of them can no longer return."""
@@ -261,6 +271,13 @@ class GrowingList(ClassList):
             changed[whole] = self.names[whole]
         return replace(self, same=_changed(self.same, at, at), titles=tuple(changed))
 
+    def with_accepted(self, name: str) -> Self:
+        """Record that a class is none of a camera's folders, if it looks like one."""
+        at = self.place(name)
+        if at is None or self.titles[at] not in self.ambiguous:
+            return self
+        return replace(self, accepted=(*self.accepted, self.titles[at]))
+
     def without(self, name: str) -> Self:
         """Remove a class with all its names. `split` brings a name back.
 
@@ -347,7 +364,7 @@ def begun(proposals: tuple[Proposal, ...], outputs: int) -> GrowingList | str:
     for each in named:
         count.update(dict.fromkeys(map(simplified, each.names), each.devices))
     pairs = [(name, each) for each in named for name in each.names]
-    taken = _NameIndex((), outputs)
+    taken = _NameIndex((), outputs, adds_ambiguous=True)
     for name, each in sorted(
         pairs, key=lambda pair: (-count[simplified(pair[0])], -len(pair[1].names), pair[1].device)
     ):
@@ -369,13 +386,13 @@ def _in_order(name: str) -> tuple[bool, int, str]:
 
 @lru_cache(maxsize=256)
 def _new_and_doubtful(
-    own: tuple[str, ...], names: tuple[str, ...], outputs: int
+    own: tuple[str, ...], names: tuple[str, ...], outputs: int, *, adds_ambiguous: bool = False
 ) -> tuple[tuple[str, ...], tuple[Doubt, ...]]:
     """Split a device's unknown names into clearly new classes and doubtful ones."""
     index = same_names(own, names)
     if len(index) == len(own):
         return (), ()
-    taken = _NameIndex(names, outputs)
+    taken = _NameIndex(names, outputs, adds_ambiguous=adds_ambiguous)
     doubts = list[Doubt]()
     for name in own:
         if name in index:
@@ -390,10 +407,11 @@ def _new_and_doubtful(
 class _NameIndex:
     """The names in a list so far, indexed by spelling."""
 
-    def __init__(self, names: Iterable[str], outputs: int) -> None:
+    def __init__(self, names: Iterable[str], outputs: int, *, adds_ambiguous: bool = False) -> None:
         self.names = list[str]()
         self.plain = dict[str, str]()
         self._outputs = outputs
+        self._adds_ambiguous = adds_ambiguous
         self._bytes = 0
         self._written = defaultdict[str, list[str]](list)
         for name in names:
@@ -412,7 +430,7 @@ class _NameIndex:
             return Doubt(name, why=wrong)
         if near := self.plain.get(simplified(name)):
             return Doubt(name, near)
-        if is_unsorted(name):
+        if is_unsorted(name) or (is_ambiguous(name) and not self._adds_ambiguous):
             if_class = f"If it is a class: {COMMAND} --new {shlex.quote(name)}"
             return Doubt(name, why=f"{quoted(name)} is taken as unlabelled. {if_class}. If not, name it 'unlabelled'")
         here = set(map(simplified, own))

@@ -114,7 +114,7 @@ def _with_all(proposed: Sequence[Proposal], context: JobContext) -> GrowingList:
     """Build a provisional list from all proposals, for when the first list needs an operator's decision."""
     found = GrowingList.of((), context.job.network.classes)
     for each in proposed:
-        found = found.with_names(each.names)
+        found = found.with_names(each.names, adds_ambiguous=True)
     return found
 
 
@@ -295,8 +295,10 @@ def change_class(context: JobContext, name: str, same_as: str = "", new_name: st
         new = _allowed(partial(found.without, name))
     elif new_name:
         new = _allowed(partial(found.renamed, name, new_name))
+    elif same_as:
+        new = _allowed(partial(found.joined, name, same_as))
     else:
-        new = _allowed(partial(found.joined, name, same_as) if same_as else partial(found.split, name))
+        new = _allowed(partial(found.split, name)).with_accepted(name)
     if new != before:
         _store(context, new)
 
@@ -328,7 +330,7 @@ def adopt_setting(context: JobContext) -> None:
         with context.store.reading() as session:
             before = known(session)
         if isinstance(before, GrowingList):  # operators may have renamed the initial classes
-            if (new := before.with_names(context.job.classes)) != before:
+            if (new := before.with_names(context.job.classes, adds_ambiguous=True)) != before:
                 _store(context, new)
             return
         try:

@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final
 from pydantic import Field
 
 from aggregator.context import FleetContext
-from aggregator.health import _labels, _site_classes, accuracy, breakdowns, differences, overspending
+from aggregator.health import _camera_folders, _labels, _site_classes, accuracy, breakdowns, differences, overspending
 from aggregator.health.finding import find, of_job, urgency, verdict
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.reading import read
@@ -50,6 +50,7 @@ def current(session: JobSession, fleet: FleetContext) -> list[Problem]:
         own = [*accuracy.problems(session, context, of_leaves), *breakdowns.problems(session, context)]
         own += differences.problems(session, context, [*found, *own])
         own += _site_classes.problems(session, context)
+        own += _camera_folders.problems(session, context)
         found += (of_job(each, name, len(fleet.jobs)) for each in own)
     session.enter(before)
     found += of_budgets  # only now, because they do not explain a difference

@@ -58,6 +58,7 @@ class Kind(StrEnum):
     REFUSED = "refused-updates"
     LABELS = "contradicting-labels"
     SITE_CLASSES = "classes-from-one-site"
+    CAMERA_FOLDER = "camera-folder"
     ERROR = "error"
     QUESTION = "question"
     METER = "meter"

@@ -2,6 +2,9 @@
 
 As a class, such a folder would take pictures from all others. But `unsorted` may also be a kind of waste, and `inbox` a
 place, so these names are classes in a fleet that has them already, or whose operator adds them.
+
+A name such as `100GEDSC` or `100_EURO` is ambiguous. It is a class only among the first classes of a fleet or model.
+One that has classes without it may have left it out, so the list of known cameras can change without adding a class.
 """
 
 import re
@@ -51,6 +54,12 @@ def is_unsorted(name: str) -> bool:
     return _is_on_card(name, _OF_MAKER) or _UNSORTED.fullmatch(letters) is not None
 
 
+def is_ambiguous(name: str) -> bool:
+    """Whether it follows the rule for a camera's folders, although no known camera uses it."""
+    return is_camera_folder(name) and not is_unsorted(name)
+
+
 def is_left_unlabelled(name: str, fleet: Sequence[str]) -> bool:
-    """Whether a folder's pictures count as unlabelled in a fleet with these class names."""
-    return is_unsorted(name) and not same_names((name,), tuple(fleet))
+    """Whether a folder's pictures count as unlabelled for a fleet or model with these class names, if it has any."""
+    is_doubtful = is_unsorted(name) or (len(fleet) > 0 and is_ambiguous(name))
+    return is_doubtful and not same_names((name,), tuple(fleet))

@@ -36,8 +36,8 @@ from edge.data.load import open_source
 from edge.data.source import LabelledPictures
 from edge.training.process import NO_TRAINER, can_train
 from export.blas import one_thread
-from protocol.classifier._unsorted import is_left_unlabelled
-from protocol.classifier.class_names import listed, quoted, sendable
+from protocol.classifier._unsorted import is_ambiguous, is_left_unlabelled
+from protocol.classifier.class_names import listed, quoted, same_names, sendable
 from protocol.costs.boards import SHORT_NAMES
 from protocol.costs.budget import MAINS_J_PER_DAY
 from protocol.networks import PRETRAINED, pretrained_named
@@ -116,6 +116,8 @@ def learn(
         source = open_source(data, known=known)
         for doubt in source.doubts:
             steps.warn(doubt)
+        if not same_names(tuple(source.class_names), known):  # a model of other pictures has left none of these out
+            known = ()
         birth = replace(_birth_of(source, known), budget_j_per_day=budget or 0.0, max_latency_ms=max_ms or 0.0)
         birth = replace(birth, training_budget_j_per_day=MAINS_J_PER_DAY)  # the budget is for the model, not this PC
         birth = replace(birth, inferences_per_day=inferences)
@@ -125,7 +127,7 @@ def learn(
             _start_model.warn(own, birth, steps, compares=best or train)
             named = None
             rung = rung if rung or budget or max_ms else _start_model.own_rung(own)
-        request = Request(data, _test_split(data, classes), birth, board, rung)
+        request = Request(data, _test_split(data, classes), replace(birth, classes=classes), board, rung)
         fleets = LocalFleets(request, path_of(start) if start else None, flips, steps, stack, classes)
         if best:
             search = Search(fleets, minutes or USUAL_MINUTES, on_model or (lambda _: None))
@@ -139,11 +141,17 @@ def learn(
 
 
 def _classes_to_learn(folders: tuple[str, ...], known: tuple[str, ...], steps: Steps) -> tuple[str, ...]:
-    """Leave out those such as `inbox`, unless they are among the start model's `known` classes."""
+    """Leave out those such as `inbox` that are not among the start model's `known` classes. Warn of doubtful ones."""
     unlabelled = [name for name in folders if is_left_unlabelled(name, known)]
     for name in unlabelled:
         steps.warn(f"{quoted(name)} is taken as unlabelled. If it is a class, give it another name")
-    return tuple(name for name in folders if name not in unlabelled)
+    classes = tuple(name for name in folders if name not in unlabelled)
+    for name in filter(is_ambiguous, classes):
+        steps.warn(
+            f"the class {quoted(name)} looks like a camera's folder. If it has unsorted pictures, move it into a folder"
+            " named 'unlabelled'. If it is a class, a name in lower case avoids this warning"
+        )
+    return classes
 
 
 def _flips(flips: str | None, turns: str) -> str | None:

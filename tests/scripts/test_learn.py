@@ -63,6 +63,28 @@ def test_an_unsorted_folder_is_no_class(home: Path, tmp_path: Path, caplog: pyte
 
 
 @pytest.mark.scenario
+@pytest.mark.parametrize(
+    ("known", "is_class"),
+    [(["flower", "pagoda"], False), (["flower", "100GEDSC"], True), (["ant", "bee"], True), ([], True)],
+)
+def test_a_folder_like_a_cameras_keeps_its_meaning_with_a_warning(
+    home: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture, known: list[str], is_class: bool
+) -> None:
+    link(tmp_path, {"flower": photographs("flower")[:4], "pagoda": photographs("pagoda")[:4]})
+    start = home / "small"
+    if known:
+        first = bitfleet.learn(tmp_path, start=start, flips="none")
+        start = tmp_path.with_suffix(".onnx")
+        first.export(start)
+        start.write_bytes(attach_metadata(start.read_bytes(), {"class_names": json.dumps(known)}))
+    link(tmp_path, {"100GEDSC": photographs("person")[:4]})
+    classes = bitfleet.learn(tmp_path, start=start, flips="none").classes
+    assert list(classes) == ["100GEDSC"] * is_class + ["flower", "pagoda"]
+    assert ("'100GEDSC' looks like a camera's folder" in caplog.text) == is_class
+    assert ("'100GEDSC' is taken as unlabelled" in caplog.text) != is_class
+
+
+@pytest.mark.scenario
 def test_the_classes_of_a_start_model_stay_classes(home: Path, tmp_path: Path) -> None:
     link(
         tmp_path, {"flower": photographs("flower")[:4], "x": photographs("pagoda")[:4], "y": photographs("person")[:4]}

@@ -45,7 +45,7 @@ from protocol._plugins import codec_stages
 from protocol.classifier import feature_sums
 from protocol.classifier._linear import LinearClassifier
 from protocol.classifier._test_labels import NO_CLASS
-from protocol.classifier._unsorted import is_unsorted
+from protocol.classifier._unsorted import is_ambiguous, is_unsorted
 from protocol.classifier.class_names import simplified
 from protocol.costs.budget import MAINS_J_PER_DAY
 from protocol.costs.training_memory import ENGINE
@@ -115,7 +115,8 @@ def _aggregator(setup: Setup, names: tuple[str, ...], folder: Path) -> Aggregato
         of_job["training_share"] = 1.0
     if setup.once or is_own(setup.partition):  # a device that the fleet leaves out must not block the others
         of_job |= {"min_devices": max(1, Merging.parse(setup.merge).least), "gather_s": 0.0}
-    if list(names) != sorted(names) or any(map(is_unsorted, names)):  # the fleet would reorder or omit them
+    has_doubtful_names = any(is_unsorted(name) or is_ambiguous(name) for name in names)
+    if list(names) != sorted(names) or has_doubtful_names:  # the fleet would reorder or omit them
         of_job["classes"] = list(names)
     return Aggregator(_settings(setup.start, setup.size, of_job, folder))
 
