@@ -3,7 +3,7 @@
 from dataclasses import replace
 from pathlib import Path
 
-from edge._finding import find_settings
+from edge._finding import find_settings, installed_state
 from edge.config import Config, default_state_dir
 from edge.storage._permissions import Access, keep_new_files_private, require_access
 from edge.storage.files import CAMERA_PICTURES, JOURNAL_FILE, act_as_owner
@@ -34,8 +34,13 @@ def as_agent(settings: Config) -> Config:
     require_access(settings.state_dir, Access.FULL)
     act_as_owner(settings.state_dir)
     keep_new_files_private(settings.state_dir)
-    pictures = settings.state_dir / CAMERA_PICTURES
-    if settings.data is None and pictures.is_dir() and any(pictures.iterdir()):  # the package creates an empty one
-        settings = replace(settings, data=pictures)
+    if settings.data is None and _had_camera(settings.state_dir):
+        settings = replace(settings, data=settings.state_dir / CAMERA_PICTURES)
     joined = read_record(settings.state_dir / JOURNAL_FILE).aggregator
     return settings if settings.aggregator or not joined else replace(settings, aggregator=joined)
+
+
+def _had_camera(state_dir: Path) -> bool:
+    """The package creates an empty folder for a camera's pictures, also on a board without one."""
+    pictures = state_dir / CAMERA_PICTURES
+    return pictures.is_dir() and (state_dir != installed_state() or any(pictures.iterdir()))
