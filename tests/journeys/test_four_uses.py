@@ -25,7 +25,7 @@ from support.inputs.photographs import photographs
 from aggregator.storage.state_dir import read_endpoint
 from edge.config import Config
 from edge.first_boot.boot_file import BootFile
-from edge.joining.membership import load_membership
+from edge.joining._sharing import fleet_contact
 from edge.measure._ladder import NoLadder, ladder_of_fleet
 from edge.measure.document import read_document
 from protocol.codec import payload
@@ -138,18 +138,18 @@ def test_a_device_measures_its_ladder(fleet: PhotoFleet, tmp_path: Path) -> None
 def test_only_a_member_gets_the_ladder_and_its_own_limits(fleet: PhotoFleet, tmp_path: Path) -> None:
     state = fleet.folder / "yard"
     settings = Config(state_dir=state, device="yard")
-    membership = load_membership(state)
+    contact = fleet_contact(settings)
     fleet.set_budget("yard", 90_000)
-    ladder = ladder_of_fleet(settings, membership, tmp_path)
+    ladder = ladder_of_fleet(settings, contact, tmp_path)
     assert 0 < ladder.limits.j_per_day <= 90_000
     assert "J/day" in ladder.limits.smallest_budget
     whole = ladder.files["fp32"].read_bytes()
     ladder.files["fp32"].write_bytes(whole[:100])
-    assert ladder_of_fleet(settings, membership, tmp_path).files["fp32"].read_bytes() == whole
+    assert ladder_of_fleet(settings, contact, tmp_path).files["fp32"].read_bytes() == whole
     with pytest.raises(NoLadder, match="not signed by a member"):
-        ladder_of_fleet(settings, replace(membership, device="door"), tmp_path)
+        ladder_of_fleet(settings, replace(contact, device="door"), tmp_path)
     with pytest.raises(NoLadder, match="metered"):
-        ladder_of_fleet(replace(settings, metered_mb_per_month=100), membership, tmp_path)
+        ladder_of_fleet(replace(settings, metered_mb_per_month=100), contact, tmp_path)
 
 
 def test_a_flashed_card_has_what_a_device_needs_to_join(fleet: PhotoFleet, tmp_path: Path) -> None:

@@ -33,6 +33,7 @@ from support.servers.programs import needs, needs_mosquitto
 
 from edge.measure import _disturbance
 from export.writer import attach_metadata
+from protocol.operators.onnx_file import without_metadata
 
 pytestmark = pytest.mark.timeout(400)
 BITFLEET = Path(sys.executable).with_name("bitfleet")
@@ -185,7 +186,9 @@ def test_a_fleet_of_one_has_the_same_bits_and_gets_a_second_job(home: Path, mode
         fleet = bitfleet.connect()
         (device,) = until(lambda: [each for each in fleet.devices() if each.version == 3])  # plain, probed, turned
         served = fleet.model(device.id).export(tmp_path / "served.onnx")
-        assert model.export(tmp_path / "learned.onnx").read_bytes().startswith(served.read_bytes())
+        learned = model.export(tmp_path / "learned.onnx")
+        of_learn = {f"bitfleet.learned_{what}" for what in ("from", "pictures", "accuracy")}
+        assert without_metadata(learned.read_bytes(), of_learn) == without_metadata(served.read_bytes(), of_learn)
         until(lambda: "similar pictures" in fleet.status().accuracy)
         until(lambda: getattr(fleet.model(device.id).accuracy, "on_similar", None) == model.accuracy.on_similar)
         assert "version 3" in typed(tmp_path, "classify", photographs("flower")[0])

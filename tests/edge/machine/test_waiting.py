@@ -84,7 +84,7 @@ def test_each_reason_is_shown_and_then_removed(tmp_path: Path, run: Path) -> Non
         device.start()
     assert device.told == [
         f"pi-1 waits for {url}: returned 503 (the reason)\n",
-        "pi-1 waits for approval: bitfleet device approve pi-1\n",
+        "pi-1 waits for approval: bitfleet device approve pi-1, on the aggregator\n",
     ]
     assert list(run.iterdir()) == []
 
