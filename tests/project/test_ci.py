@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import psutil
@@ -80,6 +81,17 @@ def run_ci(clone: Path, *arguments: str, tests: str = PASSING, check: str = "tou
     }
     ran = subprocess.run([clone / ".ci/run", *arguments], env=environment, check=False)
     return ran.returncode, {file.name for file in (clone / "ran").iterdir()}
+
+
+@pytest.mark.parametrize(("age_days", "is_kept"), [(1, True), (8, False)])
+def test_the_layers_of_images_are_kept_for_a_week(tmp_path: Path, age_days: int, is_kept: bool) -> None:
+    layers = tmp_path / ".cache/bitfleet-images"
+    (layers / "storage").mkdir(parents=True)
+    (layers / "begun").touch()
+    os.utime(layers / "begun", (time.time() - age_days * 86400,) * 2)
+    tests = f"import os\ndef test_named(): assert os.environ['BITFLEET_IMAGE_CACHE'] == '{layers}'"
+    assert run_ci(tmp_path, tests=tests)[0] == 0
+    assert (layers / "storage").exists() == is_kept
 
 
 @pytest.mark.parametrize(
