@@ -1,20 +1,17 @@
-"""Folders such as `100GEDSC` and `100_EURO`, which may be a camera's or a class.
+"""Classes such as `100GEDSC` and `100_EURO`, which may be a camera's folders. Those take pictures from all classes.
 
-As a class, a camera's folder takes pictures from all others. That is worse than a class that waits to be confirmed.
+A folder of such a name that is left out is a question of its device.
 """
 
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from aggregator import classes
 from aggregator.classes.growing import COMMAND, GrowingList
 from aggregator.context import JobContext
-from aggregator.health._site_classes import MOST_DEVICES
 from aggregator.health.problem import Kind, Problem, Severity
-from aggregator.storage.job_state import stored_devices
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MAIN
-from protocol.classifier._unsorted import is_ambiguous
 from protocol.classifier.class_names import listed, quoted
 
 
@@ -27,21 +24,10 @@ def problems(session: JobSession, context: JobContext) -> Iterator[Problem]:
         return
     if learned := [name for name in known.ambiguous if name not in context.job.classes]:
         summary = f"The fleet has a class that looks like a camera's folder: {listed(learned)}"
-        yield _problem(context, Severity.WARNING, summary, learned, "remove the class with --remove")
-    elif left_out := _left_out(session, context):
-        summary = f"A folder that looks like a camera's is taken as unlabelled: {listed(left_out)}"
-        yield _problem(context, Severity.INFO, summary, left_out, "move it into a folder named 'unlabelled'")
-
-
-def _left_out(session: JobSession, context: JobContext) -> list[str]:
-    if stored_devices.count_members(session) > MOST_DEVICES:
-        return []
-    return [doubt.name for _, doubt in classes.doubts(session, context) if is_ambiguous(doubt.name) and not doubt.near]
-
-
-def _problem(context: JobContext, severity: Severity, summary: str, names: Sequence[str], otherwise: str) -> Problem:
-    remedy = f"If {quoted(names[0])} is a class, confirm it with --new. If its pictures are unsorted, {otherwise}."
-    command = f"{COMMAND} --new {shlex.quote(names[0])}"
-    if context.name != MAIN:
-        command += f" --job {context.name}"
-    return Problem(Kind.CAMERA_FOLDER, severity, summary, remedy, command)
+        remedy = (
+            f"If {quoted(learned[0])} is a class, confirm it with this command."
+            " If its pictures are unsorted, give --remove instead of --new."
+        )
+        job = "" if context.name == MAIN else f" --job {context.name}"
+        command = f"{COMMAND} --new {shlex.quote(learned[0])}{job}"
+        yield Problem(Kind.CAMERA_FOLDER, Severity.WARNING, summary, remedy, command)

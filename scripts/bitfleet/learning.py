@@ -144,7 +144,8 @@ def _classes_to_learn(folders: tuple[str, ...], known: tuple[str, ...], steps: S
     """Leave out those such as `inbox` that are not among the start model's `known` classes. Warn of doubtful ones."""
     unlabelled = [name for name in folders if is_left_unlabelled(name, known)]
     for name in unlabelled:
-        steps.warn(f"{quoted(name)} is taken as unlabelled. If it is a class, give it another name")
+        remedy = "write its name in lower case" if is_ambiguous(name) else "give it another name"
+        steps.warn(f"{quoted(name)} is taken as unlabelled. If it is a class, {remedy}")
     classes = tuple(name for name in folders if name not in unlabelled)
     for name in filter(is_ambiguous, classes):
         steps.warn(

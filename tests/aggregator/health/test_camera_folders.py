@@ -35,10 +35,9 @@ def learned(fleet: Fleet) -> set[str]:
 def test_a_folder_that_was_left_out_stays_out_until_the_operator_adds_it(open_fleet: Opener) -> None:
     fleet = with_card(ready(open_fleet(SOLVED)), "ant", "bee")
     assert learned(fleet) == {"ant", "bee"}
-    problem = problems(fleet)[Kind.CAMERA_FOLDER]
-    assert not problem.needs_attention
-    assert problem.summary.endswith(f"is taken as unlabelled: '{CARD}'")
-    assert problem.command == f"bitfleet model classes --new {CARD}"
+    with fleet.context.store.reading() as session:
+        ((_, doubt),) = classes.doubts(session, fleet.context)
+    assert f"is taken as unlabelled. If it is a class: bitfleet model classes --new {CARD}" in doubt.why
 
     classes.change_class(fleet.context, CARD)
     assert learned(fleet) == {"ant", "bee", CARD}
