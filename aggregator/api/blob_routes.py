@@ -111,11 +111,10 @@ def blob(api: ApiDep, request: Request, digest: str, if_none_match: Annotated[st
 @blobs.get(f"{API}/blobs/{{digest}}/onnx", response_class=Response, responses={200: _CONTENT, **MISSING})
 def blob_as_onnx(api: ApiDep, request: Request, digest: str) -> Response:
     """Download an ONNX file for other programs. That of an earlier release is mended, and so has another SHA-256."""
-    try:
-        with _ASSEMBLING:
-            data = _mended(api.fleet.store, api.fleet.blobs, digest) if digest in api.fleet.blobs else None
-    except BlobError:
-        data = None
+    data = None
+    with suppress(BlobError), _ASSEMBLING:
+        if digest in api.fleet.blobs:  # a deleted file may still be in the cache
+            data = _mended_export(api.fleet.store, api.fleet.blobs, digest)
     if data is None:
         raise HTTPException(HTTPStatus.NOT_FOUND, f"ONNX file {digest} is not known, or is damaged")
     return _from_memory(request, memoryview(data), {}, _recording(api, request, digest))
@@ -166,7 +165,7 @@ def _patch(store: Store, files: BlobReader, digest: str, base: str) -> bytes | N
 
 
 @lru_cache(maxsize=1)
-def _mended(store: Store, files: BlobReader, digest: str) -> bytes:
+def _mended_export(store: Store, files: BlobReader, digest: str) -> bytes:
     with store.reading() as session:
         if session.scalar(select(Export.digest).where(Export.digest == digest).limit(1)) is None:
             raise BlobError("not an export")

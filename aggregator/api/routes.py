@@ -38,7 +38,7 @@ def healthz() -> fleet_schemas.Health:
 def readyz(api: ApiDep, response: Response) -> fleet_schemas.Ready:
     """Whether the broker is connected, the database accepts writes, and each job's state can be read."""
     broker = api.connected()
-    database = _writable(api) and _readable(api)
+    database = _writable(api) and _can_read_jobs(api)
     if not (broker and database):
         response.status_code = HTTPStatus.SERVICE_UNAVAILABLE
     return fleet_schemas.Ready(ready=broker and database, broker=broker, database=database)
@@ -56,7 +56,7 @@ def _writable(api: ApiContext) -> bool:
     return True
 
 
-def _readable(api: ApiContext) -> bool:
+def _can_read_jobs(api: ApiContext) -> bool:
     try:
         for context in list(api.fleet.jobs.values()):
             with context.store.reading() as session:

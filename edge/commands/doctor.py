@@ -102,18 +102,25 @@ def examine(config: Config) -> list[Finding]:
     ]
 
 
-def _check_as_user(config: Config) -> dict[str, Finding]:
-    private = "the key, the certificate, the broker, the pictures, the budget and updates"
+def _check_board_and_model(config: Config) -> dict[str, Finding]:
+    """These checks need none of the agent's private files."""
     return {
-        "access": passed(f"you may use the model; 'sudo {spell('doctor')}' also checks {private}"),
-        "membership": check_published_membership(config),
-        "aggregator": check_aggregator(config),
         "runtime": check_runtime(),
         "model": check_model(config),
         "memory": check_memory(config),
         "disk": check_disk(config),
         "meter": check_meter(config),
         "clock": check_clock(config),
+    }
+
+
+def _check_as_user(config: Config) -> dict[str, Finding]:
+    private = "the key, the certificate, the broker, the pictures, the budget and updates"
+    return {
+        "access": passed(f"you may use the model; 'sudo {spell('doctor')}' also checks {private}"),
+        "membership": check_published_membership(config),
+        "aggregator": check_aggregator(config),
+        **_check_board_and_model(config),
     }
 
 
@@ -126,12 +133,7 @@ def _check_everything(config: Config) -> dict[str, Finding]:
         "broker": check_broker(config),
         "data": check_data(config),
         "trainer": check_trainer(config),
-        "runtime": check_runtime(),
-        "model": check_model(config),
-        "memory": check_memory(config),
-        "disk": check_disk(config),
-        "meter": check_meter(config),
-        "clock": check_clock(config),
+        **_check_board_and_model(config),
     }
     if not _is_device(config):
         for check in ("key", "aggregator", "broker", *(() if config.data else ("data",))):
