@@ -10,7 +10,8 @@ from types import MappingProxyType
 from typing import Any, Final, Never, Self, dataclass_transform
 
 from protocol._stored import from_stored
-from protocol.wire.messages import Answers, Backend, Birth, Cost, EnergySource, Fault, StageResult, Telemetry
+from protocol.costs._reading import reading_mj_at
+from protocol.wire.messages import Answers, Backend, Birth, Cost, EnergySource, Fault, FrameCost, StageResult, Telemetry
 from protocol.wire.spending import BudgetUse, Spending
 from protocol.wire.tasks import SAVING_ENERGY
 
@@ -88,6 +89,10 @@ def read_fault(stored: Json) -> Fault:
 
 def _cost(stored: Json) -> Cost:
     return from_stored(Cost, stored, source=EnergySource(stored["source"]))
+
+
+def _frame_cost(stored: Json) -> FrameCost:
+    return from_stored(FrameCost, stored)
 
 
 def _backend(stored: Json) -> Backend:
@@ -174,6 +179,7 @@ class DeviceInfo(Record):
     offered_training_budget: str = ""
     lacks_energy: bool = False
     frame_mj: float = 0.0
+    frame_costs: Sequence[FrameCost] = _list_of(_frame_cost)
     metered_mb_per_month: float = 0.0
     idle_w: float = 0.0
     stages: Sequence[StageResult] = _list_of(read_stage)
@@ -184,6 +190,11 @@ class DeviceInfo(Record):
     def of(cls, birth: Birth) -> Self:
         fields = asdict(birth)
         return cls.view({name: value.hex() if isinstance(value, bytes) else value for name, value in fields.items()})
+
+    def frame_mj_at(self, side: int) -> float:
+        """Return what a picture would take besides the network, at a rung whose input is `side` pixels high."""
+        costs = self.frame_costs
+        return reading_mj_at(costs, side) if costs else self.frame_mj
 
     @property
     def inputs_to_choice(self) -> Json:
@@ -222,6 +233,8 @@ class DeviceReport(Record):
     charge_percent: int = 0
     is_charging: bool = False
     budget_use: Mapping[str, Any] = _EMPTY
+    recent_pictures: int = 0
+    recent_unknown: int = 0
     received_at: float = 0.0
     error_at: float = 0.0
     clock_ahead_s: float = 0.0

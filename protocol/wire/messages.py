@@ -125,6 +125,14 @@ class Cost:
 
 
 @dataclass(frozen=True, slots=True)
+class FrameCost:
+    """What a picture takes besides the network, if the network's input is `side` pixels high."""
+
+    side: int = key(1, Int(1, 1 << 16))
+    energy_mj: float = key(2, ENERGY)
+
+
+@dataclass(frozen=True, slots=True)
 class Backend:
     """One way to run a precision on a device: an execution provider, or `cpu` with a number of threads.
 
@@ -236,6 +244,7 @@ class Birth:
         offered_training_budget: that of the last `ModelOffer`.
         lacks_energy: whether it puts off new models, and declines offers that `may_wait`.
         frame_mj: what a picture or a camera's frame takes besides the network; 0 if unknown.
+        frame_costs: the same at several input sizes, among them that of its model. Empty if it knows only one.
         metered_mb_per_month: the limit of its link; 0 for none.
         stages: its results alone, with the fleet and fine-tuned.
         score, validation_accuracy: its answer to a task of scoring the `rated` classifiers on its present pictures.
@@ -294,6 +303,7 @@ class Birth:
     score: bytes = key(50, Blob(64), default=b"")
     validation_accuracy: float = key(51, Real(0, 1), default=0.0)
     idle_w: float = key(52, Real(0, 1000), default=0.0)
+    frame_costs: tuple[FrameCost, ...] = key(53, Sequence(Record(FrameCost), MAX_RUNGS), default=())
 
 
 @dataclass(frozen=True, slots=True)
@@ -303,6 +313,7 @@ class Telemetry:
     `error` is the most recent error and `error_age_s` its age. The device stops sending an error after a few reports,
     because the aggregator stores it. `unlabelled` counts the pictures from its camera that wait for a label.
     `account` has the running totals of its energy account. The charge is known only if it `has_battery`.
+    Of the `recent_pictures` that its model has classified for users, it called `recent_unknown` unknown.
     """
 
     lifecycle: str = key(1, Text(24))
@@ -321,6 +332,8 @@ class Telemetry:
     charge_percent: int = key(14, Int(0, 100), default=0)
     is_charging: bool = key(15, Flag(), default=False)
     budget_use: BudgetUse = key(16, Record(BudgetUse), default=NO_BUDGET)
+    recent_pictures: int = key(17, COUNT, default=0)
+    recent_unknown: int = key(18, COUNT, default=0)
 
 
 NEEDS_OPERATOR: Final = "waits for you: "
