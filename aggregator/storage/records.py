@@ -192,7 +192,7 @@ class DeviceInfo(Record):
         return cls.view({name: value.hex() if isinstance(value, bytes) else value for name, value in fields.items()})
 
     def frame_mj_at(self, side: int) -> float:
-        """Return what a picture would take besides the network, at a rung whose input is `side` pixels high."""
+        """Return what a picture would take besides the network, at a rung whose input is `side` pixels wide."""
         costs = self.frame_costs
         return reading_mj_at(costs, side) if costs else self.frame_mj
 

@@ -165,7 +165,7 @@ class Backends:
     def _keep_new(self, found: list[Backend]) -> None:
         known = self._journal.record.backends if self.are_of_this_machine else ()
         if not self.are_of_this_machine:
-            self._journal.note(read_source="", booked_price=BookedPrice())
+            self._journal.note(readings=(), booked_price=BookedPrice())
         self._journal.note(timed_on=describe_machine(), timed_at=time.time())
         self._keep(merged(known, found))
 

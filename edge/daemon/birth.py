@@ -101,6 +101,8 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
             *([] if assumes_folds else [REMEMBERS_FOLDS]),
         ),
     )
+    whole = replace(birth, frame_costs=price.frame_costs)
+    birth = whole if _room_bytes(whole, packet_bytes) >= 0 else birth
     if record.backends and parts.backends.has_options:
         whole = replace(birth, backends=record.backends, backend=str(choice))
         birth = whole if _room_bytes(whole, packet_bytes) >= 0 else birth

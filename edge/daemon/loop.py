@@ -428,7 +428,9 @@ class Agent:
 
     def _follow_energy(self) -> None:
         has_changed = self._power.advance(sum(self._reporter.byte_counts()))
-        has_changed |= self._pricing.advance()
+        if self._pricing.advance():
+            has_changed = True
+            self._reporter.report_soon()  # the aggregator shows the account beside the plan
         if self._budgeting.advance() or has_changed:
             self._context.announce()
         self._reporter.charge = self._power.battery.level

@@ -23,7 +23,7 @@ from protocol._stored import from_stored
 from protocol.costs._picture_price import BookedPrice
 from protocol.errors import ProtocolError
 from protocol.wire.envelope import Stamp
-from protocol.wire.messages import Backend, Cost, Offer, StageResult
+from protocol.wire.messages import Backend, Cost, FrameCost, Offer, StageResult
 from protocol.wire.replay import Seen
 from protocol.wire.schema import from_map, to_map
 
@@ -75,7 +75,7 @@ class Record:
         server_boot: the newest boot number in a `ServerState`. Older ones come from stale wills.
         costs: the latency and energy of each precision that has run on this device.
         timed_on, timed_at: the machine and the Unix time of the last timing; empty and 0 for an earlier release.
-        reading_mj: what reading one of its pictures took when their state was `read_source`.
+        readings: what reading one of its pictures took at several sides, when their state was `read_source`.
         backends: as in `Birth`. `backend` is that of the last `ModelOffer`.
         judgement: the evaluation of the latest model; None if the aggregator did not request one.
         fleet_pictures, held_back, groups, stages: belong to `judgement`, as in `ModelOffer` and `Birth`.
@@ -145,7 +145,7 @@ class Record:
     vanished_classes: tuple[str, ...] = ()
     timed_on: str = ""
     timed_at: float = 0.0
-    reading_mj: float = 0.0
+    readings: tuple[FrameCost, ...] = ()
     read_source: str = ""
     booked_price: BookedPrice = field(default_factory=BookedPrice)
 
@@ -260,6 +260,7 @@ def dump(record: Record) -> bytes:
         "costs": [_as_json(to_map(cost)) for cost in record.costs],
         "backends": [_as_json(to_map(each)) for each in record.backends],
         "booked_price": asdict(record.booked_price),
+        "readings": [asdict(each) for each in record.readings],
         "stages": [asdict(each) for each in record.stages],
         "judgement": None if record.judgement is None else asdict(record.judgement),
     }
@@ -292,8 +293,8 @@ def _revive(name: str, value: Any) -> Any:
             return tuple(from_map(Cost if name == "costs" else Backend, _from_json(each)) for each in value)
         case "booked_price":
             value = from_stored(BookedPrice, value)
-        case "stages":
-            value = tuple(from_stored(StageResult, each) for each in value)
+        case "stages" | "readings":
+            value = tuple(from_stored(StageResult if name == "stages" else FrameCost, each) for each in value)
         case "judgement" if value is not None:
             answers = value["answers"]
             value = from_stored(Evaluation, value, answers=None if answers is None else tuple(map(tuple, answers)))

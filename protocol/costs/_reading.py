@@ -5,8 +5,31 @@ of the files. Only a device can know them. It times the usual sides, and others 
 """
 
 from collections.abc import Sequence
+from typing import Final
 
 from protocol.wire.messages import FrameCost
+
+USUAL_SIDES: Final = (224, 160, 128, 96, 64)
+_TYPICAL_FIXED_PIXELS: Final = 50
+"""Reading a 720p JPEG file takes 4.5 ms at 224 pixels and 2.4 at 96, which is in proportion to the side plus this."""
+
+
+def typical_readings(known: FrameCost) -> tuple[FrameCost, ...]:
+    """Estimate the other sides from one, for a device that has no files to time."""
+    mj_per_pixel = known.energy_mj / (known.side + _TYPICAL_FIXED_PIXELS)
+    return tuple(FrameCost(side, mj_per_pixel * (side + _TYPICAL_FIXED_PIXELS)) for side in (known.side, *USUAL_SIDES))
+
+
+def carry_over(booked: FrameCost, timed: Sequence[FrameCost], side: int) -> float:
+    """Return what the `booked` pictures would take at another side, by the `timed` reading of the device's own files.
+
+    What exceeds that reading, such as starting a command, is the same at every side.
+    """
+    timed_mj = reading_mj_at(timed, booked.side)
+    if not timed_mj or side == booked.side:
+        return booked.energy_mj
+    reading_mj = min(booked.energy_mj, timed_mj)
+    return booked.energy_mj - reading_mj + reading_mj * reading_mj_at(timed, side) / timed_mj
 
 
 def reading_mj_at(costs: Sequence[FrameCost], side: int) -> float:

@@ -126,7 +126,7 @@ class Cost:
 
 @dataclass(frozen=True, slots=True)
 class FrameCost:
-    """What a picture takes besides the network, if the network's input is `side` pixels high."""
+    """What a picture takes besides the network, if the network's input is `side` pixels wide."""
 
     side: int = key(1, Int(1, 1 << 16))
     energy_mj: float = key(2, ENERGY)

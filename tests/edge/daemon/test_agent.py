@@ -32,6 +32,7 @@ from support.commands.failing import failing_once
 from support.servers.mqtt_client import eventually
 
 from aggregator.mqtt.broker import BrokerUrl
+from aggregator.storage.records import DeviceInfo
 from edge.camera.model import Installed
 from edge.config import Config, QuietHours
 from edge.cores import usable_cores
@@ -315,6 +316,8 @@ def test_the_birth_prices_a_picture_by_its_files_and_then_by_the_account(
             account.add(Use.ANSWERS, 50 * 900.0, pictures=50)
         birth = aggregator.wait_for(Birth, lambda birth: BOOKED in birth.codecs)
     assert birth.costs[0].energy_mj + birth.frame_mj == pytest.approx(900.0)
+    assert len(birth.frame_costs) == 6
+    assert DeviceInfo.of(birth).frame_mj_at(birth.frame_costs[0].side) == birth.frame_mj
 
 
 def test_a_misspelt_folder_raises_a_question_until_it_is_renamed(

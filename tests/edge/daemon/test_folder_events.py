@@ -169,9 +169,9 @@ def test_without_watches_the_agent_says_so_once_and_scans(tmp_path: Path, monkey
     assert caplog.text.count("cannot watch") == 1
 
 
-def test_a_timing_from_a_release_that_read_slowly_is_repeated(tmp_path: Path) -> None:
+def test_reading_is_timed_at_all_usual_sides_also_after_an_upgrade(tmp_path: Path) -> None:
     pictures = Watcher(tmp_path).pictures
-    pictures._journal.note(reading_mj=1e6, read_source=pictures.look().state.hex())
+    pictures._journal.note(read_source=pictures.look().state.hex())
     pictures.input_shape = (1, 8, 8)
     pictures.look()
-    assert pictures._journal.record.reading_mj < 1e6
+    assert [each.side for each in pictures._journal.record.readings if each.energy_mj] == [8, 64, 96, 128, 160, 224]

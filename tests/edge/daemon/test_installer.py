@@ -20,15 +20,17 @@ from edge.inference.runtime import Runtime
 from edge.machine.board import work_mj
 from edge.machine.stopwatch import Calls
 from edge.meters.base import ModelledMeter
+from edge.storage.files import WORK_FOLDER
 from edge.storage.journal import Journal
 from protocol.costs._picture_price import BookedPrice
-from protocol.wire.messages import Cost, ModelOffer
+from protocol.wire.messages import Cost, FrameCost, ModelOffer
 
 
 class Installer:
     """An agent's `ModelUpdate`, whose worker is the calling thread."""
 
     def __init__(self, folder: Path, **settings) -> None:
+        (folder / WORK_FOLDER).mkdir(exist_ok=True)
         self.downloads = Downloads(folder / "downloads", "http://127.0.0.1:9", PoolManager())
         self.runtime, _ = Runtime.restore(folder / "models")
         self.journal, _ = Journal.open(folder / "journal")
@@ -121,9 +123,9 @@ def test_the_timings_of_another_machine_are_dropped(tmp_path: Path, board: Simpl
     installer.install(2, "W4A8")
     monkeypatch.setattr(backends, "describe_machine", lambda: "another board")
     moved = Installer(tmp_path)
-    moved.journal.note(read_source="ab", booked_price=BookedPrice("W4A8", 50.0))
+    moved.journal.note(readings=(FrameCost(8, 1.0),), booked_price=BookedPrice("W4A8", 50.0))
     moved.update.compare()
-    assert (moved.journal.record.read_source, moved.journal.record.booked_price.mean_mj) == ("", 0)
+    assert (moved.journal.record.readings, moved.journal.record.booked_price.mean_mj) == ((), 0)
     assert moved.latencies() == {"W4A8": 10.0}
 
 
