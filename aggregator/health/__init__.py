@@ -10,7 +10,16 @@ from typing import Annotated, Any, Final
 from pydantic import Field
 
 from aggregator.context import FleetContext
-from aggregator.health import _camera_folders, _labels, _site_classes, accuracy, breakdowns, differences, overspending
+from aggregator.health import (
+    _camera_folders,
+    _labels,
+    _site_classes,
+    _unknown,
+    accuracy,
+    breakdowns,
+    differences,
+    overspending,
+)
 from aggregator.health.finding import find, of_job, urgency, verdict
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.reading import read
@@ -51,6 +60,7 @@ def current(session: JobSession, fleet: FleetContext) -> list[Problem]:
         own += differences.problems(session, context, [*found, *own])
         own += _site_classes.problems(session, context)
         own += _camera_folders.problems(session, context)
+        own += _unknown.problems(session, context)
         found += (of_job(each, name, len(fleet.jobs)) for each in own)
     session.enter(before)
     found += of_budgets  # only now, because they do not explain a difference

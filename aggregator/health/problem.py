@@ -59,6 +59,7 @@ class Kind(StrEnum):
     LABELS = "contradicting-labels"
     SITE_CLASSES = "classes-from-one-site"
     CAMERA_FOLDER = "camera-folder"
+    OFTEN_UNKNOWN = "often-unknown"
     ERROR = "error"
     QUESTION = "question"
     METER = "meter"

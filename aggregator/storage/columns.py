@@ -83,6 +83,8 @@ IDLE_J_PER_DAY: Final = _amount(Device.telemetry["idle_j_per_day"])
 WAITING_J_PER_DAY: Final = _amount(Device.telemetry["budget_use", "waiting_j_per_day"])
 KEPT_BUDGET: Final = _text(Device.telemetry["budget_use", "budget"])
 USED_J: Final = _amount(Device.telemetry["budget_use", "used_j"])
+RECENT_PICTURES: Final = _amount(Device.telemetry["recent_pictures"])
+RECENT_UNKNOWN: Final = _amount(Device.telemetry["recent_unknown"])
 # 32 bits would overflow at 2 GB.
 SENT_BYTES: Final[ColumnElement[Any]] = cast(Device.telemetry["sent_bytes"].as_string(), BigInteger)
 RECEIVED_BYTES: Final[ColumnElement[Any]] = cast(Device.telemetry["received_bytes"].as_string(), BigInteger)

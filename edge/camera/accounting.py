@@ -47,6 +47,7 @@ class Accountant:
         has_looked = camera.pace.has_new_looks or (camera.was_looking and (is_due or camera.pace.is_paced))
         has_learned = self._book(with_children=has_looked or self._account.is_setting_up)
         has_worked = has_looked or has_learned
+        self._count_answers()
         if self._account.is_setting_up and camera.learner.model is not None:
             self._process.set_setting_up(active=False)
             camera.pace.forgive()
@@ -81,6 +82,12 @@ class Accountant:
             self._account.add(Use.ANSWERS, MJ_PER_J * sensor_j)
         camera.pace.spend(frame_s, network_s, sensor_j, has_failed=camera.was_looking and bool(camera.fault))
         return any(use is Use.LEARNING for use, _, _ in timed)
+
+    def _count_answers(self) -> None:
+        model = self._camera.learner.model
+        pictures, unknown = self._camera.learner.take_answer_counts()
+        if pictures and model is not None:
+            self._account.note_answers(model.path.stem, f"{model.precision}@{model.input_shape[-1]}", pictures, unknown)
 
     def _new_children_cpu_s(self) -> float:
         """During the setup, a child prepares the network."""

@@ -2,7 +2,7 @@
 
 import logging
 import time
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
@@ -137,6 +137,7 @@ class Learner:
         self.asked: Collection[str] = ("",)
         self._knowledge: dict[str, Knowledge] = {}
         self._answers: dict[str, deque[int]] = {}
+        self._uncounted = Counter[bool]()
         self._paths: list[Path] = []
         self._lessons: dict[str, _Lesson] = {}
         self._learned: dict[str, _Lesson] = {}
@@ -160,6 +161,13 @@ class Learner:
 
     def note_answer(self, question: str, answer: int) -> None:
         self._answers.setdefault(simplified(question), deque(maxlen=RECENT_ANSWERS)).append(answer)
+        self._uncounted[answer == UNKNOWN_ANSWER] += 1
+
+    def take_answer_counts(self) -> tuple[int, int]:
+        """Return the number of answers since the last call, and how many of them were `unknown`."""
+        counts = self._uncounted
+        self._uncounted = Counter[bool]()
+        return counts.total(), counts[True]
 
     def recent_answers(self, question: str) -> list[int]:
         return list(self._answers.get(simplified(question), ()))

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from edge.commands._classify_outputs import HeatMapFolder, Outputs
     from edge.inference._sorting import Sorter
 
+_Count = Callable[[list[Answer]], None]
 INTERRUPTED: Final = 128 + signal.SIGINT
 WORTH_AN_ENGINE: Final = 100
 """The CPU classifies fewer pictures than this in the seconds that an accelerator takes to start."""
@@ -177,8 +178,8 @@ def _heat_map_folder(folder: Path, classifier: Classifier, onnx: bytes) -> "Heat
 
 
 @contextmanager
-def _counting(state_dir: Path, *, installed: bool) -> Iterator[Callable[[int], None]]:
-    """Add this process to the device's account. Yields a function that counts pictures.
+def _counting(state_dir: Path, *, installed: bool) -> Iterator[_Count]:
+    """Add this process to the device's account. Yields a function that counts the answers of a batch.
 
     A model from a file is counted only on a machine that has an account already.
     """
@@ -186,8 +187,12 @@ def _counting(state_dir: Path, *, installed: bool) -> Iterator[Callable[[int], N
         yield lambda _: None
         return
 
-    def count(pictures: int) -> None:
-        process.timesheet.add(Use.ANSWERS, 0.0, pictures=pictures)
+    def count(answers: list[Answer]) -> None:
+        if installed and answers:
+            slot = answers[0].slot
+            unknown = sum(answer.is_unknown for answer in answers)
+            process.account.note_answers(slot.digest, slot.precision, len(answers), unknown)
+        process.timesheet.add(Use.ANSWERS, 0.0, pictures=len(answers))
         process.tick()
 
     with ProcessAccount(Account(state_dir), Timesheet(), Use.ANSWERS) as process:
@@ -196,9 +201,7 @@ def _counting(state_dir: Path, *, installed: bool) -> Iterator[Callable[[int], N
         _warn(f"{process.account.problem}; these inferences are not counted")
 
 
-def _run(
-    classifier: Classifier, source: Source, count: Callable[[int], None], outputs: "Outputs | None", *, as_json: bool
-) -> int:
+def _run(classifier: Classifier, source: Source, count: _Count, outputs: "Outputs | None", *, as_json: bool) -> int:
     """Classify all pictures and return the exit code."""
     tally = Tally()
     interrupted = False
@@ -210,7 +213,7 @@ def _run(
         with _interruptible(), _ignore_broken_pipe(), _bar(source) as advance:
             for answered in classifier.answers(items):
                 tally.add(answered)
-                count(sum(isinstance(one, Answer) for one in answered))
+                count([one for one in answered if isinstance(one, Answer)])
                 for one in answered:
                     files = outputs.add(one) if outputs else {}
                     with _ignore_broken_pipe() if outputs else nullcontext():  # the files are still wanted
@@ -241,13 +244,13 @@ def _finish_sorting(sorter: "Sorter", *, is_complete: bool) -> None:
     _print_status(f"sorted {sorter.summary}{stopped}")
 
 
-def _sort_again(classifier: Classifier, sorter: "Sorter", count: Callable[[int], None]) -> None:
+def _sort_again(classifier: Classifier, sorter: "Sorter", count: _Count) -> None:
     """Sort what earlier models have set aside. It is not of this source, so it gets no lines and no rows."""
     waiting = sorter.waiting(classifier.models().slot.digest)
     with _interruptible(), _bar(waiting) as advance:
         for answered in classifier.answers(waiting.items):
             answers = [one for one in answered if isinstance(one, Answer)]
-            count(len(answers))
+            count(answers)
             for answer in answers:
                 sorter.add(answer)
             advance(len(answered))

@@ -157,11 +157,21 @@ class Reporter:
         telemetry = self._telemetry()
         if since_s < self._interval_s and self._sent is not None and _is_unchanged(telemetry, self._sent):
             return
-        budget_use = self.credit.use if self.credit else NO_BUDGET
         with suppress(LinkError):
-            self._link.report(replace(telemetry, account=self._account.totals(), budget_use=budget_use))
+            self._link.report(self._with_account(telemetry))
         self._error_sent += 1
         self._sent, self._sent_at_s = telemetry, self._monotonic()
+
+    def _with_account(self, telemetry: Telemetry) -> Telemetry:
+        """Add the figures that change all the time, and are no reason to report early."""
+        answers = self._account.account.recent_answers(self._runtime.digest.hex())
+        return replace(
+            telemetry,
+            account=self._account.totals(),
+            budget_use=self.credit.use if self.credit else NO_BUDGET,
+            recent_pictures=round(answers.pictures),
+            recent_unknown=round(answers.unknown),
+        )
 
     def _telemetry(self) -> Telemetry:
         record = self._journal.record

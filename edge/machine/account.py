@@ -8,7 +8,8 @@ until it is synced too; then they swap. So a save wears one page of the card, an
 
 The account keeps its own time, because the wall clock of a board may jump by years (`_passed`).
 
-It also holds the credit of the device's budget, so that all processes spend from the same one.
+It also holds the credit of the device's budget, so that all processes spend from the same one, and the recent
+answers of its model. Earlier releases ignore those, and drop them when they save.
 """
 
 import json
@@ -22,6 +23,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, Self
 
+from edge.machine._recent_answers import RecentAnswers
 from edge.machine.board import boot_id, clock_is_unset, processor
 from edge.policy.credit import Credit, Limit
 from edge.storage import _shared_file
@@ -41,7 +43,8 @@ QUIET_SAVE_S: Final = 3600.0
 """The same for a process that has started, and has nothing but overhead to add."""
 STARTED_AFTER_S: Final = 30.0
 FIRST_SAVE_S: Final = 10.0
-"""The interval starts this short and doubles, so that a board whose timer cuts the power still counts its wakes."""
+"""The interval starts this short and doubles, so that a board whose timer cuts the power still counts its wakes.
+It starts again at a new rung, whose price the agent needs soon."""
 UNSAVED_SHARE: Final = 0.03
 """A process saves early once it has spent this share of a burst, which the others cannot see until then."""
 QUIET_EARLY_S: Final = 120.0
@@ -101,6 +104,7 @@ class _Book:
     page: int = 0
     credit: Credit | None = None
     stated_idle_w: float = 0.0
+    answers: RecentAnswers = field(default_factory=RecentAnswers)
 
     def plus(self, spent: Spending, now: Moment, idle_w: float, *, is_metered: bool) -> Self:
         """Return the book at `now`, with `spent` and the idle power since the last save."""
@@ -140,6 +144,7 @@ class _Book:
             "page": self.page,
             "credit": self.credit and _encode_credit(self.credit),
             "stated_idle_w": self.stated_idle_w,
+            "answers": _encode_answers(self.answers),
         }
         text = json.dumps(plain, separators=(",", ":")).encode()
         return (b"%08x %s" % (zlib.crc32(text), text)).ljust(PAGE_BYTES - 1) + b"\n"
@@ -167,7 +172,12 @@ class _Book:
             page=plain["page"],
             credit=_decode_credit(plain["credit"]) if plain.get("credit") else None,
             stated_idle_w=plain.get("stated_idle_w", 0.0),
+            answers=RecentAnswers(*plain.get("answers", ())),
         )
+
+
+def _encode_answers(answers: RecentAnswers) -> list[str | float]:
+    return [answers.model, round(answers.pictures, 2), round(answers.unknown, 2), int(answers.at_s)]
 
 
 def _encode_credit(credit: Credit) -> dict[str, Any]:
@@ -229,7 +239,12 @@ class Account:
         self._is_metered = False
         self._blank = _Book(clock())
         self._saved_at_s = self._blank.at.uptime_s
+        self._doubling_since_s = self._saved_at_s
         self._uncharged_since_s = self._saved_at_s
+        self._model = ""
+        self._rung = ""
+        self._answered = 0
+        self._unknown = 0
         self._pid = os.getpid()
 
     def __enter__(self) -> Self:
@@ -248,6 +263,27 @@ class Account:
             self._is_metered |= use is Use.MEASURED_IDLE
             if self._is_due():
                 self.save()
+
+    def note_answers(self, model: str, rung: str, pictures: int, unknown: int) -> None:
+        """Count answers of the installed model, whose SHA-256 is `model`. Their energy and pictures go to `add`."""
+        with self._lock:
+            if model != self._model:
+                self._change_model(model, rung)
+            self._answered += pictures
+            self._unknown += unknown
+
+    def _change_model(self, model: str, rung: str) -> None:
+        self._answered = 0
+        self._unknown = 0
+        if self._rung and rung != self._rung:
+            self.save()
+            self._doubling_since_s = self._saved_at_s
+        self._model = model
+        self._rung = rung
+
+    def recent_answers(self, model: str) -> RecentAnswers:
+        book = self._read()
+        return book.answers.of(model, book.totals.seconds)
 
     def charge_radio(self, use: Use, energy_mj: float) -> None:
         """Charge only the credit. The aggregator adds the radio to the account's totals itself."""
@@ -306,7 +342,7 @@ class Account:
 
     def _is_due(self) -> bool:
         is_quiet = not self._is_metered and self._unsaved == Spending(overhead_mj=self._unsaved.overhead_mj)
-        interval_s = min(max(FIRST_SAVE_S, self._saved_at_s - self._blank.at.uptime_s), SAVE_EVERY_S)
+        interval_s = min(max(FIRST_SAVE_S, self._saved_at_s - self._doubling_since_s), SAVE_EVERY_S)
         if is_quiet and interval_s >= STARTED_AFTER_S:
             interval_s = QUIET_SAVE_S
         limit = self._seen_limit
@@ -318,8 +354,13 @@ class Account:
         """After a fork, the entries in memory are still the parent's to save."""
         if self._pid != os.getpid():
             self._pid = os.getpid()
-            self._unsaved = NOTHING
-            self._uncharged = NOTHING
+            self._forget_entries()
+
+    def _forget_entries(self) -> None:
+        self._unsaved = NOTHING
+        self._uncharged = NOTHING
+        self._answered = 0
+        self._unknown = 0
 
     def _read(self) -> _Book:
         with self._lock:
@@ -334,6 +375,9 @@ class Account:
             before = replace(before, stated_idle_w=self._stated_idle_w)
         idle_w = before.stated_idle_w or self._idle_w
         book = before.plus(self._unsaved, self._clock(), idle_w, is_metered=self._is_metered)
+        if self._answered:
+            answers = book.answers.plus(self._model, self._answered, self._unknown, book.totals.seconds)
+            book = replace(book, answers=answers)
         credit = self._under_limit(before.credit)
         if credit is None:
             self._seen_limit = None
@@ -367,8 +411,7 @@ class Account:
         if syncs:
             book = replace(book, page=1 - page, sync_due_s=book.totals.seconds + SYNC_EVERY_S)
         os.pwrite(file, replace(book, saves=book.saves + 1).encode(), page * PAGE_BYTES)
-        self._unsaved = NOTHING
-        self._uncharged = NOTHING
+        self._forget_entries()
         self._uncharged_since_s = book.at.uptime_s
         self._is_new_limit = False
         self._stated_idle_w = None

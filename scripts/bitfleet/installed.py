@@ -63,6 +63,8 @@ class DeviceModel(Model):
         self._follow()
         with self._counted(Use.ANSWERS):
             answer = super()._answer(item)
+        if isinstance(answer, Answer):
+            self._account.note_answers(answer.slot.digest, answer.slot.precision, 1, answer.is_unknown)
         self._account.add(Use.ANSWERS, 0.0, pictures=int(isinstance(answer, Answer)))
         self._save_later()
         return answer

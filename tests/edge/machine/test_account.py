@@ -1,9 +1,11 @@
 """The device's energy account, across processes, power cuts and clocks that jump."""
 
+import json
 import os
 import subprocess
 import sys
 import time
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
@@ -73,6 +75,57 @@ def test_a_running_process_writes_less_and_less_often_and_a_kill_loses_only_the_
         saved.add(board.process().totals().answers_mj)
     assert account.totals().answers_mj == 1900
     assert sorted(saved) == [10, 20, 40, 80, 160, 320, 640, 640 + SAVE_EVERY_S, 640 + 2 * SAVE_EVERY_S]
+
+
+def test_a_program_saves_at_a_new_rung_and_soon_after_but_not_at_a_new_version(board: Board) -> None:
+    program = board.process()
+
+    def saves_within(seconds: int, model: str, rung: str) -> int:
+        saved = {board.process().totals().pictures}
+        for _ in range(seconds):
+            board.run(1)
+            program.note_answers(model, rung, 1, 0)
+            program.add(Use.ANSWERS, 10.0, pictures=1)
+            saved.add(board.process().totals().pictures)
+        return len(saved) - 1
+
+    saves_within(700, "a", "W8A8")
+    assert saves_within(100, "b", "W8A8") == 0
+    assert saves_within(100, "c", "W4A4@96") == 5
+
+
+def classify(board: Board, model: str, pictures: int, unknown: int) -> tuple[int, int]:
+    with board.process() as account:
+        account.note_answers(model, "W8A8", pictures, unknown)
+        account.add(Use.ANSWERS, 1.0, pictures=pictures)
+    recent = board.process().recent_answers(model)
+    return round(recent.pictures), round(recent.unknown)
+
+
+def test_unknown_answers_are_recent_and_of_one_model(board: Board) -> None:
+    """BF-224."""
+    classify(board, "a", 600, 100)
+    assert classify(board, "a", 400, 200) == (1000, 300)
+    board.run(HOUR_S / 2)
+    assert classify(board, "a", 500, 0) == (1000, 150)
+    board.run(12 * HOUR_S)
+    assert classify(board, "a", 1, 0) == (201, 30)
+    assert not board.process().recent_answers("b").pictures
+    assert classify(board, "b", 10, 1) == (10, 1)
+    board.run(DAY_S)
+    assert not board.process().recent_answers("b").pictures
+
+
+def test_the_account_is_shared_with_releases_that_count_no_answers(board: Board) -> None:
+    classify(board, "a", 100, 50)
+    file = board.folder / ACCOUNT_FILE
+    plain = json.loads(file.read_bytes()[:PAGE_BYTES].partition(b" ")[2])
+    assert {len(amounts) for amounts in (plain["totals"], *plain["hours"].values())} == {8}, "they accept no more"
+    del plain["answers"]
+    text = json.dumps(plain).encode()
+    file.write_bytes(b"%08x %s" % (zlib.crc32(text), text))
+    assert classify(board, "a", 10, 1) == (10, 1)
+    assert board.process().totals().pictures == 110
 
 
 def test_an_idle_agent_writes_once_an_hour(board: Board) -> None:
@@ -264,6 +317,7 @@ def test_a_busy_day_with_a_budget_fits_one_page(board: Board) -> None:
     for _ in range(30):
         board.run(HOUR_S + 1 / 3)
         for use in Use:
+            agent.note_answers("a" * 64, "W8A8", 10**6, 10**5)
             agent.add(use, 1e9 / 3, pictures=10**6)
     assert (board.folder / ACCOUNT_FILE).stat().st_size == 2 * PAGE_BYTES
 
