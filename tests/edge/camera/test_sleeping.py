@@ -57,6 +57,9 @@ def test_a_wake_answers_everywhere_and_exits(tmp_path: Path) -> None:
     assert len(ran.stdout.splitlines()) == 1
     assert "next wake in 600 s" in ran.stderr
     assert (tmp_path / "ran").exists()
+    (model,) = tmp_path.rglob("*.onnx")
+    answers = Account(tmp_path).recent_answers(model.stem)
+    assert (answers.pictures, answers.unknown) == (1, 0)
 
 
 def test_a_wake_without_a_picture_fails_and_leaves_the_reason_for_the_agent(tmp_path: Path) -> None:
