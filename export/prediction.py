@@ -1,25 +1,26 @@
 """Estimate a model's latency and energy per picture on a device, from measurements if there are any.
 
-A prediction scales the most similar measurement by the speeds that a fleet expects (`protocol.costs.speed`), and
-names that measurement in the result.
+A prediction is that of a fleet's cost model (`protocol.costs._inference`), and names the measurements that it scales.
 """
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from math import dist
 from typing import Any, Final
 
 from export.errors import ExportError
 from protocol import networks
 from protocol.cli.spelling import spell
+from protocol.costs._inference import CostModel
 from protocol.costs._inference import Source as Source  # noqa: PLC0414 (its old place)
-from protocol.costs._inference import most_similar
 from protocol.costs.boards import OTHER
 from protocol.costs.energy import inference_energy
-from protocol.costs.speed import at_any_size, predicted_ms, relative_size, relative_time
+from protocol.costs.speed import at_any_size, predicted_ms
 from protocol.errors import RemoteProtocolError
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Precision
+from protocol.model.rungs import Resized
 from protocol.operators._provenance import FOREIGN
 
 SCHEMA: Final = "bitfleet/measure/1"
@@ -28,6 +29,7 @@ MEASURED: Final = "measured"
 MAX_FIGURE: Final = 1e15
 """A sanity limit: 30 000 years in ms, or minutes of a power station's output in mJ."""
 _MISSING: Final = object()
+_WANTED: Final = "wanted"
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +44,7 @@ class Measurement:
         latency_ms: the median per picture; None if no measurement window was valid.
         energy_mj: the energy per picture above idle; None if no meter could resolve it.
         kernels: the device's native kernels; empty if it has none, or if an earlier release has measured.
+        reading_ms: the time from a picture file to the network's input; None if no file was timed.
     """
 
     label: str
@@ -51,6 +54,7 @@ class Measurement:
     latency_ms: float | None
     energy_mj: float | None
     kernels: str = ""
+    reading_ms: float | None = None
 
 
 def read_measured(text: str | bytes) -> tuple[Measurement, ...]:
@@ -103,6 +107,7 @@ def _subject(subject: Any, place: str) -> Measurement | None:
         batch,
         None if latency_ms is None else latency_ms / batch,
         None if energy_mj is None else energy_mj / batch,
+        reading_ms=_number(subject, "reading_ms", place) if "reading_ms" in subject else None,
     )
 
 
@@ -134,55 +139,66 @@ class Figure:
 
 @dataclass(frozen=True, slots=True)
 class Prediction:
-    """Latency and energy per picture. Latency is None without a measurement."""
+    """The network's latency and energy per picture, and the time to read one. A time is None without a measurement."""
 
     latency_ms: Figure | None
     energy_mj: Figure
+    reading_ms: Figure | None = None
 
 
 def predict(architecture: Architecture, precision: Precision, measured: Sequence[Measurement] = ()) -> Prediction:
-    """Estimate the latency and energy of one picture, each from the best available source."""
-    modelled = inference_energy(architecture, precision).total_mj
-    latency = _figure(architecture, precision, measured, lambda each: each.latency_ms)
-    energy = _figure(architecture, precision, measured, lambda each: each.energy_mj)
-    return Prediction(
-        latency, energy or Figure(modelled, Source.MODELLED, "on a custom chip at 45 nm; real boards use far more")
-    )
+    """Estimate what one picture takes, each figure from the best available source."""
+    ordered = sorted(measured, key=lambda each: each.batch)
+    latency = _figure(architecture, precision, {each: each.latency_ms for each in ordered})
+    energy = _figure(architecture, precision, {each: each.energy_mj for each in ordered})
+    if energy is None:
+        modelled_mj = inference_energy(architecture, precision).total_mj
+        energy = Figure(modelled_mj, Source.MODELLED, "on a custom chip at 45 nm; real boards use far more")
+    return Prediction(latency, energy, _reading(architecture, ordered))
 
 
 def _figure(
-    architecture: Architecture,
-    precision: Precision,
-    measured: Sequence[Measurement],
-    of: Callable[[Measurement], float | None],
+    architecture: Architecture, precision: Precision, figures: Mapping[Measurement, float | None]
 ) -> Figure | None:
-    known = {each: value for each in sorted(measured, key=lambda each: each.batch) if (value := of(each)) is not None}
-    if same := next((each for each in known if _is(each, architecture, precision)), None):
-        return Figure(known[same], Source.MEASURED, same.label)
-    related = [each for each in known if _is_rung_of(each, architecture)] or list(known)
-    scales = {each: scale for each in related if (scale := _scale(each, architecture, precision))}
-    nearest = most_similar(scales)
-    if nearest is None:
+    """Energy is scaled like time, so this serves for both."""
+    known = {each: value for each, value in figures.items() if value is not None}
+    for each, value in known.items():
+        if each.architecture.spec == architecture.spec and each.precision == precision:
+            return Figure(value, Source.MEASURED, each.label)
+    rungs = [each for each in known if _is_rung_of(each, architecture)]
+    comparable = dict[str, Measurement]()
+    for each in rungs or (each for each in known if each.precision == precision):
+        comparable.setdefault(f"{each.architecture.spec} {each.precision}", each)
+    timed = {name: known[each] for name, each in comparable.items() if known[each]}
+    if not timed:
         return None
-    scale = scales[nearest]
-    kind = "as between a fleet's rungs" if _is_rung_of(nearest, architecture) else "by multiply-adds"
-    return Figure(known[nearest] * scale, Source.PREDICTED, f"{nearest.label}, times {scale:.3g} {kind}")
-
-
-def _is(each: Measurement, architecture: Architecture, precision: Precision) -> bool:
-    return each.architecture.spec == architecture.spec and each.precision == precision
+    expected_ms = {name: _expected_ms(each, architecture) for name, each in comparable.items()}
+    expected_ms[_WANTED] = predicted_ms(OTHER, architecture, precision, next(iter(known)).kernels)
+    model = CostModel(OTHER, expected_ms, timed)
+    basis = model.basis_of(_WANTED, timed)
+    labels = " and ".join(comparable[name].label for name in basis)
+    kind = "as between a fleet's rungs" if rungs else "by multiply-adds"
+    scaling = f"{labels}, times {max(basis.values()):.3g} {kind}"
+    return Figure(model.inference_at(_WANTED).time_ms, Source.PREDICTED, scaling)
 
 
 def _is_rung_of(each: Measurement, architecture: Architecture) -> bool:
     return at_any_size(each.architecture.spec) == at_any_size(architecture.spec)
 
 
-def _scale(each: Measurement, architecture: Architecture, precision: Precision) -> float | None:
-    """Return this model's time relative to the measured one, or None if they are not comparable."""
-    if _is_rung_of(each, architecture):
-        ours = relative_size(each.architecture, architecture) * relative_time(architecture, precision, each.kernels)
-        return ours / relative_time(each.architecture, each.precision, each.kernels)
-    if each.precision == precision:
-        ours = predicted_ms(OTHER, architecture, precision, each.kernels)
-        return ours / predicted_ms(OTHER, each.architecture, precision, each.kernels)
-    return None
+def _expected_ms(each: Measurement, ladder: Architecture) -> float:
+    if not _is_rung_of(each, ladder):
+        return predicted_ms(OTHER, each.architecture, each.precision, each.kernels)
+    rung = Resized(each.precision.weight_bits, each.precision.activation_bits, each.architecture.input_shape[-1])
+    return predicted_ms(OTHER, ladder, rung, each.kernels)
+
+
+def _reading(architecture: Architecture, measured: Sequence[Measurement]) -> Figure | None:
+    """Reading depends mostly on the file, so the nearest input size stands for one that was not timed."""
+    shape = architecture.input_shape
+    timed = (each for each in measured if each.reading_ms)
+    nearest = min(timed, key=lambda each: dist(each.architecture.input_shape, shape), default=None)
+    if nearest is None or nearest.reading_ms is None:
+        return None
+    source = Source.MEASURED if nearest.architecture.input_shape == shape else Source.PREDICTED
+    return Figure(nearest.reading_ms, source, f"at {nearest.architecture.input_shape[-1]} pixels")

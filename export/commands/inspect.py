@@ -13,7 +13,7 @@ from export.commands.console import JsonOption, ModelArgument, PicturesOption, a
 from export.compare import Comparison, compare, require_alike
 from export.describe import Description, describe, identify
 from export.errors import ExportError
-from export.prediction import Figure, Measurement, Source, predict, read_measured
+from export.prediction import Figure, Measurement, Prediction, Source, predict, read_measured
 from export.usage import read_class_names
 from export.writer import parse, read_metadata
 from protocol.classifier import _regions
@@ -45,7 +45,8 @@ def inspect_model(
         bitfleet model inspect w4.onnx --measured monday.json
 
     With --measured, time and energy are those of the same network and precision in that file, or predicted from the
-    most similar one. Without it, only --json has an energy, which is modelled for a custom chip.
+    most similar one. So is the time to read a picture. Without it, only --json has an energy, which is modelled for a
+    custom chip.
     """
     data, architecture, precision = read_model(path)
     with about(path):
@@ -59,8 +60,7 @@ def inspect_model(
         typer.echo(json.dumps(asdict(description) | asdict(found), indent=1))
         return
     console().print(_layer_table(description))
-    say(f"a picture takes: latency {_figure_text(found.latency_ms, 'ms')}")
-    say(f"                 energy {_figure_text(found.energy_mj, 'mJ', 'a meter' if measured else '--measured')}")
+    _print_costs(found, is_measured=measured is not None)
     say(f"the file has {description.file_bytes:,} bytes and this metadata:")
     show({name: _abridged(name, value) for name, value in description.metadata.items()}, as_json=False)
 
@@ -91,6 +91,15 @@ def _layer_table(description: Description) -> Table:
     sums = (f"{total:,}", _millions(description.multiply_adds), _millions(description.bops))
     table.add_row(*(Text(cell, "bold") for cell in ("all", "", "", "", *sums, "")))
     return table
+
+
+def _print_costs(found: Prediction, *, is_measured: bool) -> None:
+    say(f"the network takes: latency {_figure_text(found.latency_ms, 'ms')}")
+    say(f"                   energy {_figure_text(found.energy_mj, 'mJ', 'a meter' if is_measured else '--measured')}")
+    if is_measured:
+        say(f"reading a picture: {_figure_text(found.reading_ms, 'ms', repr(spell('measure --data')))}")
+    if found.latency_ms and found.reading_ms:
+        say(f"a whole picture:   {found.latency_ms.value + found.reading_ms.value:.3g} ms")
 
 
 def _figure_text(figure: Figure | None, unit: str, needs: str = "--measured") -> str:

@@ -1,19 +1,16 @@
 """The cost model: what the network takes for one picture on a device, at any rung."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from math import log
 from statistics import median
-from typing import TypeVar
 
 from protocol.costs._ranges import predicted_range_ms
 from protocol.costs.boards import BOARDS, SHORT_NAMES, Board
 from protocol.costs.energy import MJ_PER_J
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Precision
-
-_Timing = TypeVar("_Timing")
 
 
 class Source(StrEnum):
@@ -60,18 +57,16 @@ class CostModel:
         energy_mj = self._extrapolate(self.measured_mj or self.modelled_mj, rung) or busy_mj
         return Inference(time_ms, energy_mj, Source.PREDICTED)
 
-    def _extrapolate(self, known: Mapping[str, float], rung: str) -> float | None:
+    def basis_of(self, rung: str, known: Iterable[str]) -> dict[str, float]:
+        """Return the known rungs that are most like `rung`, with the ratio to scale each by. Errors grow with it."""
         expected_ms = self.expected_ms
         ratios = {other: expected_ms[rung] / expected_ms[other] for other in known if other in expected_ms}
-        basis = most_similar(ratios)
-        if basis is None:
-            return None
-        return median(known[other] * ratio for other, ratio in ratios.items() if ratio == ratios[basis])
+        nearest = min(ratios.values(), key=lambda ratio: abs(log(ratio)), default=None)
+        return {other: ratio for other, ratio in ratios.items() if ratio == nearest}
 
-
-def most_similar(ratios: Mapping[_Timing, float]) -> _Timing | None:
-    """Choose the timing to predict from, given the ratio that each would be scaled by. Errors grow with the ratio."""
-    return min(ratios, key=lambda timing: abs(log(ratios[timing])), default=None)
+    def _extrapolate(self, known: Mapping[str, float], rung: str) -> float | None:
+        scaled = [known[other] * ratio for other, ratio in self.basis_of(rung, known).items()]
+        return median(scaled) if scaled else None
 
 
 def predict_on_board(short_name: str, network: Architecture, rung: Precision) -> Inference:
@@ -80,6 +75,13 @@ def predict_on_board(short_name: str, network: Architecture, rung: Precision) ->
     span_ms = predicted_range_ms(BOARDS[name], network, rung, kernels)
     best_case = CostModel(BOARDS[name], {str(rung): span_ms.low}).inference_at(str(rung))
     return replace(best_case, up_to=span_ms.ratio)
+
+
+def predict_reading(short_name: str, reading_ms: float, timed_on: Board) -> Inference:
+    """Predict the reading of a picture on a board from its time on another machine, by their published speeds."""
+    board = BOARDS[SHORT_NAMES[short_name][0]]
+    time_ms = reading_ms * timed_on.multiply_adds_per_s / board.multiply_adds_per_s
+    return Inference(time_ms, time_ms * board.core_w, Source.PREDICTED)
 
 
 def daily_j(picture_mj: float, pictures_per_day: float) -> float:

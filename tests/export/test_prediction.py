@@ -107,6 +107,18 @@ def test_latency_and_energy_may_rest_on_different_measurements() -> None:
     assert found.energy_mj.source is Source.PREDICTED
 
 
+def test_reading_is_shown_for_the_nearest_size(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "w8.onnx").write_bytes(model(W8A8))
+    timed = replace(measured([2.0], architecture=SMALL.spec), reading_ms=3.0)
+    (tmp_path / "run.json").write_bytes(written(document(timed)))
+    text = run("inspect", tmp_path / "w8.onnx", "--measured", tmp_path / "run.json")[1]
+    assert "reading a picture: 3 ms, measured" in text
+    assert "a whole picture:   5 ms" in text
+    larger = network_of(parse_rung("W8A8@16"), SMALL)
+    found = predict(larger, W8A8, read_measured(written(document(timed))))
+    assert found.reading_ms == Figure(3.0, Source.PREDICTED, "at 8 pixels")
+
+
 @pytest.mark.processes
 def test_inspect_tells_what_a_device_measured(run: Run, tmp_path: Path) -> None:
     """A real run of the agent's command, on a model of ours."""
