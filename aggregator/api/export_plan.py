@@ -6,8 +6,9 @@ from enum import StrEnum
 from typing import Annotated, Final
 
 from pydantic import Field
+from sqlalchemy import select
 
-from aggregator import ladder
+from aggregator import devices, ladder
 from aggregator.context import JobContext
 from aggregator.errors import CommandRefused, Fault
 from aggregator.ladder import activity, freshness, requests, status, work
@@ -22,16 +23,21 @@ from aggregator.rounds import eligibility
 from aggregator.settings.job import Job
 from aggregator.storage.job_state import stored_devices, stored_sums
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, Model
+from aggregator.storage.tables import TOP_RUNG, Device, Model
 from aggregator.tasks import failed_in_a_row, newest_round
 from aggregator.tasks.view import FleetView
 from export.writer import PREFIX, attach_metadata
 from protocol.cli.spelling import spell
+from protocol.costs._inference import predict_reading
+from protocol.costs.boards import BOARDS, SHORT_NAMES, board_of
 from protocol.model.precision import FP32, Precision
+from protocol.model.rungs import network_of, parse_rung
 from protocol.operators import onnx_file
 
 MOST_NAMED: Final = 100
 """Keeps the answer small in a large fleet."""
+_SAMPLED_DEVICES: Final = 100
+"""Enough for a median, and few enough to read for every poll."""
 _AT_WORK: Final = frozenset({Why.SOLVING, Why.MEASURING, Why.RECONNECTING})
 _HELD: Final = frozenset({Why.PAUSED, Why.ENDED, Why.DISK_FULL, Why.OFF_HOURS, Why.OLD_LEAF, Why.AFTER_FAILURE})
 
@@ -72,7 +78,7 @@ def plan(
     number = last.number if last else 0
     view = eligibility.fleet_view(session, context, number + 1) if context else None
     chosen = _of_ladder(session, job, order, view, after) if job.solves else _of_trained(session, job, order)
-    return replace(chosen, name=job.rung_name(chosen.rung), cost=order.cost(chosen.rung, job.network), round=number)
+    return replace(chosen, name=job.rung_name(chosen.rung), cost=_cost(session, job, order, chosen.rung), round=number)
 
 
 def with_card_facts(
@@ -82,6 +88,21 @@ def with_card_facts(
     present = onnx_file.metadata(model)
     facts = card_facts.of_version(session, row, rung, context) | freshness.card_facts(session, row)
     return attach_metadata(model, {key: value for key, value in facts.items() if PREFIX + key not in present})
+
+
+def _cost(session: JobSession, job: Job, order: Order, rung: str) -> BoardCost | None:
+    """Predict the reading from the median device. Those of the same board are preferred."""
+    cost = order.cost(rung, job.network)
+    if cost is None:
+        return None
+    side = network_of(parse_rung(rung), job.network).input_shape[-2]
+    sample = session.scalars(select(Device).where(devices.belongs(session)).order_by(Device.id).limit(_SAMPLED_DEVICES))
+    infos = (device.info_or_blank for device in sample)
+    reported = [(board_of(info.processor), mj) for info in infos if (mj := info.frame_mj_at(side))]
+    alike = [(board, mj) for board, mj in reported if board == BOARDS[SHORT_NAMES[cost.board][0]]]
+    readings = [predict_reading(cost.board, mj / board.core_w, board) for board, mj in alike or reported]
+    readings.sort(key=lambda reading: reading.time_ms)
+    return cost.with_reading(readings[len(readings) // 2]) if readings else cost
 
 
 def _of_trained(session: JobSession, job: Job, order: Order) -> ExportPlan:

@@ -1,13 +1,14 @@
 """The model that a user asks for: a rung, a precision, or whatever fits a board's limits."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import inf
+from typing import Self
 
 from aggregator.errors import CommandRefused, Fault
 from aggregator.models._possible_rungs import integer_bits, parse_possible, rungs_at_precision
 from aggregator.settings.job import Job
-from protocol.costs._inference import daily_j, predict_on_board
+from protocol.costs._inference import Inference, daily_j, predict_on_board
 from protocol.costs._limits import ENERGY, LATENCY, Limits
 from protocol.costs._ranges import as_range
 from protocol.costs.boards import BOARDS, SHORT_NAMES
@@ -21,7 +22,8 @@ from protocol.model.rungs import parse_rung
 class BoardCost:
     """What a rung is predicted to take on a board, from published figures. The energy is above idle power.
 
-    Time and energy are the best case, and may be `up_to` times as much.
+    The network's time and energy are the best case, and may be `up_to` times as much. Limits apply to them alone.
+    Reading is predicted from what the fleet's devices report for their pictures, and is None if none has.
     """
 
     board: str
@@ -29,11 +31,21 @@ class BoardCost:
     j_per_day: float
     inferences: int
     up_to: float = 1.0
+    reading_ms: float | None = None
+    reading_j_per_day: float | None = None
 
     def __str__(self) -> str:
         daily = f"{as_range(self.j_per_day, self.up_to)} J for {self.inferences:,} a day"
         time = f"{as_range(self.latency_ms, self.up_to)} ms per inference"
-        return f"{time}, and {daily}, on {self.board} (predicted)"
+        network = f"{time}, and {daily}, on {self.board} (predicted)"
+        if self.reading_ms is None or self.reading_j_per_day is None:
+            return network
+        whole_ms = as_range(self.latency_ms, self.up_to, plus=self.reading_ms)
+        whole_j = as_range(self.j_per_day, self.up_to, plus=self.reading_j_per_day)
+        return f"{network}. With reading pictures like this fleet's, that is {whole_ms} ms and {whole_j} J (predicted)"
+
+    def with_reading(self, reading: Inference) -> Self:
+        return replace(self, reading_ms=reading.time_ms, reading_j_per_day=daily_j(reading.energy_mj, self.inferences))
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,9 +26,9 @@ class Span(NamedTuple):
         return " to ".join(dict.fromkeys(ends))
 
 
-def as_range(value: float, up_to: float) -> str:
-    """Format a figure that may be `up_to` times as much."""
-    return f"{value:,.1f}" if up_to == 1 else str(Span(value, up_to * value))
+def as_range(value: float, up_to: float, plus: float = 0.0) -> str:
+    """Format a figure that may be `up_to` times as much, `plus` a fixed part."""
+    return f"{value + plus:,.1f}" if up_to == 1 else str(Span(value + plus, up_to * value + plus))
 
 
 def predicted_range_ms(board: Board, network: Architecture, rung: Precision, kernels: str) -> Span:

@@ -3,6 +3,7 @@
 import json
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
 from types import SimpleNamespace
@@ -10,6 +11,7 @@ from types import SimpleNamespace
 import bitfleet
 import httpx
 import pytest
+from bitfleet.local.stand_in import BIRTH
 from support.fleets.api_contexts import ADMIN, api_context_of, client_of, is_problem, run_command
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import PICTURES, Ladder
@@ -21,10 +23,11 @@ from aggregator import cli
 from aggregator.commands import export_rung
 from aggregator.ladder import requests
 from aggregator.merge.global_model import base_payload
-from aggregator.models.export_order import Order
+from aggregator.models.export_order import BoardCost, Order
 from aggregator.policy.reasons import Why
 from aggregator.pretrained import credit, network
-from aggregator.storage.tables import KeyValue, Model
+from aggregator.storage.records import DeviceInfo
+from aggregator.storage.tables import Device, KeyValue, Model
 from export import cli as export_cli
 from protocol import networks
 from protocol.errors import ExpectedError
@@ -193,6 +196,18 @@ def test_limits_select_by_the_predicted_cost() -> None:
         assert Order(board="pi4", budget=budget, inferences=2000).select(RUNGS, resnet) == RUNGS[2:]
     assert str(Order(board="pi4").cost("W8A8", resnet)).startswith("112 to 158 ms per inference, and 104 to 146 J")
     assert Order(precision="w4a4").select(RUNGS, resnet) == RUNGS[2:4]
+
+
+@pytest.mark.scenario
+def test_a_boards_cost_has_the_reading_that_devices_report(ladder: Ladder, http: httpx.Client) -> None:
+    assert from_server(http, "--board", "pi4")["cost"]["reading_ms"] is None
+    with ladder.fleet.context.store.transaction() as session:
+        for name, processor, frame_mj in (("a", "Raspberry Pi 4", 37.0), ("b", "x86_64", 900.0)):
+            device = session.get_one(Device, name)
+            device.info = DeviceInfo.of(replace(BIRTH, processor=processor, frame_mj=frame_mj))
+    cost = from_server(http, "--board", "pi4")["cost"]
+    assert (cost["reading_ms"], cost["reading_j_per_day"]) == pytest.approx((40, 37))
+    assert "With reading pictures like this fleet's" in str(BoardCost(**cost))
 
 
 @pytest.mark.scenario
