@@ -18,8 +18,20 @@ from aggregator.models import _timing_store, evaluation
 from aggregator.policy.accuracy import Basis
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.tables import Device
+from protocol.costs._day import Day, Part
+from protocol.costs._inference import daily_j
 from protocol.errors import Forged
-from protocol.wire._ladder import PATH, SIGNATURE_HEADER, LadderListing, TimingFile, request_bytes
+from protocol.model.architecture import Architecture
+from protocol.model.rungs import network_of, parse_rung
+from protocol.wire._ladder import (
+    MAX_JOULES,
+    PATH,
+    SIGNATURE_HEADER,
+    LadderListing,
+    PlannedPart,
+    TimingFile,
+    request_bytes,
+)
 from protocol.wire.signing import VerifyKey
 
 timing: Final = APIRouter()
@@ -36,17 +48,43 @@ def timing_files(api: ApiDep, name: DeviceName, signature: _Signature) -> Respon
     except (AggregatorError, BlobError, OSError) as error:
         raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, getattr(error, "strerror", str(error))) from error
     device = _member(api.fleet, name, signature)  # it may have been revoked while the files were made
+    context = api.fleet.jobs[job]
+    listing = listing_for(device, _with_accuracies(context, files), context.job.network)
+    return Response(api.sign_listing(listing), media_type=BINARY, headers={"Cache-Control": "no-store"})
+
+
+def listing_for(device: Device, files: tuple[TimingFile, ...], network: Architecture) -> LadderListing:
+    days = {each.rung: _day_without_network(device, each.rung, network) for each in files}
     limit_j = allowance.for_model_j(device)
-    listing = LadderListing(
-        files=_with_accuracies(api.fleet.jobs[job], files),
+    return LadderListing(
+        files=tuple(replace(each, day=_parts(days[each.rung])) for each in files),
         pictures_per_day=allowance.pictures_per_day(device),
         has_budget=limit_j is not None,
         j_per_day=limit_j or 0.0,
         max_latency_ms=device.info_or_blank.max_latency_ms,
         smallest_budget=advice.smallest(device),
         rest_mj=device.info_or_blank.frame_mj,
+        budget_j=min(MAX_JOULES, (allowance.above_idle_j(device) or 0.0) + _idle_board_j(device)),
     )
-    return Response(api.sign_listing(listing), media_type=BINARY, headers={"Cache-Control": "no-store"})
+
+
+def _day_without_network(device: Device, rung: str, network: Architecture) -> Day:
+    pictures = allowance.pictures_per_day(device)
+    side = network_of(parse_rung(rung), network).input_shape[-2]
+    return Day(
+        pictures,
+        idle_board=Part(_idle_board_j(device)),
+        idle_agent=Part(allowance.expected_waiting_j(device)),
+        reading=Part(daily_j(device.info_or_blank.frame_mj_at(side), pictures)),
+    )
+
+
+def _idle_board_j(device: Device) -> float:
+    return allowance.idle_j(device) if allowance.budget_of(device).includes_idle else 0.0
+
+
+def _parts(day: Day) -> tuple[PlannedPart, ...]:
+    return tuple(PlannedPart(name, min(MAX_JOULES, part.joules), part.source.value) for name, part in day.parts.items())
 
 
 def _with_accuracies(context: JobContext, files: tuple[TimingFile, ...]) -> tuple[TimingFile, ...]:

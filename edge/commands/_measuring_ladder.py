@@ -22,6 +22,7 @@ from protocol.cli._spinner import spinner_or_lines
 from protocol.cli.os_errors import describe
 from protocol.cli.progress import StepTimer
 from protocol.cli.terminal import console, say
+from protocol.costs._day import Day, Part
 from protocol.errors import ProtocolError
 from protocol.operators import onnx_file
 
@@ -72,8 +73,8 @@ def is_exact_model(path: Path) -> bool:
         return False
 
 
-def ladder_rows(settings: Config, alone: WithoutFleet | None, *, stderr: bool) -> tuple[list[Row], Limits | None]:
-    """Return the ladder with its limits, or else only the models at hand. Raises NoModel if there is neither."""
+def ladder_rows(settings: Config, alone: WithoutFleet | None, *, stderr: bool) -> tuple[list[Row], Ladder | None]:
+    """Return the rows with their ladder, or else only the models at hand. Raises NoModel if there is neither."""
     if alone and alone.learned:
         at_hand = [Row(alone.learned.name, alone.learned.read_bytes(), in_use=True)]
     else:
@@ -98,7 +99,7 @@ def ladder_rows(settings: Config, alone: WithoutFleet | None, *, stderr: bool) -
         ]
     if (folder := next(iter(ladder.files.values())).parent).exists():
         say(f"the ladder's files, which are only for timing, are in {folder}", stderr=stderr)
-    return (_with_model_in_use(rows, at_hand[0]) if at_hand else rows), ladder.limits
+    return (_with_model_in_use(rows, at_hand[0]) if at_hand else rows), ladder
 
 
 def _ladder(settings: Config, alone: WithoutFleet | None, at_hand: list[Row], stack: ExitStack) -> Ladder | None:
@@ -111,8 +112,14 @@ def _ladder(settings: Config, alone: WithoutFleet | None, at_hand: list[Row], st
     if alone is None:
         return None
     files = alone.ladder_files(at_hand[0].architecture if at_hand else "", stack.enter_context(ladder_folder()))
-    j_per_day = None if settings.own_budget.is_mains else above_idle_j(settings.own_budget, settings.idle_w)
-    return Ladder(files, Limits(settings.inferences_per_day, j_per_day, settings.max_latency_ms or None))
+    limits = Limits(settings.inferences_per_day, None, settings.max_latency_ms or None)
+    budget = settings.own_budget
+    if budget.is_mains:
+        return Ladder(files, limits)
+    left_j = above_idle_j(budget, settings.idle_w)
+    idle_day = Day(limits.pictures_per_day, idle_board=Part(budget.j_per_day - left_j))
+    limits = replace(limits, j_per_day=left_j, budget_j=budget.j_per_day)
+    return Ladder(files, limits, days=dict.fromkeys(files, idle_day))
 
 
 def _with_model_in_use(rows: list[Row], in_use: Row) -> list[Row]:

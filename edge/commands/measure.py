@@ -119,18 +119,18 @@ def measure(
     plan_of = partial(measuring.plan_of, seconds, windows, usual if threads is None else threads, quick=quick)
     plan = plan_of()  # wrong options are rejected before any download
     unnamed = None
-    limits = None
+    ladder = None
     if not models and train is None:
         alone = getattr(context, "obj", None)
-        unnamed, limits = _measuring_ladder.ladder_rows(settings, alone, stderr=stderr)
-        plan = plan_of(is_ladder=limits is not None)
+        unnamed, ladder = _measuring_ladder.ladder_rows(settings, alone, stderr=stderr)
+        plan = plan_of(is_ladder=ladder is not None)
     subjects = measuring.subjects_of(
         settings, plan, models or [], precision, batch, train, train_batch, unnamed, pixels
     )
     document = measuring.measured(
         subjects, settings, plan, quick=quick, keeps_windows=seconds is not None, stderr=stderr
     )
-    document = with_reading(document, settings.data, limits)
+    document = with_reading(document, settings.data, ladder)
     measuring.report(document, json_file, plot, as_markdown=markdown)
     if not document.complete:
         raise typer.Exit(130)

@@ -2,7 +2,7 @@
 
 from math import inf
 
-from edge.measure._marks import Mark, as_judged, daily_j, daily_j_text, marks_of
+from edge.measure._marks import Mark, as_judged, joules_text, marks_of, occasional_ms, total_j
 from edge.measure.document import Document, Limits, Measured
 
 
@@ -23,7 +23,7 @@ def answer_of(document: Document) -> str:
 
 def _choice(rungs: list[Measured], limits: Limits) -> str:
     """The rungs are in the ladder's order, from the top."""
-    cheapest = min(rungs, key=lambda each: daily_j(each, limits) or inf)
+    cheapest = min(rungs, key=lambda each: total_j(each, limits) or inf)
     if limits.j_per_day is None and limits.max_latency_ms is None:
         return f"There is no limit, so every rung fits. The cheapest is {_described(cheapest, limits)}."
     fitting = [each for each in rungs if Mark.FITS in marks_of(each, limits)]
@@ -44,9 +44,9 @@ def _name(subject: Measured) -> str:
 def _described(subject: Measured, limits: Limits) -> str:
     latency = as_judged(subject).latency
     assert latency is not None
-    figures = [f"{latency.p50_ms:.3g} ms", f"{daily_j_text(subject, limits) or 0} J a day for the network"]
+    figures = [f"{latency.p50_ms:.3g} ms", f"{joules_text(total_j(subject, limits)) or 0} J a day in all"]
     if limits.max_latency_ms is not None and subject.after_pause_ms:
-        figures.insert(1, f"{subject.after_pause_ms:.3g} after a pause")
+        figures[0] = f"{occasional_ms(as_judged(subject)):.3g} ms after a pause"
     if subject.facts.accuracy is not None:
         figures.append(f"{subject.facts.accuracy:.0%} accuracy")
     return f"{_name(subject)}: {', '.join(figures)}"

@@ -1,7 +1,7 @@
 """The ladder that `bitfleet measure` times when no file is named, and how a device gets it from its aggregator."""
 
 import json
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
@@ -21,9 +21,11 @@ from edge.storage._public import FleetContact
 from edge.storage.files import has_digest
 from edge.storage.temporary import temporary_folder
 from protocol.cli._user_cache import cache_location
+from protocol.costs._day import PART_NAMES, Day, Part
+from protocol.costs._inference import Source
 from protocol.errors import ProtocolError
 from protocol.model.rungs import parse_rung
-from protocol.wire._ladder import PATH, SIGNATURE_HEADER, LadderListing, TimingFile, decode_listing
+from protocol.wire._ladder import PATH, SIGNATURE_HEADER, LadderListing, PlannedPart, TimingFile, decode_listing
 from protocol.wire.schema import MAX_MAP_BYTES
 from protocol.wire.signing import VerifyKey
 from protocol.wire.topics import check_name
@@ -38,11 +40,15 @@ class NoLadder(MeasureError):
 
 @dataclass(frozen=True, slots=True)
 class Ladder:
-    """A file for fp32 and for each rung, from the top, the limits that choose among them, and measured accuracies."""
+    """A file for fp32 and for each rung, from the top, the limits that choose among them, and measured accuracies.
+
+    `days` are the device's days as planned, by rung. `measure` replaces their network with its own timings.
+    """
 
     files: Mapping[str, Path]
     limits: Limits
     accuracies: Mapping[str, float] = field(default_factory=dict)
+    days: Mapping[str, Day] = field(default_factory=dict)
 
 
 @contextmanager
@@ -90,12 +96,28 @@ def ladder_of_fleet(
             raise NoLadder(str(unreachable(url, error))) from error
         except (DownloadError, ProtocolError) as error:
             raise NoLadder(f"aggregator {url}: {error}") from error
-    j_per_day = listing.j_per_day if listing.has_budget else None
+    return ladder_of_listing(listing, files)
+
+
+def ladder_of_listing(listing: LadderListing, files: Mapping[str, Path]) -> Ladder:
+    days = {each.rung: _day(each.day, listing.pictures_per_day) for each in listing.files if each.day}
     accuracies = {each.rung: each.accuracy for each in listing.files if each.accuracy >= 0}
     limits = Limits(
-        listing.pictures_per_day, j_per_day, listing.max_latency_ms or None, listing.smallest_budget, listing.rest_mj
+        pictures_per_day=listing.pictures_per_day,
+        j_per_day=listing.j_per_day if listing.has_budget else None,
+        max_latency_ms=listing.max_latency_ms or None,
+        smallest_budget=listing.smallest_budget,
+        rest_mj=listing.rest_mj,
+        budget_j=listing.budget_j if listing.has_budget and days else None,
     )
-    return Ladder(files, limits, accuracies)
+    return Ladder(files, limits, accuracies, days)
+
+
+def _day(planned: Sequence[PlannedPart], pictures: int) -> Day:
+    """A newer aggregator may know more parts and sources."""
+    sources = {source.value: source for source in Source}
+    parts = {each.name: Part(each.joules, sources.get(each.source, Source.PREDICTED)) for each in planned}
+    return Day(pictures, **{name: part for name, part in parts.items() if name in PART_NAMES})
 
 
 def _listing(http: urllib3.PoolManager, contact: FleetContact) -> LadderListing:

@@ -7,7 +7,9 @@ from math import ceil, floor
 from edge.measure.document import Limits, Measured
 from edge.measure.per_call import CallEnergy, Latency
 from edge.measure.subject import Kind
-from protocol.costs import _inference, _limits
+from protocol.costs import _limits
+from protocol.costs._day import Day, Part
+from protocol.costs._inference import Source, daily_j
 from protocol.costs._limits import ENERGY, LATENCY
 from protocol.wire.messages import EnergySource
 
@@ -41,19 +43,34 @@ def accuracy_of(subject: Measured) -> str:
     return "" if subject.facts.accuracy is None else f"{subject.facts.accuracy:.0%}"
 
 
-def daily_j(subject: Measured, limits: Limits) -> float | None:
-    subject = as_judged(subject)
-    if subject.energy is None or subject.energy.planned_mj is None or subject.facts.kind is not Kind.INFERENCE:
+def day_of(subject: Measured, limits: Limits) -> Day | None:
+    """Return a row's whole day, with the network as it is judged. None if that energy is not known."""
+    energy = as_judged(subject).energy
+    if energy is None or energy.planned_mj is None or subject.facts.kind is not Kind.INFERENCE:
         return None
-    return _inference.daily_j(subject.energy.planned_mj / subject.facts.batch, limits.pictures_per_day)
+    pictures = limits.pictures_per_day
+    network = Part(daily_j(energy.planned_mj / subject.facts.batch, pictures), Source(energy.source.value))
+    planned = subject.day or Day(pictures, reading=Part(daily_j(limits.rest_mj, pictures)))
+    return replace(planned, network=network)
 
 
-def daily_j_text(subject: Measured, limits: Limits) -> str:
+def budget_j(limits: Limits) -> float | None:
+    """Return what a day may take. An earlier release's limits cover only the pictures."""
+    if limits.budget_j is not None or limits.j_per_day is None:
+        return limits.budget_j
+    return limits.j_per_day + daily_j(limits.rest_mj, limits.pictures_per_day)
+
+
+def total_j(subject: Measured, limits: Limits) -> float | None:
+    day = day_of(subject, limits)
+    return None if day is None else day.total_j
+
+
+def joules_text(joules: float | None) -> str:
     """Round to three significant digits, or up to whole joules. The text is empty if the energy is not known."""
-    needed_j = daily_j(subject, limits)
-    if needed_j is None:
+    if joules is None:
         return ""
-    return f"{ceil(needed_j):,}" if needed_j >= 100 else f"{needed_j:.3g}"
+    return f"{ceil(joules):,}" if joules >= 100 else f"{joules:.3g}"
 
 
 def marks_of(subject: Measured, limits: Limits | None) -> list[Mark]:
@@ -64,11 +81,11 @@ def marks_of(subject: Measured, limits: Limits | None) -> list[Mark]:
 
 
 def _verdicts(subject: Measured, limits: Limits) -> list[Mark]:
-    needed_j = daily_j(subject, limits)
+    needed_j = total_j(subject, limits)
     if subject.latency is None or needed_j is None or (limits.j_per_day is None and limits.max_latency_ms is None):
         return []
     needs = {ENERGY: needed_j, LATENCY: occasional_ms(subject)}
-    exceeded = _limits.Limits(limits.j_per_day, limits.max_latency_ms).broken(needs)
+    exceeded = _limits.Limits(budget_j(limits), limits.max_latency_ms).broken(needs)
     return [Mark.OVER_BUDGET if name == ENERGY else Mark.TOO_SLOW for name in exceeded] or [Mark.FITS]
 
 
@@ -78,10 +95,7 @@ def occasional_ms(subject: Measured) -> float:
 
 
 def described_limits(limits: Limits) -> str:
-    day = f"A day has {limits.pictures_per_day:,} pictures"
-    budget = "and there is no budget"
-    if limits.j_per_day is not None:
-        budget = f"for which the budget leaves {floor(limits.j_per_day):,} J"
-        budget += f" after a planned {limits.rest_mj:,.1f} mJ for reading each" if limits.rest_mj else ""
-    latency = "" if limits.max_latency_ms is None else f" A picture may take {limits.max_latency_ms:g} ms."
-    return f"{day}, {budget}.{latency}"
+    allowed_j = budget_j(limits)
+    budget = "there is no budget" if allowed_j is None else f"may take {floor(round(allowed_j, 3)):,} J"
+    latency = "" if limits.max_latency_ms is None else f" The network may take {limits.max_latency_ms:g} ms."
+    return f"A day has {limits.pictures_per_day:,} pictures, and {budget}.{latency}"

@@ -15,6 +15,7 @@ from edge.measure.per_call import Baseline, CallEnergy, Latency, WarmUp
 from edge.measure.subject import ADDED_LATER, Facts
 from edge.meters.base import Description
 from edge.storage.files import write_atomic
+from protocol.costs._day import Day
 from protocol.costs.backends import CPU
 from protocol.errors import ExpectedError
 from protocol.wire.messages import EnergySource
@@ -89,6 +90,8 @@ class Measured:
     after_pause_ms: float | None = field(default=None, metadata=ADDED_LATER)
     peak_bytes: int | None = field(default=None, metadata=ADDED_LATER)
     reading_ms: float | None = field(default=None, metadata=ADDED_LATER)
+    day: Day | None = field(default=None, metadata=ADDED_LATER)
+    """The device's whole day with this model. Only the rows of a ladder have one."""
 
     @property
     def marked_label(self) -> str:
@@ -121,7 +124,9 @@ class Limits:
     smallest_budget: str = field(default="", metadata=ADDED_LATER)
     """What the device's aggregator advises; empty without a fleet."""
     rest_mj: float = field(default=0.0, metadata=ADDED_LATER)
-    """What each picture takes besides the network. `j_per_day` is what that leaves."""
+    """What each picture takes besides the network in use. `j_per_day` is what that leaves."""
+    budget_j: float | None = field(default=None, metadata=ADDED_LATER)
+    """What the total of a row's day may be. Earlier releases give only what is left for the network."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,16 @@ from pathlib import Path
 from typing import Final
 from xml.sax.saxutils import escape
 
-from edge.measure._marks import accuracy_of, as_judged, daily_j, described_limits, marks_of, model_of, occasional_ms
+from edge.measure._marks import (
+    accuracy_of,
+    as_judged,
+    budget_j,
+    day_of,
+    described_limits,
+    marks_of,
+    model_of,
+    occasional_ms,
+)
 from edge.measure.document import Document, Limits, Measured
 from edge.measure.subject import MeasureError
 from protocol.cli.text import printable
@@ -122,9 +131,12 @@ def _limits_ms(subjects: Sequence[Measured], limits: Limits | None) -> list[dict
     rows: list[dict[str, float]] = [{} for _ in subjects]
     if limits is None:
         return rows
+    allowed_j = budget_j(limits)
     for row, subject in zip(rows, subjects, strict=True):
-        if limits.j_per_day is not None and subject.latency and (needed_j := daily_j(subject, limits)):
-            row["budget"] = subject.latency.p50_ms * limits.j_per_day / needed_j
+        day = day_of(subject, limits)
+        if allowed_j is not None and subject.latency and day and day.network.joules:
+            left_j = max(0.0, allowed_j - day.total_j + day.network.joules)
+            row["budget"] = subject.latency.p50_ms * left_j / day.network.joules
         if limits.max_latency_ms is not None:
             steady_share = (
                 subject.latency.p50_ms / occasional_ms(subject) if subject.latency and subject.after_pause_ms else 1

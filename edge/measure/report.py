@@ -11,7 +11,16 @@ from rich.console import Group, RenderableType
 
 from edge.measure._answer import answer_of
 from edge.measure._disturbance import MUCH_WAITING, disturbance  # noqa: F401 (a released name)
-from edge.measure._marks import accuracy_of, as_judged, daily_j_text, described_limits, marks_of, model_of
+from edge.measure._marks import (
+    accuracy_of,
+    as_judged,
+    day_of,
+    described_limits,
+    joules_text,
+    marks_of,
+    model_of,
+    total_j,
+)
 from edge.measure._whole_picture import describe_picture_figures, picture_figures
 from edge.measure.compare import Comparison, Verdict, within
 from edge.measure.conditions import Moment
@@ -20,6 +29,7 @@ from edge.measure.per_call import CallEnergy
 from edge.meters.power import ROUGH
 from protocol.cli.terminal import Table, shown
 from protocol.cli.text import markdown, markdown_table, plural
+from protocol.costs._day import PART_NAMES
 from protocol.wire.messages import EnergySource
 
 COLOURS = {Verdict.FASTER: "green", Verdict.SLOWER: "red", Verdict.UNKNOWN: "yellow"}
@@ -34,8 +44,10 @@ def table(document: Document) -> RenderableType:
     title = f"{document.conditions.board}, {_title(document)}"
     limits = [] if document.limits is None else [shown(described_limits(document.limits))]
     whole: list[RenderableType] = []
+    if days := _whole_days(document):
+        whole.append(_filled(*days))
     if pictures := _whole_pictures(document):
-        whole = [_filled(*pictures), shown(describe_picture_figures(document))]
+        whole += [_filled(*pictures), shown(describe_picture_figures(document))]
     return Group(shown(f"{title}; milliseconds and millijoules of one call, {_ABOVE_IDLE}"), figures, *limits, *whole)
 
 
@@ -44,6 +56,20 @@ def _filled(columns: _Row, rows: list[_Row]) -> Table:
     for row in rows:
         figures.add_row(*row)
     return figures
+
+
+def _whole_days(document: Document) -> tuple[_Row, list[_Row]] | None:
+    """List the parts that take energy. None if only the network does."""
+    limits = document.limits
+    days = {each.label: day for each in document.subjects if limits and (day := day_of(each, limits))}
+    names = [name for name in PART_NAMES if any(day.parts[name].joules for day in days.values())]
+    if len(names) < 2:
+        return None
+    rows = []
+    for label, day in days.items():
+        joules = [*(day.parts[name].joules for name in names), day.total_j]
+        rows.append((f"with {label.removesuffix(', batch 1')}", *map(joules_text, joules)))
+    return ("J a day", *(PART_NAMES[name] for name in names), "total"), rows
 
 
 def _whole_pictures(document: Document) -> tuple[_Row, list[_Row]] | None:
@@ -58,6 +84,8 @@ def summary(document: Document) -> str:
     lines = [f"**{markdown(document.conditions.board)}, {_title(document)}**", ""]
     lines += [f"- {line}" for line in _conditions(document)]
     lines += ["", markdown_table(*_columns_and_rows(document, markdown))]
+    if days := _whole_days(document):
+        lines += ["", markdown_table(*days)]
     if pictures := _whole_pictures(document):
         lines += ["", markdown_table(*pictures), "", describe_picture_figures(document)]
     compared = [f"- {one.second} against {one.first}: {one.sentence}" for one in within(document)]
@@ -152,7 +180,7 @@ def _rung_rows(document: Document, limits: Limits, escape: Callable[[str], str])
             _TIMES[0]: next(_times(subject)),
             "speed-up": _speed_up(judged, subject),
             **_energy_cells(judged, subject),
-            "J/day": daily_j_text(subject, limits) or _number(None),
+            "J/day": joules_text(total_j(subject, limits)) or _number(None),
             "remarks": ", ".join(marks_of(measured, limits)),
             "model": escape(model_of(subject)) if subject.facts.in_use else "",  # the other files are only for timing
         }

@@ -17,18 +17,30 @@ SIGNATURE_HEADER: Final = "X-Bitfleet-Signature"
 TIMING_ONLY: Final = "timing_only"
 """The key in the metadata of a file that is as fast as a rung, but has learned no classes."""
 UNMEASURED: Final = -1.0
+MAX_JOULES: Final = 1e15
+_JOULES: Final = Real(0, MAX_JOULES)
 _REQUEST: Final = b"bitfleet/1 timing files"
 _ANSWER: Final = b"bitfleet/1 ladder"
 
 
 @dataclass(frozen=True, slots=True)
+class PlannedPart:
+    """A part of a device's day, with the names of `protocol.costs._day`."""
+
+    name: str = key(1, Text(32))
+    joules: float = key(2, _JOULES)
+    source: str = key(3, Text(16))
+
+
+@dataclass(frozen=True, slots=True)
 class TimingFile:
-    """A file for a rung, or for `fp32`, and the accuracy that the fleet has measured for that rung."""
+    """A file for a rung, or for `fp32`, the accuracy that the fleet has measured, and the device's day at that rung."""
 
     rung: str = key(1, Text(16))
     digest: bytes = key(2, DIGEST)
     size_bytes: int = key(3, Int(1, MAX_PAYLOAD_BYTES))
     accuracy: float = key(4, Real(UNMEASURED, 1), UNMEASURED)
+    day: tuple[PlannedPart, ...] = key(5, Sequence(Record(PlannedPart), 16), ())
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,15 +52,18 @@ class LadderListing:
         max_latency_ms: 0 for no limit.
         smallest_budget: the smallest that works, as the aggregator words it; empty if it is unknown.
         rest_mj: what was taken from the budget for each picture besides the network.
+        budget_j: what the total of a file's `day` may be, if it `has_budget`. It replaces `j_per_day` and `rest_mj`,
+            which remain for older agents.
     """
 
     files: tuple[TimingFile, ...] = key(1, Sequence(Record(TimingFile), 64))
     pictures_per_day: int = key(2, Int(0, 1 << 62))
     has_budget: bool = key(3, Flag())
-    j_per_day: float = key(4, Real(0, 1e15))
+    j_per_day: float = key(4, _JOULES)
     max_latency_ms: float = key(5, Real(0, 1e9))
     smallest_budget: str = key(6, Text(128), "")
     rest_mj: float = key(7, ENERGY, 0.0)
+    budget_j: float = key(8, _JOULES, 0.0)
 
 
 def request_bytes(aggregator: VerifyKey, device: str) -> bytes:

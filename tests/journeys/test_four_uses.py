@@ -143,6 +143,8 @@ def test_only_a_member_gets_the_ladder_and_its_own_limits(fleet: PhotoFleet, tmp
     ladder = ladder_of_fleet(settings, contact, tmp_path)
     assert 0 < ladder.limits.j_per_day <= 90_000
     assert "J/day" in ladder.limits.smallest_budget
+    assert ladder.limits.budget_j == 90_000
+    assert ladder.days["W8A8"].idle_agent.joules > 0
     whole = ladder.files["fp32"].read_bytes()
     ladder.files["fp32"].write_bytes(whole[:100])
     assert ladder_of_fleet(settings, contact, tmp_path).files["fp32"].read_bytes() == whole

@@ -51,12 +51,12 @@ def test_the_installed_model_takes_the_place_of_its_rung(tmp_path: Path, monkeyp
     monkeypatch.setenv("BITFLEET_CACHE", cache)
     install(tmp_path)
     settings = Config(state_dir=tmp_path, device="pi", budget_j_per_day=40.0, max_latency_ms=9.0)
-    rows, limits = ladder_rows(settings, WithoutFleet(two_files, None), stderr=True)
+    rows, ladder = ladder_rows(settings, WithoutFleet(two_files, None), stderr=True)
     assert [(row.name, row.rung, row.in_use) for row in rows] == [
         ("fp32.onnx", "fp32", False),
         ("version 7", "W8A8", True),
     ]
-    assert limits == Limits(1000, 40.0, 9.0)
+    assert ladder.limits == Limits(1000, 40.0, 9.0, budget_j=40.0)
 
 
 def test_without_the_ladder_the_installed_model_is_still_timed(tmp_path: Path, capsys) -> None:
@@ -124,7 +124,7 @@ def test_the_table_the_plot_and_the_document_have_the_marks(tmp_path: Path) -> N
     assert "| W8A8 | 5 | 4.0 |" in summary(run)
     assert "| 1 | in use, fits | version 7, ResNet18 |" in summary(run)
     write_plot(tmp_path / "ladder.svg", run)
-    for text in (">budget<", "0.5 mJ modelled, in use, fits", "version 7, ResNet18", "for which the budget leaves 3 J"):
+    for text in (">budget<", "0.5 mJ modelled, in use, fits", "version 7, ResNet18", "and may take 3 J"):
         assert text in (tmp_path / "ladder.svg").read_text()
     jsonschema.validate(json.loads(json.dumps(asdict(run))), closed_schema())
 

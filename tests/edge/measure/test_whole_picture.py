@@ -1,26 +1,30 @@
 """`measure` shows and judges what a picture takes from its file, and after a pause."""
 
 import io
+import json
 import mmap
 from dataclasses import replace
 from pathlib import Path
 
+import jsonschema
 import numpy as np
 import pytest
 from PIL import Image
 from rich.console import Console
-from support.inputs.measure_support import document, measured
+from support.inputs.measure_support import closed_schema, document, measured
 from support.servers.mqtt_client import eventually
 
 from edge.machine.board import work_mj
 from edge.machine.memory import peak_growth_bytes
+from edge.measure._ladder import Ladder
 from edge.measure._marks import Mark, marks_of
 from edge.measure._whole_picture import with_reading
-from edge.measure.document import Limits
+from edge.measure.document import Limits, read_document, write_document
 from edge.measure.history import entries_of
 from edge.measure.pictures import pictures_for
 from edge.measure.report import summary
 from protocol.cli import _spinner
+from protocol.costs._day import Day, Part
 
 QUICK = replace(measured([0.01] * 3, rung="W8A8", architecture="resnet18:input=3x32x32"), after_pause_ms=0.03)
 
@@ -35,13 +39,35 @@ def pictures(tmp_path: Path) -> Path:
 
 
 def test_reading_is_shown_and_taken_from_the_budget_once(pictures: Path) -> None:
-    run = with_reading(document(QUICK), pictures, Limits(1000, 1e6, None))
+    run = with_reading(document(QUICK), pictures, Ladder({}, Limits(1000, 1e6, None)))
     reading_ms = run.subjects[0].reading_ms
     assert run.limits.j_per_day == pytest.approx(1e6 - work_mj(reading_ms / 1000), abs=1e-6)
     assert f"| {reading_ms:.4g} | 0.01 | {reading_ms + 0.01:.4g} |" in summary(run)
     assert "a lower rung saves little" in summary(run)
-    of_fleet = Limits(1000, 40.0, None, rest_mj=7.0)
-    assert with_reading(document(QUICK), pictures, of_fleet).limits == of_fleet
+    assert run.limits.budget_j == 1e6
+    assert run.subjects[0].day.total_j == pytest.approx(0.5 + work_mj(reading_ms / 1000))
+
+
+def test_an_older_aggregators_reading_applies_to_every_rung(pictures: Path) -> None:
+    run = with_reading(document(QUICK), pictures, Ladder({}, Limits(1000, 40.0, None, rest_mj=7.0)))
+    assert run.limits == Limits(1000, 40.0, None, rest_mj=7.0, budget_j=47.0)
+    assert "| with W8A8 | 7 | 0.5 | 7.5 |" in summary(run)
+
+
+def test_each_rung_shows_its_whole_day(pictures: Path, tmp_path: Path) -> None:
+    smaller = replace(QUICK, label="W4A4, batch 1", facts=replace(QUICK.facts, rung="W4A4", precision="W4A4"))
+    days = {rung: Day(1000, idle_agent=Part(30), reading=Part(joules)) for rung, joules in (("W8A8", 9), ("W4A4", 4))}
+    ladder = Ladder({}, Limits(1000, 0.0, None, rest_mj=9.0, budget_j=35.0), days=days)
+    run = with_reading(document(QUICK, smaller), pictures, ladder)
+    assert [marks_of(each, run.limits) for each in run.subjects] == [[Mark.OVER_BUDGET], [Mark.FITS]]
+    for text in (
+        "| J a day | idle agent | reading pictures | network | total |",
+        "| with W4A4 | 30 | 4 | 0.5 | 34.5 |",
+    ):
+        assert text in summary(run)
+    write_document(tmp_path / "run.json", run)
+    assert read_document(tmp_path / "run.json") == run
+    jsonschema.validate(json.loads((tmp_path / "run.json").read_text()), closed_schema())
 
 
 def test_a_folder_without_classes_can_be_timed(pictures: Path) -> None:
