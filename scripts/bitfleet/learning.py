@@ -33,7 +33,7 @@ from edge.daemon.birth import abilities
 from edge.daemon.pictures import TRY_S
 from edge.data.dataset import DataError
 from edge.data.load import open_source
-from edge.data.source import LabelledPictures
+from edge.data.source import LabelledPictures, StoredFiles
 from edge.training.process import NO_TRAINER, can_train
 from export.blas import one_thread
 from protocol.classifier._unsorted import is_ambiguous, is_left_unlabelled
@@ -74,11 +74,11 @@ def learn(
         best: compare the networks, fine-tune one if that is promising, and return the most accurate model within
             the limits. After Ctrl-C, it returns the best so far.
         minutes: the longest time for that search; 15 by default.
-        budget: joules per day for `inferences` pictures. The most accurate rung within the limits is chosen.
+        budget: the network's joules per day for `inferences` pictures. The most accurate rung that fits is chosen.
         inferences: pictures per day.
-        max_ms: the longest time for one picture.
+        max_ms: the network's longest time for one picture.
         board: choose by the predicted costs on this board, such as "pi4", instead of those on this machine.
-        rung: take this rung, such as "W4A4@96", instead of choosing by limits.
+        rung: take this rung, such as "W4A4@96" or one that the ladder lacks, instead of choosing by limits.
         all_rungs: also make the other rungs, for their accuracy. They are the model's `others`.
         train: also train the network's other layers. The result is kept if it passes validation. After Ctrl-C, it
             returns the last result that has, if there is one.
@@ -127,7 +127,8 @@ def learn(
             _start_model.warn(own, birth, steps, compares=best or train)
             named = None
             rung = rung if rung or budget or max_ms else _start_model.own_rung(own)
-        request = Request(data, _test_split(data, classes), replace(birth, classes=classes), board, rung)
+        files = source.pictures.paths if isinstance(source.pictures, StoredFiles) else ()
+        request = Request(data, _test_split(data, classes), replace(birth, classes=classes), board, rung, files=files)
         fleets = LocalFleets(request, path_of(start) if start else None, flips, steps, stack, classes)
         if best:
             search = Search(fleets, minutes or USUAL_MINUTES, on_model or (lambda _: None))

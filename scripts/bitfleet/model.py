@@ -184,6 +184,8 @@ class Rung:
     name: str = ""
     accuracy: Accuracy | None = None
     """None if `learn` did not make this rung."""
+    reading: Measurement | None = None
+    """What one of your files takes before the network, which is all that `cost` covers. None if there are no files."""
 
     def __str__(self) -> str:
         return f"{self.precision}@{self.pixels}"

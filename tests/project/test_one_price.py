@@ -1,23 +1,40 @@
 """Given the same timings and limits, every command finds the same cost and the same verdict."""
 
 from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from bitfleet.local import rung_costs
 from bitfleet.local.attempt import _fits
+from bitfleet.local.stand_in import BIRTH
 from bitfleet.model import Measurement, Rung
+from PIL import Image
+from support.inputs.measure_support import document as measured_document
 from support.inputs.measure_support import measured
 
-from aggregator.allocation import rungs
+from aggregator.allocation import allowance, rungs
 from aggregator.allocation.options import Common, Member, options_of
+from aggregator.api._timing_routes import listing_for
 from aggregator.models.export_order import Order
+from aggregator.storage.records import DeviceInfo
+from aggregator.storage.tables import Device
 from edge.board_check.synthetic import NETWORK, RUNGS
 from edge.measure import document
+from edge.measure._ladder import ladder_of_listing
 from edge.measure._marks import Mark, marks_of
+from edge.measure._whole_picture import with_reading
 from export import prediction
 from protocol import networks
+from protocol.costs._inference import predict_reading
 from protocol.costs._limits import Limits
+from protocol.costs.boards import board_of
+from protocol.costs.budget import Budget
 from protocol.model.rungs import network_of, parse_rung, precision_of
+from protocol.wire._ladder import LadderListing, TimingFile
+from protocol.wire.messages import FrameCost
+from protocol.wire.schema import from_map, to_map
+from protocol.wire.tasks import KEEPS_BUDGET
 
 RESNET = networks.parse(NETWORK)
 LADDER = tuple(map(parse_rung, RUNGS))
@@ -37,6 +54,49 @@ def test_inspect_predicts_what_the_allocator_does() -> None:
     for option in options_of(COMMON, replace(PI, latency_ms=timed_ms)):
         inspected = prediction.predict(*file_at(option.precision), timings)
         assert inspected.latency_ms.value == pytest.approx(option.inference.time_ms)
+
+
+def test_inspect_and_the_allocator_take_the_median_of_equally_similar_timings() -> None:
+    timed_ms = {"W4A4@96": 30.0, "W1A4@96": 20.0}  # without kernels, both are expected to take the same time
+    timings = [prediction.Measurement(name, *file_at(parse_rung(name)), 1, ms, None) for name, ms in timed_ms.items()]
+    top = options_of(COMMON, replace(PI, latency_ms=timed_ms, kernels=""))[0]
+    inspected = prediction.predict(*file_at(top.precision), timings).latency_ms
+    assert inspected.value == pytest.approx(top.inference.time_ms)
+    assert inspected.basis.startswith("W4A4@96 and W1A4@96, times")
+
+
+@pytest.mark.parametrize(("spare_j", "mark"), [(0.1, Mark.FITS), (-0.1, Mark.OVER_BUDGET)])
+@pytest.mark.parametrize(("rung", "reading_mj"), [("W8A8", 36.0), ("W4A4@96", 20.0)])
+def test_measure_counts_the_reading_that_the_fleet_does(rung: str, reading_mj: float, spare_j: float, mark) -> None:
+    reading = (FrameCost(96, 20.0), FrameCost(224, 36.0))
+    birth = replace(BIRTH, codecs=(KEEPS_BUDGET,), frame_mj=36.0, frame_costs=reading, inferences_per_day=1000)
+    device = Device(id="pi", info=DeviceInfo.of(birth))
+    needed_j = allowance.expected_waiting_j(device) + reading_mj + 0.5  # a measured row takes 0.5 mJ
+    allowance.set_budget(device, Budget(joules=needed_j + spare_j))
+    listing = listing_for(device, (TimingFile(rung, bytes(32), 1),), RESNET)
+    received = from_map(LadderListing, to_map(listing))
+    row = measured([5.0], rung=rung, architecture=file_at(parse_rung(rung))[0].spec)
+    run = with_reading(measured_document(row), None, ladder_of_listing(received, {}))
+    day = run.subjects[0].day
+    assert day.total_j == pytest.approx(needed_j)
+    assert marks_of(run.subjects[0], run.limits) == [mark]
+    assert (day.pictures_j <= allowance.for_answers_j(device)) is (mark is Mark.FITS)
+    assert listing.rest_mj == 36.0  # for older agents
+
+
+def test_learn_and_export_show_the_same_reading_beside_their_limits(tmp_path: Path) -> None:
+    Image.new("RGB", (640, 480)).save(tmp_path / "a.jpg")
+    order = Order(board="pi4", max_ms=1.01 * Order(board="pi4").cost("W8A8", RESNET).latency_ms)
+    cost = order.cost("W8A8", RESNET)
+    top = Rung("W8A8", 224, 0, Measurement(cost.latency_ms, cost.j_per_day, "predicted"))
+    learned = rung_costs.with_reading({"W8A8": top}, RESNET, [tmp_path / "a.jpg"], "pi4")["W8A8"]
+    assert learned.reading.energy_source == "predicted"
+    whole = cost.with_reading(predict_reading("pi4", learned.reading.latency_ms, board_of("Raspberry Pi 4")))
+    assert whole.reading_j_per_day == pytest.approx(learned.reading.energy_mj)
+    slow = cost.with_reading(predict_reading("pi4", 100.0, board_of("Raspberry Pi 4")))
+    assert order._allows(slow)
+    birth = SimpleNamespace(budget_j_per_day=0, max_latency_ms=order.max_ms, inferences_per_day=1000)
+    assert _fits(replace(learned, reading=Measurement(100.0, 100.0, "predicted")), birth)
 
 
 @pytest.mark.parametrize(("of_energy", "of_time", "fits"), [(1.01, 1.01, True), (0.99, 2, False), (2, 0.99, False)])

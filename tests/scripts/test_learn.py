@@ -334,11 +334,20 @@ def test_training_runs_and_is_reported(home: Path, model, tmp_path: Path, caplog
 
 
 @pytest.mark.scenario
-def test_only_the_rung_that_is_asked_for_is_trained(home: Path) -> None:
+@pytest.mark.parametrize("rung", ["W4A4@16", "W4A4@20"])  # the ladder lacks the second
+def test_only_the_rung_that_is_asked_for_is_trained(home: Path, rung: str) -> None:
     steps = []
-    options = {"rung": "W4A4@16", "train": True, "progress": lambda step, _: steps.append(step)}
+    options = {"rung": rung, "train": True, "progress": lambda step, _: steps.append(step)}
     assert bitfleet.learn(home / "pictures", start=home / "small", **options).precision == "W4A4"
-    assert {step.partition(",")[0] for step in steps if step.startswith("fine-tuning")} == {"fine-tuning at W4A4@16"}
+    assert {step.partition(",")[0] for step in steps if step.startswith("fine-tuning")} == {f"fine-tuning at {rung}"}
+
+
+@pytest.mark.scenario
+def test_a_rung_that_the_ladder_lacks_is_made_and_timed_with_its_reading(home: Path) -> None:
+    model = bitfleet.learn(home / "pictures", start=home / "small", rung="w2a4@20")
+    assert (model.precision, model.pixels) == ("W2A4", 20)
+    assert [str(rung) for rung in model.rungs if rung.accuracy] == ["W2A4@20"]
+    assert all(rung.reading.latency_ms > 0 for rung in model.rungs)
 
 
 @pytest.mark.scenario

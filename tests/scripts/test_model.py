@@ -138,7 +138,9 @@ def test_a_rung_is_taken_and_does_not_depend_on_the_test_folder(home: Path, ladd
     ("options", "message"),
     [
         ({"board": "pi9"}, "expected one of pi-zero-2, "),
-        ({"rung": "W3"}, "expected one of W8A8@32, W8A8@24"),
+        ({"rung": "W3"}, "has no precision 'W3': expected one of"),
+        ({"rung": "W4A4@64"}, "expected at most the network's 32 pixels"),
+        ({"rung": "fp32"}, "expected a quantized rung"),
         ({"rung": "W8A8", "max_ms": 5}, "only one of them"),
     ],
 )

@@ -48,15 +48,13 @@ def learn(
     minutes: Annotated[
         float | None, typer.Option(help="Stop that search after this time.", show_default=f"{USUAL_MINUTES:g}")
     ] = None,
-    budget: Annotated[float | None, typer.Option(help="Joules per day that the model may use.")] = None,
+    budget: Annotated[float | None, typer.Option(help="Joules per day that the network may use.")] = None,
     inferences: Annotated[int, typer.Option(help="Pictures per day that the budget must cover.")] = 1000,
-    max_ms: Annotated[float | None, typer.Option(help="Milliseconds that one picture may take.")] = None,
+    max_ms: Annotated[float | None, typer.Option(help="Milliseconds that the network may take for a picture.")] = None,
     board: Annotated[
         str | None, typer.Option(help=f"Use predictions for a board instead of timing here: {', '.join(SHORT_NAMES)}.")
     ] = None,
-    rung: Annotated[
-        str | None, typer.Option(help="Take this rung, such as W4A4@96, instead of giving a limit.")
-    ] = None,
+    rung: Annotated[str | None, typer.Option(help="Take any rung, such as W4A4@96, instead of giving a limit.")] = None,
     all_rungs: Annotated[
         bool, typer.Option("--all-rungs", help="Also write the other rungs, and show their accuracy.")
     ] = False,
@@ -186,6 +184,10 @@ def _print_rungs(model: Model, inferences: int) -> None:
     for each in model.networks:
         say(str(each), label="chosen" if each.chosen else "also tried")
     console().print(_table(model, inferences))
+    if reading := next((rung.reading for rung in model.rungs if rung.reading), None):
+        console().print(_table_of_whole_pictures(model, inferences))
+        basis = "is predicted from" if reading.energy_source == PREDICTED else "was timed on"
+        say(f"Reading {basis} a few of your files. The first table, and any limit, is for the network alone.")
 
 
 def _print_result(model: Model, file: Path, others: Mapping[str, str], report: Path | None, board: str | None) -> None:
@@ -250,5 +252,22 @@ def _table(model: Model, inferences: int) -> Table:
             f"{rung.size_bytes / 1e6:,.1f}",
             *(as_range(each, cost.up_to) for each in figures),
             "chosen" * is_chosen,
+        )
+    return table
+
+
+def _table_of_whole_pictures(model: Model, inferences: int) -> Table:
+    table = Table("whole picture", "reading, ms", "total, ms", "total, mJ", f"J per {inferences:,}")
+    for rung in model.rungs:
+        if rung.reading is None:
+            continue
+        cost = rung.cost
+        reading = rung.reading
+        table.add_row(
+            f"with {rung}",
+            f"{reading.latency_ms:,.1f}",
+            as_range(cost.latency_ms, cost.up_to, plus=reading.latency_ms),
+            as_range(cost.energy_mj, cost.up_to, plus=reading.energy_mj),
+            as_range(daily_j(cost.energy_mj, inferences), cost.up_to, plus=daily_j(reading.energy_mj, inferences)),
         )
     return table

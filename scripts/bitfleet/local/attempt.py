@@ -5,22 +5,26 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 
+from aggregator.context import JobContext
+from aggregator.errors import CommandRefused
+from aggregator.ladder import requests
 from aggregator.models.evaluation import Evaluation
-from aggregator.settings.job import TOP, Job
 from bitfleet.errors import Error
 from bitfleet.local._remembering_device import RememberingDevice
 from bitfleet.local._search_rules import WITHIN_LIMIT_SIGMAS, choose_result
 from bitfleet.local.in_process import Aggregator
-from bitfleet.local.rung_costs import PREDICTED, measured, predicted
+from bitfleet.local.rung_costs import PREDICTED, measured, predicted, with_reading
 from bitfleet.local.rung_maker import NoFit, RungMaker
 from bitfleet.local.steps import Steps
 from bitfleet.local.task_costs import TaskCosts
 from bitfleet.model import Measurement, Model, NetworkResult, Rung
 from bitfleet.selection import Splits
+from protocol.cli.spelling import spell
 from protocol.costs._inference import daily_j
 from protocol.costs._limits import ENERGY, LATENCY, Limits
 from protocol.model._rung_names import network_name, stored_name
 from protocol.model.architecture import Architecture
+from protocol.model.precision import FP32
 from protocol.wire.messages import Birth, Cost, EnergySource
 
 
@@ -37,6 +41,8 @@ class Request:
     board: str | None
     rung: str | None
     most_pixels: float = 0
+    files: Sequence[Path] = ()
+    """The pictures' files, if each has one. Their reading is timed, but no limit applies to it."""
 
 
 @dataclass(frozen=True)
@@ -102,11 +108,13 @@ class Attempt:
 
 def attempt(fleet: Aggregator, folder: Path, request: Request, steps: Steps) -> Attempt:
     """Run a new fleet until it has the rung to take. Raises NoFit, or Error for what no network would change."""
-    if isinstance(request.rung, str):
-        request = replace(request, rung=stored_name(request.rung, fleet.context.job.network))
+    network = fleet.context.job.network
     birth = request.birth
     classes = len(birth.classes)
-    _require_possible(fleet.context.job, classes, request.rung)
+    if classes > network.classes:
+        raise Error(f"{classes:,} classes: expected at most {network.classes:,}")
+    if request.rung is not None:
+        request = replace(request, rung=_request_rung(fleet.context, str(request.rung)))
     if request.board:
         rungs = predicted(fleet.context, request.board, classes, steps.begin)
     else:
@@ -114,6 +122,7 @@ def attempt(fleet: Aggregator, folder: Path, request: Request, steps: Steps) -> 
         after_pause = bool(birth.max_latency_ms)
         rungs = measured(fleet.context, request.data, classes, steps.begin, refresh=has_limit, after_pause=after_pause)
     _require_a_fit(list(rungs.values()), birth, request.board)
+    rungs = with_reading(rungs, network, request.files, request.board)
     birth = replace(birth, costs=tuple(_cost(name, each.cost) for name, each in rungs.items()))
     device = RememberingDevice(fleet, request.data, folder, birth, steps.on_event)
     maker = RungMaker(fleet, device, steps, request.splits, TaskCosts(has_test_pictures=request.splits is not None))
@@ -154,12 +163,15 @@ def _fits(rung: Rung, birth: Birth) -> bool:
     return not limits.broken({ENERGY: _j_per_day(rung, birth), LATENCY: rung.cost.latency_ms})
 
 
-def _require_possible(job: Job, classes: int, rung: str | None) -> None:
-    if classes > job.network.classes:
-        raise Error(f"{classes:,} classes: expected at most {job.network.classes:,}")
-    names = list(map(str, (TOP, *job.lower_rungs)))
-    if rung is not None and rung not in names:
-        raise Error(f"rung = {rung!r}: expected one of {', '.join(map(job.rung_name, names))}")
+def _request_rung(context: JobContext, typed: str) -> str:
+    """Ask for any rung that the network can have, and return its stored name."""
+    if stored_name(typed, context.job.network) == str(FP32):
+        advice = f"'{spell('export model.onnx --target float')}' converts a learned model to floats"
+        raise Error(f"rung = {typed!r}: expected a quantized rung, such as W8A8; {advice}")
+    try:
+        return requests.request_rung(context, typed)
+    except CommandRefused as error:
+        raise Error(str(error)) from error
 
 
 def _require_a_fit(rungs: Sequence[Rung], birth: Birth, board: str | None) -> None:

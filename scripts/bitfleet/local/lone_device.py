@@ -139,7 +139,7 @@ class LoneDevice:
         """Say why a fleet would withhold this rung, or warn about it. Empty if it would do neither."""
         context = self._fleet.context
         with context.store.reading() as session:
-            found = status.of_rungs(session, context.job)[rung]
+            found = status.of_rungs(session, context.job, [rung])[rung]
         name = context.job.rung_name(rung)
         if found.blocked_reason:
             return f"a fleet would not use {name}: {found.blocked_reason}"

@@ -4,8 +4,8 @@ import json
 import logging
 import platform
 import time
-from collections.abc import Callable, Iterator
-from dataclasses import asdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
@@ -13,6 +13,7 @@ from typing import Final
 import numpy as np
 
 from aggregator.context import JobContext
+from aggregator.ladder import requests
 from aggregator.models import backbone, quantizing
 from aggregator.models._timing_files import FITTED_INPUTS, roughly_quantized, with_classes  # noqa: F401 (a released name)
 from aggregator.pretrained import cache
@@ -20,13 +21,17 @@ from aggregator.settings.job import TOP
 from bitfleet.errors import Error
 from bitfleet.model import Measurement, Model, Rung
 from edge.inference.kernel_choice import describe_machine
+from edge.machine.board import processor, work_mj
+from edge.machine.stopwatch import MS_PER_S
+from edge.measure._reading import time_reading
 from edge.measure.pictures import pictures_or_noise
 from edge.meters.choose import AUTO, open_meter
-from protocol.costs._inference import predict_on_board
-from protocol.costs.boards import BOARDS, SHORT_NAMES
+from protocol.costs._inference import Inference, Source, predict_on_board, predict_reading
+from protocol.costs.boards import BOARDS, SHORT_NAMES, Board, board_of
 from protocol.model._rung_names import with_pixels
+from protocol.model.architecture import Architecture
 from protocol.model.precision import Precision
-from protocol.model.rungs import network_of, precision_of
+from protocol.model.rungs import network_of, parse_rung, precision_of
 
 OnStep = Callable[[str], object]
 PREDICTED: Final = "predicted"
@@ -49,7 +54,7 @@ def measured(
         str(after_pause),
         context.job.architecture,
         str(classes),
-        *map(str, context.job.lower_rungs),
+        *_rung_names(context),
         _conditions(),
     )
     rungs = _parsed(cache.cached(key, measure, refresh=refresh, is_lasting=lambda new: not _disturbance(_parsed(new))))
@@ -71,16 +76,43 @@ def _disturbance(rungs: dict[str, Rung]) -> str:
 
 def predicted(context: JobContext, board: str, classes: int, begin: OnStep) -> dict[str, Rung]:
     """Return the rungs by name, with the costs that a fleet expects of a board that has not measured them."""
-    idle_w = BOARDS[SHORT_NAMES[board][0]].idle_w
     network = context.job.network
     found = {}
     for rung, onnx in _files(context, _at_top(context, begin), classes):
-        inference = predict_on_board(board, network, rung)
-        total_mj = inference.energy_mj + idle_w * inference.time_ms
-        cost = Measurement(inference.time_ms, inference.energy_mj, PREDICTED, total_mj, up_to=inference.up_to)
+        cost = _measurement(predict_on_board(board, network, rung), BOARDS[SHORT_NAMES[board][0]])
         pixels = network_of(rung, network).input_shape[-1]
         found[str(rung)] = Rung(str(precision_of(rung)), pixels, len(onnx), cost, str(rung))
     return found
+
+
+def with_reading(
+    rungs: Mapping[str, Rung], network: Architecture, files: Sequence[Path], board: str | None
+) -> dict[str, Rung]:
+    """Add what it takes to read one of the files at each rung's size: timed here, and scaled for a `board`."""
+    shapes = {name: network_of(parse_rung(name), network).input_shape for name in rungs}
+    costs = {shape: _reading_cost(time_reading(files, shape), board) for shape in dict.fromkeys(shapes.values())}
+    return {name: replace(rung, reading=costs[shapes[name]]) for name, rung in rungs.items()}
+
+
+def _reading_cost(reading_ms: float, board: str | None) -> Measurement | None:
+    if not reading_ms:
+        return None
+    here = board_of(processor())
+    if board is None:
+        cost = Inference(reading_ms, work_mj(reading_ms / MS_PER_S), Source.MODELLED)
+        return _measurement(cost, here)
+    return _measurement(predict_reading(board, reading_ms, here), BOARDS[SHORT_NAMES[board][0]])
+
+
+def _measurement(cost: Inference, board: Board) -> Measurement:
+    total_mj = cost.energy_mj + board.idle_w * cost.time_ms
+    return Measurement(cost.time_ms, cost.energy_mj, cost.source.value, total_mj, up_to=cost.up_to)
+
+
+def _rung_names(context: JobContext) -> list[str]:
+    """Name the ladder's rungs, and any other that has been requested."""
+    with context.store.reading() as session:
+        return requests.all_rungs(session, context.job)
 
 
 def _conditions() -> str:
@@ -114,7 +146,7 @@ def _timed(
 def _files(context: JobContext, top: str, classes: int) -> Iterator[tuple[Precision, bytes]]:
     """Yield each rung with a file of its size and speed."""
     model = with_classes(context.models.read(top), classes)
-    for rung in context.job.rungs:
+    for rung in map(parse_rung, _rung_names(context)):
         yield rung, roughly_quantized(model, rung)
 
 
