@@ -332,9 +332,11 @@ def usual_job(given: Mapping[str, Any]) -> Job:
 
 def job_like(given: Mapping[str, Any], architecture: str, noted: Mapping[str, Any] | None = None) -> Job:
     """Return a job with the defaults that were `noted` for it, or else with those of a new pretrained one."""
-    filling = (
-        defaults.of_new(solves=True, starts=True, network=networks.parse(architecture)) if noted is None else noted
-    )
+    network = networks.parse(architecture)
+    if noted is None:
+        filling = defaults.of_new(solves=True, starts=True, network=network)
+    else:
+        filling = defaults.with_new_rungs(noted, network)
     table = {**given, "architecture": architecture}
     return defaults.fill(table, filling, lambda every: Job(**every), (ValueError, ProtocolError))
 
@@ -475,7 +477,7 @@ def _filled(table: dict[str, Any], start: Path | None, prefix: str, stored: Stor
                 stored_name(rung, network) if isinstance(rung, str) else rung for rung in table["precisions"]
             ]
         if stored is not None and not (moves and stored.architecture != table["architecture"]):
-            filling = defaults.of_stored(stored.defaults, table)
+            filling = defaults.with_new_rungs(defaults.of_stored(stored.defaults, table), network)
         else:
             filling = defaults.of_new(solves=solves, starts=start is not None, network=network)
             filling |= _defaults_of(start, solves=solves)

@@ -117,7 +117,7 @@ def _of_trained(session: JobSession, job: Job, order: Order) -> ExportPlan:
 def _of_ladder(session: JobSession, job: Job, order: Order, view: FleetView | None, after: int | None) -> ExportPlan:
     """The highest rung that fits is made first. A lower one is taken if it has measured better."""
     listed = list(dict.fromkeys([*requests.all_rungs(session, job), *job.top_precisions]))
-    fitting = order.select(order.unlisted_rungs(listed, job) or listed, job.network)
+    fitting = order.candidates(listed, job)
     released = versions.released(session)
     rows = released | {str(FP32): released[TOP_RUNG]}
     usable = [name for name in fitting if name in rows and _is_usable(session, rows[name])]

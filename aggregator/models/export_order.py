@@ -7,6 +7,7 @@ from typing import Self
 
 from aggregator.errors import CommandRefused, Fault
 from aggregator.models._possible_rungs import integer_bits, parse_possible, rungs_at_precision
+from aggregator.pretrained._default_ladders import before_extension
 from aggregator.settings.job import Job
 from protocol.costs._inference import Inference, daily_j, predict_on_board
 from protocol.costs._limits import ENERGY, LATENCY, Limits
@@ -97,6 +98,18 @@ class Order:
             raise CommandRefused(Fault.CONFLICT, f"nothing fits: the cheapest, {cheapest}, takes {costs[cheapest]}")
         return fitting
 
+    def candidates(self, listed: Sequence[str], job: Job) -> list[str]:
+        """Return the rungs that an export chooses among, in their order. Raises CommandRefused if there is none.
+
+        Programs expect a precision at the sizes that it had before the default ladder was extended, if one fits.
+        """
+        fitting = self.select(self.unlisted_rungs(listed, job) or listed, job.network)
+        if self.rung is None and self.precision is None:
+            return fitting
+        rungs = list(map(str, job.rungs))
+        new_sizes = set(map(_size, rungs)) - set(map(_size, before_extension(rungs, job.network)))
+        return [rung for rung in fitting if _size(rung) not in new_sizes] or fitting
+
     def cost(self, rung: str, network: Architecture) -> BoardCost | None:
         if self.board is None:
             return None
@@ -132,3 +145,7 @@ class Order:
                 " sleeps, give the joules a day that are left for inference",
             )
         return budget.j_per_day - (idle_j if budget.includes_idle else 0.0)
+
+
+def _size(rung: str) -> str:
+    return rung.partition("@")[2]

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Self
 
 from aggregator.errors import StartError
+from aggregator.pretrained._default_ladders import rungs_below
 from export._fine_tuning import START_FINE_TUNED, is_fine_tuned
 from export._read_back import EIGHT_BITS, ExportedModel, exported_facts, read_back
 from export.card_facts import PRETRAINED, PRETRAINED_LICENCE
@@ -86,9 +87,7 @@ class OwnModel:
         own = str(self.precision), width
         if own not in usual[1:] and (self.precision == EIGHT_BITS or self.precision.is_float):
             return []
-        below = usual[usual.index(own) + 1 :] if own in usual else ()
-        names = (name if pixels == width else f"{name}@{pixels}" for name, pixels in (own, *below))
-        return list(dict.fromkeys([str(EIGHT_BITS), *names]))
+        return rungs_below(usual, str(self.precision), width)
 
     def read(self) -> ExportedModel:
         """Raises StartError."""

@@ -1,4 +1,4 @@
-"""Default job settings for new fleets. A fleet keeps its initial defaults permanently.
+"""Default job settings for new fleets. A fleet keeps its initial defaults, and only gains rungs.
 
 `NEW_FLEET` may change between releases, so a fleet stores the values it started with and uses them at every restart.
 Older fleets that have no stored defaults use those of `Job`.
@@ -6,15 +6,13 @@ Older fleets that have no stored defaults use those of `Job`.
 
 from collections.abc import Callable, Iterator, Mapping
 from itertools import combinations
-from math import ceil
 from types import MappingProxyType
 from typing import Any, Final, TypeVar
 
-from aggregator.pretrained.layout import has_layout
+from aggregator.pretrained._default_ladders import default_rungs, extend_stored
 from aggregator.storage import entries
 from aggregator.storage.store import JobSession
 from protocol.model.architecture import Architecture
-from protocol.networks import pretrained_of
 
 NEW_FLEET: Final[Mapping[str, Any]] = MappingProxyType(
     {
@@ -49,7 +47,6 @@ SOLVED: Final[Mapping[str, Any]] = MappingProxyType(
     }
 )
 """Overrides for a solved classifier. Its backbone is already well trained, and `training_passes` limits the epochs."""
-PIXEL_STEP: Final = 8
 
 STARTED: Final[Mapping[str, Any]] = MappingProxyType(
     {"method": "oqfl+stored", "calibrate_every": 0, "learning_rate": 0.01}
@@ -65,29 +62,26 @@ def of_new(*, solves: bool, starts: bool, network: Architecture | None = None) -
         # Each flip would take as long as the pictures themselves.
         return {**NEW_FLEET, **SOLVED, **required_by(network), "turns": "none"}
     if solves:
-        return {"precisions": _ladder(network), **NEW_FLEET, **SOLVED}
+        return {"precisions": default_rungs(network), **NEW_FLEET, **SOLVED}
     return {**NEW_FLEET, **(STARTED if starts else {})}
 
 
 def required_by(network: Architecture | None) -> dict[str, Any]:
     """Return the defaults that must not be dropped, because those of `Job` are impossible with this network."""
-    return {"precisions": _ladder(network), "training_share": 0.0} if network and network.is_frozen else {}
-
-
-def _ladder(network: Architecture | None) -> list[str]:
-    """Return the default rungs, scaled to the network's input size."""
-    if network is None or not has_layout(network) or (known := pretrained_of(network.spec)) is None:
-        return ["W8A8", "W4A8"]
-    width = network.input_shape[-1]
-    step = network.layers[0].kernel if network.is_frozen else PIXEL_STEP  # a transformer takes whole patches
-    sizes = ((name, step * ceil(usual * width / (known.pixels * step))) for name, usual in known.ladder)
-    return list(dict.fromkeys(f"{name}@{pixels}" if pixels < width else name for name, pixels in sizes))
+    return {"precisions": default_rungs(network), "training_share": 0.0} if network and network.is_frozen else {}
 
 
 def of_stored(noted: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
     """Return an existing job's defaults. If the job predates the default gate, setting a gate turns calibration off."""
     excludes = given.get("gate_points") and "gate_points" not in noted
     return {key: value for key, value in noted.items() if not (excludes and key == "calibrate_every")}
+
+
+def with_new_rungs(noted: Mapping[str, Any], network: Architecture | None) -> dict[str, Any]:
+    """Add the rungs that the default ladder has gained since a job stored it. They cost nothing until one is needed."""
+    if network is None or "precisions" not in noted:
+        return dict(noted)
+    return {**noted, "precisions": extend_stored(noted["precisions"], network)}
 
 
 def note(session: JobSession, job: str, values: Mapping[str, Any]) -> None:

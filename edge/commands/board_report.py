@@ -36,7 +36,7 @@ from protocol.wire.messages import EnergySource
 NOTHING: Final = "–"
 SEND: Final = "please send us the report"
 _MODELS: Final = (
-    "The five default rungs were built on this board with random weights. They have the pretrained network's layers"
+    "The default rungs were built on this board with random weights. They have the pretrained network's layers"
     " and about its share of zeros. An *installed* model is the fleet's own. All pictures were synthetic."
 )
 _SOURCES: Final = (

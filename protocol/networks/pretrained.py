@@ -91,12 +91,13 @@ class PretrainedNetwork:
         sources: its known weights, the default first.
         imported: the spec of the default weights after import.
         pixels: the input width of its top rung.
-        ladder: the default rungs, as precisions with their input widths.
+        ladder: the default rungs, as precisions with their input widths, the most accurate first.
         likeness: the camera's thresholds.
         inference_cost: its speed on each board.
         training_cost: its speed in fine-tuning; None if it is frozen.
         noise_share: the least limit for `unknown`, as a share of noise's residual (`protocol.classifier._regions`).
             Most views of another fixed camera are within it, and most unrelated photographs are not.
+        earlier_ladder: that of earlier releases, if it differs. A fleet that has stored it gets `ladder`.
     """
 
     name: str
@@ -111,6 +112,7 @@ class PretrainedNetwork:
     inference_cost: InferenceCost
     training_cost: TrainingCost | None
     noise_share: float = 0.55
+    earlier_ladder: tuple[tuple[str, int], ...] = ()
 
     @property
     def is_frozen(self) -> bool:

@@ -141,9 +141,10 @@ RESNET18: Final = PretrainedNetwork(
     sources=(_WEIGHTS, _FORMER_WEIGHTS),
     imported="resnet18:width=1,stem=7x7,input=3x224x224,classes=1000,zero=114,crop=88",
     pixels=224,
-    # Each rung takes a half to two thirds of the time of the one above.
-    # There are two sizes at four bits, because on some processors fewer bits are no faster.
-    ladder=(("W8A8", 224), ("W8A8", 160), ("W4A4", 128), ("W4A4", 96), ("W1A4", 96)),
+    # Fewer pixels save time, and fewer bits mainly make the file smaller. So W1A4@96 is slower than the rung before it,
+    # and only for devices that cannot download or hold four bits.
+    ladder=(("W8A8", 224), ("W8A8", 160), ("W4A4", 128), ("W4A4", 96), ("W4A4", 64), ("W1A4", 96), ("W1A4", 64)),
+    earlier_ladder=(("W8A8", 224), ("W8A8", 160), ("W4A4", 128), ("W4A4", 96), ("W1A4", 96)),
     # In a trail camera's pictures, distances are half of those between pooled features.
     # With narrow activations, rounding alone moves features by 0.02.
     likeness=Likeness(at_eight_bits=0.008, with_narrow_activations=0.03),

@@ -14,7 +14,7 @@ def chosen_rungs(network, order, **settings):
     rungs = tuple(map(parse_rung, known.rungs))
     job = Job(known.imported, classifier=SOLVED, training_share=0.0, precisions=rungs, **settings)
     listed = list(map(str, job.rungs))
-    return order.select(order.unlisted_rungs(listed, job) or listed, job.network)
+    return order.candidates(listed, job)
 
 
 @pytest.mark.parametrize(
@@ -24,6 +24,10 @@ def chosen_rungs(network, order, **settings):
         ("resnet18", Order(rung="fp32@224"), "fp32"),
         ("resnet18", Order(precision="int8"), "W8A8 W8A8@160"),
         ("resnet18", Order(precision="INT4"), "W4A4@128 W4A4@96"),
+        ("resnet18", Order(precision="int1"), "W1A4@96"),
+        ("resnet18", Order(precision="int4", board="pi4", max_ms=20), "W4A4@64"),
+        ("resnet18", Order(board="pi4", max_ms=30), "W4A4@96 W4A4@64 W1A4@96 W1A4@64"),
+        ("resnet18", Order(rung="W1A4@64"), "W1A4@64"),
         ("resnet18", Order(precision="int3"), "W3A8@96"),
         ("resnet18", Order(rung="int2"), "W2A4@96"),
         ("resnet18", Order(precision="w2a4"), "W2A4@96"),
