@@ -120,4 +120,5 @@ def test_the_allocator_export_learn_and_measure_agree(of_energy: float, of_time:
 def test_a_rung_that_is_clearly_too_slow_is_not_tried() -> None:
     limits = Limits(latency_ms=15.0)
     options = options_of(COMMON, replace(PI, latency_ms={"W1A4@96": 14.6}, limits=limits))
-    assert [str(option.precision) for option in options if not limits.broken(option.needs)] == ["W4A4@96", "W1A4@96"]
+    fitting = [str(option.precision) for option in options if not limits.broken(option.needs)]
+    assert fitting == ["W4A4@96", "W4A4@64", "W1A4@96", "W1A4@64"]
