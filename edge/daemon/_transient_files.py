@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from edge.data.memory_limit import usable_memory_bytes
-from edge.storage.temporary import temporary_folder
+from edge.storage.temporary import remove_abandoned, temporary_folder
 from protocol.costs.training_memory import AGENT_BYTES
 
 SHARED_MEMORY: Final = Path("/dev/shm")  # noqa: S108 (each use creates a private folder in it)
@@ -21,6 +21,7 @@ def transient_folder(fallback: Path, file_bytes: int, trainer_bytes: int = 0) ->
     with ExitStack() as stack:
         folder = fallback
         with suppress(OSError):  # macOS has no such file system
+            remove_abandoned(SHARED_MEMORY)  # a killed agent's files would count as used space
             has_space = FREE_FACTOR * file_bytes <= shutil.disk_usage(SHARED_MEMORY).free
             if has_space and AGENT_BYTES + trainer_bytes + file_bytes <= usable_memory_bytes():
                 folder = stack.enter_context(temporary_folder(SHARED_MEMORY))

@@ -19,13 +19,18 @@ _NEW_S: Final = 60.0
 @contextmanager
 def temporary_folder(parent: Path | None = None) -> Iterator[Path]:
     """Yield a new folder, which is locked while it is in use. First remove those whose process is gone."""
-    for folder in Path(parent or gettempdir()).glob(f"{_PREFIX}*{_SUFFIX}"):
-        with suppress(OSError):
-            _remove_if_abandoned(folder)
+    remove_abandoned(Path(parent or gettempdir()))
     with ExitStack() as lock, TemporaryDirectory(_SUFFIX, _PREFIX, parent, ignore_cleanup_errors=True) as name:
         with suppress(OSError):  # on a file system without locks, nothing counts as abandoned
             lock.enter_context(_locked(Path(name)))
         yield Path(name)
+
+
+def remove_abandoned(parent: Path) -> None:
+    """Remove the temporary folders whose process is gone."""
+    for folder in parent.glob(f"{_PREFIX}*{_SUFFIX}"):
+        with suppress(OSError):
+            _remove_if_abandoned(folder)
 
 
 def _remove_if_abandoned(folder: Path) -> None:
