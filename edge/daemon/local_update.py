@@ -2,8 +2,8 @@
 
 import logging
 import time
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import sha256
@@ -25,7 +25,7 @@ from edge.storage.files import has_digest
 from edge.storage.lifecycle import Lifecycle
 from edge.storage.outbox import Entry
 from edge.training.process import FeaturesRequest, TrainingRequest
-from edge.training.task import Progress, TrainingResult, read_result, write_result
+from edge.training.task import Progress, TrainerError, TrainingResult, read_result, write_result
 from protocol import networks
 from protocol._plugins import PluginError
 from protocol.costs.training_memory import peak_bytes
@@ -103,14 +103,23 @@ def make_update(
     return entry
 
 
-def _folder_for_weights(device: Device, work: Work, offer: Offer) -> AbstractContextManager[Path]:
+@contextmanager
+def _folder_for_weights(device: Device, work: Work, offer: Offer) -> Iterator[Path]:
     """Choose where the base model and the result go. Each is at most as large as the base in floats."""
     if kind_of(offer) is not TaskKind.TUNE:
-        return nullcontext(work.folder)
+        yield work.folder
+        return
     network = networks.parse(offer.architecture)
     trainer_bytes = peak_bytes(network, parse_several(offer.precision), Method.parse(offer.method), offer.batch)
     trainer_bytes += device.journal.record.samples * prod(network.input_shape)
-    return transient_folder(work.folder, 2 * np.float32().nbytes * network.parameters, trainer_bytes)
+    with transient_folder(work.folder, 2 * np.float32().nbytes * network.parameters, trainer_bytes) as folder:
+        try:
+            yield folder
+        except (OSError, TrainerError) as error:
+            if folder.exists():
+                raise
+            detail = f"another program removed {folder} before the trainer had read the base model"
+            raise TaskDeclined(DeclineReason.DOWNLOAD_FAILED, detail) from error
 
 
 def _keep_sample(path: Path, offer: Offer, result: TrainingResult) -> None:

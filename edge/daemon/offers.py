@@ -40,8 +40,12 @@ RETRY_AFTER_S: Final = {
     DeclineReason.UNSUPPORTED: 3600.0,
 }
 """Short for temporary problems, longer for those that need the user or a different offer."""
+FULL_DISK_RETRY_S: Final = 20.0
+"""While the disk is full, an offer is declined before any work is done, so asking again is cheap."""
 NO_FAULT: Final = frozenset({DeclineReason.BUSY, DeclineReason.SLEEPING, DeclineReason.THROTTLED})
 """Reasons that are not errors."""
+_OF_FULL_DISK: Final = frozenset({DeclineReason.NO_SPACE, DeclineReason.DOWNLOAD_FAILED, DeclineReason.TRAINING_FAILED})
+"""What a task fails with, depending on the step at which the disk fills up."""
 
 
 def check_offer(device: Device, work_folder: Path, offer: Offer) -> None:
@@ -72,11 +76,14 @@ def check_offer(device: Device, work_folder: Path, offer: Offer) -> None:
         raise TaskDeclined(DeclineReason.NO_DATA, detail)
     if not (offer.features or can_train(offer.method)):
         raise TaskDeclined(DeclineReason.NO_TRAINER, NO_TRAINER)
-    free_bytes = shutil.disk_usage(work_folder).free
-    needed_bytes = SPACE_FACTOR * offer.base_bytes
-    if free_bytes < needed_bytes:
-        detail = f"{free_bytes} bytes free in {work_folder}, expected {needed_bytes}"
+    if detail := _objection_to_space(work_folder, offer):
         raise TaskDeclined(DeclineReason.NO_SPACE, detail)
+
+
+def _objection_to_space(folder: Path, offer: Offer) -> str:
+    free_bytes = shutil.disk_usage(folder).free
+    needed_bytes = SPACE_FACTOR * offer.base_bytes
+    return f"{free_bytes} bytes free in {folder}, expected {needed_bytes}" if free_bytes < needed_bytes else ""
 
 
 def has_valid_names(offer: Offer) -> bool:
@@ -115,6 +122,8 @@ def decline(
     level = logging.WARNING if reason in NO_FAULT else logging.ERROR
     log.log(level, "device %s, round %d: declined (%s): %s", context.device.name, offer.round, reason, detail)
     after_s = RETRY_AFTER_S[reason] if retry_after_s is None else retry_after_s
+    if reason in _OF_FULL_DISK and _objection_to_space(context.device.config.state_dir, offer):
+        after_s = min(after_s, FULL_DISK_RETRY_S)
     lacks_codec = not set(_plugins.SETTING.findall(offer.recipe)) <= set(_plugins.codec_stages())
     if lacks_codec and reason not in NO_FAULT:
         after_s = min(after_s, RETRY_AFTER_S[DeclineReason.BUSY])

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -13,8 +14,9 @@ from edge.training.reference.trainer import TorchLearner, train, use_threads
 from edge.training.task import Progress, Send, TrainerError, TrainingResult, Work, answer_with, serve
 
 
-def answer(request: dict[str, Any], threads: int, send: Send) -> None:
-    answer_with(partial(_train, device=request["torch_device"], compares=request["compares"]))(request, threads, send)
+def answer(request: dict[str, Any], threads: int, send: Send) -> Path | None:
+    train_on_device = partial(_train, device=request["torch_device"], compares=request["compares"])
+    return answer_with(train_on_device)(request, threads, send)
 
 
 def _train(work: Work, progress: Callable[[Progress], None], *, device: str, compares: bool) -> TrainingResult:

@@ -275,8 +275,8 @@ class Work:
 Train = Callable[[Work, Callable[[Progress], None]], TrainingResult]
 Send = Callable[[dict[str, Any]], None]
 """Sends the agent one answer."""
-Answer = Callable[[dict[str, Any], int, Send], None]
-"""Handles a request with the given number of threads, and writes its result."""
+Answer = Callable[[dict[str, Any], int, Send], Path | None]
+"""Handles a request with the given number of threads, and writes its result. It may return another path for that."""
 
 
 def serve_tasks(train: Train) -> None:
@@ -375,7 +375,7 @@ def _answered(line: str, threads: int, answer: Answer, send: Send) -> dict[str, 
     """Handle a request and return the final response, either `done` or `error`."""
     request = json.loads(line)
     try:
-        answer(request, request.get("threads", threads), send)
+        result_path = answer(request, request.get("threads", threads), send)
     except MemoryError as error:
         return _error(f"out of memory: {str(error) or 'an allocation failed'}")
     except (TrainerError, DataError, DamagedArrays, ProtocolError, OSError) as error:
@@ -385,10 +385,10 @@ def _answered(line: str, threads: int, answer: Answer, send: Send) -> dict[str, 
             return _error(f"out of memory: {error}")
         traceback.print_exc()
         return _error(f"{type(error).__name__}: {error}")
-    return {"event": "done", "result": request["result"]}
+    return {"event": "done", "result": str(result_path or request["result"])}
 
 
-def _train(request: dict[str, Any], threads: int, send: Send, train: Train) -> None:
+def _train(request: dict[str, Any], threads: int, send: Send, train: Train) -> Path:
     task = TrainingTask(**request["task"])
     result_path = Path(request["result"])
     folder = Path(request.get("folder", result_path.parent))
@@ -398,7 +398,15 @@ def _train(request: dict[str, Any], threads: int, send: Send, train: Train) -> N
     with Path(request["base"]).open("rb") as base:
         work = Work(task, StoredTensors(base), dataset, Path(request.get("model", "")), threads, folder)
         result = train(work, progress_sender(send))
-    write_result(result_path, replace(result, report=replace(result.report, classes=class_names)))
+    result = replace(result, report=replace(result.report, classes=class_names))
+    try:
+        write_result(result_path, result)
+    except OSError:  # shared memory may have filled up, and systemd empties it when its user logs out
+        if result_path.parent == folder:
+            raise
+        result_path = folder / result_path.name
+        write_result(result_path, result)
+    return result_path
 
 
 def _read_pictures(

@@ -1,6 +1,7 @@
 """Training and hanging shares hold up neither labels nor models. The agent is real, and the aggregator scripted."""
 
 import os
+import shutil
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,6 +20,7 @@ from support.servers.mqtt_client import eventually
 
 from edge.commands.codecs import last_update, measure
 from edge.config import Config
+from edge.daemon.offers import FULL_DISK_RETRY_S
 from edge.daemon.training_tasks import FEATURES_RETRY_S
 from edge.data.load import open_source
 from edge.machine.account import Account
@@ -363,3 +365,44 @@ def test_weights_pass_through_memory_if_they_fit_and_the_update_is_the_same(
         assert scene.accept("tight").digest == digest
         assert (work / BASE).exists()
         assert sample.error == pytest.approx(measure(last_update(work), "sign").error, rel=0.02)
+
+
+def test_training_outlives_its_folder_in_memory(scene: Scene, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    memory = tmp_path / "memory"
+    memory.mkdir()
+    monkeypatch.setattr("edge.daemon._transient_files.SHARED_MEMORY", memory)
+
+    def lose_folder_before(file: str, task: str) -> None:
+        with scene.holding(file):
+            scene.train(task, recipe="sign")
+            scene.waiter(file)
+            (folder,) = memory.iterdir()
+            shutil.rmtree(folder)
+
+    with scene.device.running(scene.config):
+        scene.aggregator.wait_for(Birth)
+        lose_folder_before(BASE, "early")
+        declined = scene.aggregator.wait_for(Decline)
+        assert (declined.reason, declined.retry_after_s) == (DeclineReason.DOWNLOAD_FAILED, 60)
+        lose_folder_before("result.msgpack", "late")
+        digest = scene.accept("late").digest
+        scene.train("undisturbed", recipe="sign")
+        assert scene.accept("undisturbed").digest == digest
+
+
+def test_a_full_disk_is_checked_again_soon(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    full = shutil.disk_usage(scene.held)._replace(free=0)
+    with scene.device.running(scene.config):
+        scene.aggregator.wait_for(Birth)
+        with scene.holding(BASE), monkeypatch.context() as disk:
+            scene.train("running")
+            trainer = scene.waiter(BASE)
+            disk.setattr(shutil, "disk_usage", lambda _: full)
+            trainer.kill()
+            declined = scene.aggregator.wait_for(Decline)
+            assert (declined.reason, declined.retry_after_s) == (DeclineReason.TRAINING_FAILED, FULL_DISK_RETRY_S)
+            scene.train("full")
+            declined = scene.aggregator.wait_for(Decline, lambda each: each.task == "full")
+            assert (declined.reason, declined.retry_after_s) == (DeclineReason.NO_SPACE, FULL_DISK_RETRY_S)
+        scene.train("roomy")
+        assert scene.accept("roomy").samples
