@@ -14,6 +14,7 @@ _COSTS: Final = {
     QUANTIZED: _SLOW_INFERENCE,
     BINARY: _SLOW_INFERENCE,  # the quantized kernels are only loaded together with these
     "edge.training.engine._kernels": "training the whole network needs PyTorch",
+    "edge.data._shrink": "reading a picture takes longer",
 }
 """The same for each extension alone."""
 REMEDY: Final = "install a released wheel, or run 'apt install gcc python3-dev' and install bitfleet again"

@@ -17,6 +17,7 @@ SLOW = "8-bit models take up to twice as long, and fewer bits save no time"
         ([BINARY], SLOW),
         ([BINARY, QUANTIZED], SLOW),
         ([ENGINE], "training the whole network needs PyTorch"),
+        (["edge.data._shrink"], "reading a picture takes longer"),
         ([QUANTIZED, ENGINE], COST),
     ],
 )

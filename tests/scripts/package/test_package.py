@@ -69,7 +69,7 @@ def test_a_slot_is_a_python_path_for_the_device(own: Path):
     assert (own / "site/edge/cli.py").read_bytes() == (ROOT / "edge/cli.py").read_bytes()
     assert not list(own.rglob("__pycache__"))
     assert {path.parent.name for path in own.glob("site/*/__init__.py")} == {"bitfleet", "edge", "protocol"}
-    assert [kernel.read_bytes()[18:20] for kernel in own.rglob("*.so")] == [b"\xb7\x00"] * 3  # EM_AARCH64
+    assert [kernel.read_bytes()[18:20] for kernel in own.rglob("*.so")] == [b"\xb7\x00"] * 4  # EM_AARCH64
     assert b"neon-dot" in (own / "site/edge/training/engine/_kernels.abi3.so").read_bytes()
 
 
@@ -87,6 +87,8 @@ typedef struct PyModuleDef Module;
 const long facts[] = {
     sizeof(PyObject), offsetof(PyObject, ob_type), Py_TPFLAGS_TUPLE_SUBCLASS, PYTHON_ABI_VERSION,
     sizeof(Py_buffer), offsetof(Py_buffer, buf), offsetof(Py_buffer, len), PyBUF_SIMPLE, PyBUF_WRITABLE,
+    offsetof(Py_buffer, itemsize), offsetof(Py_buffer, ndim), offsetof(Py_buffer, shape), offsetof(Py_buffer, strides),
+    PyBUF_ND, PyBUF_STRIDES,
     sizeof(PyMethodDef), offsetof(PyMethodDef, ml_flags), METH_VARARGS, METH_NOARGS, METH_O,
     sizeof(Module), offsetof(Module, m_name), offsetof(Module, m_size), offsetof(Module, m_methods),
 };

@@ -65,7 +65,7 @@ typedef struct {
     void *internal;
 } Py_buffer;
 
-enum { PyBUF_SIMPLE = 0, PyBUF_WRITABLE = 1 };
+enum { PyBUF_SIMPLE = 0, PyBUF_WRITABLE = 1, PyBUF_ND = 8, PyBUF_STRIDES = 24 };
 
 int PyObject_GetBuffer(PyObject *, Py_buffer *, int);
 void PyBuffer_Release(Py_buffer *);
