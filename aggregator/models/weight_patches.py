@@ -14,9 +14,9 @@ from aggregator.models.weight_prediction import Source
 from aggregator.storage.blobs import BlobError, BlobReader
 from aggregator.storage.store import JobSession, Store
 from aggregator.storage.tables import BaseStep, Export, Model
-from protocol.model.rungs import parse_rung, precision_of
+from protocol.model.rungs import DEFAULT_RUNG_COUNT, parse_rung, precision_of
 
-KEPT: Final = 8
+KEPT: Final = DEFAULT_RUNG_COUNT + 3
 """Patches in memory: one for each rung of the default ladder, and a few for devices that are new or behind."""
 _MAKING: Final = Lock()
 """All devices ask at the same moment, and only the first has to do the work."""

@@ -25,7 +25,7 @@ from export.version import installed_version
 from protocol.cli._user_cache import OFF, VARIABLE, cache_location  # noqa: F401 (released names)
 
 MAX_BYTES: Final = 400_000_000
-"""Enough for the seven rungs of the default network, of 30 MB each, and most of an earlier version."""
+"""Enough for the rungs of the default network, of 30 MB each, and most of an earlier version."""
 _MAX_ENTRY_BYTES: Final = 80_000_000
 """A transformer's rungs are larger. They take no time to make, and would displace those that do."""
 _SUBFOLDER: Final = "networks"

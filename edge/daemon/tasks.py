@@ -26,6 +26,7 @@ from protocol.codec.payload import Header, decode, encode_with_feedback
 from protocol.costs.energy import MOMENT_PICTURES
 from protocol.errors import ExpectedError, RemoteProtocolError
 from protocol.model.architecture import Tensors
+from protocol.model.rungs import DEFAULT_RUNG_COUNT
 from protocol.wire.messages import DeclineReason, Offer, Teacher
 from protocol.wire.signing import SigningKey
 from protocol.wire.tasks import TaskKind, base_content_of, content_of, is_tuning, update_architecture
@@ -34,7 +35,7 @@ BASE_FILE: Final = "base.msgpack"
 """The base model that a task begins from."""
 FEATURES_SUFFIX: Final = ".features.onnx"
 """The suffix of a model file used only for features. The name starts with the backbone's and the file's digests."""
-FEATURES_FILES: Final = 4
+FEATURES_FILES: Final = DEFAULT_RUNG_COUNT
 """How many such files are kept: one for each other rung of the default ladder, and for a backbone on trial."""
 TEACHER_FILE: Final = "teacher"
 """Not used here. Programs that were written for earlier releases may import it."""

@@ -13,11 +13,12 @@ from typing import Final
 from edge.storage.files import HELD_OUT_FILE, write_atomic
 from protocol.classifier import _held_out_patch
 from protocol.errors import RemoteProtocolError
+from protocol.model.rungs import DEFAULT_RUNG_COUNT
 
 SUFFIX: Final = ".classifiers"
 FILES_PER_BACKBONE: Final = 3
 """A task may still need one version while the device installs the next ones."""
-MOST_FILES: Final = 5 * FILES_PER_BACKBONE
+MOST_FILES: Final = (DEFAULT_RUNG_COUNT + 1) * FILES_PER_BACKBONE
 """For each rung of the default ladder, and for a backbone on trial."""
 _FETCHING: Final = Lock()
 """A task and the installed model often need the same classifiers at the same time."""

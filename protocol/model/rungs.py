@@ -16,6 +16,8 @@ LISTED_FAMILIES: Final = tuple(
 )
 """A device lists those of these families that it knows among its codecs."""
 LEAST_UNTRAINED_BITS: Final = 4
+DEFAULT_RUNG_COUNT: Final = len(networks.DEFAULT_NETWORK.ladder)
+"""Rungs in use learn each label in turn, so a cache that holds fewer of them than this may miss every time."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,11 +25,12 @@ from protocol.classifier import feature_sums
 from protocol.classifier._conflicts import Conflict, Examiner, HoldOutCodes
 from protocol.classifier._sides import PAIR, Sides
 from protocol.classifier.feature_sums import FeatureSums
+from protocol.model.rungs import DEFAULT_RUNG_COUNT
 
 CONTRADICTS: Final = "its labels contradict those of the other devices"
 STALE_SHARE: Final = 0.25
 """A verdict is reached again when this share of the devices has sent new sums since."""
-KEPT_TOTALS: Final = 4
+KEPT_TOTALS: Final = DEFAULT_RUNG_COUNT
 """One for each rung of the default ladder. Each takes 8 MB."""
 
 Combine = Callable[[FeatureSums], FeatureSums]

@@ -19,7 +19,7 @@ from export.check import export_model
 from protocol.classifier.feature_sums import fold_of
 from protocol.model.initial import initial_tensors
 from protocol.model.precision import Precision
-from protocol.networks import resnet18
+from protocol.networks import DEFAULT_NETWORK, resnet18
 
 SHAPE = (3, 32, 32)
 NETWORK = resnet18(width=0.0625, input_shape=SHAPE, classes=3)
@@ -201,13 +201,16 @@ def test_a_source_without_a_usable_picture_is_rejected_with_its_reason(
 
 
 @pytest.mark.scenario
-def test_files_of_former_precisions_are_removed(
+def test_files_are_kept_for_the_default_ladder_and_one_candidate(
     tmp_path: Path, pictures: Path, compute: Callable[..., tuple[Features, list[float]]]
 ) -> None:
-    precisions = ["W1A8", "W2A8", "W3A8", "W4A8", "W5A8", "W6A8", "W8A8"]
-    for precision in precisions:
-        compute(pictures, write_model(tmp_path / f"{precision}.onnx", precision))
-    assert sorted(path.stem.partition("-")[0] for path in tmp_path.glob("*.features")) == precisions[1:]
+    seeds = range(len(DEFAULT_NETWORK.ladder) + 2)
+    former, *in_use = (write_model(tmp_path / f"{seed}.onnx", seed=seed) for seed in seeds)
+    for file in (former, *in_use):
+        compute(pictures, file)
+    assert len(list(tmp_path.glob("*.features"))) == len(in_use)
+    assert not any(compute(pictures, file)[1] for file in in_use)
+    assert compute(pictures, former)[1]
 
 
 def test_the_index_of_pixels_reads_each_record_once(
