@@ -32,7 +32,7 @@ from protocol.model.method import DEFAULT_METHOD, Method
 from protocol.model.precision import FP32, MAX_PROFILES, Precision
 from protocol.model.rungs import Resized, needs_training, network_of
 from protocol.privacy import votes
-from protocol.wire.messages import MAX_HELPERS
+from protocol.wire.messages import MAX_HELPERS, MAX_RUNGS
 
 _TIME: Final = r"([01]?[0-9]|2[0-3]|24(?=:00)):([0-5][0-9])"
 DAY_MIN: Final = 24 * 60
@@ -208,7 +208,8 @@ class Job:
         _require("calibrate_last", self.calibrate_last, measured, f"true with method {self.method}")
         distinct = 0 < len(set(self.precisions)) == len(self.precisions)
         _require("precisions", precisions, distinct, "at least one, each once")
-        _require("precisions", precisions, len(self.precisions) <= MAX_PROFILES, f"at most {MAX_PROFILES}")
+        most = MAX_RUNGS if self.solves and not self.sharing_rungs else MAX_PROFILES  # a payload has them all otherwise
+        _require("precisions", precisions, len(self.precisions) <= most, f"at most {most}")
         for precision in self.precisions:
             try:
                 require_supported(precision, nested=self.network.nested, frozen=self.network.is_frozen)

@@ -1,5 +1,6 @@
 """The default ladder fits any input size, and a fleet that stored an earlier one gains the new rungs."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -77,3 +78,11 @@ def test_every_input_size_has_a_valid_ladder(pixels: int) -> None:
 )
 def test_a_start_file_has_no_rung_that_is_larger_than_itself(precision: str, pixels: int, expected: str) -> None:
     assert rungs_below(DEFAULT_NETWORK.ladder, precision, pixels) == expected.split()
+
+
+def test_a_ladder_has_room_for_more_rungs_unless_they_share_a_training() -> None:
+    job = narrow(224)
+    longer = [*default_rungs(job.network), "W8A8@128", "W8A8@96", "W8A8@64", "fp32"]
+    assert len(replace(job, precisions=longer).precisions) == len(longer)
+    with pytest.raises(ValueError, match="at most 8"):
+        replace(job, precisions=longer, method="mqat")
