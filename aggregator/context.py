@@ -250,7 +250,7 @@ class JobContext:
         hold_out_error: why they could not be read again after a change.
         start: what its first version came from, if the settings name it.
         move: set while it moves to another network. Its `job` has the old network and rungs until then.
-        has_new_scores: whether scores have arrived outside a round since rungs were last chosen.
+        has_new_scores: whether rungs must be chosen again, for scores from outside a round, or for new settings.
         models: tensors of its versions.
         uploads: updates that are arriving.
         deadlines: time left for the current round.

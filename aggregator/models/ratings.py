@@ -182,6 +182,7 @@ def record_settings(context: JobContext) -> None:
             log.info("job %s: settings changed: %s", context.name, ", ".join(map(" ".join, changed.items())))
             command = audit.AuditedCommand(Actor("aggregator", Role.ADMIN), SETTINGS_ACTION, context.name, changed)
             audit.record(session, command, context.fleet.clock())
+            context.has_new_scores = True  # devices would otherwise keep their rungs until the next label
         if stored is None:
             set_baseline(session, versions.exported(session) or 0)
         elif "holdout" in changed:

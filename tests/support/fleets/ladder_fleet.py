@@ -127,7 +127,7 @@ class Ladder:
         self.offers.append((device.name, offer))
         if offer.held_out:
             row = next(row for row in self.fleet.rows(Model) if row.version == self._round(offer).base_version)
-            right = self._percent(row) * device.samples // 100
+            right = self.percent_right(row) * device.samples // 100
             score = Score(
                 device.samples, right, device.samples // 4, 2 * (device.samples // 4) * right / device.samples
             )
@@ -149,7 +149,7 @@ class Ladder:
         device.inbox += training
         assert receipt.outcome == "accepted" or (offer.background and receipt.refusal == "late"), receipt
 
-    def _percent(self, row: Model) -> int:
+    def percent_right(self, row: Model) -> int:
         percents = self.right[row.rung]
         begun = [each for each in self.fleet.rows(Round) if each.number in row.trained_in]
         trainings = sum(not each.terms.get("rounds_done") for each in begun)
