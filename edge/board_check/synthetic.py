@@ -24,7 +24,7 @@ from protocol.operators._mending import weight_zeros
 from protocol.operators.onnx_file import FLOAT, INT4, INT8, INT32, UINT8, Node, Tensor, attribute, declared, new_model
 
 NETWORK: Final = "resnet18-layout:width=1,stem=7x7,input=3x224x224,classes=10,zero=114"
-RUNGS: Final = ("W8A8", "W8A8@160", "W4A4@128", "W4A4@96", "W4A4@64", "W1A4@96", "W1A4@64")
+RUNGS: Final = ("W8A8", "W8A8@160", "W4A4@128", "W4A4@96", "W4A4@64", "W4A4@48", "W1A4@96", "W1A4@64")
 MEAN: Final = 0.5
 """Convolutions have the deviation 1, and this mean if they are pinned, or else its negative. That leaves about as many
 zeros as a photograph has in the pretrained network, which matters because our kernels skip them."""

@@ -141,9 +141,18 @@ RESNET18: Final = PretrainedNetwork(
     sources=(_WEIGHTS, _FORMER_WEIGHTS),
     imported="resnet18:width=1,stem=7x7,input=3x224x224,classes=1000,zero=114,crop=88",
     pixels=224,
-    # Fewer pixels save time, and fewer bits mainly make the file smaller. So W1A4@96 is slower than the rung before it,
-    # and only for devices that cannot download or hold four bits.
-    ladder=(("W8A8", 224), ("W8A8", 160), ("W4A4", 128), ("W4A4", 96), ("W4A4", 64), ("W1A4", 96), ("W1A4", 64)),
+    # Fewer pixels save time, and fewer bits mainly make the file smaller. So one bit comes last, mostly for devices
+    # that cannot download or hold four.
+    ladder=(
+        ("W8A8", 224),
+        ("W8A8", 160),
+        ("W4A4", 128),
+        ("W4A4", 96),
+        ("W4A4", 64),
+        ("W4A4", 48),
+        ("W1A4", 96),
+        ("W1A4", 64),
+    ),
     earlier_ladder=(("W8A8", 224), ("W8A8", 160), ("W4A4", 128), ("W4A4", 96), ("W1A4", 96)),
     # In a trail camera's pictures, distances are half of those between pooled features.
     # With narrow activations, rounding alone moves features by 0.02.

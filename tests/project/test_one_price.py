@@ -121,4 +121,4 @@ def test_a_rung_that_is_clearly_too_slow_is_not_tried() -> None:
     limits = Limits(latency_ms=15.0)
     options = options_of(COMMON, replace(PI, latency_ms={"W1A4@96": 14.6}, limits=limits))
     fitting = [str(option.precision) for option in options if not limits.broken(option.needs)]
-    assert fitting == ["W4A4@96", "W4A4@64", "W1A4@96", "W1A4@64"]
+    assert fitting == ["W4A4@96", "W4A4@64", "W4A4@48", "W1A4@96", "W1A4@64"]

@@ -86,7 +86,7 @@ def test_a_folder_gives_layers_and_a_classifier_without_classes(folder: Path, ca
 def test_a_fleet_without_a_network_starts_from_the_default_one(tmp_path: Path) -> None:
     config = settings(tmp_path, epochs=7)
     assert config.start == USUAL
-    ladder = ["W8A8", "W8A8@160", "W4A4@128", "W4A4@96", "W4A4@64", "W1A4@96", "W1A4@64"]
+    ladder = ["W8A8", "W8A8@160", "W4A4@128", "W4A4@96", "W4A4@64", "W4A4@48", "W1A4@96", "W1A4@64"]
     assert config.job == Job(
         layout_spec(DEFAULT_ARCHITECTURE), **{**NEW_FLEET, **SOLVED, "epochs": 7}, precisions=ladder
     )

@@ -14,7 +14,7 @@ from aggregator.storage.tables import MAIN
 from protocol.networks import DEFAULT_NETWORK
 
 FIVE = "W8A8 W8A8@160 W4A4@128 W4A4@96 W1A4@96"
-SEVEN = "W8A8 W8A8@160 W4A4@128 W4A4@96 W4A4@64 W1A4@96 W1A4@64"
+EIGHT = "W8A8 W8A8@160 W4A4@128 W4A4@96 W4A4@64 W4A4@48 W1A4@96 W1A4@64"
 
 
 def narrow(pixels: int) -> Job:
@@ -40,14 +40,14 @@ def job_in(folder: Path, **job) -> Job:
 @pytest.mark.parametrize(
     ("pixels", "stored", "expected"),
     [
-        (224, FIVE, SEVEN),
+        (224, FIVE, EIGHT),
         (224, "W8A8 W4A8", "W8A8 W4A8"),
         (
             64,
             "W8A8 W8A8@48 W4A4@40 W4A4@32 W1A4@32",
-            "W8A8 W8A8@48 W4A4@40 W4A4@32 W4A4@24 W1A4@32 W1A4@24",
+            "W8A8 W8A8@48 W4A4@40 W4A4@32 W4A4@24 W4A4@16 W1A4@32 W1A4@24",
         ),
-        pytest.param(96, "W8A8 W4A4 W1A4", "W8A8 W4A4 W4A4@64 W1A4 W1A4@64", id="started from W4A4@96"),
+        pytest.param(96, "W8A8 W4A4 W1A4", "W8A8 W4A4 W4A4@64 W4A4@48 W1A4 W1A4@64", id="started from W4A4@96"),
     ],
 )
 def test_a_stored_default_ladder_gains_the_new_rungs(tmp_path: Path, pixels: int, stored: str, expected: str) -> None:
@@ -62,7 +62,7 @@ def test_a_ladder_that_is_set_stays(tmp_path: Path) -> None:
 
 def test_a_job_that_is_added_again_gains_them_too() -> None:
     noted = {"classifier": SOLVED, "precisions": FIVE.split()}
-    assert names(config.job_like({}, narrow(224).architecture, noted)) == SEVEN
+    assert names(config.job_like({}, narrow(224).architecture, noted)) == EIGHT
 
 
 @pytest.mark.parametrize("pixels", [8, 16, 28, 32, 48, 64, 100, 320])
@@ -74,7 +74,7 @@ def test_every_input_size_has_a_valid_ladder(pixels: int) -> None:
 
 @pytest.mark.parametrize(
     ("precision", "pixels", "expected"),
-    [("W4A4", 64, "W8A8 W4A4 W1A4"), ("W1A4", 96, "W8A8 W1A4 W1A4@64"), ("W2A4", 96, "W8A8 W2A4")],
+    [("W4A4", 64, "W8A8 W4A4 W4A4@48 W1A4"), ("W1A4", 96, "W8A8 W1A4 W1A4@64"), ("W2A4", 96, "W8A8 W2A4")],
 )
 def test_a_start_file_has_no_rung_that_is_larger_than_itself(precision: str, pixels: int, expected: str) -> None:
     assert rungs_below(DEFAULT_NETWORK.ladder, precision, pixels) == expected.split()
