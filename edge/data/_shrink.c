@@ -124,6 +124,12 @@ INLINE void average(const uint8_t *restrict rows, ptrdiff_t step, size_t count, 
     for (size_t row = 1; row < count; row++)
         for (size_t i = 0; i < bytes; i++)
             sums[i] += rows[(ptrdiff_t)row * step + (ptrdiff_t)i];
+    if ((count & (count - 1)) == 0) { /* a shift gives the same, and stays in 16 bits */
+        const int bits = __builtin_ctzl(count) & 15;
+        for (size_t i = 0; i < bytes; i++)
+            means[i] = (uint8_t)(sums[i] >> bits);
+        return;
+    }
     const uint32_t reciprocal = (1 << MEAN_BITS) / (uint32_t)count;
     for (size_t i = 0; i < bytes; i++)
         means[i] = (uint8_t)(sums[i] * reciprocal >> MEAN_BITS);
