@@ -62,9 +62,20 @@ def at_any_size(spec: str) -> str:
 
 def relative_size(network: Architecture, resized: Architecture) -> float:
     """Return the time at another input size, relative to the network's own. All weights are read at any size."""
-    weights = sum(prod(layer.weight_shape) for layer in network.layers[:-1] if layer.weight_shape is not None)
-    fixed = _cost(network).per_weight * weights
+    fixed = _cost(network).per_weight * _count_weights(network)
     return (resized.multiply_adds + fixed) / (network.multiply_adds + fixed)
+
+
+def _count_weights(network: Architecture) -> int:
+    return sum(prod(layer.weight_shape) for layer in network.layers[:-1] if layer.weight_shape is not None)
+
+
+def _narrow_share(network: Architecture, bits: tuple[int, int], kernels: str) -> float:
+    """Return the share of the time that remains if the kernels read fewer bytes of weights. Small inputs gain most."""
+    cost = _cost(network)
+    per_weight = cost.narrow_per_weight.get(kernels, {}).get(bits, cost.per_weight)
+    weights = _count_weights(network)
+    return (network.multiply_adds + per_weight * weights) / (network.multiply_adds + cost.per_weight * weights)
 
 
 def relative_time(network: Architecture, precision: Precision, kernels: str) -> float:
@@ -84,4 +95,5 @@ def relative_time(network: Architecture, precision: Precision, kernels: str) -> 
     if not _gains(network, precision, kernels):
         return 1.0
     weights = next(bits for bits in (1, 2, 4, 8) if precision.weight_bits <= bits)
-    return times.get((weights, 8 if precision.activation_bits == 8 else 4), 1.0)
+    bits = weights, 8 if precision.activation_bits == 8 else 4
+    return times.get(bits, 1.0) * _narrow_share(network, bits, kernels)

@@ -1,7 +1,7 @@
 """What a fleet needs to know about a pretrained network. Each network states it in the file of its table."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from protocol.networks.spec import Family
@@ -51,8 +51,9 @@ class InferenceCost:
         floats: by kernel set, the time of fp32 relative to W8A8 in ONNX Runtime's kernels.
         times: by kernel set, the precisions that are faster than W8A8.
         per_weight: the fixed cost of an inference, in multiply-adds for each weight.
+        narrow_per_weight: by kernel set, the precisions whose fixed cost is lower, since they read fewer bytes.
 
-    In each mapping, the key "" stands for all that are not listed.
+    In the first four, the key "" stands for all that are not listed.
     """
 
     per_multiply_add: Mapping[str, float]
@@ -60,6 +61,7 @@ class InferenceCost:
     floats: Mapping[str, float]
     times: Mapping[str, Times]
     per_weight: float = 0.0
+    narrow_per_weight: Mapping[str, Times] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

@@ -115,6 +115,8 @@ _X86: Final = {
     (1, 1): 0.31,
 }
 """W4A4 is between the figures for untrained and pretrained weights."""
+_X86_PER_WEIGHT: Final = {(4, 4): 16.0, (2, 4): 16.0}
+"""Fitted to 96 and 64 pixels, like the figure for VNNI. Other precisions need no correction there."""
 _INFERENCE_COST: Final = InferenceCost(
     per_multiply_add={"": 1.0},
     speed_ups={"avx2": 1.94, "avx512": 1.94, "avx512-vnni": 1.48, "neon": 1.41, "neon-dot": 1.46, "": 1.0},
@@ -129,6 +131,7 @@ _INFERENCE_COST: Final = InferenceCost(
         "": {(1, 1): 0.42},
     },
     per_weight=21.0,  # fitted to the four sizes below W8A8@224 on an AMD EPYC
+    narrow_per_weight={"avx2": _X86_PER_WEIGHT, "avx512": _X86_PER_WEIGHT, "avx512-vnni": {(1, 4): 14.0}},
 )
 """Measured by `scripts/bench/inference` and `budget` with AVX2 and VNNI. ARM figures are predictions: with dot products
 from the whole network (`scripts/boards --count`), and otherwise from a Pi 4's inner loops (`--speed`)."""

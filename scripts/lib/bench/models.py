@@ -5,7 +5,7 @@
 A fleet makes the default rungs, and others that differ from them in one respect, from each folder's `train`. Their
 accuracy is that on `test`, without fine-tuning. The first folder's files take turns at batch 1 on one thread. Energy is
 modelled: that processor time, multiplied by the power of one core. The download for a new classifier is the patch from
-the second folder's file to the first one's.
+the second folder's file to the first one's. A prediction is the cost model's, from the time of the top rung.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -16,10 +16,10 @@ from statistics import fmean, median
 from typing import Final
 
 import numpy as np
-from bitfleet.machine.evidence import Figure, measured, typical
+from bitfleet.machine.evidence import Figure, at_most, measured, typical
 from bitfleet.model import Model
 
-from bench.harness import finish, in_new_process, inference_ms, options, peak_mb, progress, scratch
+from bench.harness import finish, in_new_process, inference_ms, options, peak_mb, progress, ratios, scratch
 from bench.models_fleet import Files, learned
 from edge.board_check.synthetic import NETWORK, RUNGS
 from edge.inference.models import from_bytes
@@ -30,14 +30,16 @@ from edge.measure.pictures import batches_of, pictures_for
 from protocol import networks
 from protocol.classifier import _held_out_patch
 from protocol.costs.boards import BOARDS, SHORT_NAMES
-from protocol.costs.speed import predicted_ms
+from protocol.costs.speed import predicted_ms, relative_time
 from protocol.model import patch
 from protocol.model.rungs import parse_rung
+from protocol.operators import kernels
 
 PREDICTED_BOARDS: Final = ("pi-zero-2", "pi4", "pi5")
 OTHER_RUNGS: Final = ("W8A8@128", "W8A8@96", "W8A8@64", "W2A4@96")
 FLOAT_PIXELS: Final = 96
 TURNS: Final = 40
+MOST_ERROR_PERCENT: Final = 25
 
 
 def main() -> None:
@@ -81,6 +83,15 @@ def _costs(files: Mapping[str, Files], pictures: Path) -> Iterator[Figure]:
         yield typical(f"{rung}.time", times_ms, "ms", note="processor time of a picture")
         yield measured(f"{rung}.energy", work_mj(median(times_ms) / MS_PER_S), "mJ", note="modelled, above idle")
         yield measured(f"{rung}.memory", in_new_process(_memory_mb, file), "MB", note="peak growth of a process")
+        if rung != RUNGS[0] and parse_rung(rung).activation_bits <= 8:
+            yield _prediction_error(rung, median(ratios(times_ms, [turn[RUNGS[0]] for turn in turns])))
+
+
+def _prediction_error(rung: str, share_of_top: float) -> Figure:
+    predicted = relative_time(networks.parse(NETWORK), parse_rung(rung), kernels(runtime().__version__))
+    error_percent = 100 * abs(predicted / share_of_top - 1)
+    note = f"predicted {predicted:.3f} of the top rung's time, measured {share_of_top:.3f}"
+    return measured(f"{rung}.prediction_error", error_percent, "%", at_most(MOST_ERROR_PERCENT), note)
 
 
 def _memory_mb(file: Path) -> float:
@@ -108,7 +119,7 @@ def _new_classifier(rung: str, before: Files, after: Files) -> Figure:
 
 def _predicted(rung: str) -> Iterator[Figure]:
     for board in PREDICTED_BOARDS:
-        name, kernels = SHORT_NAMES[board]
-        time_ms = predicted_ms(BOARDS[name], networks.parse(NETWORK), parse_rung(rung), kernels)
+        name, kernel_set = SHORT_NAMES[board]
+        time_ms = predicted_ms(BOARDS[name], networks.parse(NETWORK), parse_rung(rung), kernel_set)
         yield measured(f"{rung}.{board}.time", time_ms, "ms", note="predicted, best case")
         yield measured(f"{rung}.{board}.energy", time_ms * BOARDS[name].core_w, "mJ", note="best case, above idle")

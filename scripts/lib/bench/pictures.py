@@ -38,18 +38,19 @@ from protocol.model.precision import UInt8
 
 PARTS: Final = ("time", "accuracy")
 SIZES: Final = {"480p": (640, 480), "720p": (1280, 720), "1080p": (1920, 1080), "12MP": (4056, 3040)}
-FRAME: Final = "frame"
-"""The 720p picture, already decoded."""
+FRAMES: Final = {"frame": "720p", "small_frame": "480p"}
+"""These pictures are also classified when they are already decoded."""
 TILE: Final = 256
 QUALITY: Final = 88
-TURNS: Final = 17
-INT8_RUNGS: Final = {224: "W8A8", 160: "W8A8@160", 128: "W8A8@128", 96: "W8A8@96"}
+TURNS: Final = 25
+INT8_RUNGS: Final = {224: "W8A8", 160: "W8A8@160", 128: "W8A8@128", 96: "W8A8@96", 64: "W8A8@64"}
 REDUCED_FLAGS: Final = {8: cv2.IMREAD_REDUCED_COLOR_8, 4: cv2.IMREAD_REDUCED_COLOR_4, 2: cv2.IMREAD_REDUCED_COLOR_2}
 OVER_LIMIT: Final = {
     **{("W4A4@96", size): at_most(1.4) for size in ("480p", "720p", "1080p")},
-    ("W4A4@96", FRAME): at_most(2),
+    ("W4A4@96", "frame"): at_most(2),
 }
 OVER_OPENCV: Final = Bound("<", 1)
+LOWEST_OVER_TOP: Final = at_most(1 / 8)
 
 Programs = Mapping[str, Callable[[], object]]
 
@@ -82,10 +83,12 @@ def _time_figures(folders: Sequence[Path], turns: int) -> Iterator[Figure]:
         model = Model(models[rung].onnx)
         int8 = runtimes.onnxruntime(models[INT8_RUNGS[model.pixels]].onnx, standard=True)
         cases |= {(rung, name): _file_programs(model, int8, file) for name, file in files.items()}
-        cases[rung, FRAME] = _frame_programs(model, int8, files["720p"])
+        cases |= {(rung, name): _frame_programs(model, int8, files[size]) for name, size in FRAMES.items()}
     timings = [{case: _take_turn(each) for case, each in cases.items()} for _ in progress(range(turns), "taking turns")]
     for case, programs in cases.items():
         yield from _compared(*case, {name: [turn[case][name] for turn in timings] for name in programs})
+    lowest_ms, top_ms = ([turn[rung, "small_frame"]["bitfleet"] for turn in timings] for rung in (RUNGS[-1], RUNGS[0]))
+    yield typical("small_frame.lowest_over_top", ratios(lowest_ms, top_ms), "×", LOWEST_OVER_TOP, digits=3)
 
 
 def _mosaic(photographs: Sequence[Path], size: tuple[int, int]) -> Path:
