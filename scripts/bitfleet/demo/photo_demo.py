@@ -29,8 +29,8 @@ from protocol.model._rung_names import RungNamer
 from protocol.model.rungs import parse_rung
 
 FOR_DIGITS: Final = Ladder(96, {"W4A4@64": 0.7, "W1A4@32": 0.27})
-FOR_PHOTOGRAPHS: Final = Ladder(160, {"W4A4@128": 0.85, "W1A4@80": 0.4})
-"""A real fleet's top rung has 224 pixels, which would take minutes longer."""
+FOR_PHOTOGRAPHS: Final = Ladder(160, {"W4A4@128": 0.85, "W1A4@64": 0.35})
+"""Three of the default rungs. A real fleet's top rung has 224 pixels, which would take minutes longer."""
 TRIED: Final = frozenset({Why.UP_TO_DATE, Why.RESTING, Why.SHARES_TRAINING})
 """What a rung reports after a training, or if the top rung decides for it."""
 
