@@ -43,7 +43,8 @@ FRAMES: Final = {"frame": "720p", "small_frame": "480p"}
 TILE: Final = 256
 QUALITY: Final = 88
 TURNS: Final = 25
-INT8_RUNGS: Final = {224: "W8A8", 160: "W8A8@160", 128: "W8A8@128", 96: "W8A8@96", 64: "W8A8@64"}
+INT8_RUNGS: Final = {rung: "W8A8" + "".join(rung.partition("@")[1:]) for rung in RUNGS}
+"""For each default rung, the one of its size that OpenCV's programs run."""
 REDUCED_FLAGS: Final = {8: cv2.IMREAD_REDUCED_COLOR_8, 4: cv2.IMREAD_REDUCED_COLOR_4, 2: cv2.IMREAD_REDUCED_COLOR_2}
 OVER_LIMIT: Final = {
     **{("W4A4@96", size): at_most(1.4) for size in ("480p", "720p", "1080p")},
@@ -81,7 +82,7 @@ def _time_figures(folders: Sequence[Path], turns: int) -> Iterator[Figure]:
     cases = dict[tuple[str, str], Programs]()
     for rung in RUNGS:
         model = Model(models[rung].onnx)
-        int8 = runtimes.onnxruntime(models[INT8_RUNGS[model.pixels]].onnx, standard=True)
+        int8 = runtimes.onnxruntime(models[INT8_RUNGS[rung]].onnx, standard=True)
         cases |= {(rung, name): _file_programs(model, int8, file) for name, file in files.items()}
         cases |= {(rung, name): _frame_programs(model, int8, files[size]) for name, size in FRAMES.items()}
     timings = [{case: _take_turn(each) for case, each in cases.items()} for _ in progress(range(turns), "taking turns")]
