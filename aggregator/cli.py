@@ -11,7 +11,7 @@ from aggregator.commands.agents import agents
 from aggregator.commands.audit import audit
 from aggregator.commands.backup import backup, restore_backup, storage
 from aggregator.commands.broker import broker_config
-from aggregator.commands.devices import devices, explain, forget, group, logs, quarantine, release, rename, revoke
+from aggregator.commands.devices import devices, explain, forget, group, logs, quarantine, release, rename, revoke, rung
 from aggregator.commands.energy import budget, energy, training_budget
 from aggregator.commands.export import export
 from aggregator.commands.fleet import leaves, open_page, status
@@ -49,7 +49,20 @@ def _program(version: VersionOption = False) -> None:
 
 PANELS: Final[Mapping[str | None, Sequence[Callable[..., None]]]] = {
     None: (serve, token, open_page, status, budget, export),
-    "Devices": (devices, explain, logs, rename, group, energy, training_budget, quarantine, release, revoke, forget),
+    "Devices": (
+        devices,
+        explain,
+        rung,
+        logs,
+        rename,
+        group,
+        energy,
+        training_budget,
+        quarantine,
+        release,
+        revoke,
+        forget,
+    ),
     "Models": (models, request, classes, restore, reset, undo, accept, mixed),
     "Rounds": (rounds, pause, resume, abort, privacy),
     "Access": (tokens, applicants, approve, reject, audit),

@@ -5,11 +5,13 @@ Both follow from what each precision would cost a device, and never from the bud
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
-from aggregator.allocation import allowance
+from aggregator.allocation import _days, _wording, allowance
+from aggregator.allocation._reasons import PREPARING, Code
+from aggregator.allocation._wording import at_least
 from aggregator.allocation.allowance import expected_waiting_j
-from aggregator.allocation.explain import at_least, describe_rest, figure
 from aggregator.allocation.limits import ENERGY
 from aggregator.storage.records import Alternative, DeviceChoice
 from aggregator.storage.tables import Device
@@ -42,13 +44,20 @@ def smallest_budget(device: Device, choice: DeviceChoice | None = None) -> Advic
     inferences = choice.inferences_per_day
     if allowance.paces_itself(device):
         inferences = min(max(1, inferences), LEAST_LOOKS) if allowance.sleeps(device) else LEAST_LOOKS
-    return _cheapest_budget(device, choice, choice.alternatives, inferences)
+    kept = choice.alternative(device.fixed_rung or _settled_on(device, choice))
+    return _cheapest_budget(device, choice, [kept] if kept else choice.alternatives, inferences)
+
+
+def _settled_on(device: Device, choice: DeviceChoice) -> str:
+    """Name the rung that an older agent would not leave for a small saving. Other advice has the room for that."""
+    is_settled = choice.code in {Code.NOTHING_FITS, Code.NEARLY_FITS} and list(choice.why["limits"]) == [ENERGY]
+    return device.precision if is_settled and not allowance.keeps_budget(device) else ""
 
 
 def _budget_without_loss(device: Device, choice: DeviceChoice, precision: str) -> Advice | None:
     """Return the smallest budget for a rung that is close to the best. None unless the budget rules all of them out."""
     chosen = choice.alternative(precision)
-    if chosen is None or not chosen.lost_points:
+    if chosen is None or not chosen.lost_points or device.fixed_rung or choice.code in PREPARING:
         return None
     accurate = [each for each in choice.alternatives if each.accuracy_source == "rated" and not each.lost_points]
     if not all(each.exceeds for each in accurate):
@@ -62,11 +71,11 @@ def _cheapest_budget(
     """Return the budget for the cheapest of these precisions that nothing but energy stands against."""
     info = device.info_or_blank
     reachable = (each for each in needs if not each.is_doubtful and set(each.exceeds) <= {ENERGY})
-    cheapest = min(reachable, key=_with_margin_mj, default=None)
+    cheapest = min(reachable, key=partial(_picture_mj, device), default=None)
     if cheapest is None or not info.budget_share:
         return None
     rounds_j = min((way.uplink_j + way.training_j for way in choice.ways), default=0.0)
-    needed_j = daily_j(_with_margin_mj(cheapest) + info.frame_mj, inferences) + rounds_j
+    needed_j = daily_j(_picture_mj(device, cheapest), inferences) + rounds_j
     waiting_j = expected_waiting_j(device)
     if allowance.keeps_budget(device):
         needed_j = smallest_budget_j(waiting_j, needed_j)
@@ -74,8 +83,9 @@ def _cheapest_budget(
     return Advice(needed_j / info.budget_share, _idle_j(device) / J_PER_WH, is_predicted)
 
 
-def _with_margin_mj(need: Alternative) -> float:
-    return PREDICTION_MARGIN * need.energy_mj if need.source == Source.PREDICTED else need.energy_mj
+def _picture_mj(device: Device, need: Alternative) -> float:
+    margin = PREDICTION_MARGIN if need.source == Source.PREDICTED else 1.0
+    return margin * need.energy_mj + _days.reading_mj(device, need)
 
 
 def _idle_j(device: Device) -> float:
@@ -84,7 +94,7 @@ def _idle_j(device: Device) -> float:
 
 
 def with_upkeep(device: Device, precision: str, choice: DeviceChoice) -> DeviceChoice:
-    """Complete a new choice, which covers only the network, with what follows from the whole budget."""
+    """Complete a new choice with what follows from the budgets that would be advised."""
     advised = smallest_budget(device, choice) if choice.is_made else None
     if advised is None:
         return choice
@@ -147,25 +157,27 @@ def describe_loss(device: Device, named: RungNamer = str) -> str:
     advised = _budget_without_loss(device, device.choice, device.precision)
     if chosen is None or advised is None:
         return ""
-    loss = f"{named(chosen.precision)} is {chosen.lost_points} points below the best rung"
-    return f"{loss}; a budget of {advised} avoids that"
+    return _wording.large_loss(named(chosen.precision), chosen.lost_points, str(advised))
 
 
 def clauses(device: Device, named: RungNamer = str) -> list[str]:
-    """Return what a budget adds to the reason for the device's choice."""
-    if allowance.budget_of(device).is_mains:
-        return []
+    """Return the sentences that follow the reason for a device's choice."""
+    choice = device.choice
     found = []
-    if waiting_j := expected_waiting_j(device):
-        takes = "takes" if allowance.measured_waiting_j(device) else "is predicted to take"
-        found.append(f"the idle agent {takes} another {figure(waiting_j)} J/day")
-    if device.info.frame_mj:
-        found.append(describe_rest(device.info, device.choice.alternative(device.precision)))
+    if device.fixed_rung and choice.is_made and device.fixed_rung != choice.wants:
+        found.append(_wording.ignored_fixed_rung(named(device.fixed_rung)))
+    if allowance.budget_of(device).is_mains:
+        return found
+    if device.info_or_blank.budget_share < 1:
+        found.append(_wording.low_battery(device.info.budget_share))
+    if choice.code in PREPARING:
+        return found
     if is_too_small(device) and (advised := smallest(device)):
-        purpose = "with room for labels and new models, " if device.choice.feasible else ""
-        found.append(f"{purpose}the smallest budget that works is {advised}")
+        found.append(_wording.smallest_budget(advised, fits=choice.feasible))
     if loss := describe_loss(device, named):
-        found.append(loss)
-    if device.info.budget_share < 1:
-        found.append(f"while its battery is low, it may spend only {device.info.budget_share:.0%} of any budget")
+        found.append(f"{loss}.")
+    day = _days.planned_day(device)
+    is_limited = any(ENERGY in need.exceeds for need in choice.alternatives)
+    if day and is_limited and day.reading.joules > day.network.joules and not device.info.camera:
+        found.append(_wording.READING_DOMINATES)
     return found

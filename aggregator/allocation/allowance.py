@@ -1,4 +1,4 @@
-"""Which budget applies to a device, and what that leaves for answers, labels and training."""
+"""Which budget applies to a device, and what its idling and its pictures amount to. `_days` adds them up."""
 
 from functools import lru_cache
 from typing import Final
@@ -113,11 +113,6 @@ def expected_waiting_j(device: Device) -> float:
     return measured_waiting_j(device) or predicted_waiting_j(info.processor, has_camera=bool(info.camera))
 
 
-def waiting_j(device: Device) -> float:
-    """Return what the whole board spends in a day without any work."""
-    return idle_j(device) + expected_waiting_j(device)
-
-
 def above_idle_j(device: Device) -> float | None:
     """Return what a device may spend on its work in a day at its battery's charge, or None if there is no limit."""
     budget = budget_of(device)
@@ -134,21 +129,6 @@ def for_answers_j(device: Device) -> float | None:
     return max(limit_j - expected_waiting_j(device), LEAST_SHARE * limit_j if paces_itself(device) else 0.0)
 
 
-def for_model_j(device: Device) -> float | None:
-    """Return what waiting, and reading the pictures or frames, leave for the network. It decides the rung."""
-    limit_j = for_answers_j(device)
-    return None if limit_j is None else max(0.0, limit_j - frames_j(device))
-
-
-def frames_j(device: Device) -> float:
-    return daily_j(device.info_or_blank.frame_mj, pictures_per_day(device))
-
-
-def needed_j(device: Device) -> float | None:
-    """Return `advice.smallest_budget` as of the device's last choice, in joules above idle. None if there is none."""
-    return device.choice.smallest_j_per_day
-
-
 def pictures_per_day(device: Device) -> int:
     """Return how many answers the budget must cover.
 
@@ -162,6 +142,34 @@ def pictures_per_day(device: Device) -> int:
     return max(counted, info.inferences_per_day)
 
 
+def answers_per_day(device: Device) -> int:
+    choice = device.choice
+    return min(choice.inferences_per_day, choice.most_per_day or choice.inferences_per_day)
+
+
+# --- only for programs of earlier releases ---
+
+
+def waiting_j(device: Device) -> float:
+    """Return what the whole board spends in a day without any work."""
+    return idle_j(device) + expected_waiting_j(device)
+
+
+def for_model_j(device: Device) -> float | None:
+    """Return what waiting, and reading the pictures or frames, leave for the network."""
+    limit_j = for_answers_j(device)
+    return None if limit_j is None else max(0.0, limit_j - frames_j(device))
+
+
+def frames_j(device: Device) -> float:
+    return daily_j(device.info_or_blank.frame_mj, pictures_per_day(device))
+
+
+def needed_j(device: Device) -> float | None:
+    """Return `advice.smallest_budget` as of the device's last choice, in joules above idle. None if there is none."""
+    return device.choice.smallest_j_per_day
+
+
 def answers_j(device: Device) -> float:
     """Return the daily energy of the answers that were planned for a device."""
     choice = device.choice
@@ -169,11 +177,6 @@ def answers_j(device: Device) -> float:
     if need is None:
         return 0.0
     return daily_j(need.energy_mj + device.info_or_blank.frame_mj, answers_per_day(device))
-
-
-def answers_per_day(device: Device) -> int:
-    choice = device.choice
-    return min(choice.inferences_per_day, choice.most_per_day or choice.inferences_per_day)
 
 
 def left_j(device: Device) -> float | None:
@@ -184,9 +187,6 @@ def left_j(device: Device) -> float | None:
     overhead_j = expected_waiting_j(device) if keeps_budget(device) else device.report.overhead_j_per_day
     fixed_j = waiting_j(device) if budget.includes_idle else overhead_j
     return max(0.0, device.info_or_blank.budget_share * budget.j_per_day - fixed_j - answers_j(device))
-
-
-# --- only for programs of earlier releases ---
 
 
 def overdrawn_j(device: Device) -> float:

@@ -4,8 +4,8 @@ Latency limits apply to measured latencies, and to precisions that are all but c
 The energy of updates counts only if the job sets the rounds per day.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, partial
 from math import prod
 from types import MappingProxyType
@@ -14,6 +14,7 @@ from typing import Final
 from aggregator.allocation.accuracy import Expected
 from aggregator.allocation.limits import DOWNLOADS, ENERGY, EQUAL, LATENCY, MEMORY, Limits
 from aggregator.allocation.ways import TrainingOption, learning
+from protocol.costs._day import Day, Part
 from protocol.costs._inference import CostModel, Source, daily_j
 from protocol.costs._inference import Inference as Inference  # noqa: PLC0414 (its old place)
 from protocol.costs.boards import board_of
@@ -29,6 +30,8 @@ from protocol.wire.messages import Cost, EnergySource
 LEAST_BUSY: Final = 0.02
 """An inference keeps a core busy for at least this share of its latency. A lower energy was stored by the first
 release, whose model of energy gave a thousandth."""
+REAL_PART: Final = 0.1
+"""If nothing fits, a device gives up a better option only to save this share of its day."""
 _CLEARLY_SLOWER: Final = 1.5
 """A rung that is predicted to take this many times the limit is not worth a trial. Predictions err by a quarter."""
 
@@ -108,9 +111,14 @@ class Member:
         backends: the provider and threads that these figures are for, by precision.
         has_upkeep: whether its budget pays for more than its options, such as the idle agent.
         download_bytes: on a metered link, the monthly downloads and feature sums that keep each rung up to date.
-        overdrawn_j: only for `worth_settling_for`.
-        rest_j: what its pictures take in a day besides the network. Its limit is what they leave.
+        overdrawn_j, rest_j: only for programs of earlier releases.
         outgrown: the precisions that it has left because their cost rose above its present budget.
+        idle: the parts of its day that no precision changes. Its energy limit is for the whole day.
+        reading_mj: what a picture takes besides the network, by precision.
+        paces_itself: whether it is a camera that looks less often rather than exceed its budget.
+        has_settled: whether its last choice left it over its budget.
+        pinned: the precision that it gets whatever its limits, if any.
+        worse: the precisions that have measured a lower accuracy than the one that it runs.
     """
 
     name: str
@@ -135,6 +143,17 @@ class Member:
     overdrawn_j: float = 0.0
     outgrown: Sequence[str] = ()
     rest_j: float = 0.0
+    idle: Day = field(default_factory=Day)
+    reading_mj: Mapping[str, float] = field(default_factory=dict)
+    paces_itself: bool = False
+    has_settled: bool = False
+    pinned: str = ""
+    worse: Collection[str] = ()
+
+    def saves(self, option: "Option", against: "Option", share: float = REAL_PART) -> bool:
+        """Whether an option saves a share of the day. A camera spends its budget anyway, and gains further looks."""
+        before_j = against.day.work_j if self.paces_itself else against.day.total_j
+        return against.day.work_j - option.day.work_j >= share * before_j > 0
 
 
 @dataclass(frozen=True)
@@ -244,6 +263,7 @@ class Option:
     """The rounds per day that `uplink_j` and `training_j` cover."""
     download_bytes: int | None = None
     named: RungNamer = field(default=str, compare=False, repr=False)
+    day: Day = field(default_factory=Day)
 
     @property
     def name(self) -> str:
@@ -260,6 +280,7 @@ class Option:
 
     @property
     def j_per_day(self) -> float:
+        """Without reading and idling, which `day` has too."""
         return self.inference_j + self.uplink_j + self.training_j
 
     @property
@@ -270,7 +291,7 @@ class Option:
     @property
     def needs(self) -> dict[str, float | None]:
         return {
-            ENERGY: self.j_per_day,
+            ENERGY: self.day.total_j or self.j_per_day,
             LATENCY: self.latency_ms,
             MEMORY: self.memory_bytes,
             DOWNLOADS: self.download_bytes,
@@ -295,13 +316,21 @@ def _option(
 ) -> Option:
     name = str(precision)
     rounds = common.rounds_per_day if member.samples else 0.0
+    day = replace(
+        member.idle,
+        pictures=member.inferences_per_day,
+        reading=Part(daily_j(member.reading_mj.get(name, 0.0), member.inferences_per_day)),
+        network=Part(daily_j(inference.energy_mj, member.inferences_per_day), inference.source),
+        learning=Part(rounds * common.uplink_mj(way.payload_bytes) / MJ_PER_J if rounds else 0.0),
+        training=Part(rounds * training_mj * member.samples * way.epochs / MJ_PER_J, member.training_source),
+    )
     return Option(
         precision=precision,
         way=way,
         inference=inference,
-        inference_j=daily_j(inference.energy_mj, member.inferences_per_day),
-        uplink_j=rounds * common.uplink_mj(way.payload_bytes) / MJ_PER_J if rounds else 0.0,
-        training_j=rounds * training_mj * member.samples * way.epochs / MJ_PER_J,
+        inference_j=day.network.joules,
+        uplink_j=day.learning.joules,
+        training_j=day.training.joules,
         latency_ms=_latency_ms(common, member, name),
         memory_bytes=common.memory_bytes[name],
         accuracy=common.accuracy[name],
@@ -309,6 +338,7 @@ def _option(
         rounds=rounds,
         download_bytes=member.download_bytes.get(name),
         named=common.named,
+        day=day,
     )
 
 
@@ -422,11 +452,10 @@ def bonus(option: Option, last: Previous | None) -> float:
 
 
 def has_room(option: Option, now: Option | None, limits: Limits) -> bool:
-    """Return whether a change from `now` to `option` costs no more energy, or leaves `ROOM` of the budget unused."""
-    budget = limits.by_name.get(ENERGY)
-    if now is None or budget is None or option.j_per_day <= now.j_per_day:
+    """Return whether a change from `now` to `option` costs no more energy, or leaves `ROOM` of what idling leaves."""
+    if now is None or limits.j_per_day is None or option.day.work_j <= now.day.work_j:
         return True
-    return option.j_per_day <= (1 - ROOM) * budget
+    return option.day.work_j <= (1 - ROOM) * (limits.j_per_day - option.day.waiting_j)
 
 
 RETURN_ROOM: Final = 0.2
@@ -438,27 +467,24 @@ def cautious_needs(member: Member, option: Option) -> dict[str, float | None]:
     """Return an option's needs, with `RETURN_ROOM` if the device has outgrown it."""
     if str(option.precision) not in member.outgrown:
         return option.needs
-    return option.needs | {ENERGY: (option.j_per_day + member.rest_j) / (1 - RETURN_ROOM) - member.rest_j}
-
-
-# --- only for programs of earlier releases ---
-
-REAL_PART: Final = 0.1
-"""If nothing fits, a device gives up a better option only to save this share of the energy that is missing."""
+    return option.needs | {ENERGY: option.day.waiting_j + option.day.work_j / (1 - RETURN_ROOM)}
 
 
 def worth_settling_for(member: Member, options: Sequence[Option], closest: Option) -> Option:
-    """Return the first of the options from which a move to the `closest` would not save a real part of what is missing.
+    """If only energy is short, return the best of the options from which no other saves `REAL_PART`.
 
-    For an option that it does not run now, half that share applies, so that noise does not move it back and forth.
+    So that noise does not move a device back and forth, it leaves such an option only for a better one that costs half
+    that share more at most, and that it has not outgrown.
     """
-    limits = member.limits
-    if not member.has_upkeep or limits.broken(closest.needs) != (ENERGY,):
+    short = [each for each in options if member.limits.broken(cautious_needs(member, each)) == (ENERGY,)]
+    if closest not in short:
         return closest
-    for option in options[: options.index(closest)]:
-        is_change = member.previous is not None and member.previous.precision != str(option.precision)
-        share = REAL_PART / 2 if is_change else REAL_PART
-        missing_j = member.overdrawn_j + option.j_per_day - (limits.j_per_day or 0.0)
-        if limits.broken(option.needs) == (ENERGY,) and option.j_per_day - closest.j_per_day < share * missing_j:
-            return option
-    return closest
+    cheapest = min(short, key=lambda each: each.day.work_j)
+    settled = [each for each in short if not member.saves(cheapest, each)]
+    now = next((each for each in short if member.previous and same(each, member.previous)), None)
+    if now is None:
+        return settled[0]
+    if now not in settled:
+        return next(each for each in settled if member.saves(each, now))
+    untried = (each for each in settled if each is now or str(each.precision) not in member.outgrown)
+    return next(each for each in untried if each is now or not member.saves(cheapest, each, REAL_PART / 2))

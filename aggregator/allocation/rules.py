@@ -6,13 +6,18 @@ and the other devices share the rest of the fleet's budget.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 from typing import Any, Final, Protocol
 
-from aggregator.allocation import explain
+from aggregator.allocation._decisions import Decision as Decision  # noqa: PLC0414
+from aggregator.allocation._decisions import against, best, nothing_fits, with_reason
+from aggregator.allocation._pins import nearly_fitting
+from aggregator.allocation._reasons import Code, Reason
+from aggregator.allocation._wording import FLEET_ENERGY as FLEET_ENERGY  # noqa: PLC0414
+from aggregator.allocation._wording import FLEET_UPLINK as FLEET_UPLINK  # noqa: PLC0414
 from aggregator.allocation.accuracy import UNIT
-from aggregator.allocation.limits import EQUAL, nearest
+from aggregator.allocation.limits import ENERGY, nearest
 from aggregator.allocation.options import (
     Common,
     Member,
@@ -23,22 +28,10 @@ from aggregator.allocation.options import (
     options_of,
     same,
     standing,
+    worth_settling_for,
 )
 from aggregator.allocation.program import Choice, Infeasible, Solution, solve
 from aggregator.storage.records import Alternative, DeviceChoice, TrainingPlan
-
-FLEET_ENERGY: Final = "J/day of the fleet"
-FLEET_UPLINK: Final = "bytes of a round's updates"
-
-
-@dataclass(frozen=True, slots=True)
-class Decision:
-    """A device's option and the reason for it. `feasible` is False if its or the fleet's limits are exceeded."""
-
-    option: Option
-    reason: str
-    inputs: Mapping[str, Any]
-    feasible: bool
 
 
 class Policy(Protocol):
@@ -57,16 +50,20 @@ class _Case:
     options: list[Option]
     allowed: list[Option]
     admitted: list[Option]
-    """The allowed options that hysteresis also permits."""
+    """The allowed options that hysteresis also permits, or else those that the device must keep."""
     tie: float
 
     @classmethod
     def of(cls, common: Common, member: Member) -> "_Case":
         options = options_of(common, member)
         allowed = [option for option in options if not member.limits.broken(option.needs)]
+        if pinned := [option for option in options if str(option.precision) == member.pinned]:
+            return cls(member, options, allowed, pinned, common.tie)
+        if kept := nearly_fitting(member, options):
+            return cls(member, options, allowed, [kept], common.tie)
         last = standing(member)
         now = next((option for option in allowed if last is not None and same(option, last)), None)
-        roomy = [option for option in allowed if has_room(option, now, member.limits)]
+        roomy = [option for option in _without_worse(member, allowed) if has_room(option, now, member.limits)]
         steady = [option for option in roomy if not member.limits.broken(cautious_needs(member, option))]
         return cls(member, options, allowed, steady or roomy, common.tie)
 
@@ -74,7 +71,8 @@ class _Case:
     def nearest(self) -> Option:
         """The option that exceeds the limits least."""
         needs = [cautious_needs(self.member, option) for option in self.options]
-        return self.options[nearest(self.member.limits, needs, self.tie)]
+        closest = self.options[nearest(self.member.limits, needs, self.tie)]
+        return worth_settling_for(self.member, self.options, closest)
 
     def better(self, option: Option) -> Option | None:
         """The cheapest option of the next better precision."""
@@ -82,11 +80,13 @@ class _Case:
         above = [each for each in self.options if index and each.precision == self.member.precisions[index - 1]]
         return min(above, key=lambda each: each.j_per_day, default=None)
 
-    def narrower(self, option: Option) -> Option | None:
-        """Return the next narrower precision, but only if no narrower precision saves energy."""
-        below = [each for each in self.options[self.options.index(option) :] if each.way == option.way][1:]
-        below = [each for each in below if each.memory_bytes <= option.memory_bytes]  # a wider rung may be worse
-        return below[0] if below and all(each.energy_mj > (1 - EQUAL) * option.energy_mj for each in below) else None
+
+def _without_worse(member: Member, allowed: list[Option]) -> list[Option]:
+    """While its own precision fits, a device does not spend more on one that has measured a lower accuracy."""
+    own = next((each for each in allowed if member.previous and str(each.precision) == member.previous.precision), None)
+    if own is None:
+        return allowed
+    return [each for each in allowed if str(each.precision) not in member.worse or each.day.work_j <= own.day.work_j]
 
 
 class BestThatFits:
@@ -94,7 +94,12 @@ class BestThatFits:
 
     def choose(self, common: Common, members: Sequence[Member]) -> list[Decision]:
         cases = [_Case.of(common, member) for member in members]
-        return [_decided(case, case.allowed[0] if case.allowed else None) for case in cases]
+        return [_decided(case, _first(case)) for case in cases]
+
+
+def _first(case: _Case) -> Option | None:
+    is_pinned = case.member.pinned or (case.admitted and case.admitted[0] not in case.allowed)
+    return next(iter(case.admitted if is_pinned else _without_worse(case.member, case.allowed)), None)
 
 
 class Program:
@@ -115,7 +120,7 @@ class _Found:
 
     picks: tuple[int, ...]
     solution: Solution | None = None
-    fault: str = ""
+    fault: Reason | None = None
     inputs: Mapping[str, Any] = field(default_factory=dict)
 
 
@@ -130,19 +135,19 @@ def _limits(common: Common, fixed: Sequence[Option]) -> dict[str, float]:
 
 def uses(option: Option) -> dict[str, float]:
     """Return an option's usage of the fleet's limits."""
-    return {FLEET_ENERGY: option.j_per_day, FLEET_UPLINK: float(option.way.payload_bytes)}
+    return {FLEET_ENERGY: option.day.work_j, FLEET_UPLINK: float(option.way.payload_bytes)}
 
 
 def _solved(cases: Sequence[_Case], at_most: Mapping[str, float], at_least: Mapping[str, int]) -> _Found:
     if not cases:
         return _Found(())
     groups = [[_choice(case, option) for option in case.admitted] for case in cases]
-    fault = ""
+    fault = None
     for least in [at_least, {}] if at_least else [{}]:
         try:
             solution = solve(groups, at_most, least)
-        except (Infeasible, TimeoutError) as error:
-            fault = fault or str(error)
+        except (Infeasible, TimeoutError):
+            fault = Reason(Code.FLEET_EXCEEDED)
         else:
             shown = {"worth": solution.worth, "bound": solution.bound, "proven": solution.proven, "devices": len(cases)}
             return _Found(solution.picks, solution, fault, shown)
@@ -155,12 +160,11 @@ def _least(cases: Sequence[_Case], at_most: Mapping[str, float]) -> _Found:
     picks = tuple(min(range(len(each)), key=lambda index: tuple(uses(each[index]).values())) for each in options)
     needed = {name: sum(min(uses(option)[name] for option in each) for each in options) for name in at_most}
     faults = [
-        f"the fleet's limit leaves {explain.figure(at_most[name])} {name}, its devices need at least"
-        f" {explain.figure(need)}"
+        Reason(Code.FLEET_EXCEEDED, limits=(name,), needed=need, allowed=at_most[name])
         for name, need in needed.items()
         if need > at_most[name]
     ]
-    return _Found(picks, None, "; ".join(faults) or "the fleet's limits contradict each other")
+    return _Found(picks, None, faults[0] if faults else Reason(Code.FLEET_EXCEEDED))
 
 
 def _choice(case: _Case, option: Option) -> Choice:
@@ -169,52 +173,62 @@ def _choice(case: _Case, option: Option) -> Choice:
 
 
 def _decided(case: _Case, option: Option | None, found: _Found | None = None, common: Common | None = None) -> Decision:
-    feasible = option is not None and not (found and found.fault)
-    least = 0 if option is None or common is None else common.least.get(str(option.precision), 0)
-    reason = (
-        explain.infeasible(case.member, case.options, case.nearest) if option is None else _reason(case, option, least)
-    )
-    if option is not None and found and found.fault:
-        reason = f"{found.fault}; {reason}"
     option = option or case.nearest
-    is_metered = option.download_bytes is not None
-    if case.member.limits.j_per_day is not None and not is_metered and (narrower := case.narrower(option)) is not None:
-        reason += explain.saves_nothing(option, narrower)
-    inputs = _inputs(case, option, feasible=feasible)
+    fault = found.fault if found else None
+    fits = option in case.allowed
+    inputs = _inputs(case, option, feasible=fits and not fault)
     if found:
         inputs |= DeviceChoice(program=dict(found.inputs))
     if backends := case.member.backends:
         inputs |= DeviceChoice(backends=dict(backends), backend=backends.get(str(option.precision), ""))
     if common is not None:
         inputs |= DeviceChoice(fleet={"j_per_day": common.j_per_day, "uplink_bytes": common.uplink_bytes})
-    return Decision(option, "; ".join([reason, *case.member.doubts]), inputs.stored, feasible)
+    least = common.least.get(str(option.precision), 0) if common else 0
+    reason = fault if fault and fits else _reason(case, option, least)
+    return with_reason(Decision(option, "", inputs.stored, inputs.feasible), reason)
 
 
-def _reason(case: _Case, option: Option, least: int) -> str:
-    """Explain a device's option. `least` is the minimum number of devices for its precision."""
+def _reason(case: _Case, option: Option, least: int) -> Reason:
+    """`least` is the minimum number of devices for the option's precision."""
+    member = case.member
+    if not case.allowed:
+        return nothing_fits(member, case.options, option)
+    if broken := member.limits.broken(option.needs):
+        return replace(against(Code.NEARLY_FITS, member, option, broken[0]), rung=str(case.allowed[0].precision))
     better = case.better(option)
-    if better is None or better not in case.allowed:
-        return explain.chosen(case.member, option, better)
-    if better not in case.admitted:
-        kept = explain.lacks_room(case.member, better)
-    elif (last := standing(case.member)) and better.gain - option.gain <= bonus(option, last):
-        kept = explain.stays(option, better)
-    elif least:
-        kept = explain.wanted(option, least)
-    else:
-        kept = explain.granted_elsewhere(better)
-    return explain.chosen(case.member, option, better, kept=kept)
+    if better is None:
+        return best(member)
+    if broken := member.limits.broken(better.needs):
+        return against(Code.BETTER_EXCEEDS, member, better, broken[0])
+    return _why_not(case, option, better, least)
+
+
+def _why_not(case: _Case, option: Option, better: Option, least: int) -> Reason:
+    """Explain why a better option that fits was not chosen."""
+    member = case.member
+    name = str(better.precision)
+    if name in member.worse:
+        return Reason(Code.MEASURED_LOWER, name)
+    if better not in case.admitted and not member.pinned:
+        return against(Code.BETTER_LACKS_ROOM, member, better, ENERGY)
+    if (last := standing(member)) and better.gain - option.gain <= bonus(option, last):
+        return Reason(Code.SMALL_GAIN, name)
+    return Reason(Code.FLEET_NEEDS, count=least) if least else Reason(Code.FLEET_PREFERS_OTHERS, name)
 
 
 def _inputs(case: _Case, option: Option, *, feasible: bool) -> DeviceChoice:
     """The basis of a decision, for `explain`."""
     member = case.member
     same_way = [each for each in case.options if each.way == option.way]
-    smallest = explain.smallest(member.limits, case.options)
+    limit_j = member.limits.j_per_day
+    for_network_j = limit_j and max(0.0, limit_j - option.day.waiting_j - option.day.reading.joules)
+    other_limits = replace(member.limits, j_per_day=None, download_bytes=None)
+    reachable_j = (each.j_per_day for each in case.options if not other_limits.broken(each.needs))
     return DeviceChoice(
         feasible=feasible,
-        limits=member.limits.by_name,
-        smallest_j_per_day=smallest,
+        limits=replace(member.limits, j_per_day=for_network_j).by_name,
+        limit_j=limit_j,
+        smallest_j_per_day=min(reachable_j, default=None),
         inferences_per_day=member.inferences_per_day,
         recipe=option.way.recipe,
         epochs=option.way.epochs,
@@ -233,6 +247,7 @@ def alternative_of(member: Member, option: Option) -> Alternative:
         precision=str(option.precision),
         energy_mj=option.energy_mj,
         source=option.source.value,
+        reading_mj=member.reading_mj.get(str(option.precision), 0.0),
         j_per_day=option.j_per_day,
         latency_ms=option.latency_ms,
         memory_bytes=option.memory_bytes,

@@ -5,8 +5,10 @@ from dataclasses import replace
 from math import inf
 from typing import Final
 
+from aggregator.allocation._decisions import with_choice, with_reason
+from aggregator.allocation._pins import nearly_fitting
+from aggregator.allocation._reasons import PREPARING, Code, Reason
 from aggregator.allocation.accuracy import PRIOR_FP32, Expected
-from aggregator.allocation.explain import figure
 from aggregator.allocation.limits import DOWNLOADS, ENERGY, EQUAL, MEMORY, nearest
 from aggregator.allocation.objections import (
     BEHIND,
@@ -18,7 +20,7 @@ from aggregator.allocation.objections import (
     WITHDRAWN,
     Objection,
 )
-from aggregator.allocation.options import STAY, Common, Member, Option, has_room, options_of
+from aggregator.allocation.options import STAY, Common, Member, Option, has_room, options_of, worth_settling_for
 from aggregator.allocation.rules import Decision, alternative_of
 from aggregator.allocation.savings import savings
 from aggregator.storage.records import Alternative, DeviceChoice
@@ -45,7 +47,12 @@ def expected(rungs: Sequence[Precision], measured: Mapping[str, float]) -> dict[
 
 
 def with_others(
-    decision: Decision, common: Common, member: Member, rungs: Sequence[Precision], objections: Mapping[str, Objection]
+    decision: Decision,
+    common: Common,
+    member: Member,
+    rungs: Sequence[Precision],
+    objections: Mapping[str, Objection],
+    fixed: str = "",
 ) -> Decision:
     """Add the rungs that a device may not run, and those that it waits for, to its decision.
 
@@ -55,23 +62,34 @@ def with_others(
         member: the device's inputs.
         rungs: all that it could run, from the top.
         objections: why no device may run a rung, by name.
+        fixed: the rung that an operator has chosen for it, if any.
     """
     options = options_of(common, replace(member, precisions=tuple(rungs)))
-    useless = _saving_nothing(common, member, options, objections)
+    useless = _saving_nothing(common, member, options, objections) - {fixed}
     objections = {**objections, **dict.fromkeys(useless, SAVES_NOTHING)}
     barred = [each for each in options if objections.get(str(each.precision))]
     is_shared = common.j_per_day is not None or common.least
     wanted = options if is_shared else _wanted(member, options, objections, str(decision.option.precision))
-    choice = _choice(decision) | DeviceChoice(
+    others = DeviceChoice(
         barred=[alternative_of(member, each) | _why(each, objections[str(each.precision)]) for each in barred],
-        wants=" ".join(str(each.precision) for each in wanted),
+        wants=fixed or " ".join(str(each.precision) for each in wanted),
     )
-    reason = decision.reason
-    if awaited := choice.next_rung:
-        if exceeded := member.limits.broken(decision.option.needs):
-            reason = f"{decision.option.name} exceeds its {' and '.join(exceeded)}"
-        reason += f"; {common.named(awaited.precision)} would fit, but {awaited.objection}"
-    return replace(decision, reason=reason, inputs=choice.stored)
+    decision = with_choice(decision, others)
+    reason = _waiting_reason(decision, member)
+    return with_reason(decision, reason) if reason else decision
+
+
+def _waiting_reason(decision: Decision, member: Member) -> Reason | None:
+    choice = decision.choice
+    if (awaited := choice.next_rung) and awaited.is_pending:
+        return Reason(Code.AWAITS, awaited.precision)
+    if closer := choice.closer_rung(str(decision.option.precision)):
+        return Reason(Code.AWAITS_CLOSER, closer)
+    if awaited:
+        return Reason(Code.NOT_OFFERED, awaited.precision, detail=awaited.objection)
+    unmade = [each.precision for each in choice.barred if each.is_pending]
+    is_guess = unmade and not member.latency_ms and member.limits.broken(decision.option.needs)
+    return Reason(Code.UNTIMED, unmade[0]) if is_guess else None
 
 
 def _saving_nothing(
@@ -100,8 +118,7 @@ def with_savings(
     decision: Decision, common: Common, member: Member, top: Precision, rungs: Sequence[Precision]
 ) -> Decision:
     """Add what each of the lower rungs saves by its pixels and by its bits."""
-    choice = _choice(decision) | DeviceChoice(savings=savings(common, member, top, rungs))
-    return replace(decision, inputs=choice.stored)
+    return with_choice(decision, DeviceChoice(savings=savings(common, member, top, rungs)))
 
 
 def as_measured(decision: Decision, measured: Mapping[str, float]) -> Decision:
@@ -110,9 +127,8 @@ def as_measured(decision: Decision, measured: Mapping[str, float]) -> Decision:
     def shown(needs: Sequence[Alternative]) -> list[Alternative]:
         return [need | Alternative(accuracy=measured.get(need.precision, need.accuracy)) for need in needs]
 
-    choice = _choice(decision)
-    choice |= DeviceChoice(needs=shown(choice.needs), barred=shown(choice.barred))
-    return replace(decision, inputs=choice.stored)
+    choice = decision.choice
+    return with_choice(decision, DeviceChoice(needs=shown(choice.needs), barred=shown(choice.barred)))
 
 
 def with_losses(decision: Decision, lost_points: Mapping[str, int]) -> Decision:
@@ -122,23 +138,20 @@ def with_losses(decision: Decision, lost_points: Mapping[str, int]) -> Decision:
         points = lost_points.get(need.precision)
         return need | Alternative(lost_points=points) if points else need
 
-    choice = _choice(decision)
-    choice |= DeviceChoice(needs=list(map(marked, choice.needs)), barred=list(map(marked, choice.barred)))
-    return replace(decision, inputs=choice.stored)
+    choice = decision.choice
+    losses = DeviceChoice(needs=list(map(marked, choice.needs)), barred=list(map(marked, choice.barred)))
+    return with_choice(decision, losses)
 
 
-def with_passed_over(decision: Decision, member: Member, measured: Mapping[str, float]) -> Decision:
-    """Say why a device that runs its first choice does not run a rung with a higher measured accuracy."""
-    names = [name for name in map(str, member.precisions) if name in measured]
+def with_passed_over(decision: Decision, member: Member, measured: Mapping[str, float]) -> Decision:  # noqa: ARG001
+    """Do not call a rung the most accurate if another that fits has measured higher."""
+    choice = decision.choice
     own = str(decision.option.precision)
-    if names[:1] != [own] or (best := max(names, key=measured.__getitem__)) == own:
+    if choice.code not in {Code.BEST, Code.BETTER_EXCEEDS} or own not in measured:
         return decision
-    lead = f"{decision.option.named(best)} measures higher, but is not clearly better on the same pictures"
-    return replace(decision, reason=f"{decision.reason}; {lead}")
-
-
-def _choice(decision: Decision) -> DeviceChoice:
-    return DeviceChoice.view(dict(decision.inputs))
+    fitting = [each.precision for each in choice.needs if not each.exceeds and each.precision in measured]
+    best = max([own, *fitting], key=measured.__getitem__)
+    return decision if best == own else with_reason(decision, Reason(Code.UNCLEAR_LEAD, best))
 
 
 def _why(option: Option, objection: Objection) -> Alternative:
@@ -169,8 +182,14 @@ def _wanted(member: Member, options: Sequence[Option], objections: Mapping[str, 
 def _by_preference(member: Member, options: Sequence[Option]) -> Iterator[Option]:
     """Yield the rungs that fit from the top, and then the others from the closest."""
     left = list(options)
+    if kept := nearly_fitting(member, options):
+        yield kept
     while left:
-        yield left.pop(nearest(member.limits, [each.needs for each in left], tie=0.0))
+        option = left[nearest(member.limits, [each.needs for each in left], tie=0.0)]
+        if member.limits.broken(option.needs):
+            option = worth_settling_for(member, left, option)
+        left.remove(option)
+        yield option
 
 
 def with_trial(decision: Decision, common: Common, member: Member, top: Precision, untried: Sequence[str]) -> Decision:
@@ -183,9 +202,9 @@ def with_trial(decision: Decision, common: Common, member: Member, top: Precisio
     option = next(each for each in options_of(common, member) if each.precision == top)
     if _is_too_large(member, option):
         return decision
-    reason = f"it tries {option.name} on {', '.join(untried)}, and takes {decision.option.name} unless that fits"
-    choice = _choice(decision) | DeviceChoice(backend=member.backends.get(str(top), ""))
-    return replace(decision, option=option, reason=reason, inputs=choice.stored)
+    reason = Reason(Code.TRIAL, str(decision.option.precision), detail=", ".join(untried))
+    decision = with_choice(replace(decision, option=option), DeviceChoice(backend=member.backends.get(str(top), "")))
+    return with_reason(decision, reason)
 
 
 def with_pace(decision: Decision, member: Member, answers_j: float | None = None, frame_mj: float = 0.0) -> Decision:
@@ -194,7 +213,9 @@ def with_pace(decision: Decision, member: Member, answers_j: float | None = None
     if budget_j is None or ENERGY not in member.limits.broken(decision.option.needs):
         return decision
     most = most_pictures(budget_j, decision.option.energy_mj + frame_mj)
-    bound = "a forecast" if member.has_upkeep else "at most"
-    reason = f"{decision.reason}; its camera looks less often, {bound} {figure(most)} times a day"
-    choice = _choice(decision) | DeviceChoice(most_per_day=most)
-    return replace(decision, reason=reason, inputs=choice.stored)
+    decision = with_choice(decision, DeviceChoice(most_per_day=most))
+    if decision.choice.code in PREPARING:
+        return decision
+    bound = "about" if member.has_upkeep else "at most"
+    limit_j = member.limits.j_per_day or 0.0
+    return with_reason(decision, Reason(Code.PACED, limits=(ENERGY,), allowed=limit_j, count=most, detail=bound))

@@ -33,8 +33,8 @@ class AccountView(BaseModel):
     pictures: int = Field(description="how many it classified")
     budget: str = Field(examples=["mains", "40 J a day", "88 Wh for 30 days"])
     budget_used: float | None = Field(
-        description="in the last 24 hours, or since the budget was set; 1 is a day's budget; idle power counts only"
-        " against watt-hours; null for mains, for 0, and while it is unknown"
+        description="a rate over the last 24 hours, or since the budget was set; 1 is exactly the budget; idle power"
+        " counts only against watt-hours; null for mains, for 0, and while it is unknown"
     )
     charge_percent: int | None = Field(description="null without a gauge")
     is_charging: bool

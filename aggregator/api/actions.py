@@ -51,6 +51,7 @@ ACTIONS: Final = {
     "revoke_token": "revoked the join token",
     "set_budget": "changed the energy budget of",
     "set_group": "changed the group of",
+    "set_rung": "set the rung of",
     "set_training_budget": "changed the training budget of",
     "shut_out": "quarantined",
     "sign_in": "signed in",

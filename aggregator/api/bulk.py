@@ -84,7 +84,7 @@ def _run(api: ApiContext, ids: list[str], change: Change, *, dry_run: bool) -> C
 
 @writing.post("/bulk/change", responses=MISSING)
 def change_devices(api: ApiDep, request: Request, body: ChangeRequest) -> ChangeAnswer:
-    """Change the budget, group or quarantine of several devices, or preview the effect on precision and accuracy."""
+    """Change the budget, rung, group or quarantine of several devices, or preview the effect."""
     return _run_everywhere(api, request, body, body.change)
 
 

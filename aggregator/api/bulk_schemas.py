@@ -33,6 +33,13 @@ class SetBudget(_Change):
     )
 
 
+class SetRung(_Change):
+    """Fix the rung of devices, whatever their budgets; null lets the fleet choose again."""
+
+    action: Literal["set_rung"]
+    rung: str | None = Field(max_length=32, examples=["W4A4@96"])
+
+
 class SetGroup(_Change):
     """Move devices into a group, and so to its job; empty for no group."""
 
@@ -59,13 +66,13 @@ class Revoke(_Change):
     action: Literal["revoke", "forget"]
 
 
-Change = SetBudget | SetGroup | SetQuarantine | Release | Revoke
+Change = SetBudget | SetRung | SetGroup | SetQuarantine | Release | Revoke
 
 
 class ChangeRequest(Selection):
     """One change to several devices."""
 
-    change: Annotated[SetBudget | SetGroup | SetQuarantine | Release, Field(discriminator="action")]
+    change: Annotated[SetBudget | SetRung | SetGroup | SetQuarantine | Release, Field(discriminator="action")]
 
 
 class RevokeRequest(Selection):
@@ -81,7 +88,8 @@ class Choice(BaseModel):
     precision: str
     accuracy: float | None = Field(description="of the newest evaluated model at this precision; null if unknown")
     estimated: bool = Field(description="whether the accuracy is derived from that of other precisions")
-    j_per_day: float
+    j_per_day: float = Field(description="for the network alone")
+    day_j: float | None = Field(default=None, description="the total of the device's day at this precision")
 
 
 class Effect(BaseModel):
@@ -100,6 +108,8 @@ class Effect(BaseModel):
     is_waiting_measured: bool = Field(default=False, description="false while that is predicted from its board")
     awaited: Choice | None = Field(default=None, description="a rung that fits, but that has to be measured first")
     closer_rung: str = Field(default="", description="the same for the closest rung, if none fits")
+    fixed: Choice | None = Field(default=None, description="the rung that an operator has fixed, if any")
+    fixed_exceeds: list[str] = Field(default=[], description="the limits that this rung exceeds")
     pictures_per_day: int | None = Field(default=None, description="how many inferences are planned")
     idle_wh_per_day: float | None = Field(default=None, description="modelled; only if the budget is in watt-hours")
     is_below_idle: bool = Field(default=False, description="whether idle power alone exceeds the budget")

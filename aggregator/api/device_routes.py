@@ -76,6 +76,12 @@ def set_training_budget(api: ApiDep, name: DeviceName, body: device_schemas.Trai
     api.command(fleet_commands.set_training_budget, name, body.joules_per_day)
 
 
+@writing.put("/devices/{name}/rung", status_code=HTTPStatus.NO_CONTENT, responses=MISSING)
+def set_rung(api: ApiDep, name: DeviceName, body: device_schemas.FixedRungRequest) -> None:
+    """Fix a device's rung, which then wins over its budget. The fleet makes the rung if it is missing."""
+    api.command(fleet_commands.set_rung, name, body.rung)
+
+
 @writing.post("/devices/{name}/revoke", status_code=HTTPStatus.NO_CONTENT, responses=MISSING)
 def revoke(api: ApiDep, name: DeviceName) -> None:
     """Remove a device from the fleet. Joining again under its id requires a new token."""

@@ -4,6 +4,7 @@ from typing import Annotated, Any, Final
 
 from pydantic import BaseModel, Field, computed_field
 
+from aggregator.api._day_views import DayView
 from aggregator.api.gains import GainView
 from aggregator.api.running import RunningModel
 from aggregator.policy.accuracy import ModelAccuracy
@@ -48,7 +49,11 @@ class DeviceStatus(BaseModel):
     moving_to: str = Field(default="", description="its `precision`, as long as it still runs another")
     error: str = Field(default="", description="the last error that it reported; empty if none")
     error_at: float = Field(default=0.0, description="when that error occurred; 0 if none")
-    budget_used: float | None = Field(default=None, description="as in its account; 1 is a day's budget")
+    budget_used: float | None = Field(default=None, description="a rate: 1 is exactly its budget")
+    planned_j_per_day: float | None = Field(default=None, description="the total of its planned day")
+    used_j_per_day: float | None = Field(default=None, description="the same by its account; null while unknown")
+    day_limit_j: float | None = Field(default=None, description="what both may amount to; null on mains power")
+    fixed_rung: str = Field(default="", description="set by an operator; empty if the fleet chooses")
 
 
 class DeviceView(DeviceStatus):
@@ -123,6 +128,9 @@ class DeviceDetail(DeviceView):
     birth: dict[str, Any] = Field(description="its latest description of itself")
     telemetry: dict[str, Any]
     decision: dict[str, Any] = Field(description="the inputs to the choice of its precision")
+    reason_code: str = Field(default="", description="the kind of `reason`, such as best, awaits or nothing-fits")
+    notes: list[str] = Field(default=[], description="advice that follows `reason`, a sentence each")
+    day: DayView | None = Field(default=None, description="null until a precision is chosen")
     feasible: bool = Field(description="whether it stays within its limits")
     smallest_budget: str = Field(default="", description="the smallest that works, if its budget is smaller")
     doubts: list[str] = Field(description="implausible measurements that are ignored, with reasons")
@@ -187,6 +195,12 @@ class TrainingBudgetRequest(BaseModel):
     """A training budget. null restores the device's own, 0 excludes it from rounds, and 1e12 means no limit."""
 
     joules_per_day: float | None = Field(ge=0, le=1e12, allow_inf_nan=False)
+
+
+class FixedRungRequest(BaseModel):
+    """The rung that a device must run, whatever its budget."""
+
+    rung: str | None = Field(max_length=32, examples=["W4A4@96"], description="null lets the fleet choose again")
 
 
 class QuarantineRequest(BaseModel):

@@ -6,7 +6,7 @@ from sqlalchemy import select
 
 from aggregator import rounds
 from aggregator.api import device_changes
-from aggregator.api.bulk_schemas import Release, Revoke, SetBudget, SetGroup, SetQuarantine
+from aggregator.api.bulk_schemas import Release, Revoke, SetBudget, SetGroup, SetQuarantine, SetRung
 from aggregator.context import LOG_WAIT_S, FleetContext, JobContext
 from aggregator.devices import suggestion
 from aggregator.errors import CommandRefused, Fault
@@ -43,6 +43,11 @@ def forget_leaf(fleet: FleetContext, name: str) -> None:
 def set_training_budget(fleet: FleetContext, device: str, joules: float | None) -> None:
     """Limit the energy of taking part in rounds, in J per day; None restores the device's own limit, 0 excludes it."""
     device_changes.apply(fleet, [device], SetBudget(action="set_training_budget", joules_per_day=joules))
+
+
+def set_rung(fleet: FleetContext, device: str, rung: str | None) -> None:
+    """Fix a device's rung; None lets the fleet choose again."""
+    device_changes.apply(fleet, [device], SetRung(action="set_rung", rung=rung))
 
 
 def rename(fleet: FleetContext, device: str, name: str) -> None:

@@ -11,7 +11,7 @@ from pydantic import BaseModel, ConfigDict, Field, StrictBool
 from sqlalchemy import select
 
 from aggregator import devices
-from aggregator.allocation import allowance
+from aggregator.allocation import _days, allowance
 from aggregator.allocation.objections import Blocked
 from aggregator.api.auth import JobApiDep
 from aggregator.api.routing import MISSING, reading_router, writing_router
@@ -59,6 +59,7 @@ class RungView(BaseModel):
     energy_mj: float | None = Field(
         description="of one inference, as the median over the listed devices that have run it"
     )
+    picture_mj: float | None = Field(default=None, description="the same for a whole picture, with reading it")
     latency_ms: float | None = Field(default=None, description="of one inference, from the same devices")
     source: str = Field(description="of the energy: measured, modelled or predicted")
     devices: int = Field(description="number of devices that are assigned to it")
@@ -86,6 +87,8 @@ class PlaceView(BaseModel):
     precision: str
     energy_mj: float = Field(description="of one inference")
     budget_mj: float | None = Field(description="what its budget allows for one inference; null on mains power")
+    picture_mj: float = Field(default=0.0, description="of a whole picture, with reading it")
+    picture_budget_mj: float | None = Field(default=None, description="what its budget allows for that")
 
 
 class LadderView(BaseModel):
@@ -143,10 +146,11 @@ def ladder_view(
                 objection_code=blocked.code if blocked else None,
                 model_bytes=file.model_bytes if file else None,
                 energy_mj=median(need.energy_mj for need in needs) if needs else None,
+                picture_mj=median(need.energy_mj + (need.reading_mj or 0.0) for need in needs) if needs else None,
                 latency_ms=median(latencies_ms) if latencies_ms else None,
                 source=" or ".join(sorted({need.source for need in needs})),
                 devices=counts[name],
-                export_only=rung not in job.rungs,
+                export_only=rung not in job.rungs and not counts[name],
                 activity=activities.get(name),
             )
         )
@@ -167,10 +171,18 @@ def _model_labelled(session: JobSession, context: JobContext, version: int) -> i
 
 
 def _place(row: Device, need: Alternative) -> PlaceView:
-    budget_j = allowance.for_model_j(row)
-    inferences = allowance.pictures_per_day(row)
-    budget_mj = budget_j * MJ_PER_J / inferences if budget_j is not None and inferences else None
-    return PlaceView(device=row.id, precision=row.precision, energy_mj=need.energy_mj, budget_mj=budget_mj)
+    for_pictures_j = allowance.for_answers_j(row)
+    pictures = row.choice.inferences_per_day
+    reading_mj = _days.reading_mj(row, need)
+    allowed_mj = for_pictures_j * MJ_PER_J / pictures if for_pictures_j is not None and pictures else None
+    return PlaceView(
+        device=row.id,
+        precision=row.precision,
+        energy_mj=need.energy_mj,
+        budget_mj=None if allowed_mj is None else max(0.0, allowed_mj - reading_mj),
+        picture_mj=need.energy_mj + reading_mj,
+        picture_budget_mj=allowed_mj,
+    )
 
 
 @reading.get("/ladder", name="ladder", responses=MISSING)

@@ -11,7 +11,7 @@ from aggregator.context import JobContext
 from aggregator.ladder.training import paused_training, schedule
 from aggregator.models import quantizing, versions
 from aggregator.policy.reasons import NAMED
-from aggregator.storage import columns
+from aggregator.storage import columns, entries
 from aggregator.storage.job_state import stored_rounds
 from aggregator.storage.records import DeviceReport
 from aggregator.storage.store import JobSession
@@ -44,6 +44,7 @@ class Progress:
         left_s: the estimated time until it does; None if there is no estimate.
         is_idle: whether there is nothing to do, or to wait for.
         waits: sentences on what holds up a round, or goes on beside it.
+        left_out: the devices whose budgets keep them out of this round of training.
     """
 
     title: str
@@ -53,6 +54,7 @@ class Progress:
     left_s: float | None = None
     is_idle: bool = False
     waits: tuple[str, ...] = ()
+    left_out: tuple[str, ...] = ()
 
 
 class _Worker(NamedTuple):
@@ -115,7 +117,8 @@ def _of_round(session: JobSession, context: JobContext, current: Round) -> Progr
         left_s += (rounds - over - 1) * (usual_s or own_s or 0.0)
     done = (over + min((each.report.progress for each in working), default=0.0)) / rounds
     step = f"{'Second run, step' if place.is_second else 'Step'} {over + 1} of {rounds}."
-    return Progress(f"Fine-tuning {name}", step, done, is_timed=True, left_s=left_s, waits=waits)
+    left_out = tuple((entries.LEFT_OUT.get(session) or {}).get(rung, ()))
+    return Progress(f"Fine-tuning {name}", step, done, is_timed=True, left_s=left_s, waits=waits, left_out=left_out)
 
 
 def _waits(context: JobContext, saving: Sequence[_Worker]) -> Iterator[str]:

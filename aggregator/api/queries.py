@@ -9,8 +9,10 @@ from sqlalchemy import ColumnElement, exists, func, or_, select
 from sqlalchemy.orm import InstrumentedAttribute, defer
 
 from aggregator import classes, devices, health
-from aggregator.allocation import advice, allowance
+from aggregator.allocation import _days, advice, allowance
+from aggregator.allocation._reasons import PREPARING
 from aggregator.api import device_schemas, fleet_schemas, gains
+from aggregator.api._day_views import day_view
 from aggregator.api.members import device_agent_view
 from aggregator.api.models import ClassesView, ClassView, DoubtView
 from aggregator.api.paging import ALL, Page, Window, page_of, view
@@ -153,8 +155,11 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> device
         **_device(fleet, row, excluded),
         **standing[name],
         public_key=row.public_key.hex(),
+        reason_code=row.choice.code,
+        notes=advice.clauses(row, context.job.rung_name),
+        day=day_view(row, standing[name]["model_precision"], is_use_known=standing[name]["used_j_per_day"] is not None),
         feasible=row.choice.feasible,
-        smallest_budget=advice.smallest(row) if advice.is_too_small(row) else "",
+        smallest_budget=advice.smallest(row) if advice.is_too_small(row) and row.choice.code not in PREPARING else "",
         doubts=list(row.choice.doubts),
         left_out=session.scalar(select(func.max(DeviceSums.doubt)).where(DeviceSums.device == name)) or "",
         update_bytes=payload_bytes,
@@ -309,7 +314,8 @@ def _standing(session: JobSession, rows: Sequence[Device], now: float) -> dict[s
     files = select(Export.job, Model.rung, func.max(Export.version)).join(Model).where(Model.released)
     newest = {(job, rung): version for job, rung, version in session.execute(files.group_by(Export.job, Model.rung))}
     runs = deployed.precisions(session, rows)
-    used = balance.used_shares(session, rows, now)
+    used_j = balance.used_per_day(session, rows, now)
+    used = balance.shares_of(rows, used_j)
     session.enter(before)
     found = {}
     for row in rows:
@@ -326,6 +332,9 @@ def _standing(session: JobSession, rows: Sequence[Device], now: float) -> dict[s
             "error": error,
             "error_at": error_at,
             "budget_used": used.get(row.id),
+            "planned_j_per_day": _days.planned_j(row),
+            "used_j_per_day": used_j.get(row.id),
+            "day_limit_j": _days.limit_j(row),
         }
     return found
 

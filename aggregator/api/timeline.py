@@ -28,7 +28,7 @@ AGENTS: Final = "agents"
 SETTINGS: Final = "settings"
 ROLLBACKS: Final = "rollbacks"
 ACTIONS: Final = {
-    BUDGETS: ("set_budget", "set_training_budget"),
+    BUDGETS: ("set_budget", "set_training_budget", "set_rung"),
     DEVICES: ("revoke", "forget", "shut_out", "release", "set_group"),
     AGENTS: ("add_agent", "stop_agent", "resume_agent"),
     SETTINGS: ("change_settings", "name_classes", "change_class", "pause", "resume", "accept_fall", "accept_labels"),

@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
+from aggregator.allocation._wording import figure
 from aggregator.policy.reasons import Why
 from aggregator.storage.records import DeviceChoice
 from protocol import networks
@@ -34,8 +35,8 @@ USES: Final = {
 _USE_LABELS: Final = {"answers": "inference", "learning": "features"}
 PAUSED_FOR_ENERGY: Final = "paused for energy"
 USED_MEANS: Final = (
-    "“Used” is the share of a day's budget, over the last 24 hours or since the budget was set. It leaves out joining,"
-    " and training that has its own budget. Idle power counts only against watt-hours."
+    "“Used” is a rate: at 100%, a device spends exactly its budget. It covers the last 24 hours, or the time since the"
+    " budget was set. Idle power counts only against watt-hours."
 )
 ENERGY_SOURCES: Final = {"measured": "", "modelled": "~"}
 """The prefix that marks figures from each source."""
@@ -148,6 +149,24 @@ def use_label(use: str) -> str:
 
 def used(share: float | None) -> str:
     return "" if share is None else f"{share:.0%}"
+
+
+def day_joules(joules: float | None, source: str = "") -> str:
+    """Format a part or the total of a day. A tilde marks a prediction."""
+    return "" if joules is None else f"{'~' if source == 'predicted' else ''}{figure(joules, 3 if joules >= 10 else 2)}"
+
+
+def short_accuracies(choice: DeviceChoice, of_rungs: Mapping[str, Json]) -> dict[str, str]:
+    """Like `expected_accuracies`, without ranges and bases."""
+    if not choice.is_on_ladder:
+        return expected_accuracies(choice, of_rungs)
+    return {rung: short_accuracy(record) for rung, record in of_rungs.items()}
+
+
+def short_accuracy(record: Json) -> str:
+    """Only a model without any error reads 100%."""
+    value = record["value"]
+    return "" if record.get("has_small_classes") else f"{min(value, 0.99) if value < 1 else 1:.0%}"
 
 
 def charge(percent: int | None, *, is_charging: bool) -> str:

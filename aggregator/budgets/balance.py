@@ -1,11 +1,12 @@
 """How much of its budget a device has used, as every screen shows it, and how long its battery lasts."""
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple, Self
 
 from aggregator.allocation import allowance
 from aggregator.budgets import energy_ledger, training_budget
+from aggregator.budgets._used_days import used_day
 from aggregator.budgets.energy_ledger import Spent
 from aggregator.storage.history import DAY_S, HOUR_S
 from aggregator.storage.store import JobSession
@@ -45,7 +46,10 @@ class Reading(NamedTuple):
         )
 
     def is_current(self, now: float) -> bool:
-        return self.kept == str(self.budget) and now - self.received_at <= FRESH_S + 2 * self.sync_s
+        return self.kept == str(self.budget) and self.is_fresh(now)
+
+    def is_fresh(self, now: float) -> bool:
+        return now - self.received_at <= FRESH_S + 2 * self.sync_s
 
 
 def used_joules(session: JobSession, readings: Iterable[Reading], now: float) -> dict[str, float]:
@@ -71,11 +75,25 @@ def counted(session: JobSession, readings: Collection[Reading], since: float) ->
     return spent
 
 
+def used_per_day(session: JobSession, devices: Iterable[Device], now: float) -> dict[str, float]:
+    """Return the total of each device's used day, where that is known. An older agent reports only its rounds."""
+    readings = [(each, Reading.of(each)) for each in devices]
+    found = used_joules(session, (reading for _, reading in readings if not reading.keeps_budget), now)
+    for device, reading in readings:
+        if reading.keeps_budget and reading.is_fresh(now) and (day := used_day(device)):
+            found[device.id] = day.total_j
+    return found
+
+
 def used_shares(session: JobSession, devices: Iterable[Device], now: float) -> dict[str, float]:
-    """Return the share of a day's budget that each device has used, unless that is unknown or the budget is 0."""
-    readings = {each.id: Reading.of(each) for each in devices if allowance.budget_of(each).j_per_day}
-    used_j = used_joules(session, readings.values(), now)
-    return {name: joules / readings[name].budget.j_per_day for name, joules in used_j.items()}
+    """Return how fast each device spends: 1 is the rate of its budget. Not if that is unknown, or the budget is 0."""
+    rows = list(devices)
+    return shares_of(rows, used_per_day(session, rows, now))
+
+
+def shares_of(devices: Iterable[Device], used_j: Mapping[str, float]) -> dict[str, float]:
+    budgets = ((each.id, allowance.budget_of(each)) for each in devices if each.id in used_j)
+    return {name: used_j[name] / each.j_per_day for name, each in budgets if each.j_per_day and not each.is_mains}
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from typing import Final, Self
 
 from sqlalchemy import func, select
 
-from aggregator.allocation import allowance
+from aggregator.allocation import _days
 from aggregator.devices import training_budgets
 from aggregator.settings.mains import MAINS_J_PER_DAY
 from aggregator.storage import entries
@@ -111,7 +111,7 @@ def accounts(session: JobSession, devices: Iterable[Device], now: float) -> dict
 def with_leftovers(session: JobSession, devices: Collection[Device], now: float) -> dict[str, Account]:
     """Like `accounts`, but also for the devices that have only a budget for everything."""
     operators = set_by_operators(session)
-    left = {each.id: allowance.left_j(each) for each in devices if each.id not in operators and not stated(each)}
+    left = {each.id: _days.spare_j(each) for each in devices if each.id not in operators and not stated(each)}
     found = _accounts(session, {name: left_j for name, left_j in left.items() if left_j is not None}, now)
     return {name: replace(each, is_leftover=True) for name, each in found.items()} | accounts(session, devices, now)
 

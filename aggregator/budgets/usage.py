@@ -1,23 +1,29 @@
 """Follow what devices with a budget really do: how many pictures they classify, and how long they are switched on."""
 
 from collections.abc import Sequence
+from dataclasses import asdict
 from typing import Final
 
-from aggregator.allocation import allowance
-from aggregator.allocation.limits import ENERGY
+from aggregator.allocation import _days, allowance
+from aggregator.allocation._pins import LONGEST_WAIT_S
 from aggregator.budgets import energy_ledger
-from aggregator.budgets.energy_ledger import RecentSpending
+from aggregator.budgets.energy_ledger import RecentSpending, Spent
 from aggregator.storage import history
 from aggregator.storage.history import DAY_S, HOUR_S
 from aggregator.storage.records import DeviceReport
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
+from protocol._stored import from_stored
 from protocol.costs.budget import USUAL_INFERENCES
+from protocol.costs.energy import MJ_PER_J
+from protocol.wire.spending import NOTHING, Spending
 
 CHANGE: Final = 0.05
 """Smaller changes are ignored, so that the precision is not chosen again every hour."""
 FALL: Final = 0.15
 """Waiting may take most of a budget, so its noise would change the rung back and forth. Plans keep to its peaks."""
+LONGEST_BATCH_S: Final = 700.0
+"""A program saves its pictures every ten minutes, and the agent then has to report them."""
 
 
 def on_telemetry(session: JobSession, device: Device, before: DeviceReport, now: float) -> bool:
@@ -28,18 +34,34 @@ def on_telemetry(session: JobSession, device: Device, before: DeviceReport, now:
         overhead_j_per_day=before.overhead_j_per_day,
         waiting_j_per_day=_steady(device.report.use.waiting_j_per_day, before.waiting_j_per_day),
     )
+    device.report |= _recent(before, device.report)
     if not device.has_info or allowance.budget_of(device).is_mains:
         return False
     has_changed = device.report.waiting_j_per_day != before.waiting_j_per_day
+    has_changed |= 0 < device.choice.waits_since <= now - LONGEST_WAIT_S
     if before.received_at // HOUR_S == now // HOUR_S:
         return has_changed
     history.write(session)  # the ledger must include this report
+    idle = _days.idle_day(device)
     renew(session, [device], now)
-    choice = device.choice
-    limit_j = allowance.for_model_j(device) or 0.0
-    chosen_for_j = (choice.limits or {}).get(ENERGY, 0.0)
-    has_changed |= _differs(limit_j, chosen_for_j)
-    return has_changed or _differs(allowance.pictures_per_day(device), choice.inferences_per_day)
+    has_changed |= _days.idle_day(device) != idle
+    return has_changed or _differs(allowance.pictures_per_day(device), device.choice.inferences_per_day)
+
+
+def _recent(before: DeviceReport, report: DeviceReport) -> DeviceReport:
+    """Continue the account since the budget was set. `renew` drops what is older than a day exactly.
+
+    Programs save their pictures in batches, so a rate is right only from one batch to another.
+    """
+    recent = before.recent_spending if report.use.budget == before.use.budget else NOTHING
+    if not (report.has_account and before.recent_until):
+        return DeviceReport(recent={}, recent_until=report.account if report.has_account else {})
+    added = report.totals.since(from_stored(Spending, before.recent_until))
+    if report.totals.pictures and not added.pictures and added.seconds <= LONGEST_BATCH_S:
+        return DeviceReport(recent=asdict(recent), recent_until=before.recent_until)
+    recent += added
+    recent *= min(1.0, (DAY_S + HOUR_S) / max(recent.seconds, 1.0))
+    return DeviceReport(recent=asdict(recent), recent_until=report.account)
 
 
 def renew(session: JobSession, devices: Sequence[Device], now: float) -> None:
@@ -50,6 +72,21 @@ def renew(session: JobSession, devices: Sequence[Device], now: float) -> None:
     spending = energy_ledger.recent_spending(session, limited, now)
     for device in limited:
         device.report |= _figures(spending[device.id])
+        if device.report.recent_spending.seconds > DAY_S:
+            known_s = energy_ledger.known_s(device, energy_ledger.today_since(now), now)
+            device.report |= DeviceReport(recent=asdict(_as_account(spending[device.id].today, known_s)))
+
+
+def _as_account(spent: Spent, seconds: float) -> Spending:
+    return Spending(
+        seconds=seconds,
+        pictures=spent.pictures,
+        idle_mj=MJ_PER_J * spent.idle_j,
+        overhead_mj=MJ_PER_J * spent.overhead_j,
+        answers_mj=MJ_PER_J * spent.answers_j,
+        learning_mj=MJ_PER_J * spent.learning_j,
+        training_mj=MJ_PER_J * spent.training_j,
+    )
 
 
 def _figures(spending: RecentSpending) -> DeviceReport:

@@ -135,7 +135,7 @@ class Bulk:
         answer = self.server.post(path, body)
         ids = [effect["device"] for effect in answer["effects"]]
         say(f"{some_of(body['devices'] if is_single else ids)} {one if len(ids) == 1 else several}")
-        shows_effect = body.get("change", {}).get("action") == "set_budget"
+        shows_effect = body.get("change", {}).get("action") in {"set_budget", "set_rung"}
         if is_single and not shows_effect and all(effect["before"] == effect["after"] for effect in answer["effects"]):
             answer["summary"] = []
         if answer != preview:

@@ -1,7 +1,6 @@
-"""Commands that list, explain, rename, group, quarantine and remove devices."""
+"""Commands that list and explain devices, fix their rungs, and rename, group, quarantine and remove them."""
 
 import json
-from collections.abc import Callable
 from enum import StrEnum
 from functools import partial
 from typing import Annotated
@@ -12,8 +11,6 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from aggregator.allocation.backends import described
-from aggregator.allocation.explain import describe_rest, figure
-from aggregator.allocation.limits import ENERGY
 from aggregator.allocation.savings import credited
 from aggregator.api.columns import Columns
 from aggregator.api.words import (
@@ -29,9 +26,10 @@ from aggregator.api.words import (
     rung_heading,
     rung_namer,
     running,
+    short_accuracies,
     size,
-    used,
 )
+from aggregator.commands._day_tables import day_table, detailed_table, rung_table
 from aggregator.commands.console import (
     Bulk,
     DeviceArgument,
@@ -39,7 +37,6 @@ from aggregator.commands.console import (
     JsonOption,
     Server,
     VerboseOption,
-    bar,
     device_path,
     id_of,
     query,
@@ -49,11 +46,11 @@ from aggregator.commands.console import (
 from aggregator.commands.fleet import first_device
 from aggregator.commands.gains import gain_lines
 from aggregator.settings.mains import MAINS_J_PER_DAY
-from aggregator.storage.records import Alternative, DeviceChoice, DeviceInfo
+from aggregator.storage.records import DeviceChoice
 from protocol.cli.spelling import spell
-from protocol.cli.terminal import Table, console, say, shown
+from protocol.cli.terminal import console, say, shown
 from protocol.cli.text import plural
-from protocol.model._rung_names import RungNamer, parse_typed
+from protocol.model._rung_names import parse_typed
 from protocol.wire.messages import NEEDS_OPERATOR
 
 
@@ -151,7 +148,7 @@ def _standing(device: Json) -> str:
 def explain(
     device: DeviceArgument, server: Server, as_json: JsonOption = False, *, verbose: VerboseOption = False
 ) -> None:
-    """Explain why a device runs its precision, and whether it is asked to train.
+    """Show why a device runs its rung, where its energy goes, and what other rungs would cost.
 
     [bold]bitfleet explain pi-kitchen[/bold]
     """
@@ -174,7 +171,15 @@ def explanation(device: Json, *, verbose: bool = False) -> RenderableType:
         return Group(name + shown(f": no precision yet; {why}"), *lines)
     choice = DeviceChoice.view(device["decision"])
     named = rung_namer(device.get("architecture"))
-    answer = [name + shown(f" runs {running(device, named)}: {device['reason']}"), *_part(device, choice, named)]
+    day = device.get("day")
+    answer: list[RenderableType] = [name + shown(f" runs {running(device, named)}: {device['reason']}.")]
+    answer += [shown(note) for note in (*device.get("notes", ()), *device["doubts"])]
+    if choice.recipe:
+        answer.append(shown(f"in a round: {plural(choice.epochs, 'epoch')}, updates compressed with {choice.recipe}"))
+    if day:
+        accuracies = short_accuracies(choice, device["rung_accuracies"])
+        tables = day_table(day, device["used_j_per_day"]), rung_table(day, choice, accuracies, named)
+        answer += ["", tables[0], "", tables[1], "", shown(day["basis"])]
     if model := device.get("model"):
         accuracy = f"accuracy {device['accuracy']}" if device.get("accuracy") else model_accuracy(model)
         answer.append(shown(f"{model_title(model)}: {accuracy}"))
@@ -188,10 +193,7 @@ def _details(device: Json, choice: DeviceChoice) -> list[RenderableType]:
     named = rung_namer(device.get("architecture"))
     accuracies = expected_accuracies(choice, device.get("rung_accuracies", {}))
     if choice.is_on_ladder:
-        basis = (
-            "A lower rung is preferred only if it is better by more than chance. The bars are a forecast of energy,"
-            " and │ is what the budget leaves for the network."
-        )
+        basis = "A lower rung is preferred only if it is better by more than chance. In the bars, │ is the budget."
     elif accuracies:
         basis = (
             "Expected accuracy is the mean of the newest versions on the hold-out set, or estimated from it;"
@@ -204,64 +206,37 @@ def _details(device: Json, choice: DeviceChoice) -> list[RenderableType]:
         shown(f"{'When asked, it' if device.get('not_asked') else 'It'} trains {device['trains']}."),
         *gain_lines(device.get("gain")),
         *([shown(device["turns"])] if device.get("turns") else []),
-        _table(choice, accuracies, named),
+        detailed_table(device.get("day"), choice, accuracies, named),
         *map(shown, (*credited(choice, named), *objections)),
-        *map(shown, _whole_picture(DeviceInfo.view(device["birth"]), choice.alternative(device["precision"]))),
         *map(shown, described(device["birth"], device["precision"])),
         shown(basis),
     ]
 
 
-def _whole_picture(info: DeviceInfo, chosen: Alternative | None) -> list[str]:
-    if chosen is None or not info.frame_mj:
-        return []
-    return [f"The network takes {figure(chosen.energy_mj)} mJ ({chosen.source}); {describe_rest(info, chosen)}."]
+def rung(
+    arguments: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[DEVICE]... RUNG",
+            help="Device ids or names, followed by a rung such as W4A4@96. With auto, the fleet chooses again.",
+            show_default=False,
+        ),
+    ] = None,
+    *,
+    bulk: Bulk,
+) -> None:
+    """Fix the rung that devices run. It wins over their budgets, and the fleet makes it if it is missing.
 
+    [bold]bitfleet device rung pi-kitchen W4A4@96[/bold]
 
-def _table(choice: DeviceChoice, accuracies: dict[str, str], named: RungNamer) -> Table:
-    needs = choice.alternatives
-    columns: dict[str, Callable[[Alternative], str]] = {
-        rung_heading(choice.is_on_ladder): lambda need: named(need.precision),
-        "mJ/inference": lambda need: f"{need.energy_mj:.3g}",
-        "source": lambda need: need.source,
-        "J/day": lambda need: _joules(need.j_per_day),
-        "expected accuracy": lambda need: accuracies.get(need.precision, ""),
-        "ms": lambda need: "" if need.latency_ms is None else f"{need.latency_ms:.3g}",
-        "memory": lambda need: "" if need.memory_bytes is None else size(need.memory_bytes),
-        "traffic/month": lambda need: "" if need.download_bytes is None else size(need.download_bytes),
-        "exceeds": lambda need: ", ".join(need.exceeds),
-    }
-    if choice.is_on_ladder and (most_j := max(need.j_per_day for need in needs)):
-        columns["energy"] = lambda need: bar(need.j_per_day, most_j, (choice.limits or {}).get(ENERGY))
-    table = Table(*columns)
-    for need in needs:
-        table.add_row(*(shown(cell(need)) for cell in columns.values()))
-    return table
-
-
-def _joules(value: float) -> str:
-    return f"{value:,.0f}" if value >= 1000 else f"{value:.3g}"
-
-
-def _part(device: Json, choice: DeviceChoice, named: RungNamer) -> list[Text]:
-    lines = []
-    if choice.recipe:
-        lines.append(shown(f"in a round: {plural(choice.epochs, 'epoch')}, updates compressed with {choice.recipe}"))
-    if share := used(device.get("budget_used")):
-        lines.append(shown(f"Its budget is {device['budget']}, {share} used."))
-    if awaited := choice.awaited(device["precision"]):
-        lines.append(shown(f"It changes to {named(awaited.precision)} once that is ready."))
-    elif not choice.feasible:
-        least = device.get("smallest_budget")
-        would = f"; the smallest budget that works is {least}" if least and least not in device["reason"] else ""
-        chosen = choice.alternative(device["precision"])
-        limits = " and ".join(chosen.exceeds) if chosen and chosen.exceeds else "fleet's limits"
-        lines.append(Text("its limits cannot be met", "red") + shown(f": it exceeds its {limits}{would}"))
-        if closer := choice.closer_rung(device["precision"]):
-            lines.append(
-                shown(f"It changes to {named(closer)}, which comes closer, once devices have found that useful.")
-            )
-    return lines
+    [bold]bitfleet device rung --group lab auto[/bold]
+    """
+    devices, typed = bulk.split(arguments)
+    if typed is None:
+        raise typer.BadParameter("name a device and a rung, such as W4A4@96, or auto")
+    is_auto = typed.lower() == "auto"
+    done = "the rung that the fleet chooses" if is_auto else f"the fixed rung {typed}"
+    bulk.change(devices, {"action": "set_rung", "rung": None if is_auto else typed}, f"has {done}", f"have {done}")
 
 
 def logs(device: DeviceArgument, server: Server, as_json: JsonOption = False) -> None:

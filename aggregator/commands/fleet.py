@@ -19,6 +19,7 @@ from aggregator.api.words import (
     Json,
     ago,
     at,
+    day_joules,
     doing,
     model_accuracy,
     model_title,
@@ -29,6 +30,7 @@ from aggregator.api.words import (
     rung_heading,
     rung_namer,
     running,
+    short_accuracy,
     some_of,
     unused_rungs,
     used,
@@ -59,7 +61,9 @@ _FEW_COLUMNS: Final[Columns] = {
     "status": presence,
     "doing": doing,
     "progress": lambda row: f"{row['progress']:.0%}" if row["task"] and row["status"] != Status.OFFLINE else "",
-    "precision": running,
+    "precision": lambda row: running(row) + (" (fixed)" if row.get("fixed_rung") else ""),
+    "accuracy": lambda row: row.get("accuracy", ""),
+    "J a day": lambda row: _against_budget(row.get("planned_j_per_day"), row.get("day_limit_j")),
     "budget used": lambda row: used(row.get("budget_used")),
 }
 DEVICES: Final[Columns] = {**_FEW_COLUMNS, "last update": lambda row: ago(row.get("last_update_at", 0.0))}
@@ -117,6 +121,9 @@ def status_table(answer: Json, url: str = "", *, every: bool = False, verbose: b
     live = answer["live"]
     if has_ladder:
         named = rung_namer(answer["architecture"])
+        records = {model["rung"]: model["accuracy_record"] for model in answer["models"]}
+        accuracies = {rung: short_accuracy(record) for rung, record in records.items() if record}
+        live = [device | {"accuracy": accuracies.get(device["model_precision"], "")} for device in live]
         live = [device | {key: named(device[key]) for key in _RUNG_KEYS} for device in live]
         parts += map(shown, _summary(answer, verbose=verbose))
     else:
@@ -134,6 +141,10 @@ def status_table(answer: Json, url: str = "", *, every: bool = False, verbose: b
     headed = {rung_heading(has_ladder) if title == "precision" else title: cell for title, cell in columns.items()}
     parts += _devices(live, found, every=every, columns=headed)
     return Group(*parts)
+
+
+def _against_budget(planned_j: float | None, limit_j: float | None) -> str:
+    return day_joules(planned_j) + ("" if planned_j is None or limit_j is None else f" of {day_joules(limit_j)}")
 
 
 def _summary(answer: Json, *, verbose: bool) -> list[str]:
@@ -156,13 +167,13 @@ def _summary(answer: Json, *, verbose: bool) -> list[str]:
     now = answer["activity"] if is_waiting else ""
     lines.append(now or f"{progress['title']}. {outlook(progress)}".strip())
     lines += progress.get("waits", ())
-    left_out = [device for device in answer["live"] if device["not_fine_tuning"]]
     if verbose:
+        left_out = [device for device in answer["live"] if device["not_fine_tuning"]]
         lines += [] if is_waiting else [answer["activity"]]
         lines += [*_rungs(answer), *map(not_fine_tuning, left_out[:MOST_TOLD]), answer["accuracy"]]
         lines.append(answer.get("unchecked_labels", ""))
-    elif left_out and progress["step"]:
-        lines.append(f"Left out for their budgets: {some_of([device['id'] for device in left_out])}.")
+    elif progress.get("left_out"):
+        lines.append(f"Left out for their budgets: {some_of(progress['left_out'])}.")
     return list(filter(None, lines))
 
 

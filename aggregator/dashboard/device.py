@@ -12,11 +12,21 @@ from sqlalchemy import select
 from aggregator.allocation.backends import described
 from aggregator.allocation.savings import credited
 from aggregator.api import queries, summaries
+from aggregator.api._day_views import DayView, RungDayView
 from aggregator.api.device_schemas import DeviceAgentView, DeviceDetail, Receipt, limit_j
 from aggregator.api.ladder import LadderView, ladder_view
-from aggregator.api.words import expected_accuracies, model_title, not_offered, running, used
+from aggregator.api.words import (
+    day_joules,
+    expected_accuracies,
+    model_title,
+    not_offered,
+    running,
+    short_accuracies,
+    used,
+)
 from aggregator.budgets import energy_ledger
 from aggregator.dashboard import ladder, questions, words
+from aggregator.dashboard._day import show_day
 from aggregator.dashboard.devices import budget, runs
 from aggregator.dashboard.dialogs import offer
 from aggregator.dashboard.frame import Page
@@ -26,7 +36,6 @@ from aggregator.dashboard.parts import (
     Cell,
     Column,
     badge,
-    bar,
     box,
     card,
     disclosure,
@@ -42,7 +51,6 @@ from aggregator.dashboard.parts import (
 from aggregator.dashboard.presence import doing, presence_of, show_presence
 from aggregator.dashboard.words import NOTHING
 from aggregator.health import Kind
-from aggregator.health.overspending import TOLERANCE
 from aggregator.health.wordings import WORDINGS
 from aggregator.members.rollout import RolloutState
 from aggregator.rounds.eligibility import ENERGY, Exclusion
@@ -154,7 +162,9 @@ def show(context: PageContext, view: View) -> None:
             _camera(device)
         _state(view)
         _energy(context, view)
-        _precision(view)
+        _precision(context, view)
+        _day(device)
+        _comparison(view)
         if device.quarantine.causes:
             _causes(device.quarantine.causes)
         with disclosure("Gains and updates", "w12") if view.ladder.rungs else box("w12"), box("grid"):
@@ -289,24 +299,13 @@ def _offer_training_budget(context: PageContext, device: DeviceDetail) -> None:
 
 def _energy(context: PageContext, view: View) -> None:
     device = view.device
-    choice = DeviceChoice.view(device.decision)
-    need = choice.alternative(device.precision)
-    with card("Energy per day", classes="w4"):
+    with card("Budget", classes="w4"):
         cells: dict[str, Cell] = {"Budget": budget(device), "Set by": _by(device)}
-        rounds_j = _rounds_j(device)
-        if device.smallest_budget:
-            cells["Smallest that works"] = device.smallest_budget
-        if choice.most_per_day:
-            cells["Looks, forecast"] = f"{choice.most_per_day:,}"
-        elif need:
-            cells["Model, forecast"] = _j_per_day(need | Alternative(j_per_day=need.j_per_day - rounds_j))
-        if rounds_j:
-            cells["Planned rounds"] = f"~{words.figure(rounds_j)} J"
+        if device.budget_used is not None:
+            cells["Used"] = f"{used(device.budget_used)} of the allowed rate"
         cells["Training budget"] = _training_limit(device)
         cells["Training, 24 h"] = words.joules(1e3 * view.training_j)
         facts(cells)
-        if device.limit_j_per_day:
-            _used(device.budget_used)
         link("Energy over time", f"/energy?device={device.id}&job={device.job}", "small")
         with box("row foot-row"):
             is_typed = device.above_idle_j_per_day and device.budget_j_per_day is not None
@@ -315,27 +314,11 @@ def _energy(context: PageContext, view: View) -> None:
             _offer_training_budget(context, device)
 
 
-def _used(share: float | None) -> None:
-    with box("share"):
-        if share is None:
-            say("It has not reported lately how much of this budget it has used.", "soft small", "div")
-            return
-        label = f"{used(share)} of the budget used"
-        bar([(share, "good" if share <= TOLERANCE else "bad")], tall=True, label=label)
-        say(label, "soft small number", "div")
-
-
-def _rounds_j(device: DeviceDetail) -> float:
-    """The part of its daily energy that is planned for training and sending updates (`rounds_per_day`)."""
-    choice = DeviceChoice.view(device.decision)
-    for way in choice.ways:
-        if (way.recipe, way.epochs) == (choice.recipe, choice.epochs):
-            return way.training_j + way.uplink_j
-    return 0.0
-
-
-def _j_per_day(need: Alternative) -> str:
-    return f"{'' if need.source == 'measured' else '~'}{words.figure(need.j_per_day)} J"
+def _day(device: DeviceDetail) -> None:
+    if device.day:
+        with card("Where does its energy go?", "in a day", "w6 flush") as element:
+            element.key = "day"
+            show_day(device.day, device.used_j_per_day)
 
 
 def _training_limit(device: DeviceDetail) -> str:
@@ -350,28 +333,54 @@ def _by(device: DeviceDetail) -> str:
     return "the device itself" if device.budget_j_per_day is None else "an operator"
 
 
-def _precision(view: View) -> None:
+def _precision(context: PageContext, view: View) -> None:
     device = view.device
     choice = DeviceChoice.view(device.decision)
+    named = view.ladder.named
     title = f"Why {words.bits_and_pixels(device.precision)}?" if device.precision else "How many bits?"
-    with card(title, view.ladder.named(device.precision), "w12 flush") as element:
+    with card(title, named(device.precision), f"{'w6' if device.day else 'w12'} flush") as element:
         element.key = "precision"
-        say(
-            device.reason or "No precision yet. One is chosen when the next round starts.",
-            "inset",
-            "p",
-        )
-        if device.network_advice:
-            say(device.network_advice, "inset", "p")
-        with disclosure("Compare the rungs", "in-flush") if view.ladder.rungs else box():
-            ladder.chart(view.ladder)
-            if choice.alternatives:
-                _options(view, choice)
-            named = view.ladder.named
-            objections = not_offered({named(need.precision): need.objection for need in choice.barred})
-            savings = credited(choice, named)
-            for note in (*objections, *savings, *described(device.birth, device.precision), *device.doubts):
-                say(note, "inset soft small", "p")
+        reason = device.reason or "No precision yet. One is chosen when the next round starts."
+        say(f"It runs {running(device.model_dump(), named)}: {reason}." if device.precision else reason, "inset", "p")
+        for note in filter(None, (*device.notes, device.network_advice)):
+            say(note, "inset", "p")
+        if device.day:
+            _rungs(view, device.day, choice)
+        if view.ladder.rungs:
+            known = [rung.name for rung in view.ladder.rungs]
+            question = questions.set_rung(device.id, device.fixed_rung and named(device.fixed_rung), known)
+            with box("row inset gap"):
+                offer(context, "set_rung", "Change rung" if device.fixed_rung else "Fix a rung", question)
+
+
+def _rungs(view: View, day: DayView, choice: DeviceChoice) -> None:
+    device = view.device
+    accuracies = short_accuracies(choice, {rung: each.model_dump() for rung, each in device.rung_accuracies.items()})
+    accuracies |= {name: words.percent(accuracy) for name, accuracy in view.accuracies.items()}
+    columns: list[Column[RungDayView]] = [
+        Column("Rung" if choice.is_on_ladder else "Precision", lambda rung: runs(view.ladder.named(rung.precision))),
+        Column("Accuracy", lambda rung: accuracies.get(rung.precision, NOTHING), number=True),
+        Column("A day", lambda rung: f"{day_joules(rung.planned_j, rung.source)} J", number=True),
+        Column("State", lambda rung: small(rung.state), wide=True),
+    ]
+    table(day.rungs, columns, [rung.precision for rung in day.rungs].index(device.precision))
+
+
+def _comparison(view: View) -> None:
+    device = view.device
+    choice = DeviceChoice.view(device.decision)
+    if not choice.alternatives:
+        return
+    named = view.ladder.named
+    title = "Compare the rungs" if view.ladder.rungs else "Compare the precisions"
+    with disclosure(title, "w12"), card("Cost of one picture", classes="flush") as element:
+        element.key = "comparison"
+        ladder.chart(view.ladder)
+        _options(view, choice)
+        objections = not_offered({named(need.precision): need.objection for need in choice.barred})
+        savings = credited(choice, named)
+        for note in (*objections, *savings, *described(device.birth, device.precision), *device.doubts):
+            say(note, "inset soft small", "p")
 
 
 def _options(view: View, choice: DeviceChoice) -> None:
@@ -391,7 +400,8 @@ def _options(view: View, choice: DeviceChoice) -> None:
     columns: list[Column[Alternative]] = [
         Column("Weights", lambda need: runs(view.ladder.named(need.precision))),
         Column("Accuracy", accuracy, number=True),
-        Column("Forecast per day", _j_per_day, number=True),
+        Column("Network", lambda need: f"{words.joules(need.energy_mj)}, {need.source}", number=True),
+        Column("Reading", lambda need: words.joules(need.reading_mj) if need.reading_mj else NOTHING, number=True),
         Column("Latency", lambda need: f"{need.latency_ms:.3g} ms" if need.latency_ms else NOTHING, number=True),
         Column("Memory", lambda need: words.size(need.memory_bytes) if need.memory_bytes else NOTHING, number=True),
         Column("Exceeds", lambda need: ", ".join(need.exceeds) or NOTHING, wide=True),

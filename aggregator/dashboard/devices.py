@@ -278,6 +278,7 @@ def show_actions(context: PageContext, groups: Sequence[str], matching: int, fin
         with box("row"):
             offer(context, "change_devices", "Budget", ask(questions.set_budget))
             offer(context, "change_devices", "Training budget", ask(questions.set_training_budget))
+            offer(context, "change_devices", "Rung", ask(questions.set_rung))
             offer(context, "change_devices", "Group", ask(questions.set_group, "", groups))
             offer(context, "change_devices", "Quarantine", ask(questions.shut_out))
             offer(context, "change_devices", "Release", ask(questions.release))

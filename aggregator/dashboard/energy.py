@@ -174,7 +174,7 @@ def _used(account: AccountView) -> None:
         return
     budget = Budget.parse(account.budget)
     used_j = share * budget.j_per_day
-    amount = f"{figure(used_j / J_PER_WH)} Wh with idle" if budget.includes_idle else f"{figure(used_j)} J above idle"
+    amount = f"{figure(used_j / J_PER_WH)} Wh a day" if budget.includes_idle else f"{figure(used_j)} J a day"
     if share <= TOLERANCE:
         say(f"{amount} ({used(share)})")
     else:

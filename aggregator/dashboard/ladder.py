@@ -61,18 +61,18 @@ def chart(found: LadderView) -> None:
     records = {rung.name: rung.accuracy_record for rung in found.rungs if rung.accuracy_record}
     basis = next((record.applies_to for record in records.values()), "")
     values = {name: record.value for name, record in records.items() if record.applies_to == basis}
-    rungs = {
-        rung.name: (rung.energy_mj, values[rung.name]) for rung in found.rungs if rung.energy_mj and rung.name in values
-    }
+    costs_mj = {rung.name: rung.picture_mj for rung in found.rungs if rung.picture_mj}
+    rungs = {name: (picture_mj, values[name]) for name, picture_mj in costs_mj.items() if name in values}
     if not rungs:
         return
     heights = {rung.precision: values[rung.name] for rung in found.rungs if rung.name in rungs}
     placed = [place for place in found.devices if place.precision in heights]
-    owners = {place.budget_mj: place.device for place in reversed(found.devices) if place.budget_mj is not None}
+    budgets = ((place.picture_budget_mj, place.device) for place in reversed(found.devices))
+    owners = {budget_mj: device for budget_mj, device in budgets if budget_mj is not None}
     with box("inset"):
         charts.ladder(
             rungs,
-            [(place.device, (place.energy_mj, heights[place.precision])) for place in placed],
+            [(place.device, (place.picture_mj, heights[place.precision])) for place in placed],
             {f"budget of {device}": budget_mj for budget_mj, device in sorted(owners.items())[:BUDGETS]},
         )
 
@@ -127,11 +127,11 @@ def _is_estimated(rung: RungView) -> bool:
 
 def _cost(row: Row) -> object:
     rung = row.rung
-    if not rung.energy_mj:
+    if not rung.picture_mj:
         return words.NOTHING
-    say(f"{'~' if _is_estimated(rung) else ''}{words.joules(rung.energy_mj)}")
+    say(f"{'~' if _is_estimated(rung) else ''}{words.joules(rung.picture_mj)}")
     if rung.latency_ms:
-        _below(f"{words.figure(rung.latency_ms)} ms")
+        _below(f"network {words.figure(rung.latency_ms)} ms")
     return None
 
 

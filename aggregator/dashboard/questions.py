@@ -20,6 +20,7 @@ from aggregator.api.bulk_schemas import (
     SetBudget,
     SetGroup,
     SetQuarantine,
+    SetRung,
 )
 from aggregator.api.context import ApiContext
 from aggregator.api.fleet_schemas import JobRequest, JobView
@@ -333,6 +334,18 @@ def set_budget(devices: Devices, limit_j: float | str | None = None) -> Question
         "The budget of {who} is set",
         lambda values: SetBudget(action="set_budget", joules_per_day=parse_budget(values["joules"])),
         Field("joules", "Battery or daily limit", value, below=below),
+    )
+
+
+def set_rung(devices: Devices, rung: str = "", known: Sequence[str] = ()) -> Question:
+    return _change(
+        devices,
+        "Rung of {who}",
+        "A fixed rung wins over the budget. The fleet makes it if it is missing.",
+        "Set rung",
+        "The rung of {who} is set",
+        lambda values: SetRung(action="set_rung", rung=values["rung"] or None),
+        Field("rung", "Rung", rung, known=known, below="Such as W4A4@96. Empty or auto lets the fleet choose."),
     )
 
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from sqlalchemy import ColumnElement, func, select, true
 
-from aggregator.allocation import allowance
+from aggregator.allocation import _days
 from aggregator.allocation.limits import Limits
 from aggregator.pretrained.layout import has_layout
 from aggregator.settings.job import Job
@@ -230,7 +230,7 @@ def limits(device: Device) -> Limits:
     """Return a device's limits. A 0 from the device means no limit, whereas a 0 from the operator means zero."""
     info = device.info
     return Limits(
-        j_per_day=allowance.for_model_j(device),
+        j_per_day=_days.limit_j(device),
         latency_ms=info.max_latency_ms or None,
         memory_bytes=MODEL_MEMORY * info.memory_bytes or None,
     )

@@ -55,9 +55,10 @@ class DeviceFacts:
         rests_until: when its training budget allows it to train again; 0 if it already does.
         contradicts: whether its labels contradict those of the other devices.
         exceeds: its own limits that its precision exceeds.
-        awaits: a rung within those limits that is not ready yet.
+        awaits: the rung that it is going to get, if that is not ready yet.
         only_skips_tuning: whether `retry_at` applies to fine-tuning alone.
         lacks_network: whether its agent does not know its job's network.
+        has_fixed_rung: whether it exceeds its limits because an operator has fixed its rung.
     """
 
     name: str
@@ -88,6 +89,7 @@ class DeviceFacts:
     awaits: str = ""
     only_skips_tuning: bool = False
     lacks_network: bool = False
+    has_fixed_rung: bool = False
 
 
 @dataclass(frozen=True, slots=True)

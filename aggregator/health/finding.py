@@ -13,7 +13,15 @@ from aggregator.health.facts import CLOCK_OFF_S, DeviceFacts, FleetFacts, GroupF
 from aggregator.health.pretrained import waiting_work
 from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.unmet_limits import unmet_limit
-from aggregator.health.wordings import CAMERA_REMEDY, FLEET_LIMIT, LIMIT_REMEDIES, MISSED_WAKE, WORDINGS, subject
+from aggregator.health.wordings import (
+    CAMERA_REMEDY,
+    FIXED_RUNG,
+    FLEET_LIMIT,
+    LIMIT_REMEDIES,
+    MISSED_WAKE,
+    WORDINGS,
+    subject,
+)
 from aggregator.members.rollout import version_order
 from aggregator.policy.reasons import Why
 from aggregator.rounds.moves import ACCEPTING
@@ -363,6 +371,7 @@ def _with_own_clock(problem: Problem, known: FleetFacts) -> Problem:
 def _with_limits(problem: Problem, known: FleetFacts) -> Problem:
     names = set(problem.devices)
     limits = {limit for device in known.devices if device.name in names for limit in device.exceeds or [FLEET_LIMIT]}
+    limits |= {FIXED_RUNG for device in known.devices if device.name in names and device.has_fixed_rung}
     remedy = " ".join(text for limit, text in LIMIT_REMEDIES.items() if limit in limits)
     return replace(problem, remedy=remedy, action="set_budget" if ENERGY in limits else "")
 

@@ -9,6 +9,7 @@ from sqlalchemy import select
 
 from aggregator import devices
 from aggregator.allocation import advice, allowance
+from aggregator.allocation._reasons import PREPARING
 from aggregator.allocation.explain import figure
 from aggregator.budgets import balance, energy_ledger
 from aggregator.budgets.balance import Reading
@@ -20,7 +21,6 @@ from aggregator.storage.history import DAY_S, HOUR_S
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
 from protocol.cli.spelling import spell
-from protocol.cli.text import plural
 from protocol.costs.budget import J_PER_WH
 
 TOLERANCE: Final = 1.1
@@ -120,13 +120,14 @@ def _over_budget(session: JobSession, cause: Cause, names: tuple[str, ...], used
                 f"the idle agent alone takes {figure(device.report.use.waiting_j_per_day)} J a day above idle power"
             )
         case Cause.WORK:
-            amount = f"{used_j / budget.j_per_day:.0%}" if budget.j_per_day else f"{figure(used_j)} J"
+            amount = f"{figure(used_j / J_PER_WH)} Wh" if budget.includes_idle else f"{figure(used_j)} J"
             detail = f"it has used {amount}{_largest_use(session, device, now)}"
     summary = f"{device.id} exceeds its energy budget of {budget}: {detail}"
     if len(names) > 1:
-        summary = f"{subject(names)} exceed their energy budgets: for example, {device.id} has {budget}, and {detail}"
+        summary = f"{subject(names)} exceed their energy budgets. For example, {device.id} has {budget}, and {detail}"
     remedy = _REMEDIES[cause]
-    if smallest := advice.smallest(device, used_j if cause is Cause.WORK else 0.0):
+    smallest = advice.smallest(device, used_j if cause is Cause.WORK else 0.0)
+    if smallest and device.choice.code not in PREPARING:
         remedy += f" For {device.id}, a budget of {smallest} works."
     command = spell("energy", device.id)
     return Problem(Kind.OVER_BUDGET, Severity.WARNING, summary, remedy, command, "set_budget", devices=names)
@@ -139,7 +140,7 @@ def _largest_use(session: JobSession, device: Device, now: float) -> str:
     uses_j = {
         "idle power": spent.idle_j,
         "starting and waiting": spent.overhead_j,
-        plural(round(spent.pictures), "inference"): spent.answers_j,
+        "classifying pictures": spent.answers_j,
         "labels and new models": spent.learning_j,
         "training": spent.training_j,
         "its radio": spent.radio_j,
@@ -162,7 +163,7 @@ def _large_losses(session: JobSession, context: JobContext) -> Iterator[Problem]
     loss = advice.describe_loss(session.get_one(Device, names[0]), context.job.rung_name)
     summary = f"{names[0]} loses much accuracy to its budget: {loss}"
     if len(names) > 1:
-        summary = f"{subject(names)} lose much accuracy to their budgets: on {names[0]}, {loss}"
+        summary = f"{subject(names)} lose much accuracy to their budgets. On {names[0]}, {loss}"
     remedy = "Raise the budget, or classify fewer pictures. Fine-tuning may also narrow the gap."
     command = spell("explain", names[0])
     yield Problem(Kind.LOW_ACCURACY, Severity.WARNING, summary, remedy, command, "set_budget", devices=names)

@@ -13,6 +13,7 @@ from sqlalchemy import case, exists, func, or_, select
 from sqlalchemy.orm import aliased, load_only
 
 from aggregator import classes, devices
+from aggregator.allocation._reasons import PREPARING, Code
 from aggregator.budgets import training_budget
 from aggregator.budgets.training_budget import DAY_S
 from aggregator.context import FleetContext, JobContext
@@ -179,13 +180,11 @@ def _devices(session: JobSession, fleet: FleetContext, now: float) -> list[Devic
     )
     told_in_groups = (status == Status.OFFLINE.value) & (Device.quarantined == "")
     rows = [_facts(row) for row in session.execute(selected.where(~Device.revoked, ~told_in_groups, suspect))]
-    exceeds, awaits = _exceeded(session, [row.name for row in rows if row.feasible is False])
     found: dict[str, Mapping[str, Any]] = {
         "declined": declined(session, [row.name for row in rows if devices.rests(row.retry_at, now)]),
         "delivered_at": last_updates(session, [row.name for row in rows if row.error_at > now - DAY_S]),
         "refused": refused,
-        "exceeds": exceeds,
-        "awaits": awaits,
+        **_exceeded(session, [row.name for row in rows if row.feasible is False]),
         "certificate_until": certificates,
         "contradicts": dict.fromkeys(contradicting, True),
         "lacks_network": dict.fromkeys(too_old, True),
@@ -229,18 +228,18 @@ def last_updates(session: JobSession, names: Collection[str]) -> dict[str, float
     return {name: received_at for name, received_at in found if received_at is not None}
 
 
-def _exceeded(session: JobSession, names: Collection[str]) -> tuple[dict[str, Sequence[str]], dict[str, str]]:
-    """Return the limits that each device exceeds, and the rung that it waits for."""
-    rows = select(Device.id, Device.precision, columns.NEEDS, columns.BARRED, columns.WANTS)
-    exceeds = {}
-    awaits = {}
-    for name, precision, needs, barred, wants in session.execute(rows.where(Device.id.in_(names))) if names else ():
-        choice = DeviceChoice.view({"needs": needs or (), "barred": barred or (), "wants": wants or ""})
+def _exceeded(session: JobSession, names: Collection[str]) -> dict[str, dict[str, Any]]:
+    """Return the limits that each device exceeds, the rung that it waits for, and whether its own is fixed."""
+    rows = select(Device.id, Device.precision, columns.NEEDS, columns.WHY)
+    found: dict[str, dict[str, Any]] = {"exceeds": {}, "awaits": {}, "has_fixed_rung": {}}
+    for name, precision, needs, why in session.execute(rows.where(Device.id.in_(names))) if names else ():
+        choice = DeviceChoice.view({"needs": needs or (), "why": why or {}})
         if chosen := choice.alternative(precision):
-            exceeds[name] = chosen.exceeds
-        if awaited := choice.awaited(precision):
-            awaits[name] = awaited.precision
-    return exceeds, awaits
+            found["exceeds"][name] = chosen.exceeds
+        if choice.code in PREPARING:
+            found["awaits"][name] = choice.why["rung"]
+        found["has_fixed_rung"][name] = choice.code == Code.FIXED_EXCEEDS
+    return found
 
 
 def _refused(session: JobSession, context: JobContext) -> dict[str, str]:

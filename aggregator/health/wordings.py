@@ -153,14 +153,14 @@ WORDINGS: Final[Mapping[Kind, Wording]] = {
         "log_of_device",
     ),
     Kind.BUDGET: Wording(
-        "exceeds a limit at every available precision",
-        "exceed a limit at every available precision",
+        "exceeds a limit",
+        "exceed a limit",
         command=spell("explain {device}"),
     ),
     Kind.AWAITS_RUNG: Wording(
         "exceeds a limit until its rung is ready",
         "exceed a limit until their rungs are ready",
-        remedy="The rung is being prepared, and the device moves to it automatically.",
+        remedy="The device moves to it automatically.",
         severity=Severity.INFO,
     ),
     Kind.TRAINING_BUDGET: Wording(
@@ -208,11 +208,13 @@ WORDINGS: Final[Mapping[Kind, Wording]] = {
 }
 
 FLEET_LIMIT: Final = "fleet"
+FIXED_RUNG: Final = "fixed"
 LIMIT_REMEDIES: Final[Mapping[str, str]] = {
     ENERGY: "Give the device a larger budget.",
     LATENCY: "Raise max_latency_ms in the device's settings, or use a smaller network.",
     MEMORY: "Add a precision with fewer bits to the job, or use a smaller network or a device with more memory.",
     DOWNLOADS: "Raise metered_mb_per_month in the device's settings, or new models may reach it late.",
     FLEET_LIMIT: "Raise fleet_uplink_bytes or fleet_j_per_day, or lower min_per_precision, in the job's settings.",
+    FIXED_RUNG: f"Or let the fleet choose the rung: {spell('device rung DEVICE auto')}",
 }
 """The remedy for `Kind.BUDGET`, by exceeded limit."""

@@ -4,19 +4,24 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from enum import Enum, auto
+from functools import partial
 from typing import Final
 
 from aggregator import devices
-from aggregator.allocation import advice, allowance, backends, rungs
+from aggregator.allocation import _days, _pins, advice, allowance, backends, rungs
+from aggregator.allocation._decisions import with_choice
+from aggregator.allocation._reasons import PREPARING, Code, Reason
+from aggregator.allocation._wording import describe
 from aggregator.allocation.accuracy import Expected, expected
 from aggregator.allocation.limits import ENERGY, Limits
 from aggregator.allocation.options import Common, Member, Previous, filter_measurements, latencies, modelled
-from aggregator.allocation.rules import FLEET_ENERGY, FLEET_UPLINK, POLICIES, Decision
+from aggregator.allocation.rules import FLEET_ENERGY, FLEET_UPLINK, POLICIES, BestThatFits, Decision
 from aggregator.allocation.ways import TrainingOption, trial
 from aggregator.budgets import training_budget
 from aggregator.budgets.downloads import with_downloads
 from aggregator.context import JobContext
-from aggregator.ladder import status
+from aggregator.ladder import _fixed_rungs, status
+from aggregator.ladder._places import Ladder, Place
 from aggregator.models import exports, versions
 from aggregator.settings.job import TOP, Job
 from aggregator.settings.mains import MAINS_J_PER_DAY
@@ -31,7 +36,7 @@ from protocol.costs.boards import board_of
 from protocol.costs.energy import MJ_PER_J, passes_of
 from protocol.costs.training_memory import ENGINE
 from protocol.model._rung_names import RungNamer
-from protocol.model.precision import FP32, Precision
+from protocol.model.precision import Precision
 from protocol.wire.messages import EnergySource
 from protocol.wire.tasks import is_private
 
@@ -79,7 +84,7 @@ def choose_rungs(session: JobSession, context: JobContext) -> set[str]:
     job = context.job
     found = set[str]()
     count = stored_devices.count_members(session) or 1
-    statuses = status.of_rungs(session, job)
+    statuses = status.of_rungs(session, job, _fixed_rungs.unlisted(session, job))
     shape: list[object] = [each.rating and round(each.rating.accuracy / NOTICEABLE) for each in statuses.values()]
     shape += [(name, status.objections_for(statuses, name)) for name in statuses]
     if count > devices.PORTION and shape == context.chosen_for:
@@ -128,15 +133,18 @@ def apply(choices: Choices, named: RungNamer = str) -> list[Device]:
     changed = []
     for device, choice in choices:
         precision, reason, basis = _columns(choice)
-        before = (device.precision, device.reason, device.choice.stored)
-        basis = advice.with_upkeep(device, precision, _with_outgrown(device, precision, basis))
-        if (precision, basis.stored) != (device.precision, device.choice.stored):
-            device.precision = precision
-            device.choice = basis
-        if precision:
-            reason = "; ".join([reason, *advice.clauses(device, named)])
+        if basis.code in {Code.BEST, Code.BETTER_EXCEEDS} and allowance.is_below_idle(device):
+            basis |= DeviceChoice(why={"code": Code.BELOW_IDLE.value})
+            reason = describe(Reason(Code.BELOW_IDLE), named)
+        before = device.precision, device.reason, device.choice.stored
+        basis = _with_outgrown(device, precision, basis)
+        device.precision = precision
+        basis = advice.with_upkeep(device, precision, basis)
         if (precision, reason, basis.stored) != before:
             device.reason = reason
+            device.choice = basis
+            day = _days.planned_day(device)
+            device.planned_work_j = day.work_j if day else None
             changed.append(device)
     return changed
 
@@ -159,6 +167,12 @@ def _with_outgrown(device: Device, precision: str, choice: DeviceChoice) -> Devi
 def _is_over_budget(choice: DeviceChoice, precision: str) -> bool:
     need = choice.alternative(precision)
     return need is not None and ENERGY in need.exceeds
+
+
+def _has_settled(device: Device) -> bool:
+    """Whether its last choice left it over its budget, for want of a rung that would help."""
+    is_passing = device.choice.code in {*PREPARING, Code.FIXED_EXCEEDS}
+    return not is_passing and _is_over_budget(device.choice, device.precision)
 
 
 def _has_same_budget(device: Device) -> bool:
@@ -201,35 +215,58 @@ def _on_ladder(
     session: JobSession, job: Job, rows: Sequence[Device], others: Sequence[Device], least: Mapping[str, int]
 ) -> Choices:
     """Choose among the rungs that devices may run. One that has none of the job's runs the top rung."""
-    statuses = status.of_rungs(session, job)
-    objections = {runs: status.objections_for(statuses, runs) for runs in {row.precision for row in rows}}
-    measured = {name: each.rating.accuracy for name, each in statuses.items() if each.rating}
-    lost_points = {name: each.lost_points for name, each in statuses.items()}
-    listed = [each for each in job.precisions if str(each) in statuses or each == FP32]
-    listed.sort(key=lambda each: each == FP32 or not statuses[str(each)].leads)
-    accuracy = rungs.expected(listed if TOP in listed else [TOP, *listed], status.credited(statuses))
-    common = replace(_common(job, [*rows, *others], others, least, accuracy), tie=0.0)
-    members = {}
-    for row in (row for row in rows if devices.knows_network(job, row) and devices.runnable(row, [TOP])):
-        own = objections[row.precision]
-        usable = [each for each in devices.runnable(row, listed) if str(each) not in own] or [TOP]
-        best_first = sorted(usable, key=lambda each: -accuracy[str(each)].accuracy)
-        members[row.id] = _member(session, job, row, best_first)
-        if row.info.metered_mb_per_month:
-            members[row.id] = with_downloads(session, job, row, members[row.id], common.file_bytes)
+    able = [row for row in rows if devices.knows_network(job, row) and devices.runnable(row, [TOP])]
+    fixed = {row.id: rung for row in able if (rung := _fixed_rungs.in_force(job, row))}
+    ladder = Ladder.read(session, job, fixed.values())
+    common = replace(_common(job, [*rows, *others], others, least, ladder.expected), tie=0.0)
+    places = {row.id: ladder.place_of(row, fixed.get(row.id)) for row in able}
+    members = {row.id: _on_rungs(session, job, row, places[row.id], common) for row in able}
     decided = _decided(job, common, list(members.values()))
-    for row in (row for row in rows if row.id in decided):
-        member = members[row.id]
-        runnable = devices.runnable(row, listed)
-        decision = rungs.with_others(decided[row.id], common, member, runnable, objections[row.precision])
-        decision = rungs.with_trial(decision, common, member, TOP, backends.untried(row.birth, str(TOP)))
-        decision = rungs.with_savings(decision, common, member, TOP, runnable)
-        decision = rungs.with_passed_over(decision, member, measured)
-        decision = rungs.with_losses(decision, lost_points)
-        decided[row.id] = rungs.as_measured(decision, measured)
-        if row.info.camera and devices.knows_rungs(row):
-            decided[row.id] = rungs.with_pace(decided[row.id], member, allowance.for_answers_j(row), row.info.frame_mj)
+    for row in able:
+        decision = _without_detour(decided[row.id], common, members[row.id], places[row.id], row)
+        decided[row.id] = _completed(decision, common, members[row.id], places[row.id], row, ladder)
     return [(row, decided.get(row.id) or _describe_none(job, row, [TOP])) for row in rows]
+
+
+def _on_rungs(session: JobSession, job: Job, row: Device, place: Place, common: Common) -> Member:
+    """Like `_member`, for a device on a ladder."""
+    member = replace(_member(session, job, row, place.usable), worse=() if common.least else place.worse)
+    member = replace(member, reading_mj={name: row.info.frame_mj_at(side) for name, side in place.sides.items()})
+    if row.info.metered_mb_per_month:
+        member = with_downloads(session, job, row, member, common.file_bytes)
+    return _pins.with_fixed_rung(member, place.fixed, row.precision) if place.fixed else member
+
+
+def _without_detour(decision: Decision, common: Common, member: Member, place: Place, row: Device) -> Decision:
+    """Add the rungs that a device waits for, and keep it on its own until then. Shared limits cannot wait."""
+    with_others = partial(
+        rungs.with_others, common=common, member=member, rungs=place.runnable, objections=place.objections
+    )
+    decision = with_others(decision, fixed=place.fixed)
+    heard_at = max(row.seen_at, row.report.received_at)
+    since = row.choice.waits_since or heard_at
+    may_wait = common.j_per_day is None and not common.least and heard_at - since < _pins.LONGEST_WAIT_S
+    if place.fixed or not (may_wait and _pins.would_pass_through(decision, row.precision, place.objections)):
+        return decision
+    (staying,) = BestThatFits().choose(common, [replace(member, pinned=row.precision)])
+    return with_choice(with_others(staying), DeviceChoice(waits_since=since))
+
+
+def _completed(
+    decision: Decision, common: Common, member: Member, place: Place, row: Device, ladder: Ladder
+) -> Decision:
+    if place.fixed:
+        decision = _pins.as_fixed(decision, member, place.fixed)
+    else:
+        decision = rungs.with_trial(decision, common, member, TOP, backends.untried(row.birth, str(TOP)))
+    decision = rungs.with_savings(decision, common, member, TOP, place.runnable)
+    decision = rungs.with_passed_over(decision, member, ladder.measured)
+    decision = rungs.with_losses(decision, ladder.lost_points)
+    decision = rungs.as_measured(decision, ladder.measured)
+    if not (row.info.camera and devices.knows_rungs(row)):
+        return decision
+    reading_mj = member.reading_mj[str(decision.option.precision)]
+    return rungs.with_pace(decision, member, allowance.for_answers_j(row), reading_mj)
 
 
 def why_none(session: JobSession, job: Job, row: Device) -> NoPrecision:
@@ -331,7 +368,10 @@ def _member(session: JobSession, job: Job, row: Device, precisions: Sequence[Pre
         backends=names,
         has_upkeep=allowance.keeps_budget(row),
         outgrown=[name for name in row.choice.outgrown if name != row.precision and _has_same_budget(row)],
-        rest_j=allowance.frames_j(row),
+        idle=_days.idle_day(row),
+        reading_mj=dict.fromkeys(map(str, precisions), info.frame_mj),
+        has_settled=_has_settled(row),
+        paces_itself=allowance.paces_itself(row),
         has_engine=ENGINE in row.info.codecs,
         modelled_mj=modelled(costs) if devices.knows_rungs(row) else {},  # others count time spent waiting for a core
     )
@@ -379,6 +419,6 @@ def _previous(row: Device) -> Previous | None:
         precision=row.precision,
         recipe=choice.recipe,
         epochs=choice.epochs,
-        limits=Limits.from_names(choice.limits),
+        limits=replace(Limits.from_names(choice.limits), j_per_day=choice.limit_j),
         inferences_per_day=choice.inferences_per_day,
     )

@@ -5,6 +5,7 @@ from collections.abc import Collection
 
 from aggregator.context import JobContext
 from aggregator.errors import CommandRefused, Fault
+from aggregator.ladder import _fixed_rungs
 from aggregator.models import quantizing
 from aggregator.models._possible_rungs import integer_bits, parse_possible, rungs_at_precision
 from aggregator.settings.job import Job
@@ -27,15 +28,14 @@ def requested_once(session: JobSession) -> Collection[str]:
 
 
 def unlisted_rungs(session: JobSession, job: Job) -> list[str]:
-    """Name the requested rungs that the job's `precisions` lack. They are for export, and no device gets them.
+    """Name the requested or fixed rungs that the job's `precisions` lack. No device chooses them by itself.
 
     A request is ignored once its rung has been removed from that setting, or the job has moved to another network.
     """
     names = session.once(stored).keys() - map(str, job.rungs)
-    if not names:
-        return []
-    architectures = entries.UNLISTED_RUNGS.get(session) or {}
-    return sorted((name for name in names if architectures.get(name) == job.architecture), reverse=True)
+    architectures = (entries.UNLISTED_RUNGS.get(session) or {}) if names else {}
+    requested = {name for name in names if architectures.get(name) == job.architecture}
+    return sorted(requested | _fixed_rungs.unlisted(session, job), reverse=True)
 
 
 def all_rungs(session: JobSession, job: Job) -> list[str]:

@@ -40,6 +40,7 @@ def place(session: JobSession, fleet: FleetContext, device: Device) -> bool:
     device.precision = ""
     device.reason = ""
     device.choice = DeviceChoice()
+    device.planned_work_j = None
     session.flush()
     session.enter(job)
     return True

@@ -146,7 +146,7 @@ def _accounts(session: JobSession, now: float) -> Iterator[Metric]:
     used = max((each.used for each in found if each.used is not None), default=nan)
     charge = min((each.charge_percent / 100 for each in found if each.charge_percent is not None), default=nan)
     left_s = min((each.days_left * DAY_S for each in found if each.days_left is not None), default=nan)
-    yield Gauge("bitfleet_highest_budget_used_ratio", "The largest share of a budget spent in 24 hours", used)
+    yield Gauge("bitfleet_highest_budget_used_ratio", "The highest rate of spending, as a share of its budget", used)
     yield Gauge("bitfleet_lowest_charge_ratio", "The lowest charge of a device's battery", charge)
     yield Gauge("bitfleet_shortest_battery_life_seconds", "The least time that a battery has left", left_s)
 

@@ -71,6 +71,7 @@ LEAST: Final[Mapping[str, Role]] = {
     "name_classes": Role.OPERATOR,
     "set_budget": Role.OPERATOR,
     "set_training_budget": Role.OPERATOR,
+    "set_rung": Role.OPERATOR,
     "set_group": Role.OPERATOR,
     "rename": Role.OPERATOR,
     "shut_out": Role.OPERATOR,

@@ -92,6 +92,7 @@ RECEIVED_BYTES: Final[ColumnElement[Any]] = cast(Device.telemetry["received_byte
 # Device.decision
 FEASIBLE: Final[ColumnElement[bool | None]] = Device.decision["feasible"].as_boolean()
 HAS_LARGE_LOSS: Final[ColumnElement[bool | None]] = Device.decision["has_large_loss"].as_boolean()
+WHY: Final[Lists] = Device.decision["why"].as_json()
 NEEDS: Final[Lists] = Device.decision["needs"].as_json()
 BARRED: Final[Lists] = Device.decision["barred"].as_json()
 WANTS: Final = _text(Device.decision["wants"])

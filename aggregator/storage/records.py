@@ -215,6 +215,7 @@ class DeviceReport(Record):
         account_since: from when the history has its account; 0 for an agent without one.
         pictures_per_day, idle_j_per_day, overhead_j_per_day: from its account if it has a budget; 0 if unknown.
         waiting_j_per_day: that of `use`, without its noise.
+        recent: its account since the budget was set, for up to a day. It ends at the totals `recent_until`.
     """
 
     lifecycle: str = ""
@@ -246,6 +247,8 @@ class DeviceReport(Record):
     idle_j_per_day: float = 0.0
     overhead_j_per_day: float = 0.0
     waiting_j_per_day: float = 0.0
+    recent: Mapping[str, float] = _EMPTY
+    recent_until: Mapping[str, float] = _EMPTY
 
     @classmethod
     def of(cls, telemetry: Telemetry) -> Self:
@@ -259,6 +262,10 @@ class DeviceReport(Record):
     @property
     def totals(self) -> Spending:
         return from_stored(Spending, self.account)
+
+    @property
+    def recent_spending(self) -> Spending:
+        return from_stored(Spending, self.recent)
 
     @property
     def use(self) -> BudgetUse:
@@ -280,6 +287,8 @@ class Alternative(Record):
 
     Attributes:
         energy_mj: for one inference; `source` says how it is known.
+        reading_mj: what a picture takes besides that.
+        j_per_day: for the network and any planned rounds, which are only parts of the day.
         download_bytes: on a metered link, the forecast for a month.
         accuracy_source: `rated` if `accuracy` was measured, or `prior`.
         exceeds: the names of the limits that it breaks.
@@ -291,6 +300,7 @@ class Alternative(Record):
     precision: str = ""
     energy_mj: float = 0.0
     source: str = ""
+    reading_mj: float | None = None
     j_per_day: float = 0.0
     latency_ms: float | None = None
     memory_bytes: int | None = None
@@ -330,7 +340,9 @@ class DeviceChoice(Record):
     """What was chosen for a device besides its precision, and on what basis.
 
     Attributes:
+        why: the fields of a `Reason`.
         feasible: whether it stays within its `limits`. `smallest_j_per_day` is the least budget that works.
+        limit_j: what its whole day may take. `limits` has what the other parts leave of that for the network.
         budget: the one that it was chosen for. The precisions that it has `outgrown` have exceeded that budget.
         has_large_loss: whether a larger budget would give it a far more accurate rung.
         uses: its share of each of the fleet's limits.
@@ -338,13 +350,16 @@ class DeviceChoice(Record):
         needs: the precisions that it could run.
         barred: the rungs that it may not run.
         wants: the rungs that it runs or waits for, separated by spaces.
+        waits_since: from when it has kept its rung only because the next one is being prepared.
         backends: the backend for each precision; `backend` is that of the chosen one.
         most_per_day: how many pictures its camera can afford; 0 for all. Only older agents take it as a limit.
         program, fleet: the solver's result and the fleet's limits, if devices were decided together.
     """
 
+    why: Mapping[str, Any] = _EMPTY
     feasible: bool = True
     limits: Mapping[str, float] | None = None
+    limit_j: float | None = None
     smallest_j_per_day: float | None = None
     budget: str = ""
     outgrown: Sequence[str] = ()
@@ -359,6 +374,7 @@ class DeviceChoice(Record):
     needs: Sequence[Alternative] = _list_of(Alternative.view)
     barred: Sequence[Alternative] = _list_of(Alternative.view)
     wants: str = ""
+    waits_since: float = 0.0
     savings: Sequence[Saving] = _list_of(Saving.view)
     ways: Sequence[TrainingPlan] = _list_of(TrainingPlan.view)
     backends: Mapping[str, str] = _EMPTY
@@ -370,6 +386,11 @@ class DeviceChoice(Record):
     @property
     def is_made(self) -> bool:
         return bool(self.stored)
+
+    @property
+    def code(self) -> str:
+        """That of its reason; empty if an earlier release made the choice."""
+        return str(self.why.get("code", ""))
 
     @property
     def is_on_ladder(self) -> bool:

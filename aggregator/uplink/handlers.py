@@ -235,7 +235,7 @@ def _on_birth(session: JobSession, context: JobContext, device: Device, birth: B
         log.info("device %s has no usable label left, so its sums are deleted", device.id)
     _forget_other_energy(session, device, before)
     wanted_scores.take_from_birth(session, context, device)
-    if not device.choice.is_made or device.info.inputs_to_choice != before.inputs_to_choice:
+    if not device.choice.code or device.info.inputs_to_choice != before.inputs_to_choice:
         assignment.assign(session, context.job, device)
     exports.offer_model(session, context, device)
     if returned or classes.own_names(device) != named:

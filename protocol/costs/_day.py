@@ -54,7 +54,11 @@ class Day:
 
     @property
     def total_j(self) -> float:
-        return sum(part.joules for part in self.parts.values())
+        return self.waiting_j + self.work_j
+
+    @property
+    def work_j(self) -> float:
+        return self.pictures_j + self.learning.joules + self.training.joules
 
     @property
     def pictures_j(self) -> float:

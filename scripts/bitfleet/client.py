@@ -42,6 +42,8 @@ class Device:
     version: int
     budget: float | None
     runs: str = ""
+    fixed_rung: str = ""
+    planned_j_per_day: float | None = None
 
 
 class Fleet:
@@ -71,6 +73,11 @@ class Fleet:
                 raise Error(f"budget = {joules!r}: {error}") from None
         with as_error():
             self._server.put(f"{device_path(self._server, device)}/budget", {"joules_per_day": joules})
+
+    def set_rung(self, device: str, rung: str | None) -> None:
+        """Fix a device's rung, such as `"W4A4@96"`, which wins over its budget. None lets the fleet choose again."""
+        with as_error():
+            self._server.put(f"{device_path(self._server, device)}/rung", {"rung": rung})
 
     def join_token(self, *, uses: int = 1, hours: float = 1.0, group: str = "") -> str:
         """Create a token that lets devices join."""
@@ -123,4 +130,6 @@ def _device(row: dict[str, Any]) -> Device:
         version=row["model_version"],
         budget=row["limit_j_per_day"],
         runs=row.get("model_precision", ""),
+        fixed_rung=row.get("fixed_rung", ""),
+        planned_j_per_day=row.get("planned_j_per_day"),
     )

@@ -99,6 +99,11 @@ def _run_or_wanted() -> Select[str, str]:
 
 
 @as_set
+def fixed_rungs() -> Select[str]:
+    return select(Device.fixed_rung).where(Device.fixed_rung > "", IS_MEMBER).distinct()
+
+
+@as_set
 def rungs_being_installed() -> Select[str]:
     """Name the rungs of online members that still run another one, or have yet to time their first."""
     runs_another = exists().where(Export.digest == Device.model_digest, Export.precision != Device.precision)

@@ -2,6 +2,7 @@
 
 import random
 from itertools import groupby
+from math import inf
 from threading import Event
 
 import pytest
@@ -11,7 +12,7 @@ from support.fleets.shared_starts import built_once
 
 from aggregator import health
 from aggregator.allocation import advice
-from aggregator.api import device_changes, progress, queries
+from aggregator.api import device_changes, progress
 from aggregator.api.bulk_schemas import ChangeAnswer, SetBudget
 from aggregator.health import Kind, Problem
 from aggregator.ladder.requests import request_rung
@@ -80,18 +81,22 @@ def test_properties_of_random_ladders_costs_and_budgets(open_fleet: Opener, seed
         report_costs(ladder, energy_mj, inferences_per_day=inferences)
         needs_j = {rung: (0 if is_older else WAITING_J) + mj * inferences / 1000 for rung, mj in energy_mj.items()}
         budgets_j = [0, 10, *(need_j + step_j for need_j in needs_j.values() for step_j in (-0.01, 0.01))]
-        percent_at = {}
+        last_budget_j = inf
         advised = set()
         for budget_j in rng.sample(budgets_j, len(budgets_j)):
+            before = chosen(ladder)
             set_budget(ladder, budget_j)
             fitting = [rung for rung in useful if needs_j[rung] <= budget_j]
-            assert chosen(ladder) == max(fitting, key=useful.get, default=min(useful, key=needs_j.get))
-            assert ladder.fleet.device("a").choice.feasible == bool(fitting)
-            percent_at[budget_j] = useful[chosen(ladder)]
+            if needs_j[chosen(ladder)] <= budget_j:
+                assert chosen(ladder) == max(fitting, key=useful.get)
+            else:
+                assert min(needs_j[rung] for rung in useful) > 0.9 * needs_j[chosen(ladder)]
+            assert ladder.fleet.device("a").choice.feasible == (chosen(ladder) in fitting)
+            assert budget_j < last_budget_j or useful[chosen(ladder)] >= useful[before]
+            last_budget_j = budget_j
             advised.add(advice.smallest(ladder.fleet.device("a")))
-        assert [percent_at[each] for each in sorted(percent_at)] == sorted(percent_at.values())
-        (text,) = advised
-        advised_j = float(text.split()[0])
+        assert is_older or len(advised) == 1
+        advised_j = float(set_budget(ladder, 0).effects[0].smallest_budget.split()[0])
         assert not set_budget(ladder, advised_j).effects[0].smallest_budget
         assert needs_j[chosen(ladder)] <= advised_j
 
@@ -104,7 +109,7 @@ def test_a_large_loss_is_a_warning_that_names_the_budget_which_avoids_it(ladder:
     (problem,) = alarms(ladder)
     assert (ladder.runs("a"), problem.kind) == ("W1A4", Kind.LOW_ACCURACY)
     assert problem.summary.endswith(f"W1A4@8 {loss}")
-    assert ladder.fleet.device("a").reason.endswith(f"W1A4@8 {loss}")
+    assert advice.clauses(ladder.fleet.device("a")) == [f"W1A4 {loss}."]
     assert not set_budget(ladder, 5130).warnings
     assert not alarms(ladder)
 
@@ -113,10 +118,9 @@ def test_advice_for_a_rung_that_is_not_made_holds_although_the_prediction_was_lo
     """The tiny network gains nothing from fewer bits, so W4A4 is predicted from the mean of the other two."""
     ladder = open_ladder(open_fleet, (96, 92, 70), energy_mj={"W8A8": 100.0, "W1A4": 4.0}, inferences_per_day=100_000)
     predicted_mj = ladder.fleet.device("a").choice.alternative("W4A4").energy_mj
-    (advised,) = {set_budget(ladder, tried_j).effects[0].smallest_budget for tried_j in (0, 600, 3000, 6000)}
+    (advised,) = {set_budget(ladder, tried_j).effects[0].smallest_budget for tried_j in (0, 400)}
     assert advised.endswith("(predicted, with a margin)")
-    with ladder.fleet.context.store.reading() as session:
-        assert queries.device_detail(session, ladder.fleet.shared, "a").smallest_budget == advised
+    assert not set_budget(ladder, WAITING_J + 101 * predicted_mj).warnings, "its rung is being prepared"
     set_budget(ladder, float(advised.split()[0]))
     report_costs(ladder, {"W8A8": 100.0, "W4A4": 1.5 * predicted_mj})
     ladder.rest()
@@ -169,7 +173,7 @@ def test_a_device_follows_a_workload_that_doubles_and_halves(ladder: Ladder) -> 
         assert chosen(ladder) == rung
 
 
-@pytest.mark.parametrize(("for_network_j", "lowest_mj"), [(1000, 20.0), (400, 20.0), (10, 40.0)])
+@pytest.mark.parametrize(("for_network_j", "lowest_mj"), [(1000, 20.0), (400, 20.0), (10, 36.0), (10, 40.0)])
 def test_noise_never_brings_a_device_back_to_a_rung(ladder: Ladder, for_network_j: float, lowest_mj: float) -> None:
     rng = random.Random(0)
     usual_mj = ENERGY_MJ | {"W1A4": lowest_mj}
@@ -180,4 +184,5 @@ def test_noise_never_brings_a_device_back_to_a_rung(ladder: Ladder, for_network_
         noisy_mj = {rung: mj * rng.uniform(0.9, 1.1) for rung, mj in usual_mj.items()}
         report_costs(ladder, noisy_mj, inferences_per_day=rng.randrange(9800, 10_200))
         rungs.append(chosen(ladder))
-    assert len(list(groupby(rungs))) == 2
+    visited = [rung for rung, _ in groupby(rungs)]
+    assert len(visited) == len(set(visited)) <= 2

@@ -57,7 +57,7 @@ def test_no_rung_is_made_until_a_device_needs_it(ladder: Ladder) -> None:
 def test_a_device_moves_down_only_after_the_rung_was_measured(ladder: Ladder) -> None:
     """BF-154, BF-155."""
     ladder.budget("a", 60)
-    assert "W4A4@8 would fit, but devices have not measured its accuracy yet" in ladder.fleet.device("a").reason
+    assert ladder.fleet.device("a").reason == "W4A4@8 fits its limits, and is being prepared"
     while ladder.rung("W4A4").accuracy is None:
         assert ladder.runs("a") == "W8A8"
         ladder.step()
@@ -105,7 +105,7 @@ def test_no_device_moves_while_harder_pictures_lower_one_rung_after_another(ladd
     ladder.label("a", cat=range(60))
     ladder.rest()
     assert ladder.runs("a") == "W4A4"
-    assert "34 points below the best rung" in ladder.fleet.device("a").reason
+    assert "34 points below the best rung" in explained(ladder, "a")
 
 
 @pytest.mark.parametrize(("validation_lead", "ranked"), [(0.1, 0.7), (-0.1, 0.64)])
@@ -137,7 +137,7 @@ def test_a_camera_with_almost_no_budget_looks_less_often(ladder: Ladder) -> None
     assert 80 <= offer.most_per_day <= 100
     assert "its camera looks less often" in offer.reason
     assert ladder.models["b"][-1].most_per_day == 0
-    assert "the smallest budget that works is" in ladder.fleet.device("b").reason
+    assert "The smallest budget that works is" in explained(ladder, "b")
 
 
 @pytest.mark.scenario
@@ -172,7 +172,7 @@ def test_an_accelerator_tries_the_top_rung_once(ladder: Ladder, top_mj: float, p
     device.say_birth(backends=lower, backend="cpu:1")
     ladder.rest()
     assert ladder.runs("a") == "W8A8"
-    assert "it tries W8A8@8 on cuda" in explained(ladder, "a")
+    assert "a runs W8A8@8: it tries this model on cuda" in explained(ladder, "a")
     gpu = Backend("W8A8", "cuda", 1, 2.0, top_mj, EnergySource.MEASURED, problem=problem)
     device.say_birth(backends=(*lower, Backend("W8A8", "cpu", 1, 100.0, 100.0, EnergySource.MEASURED), gpu), backend="")
     ladder.rest()
@@ -235,7 +235,7 @@ def test_explain_and_the_page_show_savings_and_metered_downloads(ladder: Ladder)
     with ladder.fleet.context.store.reading() as session:
         device = queries.device_detail(session, ladder.fleet.shared, "a")
         view = device_page.View(device, None, {}, [], None, ladder_view(session, ladder.fleet.job), 0.0)
-    for text in (explained(ladder, "a"), str(drawn(lambda: device_page._precision(view)))):
+    for text in (explained(ladder, "a"), str(drawn(lambda: device_page._comparison(view)))):
         assert "all from fewer bits" in text
         assert "traffic" in text.lower()
 

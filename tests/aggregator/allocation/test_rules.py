@@ -15,6 +15,7 @@ from aggregator.allocation.limits import Limits
 from aggregator.allocation.options import Common, Member, Previous, options_of
 from aggregator.allocation.rules import FLEET_ENERGY
 from aggregator.allocation.ways import TrainingOption
+from protocol.costs._day import Day, Part
 from protocol.costs.boards import board_of
 from protocol.model.precision import Precision
 from protocol.networks import parse
@@ -53,15 +54,12 @@ class TestOfOneDevice:
     def test_without_a_budget_the_best_precision_is_chosen(self, policy: Policy) -> None:
         decision = one(policy, member())
         assert (names([decision]), decision.feasible) == (["W8A8"], True)
-        assert decision.reason == "W8A8 is the best it can run; no energy budget is stated (mains power)"
+        assert decision.reason == "the most accurate model, since it has no energy budget (mains power)"
 
-    def test_the_reason_gives_both_figures_and_their_sources(self, policy: Policy) -> None:
+    def test_the_reason_gives_the_budget_and_what_the_next_precision_needs(self, policy: Policy) -> None:
         decision = one(policy, member(268.0))
         assert names([decision]) == ["W2A8"]
-        assert decision.reason == (
-            "W4A8 needs 308 J/day at its measured 4.1 mJ × 75,000 inferences, its budget leaves 268;"
-            " W2A8 needs 158 (measured)"
-        )
+        assert decision.reason == "the most accurate model within its budget of 268 J a day, while W4A8 needs 308"
 
     def test_unmeasured_costs_are_labelled_as_modelled_or_predicted(self, policy: Policy) -> None:
         pi = member(3.0, costs={}, latency_ms={"W8A8": 0.04}, processor="Raspberry Pi 4 Model B Rev 1.4")
@@ -70,9 +68,7 @@ class TestOfOneDevice:
         needs = decision.inputs["needs"]
         assert [need["source"] for need in needs] == ["modelled", *["predicted"] * 3]
         assert {need["energy_mj"] for need in needs} == {0.04 * board_of(pi.processor).core_w}
-        assert decision.reason.startswith("W8A8 is the best it can run: 75,000 inferences × 0.037 mJ (modelled) = 2.78")
-        assert "; W4A8 would take the same 0.04 ms: it saves " in decision.reason
-        assert decision.reason.endswith(" MB of memory and nothing else")
+        assert one(policy, replace(pi, precisions=ALL[1:], limits=Limits(1.0))).inputs["why"]["is_predicted"]
 
     def test_fewer_bits_are_not_chosen_unless_they_save_energy(self, policy: Policy) -> None:
         """They take the same time, apart from measurement noise."""
@@ -80,24 +76,38 @@ class TestOfOneDevice:
         decision = one(policy, member(1.0, costs={}, latency_ms=same))
         assert (names([decision]), decision.feasible) == (["W8A8"], False)
 
-    def test_a_wider_precision_is_not_said_to_save_memory(self, policy: Policy) -> None:
-        """On a ladder, a trained narrow rung can be the most accurate."""
-        decision = one(policy, member(400.0, precisions=(ALL[1], ALL[0])))
-        assert names([decision]) == ["W4A8"]
-        assert "saves" not in decision.reason
+    def test_the_whole_day_must_fit_with_each_precisions_own_reading(self, policy: Policy) -> None:
+        reading_mj = {"W8A8": 4.0, "W4A8": 2.0, "W2A8": 1.0, "W1A8": 1.0}
+        device = member(idle=Day(idle_agent=Part(100.0)), reading_mj=reading_mj)
+        total_j = 100 + (4.1 + 2.0) * DAILY / 1000
+        decision = one(policy, replace(device, limits=Limits(total_j + 1)))
+        assert (names([decision]), decision.option.day.total_j) == (["W4A8"], pytest.approx(total_j))
+        assert decision.inputs["limits"] == {"budget": pytest.approx(4.1 * DAILY / 1000 + 1)}
+        assert names([one(policy, replace(device, limits=Limits(total_j - 1)))]) == ["W2A8"]
+
+    @pytest.mark.parametrize(
+        ("runs", "gets"), [("", "W4A8"), ("W8A8", "W2A8"), ("W4A8", "W4A8"), ("W2A8", "W2A8"), ("W1A8", "W2A8")]
+    )
+    def test_if_nothing_fits_a_move_down_saves_a_tenth_of_the_day(self, policy: Policy, runs: str, gets: str) -> None:
+        costs = {"W8A8": 50.0, "W4A8": 41.0, "W2A8": 35.0, "W1A8": 34.0}
+        device = member(1.0, costs=costs, inferences_per_day=1000, idle=Day(idle_agent=Part(50.0)))
+        decision = one(policy, replace(device, previous=Previous(runs, "", 0, device.limits, 1000) if runs else None))
+        assert names([decision]) == [gets]
+        assert names([one(policy, replace(device, previous=told(device, decision)))]) == [gets]
 
     def test_if_nothing_fits_the_smallest_working_budget_is_given(self, policy: Policy) -> None:
         decision = one(policy, member(10.0))
         assert (names([decision]), decision.feasible) == (["W1A8"], False)
-        assert decision.reason == (
-            "nothing fits 10 J/day; W1A8 comes closest: 75,000 inferences × 1 mJ (measured) = 75 J/day"
+        assert (
+            decision.reason
+            == "nothing fits its budget of 10 J a day; this model needs 75, and no other comes much closer"
         )
         assert decision.inputs["smallest_j_per_day"] == 75.0
 
     def test_a_budget_of_zero_is_not_treated_as_unlimited(self, policy: Policy) -> None:
         decision = one(policy, member(0.0))
         assert (names([decision]), decision.feasible) == (["W1A8"], False)
-        assert decision.reason.startswith("nothing fits 0 J/day; W1A8 comes closest")
+        assert decision.reason.startswith("nothing fits its budget of 0 J a day")
 
     def test_a_device_that_infers_nothing_fits_a_budget_of_zero(self, policy: Policy) -> None:
         decision = one(policy, member(0.0, inferences_per_day=0))
@@ -107,29 +117,27 @@ class TestOfOneDevice:
         slow = member(limits=Limits(latency_ms=20.0), latency_ms={"W8A8": 31.0})
         decision = one(policy, slow)
         assert (names([decision]), decision.feasible) == (["W4A8"], True)
-        assert decision.reason == "W8A8 takes 31 ms, its limit is 20"
+        assert decision.reason == "the most accurate model within its latency limit of 20 ms, while W8A8 needs 31"
 
     def test_a_memory_limit_has_its_own_explanation(self, policy: Policy) -> None:
         wide, narrow = (option.memory_bytes for option in options_of(COMMON, member())[:2])
         decision = one(policy, member(limits=Limits(memory_bytes=(wide + narrow) / 2)))
         assert names([decision]) == ["W4A8"]
-        assert decision.reason.startswith("W8A8 takes ")
-        assert " MB, its memory leaves " in decision.reason
+        assert decision.reason.startswith("the most accurate model within its memory limit of ")
 
     def test_limits_that_contradict_each_other_are_reported(self, policy: Policy) -> None:
         fast_when_wide = {"W8A8": 5.0, "W4A8": 9.0, "W2A8": 30.0, "W1A8": 40.0}
         decision = one(policy, member(limits=Limits(200.0, latency_ms=20.0), latency_ms=fast_when_wide))
         assert not decision.feasible
-        assert decision.reason == (
-            "budget of at most 200 J/day and latency of at most 20 ms contradict each other; W2A8 comes closest: it"
-            " would work with latency 30 ms"
+        assert (
+            decision.reason == "no model meets its limits for budget and latency together, and this one comes closest"
         )
         assert decision.inputs["smallest_j_per_day"] == pytest.approx(307.5)
 
     def test_a_limit_that_no_precision_meets_is_reported_alone(self, policy: Policy) -> None:
         slow = dict.fromkeys(COSTS, 50.0)
         decision = one(policy, member(limits=Limits(1e9, latency_ms=20.0), latency_ms=slow))
-        assert decision.reason.startswith("nothing satisfies latency of at most 20 ms; ")
+        assert decision.reason.startswith("nothing fits its latency limit of 20 ms; this model needs 50")
         assert decision.inputs["smallest_j_per_day"] is None
 
     def test_the_inputs_say_what_every_precision_needs_and_exceeds(self, policy: Policy) -> None:
@@ -192,7 +200,7 @@ def test_the_fleet_budget_goes_where_it_is_worth_most() -> None:
     decisions = Program().choose(common, [*thrifty, hungry])
     assert names(decisions) == ["W8A8", "W8A8", "W8A8", "W1A8"]
     assert all(decision.feasible for decision in decisions)
-    assert decisions[3].reason == "W2A8 fits this device's limits, but other devices gain more from the fleet's budget"
+    assert decisions[3].reason == "W2A8 fits too, but other devices gain more from the fleet's budget"
     assert decisions[0].inputs["program"]["proven"] is True
 
 
@@ -206,7 +214,7 @@ def test_an_infeasible_fleet_limit_is_reported_with_the_amount_needed() -> None:
     decisions = Program().choose(replace(COMMON, j_per_day=100.0), [member(None, "a"), member(None, "b")])
     assert names(decisions) == ["W1A8", "W1A8"]
     assert not any(decision.feasible for decision in decisions)
-    expectation = "the fleet's limit leaves 100 J/day of the fleet, its devices need at least 150; "
+    expectation = "nothing fits the fleet's limit of 100 J a day, since its devices need at least 150"
     assert all(decision.reason.startswith(expectation) for decision in decisions)
 
 
@@ -311,7 +319,7 @@ def test_a_change_without_enough_margin_is_explained() -> None:
     narrow = Previous("W2A8", "", 0, device.limits, DAILY)
     decision = one(Program(), replace(device, previous=narrow))
     assert names([decision]) == ["W2A8"]
-    assert decision.reason == "W4A8 needs 308 of 311 J/day, a change must leave 5%: not switching"
+    assert decision.reason == "W4A8 needs 308 of its budget of 311 J a day, which leaves too little to spare for a move"
 
 
 def test_a_change_with_little_gain_is_not_made() -> None:
@@ -320,7 +328,7 @@ def test_a_change_with_little_gain_is_not_made() -> None:
     stays = replace(device, previous=Previous("W4A8", "", 0, device.limits, DAILY))
     decision = one(Program(), stays, close)
     assert names([decision]) == ["W4A8"]
-    assert decision.reason == "W8A8 promises 0.05 points more, a change requires 0.1: not switching"
+    assert decision.reason == "W8A8 fits too, but would gain too little to be worth a move"
     assert names([one(Program(), device, close)]) == ["W8A8"]
 
 

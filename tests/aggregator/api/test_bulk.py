@@ -70,7 +70,7 @@ def stored(fleet: Fleet) -> Any:
 @pytest.mark.parametrize(
     ("path", "body", "words"),
     [
-        ("change", {"change": budget(10)}, "a, b: W8A8 → W1A8 (1-bit weights), accuracy 98.6% → 11.7%, 64 → 8 J/day."),
+        ("change", {"change": budget(10)}, "W8A8 → W1A8 (1-bit weights), accuracy 98.6% → 11.7%. Whole day: 64 → 8"),
         ("change", {"change": {"action": "set_group", "group": "cellar"}}, "in job night, accuracy not measured"),
         ("change", {"change": {"action": "quarantine", "reason": "x"}}, "job main with 3 devices, and a round needs 4"),
         ("revoke", {"forget": True}, "The fleet loses 2 devices with 200 pictures"),

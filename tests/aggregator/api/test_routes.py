@@ -287,6 +287,7 @@ WRITES = [
     ("POST", "tokens", {}),
     ("PUT", "devices/pi-1/budget", {"joules_per_day": 5}),
     ("PUT", "devices/pi-1/training-budget", {"joules_per_day": 5}),
+    ("PUT", "devices/pi-1/rung", {"rung": None}),
     ("POST", "devices/pi-1/revoke", None),
     ("POST", "devices/pi-1/quarantine", {"reason": "lens is broken"}),
     ("POST", "devices/pi-1/release", None),
@@ -338,7 +339,7 @@ def test_a_budget_changes_the_precision_and_null_restores_the_devices_own(client
     assert client.put(f"{path}/budget", json={"joules_per_day": between}, headers=ADMIN).status_code == 204
     device = client.get(path).json()
     assert (device["budget_j_per_day"], device["precision"]) == (between, "W4A8")
-    assert device["reason"].startswith("W8A8 needs ")
+    assert "while W8A8 needs " in device["reason"]
     assert (device["feasible"], device["doubts"]) == (True, [])
     client.put(f"{path}/budget", json={"joules_per_day": None}, headers=ADMIN)
     device = client.get(path).json()

@@ -91,7 +91,7 @@ def test_an_older_agents_account_beyond_the_budget_is_a_problem_until_it_is_a_da
     assert overspending(fleet) == []
     report(a, AN_HOUR * 5, HOUR_S)
     assert overspending(fleet) == [
-        "a exceeds its energy budget of 64 J a day: it has used 125%, mainly for 500 inferences"
+        "a exceeds its energy budget of 64 J a day: it has used 80 J, mainly for classifying pictures"
     ]
     fleet_commands.set_training_budget(fleet.shared, "a", 20)
     assert overspending(fleet) == [], "training now has its own budget"

@@ -8,10 +8,11 @@ from support.fleets.ladder_fleet import Ladder
 from support.fleets.shared_starts import built_once
 
 from aggregator import health
-from aggregator.allocation import allowance
+from aggregator.allocation import _days, advice, allowance
 from aggregator.api import device_changes, fleet_commands, queries
 from aggregator.api.accounts import account_views
 from aggregator.api.bulk_schemas import ChangeAnswer, SetBudget
+from aggregator.budgets._used_days import used_day
 from aggregator.commands.export import _over_limits
 from aggregator.dashboard import energy
 from aggregator.dashboard.virtual_dom import drawn
@@ -21,7 +22,7 @@ from aggregator.monitoring.home_assistant import state_of
 from aggregator.monitoring.metrics import Metrics
 from aggregator.policy.reasons import Wait, Why
 from aggregator.storage.tables import Device
-from protocol.costs.budget import HOUR_S
+from protocol.costs.budget import DAY_S, HOUR_S
 from protocol.wire.messages import Telemetry
 from protocol.wire.spending import BudgetUse, Spending
 from protocol.wire.tasks import KEEPS_BUDGET
@@ -48,8 +49,8 @@ def set_budget(ladder: Ladder, typed: float | str) -> ChangeAnswer:
     return device_changes.apply(ladder.fleet.shared, ["a"], SetBudget(action="set_budget", joules_per_day=typed))
 
 
-def report(ladder: Ladder, used_j: float = 0.0, waiting_j: float = 0.0, **more: Any) -> None:
-    use = BudgetUse(str(allowance.budget_of(ladder.fleet.device("a"))), used_j, 3600.0, waiting_j)
+def report(ladder: Ladder, used_j: float = 0.0, waiting_j: float = 0.0, seconds: float = HOUR_S, **more: Any) -> None:
+    use = BudgetUse(str(allowance.budget_of(ladder.fleet.device("a"))), used_j, seconds, waiting_j)
     telemetry = Telemetry("idle", "", 0.0, 0, 0, 0, 0.0, budget_use=use, **more)
     ladder.fleet.devices["a"].send(TOPICS.device("a", "tele"), telemetry)
 
@@ -81,7 +82,7 @@ def test_the_smallest_budget_covers_waiting_even_if_a_rung_fits_the_answers(ladd
     (warning,) = set_budget(ladder, 60).warnings
     advised = "smallest budget that works is 1050 J/day (predicted, with a margin)"
     assert warning.endswith(f"The idle agent is predicted to take 800 J/day. The {advised}.")
-    assert ladder.fleet.device("a").reason.endswith(advised)
+    assert advice.clauses(ladder.fleet.device("a")) == [f"The {advised}."]
     assert not set_budget(ladder, 1050).warnings
     report(ladder, waiting_j=360)
     (warning,) = set_budget(ladder, 499).warnings
@@ -103,13 +104,13 @@ def test_export_warns_of_a_file_over_the_budget_although_the_fleet_raises_no_ala
 def test_measured_waiting_lowers_the_rung_and_its_noise_does_not_raise_it_again(ladder: Ladder) -> None:
     report(ladder, waiting_j=100)
     set_budget(ladder, 600)
-    assert allowance.left_j(ladder.fleet.device("a")) == 400
+    assert _days.spare_j(ladder.fleet.device("a")) == 400
     for waiting_j in (480, 520, 470, 530, 0, 480):
         report(ladder, waiting_j=waiting_j)
         ladder.rest()
     precisions = [offer.precision for offer in ladder.models["a"]]
     assert set(precisions[precisions.index("W4A4") :]) == {"W4A4"}
-    assert allowance.left_j(ladder.fleet.device("a")) == 600 - 520 - 40
+    assert _days.spare_j(ladder.fleet.device("a")) == 600 - 520 - 40
     report(ladder, waiting_j=400)
     assert ladder.fleet.device("a").precision == "W8A8"
 
@@ -128,13 +129,21 @@ def test_the_forecast_counts_the_idle_agent_and_so_names_the_rung_that_comes(lad
 
 
 @pytest.mark.scenario
-@pytest.mark.parametrize("birth", [{"inferences_per_day": 10}, CAMERA | {"frame_mj": 2500.0}])
-def test_if_nothing_fits_a_device_gets_the_cheapest_useful_rung(ladder: Ladder, birth: dict[str, Any]) -> None:
+@pytest.mark.parametrize(
+    ("birth", "rung"),
+    [
+        ({"inferences_per_day": 10}, "W8A8"),
+        ({"inferences_per_day": 10_000}, "W4A4"),
+        (CAMERA | {"frame_mj": 2500.0}, "W8A8"),
+        (CAMERA | {"frame_mj": 250.0}, "W4A4"),
+    ],
+)
+def test_if_nothing_fits_only_a_real_saving_lowers_the_rung(ladder: Ladder, birth: dict[str, Any], rung: str) -> None:
     announce(ladder, **birth)
     report(ladder, waiting_j=1500)
     assert set_budget(ladder, 1500).warnings
     ladder.rest()
-    assert ladder.runs("a") == "W4A4"
+    assert ladder.runs("a") == rung
     assert [each.kind for each in alarms(ladder)] == [Kind.BUDGET]
 
 
@@ -155,17 +164,54 @@ def test_a_camera_needs_one_look_a_minute_and_pays_for_its_frames(ladder: Ladder
 @pytest.mark.scenario
 def test_used_is_the_devices_own_figure_while_that_is_recent_and_for_this_budget(ladder: Ladder) -> None:
     set_budget(ladder, 2000)
-    report(ladder, 500, account=Spending(60, learning_mj=9e6))
+    report(ladder, 500, 100, DAY_S, account=Spending(60, learning_mj=9e6))
     assert used_everywhere(ladder) == {0.25}
     metrics = Metrics(ladder.fleet.shared, connected=lambda: True, waiting=lambda: 0, lag_s=lambda: 0.0).registry
     assert metrics.get_sample_value("bitfleet_highest_budget_used_ratio") == 0.25
     set_budget(ladder, 200)
     assert used_everywhere(ladder) == {None}
     assert Kind.OVER_BUDGET not in {each.kind for each in alarms(ladder)}
-    report(ladder, 100)
+    report(ladder, 100, 100, DAY_S)
     assert used_everywhere(ladder) == {0.5}
     ladder.fleet.clock.pass_(HOUR_S + 1)
     assert used_everywhere(ladder) == {None}
+
+
+@pytest.mark.scenario
+def test_used_is_a_rate_for_pictures_but_not_for_a_burst_of_training(ladder: Ladder) -> None:
+    set_budget(ladder, 2400)
+    report(ladder, 0, 240, 0.0, account=Spending(HOUR_S, answers_mj=9e6))
+    ten_minutes = Spending(600, pictures=100, overhead_mj=1667, answers_mj=31_667)
+    account = Spending(HOUR_S, answers_mj=9e6) + ten_minutes
+    report(ladder, 33.3, 240, 600.0, account=account)
+    assert {round(each, 2) for each in used_everywhere(ladder)} == {2.0}
+    report(ladder, 66.7 + 72, 240, 1200.0, account=account + ten_minutes + Spending(training_mj=72_000))
+    assert {round(each, 2) for each in used_everywhere(ladder)} == {2.03}
+
+
+@pytest.mark.scenario
+def test_used_holds_steady_while_a_program_saves_its_pictures_every_ten_minutes(ladder: Ladder) -> None:
+    seen = []
+    for minute in range(1, 40):
+        if minute == 14:
+            set_budget(ladder, 2400)
+        batches = Spending(pictures=100, answers_mj=15_000) * (minute // 10)
+        report(ladder, 0, 240, 60.0 * max(0, minute - 14), account=Spending(60 * minute) + batches)
+        seen += used_everywhere(ladder)
+    assert {each and round(each, 2) for each in seen} == {None, 1.0}
+
+
+@pytest.mark.scenario
+def test_after_a_day_the_used_parts_follow_the_last_24_hours(ladder: Ladder) -> None:
+    set_budget(ladder, 5000)
+    account = Spending(60)
+    for hour in range(60):
+        answers_j = 200 if hour < 30 else 50
+        account += Spending(HOUR_S, pictures=100, answers_mj=1000 * answers_j)
+        ladder.fleet.clock.pass_(HOUR_S)
+        report(ladder, 24 * answers_j + 100, 100, DAY_S, account=account)
+    used = used_day(ladder.fleet.device("a"))
+    assert (used.pictures_j, used.total_j) == (pytest.approx(1200, rel=0.01), pytest.approx(1300, rel=0.01))
 
 
 @pytest.mark.scenario
@@ -175,7 +221,7 @@ def test_the_whole_account_is_compared_with_the_budget(ladder: Ladder) -> None:
     assert not alarms(ladder)
     report(ladder, 2400, 500, account=Spending(60, learning_mj=2e6, idle_mj=9e6))
     (problem,) = alarms(ladder)
-    assert problem.summary.endswith("it has used 120%, mainly for labels and new models")
+    assert problem.summary.endswith("it has used 2,400 J, mainly for labels and new models")
     assert problem.remedy.endswith("a budget of 3000 J/day works.")
 
 
@@ -184,8 +230,10 @@ def test_an_idle_agent_above_the_budget_is_one_problem_whether_predicted_or_meas
     set_budget(ladder, 200)
     report(ladder)
     (problem,) = alarms(ladder)
-    assert "the idle agent is predicted to take" in problem.summary
+    assert "this model needs 900" in problem.summary
     report(ladder, 5, 360)
+    assert alarms(ladder)[0].remedy == "Raise the budget.", "a cheaper rung is being prepared"
+    ladder.rest()
     (problem,) = alarms(ladder)
     assert "the idle agent alone takes 360 J a day" in problem.summary
     assert problem.remedy.endswith("a budget of 500 J/day works.")
@@ -275,13 +323,13 @@ def test_the_fleets_ledger_is_compared_with_its_limit(open_fleet: Opener) -> Non
 
 @pytest.mark.scenario
 @pytest.mark.parametrize(
-    ("budget", "used_j", "text"), [(3000, 90, "90 J above idle (3%)"), ("300Wh", 54e4, "150 Wh with idle (50%)")]
+    ("budget", "used_j", "text"), [(3000, 90, "90 J a day (3%)"), ("300Wh", 54e4, "150 Wh a day (50%)")]
 )
 def test_the_energy_page_shows_only_what_counts_against_a_budget(
     ladder: Ladder, budget: float | str, used_j: float, text: str
 ) -> None:
     set_budget(ladder, budget)
-    report(ladder, used_j, account=Spending(60, idle_mj=9e6))
+    report(ladder, used_j, 50, DAY_S, account=Spending(60, idle_mj=9e6))
     with ladder.fleet.context.store.reading() as session:
         (account,) = account_views(session, [session.get_one(Device, "a")], ladder.fleet.clock.wall())
     assert text in str(drawn(lambda: energy._used(account)))

@@ -47,7 +47,7 @@ def test_a_small_limit_gets_fewer_bits_even_if_they_save_no_time(ladder: Ladder,
     assert ladder.runs("a") == "W8A8"
     leave_for_models(ladder, 1.01 * forecast(ladder, rung))
     assert ladder.runs("a") == rung
-    assert "MB a month, its metered link leaves" in ladder.fleet.device("a").reason
+    assert "within its metered link's limit of" in ladder.fleet.device("a").reason
     leave_for_models(ladder, 0)
     assert (ladder.runs("a"), forecast(ladder, rung)) == ("W8A8", None)
 
@@ -113,7 +113,7 @@ def test_without_fine_tuning_a_device_keeps_the_file_that_it_has(open_fleet: Ope
 @pytest.mark.scenario
 def test_status_names_a_limit_that_no_rung_fits(ladder: Ladder) -> None:
     leave_for_models(ladder, 10)
-    assert "nothing satisfies downloads of at most" in ladder.fleet.device("a").reason
+    assert "nothing fits its metered link's limit of" in ladder.fleet.device("a").reason
     with ladder.fleet.context.store.reading() as session:
         assert any("metered_mb_per_month" in each.remedy for each in health.current(session, ladder.fleet.shared))
 

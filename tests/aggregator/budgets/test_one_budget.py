@@ -8,6 +8,7 @@ from support.fleets.ladder_fleet import ENERGY_MJ, LADDER, Ladder
 from support.fleets.month import BOARD, OWNERS, RIGHT, Month
 from support.fleets.shared_starts import built_once
 
+from aggregator.allocation import advice
 from aggregator.allocation.limits import Limits
 from aggregator.allocation.options import Common, Member, options_of
 from aggregator.allocation.rungs import expected
@@ -66,7 +67,7 @@ def test_a_low_charge_lowers_the_budget(zero: Ladder) -> None:
     """BF-221."""
     zero.fleet.devices["a"].say_birth(budget="200 J a day", budget_share=0.25)
     assert zero.fleet.device("a").choice.limits["budget"] == 50
-    assert zero.fleet.device("a").reason.endswith("it may spend only 25% of any budget")
+    assert advice.clauses(zero.fleet.device("a")) == ["While its battery is low, it may spend only 25% of its budget."]
 
 
 @pytest.mark.scenario
@@ -91,7 +92,7 @@ def test_the_idle_power_that_an_owner_states_is_planned_with(zero: Ladder) -> No
 def test_export_warns_until_the_rung_that_fits_is_ready(zero: Ladder) -> None:
     set_budget(zero, "a", 60)
     with zero.fleet.context.store.reading() as session:
-        assert _over_limits(session)["a"].startswith("its file does not fit yet: W8A8@8 exceeds its budget; W4A4@8")
+        assert _over_limits(session)["a"].startswith("its file does not fit yet: W4A4@8 fits its limits")
     zero.rest()
     with zero.fleet.context.store.reading() as session:
         assert not _over_limits(session)

@@ -216,7 +216,7 @@ def test_the_weights_that_are_fetched_are_those_of_the_model(state: Path, tmp_pa
 
 def test_a_precision_is_explained_in_a_sentence_and_in_figures(state: Path) -> None:
     text = said(state, "explain", "pi-1", "--verbose")
-    assert "pi-1 runs W8A8: W8A8 is the best it can run" in text
+    assert "pi-1 runs W8A8: the most accurate model" in text
     assert "modelled" in text
     assert told(state, "explain", "pi-1")["decision"]["needs"][0]["precision"] == "W8A8"
 
@@ -224,9 +224,9 @@ def test_a_precision_is_explained_in_a_sentence_and_in_figures(state: Path) -> N
 def test_a_budget_of_zero_is_shown_as_such_and_mains_removes_it(state: Path) -> None:
     said(state, "budget", "pi-1", "0")
     text = said(state, "explain", "pi-1")
-    assert "nothing fits 0 J/day" in text
-    assert "its limits cannot be met" in text
-    assert text.count("the smallest budget that works is ") == 1
+    assert "nothing fits its budget of 0 J a day" in text
+    assert "over the budget" in text
+    assert text.count("The smallest budget that works is ") == 1
     said(state, "budget", "pi-1", "mains")
     assert "mains" in said(state, "devices")
     assert told(state, "explain", "pi-1")["feasible"] is True

@@ -50,7 +50,7 @@ def test_the_ten_tasks_of_a_day(fleet: Fleet, tmp_path: Path) -> None:
     # a larger budget
     assert say("budget", "pi-1", "16") == (
         "pi-1 has an energy budget of 16 J/day\n"
-        "pi-1: W8A8 → W2A8 (2-bit weights), accuracy not measured, 64 → 16 J/day."
+        "pi-1: W8A8 → W2A8 (2-bit weights), accuracy not measured. Whole day: 64 → 16 J/day."
         " The next better precision, W4A8, needs 32 J/day. That is for 1,000 pictures a day.\n"
     )
     # add a device to a group with a non-Latin name, and give it a display name

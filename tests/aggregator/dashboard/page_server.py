@@ -98,7 +98,7 @@ def _device(index: int, name: str, now: float) -> Device:
         quarantined=ODD if index == 7 else "",
         group="kitchen" if name.startswith("pi") else "",
         precision=precision,
-        reason=ODD if index == 7 else _reason(precision),
+        reason=ODD if index == 7 else "the most accurate model within its budget of 268 J a day",
         decision=_decision(precision),
         budget_j_per_day=40.0 if index % 5 == 0 else None,
         birth={},
@@ -134,21 +134,15 @@ def _birth(index: int) -> Birth:
     )
 
 
-def _reason(precision: str) -> str:
-    if precision == "W8A8":
-        return "W8A8 is the most accurate it can run, and its 212 J/day are within its budget of 268"
-    return f"W8A8 needs 310 J/day at its measured 4.1 mJ × 75000 inferences, its budget leaves 268: {precision} fits"
-
-
 def _decision(precision: str) -> dict[str, Any]:
     needs = []
     for name, energy_mj, accuracy in zip(PRECISIONS, (4.1, 3.2, 2.6, 2.2), (0.923, 0.917, 0.884, 0.831), strict=True):
         need = {"precision": name, "energy_mj": energy_mj, "source": "measured" if name == "W8A8" else "modelled"}
         need |= {"j_per_day": 75 * energy_mj, "latency_ms": 1.9 * energy_mj, "memory_bytes": int(2.9e6 * energy_mj)}
         needs.append(need | {"accuracy": accuracy, "accuracy_source": "rated"})
-    needs[0]["exceeds"] = [] if precision == "W8A8" else ["energy"]
+    needs[0]["exceeds"] = [] if precision == "W8A8" else ["budget"]
     way = {"recipe": "sign", "epochs": 1, "training_j": 99.0, "uplink_j": 1.0}
-    return {"needs": needs, "ways": [way], "recipe": "sign", "epochs": 1, "feasible": True, "doubts": []}
+    return {"needs": needs, "ways": [way], "recipe": "sign", "epochs": 1, "inferences_per_day": 75_000}
 
 
 def _round(session: Session, number: int, now: float) -> None:

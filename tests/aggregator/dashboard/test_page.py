@@ -266,8 +266,9 @@ def test_a_round_lists_doubted_updates_first_and_has_round_ticks(window: Window)
     expect(window.page.locator("tbody tr").first).to_contain_text(re.compile("pi-kitchen-2.*far larger than"))
     expect(window.page.locator(".ticks span")).to_have_text(["0 min", "5 min", "10 min", "15 min", "20 min"])
     window.follow("pi-kitchen-2")
-    for fact, value in {"Last seen": "ago", "Model, forecast": "~140 J", "Planned rounds": "~100 J"}.items():
-        expect(window.page.locator(f"dt:has-text('{fact}') + dd")).to_contain_text(value)
+    expect(window.page.locator("dt:has-text('Last seen') + dd")).to_contain_text("ago")
+    expect(window.page.get_by_role("row", name="Training")).to_contain_text("99 J")
+    expect(window.page.get_by_role("img", name="Planned: 340 J a day")).to_be_visible()
 
 
 def test_the_address_alone_says_which_job_is_shown(window: Window) -> None:
@@ -321,7 +322,7 @@ def test_the_ten_tasks_of_a_day_take_few_clicks(window: Window, tmp_path: Path) 
     with window.task():  # why a device has its precision
         window.follow("Devices")
         window.follow("jetson-yard-2")
-        window.sees("its budget leaves 268")
+        window.sees("within its budget of 268")
     with window.task():  # a larger budget
         window.follow("Devices")
         window.follow("jetson-yard-2")

@@ -105,7 +105,7 @@ def test_devices_are_offered_the_model_of_their_precision_with_the_reason(fleet:
         assert (offer.version, offer.precision) == (1, precision)
         assert offer.digest.hex() == exports[precision].digest
         assert offer.model_bytes == exports[precision].model_bytes
-        assert offer.reason.startswith(f"{precision} is the best it can run")
+        assert offer.reason.startswith("the most accurate model")
 
 
 def test_a_job_ends_after_its_rounds_and_the_calibration_round(open_fleet: Opener) -> None:

@@ -179,7 +179,7 @@ def test_an_operators_budget_of_zero_is_zero_and_reported_with_the_nearest_that_
     fleet_commands.set_budget(fleet.shared, "a", 0.0)
     device = fleet.device("a")
     assert (device.precision, device.decision["feasible"]) == ("W1A8", False)
-    assert device.reason.startswith("nothing fits 0 J/day; W1A8 comes closest: ")
+    assert device.reason.startswith("nothing fits its budget of 0 J a day")
     smallest = device.decision["smallest_j_per_day"]
     assert smallest > 0
     fleet_commands.set_budget(fleet.shared, "a", smallest)

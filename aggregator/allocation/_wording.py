@@ -1,0 +1,137 @@
+"""The words for decisions and for advice on budgets. Commands, pages and the API all take them from here.
+
+A sentence has at most 30 words and three figures. Further figures belong in the table of the day.
+"""
+
+from collections.abc import Mapping, Sequence
+from math import ceil, floor, log10
+from typing import Final
+
+from aggregator.allocation._reasons import Code, Reason
+from protocol.cli.text import span
+from protocol.costs._day import Day
+from protocol.costs._inference import Source
+from protocol.costs._limits import DOWNLOADS, ENERGY, LATENCY, MEMORY
+from protocol.costs.budget import LEAST_SHARE
+from protocol.model._rung_names import RungNamer
+
+FLEET_ENERGY: Final = "J/day of the fleet"
+FLEET_UPLINK: Final = "bytes of a round's updates"
+_MEGABYTE: Final = 1e6
+_UNITS: Final[Mapping[str, tuple[str, str, float]]] = {
+    ENERGY: ("its budget", "J a day", 1.0),
+    LATENCY: ("its latency limit", "ms", 1.0),
+    MEMORY: ("its memory limit", "MB", _MEGABYTE),
+    DOWNLOADS: ("its metered link's limit", "MB a month", _MEGABYTE),
+    FLEET_ENERGY: ("the fleet's limit", "J a day", 1.0),
+    FLEET_UPLINK: ("the fleet's limit", "bytes a round", 1.0),
+}
+_EXCESS: Final[Mapping[str, str]] = {
+    ENERGY: "over the budget",
+    LATENCY: "too slow",
+    MEMORY: "too large",
+    DOWNLOADS: "too much traffic",
+}
+_SENTENCES: Final[Mapping[Code, str]] = {
+    Code.BEST: "the most accurate model within {limit}",
+    Code.BETTER_EXCEEDS: "the most accurate model within {limit}, while {rung} needs {needed}",
+    Code.BETTER_LACKS_ROOM: "{rung} needs {needed} of {limit}, which leaves too little to spare for a move",
+    Code.SMALL_GAIN: "{rung} fits too, but would gain too little to be worth a move",
+    Code.MEASURED_LOWER: "{rung} fits too, but has measured a lower accuracy so far",
+    Code.UNCLEAR_LEAD: "{rung} measures higher, but is not clearly better on the same pictures",
+    Code.BELOW_IDLE: f"idle power alone exceeds its budget, so its work gets {LEAST_SHARE:.0%} of that on top",
+    Code.NOTHING_FITS: "nothing fits {limit}; this model needs {needed}, and no other comes much closer",
+    Code.NEARLY_FITS: "this model needs {needed} and exceeds {limit}, but {rung} would save under a tenth of that",
+    Code.PACED: "its camera looks less often, {detail} {count:,} times a day, to keep {limit}",
+    Code.UNTIMED: "a cheaper rung is chosen once the device has timed its first model",
+    Code.AWAITS: "{rung} fits its limits, and is being prepared",
+    Code.AWAITS_CLOSER: "nothing fits its limits, but {rung} comes closer, and is being prepared",
+    Code.NOT_OFFERED: "{rung} would fit, but {detail}",
+    Code.TRIAL: "it tries this model on {detail}, and takes {rung} unless that fits",
+    Code.FIXED: "an operator has fixed this rung",
+    Code.FIXED_EXCEEDS: "an operator has fixed this rung, which needs {needed} and exceeds {limit}",
+    Code.AWAITS_FIXED: "an operator has fixed {rung}, which is being prepared",
+    Code.FLEET_NEEDS: "the fleet needs {count:,} or more devices at this precision (min_per_precision)",
+    Code.FLEET_PREFERS_OTHERS: "{rung} fits too, but other devices gain more from the fleet's budget",
+    Code.FLEET_EXCEEDED: "nothing fits {limit}, since its devices need at least {needed}",
+}
+_WITHOUT_FIGURES: Final[Mapping[Code, str]] = {
+    Code.BEST: "the most accurate model, since it has no energy budget (mains power)",
+    Code.FLEET_EXCEEDED: "the fleet's limits cannot all be met",
+}
+READING_DOMINATES: Final = (
+    "Reading takes most of a picture's energy. Smaller pictures, or many in one command, would save some of it."
+)
+
+
+def describe(reason: Reason, named: RungNamer = str) -> str:
+    """Return the clause that follows a device's name and precision."""
+    if not reason.limits and reason.code in _WITHOUT_FIGURES:
+        return _WITHOUT_FIGURES[reason.code]
+    if reason.code is Code.NOTHING_FITS and len(reason.limits) > 1:
+        return f"no model meets its limits for {' and '.join(reason.limits)} together, and this one comes closest"
+    name, unit, scale = _UNITS[reason.limits[0] if reason.limits else ENERGY]
+    needed, allowed = apart(reason.needed / scale, reason.allowed / scale)
+    return _SENTENCES[reason.code].format(
+        rung=reason.rung and named(reason.rung),
+        limit=f"{name} of {allowed} {unit}",
+        needed=f"a predicted {needed}" if reason.is_predicted else needed,
+        count=reason.count,
+        detail=reason.detail,
+    )
+
+
+def smallest_budget(advised: str, *, fits: bool = False) -> str:
+    purpose = "With room for labels and new models, the" if fits else "The"
+    return f"{purpose} smallest budget that works is {advised}."
+
+
+def large_loss(rung: str, points: int, advised: str) -> str:
+    return f"{rung} is {points} points below the best rung; a budget of {advised} avoids that"
+
+
+def low_battery(share: float) -> str:
+    return f"While its battery is low, it may spend only {share:.0%} of its budget."
+
+
+def ignored_fixed_rung(rung: str) -> str:
+    return f"It can no longer run its fixed rung {rung}, so the fleet chooses one."
+
+
+def rung_state(
+    exceeds: Sequence[str], *, runs: bool, is_next: bool, is_awaited: bool, is_fixed: bool, is_withheld: bool
+) -> str:
+    """Say in a few words how a rung stands for a device."""
+    applies = {"fixed": is_fixed, "runs": runs, "being installed": is_next, "being prepared": is_awaited}
+    states = [state for state, is_so in applies.items() if is_so] + [_EXCESS[limit] for limit in exceeds]
+    return ", ".join(states) or ("not offered" if is_withheld else "fits")
+
+
+def basis(planned: Day, used: Day | None, used_s: float) -> str:
+    """Say where the figures of a day are from."""
+    source = "measured for the network" if planned.network.source is Source.MEASURED else "modelled"
+    plan = f"Energy is {source}, for {planned.pictures:,.0f} pictures a day; ~ marks a prediction."
+    if used is None:
+        return plan
+    return f"{plan} Use is from the last {span(used_s)}, at {used.pictures:,.0f} pictures a day."
+
+
+def figure(value: float, digits: int = 3) -> str:
+    """Format a value with `digits` significant digits, or as an integer from 1,000 up."""
+    return f"{value:,.0f}" if value >= 999.5 else f"{value:.{digits}g}"
+
+
+def at_least(joules: float) -> str:
+    """Round up to three digits, without separators, so that the figure works when it is typed as a budget."""
+    if joules <= 0:
+        return "0"
+    step = 10.0 ** (floor(log10(joules)) - 2)
+    return f"{ceil(round(joules / step, 9)) * step:.12g}"
+
+
+def apart(one: float, other: float) -> tuple[str, str]:
+    """Format two values with enough digits to tell them apart."""
+    for digits in (3, 5):
+        if figure(one, digits) != figure(other, digits) or one == other:
+            return figure(one, digits), figure(other, digits)
+    return f"{one:,.9g}", f"{other:,.9g}"

@@ -1,0 +1,61 @@
+"""Rungs that operators have fixed for devices. Any that the job can make will do, even outside `precisions`."""
+
+from aggregator import devices
+from aggregator.allocation.options import memory_bytes
+from aggregator.context import JobContext
+from aggregator.errors import CommandRefused, Fault
+from aggregator.models._possible_rungs import integer_bits, parse_possible, rungs_at_precision
+from aggregator.settings.job import Job
+from aggregator.storage.job_state import stored_devices
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import Device
+from protocol.model.precision import Precision
+from protocol.model.rungs import parse_rung
+
+
+def checked_rung(context: JobContext, typed: str) -> Precision:
+    """Read a rung as people type it. Raises CommandRefused if no device of this job could be given it."""
+    job = context.job
+    if not job.solves:
+        raise CommandRefused(Fault.CONFLICT, f"job {context.name} trains from scratch, so it has no rungs")
+    rung = rungs_at_precision(typed, job)[0] if integer_bits(typed) else parse_possible(typed, job)
+    if rung not in (*job.rungs, *job.precisions) and (rung.is_float or context.fleet.root is not None):
+        cause = "fp32 is" if rung.is_float else "behind a leaf aggregator, a rung is"
+        raise CommandRefused(Fault.CONFLICT, f"rung {typed!r}: {cause} available only if the job's precisions list it")
+    return rung
+
+
+def why_unable(job: Job, device: Device, rung: Precision) -> str:
+    """Say why a device cannot run a rung. Empty if it can, or has not described itself yet."""
+    if not device.has_info:
+        return ""
+    if not devices.runnable(device, [rung]):
+        return "its runtime lacks this precision" if devices.knows_rungs(device) else "its agent is too old"
+    needed_bytes = memory_bytes(job.network, rung)
+    allowed_bytes = devices.limits(device).memory_bytes
+    if allowed_bytes is not None and needed_bytes > allowed_bytes:
+        return f"the model needs {needed_bytes / 1e6:.0f} MB of memory, and may take {allowed_bytes / 1e6:.0f}"
+    return ""
+
+
+def in_force(job: Job, device: Device) -> Precision | None:
+    """Return a device's fixed rung, unless the device or the job has changed so that it cannot run that."""
+    if not (device.fixed_rung and _is_possible(job, device.fixed_rung)):
+        return None
+    rung = parse_rung(device.fixed_rung)
+    return None if why_unable(job, device, rung) else rung
+
+
+def unlisted(session: JobSession, job: Job) -> set[str]:
+    """Name the fixed rungs that the job's `precisions` lack."""
+    names = session.once(stored_devices.fixed_rungs) - {str(each) for each in (*job.rungs, *job.precisions)}
+    return {name for name in names if _is_possible(job, name)}
+
+
+def _is_possible(job: Job, name: str) -> bool:
+    if name in map(str, (*job.rungs, *job.precisions)):
+        return True
+    try:
+        return job.solves and str(rung := parse_possible(name, job)) == name and not rung.is_float
+    except CommandRefused:
+        return False

@@ -1,0 +1,93 @@
+"""What the allocator knows of the ladder, and how the ladder looks from the rung that a device runs."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Self
+
+from aggregator import devices
+from aggregator.allocation import rungs
+from aggregator.allocation.accuracy import Expected
+from aggregator.allocation.objections import Objection
+from aggregator.ladder import status
+from aggregator.ladder.status import LEAD_POINTS, RungStatus
+from aggregator.settings.job import TOP, Job
+from aggregator.storage.store import JobSession
+from aggregator.storage.tables import Device
+from protocol.model.precision import FP32, Precision
+from protocol.model.rungs import network_of, parse_rung
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """The ladder for one device.
+
+    Attributes:
+        runnable: the rungs that it could run, from the top.
+        usable: those without `objections`, the most accurate first.
+        worse: those that have measured a lower accuracy than its own.
+        sides: the width of each rung's input.
+        fixed: the rung that an operator has chosen for it, if any.
+    """
+
+    runnable: Sequence[Precision]
+    usable: Sequence[Precision]
+    objections: Mapping[str, Objection]
+    worse: frozenset[str]
+    sides: Mapping[str, int]
+    fixed: str
+
+
+@dataclass(frozen=True)
+class Ladder:
+    """The job's `listed` rungs, and any others that are fixed for devices."""
+
+    job: Job
+    statuses: Mapping[str, RungStatus]
+    listed: Sequence[Precision]
+    expected: Mapping[str, Expected]
+    _objections: dict[str, dict[str, Objection]] = field(default_factory=dict)
+
+    @classmethod
+    def read(cls, session: JobSession, job: Job, fixed: Iterable[Precision]) -> Self:
+        unlisted = sorted(set(fixed) - {TOP, *job.precisions}, key=str)
+        statuses = status.of_rungs(session, job, map(str, unlisted))
+        listed = [each for each in job.precisions if str(each) in statuses or each == FP32]
+        listed.sort(key=lambda each: each == FP32 or not statuses[str(each)].leads)
+        ranked = [*(listed if TOP in listed else [TOP, *listed]), *unlisted]
+        return cls(job, statuses, listed, rungs.expected(ranked, status.credited(statuses)))
+
+    @cached_property
+    def measured(self) -> dict[str, float]:
+        return {name: each.rating.accuracy for name, each in self.statuses.items() if each.rating}
+
+    @cached_property
+    def lost_points(self) -> dict[str, int]:
+        return {name: each.lost_points for name, each in self.statuses.items()}
+
+    @cached_property
+    def _sides(self) -> dict[str, int]:
+        return {name: network_of(parse_rung(name), self.job.network).input_shape[-1] for name in self.expected}
+
+    def place_of(self, device: Device, fixed: Precision | None) -> Place:
+        runs = device.precision
+        if runs not in self._objections:
+            self._objections[runs] = status.objections_for(self.statuses, runs)
+        objections = self._objections[runs]
+        runnable = devices.runnable(device, self.listed)
+        if fixed is not None:
+            runnable = list(dict.fromkeys([*runnable, fixed]))
+            objections = {name: why for name, why in objections.items() if name != str(fixed) or why in rungs.PENDING}
+        usable = [each for each in runnable if str(each) not in objections] or [TOP]
+        usable.sort(key=lambda each: -self.expected[str(each)].accuracy)
+        worse = frozenset(name for name in self.measured if self._is_worse(name, runs))
+        return Place(runnable, usable, objections, worse, self._sides, str(fixed or ""))
+
+    def _is_worse(self, name: str, runs: str) -> bool:
+        """Rungs may be measured by different devices. A clear lead on the same pictures outweighs the shown figures."""
+        if runs not in self.measured:
+            return False
+        other = self.statuses[name].ranked
+        own = self.statuses[runs].ranked
+        lead_points = 100 * (other.accuracy - own.accuracy) if other and own else 0.0
+        return lead_points < 0 or (self.measured[name] < self.measured[runs] and lead_points < LEAD_POINTS)

@@ -1,0 +1,156 @@
+"""An operator's rung wins over the budget, is made if it is missing, and is refused if the device cannot run it."""
+
+from dataclasses import replace
+
+import pytest
+from support.fleets.api_contexts import ADMIN, api_context_of, client_of, run_command
+from support.fleets.fleet import Opener
+from support.fleets.ladder_fleet import Ladder
+from support.fleets.shared_starts import built_once
+
+from aggregator import health
+from aggregator.allocation import advice
+from aggregator.allocation._reasons import Code
+from aggregator.api import device_changes
+from aggregator.api.bulk_schemas import ChangeAnswer, SetRung
+from aggregator.commands.export import _over_limits
+from aggregator.errors import CommandRefused
+from aggregator.health import Kind
+from aggregator.storage.tables import MAIN
+from protocol.model import rungs
+from protocol.model.rungs import parse_rung
+
+pytestmark = pytest.mark.scenario
+
+RIGHT = {"W8A8": (96,), "W4A4": (92,), "W1A4": (50,), "W4A8": (94,)}
+
+
+@pytest.fixture
+@built_once
+def ladder(open_fleet: Opener) -> Ladder:
+    made = Ladder.of(open_fleet, dict(RIGHT), "ab", training_share=0.0)
+    made.rest()
+    return made
+
+
+def fix(ladder: Ladder, rung: str | None, names: str = "a") -> ChangeAnswer:
+    return device_changes.apply(ladder.fleet.shared, list(names), SetRung(action="set_rung", rung=rung))
+
+
+def alarms(ladder: Ladder) -> list[health.Problem]:
+    with ladder.fleet.context.store.reading() as session:
+        found = health.current(session, ladder.fleet.shared)
+    return [each for each in found if each.needs_attention and each.kind is not Kind.OLD_AGENT]
+
+
+@pytest.mark.smoke
+def test_the_fleet_makes_a_missing_rung_and_auto_undoes_the_choice(ladder: Ladder) -> None:
+    answer = fix(ladder, "w4a4@8")
+    assert "W4A4@8 (4-bit weights) takes 40 J/day, and is used once" in answer.summary[0]
+    assert ladder.fleet.device("a").choice.code == Code.AWAITS_FIXED
+    ladder.rest()
+    assert (ladder.runs("a"), ladder.runs("b"), alarms(ladder)) == ("W4A4", "W8A8", [])
+    fix(ladder, "auto")
+    ladder.rest()
+    assert (ladder.runs("a"), ladder.fleet.device("a").fixed_rung) == ("W8A8", "")
+
+
+def test_a_fixed_rung_wins_over_the_budget_with_a_warning(ladder: Ladder) -> None:
+    ladder.budget("a", 60)
+    ladder.rest()
+    assert fix(ladder, "W8A8").warnings == ["On a, the fixed rung exceeds the limit for budget. It is used anyway."]
+    ladder.rest()
+    (problem,) = alarms(ladder)
+    assert (ladder.runs("a"), problem.kind) == ("W8A8", Kind.BUDGET)
+    assert problem.summary.endswith("which needs 100 and exceeds its budget of 60 J a day")
+    assert problem.remedy.endswith("device rung DEVICE auto")
+    with ladder.fleet.context.store.reading() as session:
+        assert not _over_limits(session)
+
+
+def test_the_command_fixes_the_rung_of_a_group(ladder: Ladder) -> None:
+    with client_of(api_context_of(ladder.fleet)) as http:
+        http.headers.update(ADMIN)
+        run_command(http, "group", "a", "b", "lab")
+        assert "a, b have the fixed rung W4A4" in run_command(http, "rung", "--group", "lab", "W4A4")
+        ladder.rest()
+        assert "W4A4@8 (fixed)" in run_command(http, "status")
+        assert "a runs W4A4@8: an operator has fixed this rung." in run_command(http, "explain", "a")
+        assert "W4A4@8 → W8A8@8" in run_command(http, "rung", "a", "auto")
+
+
+def test_a_preview_changes_nothing(ladder: Ladder) -> None:
+    answer = device_changes.preview(ladder.fleet.shared, ["a", "b"], SetRung(action="set_rung", rung="W4A4"))
+    assert [each.awaited.precision for each in answer.effects] == ["W4A4", "W4A4"]
+    assert not ladder.fleet.device("a").fixed_rung
+
+
+def test_a_rung_that_only_guesses_is_run_if_it_is_fixed(ladder: Ladder) -> None:
+    fix(ladder, "W1A4")
+    ladder.rest()
+    assert ladder.runs("a") == "W1A4"
+
+
+def test_a_rung_outside_the_ladder_goes_only_to_the_device_that_it_is_fixed_for(ladder: Ladder) -> None:
+    for name in "ab":
+        ladder.fleet.devices[name].say_birth(precisions=tuple(RIGHT))
+    fix(ladder, "W4A8")
+    ladder.budget("b", 99)
+    ladder.rest()
+    assert (ladder.runs("a"), ladder.runs("b")) == ("W4A8", "W4A4")
+    version = ladder.models["a"][-1].version
+    ladder.label("b", cat=range(50))
+    ladder.rest()
+    assert (ladder.runs("a"), ladder.models["a"][-1].version > version) == ("W4A8", True)
+
+
+def test_a_fixed_rung_outlives_its_removal_from_the_precisions(ladder: Ladder) -> None:
+    fix(ladder, "W4A4")
+    ladder.rest()
+    ladder.fleet.jobs[MAIN] = replace(ladder.fleet.job, precisions=(parse_rung("W8A8"),))
+    ladder.fleet.restart()
+    for name in "ab":
+        ladder.wake(name)
+    version = ladder.models["a"][-1].version
+    ladder.label("b", cat=range(50))
+    ladder.rest()
+    assert (ladder.runs("a"), ladder.models["a"][-1].version > version) == ("W4A4", True)
+
+
+@pytest.mark.parametrize(
+    ("birth", "typed", "message"),
+    [
+        ({"precisions": ("W8A8",)}, "W4A4", "b cannot run W4A4@8: its runtime lacks this precision"),
+        ({"memory_bytes": 1000}, "W8A8", "b cannot run W8A8@8: the model needs"),
+        ({}, "W4A4@4000", "expected"),
+        ({}, "best", "has no precision 'best'"),
+        ({}, "fp32", "only if the job's precisions list it"),
+    ],
+)
+def test_a_refusal_changes_no_device(ladder: Ladder, birth: dict, typed: str, message: str) -> None:
+    ladder.fleet.devices["b"].say_birth(**birth)
+    with pytest.raises(CommandRefused, match=message):
+        fix(ladder, typed, "ab")
+    assert not ladder.fleet.device("a").fixed_rung
+
+
+def test_a_device_that_can_no_longer_run_its_fixed_rung_gets_another_and_says_so(ladder: Ladder) -> None:
+    fix(ladder, "W4A4")
+    ladder.rest()
+    device = ladder.fleet.devices["a"]
+    device.say_birth(precisions=("W8A8",), codecs=tuple(set(device.birth["codecs"]) - {rungs.CAPABILITY}))
+    row = ladder.fleet.device("a")
+    assert row.precision == "W8A8"
+    assert advice.clauses(row) == ["It can no longer run its fixed rung W4A4, so the fleet chooses one."]
+    with pytest.raises(CommandRefused, match="its agent is too old"):
+        fix(ladder, "W4A4")
+
+
+def test_a_limit_of_the_fleet_is_shared_by_the_other_devices(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, dict(RIGHT), "ab", training_share=0.0, fleet_j_per_day=150.0)
+    ladder.rest()
+    for name, other in ("ab", "ba"):
+        fix(ladder, None, other)
+        fix(ladder, "W8A8", name)
+        ladder.rest()
+        assert (ladder.runs(name), ladder.runs(other)) == ("W8A8", "W4A4")
