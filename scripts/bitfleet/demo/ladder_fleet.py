@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from aggregator.api.words import size
 from aggregator.pretrained import network as pretrained
 from aggregator.pretrained._model_card import CARD
-from aggregator.storage.records import DeviceChoice, DeviceInfo
+from aggregator.storage.records import DeviceChoice
 from aggregator.storage.tables import TOP_RUNG, RoundCode
 from bitfleet.demo.launch import Step, say
 from bitfleet.local.photo_fleet import PATIENCE_S, POLL_S, TRAINING_S, Json, PhotoFleet
@@ -21,7 +21,7 @@ from edge.training.process import _NORMAL_PRIORITY
 from export.prediction import Source
 from protocol.cli._user_cache import cache_location
 from protocol.cli.text import plural
-from protocol.costs.energy import MJ_PER_J
+from protocol.costs._inference import daily_j
 
 JOB: Final = {
     "gather_s": 0,
@@ -95,9 +95,10 @@ class LadderFleet(PhotoFleet):
     def set_budgets(self) -> None:
         """Give two of three devices a budget. It covers reading their pictures, and a share of the top rung."""
         devices = self._devices()
-        for name, share in zip(self.agents, cycle([None, *self._shares.values()]), strict=False):
-            if share is not None:
-                budget_j = round(reading_j(devices[name]) + share * _top_j(devices[name]))
+        for name, rung in zip(self.agents, cycle([None, *self._shares]), strict=False):
+            if rung is not None:
+                share = self._shares[rung]
+                budget_j = round(reading_j(devices[name], rung) + share * _top_j(devices[name]))
                 self.api.put(f"/api/v1/devices/{name}/budget", {"joules_per_day": budget_j})
                 basis = f"its pictures' reading, and {100 * share:.0f} % of what {self._top} takes"
                 say(f"{name} gets a budget of {budget_j:,} J a day: {basis}")
@@ -173,10 +174,11 @@ def _are_idle(rungs: Sequence[Json]) -> bool:
     return not any(each["activity"]["is_busy"] for each in rungs)
 
 
-def reading_j(device: Json) -> float:
-    """Return what reading its pictures takes on a device in a day."""
-    info = DeviceInfo.view(device["birth"])
-    return info.frame_mj * info.inferences_per_day / MJ_PER_J
+def reading_j(device: Json, rung: str = TOP_RUNG) -> float:
+    """Return what reading its pictures for a rung takes on a device in a day."""
+    choice = DeviceChoice.view(device["decision"])
+    need = choice.alternative(rung)
+    return daily_j(need.reading_mj or 0.0, choice.inferences_per_day) if need else 0.0
 
 
 def _is_timed(device: Json) -> bool:

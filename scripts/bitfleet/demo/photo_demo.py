@@ -16,7 +16,7 @@ from aggregator.storage.tables import TOP_RUNG
 from bitfleet.demo import results
 from bitfleet.demo.alone import accuracy_alone
 from bitfleet.demo.dealing import Dealt, count
-from bitfleet.demo.ladder_fleet import INFERENCES_PER_DAY, Ladder, LadderFleet, reading_j
+from bitfleet.demo.ladder_fleet import INFERENCES_PER_DAY, Ladder, LadderFleet
 from bitfleet.demo.launch import PREFIX, DemoError, Step, console, name_of, say
 from bitfleet.demo.results import Row
 from bitfleet.errors import Error
@@ -131,7 +131,7 @@ def _row(
         percent_after=100 * after,
         is_trained=rung["trained"],
         budget_j_per_day=device["limit_j_per_day"],
-        needs_j_per_day=need_of(device).j_per_day + reading_j(device),
+        needs_j_per_day=device["planned_j_per_day"],
         energy_source=need_of(device).source,
         sent_bytes=device["sent_bytes"],
         received_bytes=device["received_bytes"],

@@ -35,12 +35,12 @@ FILES: Final = 8
 LARGE: Final = (1280, 720)
 SMALL: Final = (160, 90)
 MAX_ERROR: Final = 0.15
-PROGRAM: Final = f"""
+PROGRAM: Final = """
 import itertools, pathlib, sys, time, bitfleet
 model = bitfleet.device(sys.argv[1])
 for file in itertools.cycle(list(pathlib.Path(sys.argv[2]).iterdir())):
     model.classify(file)
-    time.sleep(-time.monotonic() % (1 / {PICTURES_PER_S}))
+    time.sleep(-time.monotonic() % (1 / float(sys.argv[3])))
 """
 LOAD: Final = """
 import random, time, numpy
@@ -62,12 +62,12 @@ def figures(*, quick: bool, data: Path | None = None) -> Iterator[Figure]:
     frames = scratch() / "frames"
     _write_frames(frames, unseen, LARGE)
     with console.status("") as status, PhotoFleet(scratch() / "price", status.update, JOB) as fleet:
-        _start_program(fleet, "load", LOAD)
+        start_program(fleet, "load", LOAD)
         inferences = round(PICTURES_PER_S * DAY_S)
         agents = [fleet.join(name, labelled, meter="none", threads=1, inferences_per_day=inferences) for name in NAMES]
         yield _agreement(fleet)
         device = Device(NAMES[0], fleet, 0.0, agents[:1])
-        device.processes.append(_start_program(fleet, "program", PROGRAM, device.state, frames))
+        device.processes.append(start_program(fleet, "program", PROGRAM, device.state, frames, PICTURES_PER_S))
         fleet.wait(lambda: BOOKED in _birth(fleet, device.name)["codecs"], "the account sets the price")
         yield from _on_smallest_budget(device, WINDOW_S / 10 if quick else WINDOW_S)
         _write_frames(frames, unseen, SMALL)
@@ -87,8 +87,8 @@ def _write_frames(folder: Path, pictures: Sequence[Path], size: tuple[int, int])
         (folder / "new.jpg").replace(folder / f"{number}.jpg")
 
 
-def _start_program(fleet: PhotoFleet, name: str, code: str, *paths: Path) -> Child:
-    command = sys.executable, "-c", code, *map(str, paths)
+def start_program(fleet: PhotoFleet, name: str, code: str, *arguments: object) -> Child:
+    command = sys.executable, "-c", code, *map(str, arguments)
     return fleet.children.add(Child(name, command, fleet.folder / "logs" / f"{name}.log", {}))
 
 

@@ -25,7 +25,7 @@ INFERENCES: Final = {"attic": 1000, "door": 86_400, "yard": 86_400}
 JOB: Final = {"training_passes": 960, "passes_per_picture": 0, "gather_s": 5.0}
 QUICK: Final = {"training_passes": 320}
 TOO_SMALL: Final = 0.97
-"""To move `yard` down, its network gets this share of what its present rung takes."""
+"""To move `yard` down, it gets this share of its planned day."""
 
 
 def figures(*, quick: bool, sites: Sequence[Path] | None = None) -> Iterator[Figure]:
@@ -40,7 +40,7 @@ def figures(*, quick: bool, sites: Sequence[Path] | None = None) -> Iterator[Fig
         set_budget(fleet, "yard", advised_j[0])
         fleet.wait(lambda: _all_fit(fleet), "the advised budgets are met")
         while parse_rung((yard := _device(fleet, "yard"))["precision"]).weight_bits > 1:
-            set_budget(fleet, "yard", idle_agent_j(fleet, "yard") + TOO_SMALL * need_of(yard).j_per_day)
+            set_budget(fleet, "yard", TOO_SMALL * yard["planned_j_per_day"])
             fleet.wait(lambda: _has_left(fleet, "yard", yard["precision"]), "yard has moved down")
         fleet.wait(lambda: _has_stopped(fleet), "the fleet rests, or saves up energy")
         yield measured("rungs.advised", len(set(filter(None, advised_j))), "different budgets", at_most(1))
@@ -67,10 +67,6 @@ def set_budget(fleet: PhotoFleet, name: str, j_per_day: float) -> None:
 def _try_budget(fleet: PhotoFleet, name: str, j_per_day: float) -> Json:
     preview = {"devices": [name], "dry_run": True, "change": {"action": "set_budget", "joules_per_day": j_per_day}}
     return dict(fleet.api.post("/api/v1/bulk/change", preview)["effects"][0])
-
-
-def idle_agent_j(fleet: PhotoFleet, name: str) -> float:
-    return float(_try_budget(fleet, name, 0)["waiting_j_per_day"])
 
 
 def runs_its_rung(fleet: PhotoFleet, name: str) -> bool:
@@ -100,9 +96,10 @@ def _outcome(fleet: PhotoFleet, name: str) -> Iterator[Figure]:
     device = _device(fleet, name)
     need = need_of(device)
     budget_j = device["budget_j_per_day"]
-    forecast_j = idle_agent_j(fleet, name) + need.j_per_day
+    forecast_j = device["planned_j_per_day"]
+    used_j = device["telemetry"]["budget_use"]["used_j"]
     yield measured(f"rungs.{name}.budget", budget_j, "J a day")
     yield measured(f"rungs.{name}.bits", parse_rung(need.precision).weight_bits, "bits", note=need.precision)
     yield measured(f"rungs.{name}.accuracy", 100 * (need.accuracy or 0.0), "%", note="the fleet's validation")
     yield measured(f"rungs.{name}.forecast", 100 * forecast_j / budget_j, "%", at_most(100), f"{need.source}, of a day")
-    yield measured(f"rungs.{name}.used", 100 * device["budget_used"], "%", at_most(100), "modelled, so far")
+    yield measured(f"rungs.{name}.used", 100 * used_j / budget_j, "%", at_most(100), "modelled, so far")

@@ -1,32 +1,41 @@
 """Checks that three real devices fine-tune together, on budgets that lead to 8, 4 and 1 bits with a third to spare.
 
-To save time, the rungs have fewer pixels than the default ones, and each is fine-tuned once, on half the usual samples.
-The devices do not run their inferences, so the planned energy of those is added to what they have used.
+On each device, a program classifies five 720p JPEG files a second, which are enlarged pictures of its site.
+The budgets are set before the lower rungs exist. One is smaller if it would otherwise fit the rung above.
+To save time, each rung is fine-tuned once, on half the usual samples.
 Each site is tested with the common file of its rung, also in a fleet on mains power.
 """
 
 import time
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from bitfleet.demo.ladder_fleet import reading_j, resized_network
 from bitfleet.local.photo_fleet import TRAINING_S, Json, PhotoFleet, Photographs, found_in
 from bitfleet.machine.evidence import Figure, at_least, at_most, measured
 from bitfleet.model import load
+from PIL import Image
 
-from aggregator.storage.records import DeviceChoice
-from bench.budget_account import write_digits
+from bench.budget_account import in_turn, write_digits
 from bench.budget_poor import is_fine_tuned
-from bench.budget_rungs import NAMES, QUICK, idle_agent_j, pictures_by_device, runs_its_rung, set_budget
+from bench.budget_price import FILES, LARGE, MAX_ERROR, PROGRAM, start_program
+from bench.budget_rungs import NAMES, QUICK, pictures_by_device, runs_its_rung, set_budget
 from bench.harness import console, scratch
+from edge.machine.account import Account
 from edge.training.process import _NORMAL_PRIORITY
+from protocol.costs._picture_price import BOOKED
 from protocol.costs.budget import BURST_S, DAY_S
+from protocol.costs.energy import MJ_PER_J
+from protocol.wire.spending import NOTHING, Spending
 
-TOP_PIXELS: Final = 160
-RUNGS: Final = dict(zip(NAMES, ("W8A8", "W4A4@112", "W1A4@64"), strict=True))
-INFERENCES: Final = 864_000
+RUNGS: Final = dict(zip(NAMES, ("W8A8", "W4A4@128", "W1A4@64"), strict=True))
+PICTURES_PER_S: Final = 5
+INFERENCES: Final = round(PICTURES_PER_S * DAY_S)
 SPARE: Final = 1 / 3
+BELOW: Final = 0.9
+"""A budget is at most this share of the day at the rung above, so that noise does not move the device."""
+SETTLES_S: Final = 120.0
 JOB: Final = {
     "precisions": list(RUNGS.values()),
     "training_passes": 1440,
@@ -37,6 +46,31 @@ JOB: Final = {
 }
 
 
+class _Moves:
+    """Follows which rungs the devices install, and compares plan and account `SETTLES_S` after each first move."""
+
+    def __init__(self, fleet: PhotoFleet) -> None:
+        self._fleet = fleet
+        self._moved: dict[str, tuple[float, Spending]] = {}
+        self.installed = defaultdict[str, list[str]](list)
+        self.errors: dict[str, Figure] = {}
+
+    def look(self) -> None:
+        for name in NAMES:
+            device = _device(self._fleet, name)
+            rung = device["model_precision"]
+            if self.installed[name][-1:] != [rung]:
+                self._moved[name] = time.monotonic(), _account(self._fleet, name) if self.installed[name] else NOTHING
+                self.installed[name].append(rung)
+            moved_s, before = self._moved[name]
+            if rung == RUNGS[name] and name not in self.errors and time.monotonic() - moved_s >= SETTLES_S:
+                self.errors[name] = _plan_error(name, device, _account(self._fleet, name).since(before))
+
+    def are_compared(self) -> bool:
+        self.look()
+        return len(self.errors) == len(NAMES)
+
+
 def figures(*, quick: bool, sites: Sequence[Path] | None = None, on_mains: bool = False) -> Iterator[Figure]:
     pictures: Mapping[str, Photographs]
     if sites:
@@ -44,63 +78,84 @@ def figures(*, quick: bool, sites: Sequence[Path] | None = None, on_mains: bool 
     else:
         pictures = pictures_by_device(None)
         sites = [write_digits(scratch() / "digits")] * len(NAMES)
-    settings = {"start": str(resized_network(scratch() / "network", TOP_PIXELS)), "page": False}
     job = JOB | QUICK if quick else JOB
-    with console.status("") as status, PhotoFleet(scratch() / "together", status.update, job, settings) as fleet:
+    with console.status("") as status, PhotoFleet(scratch() / "together", status.update, job) as fleet:
         fleet.children.environment[_NORMAL_PRIORITY] = "1"
         for name, own in pictures.items():
-            fleet.join(name, own, meter="none", trainer_threads=1, inferences_per_day=INFERENCES)
-        _make_rungs(fleet)
+            fleet.join(name, own, meter="none", threads=1, trainer_threads=1, inferences_per_day=INFERENCES)
+        fleet.wait(lambda: all(runs_its_rung(fleet, name) for name in NAMES), "all have timed the top rung")
+        moves = _Moves(fleet)
         if not on_mains:
+            _start_classifying(fleet, sites)
+            moves.look()
             _set_budgets(fleet)
+            fleet.wait(moves.are_compared, "all have run their rungs for two minutes")
+            _set_budgets(fleet)  # now from timings instead of predictions
         began_s = time.monotonic()
-        first_rungs = _start_training(fleet)
-        fleet.wait(lambda: all(is_fine_tuned(fleet, rung) for rung in RUNGS.values()), "all are fine-tuned", TRAINING_S)
-        devices = fleet.settled()
-        took_s = time.monotonic() - began_s
-        yield measured("together.time", took_s, "s")
+        before = {name: _account(fleet, name) for name in NAMES}
+        _start_training(fleet)
+
+        def are_fine_tuned() -> bool:
+            moves.look()
+            return all(is_fine_tuned(fleet, rung) for rung in RUNGS.values())
+
+        fleet.wait(are_fine_tuned, "all are fine-tuned", TRAINING_S)
+        yield measured("together.time", time.monotonic() - began_s, "s")
         yield from _merged_updates(fleet)
         files = fleet.rung_files()
         for name, site in zip(NAMES, sites, strict=True):
             accuracy = load(files[RUNGS[name]]).evaluate(site / "test").accuracy
             yield measured(f"together.{name}.accuracy", 100 * accuracy, "%", note=RUNGS[name])
         if not on_mains:
-            yield from _spending(devices, first_rungs, took_s)
+            moves.look()
+            yield from moves.errors.values()
+            for name in NAMES:
+                yield from _spending(
+                    _device(fleet, name), moves.installed[name], _account(fleet, name).since(before[name])
+                )
 
 
-def _make_rungs(fleet: PhotoFleet) -> None:
-    fleet.wait(lambda: all(runs_its_rung(fleet, name) for name in NAMES), "all have timed the top rung")
-    _request_rungs(fleet, train=False)
-    fleet.wait(lambda: all(rung["version"] for rung in fleet.api.get("/api/v1/ladder")["rungs"]), "the rungs are made")
+def _device(fleet: PhotoFleet, name: str) -> Json:
+    return dict(fleet.api.get(f"/api/v1/devices/{name}"))
 
 
-def _request_rungs(fleet: PhotoFleet, *, train: bool) -> None:
-    for rung in RUNGS.values():
-        fleet.api.put(f"/api/v1/ladder/{rung}/request", {"train": train})
+def _account(fleet: PhotoFleet, name: str) -> Spending:
+    return Account(fleet.folder / name).totals()
+
+
+def _start_classifying(fleet: PhotoFleet, sites: Sequence[Path]) -> None:
+    for name, site in zip(NAMES, sites, strict=True):
+        frames = scratch() / f"frames-{name}"
+        frames.mkdir()
+        for number, (_, file) in enumerate(in_turn(found_in(site / "test"))[:FILES]):
+            with Image.open(file) as picture:
+                picture.convert("RGB").resize(LARGE).save(frames / f"{number}.jpg", quality=85)
+        start_program(fleet, f"program-{name}", PROGRAM, fleet.folder / name, frames, PICTURES_PER_S)
+    fleet.wait(lambda: all(BOOKED in _device(fleet, name)["birth"]["codecs"] for name in NAMES), "prices are booked")
 
 
 def _set_budgets(fleet: PhotoFleet) -> None:
-    """The first budgets follow from predictions, and the second from each device's timing of its rung."""
-    for _ in range(2):
-        for name, device in fleet.settled().items():
-            needed_j = idle_agent_j(fleet, name) + _inferences_j(device, RUNGS[name])
-            set_budget(fleet, name, needed_j / (1 - SPARE))
+    for name, rung in RUNGS.items():
+        days_j = {each["precision"]: each["planned_j"] for each in _device(fleet, name)["day"]["rungs"]}
+        above_j = [BELOW * day_j for day_j in days_j.values() if day_j > days_j[rung]]
+        set_budget(fleet, name, min([days_j[rung] / (1 - SPARE), *above_j]))
 
 
-def _start_training(fleet: PhotoFleet) -> dict[str, str]:
-    """Turn fine-tuning on, which takes a restart, and return each device's rung."""
+def _plan_error(name: str, device: Json, spent: Spending) -> Figure:
+    """Compare the days without idling, which is still predicted."""
+    planned_j = sum(part["planned_j"] for part in device["day"]["parts"] if part["name"] in {"reading", "network"})
+    booked_j = spent.answers_mj / spent.pictures * INFERENCES / MJ_PER_J
+    note = f"{planned_j:,.0f} J planned, {booked_j:,.0f} booked"
+    return measured(f"together.{name}.plan", 100 * abs(planned_j / booked_j - 1), "%", at_most(100 * MAX_ERROR), note)
+
+
+def _start_training(fleet: PhotoFleet) -> None:
+    """Turn fine-tuning on, which takes a restart."""
     fleet.api.post("/api/v1/rounds/pause")
     fleet.change(training_share=0.01)
-    _request_rungs(fleet, train=True)
-    rungs = {name: device["precision"] for name, device in fleet.settled().items()}
+    for rung in RUNGS.values():
+        fleet.api.put(f"/api/v1/ladder/{rung}/request", {"train": True})
     fleet.api.post("/api/v1/rounds/resume")
-    return rungs
-
-
-def _inferences_j(device: Json, rung: str) -> float:
-    need = DeviceChoice.view(device["decision"]).alternative(rung)
-    assert need is not None
-    return need.j_per_day + reading_j(device)
 
 
 def _merged_updates(fleet: PhotoFleet) -> Iterator[Figure]:
@@ -112,11 +167,12 @@ def _merged_updates(fleet: PhotoFleet) -> Iterator[Figure]:
         yield measured(f"together.{name}.updates", len(senders), "updates", note=rung)
 
 
-def _spending(devices: Mapping[str, Json], first_rungs: Mapping[str, str], took_s: float) -> Iterator[Figure]:
-    for name, device in devices.items():
-        budget_j = device["budget_j_per_day"]
-        used_j = device["budget_used"] * budget_j + _inferences_j(device, RUNGS[name]) * took_s / DAY_S
-        allowed_j = budget_j * (BURST_S + took_s) / DAY_S
-        rungs = f"from {first_rungs[name]} to {device['precision']}"
-        yield measured(f"together.{name}.budget", budget_j, "J a day", note=rungs)
-        yield measured(f"together.{name}.used", 100 * used_j / allowed_j, "%", at_most(100), "of its credit")
+def _spending(device: Json, installed: Sequence[str], spent: Spending) -> Iterator[Figure]:
+    name = device["id"]
+    budget_j = device["budget_j_per_day"]
+    allowed_j = budget_j * (BURST_S + spent.seconds) / DAY_S
+    used = 100 * spent.above_idle_mj / MJ_PER_J / allowed_j
+    yield measured(f"together.{name}.budget", budget_j, "J a day")
+    yield measured(f"together.{name}.spare", 100 * (1 - device["planned_j_per_day"] / budget_j), "%")
+    yield measured(f"together.{name}.installed", len(installed), "rungs", at_most(2), ", ".join(installed))
+    yield measured(f"together.{name}.used", used, "%", at_most(100), "of its credit")
