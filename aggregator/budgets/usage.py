@@ -34,7 +34,7 @@ def on_telemetry(session: JobSession, device: Device, before: DeviceReport, now:
         overhead_j_per_day=before.overhead_j_per_day,
         waiting_j_per_day=_steady(device.report.use.waiting_j_per_day, before.waiting_j_per_day),
     )
-    device.report |= _recent(before, device.report)
+    device.report |= _recent(before, device.report, device.precision)
     if not device.has_info or allowance.budget_of(device).is_mains:
         return False
     has_changed = device.report.waiting_j_per_day != before.waiting_j_per_day
@@ -48,20 +48,21 @@ def on_telemetry(session: JobSession, device: Device, before: DeviceReport, now:
     return has_changed or _differs(allowance.pictures_per_day(device), device.choice.inferences_per_day)
 
 
-def _recent(before: DeviceReport, report: DeviceReport) -> DeviceReport:
-    """Continue the account since the budget was set. `renew` drops what is older than a day exactly.
+def _recent(before: DeviceReport, report: DeviceReport, rung: str) -> DeviceReport:
+    """Continue the account since the budget was set, or since the move that it caused. `renew` keeps it to a day.
 
     Programs save their pictures in batches, so a rate is right only from one batch to another.
     """
-    recent = before.recent_spending if report.use.budget == before.use.budget else NOTHING
     if not (report.has_account and before.recent_until):
-        return DeviceReport(recent={}, recent_until=report.account if report.has_account else {})
+        return DeviceReport(recent_until=report.account if report.has_account else {}, recent_rung=rung)
+    recent = before.recent_spending if report.use.budget == before.use.budget else NOTHING
     added = report.totals.since(from_stored(Spending, before.recent_until))
     if report.totals.pictures and not added.pictures and added.seconds <= LONGEST_BATCH_S:
-        return DeviceReport(recent=asdict(recent), recent_until=before.recent_until)
-    recent += added
+        return DeviceReport(recent=asdict(recent), recent_until=before.recent_until, recent_rung=before.recent_rung)
+    has_moved = rung != before.recent_rung and report.use.seconds <= 2 * LONGEST_WAIT_S
+    recent = NOTHING if has_moved else recent + added
     recent *= min(1.0, (DAY_S + HOUR_S) / max(recent.seconds, 1.0))
-    return DeviceReport(recent=asdict(recent), recent_until=report.account)
+    return DeviceReport(recent=asdict(recent), recent_until=report.account, recent_rung=rung)
 
 
 def renew(session: JobSession, devices: Sequence[Device], now: float) -> None:

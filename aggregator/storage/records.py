@@ -215,7 +215,7 @@ class DeviceReport(Record):
         account_since: from when the history has its account; 0 for an agent without one.
         pictures_per_day, idle_j_per_day, overhead_j_per_day: from its account if it has a budget; 0 if unknown.
         waiting_j_per_day: that of `use`, without its noise.
-        recent: its account since the budget was set, for up to a day. It ends at the totals `recent_until`.
+        recent: its account since the budget was set, for up to a day. It ends at `recent_until`, on `recent_rung`.
     """
 
     lifecycle: str = ""
@@ -249,6 +249,7 @@ class DeviceReport(Record):
     waiting_j_per_day: float = 0.0
     recent: Mapping[str, float] = _EMPTY
     recent_until: Mapping[str, float] = _EMPTY
+    recent_rung: str = ""
 
     @classmethod
     def of(cls, telemetry: Telemetry) -> Self:

@@ -202,6 +202,19 @@ def test_used_holds_steady_while_a_program_saves_its_pictures_every_ten_minutes(
 
 
 @pytest.mark.scenario
+def test_used_forgets_the_rung_that_a_new_budget_has_replaced(ladder: Ladder) -> None:
+    report(ladder, waiting_j=100)
+    set_budget(ladder, 160)
+    account = Spending(60)
+    for minute, picture_mj in enumerate([100, 100, 100, 40]):
+        if minute == 2:
+            ladder.rest()
+        account += Spending(864, pictures=10, answers_mj=10 * picture_mj)
+        report(ladder, 0, 100, 864.0 * minute, account=account)
+    assert (ladder.runs("a"), used_day(ladder.fleet.device("a")).total_j) == ("W4A4", pytest.approx(140))
+
+
+@pytest.mark.scenario
 def test_after_a_day_the_used_parts_follow_the_last_24_hours(ladder: Ladder) -> None:
     set_budget(ladder, 5000)
     account = Spending(60)
