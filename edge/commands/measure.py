@@ -41,7 +41,7 @@ def measure(
     train_batch: Annotated[str, typer.Option("--train-batch", help="Pictures per training step.")] = "32",
     seconds: Annotated[
         float | None,
-        typer.Option("--seconds", help="Length of a window; default 3, for the ladder 0.35, or what the meter needs."),
+        typer.Option("--seconds", help="Length of a window; default 3, for the ladder 0.3, or what the meter needs."),
     ] = None,
     windows: Annotated[
         int | None, typer.Option("--windows", help="Number of windows for each model; default 10, for the ladder 8.")

@@ -47,8 +47,8 @@ from protocol.model._rung_names import typed_precision
 
 USUAL: Final = Plan(baseline_s=15.0)
 QUICK: Final = Plan(windows=5, window_s=0.5, warm_up_s=3.0, baseline_s=3.0)
-_FOR_LADDER: Final = Plan(windows=8, window_s=0.35, warm_up_s=1.1, baseline_s=5.0)
-"""Eight rows take under a minute, even with a sensor's rests."""
+_FOR_LADDER: Final = Plan(windows=8, window_s=0.3, warm_up_s=1.0, baseline_s=5.0)
+"""Nine rows take under a minute, even with a sensor's rests."""
 MAX_BATCH: Final = 4096
 """The same limit as in training. No board has enough memory for a batch this large."""
 _MAX_PIXELS: Final = 4096
