@@ -7,7 +7,7 @@ from typing import Annotated, Final
 
 from fastapi import APIRouter, Header, HTTPException, Response
 
-from aggregator.allocation import advice, allowance
+from aggregator.allocation import _days, advice, allowance
 from aggregator.api.auth import ApiDep
 from aggregator.api.blob_routes import _CONTENT, BINARY
 from aggregator.api.problems import documented
@@ -64,23 +64,15 @@ def listing_for(device: Device, files: tuple[TimingFile, ...], network: Architec
         max_latency_ms=device.info_or_blank.max_latency_ms,
         smallest_budget=advice.smallest(device),
         rest_mj=device.info_or_blank.frame_mj,
-        budget_j=min(MAX_JOULES, (allowance.above_idle_j(device) or 0.0) + _idle_board_j(device)),
+        budget_j=min(MAX_JOULES, _days.limit_j(device) or 0.0),
     )
 
 
 def _day_without_network(device: Device, rung: str, network: Architecture) -> Day:
     pictures = allowance.pictures_per_day(device)
     side = network_of(parse_rung(rung), network).input_shape[-2]
-    return Day(
-        pictures,
-        idle_board=Part(_idle_board_j(device)),
-        idle_agent=Part(allowance.expected_waiting_j(device)),
-        reading=Part(daily_j(device.info_or_blank.frame_mj_at(side), pictures)),
-    )
-
-
-def _idle_board_j(device: Device) -> float:
-    return allowance.idle_j(device) if allowance.budget_of(device).includes_idle else 0.0
+    reading = Part(daily_j(device.info_or_blank.frame_mj_at(side), pictures))
+    return replace(_days.idle_day(device), pictures=pictures, reading=reading)
 
 
 def _parts(day: Day) -> tuple[PlannedPart, ...]:

@@ -1,5 +1,9 @@
 """Rungs that operators have fixed for devices. Any that the job can make will do, even outside `precisions`."""
 
+import logging
+
+from sqlalchemy import select
+
 from aggregator import devices
 from aggregator.allocation.options import memory_bytes
 from aggregator.context import JobContext
@@ -11,6 +15,8 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
 from protocol.model.precision import Precision
 from protocol.model.rungs import parse_rung
+
+log = logging.getLogger("bitfleet.aggregator")
 
 
 def checked_rung(context: JobContext, typed: str) -> Precision:
@@ -50,6 +56,14 @@ def unlisted(session: JobSession, job: Job) -> set[str]:
     """Name the fixed rungs that the job's `precisions` lack."""
     names = session.once(stored_devices.fixed_rungs) - {str(each) for each in (*job.rungs, *job.precisions)}
     return {name for name in names if _is_possible(job, name)}
+
+
+def drop_unlisted(session: JobSession, job: Job) -> None:
+    """On a leaf, let the fleet choose for the devices whose rung has left `precisions`. A root makes no others."""
+    names = stored_devices.fixed_rungs(session) - {str(each) for each in (*job.rungs, *job.precisions)}
+    for device in session.scalars(select(Device).where(devices.belongs(session), Device.fixed_rung.in_(names))):
+        log.warning("device %s: its fixed rung %s is no longer in precisions", device.id, device.fixed_rung)
+        device.fixed_rung = ""
 
 
 def _is_possible(job: Job, name: str) -> bool:

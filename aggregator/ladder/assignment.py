@@ -82,6 +82,8 @@ def choose_rungs(session: JobSession, context: JobContext) -> set[str]:
     A large fleet is loaded in portions, unless its devices share a limit, and only if the ladder has changed much.
     """
     job = context.job
+    if context.fleet.root is not None:
+        _fixed_rungs.drop_unlisted(session, job)
     found = set[str]()
     count = stored_devices.count_members(session) or 1
     statuses = status.of_rungs(session, job, _fixed_rungs.unlisted(session, job))

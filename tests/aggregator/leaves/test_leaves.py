@@ -24,6 +24,7 @@ from aggregator.api import fleet_commands
 from aggregator.config import ConfigError, load
 from aggregator.errors import CommandRefused
 from aggregator.health.problem import Kind
+from aggregator.ladder import assignment
 from aggregator.ladder.sums import wanted_sums
 from aggregator.ladder.training.history import recent
 from aggregator.leaves import client, registry
@@ -202,6 +203,23 @@ def test_a_leaf_divides_its_work_by_speed_and_adds_spare_energy(tree):
     poor.say_birth(codecs=(*poor.birth["codecs"], ENDS_EARLY))
     grown.until(lambda: len(ladder.trainings()) >= 3)
     assert [ladder.trainings(name)[0].most_steps for name in ("fast", "slow", "poor")] == [50, 10, 2]
+
+
+def test_the_root_makes_a_rung_that_is_fixed_at_a_leaf_but_only_a_listed_one(tree):
+    grown = tree("north", rounds=0, job=replace(LADDER, training_share=0.0))
+    north = grown.fleets["north"]
+    ladder = Ladder(north, {"W8A8": (90,), "W4A4": (86,)})
+    grown.answer = ladder.answer
+    ladder.join("a", precisions=("W8A8", "W4A8", "W4A4"))
+    with pytest.raises(CommandRefused, match="behind a leaf"):
+        fleet_commands.set_rung(north.shared, "a", "W4A8")
+    fleet_commands.set_rung(north.shared, "a", "W4A4")
+    grown.until(lambda: north.device("a").precision == "W4A4")
+
+    with north.context.store.transaction() as session:
+        session.get_one(Device, "a").fixed_rung = "W4A8"  # as if it had been listed
+        assignment.choose_rungs(session, north.context)
+    assert (north.device("a").fixed_rung, north.device("a").precision) == ("", "W8A8")
 
 
 def test_leaves_share_the_devices_that_measure_a_version(tree, monkeypatch):
