@@ -28,7 +28,7 @@ from bitfleet.model import Model
 from PIL import Image
 
 from bench import runtimes
-from bench.harness import finish, inference_ms, limited, options, progress, ratios, scratch
+from bench.harness import finish, limited, options, progress, ratios, scratch, timed
 from bench.models_fleet import learned
 from bench.pictures_accuracy import accuracy_figures
 from edge.board_check.synthetic import RUNGS
@@ -42,7 +42,10 @@ FRAMES: Final = {"frame": "720p", "small_frame": "480p"}
 """These pictures are also classified when they are already decoded."""
 TILE: Final = 256
 QUALITY: Final = 88
-TURNS: Final = 25
+TURNS: Final = 17
+WARM_UP_CALLS: Final = 5
+LONG_CALL_S: Final = 0.01
+"""Caches matter little to a longer call, so one warms it up."""
 INT8_RUNGS: Final = {rung: "W8A8" + "".join(rung.partition("@")[1:]) for rung in RUNGS}
 """For each default rung, the one of its size that OpenCV's programs run."""
 REDUCED_FLAGS: Final = {8: cv2.IMREAD_REDUCED_COLOR_8, 4: cv2.IMREAD_REDUCED_COLOR_4, 2: cv2.IMREAD_REDUCED_COLOR_2}
@@ -144,8 +147,15 @@ def _classify_with_opencv(int8: runtimes.Infer, side: int, bgr_HWC: Any) -> int:
 
 
 def _take_turn(programs: Programs) -> dict[str, float]:
-    """Each timed call follows an untimed one, which warms the caches as the previous picture would."""
-    return {name: inference_ms(program, repeats=1) for name, program in programs.items()}
+    return {name: _steady_ms(program) for name, program in programs.items()}
+
+
+def _steady_ms(program: Callable[[], object]) -> float:
+    """Warm the caches as earlier pictures would. With fewer calls, a short program's time depends on the one before."""
+    for _ in range(WARM_UP_CALLS):
+        if timed(program)[1] > LONG_CALL_S:
+            break
+    return 1e3 * timed(program)[1]
 
 
 def _compared(rung: str, picture: str, times_ms: Mapping[str, list[float]]) -> Iterator[Figure]:
