@@ -23,7 +23,9 @@
 
 enum {
     TILE = 16,           /* the side of the squares that are transposed */
-    LANES = 32,          /* the rows of a strip, and the bytes that are filtered together */
+    LANES = 64,          /* the rows of a strip, and the bytes that are filtered together: a cache line */
+    PAIRS = LANES / 2,
+    FEW_AVERAGED = 16,   /* below this, a reciprocal of 16 bits rounds every sum as one of 24 does */
     MOST_AVERAGED = 256, /* the sum of this many bytes fits into 16 bits */
     MOST_CHANNELS = 3,
     MOST_STEP = 8,       /* bytes from one pixel to the next; all that lie between them are averaged too */
@@ -115,24 +117,64 @@ INLINE size_t pixels_in(const Axis *axis, size_t mean) { return start_of(axis, m
 
 /* ---- the loops, which the compiler vectorizes ---- */
 
-/* Averages `count` rows of up to LANES bytes. */
-INLINE void average(const uint8_t *restrict rows, ptrdiff_t step, size_t count, size_t bytes, uint8_t *restrict means)
+/* Pillow's division. */
+INLINE uint8_t mean_of(uint32_t sum, size_t count) { return (uint8_t)(sum * ((1 << MEAN_BITS) / (uint32_t)count) >> MEAN_BITS); }
+
+/* Applies `mean_of` to LANES sums. The first two ways give the same, and stay in 16 bits. */
+INLINE void divide(uint16_t *sums, size_t count)
 {
-    uint16_t sums[LANES];
-    for (size_t i = 0; i < bytes; i++)
-        sums[i] = (uint16_t)(rows[i] + count / 2);
-    for (size_t row = 1; row < count; row++)
-        for (size_t i = 0; i < bytes; i++)
-            sums[i] += rows[(ptrdiff_t)row * step + (ptrdiff_t)i];
-    if ((count & (count - 1)) == 0) { /* a shift gives the same, and stays in 16 bits */
+    if ((count & (count - 1)) == 0) {
         const int bits = __builtin_ctzl(count) & 15;
-        for (size_t i = 0; i < bytes; i++)
-            means[i] = (uint8_t)(sums[i] >> bits);
-        return;
+        for (size_t i = 0; i < LANES; i++)
+            sums[i] >>= bits;
+    } else if (count < FEW_AVERAGED) {
+        const uint16_t reciprocal = (uint16_t)(UINT16_MAX / (uint32_t)count);
+        for (size_t i = 0; i < LANES; i++)
+            sums[i] = (uint16_t)((uint32_t)sums[i] * reciprocal >> 16);
+    } else {
+        for (size_t i = 0; i < LANES; i++)
+            sums[i] = mean_of(sums[i], count);
     }
-    const uint32_t reciprocal = (1 << MEAN_BITS) / (uint32_t)count;
-    for (size_t i = 0; i < bytes; i++)
-        means[i] = (uint8_t)(sums[i] * reciprocal >> MEAN_BITS);
+}
+
+/* Averages `count` rows of LANES bytes. It adds up pairs of bytes as words, and their upper bytes separately. */
+INLINE void average(const uint8_t *restrict rows, ptrdiff_t step, size_t count, uint8_t *restrict means)
+{
+    uint16_t both[PAIRS] = {0}, upper[PAIRS] = {0}, sums[LANES];
+    for (size_t row = 0; row < count; row++)
+        for (size_t i = 0; i < PAIRS; i++) {
+            uint16_t pair;
+            memcpy(&pair, rows + (ptrdiff_t)row * step + 2 * i, sizeof pair);
+            both[i] += pair;
+            upper[i] += pair >> 8;
+        }
+    for (size_t i = 0; i < PAIRS; i++) {
+        sums[i] = (uint16_t)(both[i] - (upper[i] << 8) + count / 2);
+        sums[PAIRS + i] = (uint16_t)(upper[i] + count / 2);
+    }
+    divide(sums, count);
+    for (size_t i = 0; i < PAIRS; i++) {
+        const uint16_t pair = (uint16_t)(sums[i] | sums[PAIRS + i] << 8);
+        memcpy(means + 2 * i, &pair, sizeof pair);
+    }
+}
+
+INLINE void average_short(const uint8_t *rows, ptrdiff_t step, size_t count, size_t bytes, uint8_t *means)
+{
+    for (size_t i = 0; i < bytes; i++) {
+        uint32_t sum = (uint32_t)count / 2;
+        for (size_t row = 0; row < count; row++)
+            sum += (rows + (ptrdiff_t)row * step)[i];
+        means[i] = mean_of(sum, count);
+    }
+}
+
+/* The network has pushed the picture out of the cache, and rows are too short for the processor to see them coming.
+ * The addresses may be beyond the picture, which a prefetch allows. */
+INLINE void prefetch_next_rows(const uint8_t *rows, ptrdiff_t step, size_t count)
+{
+    for (size_t row = count; row < 2 * count; row++)
+        __builtin_prefetch((const void *)((uintptr_t)rows + row * (uintptr_t)step));
 }
 
 /* Averages `count` rows of any length, without reading beyond them. */
@@ -141,11 +183,13 @@ INLINE void average_long(const uint8_t *rows, ptrdiff_t step, size_t count, size
     if (count == 1)
         memcpy(means, rows, bytes);
     else if (bytes < LANES)
-        average(rows, step, count, bytes, means);
+        average_short(rows, step, count, bytes, means);
     else
         for (size_t next = 0; next < bytes; next += LANES) {
             const size_t at = smaller(next, bytes - LANES);
-            average(rows + at, step, count, LANES, means + at);
+            if (bytes > LANES)
+                prefetch_next_rows(rows + at, step, count);
+            average(rows + at, step, count, means + at);
         }
 }
 
@@ -264,7 +308,7 @@ INLINE int run(const Job *job)
     const size_t width = padded(job->is_height_first ? columns->count : columns->outputs);
     const size_t strip_bytes = LANES * padded(larger(job->row_bytes, larger(columns->count, columns->outputs)));
     const size_t plane_bytes = padded(rows->count) * width;
-    uint8_t *all = calloc(4 * strip_bytes + job->channels * plane_bytes, 1);
+    uint8_t *all = aligned_alloc(LANES, 4 * strip_bytes + job->channels * plane_bytes); /* padding affects only padding */
     if (all == NULL)
         return 0;
     const Memory memory = {all, all + strip_bytes, all + 2 * strip_bytes, all + 3 * strip_bytes, all + 4 * strip_bytes};
@@ -281,11 +325,18 @@ __attribute__((target("avx2"))) static int run_with_avx2(const Job *job)
 {
     return run(job);
 }
+
+__attribute__((target("avx512f,avx512bw,avx512dq,avx512vl"))) static int run_with_avx512(const Job *job)
+{
+    return run(job);
+}
 #endif
 
 static int run_fastest(const Job *job)
 {
 #ifdef __x86_64__
+    if (__builtin_cpu_supports("avx512bw") && __builtin_cpu_supports("avx512dq") && __builtin_cpu_supports("avx512vl"))
+        return run_with_avx512(job);
     if (__builtin_cpu_supports("avx2"))
         return run_with_avx2(job);
 #endif

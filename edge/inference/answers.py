@@ -108,7 +108,7 @@ class Classifier:
     def _infer(self, serving: Serving, items: list[Item], pictures: list[Pictures]) -> Iterator[Answer]:
         if not pictures:
             return
-        pictures_NCHW = np.stack(pictures)
+        pictures_NCHW = np.array(pictures)  # `np.stack` takes several times as long for one picture
         started_ns = time.perf_counter_ns()
         logits_NC, stored = serving.session.logits_and_features(pictures_NCHW)
         latency_ms = (time.perf_counter_ns() - started_ns) / NS_PER_MS
@@ -117,11 +117,12 @@ class Classifier:
         labels_N = np.array([_output_named(item.label, outputs) for item in items])
         predictions = LinearClassifier(outputs, serving.session.centres).decide(logits_NC, stored, labels_N)
         classes = tuple(filter(None, outputs))
-        for item, answer, best, probabilities_O in zip(items, *predictions, strict=True):
-            others = (at for at in np.argsort(-probabilities_O, kind="stable").tolist() if outputs[at] and at != best)
-            top = [int(best), *islice(others, self.top)][: self.top]
-            guesses = tuple(Guess(names[at] if names else at, float(probabilities_O[at])) for at in top)
-            is_unknown = bool(answer == UNKNOWN_ANSWER)
+        for item, answer, best, probabilities_O in zip(items, *(each.tolist() for each in predictions), strict=True):
+            ranked = sorted(range(len(outputs)), key=probabilities_O.__getitem__, reverse=True)
+            others = [at for at in ranked if outputs[at] and at != best]
+            top = [best, *others][: self.top]
+            guesses = tuple(Guess(names[at] if names else at, probabilities_O[at]) for at in top)
+            is_unknown = answer == UNKNOWN_ANSWER
             yield Answer(item.name, guesses, latency_ms, serving.slot, item.label, classes, is_unknown, item)
 
 

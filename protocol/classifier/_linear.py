@@ -117,15 +117,19 @@ class LinearClassifier:
 
         The probabilities of a question's classes add up to 1. Without features, no picture is unknown.
         """
-        logits_NO = np.where(list(map(bool, self.names)), logits_NO[:, : len(self.names)], -np.inf)
+        logits_NO = logits_NO[:, : len(self.names)]
+        if not all(self.names):
+            logits_NO = np.where(list(map(bool, self.names)), logits_NO, -np.inf)
         probabilities_NO = softmax(logits_NO)
         best_N = logits_NO.argmax(axis=1)
         for outputs_K in _outputs_by_question(self.names):
             probabilities_NO[:, outputs_K] = softmax(logits_NO[:, outputs_K])
             if labels_N is not None:
                 best_N = np.where(np.isin(labels_N, outputs_K), outputs_K[logits_NO[:, outputs_K].argmax(1)], best_N)
-        confidence_N = probabilities_NO[np.arange(len(best_N)), best_N]
-        answers_N = np.where(confidence_N < min_confidence, UNSURE_ANSWER, best_N)
+        answers_N = best_N.copy()
+        if min_confidence:
+            confidence_N = probabilities_NO[np.arange(len(best_N)), best_N]
+            answers_N[confidence_N < min_confidence] = UNSURE_ANSWER
         if self.unknown is not None and stored_NI is not None:
             answers_N[self.unknown.strangers(stored_NI)] = UNKNOWN_ANSWER
         return Predictions(answers_N, best_N, probabilities_NO)

@@ -74,6 +74,15 @@ def test_an_array_gets_the_plain_pixels(view: str, calls: list[tuple]) -> None:
         assert len(calls) == (pixels.shape[0] > shape[1] or pixels.shape[1] > shape[2])
 
 
+@pytest.mark.parametrize("factor", [*range(1, 19), 100, 255, 256])
+def test_every_number_of_pixels_is_averaged_as_in_pillow(factor: int, calls: list[tuple]) -> None:
+    shape = InputShape((3, 8, 8))
+    pixels = noise(12 * factor + 1, 12 * factor + 1, 3)
+    pixels[: 4 * factor] = 255  # the largest sums
+    assert np.array_equal(fit_pixels_fast(pixels, shape), plainly(fit_pixels_fast, pixels, shape))
+    assert calls[0][2][0] == factor
+
+
 @pytest.mark.parametrize("turn", [None, Image.Transpose.ROTATE_90])
 @pytest.mark.parametrize("view", ["RGB", "grey"])
 def test_an_image_gets_the_plain_pixels_and_warnings(view: str, turn: Image.Transpose, calls: list[tuple]) -> None:
