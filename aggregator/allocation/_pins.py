@@ -45,6 +45,14 @@ def as_fixed(decision: Decision, member: Member, fixed: str) -> Decision:
     return with_reason(decision, Reason(Code.FIXED))
 
 
+def is_first_choice(decision: Decision, runs: str) -> bool:
+    """Whether the rung that a device `runs` is the highest that fits, so that only accuracy can take it elsewhere."""
+    choice = decision.choice
+    return choice.wants.split()[:1] == [runs] and any(
+        need.precision == runs and not need.exceeds for need in choice.needs
+    )
+
+
 def would_pass_through(decision: Decision, runs: str, objections: Mapping[str, Objection]) -> bool:
     """Whether a device would leave the rung that it `runs` for one that it will soon leave too.
 
@@ -52,6 +60,6 @@ def would_pass_through(decision: Decision, runs: str, objections: Mapping[str, O
     """
     choice = decision.choice
     own = next((need for need in choice.needs if need.precision == runs), None)
-    if own is None or str(decision.option.precision) == runs or not set(own.exceeds) <= {ENERGY}:
+    if own is None or not set(own.exceeds) <= {ENERGY}:
         return False
     return any(objections.get(name) in _SOON_GONE for name in choice.wants.split())

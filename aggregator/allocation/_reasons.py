@@ -22,6 +22,7 @@ class Code(StrEnum):
     UNTIMED = "untimed"
     AWAITS = "awaits"
     AWAITS_CLOSER = "awaits-closer"
+    AWAITS_TUNING = "awaits-tuning"
     NOT_OFFERED = "not-offered"
     TRIAL = "trial"
     FIXED = "fixed"

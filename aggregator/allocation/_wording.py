@@ -46,6 +46,7 @@ _SENTENCES: Final[Mapping[Code, str]] = {
     Code.UNTIMED: "a cheaper rung is chosen once the device has timed its first model",
     Code.AWAITS: "{rung} fits its limits, and is being prepared",
     Code.AWAITS_CLOSER: "nothing fits its limits, but {rung} comes closer, and is being prepared",
+    Code.AWAITS_TUNING: "{rung} measures higher since it was fine-tuned, but this model has yet to have its turn",
     Code.NOT_OFFERED: "{rung} would fit, but {detail}",
     Code.TRIAL: "it tries this model on {detail}, and takes {rung} unless that fits",
     Code.FIXED: "an operator has fixed this rung",

@@ -35,10 +35,10 @@ def on_telemetry(session: JobSession, device: Device, before: DeviceReport, now:
         waiting_j_per_day=_steady(device.report.use.waiting_j_per_day, before.waiting_j_per_day),
     )
     device.report |= _recent(before, device.report, device.precision)
+    has_changed = 0 < device.choice.waits_since <= now - LONGEST_WAIT_S
     if not device.has_info or allowance.budget_of(device).is_mains:
-        return False
-    has_changed = device.report.waiting_j_per_day != before.waiting_j_per_day
-    has_changed |= 0 < device.choice.waits_since <= now - LONGEST_WAIT_S
+        return has_changed
+    has_changed |= device.report.waiting_j_per_day != before.waiting_j_per_day
     if before.received_at // HOUR_S == now // HOUR_S:
         return has_changed
     history.write(session)  # the ledger must include this report

@@ -11,7 +11,9 @@ from aggregator.allocation.accuracy import Expected
 from aggregator.allocation.objections import Objection
 from aggregator.ladder import status
 from aggregator.ladder.status import LEAD_POINTS, RungStatus
+from aggregator.models import versions
 from aggregator.settings.job import TOP, Job
+from aggregator.storage.job_state import stored_rounds
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
 from protocol.model.precision import FP32, Precision
@@ -42,6 +44,7 @@ class Place:
 class Ladder:
     """The job's `listed` rungs, and any others that are fixed for devices."""
 
+    session: JobSession
     job: Job
     statuses: Mapping[str, RungStatus]
     listed: Sequence[Precision]
@@ -55,7 +58,7 @@ class Ladder:
         listed = [each for each in job.precisions if str(each) in statuses or each == FP32]
         listed.sort(key=lambda each: each == FP32 or not statuses[str(each)].leads)
         ranked = [*(listed if TOP in listed else [TOP, *listed]), *unlisted]
-        return cls(job, statuses, listed, rungs.expected(ranked, status.credited(statuses)))
+        return cls(session, job, statuses, listed, rungs.expected(ranked, status.credited(statuses)))
 
     @cached_property
     def measured(self) -> dict[str, float]:
@@ -82,6 +85,14 @@ class Ladder:
         usable.sort(key=lambda each: -self.expected[str(each)].accuracy)
         worse = frozenset(name for name in self.measured if self._is_worse(name, runs))
         return Place(runnable, usable, objections, worse, self._sides, str(fixed or ""))
+
+    def is_only_ahead(self, name: str, runs: str) -> bool:
+        """Whether a rung has been fine-tuned, while the first run of the one that a device `runs` is still to end."""
+        trained = {rung for rung, each in self.statuses.items() if each.is_trained}
+        if not self.job.training_share or name not in trained or runs in trained:
+            return False
+        is_under_way = any(row.rung == runs for row in self.session.once(versions.candidates))
+        return is_under_way or not stored_rounds.tuning_numbers(self.session, runs)
 
     def _is_worse(self, name: str, runs: str) -> bool:
         """Rungs may be measured by different devices. A clear lead on the same pictures outweighs the shown figures."""

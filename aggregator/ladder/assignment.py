@@ -9,7 +9,7 @@ from typing import Final
 
 from aggregator import devices
 from aggregator.allocation import _days, _pins, advice, allowance, backends, rungs
-from aggregator.allocation._decisions import with_choice
+from aggregator.allocation._decisions import with_choice, with_reason
 from aggregator.allocation._reasons import PREPARING, Code, Reason
 from aggregator.allocation._wording import describe
 from aggregator.allocation.accuracy import Expected, expected
@@ -225,7 +225,7 @@ def _on_ladder(
     members = {row.id: _on_rungs(session, job, row, places[row.id], common) for row in able}
     decided = _decided(job, common, list(members.values()))
     for row in able:
-        decision = _without_detour(decided[row.id], common, members[row.id], places[row.id], row)
+        decision = _without_detour(decided[row.id], common, members[row.id], places[row.id], row, ladder)
         decided[row.id] = _completed(decision, common, members[row.id], places[row.id], row, ladder)
     return [(row, decided.get(row.id) or _describe_none(job, row, [TOP])) for row in rows]
 
@@ -239,19 +239,26 @@ def _on_rungs(session: JobSession, job: Job, row: Device, place: Place, common: 
     return _pins.with_fixed_rung(member, place.fixed, row.precision) if place.fixed else member
 
 
-def _without_detour(decision: Decision, common: Common, member: Member, place: Place, row: Device) -> Decision:
+def _without_detour(
+    decision: Decision, common: Common, member: Member, place: Place, row: Device, ladder: Ladder
+) -> Decision:
     """Add the rungs that a device waits for, and keep it on its own until then. Shared limits cannot wait."""
     with_others = partial(
         rungs.with_others, common=common, member=member, rungs=place.runnable, objections=place.objections
     )
     decision = with_others(decision, fixed=place.fixed)
+    chosen = str(decision.option.precision)
     heard_at = max(row.seen_at, row.report.received_at)
     since = row.choice.waits_since or heard_at
     may_wait = common.j_per_day is None and not common.least and heard_at - since < _pins.LONGEST_WAIT_S
-    if place.fixed or not (may_wait and _pins.would_pass_through(decision, row.precision, place.objections)):
+    if place.fixed or chosen == row.precision or not may_wait:
+        return decision
+    is_early = _pins.is_first_choice(decision, row.precision) and ladder.is_only_ahead(chosen, row.precision)
+    if not (is_early or _pins.would_pass_through(decision, row.precision, place.objections)):
         return decision
     (staying,) = BestThatFits().choose(common, [replace(member, pinned=row.precision)])
-    return with_choice(with_others(staying), DeviceChoice(waits_since=since))
+    staying = with_choice(with_others(staying), DeviceChoice(waits_since=since))
+    return with_reason(staying, Reason(Code.AWAITS_TUNING, chosen)) if is_early else staying
 
 
 def _completed(

@@ -24,6 +24,7 @@ from bench.budget_rungs import NAMES, QUICK, pictures_by_device, runs_its_rung, 
 from bench.harness import console, scratch
 from edge.machine.account import Account
 from edge.training.process import _NORMAL_PRIORITY
+from protocol.cli.terminal import shown
 from protocol.costs._picture_price import BOOKED
 from protocol.costs.budget import BURST_S, DAY_S
 from protocol.costs.energy import MJ_PER_J
@@ -62,6 +63,7 @@ class _Moves:
             if self.installed[name][-1:] != [rung]:
                 self._moved[name] = time.monotonic(), _account(self._fleet, name) if self.installed[name] else NOTHING
                 self.installed[name].append(rung)
+                console.print(shown(f"{name} runs {rung}: {device['reason']}"))
             moved_s, before = self._moved[name]
             if rung == RUNGS[name] and name not in self.errors and time.monotonic() - moved_s >= SETTLES_S:
                 self.errors[name] = _plan_error(name, device, _account(self._fleet, name).since(before))

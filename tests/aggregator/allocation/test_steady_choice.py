@@ -61,6 +61,22 @@ def test_a_raised_budget_does_not_bring_a_rung_that_measures_lower(open_fleet: O
     assert ladder.runs("a") == "W4A4"
 
 
+@pytest.mark.parametrize(("own_percent", "rungs"), [(95, ["W8A8"]), (72, ["W8A8", "W4A4"])])
+def test_a_rung_that_is_fine_tuned_first_wins_only_after_the_devices_own_has_had_its_turn(
+    open_fleet: Opener, own_percent: int, rungs: list[str]
+) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (70, own_percent), "W4A4": (66, 92)}, "ab")
+    ladder.budget("b", 60)
+    request_rung(ladder.fleet.context, "W4A4", train=True)
+    codes = set()
+    for _ in range(4):
+        while ladder.step():
+            codes.add(ladder.fleet.device("a").choice.code)
+        ladder.fleet.clock.pass_(60)
+    assert Code.AWAITS_TUNING in codes
+    assert installed(ladder) == rungs
+
+
 def test_a_slightly_larger_budget_does_not_cost_a_device_the_rung_that_it_was_left_on(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (96,), "W4A4": (92,), "W1A4": (88,)}, "", training_share=0.0)
     ladder.join_on_budget("a", 900, waiting_j=1000)
