@@ -2,7 +2,7 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from functools import partial
 from typing import Final
@@ -25,6 +25,7 @@ from aggregator.ladder._places import Ladder, Place
 from aggregator.models import exports, versions
 from aggregator.settings.job import TOP, Job
 from aggregator.settings.mains import MAINS_J_PER_DAY
+from aggregator.storage import entries
 from aggregator.storage.job_state import stored_devices, stored_models, stored_tasks
 from aggregator.storage.records import DeviceChoice
 from aggregator.storage.store import JobSession
@@ -62,6 +63,16 @@ Choices = list[tuple[Device, Decision | str]]
 """The decision for each device, or the reason why it cannot run any of the fleet's precisions."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Others:
+    """What the devices that keep their precisions take of the fleet's limits, and the pictures that they train on."""
+
+    running: Counter[str] = field(default_factory=Counter)
+    work_j: float = 0.0
+    uplink_bytes: float = 0.0
+    samples: Sequence[int] = ()
+
+
 NOTICEABLE: Final = 0.02
 """A change in a rung's accuracy that makes a large fleet choose again."""
 
@@ -73,7 +84,7 @@ def choose_all(session: JobSession, job: Job, trained: Collection[str], *, over:
     one with a trained profile: activation steps and moments of another precision make a poor model.
     """
     least = {str(precision): job.min_per_precision for precision in job.precisions if job.min_per_precision}
-    return _chosen(session, job, devices.members(session), (), least, trained, over=over)
+    return _chosen(session, job, devices.members(session), _Others(), least, trained, over=over)
 
 
 def choose_rungs(session: JobSession, context: JobContext) -> set[str]:
@@ -96,7 +107,7 @@ def choose_rungs(session: JobSession, context: JobContext) -> set[str]:
         before = {row.id: _offered_with(row) for row in rows}
         found |= {
             row.precision
-            for row in apply(_on_ladder(session, job, rows, (), least), job.rung_name)
+            for row in apply(_on_ladder(session, job, rows, _Others(), least), job.rung_name)
             if _offered_with(row) != before[row.id]
         }
         session.flush()
@@ -121,13 +132,29 @@ def assign(session: JobSession, job: Job, *rows: Device) -> None:
     """Choose precisions for some devices. The others keep theirs, and their share of the fleet's limits."""
     trained = session.once(versions.current).precisions
     over = has_ended(job, session.once(newest_round))
-    ids = {row.id for row in rows}
-    others = [each for each in devices.members(session) if each.id not in ids] if job.chooses_together else []
-    running = Counter(each.precision for each in others)
+    others = _others(session, job, frozenset(row.id for row in rows))
+    running = others.running
     wanted = [str(each) for each in job.precisions if running[str(each)] < job.min_per_precision]
     held = Counter(row.precision or wanted[0] for row in rows if wanted)
     least = {name: min(held[name], job.min_per_precision - running[name]) for name in wanted if held[name]}
     apply(_chosen(session, job, rows, others, least, trained, over=over), job.rung_name)
+
+
+def _others(session: JobSession, job: Job, chosen: frozenset[str]) -> _Others:
+    """On a ladder, an index has all that matters, so that one device's message does not read the whole fleet."""
+    if not job.chooses_together:
+        return _Others()
+    if job.solves:
+        plans = stored_devices.plans_by_rung(session, chosen)
+        running = Counter({rung: count for rung, count, _ in plans})
+        return _Others(running, sum(work_j or 0.0 for _, _, work_j in plans))
+    rows = [each for each in devices.members(session) if each.id not in chosen]
+    return _Others(
+        running=Counter(each.precision for each in rows),
+        work_j=sum(each.choice.uses.get(FLEET_ENERGY, 0.0) for each in rows),
+        uplink_bytes=sum(each.choice.uses.get(FLEET_UPLINK, 0.0) for each in rows),
+        samples=[_samples(job, each) for each in rows],
+    )
 
 
 def apply(choices: Choices, named: RungNamer = str) -> list[Device]:
@@ -193,7 +220,7 @@ def _chosen(
     session: JobSession,
     job: Job,
     rows: Sequence[Device],
-    others: Sequence[Device],
+    others: _Others,
     least: Mapping[str, int],
     trained: Collection[str],
     *,
@@ -204,7 +231,7 @@ def _chosen(
     offered = {row.id: _offered(job, row, trained, over=over) for row in rows}
     runnable = {row.id: devices.runnable(row, offered[row.id]) for row in rows if devices.knows_network(job, row)}
     members = [_trainer(session, job, row, runnable[row.id]) for row in rows if runnable.get(row.id)]
-    common = _common(job, [*rows, *others], others, least, expected(job.precisions, session.once(_rated)))
+    common = _common(job, rows, others, least, expected(job.precisions, session.once(_rated)))
     decided = _decided(job, common, members)
     return [(row, decided.get(row.id) or _describe_none(job, row, offered[row.id])) for row in rows]
 
@@ -214,13 +241,13 @@ def _decided(job: Job, common: Common, members: Sequence[Member]) -> dict[str, D
 
 
 def _on_ladder(
-    session: JobSession, job: Job, rows: Sequence[Device], others: Sequence[Device], least: Mapping[str, int]
+    session: JobSession, job: Job, rows: Sequence[Device], others: _Others, least: Mapping[str, int]
 ) -> Choices:
     """Choose among the rungs that devices may run. One that has none of the job's runs the top rung."""
     able = [row for row in rows if devices.knows_network(job, row) and devices.runnable(row, [TOP])]
     fixed = {row.id: rung for row in able if (rung := _fixed_rungs.in_force(job, row))}
     ladder = Ladder.read(session, job, fixed.values())
-    common = replace(_common(job, [*rows, *others], others, least, ladder.expected), tie=0.0)
+    common = replace(_common(job, rows, others, least, ladder.expected), tie=0.0)
     places = {row.id: ladder.place_of(row, fixed.get(row.id)) for row in able}
     members = {row.id: _on_rungs(session, job, row, places[row.id], common) for row in able}
     decided = _decided(job, common, list(members.values()))
@@ -304,15 +331,14 @@ def _offered(job: Job, row: Device, trained: Collection[str], *, over: bool) -> 
 def _common(
     job: Job,
     rows: Sequence[Device],
-    others: Sequence[Device],
+    others: _Others,
     least: Mapping[str, int],
     accuracy: Mapping[str, Expected],
 ) -> Common:
-    samples = [_samples(job, row) for row in rows if _samples(job, row)]
-    used = [row.choice.uses for row in others]
+    samples = list(filter(None, (*(_samples(job, row) for row in rows), *others.samples)))
 
-    def left(limit: float, name: str) -> float | None:
-        return max(0.0, limit - sum(use.get(name, 0.0) for use in used)) if limit else None
+    def left(limit: float, used: float) -> float | None:
+        return max(0.0, limit - used) if limit else None
 
     return Common(
         network=job.network,
@@ -320,8 +346,8 @@ def _common(
         rounds_per_day=job.rounds_per_day,
         mean_samples=sum(samples) / len(samples) if samples else 0.0,
         uplink_mj=job.link.up_mj,
-        j_per_day=left(job.fleet_j_per_day, FLEET_ENERGY),
-        uplink_bytes=left(job.fleet_uplink_bytes, FLEET_UPLINK),
+        j_per_day=left(job.fleet_j_per_day, others.work_j),
+        uplink_bytes=left(job.fleet_uplink_bytes, others.uplink_bytes),
         least=least,
         named=job.rung_name,
     )
@@ -345,7 +371,8 @@ def _trainer(session: JobSession, job: Job, row: Device, precisions: Sequence[Pr
 def _saves_energy(session: JobSession, job: Job, row: Device) -> bool:
     """Whether any energy budget applies to a device."""
     own_j = training_budget.stated(row) or MAINS_J_PER_DAY
-    training_j = session.once(training_budget.set_by_operators).get(row.id, own_j)
+    operators_j = entries.TRAINING_BUDGET_J.look_up(session, row.id)
+    training_j = own_j if operators_j is None else operators_j
     return devices.limits(row).j_per_day is not None or training_j < MAINS_J_PER_DAY or bool(job.fleet_j_per_day)
 
 

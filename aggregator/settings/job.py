@@ -417,7 +417,8 @@ class Job:
     @property
     def chooses_together(self) -> bool:
         """Whether fleet-wide limits make each device's precision depend on the others."""
-        return bool(self.fleet_j_per_day or self.fleet_uplink_bytes or self.min_per_precision)
+        limits_updates = self.fleet_uplink_bytes and not self.solves
+        return bool(self.fleet_j_per_day or limits_updates or self.min_per_precision)
 
     @property
     def link(self) -> Link:

@@ -19,6 +19,8 @@ from aggregator.storage.tables import BOOT, KeyValue
 
 T = TypeVar("T")
 JsonObject = dict[str, Any]
+_FEW_OWNERS: Final = 100
+"""A transaction has about this many messages. More owners mean work on the whole fleet."""
 _VALUE: Final = select(KeyValue.value).where(KeyValue.name == bindparam("name"))
 
 
@@ -33,6 +35,12 @@ class Entry(Generic[T]):
     def get(self, session: JobSession, owner: str | None = None) -> T | None:
         text = _read_text(session, self._key(session, owner))
         return None if text is None else self.decode(text)
+
+    def look_up(self, session: JobSession, owner: str) -> T | None:
+        """Like `get`, for entries that no longer change in this session. After a few owners, all are read at once."""
+        asked = session.info.setdefault(self.prefix, set())
+        asked.add(owner)
+        return self.get(session, owner) if len(asked) <= _FEW_OWNERS else session.once(self.by_owner).get(owner)
 
     def put(self, session: JobSession, value: T, owner: str | None = None) -> None:
         session.merge(KeyValue(name=self._key(session, owner), value=self.encode(value).encode()))

@@ -79,8 +79,8 @@ def evaluation_states(names: frozenset[str]) -> Select[str, str, str, str]:
 @as_set
 def trusted_among(names: frozenset[str]) -> Select[str]:
     """Name those of the devices that are members, and whose labels the fleet learns from."""
-    has_sums = Device.id.in_(select(DeviceSums.device).where(DeviceSums.device.in_(names), DeviceSums.doubt == ""))
-    return select(Device.id).where(has_sums, IS_MEMBER, Device.quarantined == "")
+    is_trusted = exists().where(Device.id == DeviceSums.device, IS_MEMBER, Device.quarantined == "")
+    return select(DeviceSums.device).where(DeviceSums.device.in_(names), DeviceSums.doubt == "", is_trusted)
 
 
 @as_set
@@ -96,6 +96,13 @@ def run_or_wanted(session: JobSession) -> set[str]:
 @as_rows
 def _run_or_wanted() -> Select[str, str]:
     return select(Device.precision, columns.WANTS).where(IS_MEMBER).distinct()
+
+
+@as_rows
+def plans_by_rung(without: frozenset[str]) -> Select[str, int, float | None]:
+    """Count the members at each rung, and add up the energy that is planned for their work."""
+    rows = select(Device.precision, func.count(), func.sum(Device.planned_work_j))
+    return rows.where(IS_MEMBER, Device.id.not_in(without)).group_by(Device.precision)
 
 
 @as_set
