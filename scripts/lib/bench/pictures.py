@@ -43,9 +43,8 @@ FRAMES: Final = {"frame": "720p", "small_frame": "480p"}
 TILE: Final = 256
 QUALITY: Final = 88
 TURNS: Final = 17
-WARM_UP_CALLS: Final = 5
-LONG_CALL_S: Final = 0.01
-"""Caches matter little to a longer call, so one warms it up."""
+WARM_UP_S: Final = 0.01
+"""The shortest programs need over ten calls until their time no longer depends on the program before them."""
 INT8_RUNGS: Final = {rung: "W8A8" + "".join(rung.partition("@")[1:]) for rung in RUNGS}
 """For each default rung, the one of its size that OpenCV's programs run."""
 REDUCED_FLAGS: Final = {8: cv2.IMREAD_REDUCED_COLOR_8, 4: cv2.IMREAD_REDUCED_COLOR_4, 2: cv2.IMREAD_REDUCED_COLOR_2}
@@ -151,10 +150,10 @@ def _take_turn(programs: Programs) -> dict[str, float]:
 
 
 def _steady_ms(program: Callable[[], object]) -> float:
-    """Warm the caches as earlier pictures would. With fewer calls, a short program's time depends on the one before."""
-    for _ in range(WARM_UP_CALLS):
-        if timed(program)[1] > LONG_CALL_S:
-            break
+    """Time a call after others, which warm the caches as earlier pictures would."""
+    spent_s = 0.0
+    while spent_s < WARM_UP_S:
+        spent_s += timed(program)[1]
     return 1e3 * timed(program)[1]
 
 
