@@ -27,15 +27,16 @@ def _idle_board_j(device: Device) -> float:
 def limit_j(device: Device) -> float | None:
     """Return what a day may take in all, or None on mains power.
 
-    That is the budget, unless a low battery lowers it. A device whose idling leaves nothing still has `LEAST_SHARE`.
+    That is the budget, unless a low battery lowers it. A camera still looks with `LEAST_SHARE` if idling leaves less.
     """
-    above_idle_j = allowance.above_idle_j(device)
-    if above_idle_j is None:
+    budget = allowance.budget_of(device)
+    if budget.is_mains:
         return None
     idle = idle_day(device)
     if allowance.paces_itself(device):
         return idle.waiting_j + (allowance.for_answers_j(device) or 0.0)
-    return idle.idle_board.joules + above_idle_j
+    for_work_j = max(0.0, budget.j_per_day - idle.idle_board.joules)
+    return budget.j_per_day - (1 - device.info_or_blank.budget_share) * for_work_j
 
 
 def reading_mj(device: Device, need: Alternative) -> float:

@@ -12,7 +12,6 @@ from protocol.cli.text import span
 from protocol.costs._day import Day
 from protocol.costs._inference import Source
 from protocol.costs._limits import DOWNLOADS, ENERGY, LATENCY, MEMORY
-from protocol.costs.budget import LEAST_SHARE
 from protocol.model._rung_names import RungNamer
 
 FLEET_ENERGY: Final = "J/day of the fleet"
@@ -30,7 +29,7 @@ _EXCESS: Final[Mapping[str, str]] = {
     ENERGY: "over the budget",
     LATENCY: "too slow",
     MEMORY: "too large",
-    DOWNLOADS: "too much traffic",
+    DOWNLOADS: "over the traffic limit",
 }
 _SENTENCES: Final[Mapping[Code, str]] = {
     Code.BEST: "the most accurate model within {limit}",
@@ -39,7 +38,7 @@ _SENTENCES: Final[Mapping[Code, str]] = {
     Code.SMALL_GAIN: "{rung} fits too, but would gain too little to be worth a move",
     Code.MEASURED_LOWER: "{rung} fits too, but has measured a lower accuracy so far",
     Code.UNCLEAR_LEAD: "{rung} measures higher, but is not clearly better on the same pictures",
-    Code.BELOW_IDLE: f"idle power alone exceeds its budget, so its work gets {LEAST_SHARE:.0%} of that on top",
+    Code.BELOW_IDLE: "idle power alone exceeds its budget, which no model can change",
     Code.NOTHING_FITS: "nothing fits {limit}; this model needs {needed}, and no other comes much closer",
     Code.NEARLY_FITS: "this model needs {needed} and exceeds {limit}, but {rung} would save under a tenth of that",
     Code.PACED: "its camera looks less often, {detail} {count:,} times a day, to keep {limit}",
@@ -91,6 +90,10 @@ def large_loss(rung: str, points: int, advised: str) -> str:
     return f"{rung} is {points} points below the best rung; a budget of {advised} avoids that"
 
 
+def fixed_rung_exceeds(devices: str, limits: Sequence[str]) -> str:
+    return f"On {devices}, the fixed rung is used although it is {' and '.join(_EXCESS[each] for each in limits)}."
+
+
 def low_battery(share: float) -> str:
     return f"While its battery is low, it may spend only {share:.0%} of its budget."
 
@@ -113,7 +116,7 @@ def basis(planned: Day, used: Day | None, used_s: float) -> str:
     source = "measured for the network" if planned.network.source is Source.MEASURED else "modelled"
     plan = f"Energy is {source}, for {planned.pictures:,.0f} pictures a day; ~ marks a prediction."
     if used is None:
-        return plan
+        return f"{plan} Use appears once the device has reported enough at this budget and rung."
     return f"{plan} Use is from the last {span(used_s)}, at {used.pictures:,.0f} pictures a day."
 
 

@@ -150,10 +150,10 @@ class Member:
     pinned: str = ""
     worse: Collection[str] = ()
 
-    def saves(self, option: "Option", against: "Option", share: float = REAL_PART) -> bool:
-        """Whether an option saves a share of the day. A camera spends its budget anyway, and gains further looks."""
+    def saves(self, option: "Option", against: "Option") -> bool:
+        """Whether an option saves `REAL_PART` of the day. A camera spends its budget anyway, but looks more."""
         before_j = against.day.work_j if self.paces_itself else against.day.total_j
-        return against.day.work_j - option.day.work_j >= share * before_j > 0
+        return against.day.work_j - option.day.work_j >= REAL_PART * before_j > 0
 
 
 @dataclass(frozen=True)
@@ -473,8 +473,8 @@ def cautious_needs(member: Member, option: Option) -> dict[str, float | None]:
 def worth_settling_for(member: Member, options: Sequence[Option], closest: Option) -> Option:
     """If only energy is short, return the best of the options from which no other saves `REAL_PART`.
 
-    So that noise does not move a device back and forth, it leaves such an option only for a better one that costs half
-    that share more at most, and that it has not outgrown.
+    So that noise does not move a device back and forth, it leaves such an option only for a better one that adds next
+    to nothing to what bitfleet takes, and that it has not outgrown.
     """
     short = [each for each in options if member.limits.broken(cautious_needs(member, each)) == (ENERGY,)]
     if closest not in short:
@@ -486,5 +486,10 @@ def worth_settling_for(member: Member, options: Sequence[Option], closest: Optio
         return settled[0]
     if now not in settled:
         return next(each for each in settled if member.saves(each, now))
-    untried = (each for each in settled if each is now or str(each.precision) not in member.outgrown)
-    return next(each for each in untried if each is now or not member.saves(cheapest, each, REAL_PART / 2))
+    steps_up = (each for each in settled if str(each.precision) not in member.outgrown)
+    cheap = (each for each in steps_up if _above_board_j(each) <= (1 + REAL_PART / 2) * _above_board_j(cheapest))
+    return min([now, *cheap], key=settled.index)
+
+
+def _above_board_j(option: Option) -> float:
+    return option.day.total_j - option.day.idle_board.joules

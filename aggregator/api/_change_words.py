@@ -112,8 +112,7 @@ def _warnings(effects: Sequence[Effect]) -> Iterator[str]:
             " change that: let the board sleep between pictures with --sleep."
         )
     for same in _grouped((each for each in effects if each.fixed_exceeds), lambda each: tuple(each.fixed_exceeds)):
-        limits = " and ".join(same[0].fixed_exceeds)
-        yield f"On {_names(same)}, the fixed rung exceeds the limit for {limits}. It is used anyway."
+        yield _wording.fixed_rung_exceeds(_names(same), same[0].fixed_exceeds)
     short = [each for each in effects if each.needs_j_per_day and not each.is_below_idle]
     for same in _grouped(short, lambda each: each.fits_answers):
         yield " ".join(_too_small(same))

@@ -323,7 +323,7 @@ def _next_better(device: Device) -> Alternative | None:
     chosen = _chosen(device) or Alternative()
     accuracy = 1.0 if chosen.accuracy is None else chosen.accuracy
     excluded = (need for need in device.choice.needs if list(need.exceeds) == [ENERGY])
-    better = (need for need in excluded if (need.accuracy or 0.0) > accuracy)
+    better = (need for need in excluded if (need.accuracy or 0.0) > accuracy and need.energy_mj > chosen.energy_mj)
     return min(better, key=lambda need: need.j_per_day, default=None)
 
 

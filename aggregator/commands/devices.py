@@ -201,7 +201,7 @@ def _details(device: Json, choice: DeviceChoice) -> list[RenderableType]:
         )
     else:
         basis = "Accuracy has not been measured for each precision, so more bits are assumed to be better."
-    objections = not_offered({named(need.precision): need.objection for need in choice.barred})
+    objections = not_offered({named(need.precision): need.objection for need in choice.barred if not need.is_pending})
     return [
         shown(f"{'When asked, it' if device.get('not_asked') else 'It'} trains {device['trains']}."),
         *gain_lines(device.get("gain")),

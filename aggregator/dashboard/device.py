@@ -377,7 +377,9 @@ def _comparison(view: View) -> None:
         element.key = "comparison"
         ladder.chart(view.ladder)
         _options(view, choice)
-        objections = not_offered({named(need.precision): need.objection for need in choice.barred})
+        objections = not_offered(
+            {named(need.precision): need.objection for need in choice.barred if not need.is_pending}
+        )
         savings = credited(choice, named)
         for note in (*objections, *savings, *described(device.birth, device.precision), *device.doubts):
             say(note, "inset soft small", "p")

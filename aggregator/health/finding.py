@@ -15,7 +15,6 @@ from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.unmet_limits import unmet_limit
 from aggregator.health.wordings import (
     CAMERA_REMEDY,
-    FIXED_RUNG,
     FLEET_LIMIT,
     LIMIT_REMEDIES,
     MISSED_WAKE,
@@ -371,8 +370,10 @@ def _with_own_clock(problem: Problem, known: FleetFacts) -> Problem:
 def _with_limits(problem: Problem, known: FleetFacts) -> Problem:
     names = set(problem.devices)
     limits = {limit for device in known.devices if device.name in names for limit in device.exceeds or [FLEET_LIMIT]}
-    limits |= {FIXED_RUNG for device in known.devices if device.name in names and device.has_fixed_rung}
+    fixed = [device.name for device in known.devices if device.name in names and device.has_fixed_rung]
     remedy = " ".join(text for limit, text in LIMIT_REMEDIES.items() if limit in limits)
+    if fixed:
+        remedy += f" Or let the fleet choose the rung: {spell('device rung', min(fixed), 'auto')}"
     return replace(problem, remedy=remedy, action="set_budget" if ENERGY in limits else "")
 
 

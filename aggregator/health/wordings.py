@@ -208,13 +208,11 @@ WORDINGS: Final[Mapping[Kind, Wording]] = {
 }
 
 FLEET_LIMIT: Final = "fleet"
-FIXED_RUNG: Final = "fixed"
 LIMIT_REMEDIES: Final[Mapping[str, str]] = {
     ENERGY: "Give the device a larger budget.",
     LATENCY: "Raise max_latency_ms in the device's settings, or use a smaller network.",
     MEMORY: "Add a precision with fewer bits to the job, or use a smaller network or a device with more memory.",
     DOWNLOADS: "Raise metered_mb_per_month in the device's settings, or new models may reach it late.",
     FLEET_LIMIT: "Raise fleet_uplink_bytes or fleet_j_per_day, or lower min_per_precision, in the job's settings.",
-    FIXED_RUNG: f"Or let the fleet choose the rung: {spell('device rung DEVICE auto')}",
 }
 """The remedy for `Kind.BUDGET`, by exceeded limit."""

@@ -162,7 +162,7 @@ def apply(choices: Choices, named: RungNamer = str) -> list[Device]:
     changed = []
     for device, choice in choices:
         precision, reason, basis = _columns(choice)
-        if basis.code in {Code.BEST, Code.BETTER_EXCEEDS} and allowance.is_below_idle(device):
+        if basis.code in {Code.BEST, Code.BETTER_EXCEEDS, Code.NOTHING_FITS} and allowance.is_below_idle(device):
             basis |= DeviceChoice(why={"code": Code.BELOW_IDLE.value})
             reason = describe(Reason(Code.BELOW_IDLE), named)
         before = device.precision, device.reason, device.choice.stored

@@ -63,6 +63,7 @@ class BookedPrice:
         pictures, answers_mj, seconds: the account's totals, up to which the mean is.
         is_mixed: whether the next pictures may be of the rung before. Programs save them late.
         side: that of the rung's input; 0 from an earlier release.
+        carried_mj: what a picture took besides the network when the device came to this rung.
         seen_pictures: the account's total at the last look.
         streak_pictures: the waiting pictures that have come in quick succession: in `streak_saves` since `streak_at_s`.
     """
@@ -79,6 +80,7 @@ class BookedPrice:
     streak_pictures: float = 0.0
     streak_saves: int = 0
     streak_at_s: float = 0.0
+    carried_mj: float = 0.0
 
     def after(self, totals: Spending, pictures_per_day: float) -> Self:
         """Take in the pictures that were booked since."""
@@ -105,7 +107,7 @@ class BookedPrice:
         many = max(min(MANY_PICTURES, MANY_SHARE * pictures_per_day), weight / 2)
         is_lasting = self.streak_saves >= LASTING_SAVES and totals.seconds - self.streak_at_s >= LASTING_S
         if self.streak_pictures >= many or is_lasting:
-            return replace(self._up_to(totals), mean_mj=new_mj, weight=pictures)
+            return replace(self._up_to(totals), mean_mj=new_mj, weight=pictures, carried_mj=0.0)
         return self
 
     def _with_streak(self, totals: Spending, pictures_per_day: float) -> Self:
@@ -120,12 +122,13 @@ class BookedPrice:
 
     def at(self, rung: str, side: int, costs: Sequence[Cost], readings: Sequence[FrameCost], totals: Spending) -> Self:
         """Move to another rung. `costs` are the timings of the network, and `readings` those of the device's files."""
-        moved = replace(self._up_to(totals), rung=rung, side=side, is_mixed=bool(self.rung))
+        moved = replace(self._up_to(totals), rung=rung, side=side, is_mixed=bool(self.rung), carried_mj=0.0)
         network_mj = {cost.precision: cost.energy_mj for cost in self.applied(costs)[0]}
         if not self.mean_mj or not {self.rung, rung} <= network_mj.keys():
             return replace(moved, mean_mj=0.0, weight=0.0)
-        mean_mj = network_mj[rung] + self.rest_mj_at(side, costs, readings)
-        return replace(moved, mean_mj=mean_mj, weight=min(self.weight, CARRIED_WEIGHT))
+        rest_mj = self.rest_mj_at(side, costs, readings)
+        weight = min(self.weight, CARRIED_WEIGHT)
+        return replace(moved, mean_mj=network_mj[rung] + rest_mj, weight=weight, carried_mj=rest_mj)
 
     def rest_mj_at(self, side: int, costs: Sequence[Cost], readings: Sequence[FrameCost]) -> float:
         """Return what a picture would take besides the network, at an input of this side."""
@@ -140,14 +143,16 @@ class BookedPrice:
         """Return the network's costs, and the mJ that a picture takes besides, so that their sum is the mean.
 
         In batches, the network takes less than its timing. A meter's figure stays: the account misses accelerators.
+        The noise in the timing of a costly network would swallow the rest, so both shrink if their sum is too large.
         """
         present = next((cost for cost in costs if cost.precision == self.rung), None)
         if present is None or not self.mean_mj:
             return tuple(costs), 0.0
-        if self.mean_mj >= present.energy_mj or present.source is EnergySource.MEASURED:
+        known_mj = self.carried_mj if self.carried_mj < present.energy_mj else 0.0
+        if self.mean_mj >= present.energy_mj + known_mj or present.source is EnergySource.MEASURED:
             return tuple(costs), max(0.0, self.mean_mj - present.energy_mj)
-        share = self.mean_mj / present.energy_mj
-        return tuple(replace(cost, energy_mj=share * cost.energy_mj) for cost in costs), 0.0
+        share = self.mean_mj / (present.energy_mj + known_mj)
+        return tuple(replace(cost, energy_mj=share * cost.energy_mj) for cost in costs), share * known_mj
 
     def _up_to(self, totals: Spending) -> Self:
         return replace(

@@ -58,12 +58,12 @@ def test_the_fleet_makes_a_missing_rung_and_auto_undoes_the_choice(ladder: Ladde
 def test_a_fixed_rung_wins_over_the_budget_with_a_warning(ladder: Ladder) -> None:
     ladder.budget("a", 60)
     ladder.rest()
-    assert fix(ladder, "W8A8").warnings == ["On a, the fixed rung exceeds the limit for budget. It is used anyway."]
+    assert fix(ladder, "W8A8").warnings == ["On a, the fixed rung is used although it is over the budget."]
     ladder.rest()
     (problem,) = alarms(ladder)
     assert (ladder.runs("a"), problem.kind) == ("W8A8", Kind.BUDGET)
     assert problem.summary.endswith("which needs 100 and exceeds its budget of 60 J a day")
-    assert problem.remedy.endswith("device rung DEVICE auto")
+    assert problem.remedy.endswith("device rung a auto")
     with ladder.fleet.context.store.reading() as session:
         assert not _over_limits(session)
 

@@ -11,6 +11,7 @@ from aggregator.api import progress
 from aggregator.health import Kind
 from aggregator.ladder.requests import request_rung
 from aggregator.ladder.training.training_team import LeftOut, record_left_out
+from protocol.costs.budget import Budget
 from protocol.wire.messages import Telemetry
 
 pytestmark = pytest.mark.scenario
@@ -85,6 +86,17 @@ def test_a_slightly_larger_budget_does_not_cost_a_device_the_rung_that_it_was_le
         ladder.budget("a", j_per_day)
         ladder.rest()
         assert (installed(ladder), ladder.fleet.device("a").choice.code) == (["W8A8"], code)
+
+
+def test_a_battery_is_the_limit_even_if_idle_power_takes_all_of_it(open_fleet: Opener) -> None:
+    """A PC idles at 240 Wh a day."""
+    ladder = Ladder.of(open_fleet, {"W8A8": (96,), "W4A4": (92,), "W1A4": (88,)}, "", training_share=0.0)
+    ladder.join_on_budget("a", 1e6, inferences_per_day=100_000)
+    for typed, code in [("1690Wh for 7 days", Code.BETTER_EXCEEDS), ("500Wh for 7 days", Code.BELOW_IDLE)]:
+        ladder.budget("a", typed)
+        ladder.rest()
+        choice = ladder.fleet.device("a").choice
+        assert (ladder.runs("a"), choice.code, choice.limit_j) == ("W4A4", code, Budget.parse(typed).j_per_day)
 
 
 def test_a_device_that_has_timed_nothing_gets_no_advice(open_fleet: Opener) -> None:

@@ -174,3 +174,16 @@ def test_each_integer_rung_of_the_benchmark_is_predicted_from_the_top_one() -> N
     }
     assert len(times_ms) == 9
     assert predicted_ms == pytest.approx(times_ms, rel=0.25)
+
+
+def test_a_slow_timing_of_a_costly_rung_does_not_swallow_the_reading() -> None:
+    def costs(top_mj: float) -> tuple[Cost, ...]:
+        return tuple(
+            Cost(rung, 1.0, mj, EnergySource.MODELLED) for rung, mj in [("W8A8", top_mj), ("W4A4", top_mj / 4)]
+        )
+
+    readings = (FrameCost(224, 1.0),)
+    price = BookedPrice("W4A4", mean_mj=6 + 12, weight=1000, side=224)
+    price = price.at("W8A8", 224, costs(24), readings, Spending())
+    price = price.at("W4A4", 224, costs(32), readings, Spending())
+    assert price.mean_mj == pytest.approx(18, rel=0.1)
