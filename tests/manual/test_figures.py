@@ -10,11 +10,10 @@ from unittest.mock import patch
 
 import pytest
 from bitfleet.machine import evidence
+from docs.ladder_chart import NO_LIMIT, Rung, best_for
 from support.commands.documents import PAGES, ROOT
 
-from aggregator.allocation.limits import EQUAL
 from docs import benchmarks
-from edge.board_check.synthetic import RUNGS
 
 RESULTS = ROOT / "docs" / "results"
 RECORDS = sorted(RESULTS.rglob("*.json"))
@@ -45,14 +44,21 @@ def test_a_new_record_brings_its_figures_date_and_command(records: Path) -> None
     assert source.endswith("`scripts/bench/chaos --seed 7`.")
 
 
-@pytest.mark.parametrize("rung", [rung for rung in RUNGS if (RESULTS / "bench" / f"rung-{rung}.json").exists()])
-def test_no_default_rung_is_dominated(rung: str) -> None:
-    values = {each.name: each.value for each in evidence.read(RESULTS / "bench" / "models.json")}
-    costs = ("file", "time", "pi-zero-2.time", "pi4.time", "pi5.time")
-    for other in {name.partition(".")[0] for name in values} - {rung}:
-        is_as_accurate = values[f"{other}.accuracy"] >= values[f"{rung}.accuracy"]
-        is_as_cheap = all(values[f"{other}.{cost}"] <= (1 + EQUAL) * values[f"{rung}.{cost}"] for cost in costs)
-        assert not (is_as_accurate and is_as_cheap), other
+def test_every_default_rung_is_the_best_for_some_limit() -> None:
+    ladder = benchmarks.default_ladder()
+    assert [rung.name for rung in ladder if best_for(rung, ladder) == NO_LIMIT] == []
+
+
+def test_the_chart_finds_the_limits_of_each_rung() -> None:
+    expected = {
+        Rung("top", 82, untuned_accuracy=76, energy_mj=30, file_mb=6.6): "no fine-tuning, and 30.0 mJ or more",
+        Rung("best", 83, untuned_accuracy=75, energy_mj=15, file_mb=6.5): "15.0 mJ or more",
+        Rung("cheap", 79, untuned_accuracy=67, energy_mj=3, file_mb=3.4): "3.0 to 15.0 mJ",
+        Rung("beaten", 76, untuned_accuracy=65, energy_mj=3, file_mb=3.3): NO_LIMIT,
+        Rung("small", 74, untuned_accuracy=65, energy_mj=5, file_mb=1.1): "a file below 3.3 MB, and 5.0 mJ or more",
+        Rung("last", 72, untuned_accuracy=62, energy_mj=4, file_mb=1.1): "a file below 3.3 MB, and 4.0 to 5.0 mJ",
+    }
+    assert {rung: best_for(rung, list(expected)) for rung in expected} == expected
 
 
 def recorded_commits() -> dict[Path, str]:

@@ -17,12 +17,14 @@ from bitfleet.machine.evidence import Figure, read
 from bitfleet.package.source import ROOT
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
+from docs import ladder_chart
 from docs.markdown import MANUAL, filled
-from edge.board_check.synthetic import NETWORK
+from edge.board_check.synthetic import NETWORK, RUNGS
 from protocol import networks
 from protocol.costs._ranges import predicted_range_ms
-from protocol.costs.boards import BOARDS, SHORT_NAMES
-from protocol.model.rungs import parse_rung
+from protocol.costs.boards import BOARDS, SHORT_NAMES, board_of
+from protocol.model._rung_names import with_pixels
+from protocol.model.rungs import parse_rung, precision_of
 
 TEMPLATES: Final = Path(__file__).with_name("benchmark_pages")
 RECORDS: Final = MANUAL / "results" / "bench"
@@ -80,9 +82,29 @@ def generated(records: Path = RECORDS) -> Iterator[tuple[Path, str]]:
     for template in sorted(TEMPLATES.glob("benchmarks*.md.j2")):
         yield MANUAL / "reference" / template.stem, jinja.get_template(template.name).render()
     yield MANUAL / "results" / "published.md", jinja.get_template("published.md.j2").render()
+    yield MANUAL / "results" / "ladder.svg", ladder_chart.svg(default_ladder(records), "a 640×480 frame")
     for file, names in PARTS.items():
         parts = {name: jinja.get_template(f"{name}.md.j2").render().strip() for name in names}
         yield file, filled(file.read_text(encoding="utf-8"), parts)
+
+
+def default_ladder(records: Path = RECORDS) -> list[ladder_chart.Rung]:
+    """Gather each default rung's figures. Its energy is modelled from the time of a whole call on a 480p frame."""
+    models = _record(records / "models.json")
+    times = _record(records / "pictures-time.json")
+    ladder = []
+    for rung in RUNGS:
+        fleets = _record(records / f"rung-{rung}.json")
+        ladder.append(
+            ladder_chart.Rung(
+                name=with_pixels(rung, networks.parse(NETWORK)),
+                accuracy=fleets[f"{rung}.after"].value,
+                untuned_accuracy=fleets[f"{rung}.before"].value,
+                energy_mj=times[f"{rung}.small_frame.bitfleet"].value * board_of(times.processor).core_w,
+                file_mb=_file_mb(models, rung),
+            )
+        )
+    return ladder
 
 
 def number(value: float, digits: int = 0) -> str:
@@ -115,7 +137,15 @@ def _environment(records: Path) -> Environment:
     jinja.globals["record"] = lambda name: _record(records / f"{name}.json")
     jinja.globals["comparison"] = lambda name: _comparison(records / f"{name}.json")
     jinja.globals["predicted"] = _predicted
+    jinja.globals["file_mb"] = _file_mb
+    jinja.globals["RUNGS"] = RUNGS
     return jinja
+
+
+def _file_mb(models: Record, rung: str) -> float:
+    """A file's size hardly depends on its pixels, so that at 96 stands for the smaller rungs."""
+    measured = rung if f"{rung}.file" in models else f"{precision_of(parse_rung(rung))}@96"
+    return models[f"{measured}.file"].value
 
 
 def _predicted(rung: str, board: str, unit: str) -> str:
