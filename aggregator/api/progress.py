@@ -8,8 +8,10 @@ from typing import Final, NamedTuple
 from sqlalchemy import select
 
 from aggregator.context import JobContext
-from aggregator.ladder.training import paused_training, schedule
+from aggregator.ladder.training import paused_training
+from aggregator.ladder.training.schedule import began_at, of_round
 from aggregator.models import quantizing, versions
+from aggregator.policy._runs import Kind
 from aggregator.policy.reasons import NAMED
 from aggregator.storage import columns, entries
 from aggregator.storage.job_state import stored_rounds
@@ -97,26 +99,24 @@ def _of_round(session: JobSession, context: JobContext, current: Round) -> Progr
     rung = base.rung
     name = with_pixels(rung, context.network_of(base.backbone))
     working = _working(session, current)
-    began_at = _began_at(session, current)
+    start_at = began_at(session, current)
     under_way = [each for each in working if each.report.progress >= _LEAST_PROGRESS]
-    own_s = max(((each.seen_at - began_at) / each.report.progress for each in under_way), default=None)
+    own_s = max(((each.seen_at - start_at) / each.report.progress for each in under_way), default=None)
     saving = [each for each in working if each.report.is_saving_energy and current.kind == RoundCode.TUNE]
     waits = tuple(_waits(context, saving))
     usual_s = _usual_s(session, current, rung)
     round_s = usual_s if own_s is None else own_s
-    elapsed_s = context.fleet.clock() - began_at
+    elapsed_s = context.fleet.clock() - start_at
     left_s = None
     if round_s is not None and elapsed_s <= _OVERDUE * round_s + _SLACK_S and not saving:
         left_s = max(round_s - elapsed_s, 0.0)
     if current.kind != RoundCode.TUNE:
         return Progress(_title(current, base, name), is_timed=True, left_s=left_s, waits=waits)
-    place = schedule.of_round(current, base)
-    rounds = place.rounds
-    over = place.done
+    place = of_round(current, base)
     if left_s is not None:
-        left_s += (rounds - over - 1) * (usual_s or own_s or 0.0)
-    done = (over + min((each.report.progress for each in working), default=0.0)) / rounds
-    step = f"{'Second run, step' if place.is_second else 'Step'} {over + 1} of {rounds}."
+        left_s += (place.rounds - place.done - 1) * (usual_s or own_s or 0.0)
+    done = (place.done + min((each.report.progress for each in working), default=0.0)) / place.rounds
+    step = f"{'Second run, step' if place.run.kind is Kind.SECOND else 'Step'} {place.done + 1} of {place.rounds}."
     left_out = tuple((entries.LEFT_OUT.get(session) or {}).get(rung, ()))
     return Progress(f"Fine-tuning {name}", step, done, is_timed=True, left_s=left_s, waits=waits, left_out=left_out)
 
@@ -138,12 +138,6 @@ def _title(current: Round, base: Model, rung: str) -> str:
     if base.on_trial:
         return f"Preparing {'the fine-tuned ' if base.trained else ''}{rung}"
     return f"Updating {rung}" if base.held_out else "Making the first model"
-
-
-def _began_at(session: JobSession, row: Round) -> float:
-    """A round of training may continue one that was paused."""
-    first = session.get(Round, terms_of(row).first_round) if row.kind == RoundCode.TUNE else None
-    return (first or row).opened_at
 
 
 def _working(session: JobSession, current: Round) -> list[_Worker]:
@@ -169,5 +163,5 @@ def _usual_s(session: JobSession, current: Round, rung: str) -> float | None:
         return None
     is_alike = (Round.kind == current.kind) & (columns.ROUND_RUNG == rung) & (Round.state == RoundState.ANNOUNCED)
     earlier = session.scalars(select(Round).where(is_alike).order_by(Round.number.desc()).limit(_EARLIER_ROUNDS)).all()
-    durations_s = [(row.closed_at - _began_at(session, row)) / terms_of(row).length for row in earlier if row.closed_at]
+    durations_s = [(row.closed_at - began_at(session, row)) / terms_of(row).length for row in earlier if row.closed_at]
     return median(durations_s) * terms_of(current).length if durations_s else None

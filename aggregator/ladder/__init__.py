@@ -53,6 +53,12 @@ def to_train(session: JobSession, context: JobContext) -> list[str]:
     return _in_order(session, context, needed | requested)
 
 
+def run_or_requested(session: JobSession, context: JobContext) -> set[str]:
+    """Like `to_train`, but leave out the rungs that devices only wait for. Leaves do not tell those apart."""
+    requested = {name for name, train in session.once(requests.stored).items() if train}
+    return requested | session.once(stored_devices.chosen_rungs) | wanted_at_leaves(context.fleet, context.name)
+
+
 def _needed(session: JobSession, context: JobContext) -> set[str]:
     return session.once(stored_devices.run_or_wanted) | wanted_at_leaves(context.fleet, context.name)
 

@@ -70,13 +70,7 @@ def derive(context: JobContext, number: int, rung: str) -> None:
 
 def is_derived(session: JobSession, row: Model) -> bool:
     """Whether a version has the weights that were fitted to its trained teacher, with no training of its own."""
-    last = session.get(Round, row.trained_in[-1]) if row.trained_in else None
-    return last is not None and needs_training(parse_rung(row.rung)) and terms_of(last).rung != row.rung
-
-
-def is_derived_since(row: Model | None, training: Round) -> bool:
-    """Whether a rung's released version comes from a teacher that is newer than the rung's own last training."""
-    return row is not None and needs_training(parse_rung(row.rung)) and max(row.trained_in, default=0) > training.number
+    return bool(row.trained_in) and needs_training(parse_rung(row.rung)) and not schedule.own_last_round(session, row)
 
 
 def awaits_training(session: JobSession, rung: str) -> bool:

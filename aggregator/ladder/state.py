@@ -23,6 +23,8 @@ from aggregator.ladder import (
 from aggregator.ladder.sums import wanted_sums
 from aggregator.ladder.training import paused_training, rungs, schedule, training_team
 from aggregator.models import backbone, quantizing, versions
+from aggregator.policy._runs import Result
+from aggregator.policy.candidates import Outcome
 from aggregator.policy.reasons import LEAF, Ending
 from aggregator.policy.snapshot import EnergyWaits, PausedRound, RungState, Snapshot, Trainers, Training, Version
 from aggregator.storage.job_state import stored_devices, stored_rounds, stored_sums, stored_tasks
@@ -102,7 +104,7 @@ def _rung(
         shares_training=shares_training,
         lacks_shared_layers=shares_training and shared_layers.are_untried(view.session, released[TOP_RUNG], row),
         has_start=row is not None and row.is_inherited,
-        has_teacher=teacher is not None,
+        is_refit_due=teacher is not None,
         is_superseded=is_moving or (row is not None and few_bits.is_discarded(view.session, row)),
         teacher=few_bits.teacher_of(view.context.job, rung),
     )
@@ -163,32 +165,39 @@ def _other_work_in(view: FleetView, in_use: set[str]) -> int:
 
 
 def _last_training(view: FleetView, rung: str, released: Model | None) -> Training | None:
-    """A training that was withdrawn or replaced does not count, so that the rung is trained again."""
+    """A run that was withdrawn or dropped half-way does not count, so that the rung is trained again."""
     rounds = schedule.last_rounds(view.session, rung, rungs.ROUNDS)
     if not rounds:
         return _inherited.last_training(view.session, rung)
-    if few_bits.is_derived_since(released, rounds[0]):
-        return None
     last = rounds[0]
     place = schedule.of_stored(view.session, last)
     if last.ending != Ending.DIVERGED:
         made = view.session.get(Model, last.number)
-        if made is None or ladder.is_withdrawn(view.session, made):
+        if made is None or ladder.is_withdrawn(view.session, made) or not place.is_last:
             return None
-        if not place.is_last:  # it was dropped half-way
-            return None
-    took_s = (place.done + 1) * fmean(_duration_s(view, row) for row in rounds[: place.done + 1])
+    durations_s = ((row.closed_at or 0.0) - schedule.began_at(view.session, row) for row in rounds[: place.done + 1])
+    took_s = max(wanted_sums.PACE_S, (place.done + 1) * fmean(durations_s))
     age_s = abs(view.context.fleet.clock() - (last.closed_at or 0.0))
+    run = place.run
+    if run.plans_second and stored_devices.count_metered(view.session):
+        run = replace(run, plans_second=False)
     terms = terms_of(last)
-    is_unfinished = schedule.is_unfinished(view.session, view.context.job, last)
-    took_s = max(wanted_sums.PACE_S, took_s)
-    goes_on = is_unfinished and place.goes_on
-    return Training(terms.trained_pictures, terms.trained_classes, took_s, age_s, is_unfinished, goes_on)
+    return Training(terms.trained_pictures, terms.trained_classes, took_s, age_s, run, _result(view, last, released))
 
 
-def _duration_s(view: FleetView, row: Round) -> float:
-    first = view.session.get(Round, terms_of(row).first_round) or row
-    return (row.closed_at or 0.0) - first.opened_at
+def _result(view: FleetView, last: Round, released: Model | None) -> Result:
+    """Say what has become of the run that ended with this round."""
+    terms = terms_of(last)
+    trained_in = released.trained_in if released else []
+    if released and needs_training(parse_rung(released.rung)) and max(trained_in, default=0) > last.number:
+        return Result.OUTDATED  # by a refit
+    if last.ending == Ending.DIVERGED or terms.outcome == Outcome.RUINED:
+        return Result.DIVERGED
+    if last.number not in trained_in or not view.context.job.passes_per_picture:
+        return Result.FINAL
+    if ladder.run_or_requested(view.session, view.context).isdisjoint([terms.rung, *terms.rungs]):
+        return Result.FINAL
+    return Result.GAINED if terms.outcome == Outcome.GAINED else Result.RELEASED
 
 
 def _paused(view: FleetView) -> PausedRound | None:

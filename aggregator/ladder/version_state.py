@@ -8,6 +8,7 @@ from aggregator.ladder.sums import budgeted, wanted_sums
 from aggregator.ladder.training import schedule
 from aggregator.models import scores, versions
 from aggregator.models.scores import Scores
+from aggregator.policy._runs import Run
 from aggregator.policy.coverage import MissingData
 from aggregator.policy.snapshot import Comparison, RungState, Version
 from aggregator.storage.job_state import stored_models, stored_sums
@@ -72,6 +73,8 @@ def _comparison(session: JobSession, context: JobContext, candidate: Model, base
         parts = (each.backbones.get(row.backbone) for row in (candidate, baseline))
         able += min((part.able for part in parts if part is not None), default=0)
     repairs_rounding = parse_rung(candidate.rung).weight_bits < 8
+    last = schedule.own_last_round(session, candidate)
+    run = schedule.of_stored(session, last).run if last else Run()
     return Comparison(
         before=scores.total(before),
         after=scores.total(after),
@@ -79,7 +82,7 @@ def _comparison(session: JobSession, context: JobContext, candidate: Model, base
         outstanding=max(0, able - len(after)),
         waited_s=context.fleet.clock() - candidate.made_at,
         required_sigmas=None if repairs_rounding else context.job.required_gain,
-        tolerates_chance=not schedule.is_second_run(session, candidate),
+        tolerated_sigmas=run.tolerated_sigmas,
     )
 
 

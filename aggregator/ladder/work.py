@@ -133,9 +133,8 @@ def _carry_out(view: FleetView, action: Action) -> Due:
         case actions.Train():
             paused = paused_training.under_way(view.session)
             team = training_team.team(view, training_team.eligible(view), rung)
-            return Step(
-                RoundCode.TUNE, base, view.select(team.devices), team.leaves, rung, paused, left_out=team.left_out
-            )
+            rows = view.select(team.devices)
+            return Step(RoundCode.TUNE, base, rows, team.leaves, rung, paused, left_out=team.left_out, run=action.run)
         case actions.Merge():
             paused = paused_training.under_way(view.session)
             assert paused is not None, "the snapshot has it"

@@ -1,6 +1,8 @@
 """What the policy can decide. `aggregator.ladder.work` carries it out."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+
+from aggregator.policy._runs import Run
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,10 +52,11 @@ class Measure:
 
 @dataclass(frozen=True, slots=True)
 class Train:
-    """Ask devices for one round of training. If a round is paused, they join that one."""
+    """Ask devices for one round of training. If a round is paused, they join that one. Only a new `run` is stated."""
 
     rung: str
     version: int
+    run: Run = field(default_factory=Run)
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,8 +12,6 @@ ENOUGH_DEVICES: Final = 50
 """A comparison on this many devices does not wait for others."""
 PATIENCE_S: Final = 7 * 86_400.0
 """How long a comparison waits for devices that connect only now and then."""
-TOLERATED_SIGMAS: Final = 1.0
-"""A loss of up to this many standard errors is put down to chance."""
 SIGNIFICANT_SIGMAS: Final = 2.0
 """A gain of this many standard errors is worth another training."""
 SMALL_FLEET: Final = 100
@@ -70,7 +68,7 @@ def outcome_of(comparison: Comparison) -> Outcome | None:
     difference = Difference.of_scores(before.validation_score, after.validation_score, after.held_back)
     if difference.is_loss(SIGNIFICANT_SIGMAS) and -difference.gain > DIVERGENCE_LOSS:
         return Outcome.RUINED
-    if difference.is_loss(TOLERATED_SIGMAS) or (not comparison.tolerates_chance and difference.gain < -_ROUNDING):
+    if difference.is_loss(comparison.tolerated_sigmas) and difference.gain < -_ROUNDING:
         return Outcome.WORSE
     required = comparison.required_sigmas if after.held_back < SMALL_FLEET else None
     if required is not None and difference.gain <= required * difference.error + _ROUNDING:

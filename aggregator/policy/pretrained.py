@@ -5,7 +5,7 @@ turns: each model in use gets the new labels, then one round does something else
 """
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from aggregator.policy import training
 from aggregator.policy.actions import Action, Derive, MakeRung, Measure, ShareLayers, Solve, TurnPictures
@@ -59,7 +59,8 @@ def _reason(fleet: Snapshot, rung: RungState) -> Wait:
         return queued
     if rung.candidate is not None and not rung.candidate.is_in_training and rung.is_wanted:
         return Wait(Why.BEING_TRIED, rung.name)
-    found = training.next_round_alone(fleet, rung)
+    paused = fleet.paused if fleet.paused and fleet.paused.rung == rung.name else None
+    found = training.next_round(replace(fleet, paused=paused, is_quantizing=False), rung)  # other rungs only delay it
     return found if isinstance(found, Wait) else queued
 
 
@@ -190,7 +191,7 @@ def _next_backbone(fleet: Snapshot, rung: RungState) -> Iterator[Action | Wait]:
     if candidate is None:
         if rung.released is None or rung.released.is_withdrawn or rung.is_superseded:
             yield from _once_quantized(rung, MakeRung(rung.name))
-        elif rung.has_teacher and rung.released.score.pictures and not training.awaits_teacher(fleet, rung):
+        elif rung.is_refit_due and rung.released.score.pictures and not training.awaits_teacher(fleet, rung):
             yield from _once_quantized(rung, Derive(rung.name))
         elif rung.lacks_shared_layers and rung.is_wanted and rung.released.score.pictures:
             yield ShareLayers(rung.name)

@@ -30,7 +30,6 @@ class Ending(StrEnum):
     HELD_BACK = "held-back"
     NO_BETTER = "no-better"
     DIVERGED = "diverged"
-    """Its training begins again at a lower rate."""
     TOO_FEW_CLASSES = "too-few-classes"
     COUNTS_LATER = "counts-later"
     """A leaf has submitted its sum, which the root merges in its next round."""
@@ -136,6 +135,7 @@ _ROUTINE: Final = frozenset(
         Why.TRAINING_NOT_REQUESTED,
         Why.NOT_MEASURED,
         Why.BEING_TRIED,
+        Why.QUEUED,
         Why.NO_ERRORS,
         Why.UP_TO_DATE,
         Why.JUST_FAILED,
@@ -166,7 +166,7 @@ SENTENCES: Final[Mapping[Why, str]] = {
         "Fine-tuning of {rung} needs about {count} pictures, or more days or objects, to use a quarter for validation."
     ),
     Why.UP_TO_DATE: "{rung} is fine-tuned again when there is a new class, or the number of pictures has changed much.",
-    Why.RESTING: "{rung} is fine-tuned again in {span} (training_share).",
+    Why.RESTING: "The fleet rests for {span} before it fine-tunes {rung} again (training_share).",
     Why.GONE_DEVICES: "Fine-tuning of {rung} waits for {names}, with pictures of {classes} that the result would lack.",
     Why.HELD_BACK_LABELS: (
         "New layers for {rung} would lack {classes}, and wait until the labels of {names} are corrected or accepted."

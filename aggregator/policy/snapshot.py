@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
 
+from aggregator.policy._runs import Result, Run
 from aggregator.policy.coverage import MissingData
 from protocol.classifier.held_out import Score
 
@@ -16,7 +17,7 @@ class Comparison:
         outstanding: the devices, online or not, that have yet to measure one of them.
         waited_s: the age of the trained version.
         required_sigmas: the gain that a small fleet must exceed, in standard errors, if any.
-        tolerates_chance: whether a loss that may be chance is accepted.
+        tolerated_sigmas: the loss that is put down to chance, likewise.
     """
 
     before: Score = field(default_factory=Score)
@@ -25,7 +26,7 @@ class Comparison:
     outstanding: int = 0
     waited_s: float = 0.0
     required_sigmas: float | None = None
-    tolerates_chance: bool = True
+    tolerated_sigmas: float = Run().tolerated_sigmas
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,17 +78,14 @@ class Version:
 
 @dataclass(frozen=True, slots=True)
 class Training:
-    """A rung's last training: how many pictures and classes the fleet had, how long it took, and how long ago.
-
-    It `is_unfinished` if it has diverged, was still gaining, or `goes_on` with a second run.
-    """
+    """A rung's last run: how many pictures and classes the fleet had, how long it took, and how long ago."""
 
     pictures: int
     classes: int
     took_s: float
     age_s: float
-    is_unfinished: bool = False
-    goes_on: bool = False
+    run: Run = field(default_factory=Run)
+    result: Result = Result.FINAL
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +100,7 @@ class RungState:
         shares_training: whether it is trained together with the top rung, if any device can train that.
         lacks_shared_layers: whether it has yet to try the top rung's trained layers.
         has_start: whether the classifier of the job's start file is an input of its released version.
-        has_teacher: whether it has yet to be made from the trained four-bit rung. `is_quantized` then refers to that.
+        is_refit_due: whether it has yet to be made from its trained teacher. `is_quantized` then refers to that.
         is_superseded: whether it is to be made again, from another network or in place of an earlier release's weights.
         is_training_requested: whether someone has asked for its training, which then begins even without errors.
         teacher: the four-bit rung that it is made from once that is trained, if any.
@@ -120,7 +118,7 @@ class RungState:
     last_training: Training | None = None
     shares_training: bool = False
     lacks_shared_layers: bool = False
-    has_teacher: bool = False
+    is_refit_due: bool = False
     has_start: bool = False
     is_superseded: bool = False
     is_training_requested: bool = False
@@ -130,11 +128,6 @@ class RungState:
     def is_awaited(self) -> bool:
         """Whether it is a lower rung that no device can move to yet, because it is new or has rested."""
         return not self.is_top and (self.released is None or not self.released.score.pictures)
-
-    @property
-    def goes_on(self) -> bool:
-        """Whether its second run is still to come."""
-        return self.last_training is not None and self.last_training.goes_on
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ from itertools import islice
 from aggregator import classes, devices
 from aggregator.context import JobContext
 from aggregator.models.falls import Drop
+from aggregator.policy._runs import Run
 from aggregator.policy.reasons import Ending
 from aggregator.storage.job_state import stored_devices
 from aggregator.storage.store import JobSession
@@ -83,6 +84,7 @@ class Step:
     only_merges: bool = False
     is_turning: bool = False
     left_out: Mapping[str, str] | None = None
+    run: Run = field(default_factory=Run)
 
 
 Due = Step | Callable[[], None]

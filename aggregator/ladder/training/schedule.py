@@ -1,8 +1,4 @@
-"""The length and the rate of a rung's training. Each of its rounds keeps them in its terms.
-
-A few validation pictures rarely prove a gain, although most fleets are still improving after one run. So a second run
-follows unless the first was rejected. It has longer rounds rather than more, since each round and each run costs bytes.
-"""
+"""The rounds of a run of fine-tuning. Each keeps the run, and its own place in it, in its terms."""
 
 from dataclasses import dataclass, replace
 from math import ceil, cos, pi
@@ -11,10 +7,9 @@ from typing import Final
 from aggregator.ladder.training.rungs import ROUNDS, rounds_in_earlier_releases
 from aggregator.leaves.messages import RoundTerms
 from aggregator.models import backbone, versions
-from aggregator.policy.candidates import Outcome
-from aggregator.policy.reasons import Ending
+from aggregator.policy._runs import Kind, Run
 from aggregator.settings.job import Job
-from aggregator.storage.job_state import stored_devices, stored_rounds
+from aggregator.storage.job_state import stored_rounds
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, Model, Round
 from aggregator.tasks.planning import terms_of
@@ -23,12 +18,6 @@ LEAST_PASSES: Final = 80
 """Pictures per device and round. With fewer, an update would hardly be worth its bytes."""
 ENOUGH_ROUNDS: Final = 12
 """A training that needs more rounds makes them longer first, since each costs every device an update."""
-SECOND_LENGTH: Final = 2
-"""How many times as long the second run is."""
-SLOWER: Final = 1 / 3
-"""The factor for the rate after a training has diverged."""
-SLOWEST: Final = 0.1
-"""The rate never falls below this share of the usual one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,58 +26,46 @@ class Schedule:
 
     Attributes:
         rounds: the number of rounds, of which `done` come before this one.
-        rate_share: the training's highest rate, as a share of the usual one.
         round_passes: the pictures that the fleet should train on in a round, if `passes_per_picture` asks for more
             than `training_passes`. Otherwise 0.
-        length: how many times as long as usual its rounds are.
-        goes_on: whether a second run follows if this one is released.
     """
 
+    run: Run
     rounds: int
     done: int = 0
-    rate_share: float = 1.0
     round_passes: int = 0
-    length: int = 1
-    goes_on: bool = False
 
     @property
     def rate(self) -> float:
         """This round's share of the usual rate. It falls along a cosine."""
-        return self.rate_share * (1 + cos(pi * (self.done + 0.5) / self.rounds)) / 2
+        return self.run.rate_share * (1 + cos(pi * (self.done + 0.5) / self.rounds)) / 2
 
     @property
     def is_last(self) -> bool:
         return self.done + 1 == self.rounds
-
-    @property
-    def is_second(self) -> bool:
-        return self.length > 1
-
-    @property
-    def can_slow_down(self) -> bool:
-        return self.rate_share * SLOWER >= SLOWEST
 
     def into(self, terms: RoundTerms) -> RoundTerms:
         return replace(
             terms,
             rounds=self.rounds,
             rounds_done=self.done,
-            rate_share=self.rate_share,
+            rate_share=self.run.rate_share,
             round_passes=self.round_passes,
-            length=self.length,
-            goes_on=self.goes_on,
+            run=self.run.kind.value,
+            length=self.run.length,
+            goes_on=self.run.plans_second,
         )
 
 
 def of_round(row: Round, base: Model) -> Schedule:
-    """Return a training round's schedule. In earlier releases, all trainings of a rung had the same length."""
+    """Return a training round's schedule. Earlier releases stored no kind of run, and the first ones no rounds."""
     terms = terms_of(row)
+    kind = Kind.SECOND if terms.is_second_run else Kind(terms.run or Kind.FIRST)
+    run = Run(kind, terms.rate_share, terms.goes_on)
     if terms.rounds:
-        return Schedule(
-            terms.rounds, terms.rounds_done, terms.rate_share, terms.round_passes, terms.length, terms.goes_on
-        )
+        return Schedule(run, terms.rounds, terms.rounds_done, terms.round_passes)
     rounds = rounds_in_earlier_releases(base.rung)
-    return Schedule(rounds, base.trained % rounds)
+    return Schedule(run, rounds, base.trained % rounds)
 
 
 def of_stored(session: JobSession, row: Round) -> Schedule:
@@ -104,14 +81,8 @@ def following(session: JobSession, base: Model) -> Schedule:
     return replace(before, done=before.done + 1)
 
 
-def first(
-    session: JobSession, job: Job, rung: str, pictures: int, devices: int, rungs: int = 1, *, may_go_on: bool = False
-) -> Schedule:
-    """Return the schedule of a new training. If several `rungs` share it, it takes half as long as they would alone.
-
-    `may_go_on` says whether the fleet has the energy and the bytes for a second run. The first run decides that, so
-    a trainer that is briefly away later does not cost the rung its second run.
-    """
+def first(job: Job, run: Run, pictures: int, devices: int, rungs: int = 1) -> Schedule:
+    """Return the schedule of a new run. If several `rungs` share it, it takes half as long as they would alone."""
     wanted = job.passes_per_picture * pictures
     rounds = ROUNDS
     round_passes = 0
@@ -121,11 +92,7 @@ def first(
         rounds = max(ROUNDS, min(short_rounds, ENOUGH_ROUNDS), long_rounds)
         round_passes = ceil(wanted / rounds)
     longer = max(1, rungs / 2)
-    last = _last_round_if_unfinished(session, job, rung)
-    rate_share, length = _rate_and_length(session, last) if last else (1.0, 1)
-    is_planned = last is None or terms_of(last).goes_on
-    goes_on = may_go_on and is_planned and length == 1 and bool(job.passes_per_picture)
-    return Schedule(int(rounds * longer), 0, rate_share, round_passes, length, goes_on)
+    return Schedule(run, int(rounds * longer), 0, round_passes)
 
 
 def usual_passes(job: Job, devices: int) -> int:
@@ -136,7 +103,7 @@ def usual_passes(job: Job, devices: int) -> int:
 def wanted_passes(job: Job, schedule: Schedule, devices: int) -> int:
     """Like `usual_passes`, but more in a long training. Never more than one device alone would do in its rounds."""
     share = min(ceil(schedule.round_passes / devices), usual_passes(job, 1))
-    return schedule.length * max(usual_passes(job, devices), share)
+    return schedule.run.length * max(usual_passes(job, devices), share)
 
 
 def last_rounds(session: JobSession, rung: str, count: int) -> list[Round]:
@@ -148,50 +115,12 @@ def last_rounds(session: JobSession, rung: str, count: int) -> list[Round]:
     return stored_rounds.decided_tuning(session, rung, after, count)
 
 
-def has_diverged(last: Round) -> bool:
-    """Whether the training that ended with this round was stopped early, or its result was ruined."""
-    return last.ending == Ending.DIVERGED or terms_of(last).outcome == Outcome.RUINED
+def began_at(session: JobSession, row: Round) -> float:
+    """A round of training may continue one that was paused."""
+    return (session.get(Round, terms_of(row).first_round) or row).opened_at
 
 
-def is_unfinished(session: JobSession, job: Job, last: Round) -> bool:
-    """Whether the training that ended with this round is followed by another, on the same pictures.
-
-    A fleet that cannot afford a second run repeats the first while that gains clearly, unless its length is fixed.
-    """
-    schedule = of_stored(session, last)
-    if has_diverged(last):
-        return schedule.can_slow_down
-    is_in_use = any(last.number in row.trained_in for row in versions.released(session).values())
-    if schedule.is_second or not (is_in_use and job.passes_per_picture):
-        return False
-    return terms_of(last).outcome == Outcome.GAINED or _gets_second_run(session, schedule)
-
-
-def note_outcome(session: JobSession, candidate: Model, outcome: Outcome) -> None:
-    """Store how a trained version compares with the one in use, in the last round of its own training."""
-    last = session.get(Round, candidate.trained_in[-1]) if candidate.trained_in else None
-    if last is not None and terms_of(last).rung == candidate.rung:
-        last.terms = last.terms | {"outcome": outcome.value}
-
-
-def is_second_run(session: JobSession, candidate: Model) -> bool:
-    """Whether a trained version comes from its rung's second run."""
-    last = session.get(Round, candidate.trained_in[-1]) if candidate.trained_in else None
-    return last is not None and terms_of(last).rung == candidate.rung and terms_of(last).is_second_run
-
-
-def _last_round_if_unfinished(session: JobSession, job: Job, rung: str) -> Round | None:
-    """Return the last round of the run that a new one follows up, if any."""
-    return next((last for last in last_rounds(session, rung, 1) if is_unfinished(session, job, last)), None)
-
-
-def _rate_and_length(session: JobSession, last: Round) -> tuple[float, int]:
-    """A run that has diverged begins again at a lower rate."""
-    before = of_stored(session, last)
-    if has_diverged(last):
-        return before.rate_share * SLOWER, before.length
-    return before.rate_share, SECOND_LENGTH if _gets_second_run(session, before) else 1
-
-
-def _gets_second_run(session: JobSession, first_run: Schedule) -> bool:
-    return first_run.goes_on and not stored_devices.count_metered(session)
+def own_last_round(session: JobSession, row: Model) -> Round | None:
+    """Return the last round that trained a version, unless its layers come from another rung."""
+    last = session.get(Round, row.trained_in[-1]) if row.trained_in else None
+    return last if last is not None and terms_of(last).rung == row.rung else None

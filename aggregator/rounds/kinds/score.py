@@ -179,7 +179,8 @@ class Score(RoundKind):
             found = judgement(rung, candidate)
             if found is not Judgement.UNDECIDED and (outcome := outcome_of(candidate.comparison)):
                 with context.store.transaction() as session:
-                    schedule.note_outcome(session, base, outcome)
+                    if last := schedule.own_last_round(session, base):
+                        last.terms = last.terms | {"outcome": outcome.value}
                     _log_result(session, base, outcome)
                     if found is Judgement.NO_BETTER and needs_training(parse_rung(base.rung)):
                         assignment.offer_rungs(session, context, current.number)  # devices may now run it untrained

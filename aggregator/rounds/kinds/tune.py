@@ -33,6 +33,7 @@ from aggregator.merge._trained_part import part_of, with_part
 from aggregator.merge.global_model import GlobalModel
 from aggregator.merge.robust import Merging
 from aggregator.models import backbone, versions
+from aggregator.policy._runs import SECOND_LENGTH, Kind, Result, next_run
 from aggregator.policy.reasons import Ending
 from aggregator.rates import FIXED
 from aggregator.rates.base import BudgetError
@@ -95,9 +96,8 @@ class Tune(WeightKind):
             known = classes.known(session)
             class_count = len(known.classes) if known else 0
             if row.released:
-                may_go_on = not few_bits.is_derived(session, row) and _affords_second_run(session, context, carrying)
-                devices = _device_count(carrying)
-                place = schedule.first(session, job, rung, pictures, devices, len(sharing), may_go_on=may_go_on)
+                run = replace(step.run, plans_second=_plans_second_run(session, context, carrying))
+                place = schedule.first(job, run, pictures, _device_count(carrying), len(sharing))
                 names = list(sharing) if len(sharing) > 1 else []
                 method_before = ""
             else:
@@ -223,8 +223,7 @@ class Tune(WeightKind):
     def finish(self, context: JobContext, current: Round, collect: Collect) -> Rejection | None:
         if divergence := _divergence(context, current):
             rung = context.job.rung_name(terms_of(current).rung)
-            why = f"fine-tuning of {rung} has diverged, and begins again at a lower rate: {divergence}"
-            return candidates.drop(context, current, why, Ending.DIVERGED)
+            return candidates.drop(context, current, f"fine-tuning of {rung} {divergence}", Ending.DIVERGED)
 
         def merge() -> tuple[WeightSum, GlobalModel, bytes]:
             collect(total := self.new_sum(context, current))
@@ -302,16 +301,19 @@ def _without_poor(context: JobContext, step: Step) -> Step:
     return replace(step, devices=sharing) if len(able) == len(sharing) else step
 
 
-def _affords_second_run(session: JobSession, context: JobContext, step: Step) -> bool:
-    """It takes a trainer with ample energy. Every device must then send new sums, so no link may be metered.
+def _plans_second_run(session: JobSession, context: JobContext, step: Step) -> bool:
+    """The first run decides, so that a trainer that is briefly away later does not cost the rung its second run.
 
-    Neither is known of the devices behind leaves.
+    It takes a trainer with ample energy. Every device must then send new sums, so no link may be metered. Neither is
+    known of the devices behind leaves.
     """
+    job = context.job
+    if not (step.run.plans_second and job.passes_per_picture) or few_bits.is_derived(session, step.model):
+        return False
     if step.leaves or stored_devices.count_metered(session):
         return False
-    job = context.job
     accounts = training_cost.accounts(session, context, step.devices)
-    passes = schedule.SECOND_LENGTH * schedule.usual_passes(job, _device_count(step))
+    passes = SECOND_LENGTH * schedule.usual_passes(job, _device_count(step))
     return len(training_cost.short_of_credit(job, step.devices, step.rung, accounts, passes)) < len(step.devices)
 
 
@@ -341,7 +343,7 @@ def _round_passes(context: JobContext, step: Step, place: Schedule) -> int:
 
 
 def _divergence(context: JobContext, current: Round) -> str:
-    """Say by how much a round's devices did worse than guessing. Empty if they did not, or no lower rate is left.
+    """Say by how much a round's devices did worse than guessing. Empty if they did not, or on a first run's last try.
 
     The median keeps one device from stopping a training. One bad round does not stop it either: at the highest rate,
     devices whose pictures are all alike overshoot, each in its own direction, and their mean is still a good model.
@@ -354,9 +356,11 @@ def _divergence(context: JobContext, current: Round) -> str:
         loss_before = _median_loss(session, base.version) if place.done else 0.0
     guessing = max(LEAST_GUESSING_LOSS, log(max(1, terms.trained_classes)))
     has_diverged = loss > _HOPELESS * guessing or min(loss, loss_before) > guessing
-    if not (has_diverged and place.can_slow_down):
+    restart = next_run(place.run, Result.DIVERGED)
+    if not has_diverged or (place.run.kind is Kind.FIRST and restart is None):
         return ""
-    return f"loss {loss:.2f}, expected below {guessing:.2f}"
+    sequel = "begins again at a lower rate" if restart else "the first run's result stays"
+    return f"has diverged, and {sequel}: loss {loss:.2f}, expected below {guessing:.2f}"
 
 
 def _median_loss(session: JobSession, number: int) -> float:

@@ -106,6 +106,11 @@ def plans_by_rung(without: frozenset[str]) -> Select[str, int, float | None]:
 
 
 @as_set
+def chosen_rungs() -> Select[str]:
+    return select(Device.precision).where(IS_MEMBER).distinct()
+
+
+@as_set
 def fixed_rungs() -> Select[str]:
     return select(Device.fixed_rung).where(Device.fixed_rung > "", IS_MEMBER).distinct()
 

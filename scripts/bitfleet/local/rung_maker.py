@@ -5,9 +5,10 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Final
 
-from aggregator.ladder.training.schedule import Schedule, of_round
+from aggregator.ladder.training import schedule
 from aggregator.ladder.turns import words as turn_words
 from aggregator.models import evaluation as held_back
+from aggregator.policy._runs import Kind, Run
 from aggregator.policy.reasons import Why
 from aggregator.storage.tables import Export, Round
 from aggregator.storage.tables import Model as Version
@@ -169,8 +170,8 @@ class RungMaker:
         tuned = ""
         try:
             while not self.steps.is_interrupted and (offer := self._next_offer()):
-                rung, place = self._rung_and_schedule(offer)
-                self.steps.begin(self._describe(offer, rung, place))
+                rung, run = self._rung_and_run(offer)
+                self.steps.begin(self._describe(offer, rung, run))
                 tuned = rung if is_tuning(offer) else tuned
                 self.costs.measure(self.device.work, offer)
         except KeyboardInterrupt:
@@ -184,15 +185,15 @@ class RungMaker:
     def _next_offer(self) -> Offer | None:
         return self.fleet.next_offers(self._on_quantizing).get(self.device.name)
 
-    def _rung_and_schedule(self, offer: Offer) -> tuple[str, Schedule]:
+    def _rung_and_run(self, offer: Offer) -> tuple[str, Run]:
         with self.fleet.context.store.reading() as session:
             row = session.get_one(Round, offer.round)
             base = session.get_one(Version, row.base_version)
-            return base.rung, of_round(row, base)
+            return base.rung, schedule.of_round(row, base).run
 
-    def _describe(self, offer: Offer, rung: str, place: Schedule) -> str:
+    def _describe(self, offer: Offer, rung: str, run: Run) -> str:
         doing = "trying flips" if offer.probes else DOING.get(kind_of(offer), "training")
-        text = f"{doing} at {self._named(rung)}, {'second run, ' if place.is_second else ''}round {offer.round}"
+        text = f"{doing} at {self._named(rung)}, {'second run, ' if run.kind is Kind.SECOND else ''}round {offer.round}"
         left_s = self.costs.seconds_left(self.fleet.context, offer)
         return f"{text}, about {span(left_s)} left in all" if left_s else text
 

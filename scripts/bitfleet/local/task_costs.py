@@ -7,10 +7,10 @@ from typing import Final
 
 from aggregator.api.round_words import MORE_PICTURES, UNPROVEN, accuracy_change, training_state
 from aggregator.context import JobContext
+from aggregator.ladder.training import schedule
 from aggregator.ladder.training.history import TrainingState, TrainingView, recent
-from aggregator.ladder.training.schedule import SECOND_LENGTH
+from aggregator.policy._runs import Result, next_run
 from aggregator.storage.tables import Round
-from aggregator.tasks.planning import terms_of
 from bitfleet.model import Training
 from edge.machine.board import work_mj
 from protocol.classifier._change import Change
@@ -52,8 +52,9 @@ class TaskCosts:
         if not is_tuning(offer) or last is None or last.wall_s < _LEAST_ROUND_S:
             return 0.0
         with context.store.reading() as session:
-            terms = terms_of(session.get_one(Round, offer.round))
-        rounds = terms.rounds - terms.rounds_done + terms.goes_on * SECOND_LENGTH * terms.rounds
+            place = schedule.of_stored(session, session.get_one(Round, offer.round))
+        following = next_run(place.run, Result.RELEASED)
+        rounds = place.rounds - place.done + (following.length * place.rounds if following else 0)
         return rounds * last.wall_s * offer.most_steps / last.offer.most_steps
 
     def trainings(self, context: JobContext) -> tuple[Training, ...]:

@@ -25,8 +25,9 @@ import numpy as np
 from bitfleet.machine.evidence import Bound, Figure, at_least, at_most, measured
 
 from aggregator.policy import candidates, training
+from aggregator.policy._runs import Run
 from aggregator.policy.reasons import Wait
-from aggregator.policy.snapshot import RungState, Snapshot
+from aggregator.policy.snapshot import RungState, Snapshot, Version
 from bench.best_seeds import training_seed
 from bench.harness import finish, limited, options, progress, scratch
 from bench.sets import SITE_SOURCES, SOURCES
@@ -161,11 +162,14 @@ class Trial:
 
 @contextmanager
 def _always_fine_tuning() -> Iterator[None]:
-    def why_not_begin(fleet: Snapshot, rung: RungState, _: object) -> Wait | None:
-        return training._why_not_again(fleet, rung, is_useless=False)  # noqa: SLF001
+    new_run = training._new_run  # noqa: SLF001
+
+    def despite_few_errors(fleet: Snapshot, rung: RungState, released: Version) -> Run | Wait:
+        enough = replace(released, score=replace(released.score, held_back=training.LEAST_HELD_BACK))
+        return new_run(fleet, replace(rung, is_training_requested=True), enough)
 
     accepting = patch.object(candidates, "outcome_of", return_value=candidates.Outcome.LEVEL)
-    with accepting, patch.object(training, "_why_not_begin", why_not_begin):
+    with accepting, patch.object(training, "_new_run", despite_few_errors):
         yield
 
 

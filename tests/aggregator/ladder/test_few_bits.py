@@ -52,6 +52,8 @@ def test_the_rung_starts_its_training_from_the_trained_four_bit_one(open_fleet: 
 def test_a_rung_that_was_trained_before_its_teacher_is_trained_again_from_it(open_fleet: Opener) -> None:
     ladder = requested(Ladder.of(open_fleet, RIGHT, architecture=RESNET), "W1A4", train=True)
     requested(ladder, "W4A4", train=True)
+    ladder.fleet.clock.pass_(ladder.waits(Why.RESTING).seconds)
+    ladder.rest()
     assert ladder.released("W1A4").trained_in[:-ROUNDS] == ladder.released("W4A4").trained_in
 
 
@@ -109,7 +111,10 @@ def test_a_rung_waits_while_its_teacher_rests_but_not_once_that_is_no_longer_tra
         *_, teacher, own = activity.of_rungs(session, ladder.fleet.context)
     assert (teacher.code, own.code, own.is_busy) == (Why.RESTING, Why.AWAITS_TEACHER, False)
     requested(ladder, "W4A4")
-    assert runs(ladder) == ["W1A4", "W4A4", "refit", "W1A4"]
+    assert runs(ladder) == ["W1A4", "W4A4", "refit"]
+    ladder.fleet.clock.pass_(ladder.waits(Why.RESTING).seconds)
+    ladder.rest()
+    assert runs(ladder)[3:] == ["W1A4"]
 
 
 @pytest.mark.scenario

@@ -61,7 +61,7 @@ def test_one_bit_does_not_wait_for_a_teacher_of_another_size(open_fleet: Opener)
     join(ladder, 10.5)
     assert ladder.activity("W4A4@24").code == ladder.activity("W1A4@16").code == Why.RESTING
 
-    ladder.fleet.clock.pass_(86_400)
+    ladder.fleet.clock.pass_(ladder.waits(Why.RESTING).seconds)
     ladder.rest()
     runs = [terms_of(row) for row in ladder.fleet.rows(Round) if row.kind == RoundCode.TUNE]
     assert any(terms.rung == "W1A4@16" and terms.is_second_run for terms in runs)

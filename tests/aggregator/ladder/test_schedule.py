@@ -62,16 +62,6 @@ def test_rounds_get_longer_only_if_every_device_can_afford_that(open_fleet: Open
     assert passes(ladder, "a")[::2] == passes(ladder, "b")[::2] == [248, 120]
 
 
-@pytest.mark.scenario
-def test_with_a_metered_link_a_training_is_repeated_until_it_gains_no_more(open_fleet: Opener) -> None:
-    ladder = fleet_of(open_fleet, {"W8A8": (70, 80, 85, 86)}, training_share=1.0)
-    ladder.fleet.devices["c"].say_birth(metered_mb_per_month=10_000.0)
-    ladder.rest()
-    assert first_rates(ladder) == [1, 1, 1]
-    assert len(set(passes(ladder, "a"))) == 1
-    assert ladder.rung("W8A8").accuracy == 0.86
-
-
 def small_fleet(open_fleet: Opener, *right: int) -> Ladder:
     return Ladder.of(open_fleet, {"W8A8": right}, "ab", passes_per_picture=3.0, batch=8, training_share=1.0)
 
@@ -228,9 +218,9 @@ def test_a_training_of_an_earlier_release_is_finished(open_fleet: Opener) -> Non
     ladder = Ladder.of(open_fleet, {"W8A8": (90, 94)})
     while len(ladder.trainings()) < 2:
         ladder.step()
+    new = {"rounds", "rounds_done", "rate_share", "round_passes", "outcome", "rungs", "length", "goes_on", "run"}
     with ladder.fleet.context.store.transaction() as session:
         for row in session.scalars(select(Round)):
-            new = {"rounds", "rounds_done", "rate_share", "round_passes", "outcome", "rungs", "length", "goes_on"}
             row.terms = {key: value for key, value in row.terms.items() if key not in new}
     ladder.fleet.restart()
     ladder.rest()

@@ -51,8 +51,8 @@ def with_released(**changes):
         (Why.TRAINING_NOT_REQUESTED, with_top(may_train=False)),
         (Why.NOT_MEASURED, with_released(score=Score())),
         (Why.BEING_TRIED, with_top(candidate=Version(6))),
-        (Why.BEING_TRIED, with_released(is_withdrawn=True)),
-        (Why.BEING_TRIED, replace(FLEET, is_quantizing=True)),
+        (Why.QUEUED, with_released(is_withdrawn=True)),
+        (Why.QUEUED, replace(FLEET, is_quantizing=True)),
         (Why.NO_ERRORS, with_released(score=Score(pictures=100, right=100, held_back=25))),
         (Why.TOO_FEW_PICTURES, with_released(score=Score(pictures=28, right=20, held_back=7))),
         (Why.UP_TO_DATE, with_top(last_training=Training(81, 2, took_s=10, age_s=1000))),
@@ -65,7 +65,11 @@ def with_released(**changes):
 )
 def test_each_obstacle_to_training_has_its_reason(why, fleet):
     assert training.next_round(fleet, fleet.top).why is why
-    if why not in {Why.NOT_MEASURED, Why.BEING_TRIED}:  # the work that comes first has a more precise reason
+    if why not in {
+        Why.NOT_MEASURED,
+        Why.BEING_TRIED,
+        Why.QUEUED,
+    }:  # the work before it has its own reason
         assert reasons(fleet)["int8"].why is why
 
 

@@ -73,7 +73,7 @@ def test_a_rung_that_training_makes_worse_stays_as_it_was(open_fleet: Opener) ->
 
 
 def test_a_loss_that_the_rounded_scores_hide_is_called_slight() -> None:
-    comparison = Comparison(Score(25, 22, 25, 44.1), Score(25, 22, 25, 44.0), tolerates_chance=False)
+    comparison = Comparison(Score(25, 22, 25, 44.1), Score(25, 22, 25, 44.0), tolerated_sigmas=0)
     assert _objection("W4A4@96", Judgement.NO_BETTER, comparison) == (
         "fine-tuned W4A4@96 was slightly worse on 25 validation pictures: validation score 1.76, before 1.76"
     )
