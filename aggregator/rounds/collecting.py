@@ -9,6 +9,7 @@ from sqlalchemy import bindparam, distinct, func, select, update
 from aggregator.budgets import energy_ledger
 from aggregator.context import FleetContext, JobContext
 from aggregator.ladder import work
+from aggregator.ladder.training import paused_training
 from aggregator.rounds import absence, eligibility, kinds
 from aggregator.rounds.failing import abort
 from aggregator.rounds.kinds.base import Tally
@@ -18,7 +19,7 @@ from aggregator.rounds.paths.masked import Masking
 from aggregator.storage import history, outbox
 from aggregator.storage.blobs import BlobError
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Model, Round, RoundState, Task, TaskState, Update
+from aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Task, TaskState, Update
 from aggregator.tasks import OPEN_TASKS, at_work, mark_missed, offer_of, planning, selection, tasks_of
 from aggregator.tasks.planning import remaining_s
 from aggregator.tasks.view import Rejection, Step
@@ -88,6 +89,8 @@ def _tally(session: JobSession, context: JobContext, current: Round) -> Tally:
 
 def close(context: JobContext, current: Round) -> bool:
     """COLLECTING or EXTENDED → the state that the round's kind decides on."""
+    if current.kind == RoundCode.TUNE:
+        paused_training.end_energy_pauses(context, current)
     with context.store.reading() as session:
         view = eligibility.fleet_view(session, context, current.number)
         tally = _tally(session, context, current)

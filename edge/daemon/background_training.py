@@ -97,6 +97,8 @@ class BackgroundTraining:
             case Admission.RENEW:
                 self._journal.change(training=Task(offer, self._clock()))
                 self._due_s = self._monotonic() + offer.deadline_s
+                if self._run is not None:
+                    self._run = replace(self._run, offer=replace(self._run.offer, may_wait=offer.may_wait))
             case Admission.GATED if closed:
                 self.cancel()
                 decline(self._context, offer, closed.reason, closed.detail, closed.retry_after_s)

@@ -4,6 +4,10 @@ When other work is due, the open round ends as paused, and its devices go on tra
 `first_round` merges their updates, or asks other devices if they have all gone away.
 """
 
+from dataclasses import replace
+
+import msgpack
+
 from aggregator import ladder
 from aggregator.budgets import training_limit
 from aggregator.context import JobContext
@@ -15,10 +19,11 @@ from aggregator.storage.job_state.stored_tasks import OpenTask
 from aggregator.storage.queries import once_per_reading
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, Device, Model, Round, RoundCode, RoundState, Task
-from aggregator.tasks import cancel, planning, was_put_off
+from aggregator.tasks import cancel, offer_of, planning, was_put_off
 from aggregator.tasks.planning import terms_of
 from aggregator.tasks.view import Rejection
 from protocol.wire.messages import Status
+from protocol.wire.schema import to_map
 
 
 def newest(session: JobSession) -> Round | None:
@@ -136,6 +141,20 @@ def offer_again(session: JobSession, context: JobContext, device: Device) -> Non
             planning.offer(session, context, session.get_one(Task, task.id), context.job.deadline_s, awaited=False)
 
 
+def end_energy_pauses(context: JobContext, row: Round) -> None:
+    """Once a round has an update, ask the devices that are saving up energy for it to send what they have."""
+    with context.store.reading() as session:
+        rounds = stored_rounds.with_pauses(session, row)
+        tasks = [task.id for task in stored_tasks.saving_energy(session, rounds) if not offer_of(task).may_wait]
+        if not (tasks and stored_tasks.count_unmerged(session, rounds)):
+            return
+    with context.store.transaction() as session:
+        for task in (session.get_one(Task, each) for each in tasks):
+            task.offer = msgpack.packb(to_map(replace(offer_of(task), may_wait=True)))
+            left_s = task.offered_at + context.job.deadline_s - context.fleet.clock()
+            planning.offer(session, context, task, max(left_s, 1.0), awaited=False)
+
+
 def settle(context: JobContext) -> None:
     """Between rounds, cancel training that is overdue or no longer needed, and end a paused round that has nothing."""
     with context.store.reading() as session:
@@ -148,6 +167,8 @@ def settle(context: JobContext) -> None:
         with context.store.transaction() as session:
             cancel(session, context.fleet, Task.id.in_(tasks))
             stored_tasks.discard_leaf_sums(session, unwanted_rounds)
+    if current is not None:
+        end_energy_pauses(context, current)
     if current is not None and context.fleet.root is None:
         _end_if_empty(context, current)
 

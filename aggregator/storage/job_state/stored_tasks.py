@@ -13,7 +13,7 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, LeafSum, Round, RoundCode, Task, TaskState, Update
 from protocol.errors import Refusal
 from protocol.wire.messages import EnergySource
-from protocol.wire.tasks import BACKGROUND, VALIDATION_ACCURACY
+from protocol.wire.tasks import BACKGROUND, ENDS_EARLY, SAVING_ENERGY, VALIDATION_ACCURACY
 
 OPEN_TASKS: Final = frozenset({TaskState.OFFERED, TaskState.UPLOADING})
 _TUNING: Final = select(Round.number).where(IS_TUNING)
@@ -60,6 +60,13 @@ def owing_devices(rounds: tuple[int, ...]) -> Select[str, str, bool]:
     """For each open task of these rounds, return its device's name and status, and if it trains in the background."""
     rows = select(Device.id, Device.status, has_capability(BACKGROUND)).join(Task, Task.device == Device.id)
     return rows.where(Task.round.in_(rounds), Task.state.in_(OPEN_TASKS))
+
+
+@as_list
+def saving_energy(rounds: tuple[int, ...]) -> Select[Task]:
+    """List the tasks of these rounds that are paused for energy, on devices that could end them early instead."""
+    rows = select(Task).join(Device).where(Task.round.in_(rounds), Task.state.in_(OPEN_TASKS))
+    return rows.where(columns.TASK == Task.id, columns.NOTE.startswith(SAVING_ENERGY), has_capability(ENDS_EARLY))
 
 
 def progress_notes(session: JobSession, tasks: Collection[OpenTask]) -> dict[str, str]:

@@ -9,7 +9,10 @@ from aggregator.api.ladder import ladder_view
 from aggregator.api.words import doing
 from aggregator.dashboard import progress as now_card
 from aggregator.dashboard.virtual_dom import drawn
+from aggregator.ladder.sums.wanted_sums import PACE_S
 from aggregator.ladder.training.schedule import usual_passes
+from aggregator.policy.reasons import Ending
+from aggregator.storage.tables import Round
 from protocol.wire.messages import Offer, Telemetry
 from protocol.wire.tasks import ENDS_EARLY, SAVING_ENERGY
 
@@ -68,3 +71,27 @@ def test_if_all_are_poor_they_save_up_and_the_pause_is_shown(open_fleet: Opener)
     assert now.left_s is None
     assert f"a is at 47% of this step: {SAVING_ENERGY}" in str(drawn(lambda: now_card.show(now, "", rungs)))
     assert doing(live[0].model_dump()) == "paused for energy"
+
+
+@pytest.mark.parametrize(("older", "is_round_paused"), [("", False), ("", True), ("a", False)])
+def test_a_pause_for_energy_ends_once_another_device_has_answered(open_fleet: Opener, older, is_round_paused) -> None:
+    """BF-233."""
+
+    def training_offers() -> list[tuple[str, bool]]:
+        ladder.fleet.run_and_quantize()
+        return [(offer.task, offer.may_wait) for offer in saving.take(Offer) if offer.epochs]
+
+    ladder, offers = start_training(open_fleet, "", older=older, a=POOR_J, b=POOR_J)
+    saving, other = ladder.fleet.devices.values()
+    task = offers["a"].task
+    saving.send(TOPICS.device("a", "tele"), Telemetry("training", task, 0.47, 0, 0, 0, 0.0, note=SAVING_ENERGY))
+    if is_round_paused:
+        ladder.label("b", ant=range(51))
+        ladder.fleet.clock.pass_(PACE_S + 1)
+        ladder.fleet.run_and_quantize()
+        ladder.answer(other)
+        assert Ending.PAUSED in [row.ending for row in ladder.fleet.rows(Round)]
+    assert training_offers() == [(task, False)]
+    ladder.answer(other)
+    assert training_offers() == ([] if older else [(task, True)])
+    assert training_offers() == []

@@ -321,6 +321,20 @@ def test_beside_richer_devices_a_training_sends_what_it_has_instead_of_pausing(s
         assert (declined.task, declined.reason, declined.retry_after_s) == ("next", DeclineReason.THROTTLED, 0)
 
 
+def test_a_paused_training_sends_what_it_has_when_the_round_stops_waiting(scene: Scene) -> None:
+    """BF-233."""
+    aggregator = scene.aggregator
+    with scene.device.running(replace(scene.config, budget_j_per_day=AMPLE_J)):
+        aggregator.wait_for(Birth)
+        scene.install(1)
+        scene.train("tune", **ENDLESS)
+        aggregator.wait_for(Telemetry, lambda said: said.task == "tune" and said.progress)
+        _overdraw(scene)
+        aggregator.wait_for(Telemetry, lambda said: said.note.startswith(SAVING_ENERGY))
+        scene.train("tune", may_wait=True, **ENDLESS)
+        assert scene.accept("tune").samples
+
+
 def test_a_restart_brings_no_energy_and_only_new_labels_pass_without_it(scene: Scene) -> None:
     """BF-231."""
     aggregator = scene.aggregator
