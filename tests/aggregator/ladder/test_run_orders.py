@@ -99,6 +99,18 @@ def test_a_restart_at_every_step_changes_no_order(open_fleet: Opener) -> None:
     assert order(ladder) == FIRST_CYCLE
 
 
+def test_labels_that_arrive_all_the_time_do_not_keep_one_bit_waiting(open_fleet: Opener) -> None:
+    ladder = with_requests(open_fleet, BOTH, "W1A4", "W4A4")
+    for step in range(150):
+        if step % 12 == 0:
+            ladder.label("a", ant=range(50 + step // 12))
+        ladder.fleet.clock.pass_(PACE_S + 1)
+        ladder.step()
+        if order(ladder)[-2:] == ["refit", "W1A4"]:
+            break
+    assert order(ladder)[-3:] == ["W4A4 x2", "refit", "W1A4"]
+
+
 def began_at(ladder: Ladder) -> list[float]:
     return [row.opened_at for row in ladder.fleet.rows(Round) if row.kind == RoundCode.TUNE]
 
