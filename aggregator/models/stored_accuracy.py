@@ -116,7 +116,8 @@ def count_unrecorded(session: JobSession, row: Model) -> int:
 
 def _with_circumstances(session: JobSession, row: Model, accuracy: ModelAccuracy) -> ModelAccuracy:
     """Add what its reader needs to know, and what could not be told later."""
-    counted = row.accuracies.get(_VALIDATED, {}).get("fleet_devices", 0)  # each score would otherwise scan the fleet
+    stored = row.accuracies.get(_VALIDATED) or {}
+    counted = stored.get("fleet_devices", 0)  # each score would otherwise scan the fleet
     circumstances = {
         "fleet_pictures": row.pictures,
         "fleet_devices": max(counted, len(row.scores)) if counted else stored_devices.count_with_pictures(session) or 0,
