@@ -118,7 +118,7 @@ def test_a_board_is_predicted_and_all_rungs_are_tested(model, ladder) -> None:
             rung.pixels,
             rung.accuracy.value,
         )
-    assert [rung.accuracy for rung in model.rungs] == [model.accuracy, None, None, None, None]
+    assert [rung.accuracy for rung in model.rungs] == [model.accuracy, None, None, None, None, None]
 
 
 @pytest.mark.scenario
