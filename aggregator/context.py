@@ -190,6 +190,7 @@ class FleetContext:
         broker_is_down: whether the connection to the broker is lost, or was not made in time.
         lag_s: the seconds since the coordinator has last read its queue.
         well_since: the time since which all health checks have passed; 0 if the last one failed.
+        last_check: the monotonic time of the last health check, and its problems; None after an operator's command.
     """
 
     store: Store
@@ -218,6 +219,7 @@ class FleetContext:
     well_since: float = 0.0
     has_background: bool = False
     lag_s: Callable[[], float] = lambda: 0.0
+    last_check: tuple[float, tuple[Any, ...]] | None = None
 
     def __post_init__(self) -> None:
         self.presence = Presence(self.monotonic)

@@ -24,6 +24,7 @@ from aggregator._hold_out_watch import HoldOutFiles, watching_hold_outs
 from aggregator._plugin_calls import call_with_limit
 from aggregator.addresses import ports
 from aggregator.addresses.beacon import announcing
+from aggregator.api import _large_changes
 from aggregator.api.app import build_app, serve_http
 from aggregator.api.context import ApiContext
 from aggregator.assembly import assemble_fleet, configured_jobs, connect_to_leaves, connect_to_root
@@ -183,6 +184,7 @@ def open_service(  # noqa: PLR0915
             connected=lambda: link.connected,
             waiting=lambda: coordinator.waiting,
             lag_s=lambda: coordinator.lag_s,
+            longest_turn_s=lambda: coordinator.longest_turn_s,
         )
         fleet.broadcast = link.broadcast
         fleet.timed = metrics.timed
@@ -202,6 +204,7 @@ def open_service(  # noqa: PLR0915
             sign_listing=partial(encode_listing, key),
             cards=Cards(card_maker, config.advertise_http) if card_maker else None,
         )
+        coordinator.resume = partial(_large_changes.resume, api)
         if home:
             watch_changes(store, home.tell)
             link.watch_retained(home.states_topic, home.on_retained)

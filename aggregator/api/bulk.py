@@ -9,7 +9,7 @@ from anyio import from_thread
 from fastapi import HTTPException, Request
 from sqlalchemy import select
 
-from aggregator.api import device_changes
+from aggregator.api import _large_changes, device_changes
 from aggregator.api.auth import ApiDep
 from aggregator.api.bulk_schemas import (
     Change,
@@ -77,9 +77,10 @@ def _run(api: ApiContext, ids: list[str], change: Change, *, dry_run: bool) -> C
     action = "shut_out" if change.action == "quarantine" else change.action
     detail = {name.removesuffix("_per_day"): value for name, value in change if name != "action"}
     about, detail = (ids[0], detail) if len(ids) == 1 else ("", detail | {"devices": ids})
-    return api.audited(
-        AuditedCommand(api.actor, action, about, detail), partial(device_changes.apply, api.fleet, ids, change)
-    )
+    command = AuditedCommand(api.actor, action, about, detail)
+    if _large_changes.is_large(api.fleet, ids):
+        return _large_changes.apply(api, command, ids, change)
+    return api.audited(command, partial(device_changes.apply, api.fleet, ids, change))
 
 
 @writing.post("/bulk/change", responses=MISSING)

@@ -4,6 +4,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
+from threading import Lock
 from typing import Concatenate, Final, ParamSpec, Protocol, TypeVar
 
 from prometheus_client import CollectorRegistry
@@ -62,6 +63,7 @@ class ApiContext:
         prove_identity: signs a device's challenge with the aggregator's key.
         cards: what the web page prepares cards with; None if the program that serves has nothing for that.
         sign_listing: encodes a device's ladder, with the aggregator's signature.
+        large_change: held by the request that is changing many devices.
     """
 
     context: JobContext
@@ -79,6 +81,7 @@ class ApiContext:
     prove_identity: Callable[[bytes], bytes] = field(default=lambda _: b"")
     cards: Cards | None = None
     sign_listing: Callable[[LadderListing], bytes] = field(default=lambda _: b"")
+    large_change: Lock = field(default_factory=Lock)
 
     def allows(self, actor: Actor, least: Role, connection: HTTPConnection) -> bool:
         """Whether `actor` has at least this role. With open reads, local requests may read without one."""
@@ -156,6 +159,8 @@ class ApiContext:
             except CommandRefused as error:
                 self._write(command, str(error))
                 raise
+            finally:
+                self.fleet.last_check = None
 
         return self.submit(run)
 

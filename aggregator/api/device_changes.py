@@ -34,6 +34,7 @@ from aggregator.errors import CommandRefused, Fault
 from aggregator.ladder import _fixed_rungs, assignment, forgetting, other_network
 from aggregator.members import certificates, labels, placing
 from aggregator.models import exports, stored_accuracy, versions
+from aggregator.storage import entries
 from aggregator.storage.records import Alternative, DeviceChoice
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export, Model, Task
@@ -71,7 +72,7 @@ def preview(fleet: FleetContext, ids: Sequence[str], change: Change) -> ChangeAn
                     row.precision = ""
                     row.choice = DeviceChoice()
                 _choose(session, fleet, moved)
-        return _answer(session, fleet, change, rows, before, warnings)
+        return answer_for(session, fleet, change, rows, _effects(session, fleet, rows, before), warnings)
 
 
 def apply(fleet: FleetContext, ids: Sequence[str], change: Change) -> ChangeAnswer:
@@ -80,32 +81,54 @@ def apply(fleet: FleetContext, ids: Sequence[str], change: Change) -> ChangeAnsw
     Raises:
         CommandRefused: a device is unknown, a value is invalid, or there is no device to release.
     """
-    if isinstance(change, SetQuarantine) and not change.reason:  # a preview needs none
-        raise CommandRefused(Fault.INVALID, "give a reason for the quarantine")
-    change = checked(change)
+    change = checked_for_apply(change)
     with fleet.store.transaction() as session:
         rows = _affected(session, ids, change)
-        before = _choices(session, rows)
+        pending = entries.PENDING_CHANGE.get(session, entries.FLEET)
+        if pending and not (isinstance(change, Revoke) or set(ids).isdisjoint(pending.devices)):
+            raise still_changing(pending)
         warnings = list(_shortages(session, fleet, rows, change))
-        match change:
-            case SetBudget(action="set_budget"):
-                _offer(session, fleet, _set_budget(session, fleet, rows, _budget(change)))
-            case SetRung():
-                _offer(session, fleet, _set_rung(session, fleet, rows, change.rung))
-                for context, _ in _by_job(session, fleet, rows):
-                    context.has_new_scores |= context.job.chooses_together  # the others get what is left
-            case SetBudget():
-                _set_training_budget(session, fleet, rows, _budget(change))
-            case SetGroup():
-                _set_group(session, fleet, rows, change.group)
-            case _:
-                with session.no_autoflush:
-                    for row in _in_batches(session, rows):
-                        _change_one(session, placing.enter(session, fleet, row), row, change)
-        answer = _answer(session, fleet, change, rows, before, warnings)
+        answer = answer_for(session, fleet, change, rows, apply_to(session, fleet, rows, change), warnings)
     if isinstance(change, Revoke):
         disconnect(fleet, rows)
     return answer
+
+
+def apply_to(session: JobSession, fleet: FleetContext, rows: Sequence[Device], change: Change) -> list[Effect]:
+    before = _choices(session, rows)
+    match change:
+        case SetBudget(action="set_budget"):
+            _offer(session, fleet, _set_budget(session, fleet, rows, _budget(change)))
+        case SetRung():
+            _offer(session, fleet, _set_rung(session, fleet, rows, change.rung))
+            for context, _ in _by_job(session, fleet, rows):
+                context.has_new_scores |= context.job.chooses_together  # the others get what is left
+        case SetBudget():
+            _set_training_budget(session, fleet, rows, _budget(change))
+        case SetGroup():
+            _set_group(session, fleet, rows, change.group)
+        case _:
+            with session.no_autoflush:
+                for row in _in_batches(session, rows):
+                    _change_one(session, placing.enter(session, fleet, row), row, change)
+    return _effects(session, fleet, rows, before)
+
+
+def check(fleet: FleetContext, ids: Sequence[str], change: Change) -> tuple[list[str], list[str]]:
+    """Raise what `apply` would raise, or else return the devices that it affects, and its warnings of too few."""
+    with fleet.store.reading() as session:
+        rows = _affected(session, ids, change)
+        if isinstance(change, SetBudget):
+            _budget(change)
+        if isinstance(change, SetRung):
+            for context, members in _by_job(session, fleet, rows):
+                _rung_for(context, members, change.rung)
+        return [row.id for row in rows], list(_shortages(session, fleet, rows, change))
+
+
+def still_changing(pending: entries.PendingChange) -> CommandRefused:
+    left = plural(len(pending.devices), "device")
+    return CommandRefused(Fault.CONFLICT, f"an earlier change has yet to reach {left}; try again in a few seconds")
 
 
 def _in_batches(session: JobSession, rows: Sequence[Device]) -> Iterator[Device]:
@@ -113,6 +136,12 @@ def _in_batches(session: JobSession, rows: Sequence[Device]) -> Iterator[Device]
     for begin in range(0, len(rows), placing.BATCH):
         yield from rows[begin : begin + placing.BATCH]
         session.flush()
+
+
+def checked_for_apply(change: Change) -> Change:
+    if isinstance(change, SetQuarantine) and not change.reason:  # a preview needs none
+        raise CommandRefused(Fault.INVALID, "give a reason for the quarantine")
+    return checked(change)
 
 
 def checked(change: Change) -> Change:
@@ -143,7 +172,7 @@ def not_members(names: Sequence[str], hint: str = "") -> CommandRefused:
 
 
 def _affected(session: JobSession, ids: Sequence[str], change: Change) -> Sequence[Device]:
-    rows = session.scalars(select(Device).where(Device.id.in_(ids)).order_by(Device.id)).all()
+    rows = devices.by_id(session, ids)
     if unknown := sorted(set(ids) - {row.id for row in rows}):
         raise not_members(unknown, suggestion(session, unknown[0]))
     if isinstance(change, Release) and not (rows := [row for row in rows if row.quarantined]):
@@ -156,18 +185,23 @@ def _choices(session: JobSession, rows: Sequence[Device]) -> list[Choice | None]
     return [choice_of(session, row) for row in rows]
 
 
-def _answer(
+def _effects(
+    session: JobSession, fleet: FleetContext, rows: Sequence[Device], before: Sequence[Choice | None]
+) -> list[Effect]:
+    return [
+        effect_on(session, row, earlier, rung_namer_of(fleet, row.job))
+        for row, earlier in zip(rows, before, strict=True)
+    ]
+
+
+def answer_for(
     session: JobSession,
     fleet: FleetContext,
     change: Change,
     rows: Sequence[Device],
-    before: Sequence[Choice | None],
+    effects: list[Effect],
     warnings: list[str],
 ) -> ChangeAnswer:
-    effects = [
-        effect_on(session, row, earlier, rung_namer_of(fleet, row.job))
-        for row, earlier in zip(rows, before, strict=True)
-    ]
     answer = describe(change, effects, fleet)
     answer.warnings += warnings
     if change.action == "set_budget":
@@ -231,12 +265,21 @@ def _set_training_budget(
 
 def _set_rung(session: JobSession, fleet: FleetContext, rows: Sequence[Device], typed: str | None) -> list[Device]:
     for context, members in _by_job(session, fleet, rows):
-        rung = None if typed is None else _fixed_rungs.checked_rung(context, typed)
+        rung = _rung_for(context, members, typed)
         for row in members:
-            if rung is not None and (why := _fixed_rungs.why_unable(context.job, row, rung)):
-                raise CommandRefused(Fault.CONFLICT, f"{row.id} cannot run {context.job.rung_name(str(rung))}: {why}")
-            row.fixed_rung = "" if rung is None else str(rung)
+            row.fixed_rung = rung
     return _choose(session, fleet, rows)
+
+
+def _rung_for(context: JobContext, rows: Sequence[Device], typed: str | None) -> str:
+    """Return the rung as it is stored, if all these devices can run it. Empty if the fleet is to choose."""
+    if typed is None:
+        return ""
+    rung = _fixed_rungs.checked_rung(context, typed)
+    for row in rows:
+        if why := _fixed_rungs.why_unable(context.job, row, rung):
+            raise CommandRefused(Fault.CONFLICT, f"{row.id} cannot run {context.job.rung_name(str(rung))}: {why}")
+    return str(rung)
 
 
 def _offer(session: JobSession, fleet: FleetContext, rows: Sequence[Device]) -> None:

@@ -101,6 +101,7 @@ class StatusView(BaseModel):
     server_key: str = Field(description="hex")
     broker: str
     live: list[Live] = Field(description="devices of this aggregator; those of leaves are in /devices")
+    unlisted: int = Field(default=0, description="how many of them a brief status leaves out")
     leaves: list[LeafView] = Field(default=[], description="the leaf aggregators, if this is their root")
     problems: list[Problem] = Field(default=[], description="of the whole fleet, the most urgent first")
     headline: Headline = Field(description="whether all is well, in one sentence")

@@ -270,8 +270,11 @@ def _pictures(session: JobSession, context: JobContext) -> Counter[int]:
     return counts
 
 
-def live(session: JobSession, context: JobContext) -> list[device_schemas.Live]:
+def live(session: JobSession, context: JobContext, names: Collection[str] | None = None) -> list[device_schemas.Live]:
+    """Describe the job's members, or only those with these `names`."""
     mine = select(Device).where(Device.job == context.name, ~Device.revoked).order_by(Device.id)
+    if names is not None:
+        mine = mine.where(Device.id.in_(names))
     rows = session.scalars(mine.options(*map(defer, (Device.decision, Device.stamps, Device.public_key)))).all()
     excluded = eligibility.excluded_of_all_jobs(session, context.fleet, rows)
     standing = _standing(session, rows, context.fleet.clock())

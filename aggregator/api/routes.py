@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Callable
 from http import HTTPStatus
 from typing import Annotated
 
-from fastapi import APIRouter, Depends, Header, Request, Response
+from fastapi import APIRouter, Depends, Header, Query, Request, Response
 from fastapi.responses import PlainTextResponse
 from fastapi.sse import EventSourceResponse, ServerSentEvent
 from prometheus_client.exposition import choose_encoder
@@ -16,6 +16,7 @@ from aggregator.api.context import ApiContext
 from aggregator.api.models import ClassesRequest, ClassesView, LearningPoint
 from aggregator.api.problems import documented
 from aggregator.api.routing import MISSING, REFUSED, DeviceName, open_to_all, reading_router, writing_router
+from aggregator.devices import PORTION
 from aggregator.errors import CommandRefused
 from aggregator.storage import entries
 from aggregator.storage.audit import AuditedCommand
@@ -26,6 +27,7 @@ figures = APIRouter(dependencies=[Depends(authorized)], responses=documented(*RE
 reading = reading_router()
 writing = writing_router()
 READY_WITHIN_S = 5.0
+_BRIEF = f"with over {PORTION} devices, list only a few notable ones, and the problems of the last half-minute's check"
 
 
 @open_to_all.get("/healthz")
@@ -60,7 +62,7 @@ def _can_read_jobs(api: ApiContext) -> bool:
     try:
         for context in list(api.fleet.jobs.values()):
             with context.store.reading() as session:
-                summaries.status(session, context, "")
+                summaries.status(session, context, "", is_brief=True)
                 if current := newest_round(session):
                     terms_of(current)
     except Exception:  # noqa: BLE001 (any failure means not ready)
@@ -86,10 +88,13 @@ def jobs(api: ApiDep) -> list[fleet_schemas.JobView]:
 
 
 @reading.get("/status", responses=MISSING)
-def status(api: JobApiDep, request: Request) -> fleet_schemas.StatusView:
-    """The state of the fleet, cheap enough to read every second."""
+def status(
+    api: JobApiDep, request: Request, brief: Annotated[bool, Query(description=_BRIEF)] = False
+) -> fleet_schemas.StatusView:
+    """The state of the fleet. To read that of a large fleet every second, ask for it to be `brief`."""
+    broker = api.broker_for(request.url.hostname or "")
     with api.context.store.reading() as session:
-        return summaries.status(session, api.context, api.broker_for(request.url.hostname or ""))
+        return summaries.status(session, api.context, broker, is_brief=brief)
 
 
 @reading.get("/summary", responses=MISSING)

@@ -5,7 +5,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import accumulate
 from operator import itemgetter
-from typing import Any
+from typing import Any, Final
 
 from sqlalchemy import func, select
 
@@ -16,7 +16,8 @@ from aggregator.api.models import LearningPoint, evaluation_view
 from aggregator.api.rounds import EnergyTotal, energy_totals, pruned_update_bytes, update_bytes
 from aggregator.api.running import running_models
 from aggregator.context import FleetContext, JobContext
-from aggregator.health import _labels, headline
+from aggregator.devices import PORTION
+from aggregator.health import Problem, _labels, headline
 from aggregator.ladder.activity import of_rungs
 from aggregator.leaves.registry import Leaf
 from aggregator.models import deployed, evaluation, release, versions
@@ -25,6 +26,7 @@ from aggregator.models.evaluation import Evaluation
 from aggregator.privacy import accountant
 from aggregator.rounds.activity import activity
 from aggregator.settings.job import Job
+from aggregator.storage import entries
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MAIN, Device, Energy, Export, Model, Pause, Update
 from aggregator.tasks import newest_round
@@ -33,18 +35,26 @@ from export.version import installed_version
 from protocol.cli.urls import without_login
 from protocol.model.rungs import parse_rung
 
+_NOTABLE: Final = 10
+"""How many devices a brief status lists for each reason."""
 
-def status(session: JobSession, context: JobContext, broker: str) -> StatusView:
-    """Return the state of a job. The broker's login is omitted, because it is for members only."""
+
+def status(session: JobSession, context: JobContext, broker: str, *, is_brief: bool = False) -> StatusView:
+    """Return the state of a job. The broker's login is omitted, because it is for members only.
+
+    The status of a large fleet `is_brief` if it lists only notable devices, and the problems of the last health check.
+    """
     row = newest_round(session)
-    live = queries.live(session, context)
+    here = device_counts(session)
+    is_brief = is_brief and here.get("", 0) > PORTION
     paused = session.get(Pause, ())
     at_leaves = leaf_devices(context.fleet, context.name)
     judged = evaluation.newest(session, context)
-    problems = health.current(session, context.fleet)
+    problems = (health.recent if is_brief else health.current)(session, context.fleet)
+    live = queries.live(session, context, _notable(session, context, problems) if is_brief else None)
     running = deployed.in_fleet(session, context)
-    devices = len(live) + at_leaves.total() - at_leaves["revoked"]
-    online = sum(device.status == "online" for device in live) + at_leaves["online"]
+    devices = here.get("", 0) + at_leaves.total() - at_leaves["revoked"]
+    online = here.get("online", 0) + at_leaves["online"]
     return StatusView(
         headline=headline(
             problems,
@@ -72,6 +82,7 @@ def status(session: JobSession, context: JobContext, broker: str) -> StatusView:
         server_key=context.fleet.server_key.raw.hex(),
         broker=without_login(broker),
         live=live,
+        unlisted=here.get("", 0) - len(live) if is_brief else 0,
         leaves=queries.leaf_views(context.fleet),
         activity=activity(session, context),
         rungs=of_rungs(session, context),
@@ -82,6 +93,14 @@ def status(session: JobSession, context: JobContext, broker: str) -> StatusView:
         models=running_models(session, context, running),
         progress=progress.read(session, context) if context.job.solves else None,
     )
+
+
+def _notable(session: JobSession, context: JobContext, problems: Sequence[Problem]) -> set[str]:
+    """Name some devices that have problems, some that rounds exclude, and some that fine-tuning has left out."""
+    with_problems = sorted({name for problem in problems for name in problem.devices})
+    excluded = sorted(context.exclusions.copy().keys() - set(with_problems))  # the coordinator may be changing them
+    left_out = sorted({name for names in (entries.LEFT_OUT.get(session) or {}).values() for name in names})
+    return {name for names in (with_problems, excluded, left_out) for name in names[:_NOTABLE]}
 
 
 def accuracy(session: JobSession, context: JobContext, judged: Evaluation | None, running: Sequence[Deployed]) -> str:

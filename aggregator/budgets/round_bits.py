@@ -6,6 +6,7 @@ into computing. A device therefore sends fewer bits only if that pays for one mo
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from aggregator.rates import FIXED
@@ -57,15 +58,20 @@ class RoundCost:
 
 def choices(job: Job) -> list[Bits]:
     """List the bits that a job may use, its own first. Only `eden` can send less than a bit."""
-    up = Recipe.parse(job.recipe)
-    down = Downlink.parse(job.downlink)
     if job.rates != FIXED:
         return [Bits(HIGHEST, HIGHEST)]  # the policy decides after the devices are selected
-    if job.recipes or not (up.quantizer == "eden" and down.by_steps and down.recipe.is_seeded):
-        return [USUAL]
+    return [USUAL] if job.recipes else list(_choices(job.recipe, job.downlink))
+
+
+@lru_cache(maxsize=8)
+def _choices(recipe: str, downlink: str) -> tuple[Bits, ...]:
+    up = Recipe.parse(recipe)
+    down = Downlink.parse(downlink)
+    if not (up.quantizer == "eden" and down.by_steps and down.recipe.is_seeded):
+        return (USUAL,)
     own = Bits(up.rate, down.recipe.rate)
     fewest = Bits(min(own.up, FEWEST.up), min(own.down, FEWEST.down))
-    return [own, Bits(own.up, fewest.down), fewest]
+    return own, Bits(own.up, fewest.down), fewest
 
 
 def best(job: Job, cost: RoundCost, left_j: float, rounds_left: int) -> Bits:

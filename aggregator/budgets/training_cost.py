@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
+from functools import lru_cache
 from math import inf
 from typing import Final, NamedTuple
 
@@ -244,20 +245,40 @@ def _cost(job: Job, device: Device, rung: str, account: Account, passes: int) ->
 
     A budget for everything must also cover what follows the last round: new layers, all features, and their sums.
     """
-    network = network_of(parse_rung(rung), job.network)
+    info = device.info
+    shared = _rung_cost(job, rung, supports_centres=_centres.all_support_centres([device]))
     top_j = _top_mj(device) / MJ_PER_J
-    inference_j = top_j * network.multiply_adds / job.network.multiply_adds
-    top_pass_j = max(inferences_per_sample(job.network) * top_j, account.pass_j)
-    centres = _centres.all_support_centres([device]) and _centres.wants_centres(job, rung, is_constrained=True)
+    pass_j = shared.pass_share * max(shared.inferences_per_pass * top_j, account.pass_j)
+    reserve_j = shared.download_j
+    if account.is_leftover:
+        sums_j = shared.up_j_per_byte * traffic_of(job, device).sums_bytes(info.samples)
+        reserve_j += shared.download_j + sums_j + info.samples * shared.inference_share * top_j
+    return RoundCost(min(passes, job.epochs * info.samples) * pass_j, reserve_j, shared.up_j, shared.down_j)
+
+
+class _RungCost(NamedTuple):
+    """What `_cost` needs to know of a rung. Shares are of the top rung's energy; `up_j` is as in `RoundCost`."""
+
+    inference_share: float
+    pass_share: float
+    inferences_per_pass: float
+    download_j: float
+    up_j_per_byte: float
+    up_j: float
+    down_j: float
+
+
+@lru_cache(maxsize=32)  # a round asks for each of a thousand devices
+def _rung_cost(job: Job, rung: str, *, supports_centres: bool) -> _RungCost:
+    network = network_of(parse_rung(rung), job.network)
+    centres = supports_centres and _centres.wants_centres(job, rung, is_constrained=True)
     trained = centres_of(network.spec) if centres else network
-    pass_j = top_pass_j * training_work(network, centres=centres) / training_work(job.network)
-    download_j = _download_j(job)
-    sums_bytes = traffic_of(job, device).sums_bytes(device.info.samples)
-    radio_j = download_j + job.link.up_mj(sums_bytes) / MJ_PER_J
-    afterwards_j = radio_j + device.info.samples * inference_j if account.is_leftover else 0.0
-    return RoundCost(
-        training_j=min(passes, job.epochs * device.info.samples) * pass_j,
-        reserve_j=download_j + afterwards_j,
+    return _RungCost(
+        inference_share=network.multiply_adds / job.network.multiply_adds,
+        pass_share=training_work(network, centres=centres) / training_work(job.network),
+        inferences_per_pass=inferences_per_sample(job.network),
+        download_j=_download_j(job),
+        up_j_per_byte=job.link.up_mj(1) / MJ_PER_J,
         up_j=job.link.up_mj(trained.parameters // 8) / MJ_PER_J,
         down_j=job.link.down_mj(trained.parameters // 8) / MJ_PER_J,
     )

@@ -101,7 +101,7 @@ def status(
 ) -> None:
     """Show the fleet's health, its model and accuracy, and what its devices are doing."""
     show(
-        server.get(query("/status", job=job)),
+        server.get(query("/status", job=job, brief=None if every or as_json else "true")),
         partial(status_table, url=server.url, every=every, verbose=verbose),
         as_json=as_json,
     )
@@ -115,10 +115,11 @@ def status_table(answer: Json, url: str = "", *, every: bool = False, verbose: b
     has_ladder = bool(answer.get("progress"))
     if verbose or not has_ladder or answer.get("next_round_at") or not answer["devices"]:
         parts.append(_fleet(answer))
-    if not (answer["live"] or others):
+    if not (answer["live"] or answer.get("unlisted") or others):
         has_applicants = any(problem["kind"] == "approval" for problem in found)
         return Group(*parts, *([] if has_applicants else first_device(url)))
     live = answer["live"]
+    count = len(live) + answer.get("unlisted", 0)
     if has_ladder:
         named = rung_namer(answer["architecture"])
         records = {model["rung"]: model["accuracy_record"] for model in answer["models"]}
@@ -134,12 +135,12 @@ def status_table(answer: Json, url: str = "", *, every: bool = False, verbose: b
     if verbose:
         parts += findings(answer["evaluation"]) if answer.get("evaluation") else []
         parts += gain_lines(answer.get("gain"))
-        parts += gain_table(live) if every or 1 < len(live) <= MOST_ROWS else []
+        parts += gain_table(live) if every or 1 < count <= MOST_ROWS else []
     if others:
         parts.append(_leaf_table(others))
     columns = DEVICES if verbose or not has_ladder else _FEW_COLUMNS
     headed = {rung_heading(has_ladder) if title == "precision" else title: cell for title, cell in columns.items()}
-    parts += _devices(live, found, every=every, columns=headed)
+    parts += _devices(live, found, count=count, every=every, columns=headed)
     return Group(*parts)
 
 
@@ -208,21 +209,21 @@ def _fleet(answer: Json) -> Text:
     return Text.assemble((answer["fleet"], "bold"), shown(details))
 
 
-def _devices(live: list[Json], problems: list[Json], *, every: bool, columns: Columns) -> list[RenderableType]:
-    """A table of all devices of a small fleet, and of those with problems in a large one."""
+def _devices(
+    live: list[Json], problems: list[Json], *, count: int, every: bool, columns: Columns
+) -> list[RenderableType]:
+    """A table of all devices of a small fleet, and of those with problems in a large one. It has `count` in all."""
     named = {name for problem in problems for name in problem["devices"]}
-    listed = (
-        live if every or len(live) <= MOST_ROWS else [device for device in live if device["id"] in named][:MOST_ROWS]
-    )
+    listed = live if every or count <= MOST_ROWS else [device for device in live if device["id"] in named][:MOST_ROWS]
     parts: list[RenderableType] = [table_of(listed, columns)] if listed else []
-    if len(listed) < len(live):
-        parts.append(shown(f"To list all {len(live):,} devices: {spell('status --all')}"))
+    if len(listed) < count:
+        parts.append(shown(f"To list all {count:,} devices: {spell('status --all')}"))
     unexplained = [
         device
         for device in live
         if device["id"] not in named or (device.get("not_asked") or {}).get("code") not in PROBLEMS
     ]
-    return [*parts, *_left_out(unexplained)]
+    return [*parts, *_left_out(unexplained, has_all=len(live) == count)]
 
 
 def findings(evaluation: Json) -> list[Text]:
@@ -252,14 +253,14 @@ def _problems(answer: list[Json], url: str) -> list[Text]:
     return lines
 
 
-def _left_out(live: list[Json]) -> list[Text]:
-    """Return one line for each device that rounds exclude."""
+def _left_out(live: list[Json], *, has_all: bool) -> list[Text]:
+    """Return one line for each device that rounds exclude. Unless `live` `has_all` devices, their number is unknown."""
     lines = [
         shown(f"{device['id']} is not asked to train: {not_asked(device['not_asked'])}")
         for device in live
         if device.get("not_asked") and device["not_asked"]["code"] not in EXPECTED
     ]
-    more = len(lines) - MOST_TOLD
+    more = len(lines) - MOST_TOLD if has_all else 0
     return lines[:MOST_TOLD] + ([shown(f"{more} more are not asked to train: see explain DEVICE")] if more > 0 else [])
 
 

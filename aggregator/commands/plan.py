@@ -108,7 +108,7 @@ def _measure(server: Client, job: str) -> _Measured:
     rounds = server.get(query("/rounds", job=job, newest_first="true", limit=RECENT))
     gaps_s = [abs(later["opened_at"] - earlier["opened_at"]) for later, earlier in pairwise(rounds)]
     sizes = [row["update_bytes"] / row["tasks"]["accepted"] for row in rounds if row["tasks"].get("accepted")]
-    devices = server.get(query("/status", job=job))["devices"]
+    devices = server.get(query("/status", job=job, brief="true"))["devices"]
     return _Measured(devices, median(gaps_s or [0]) / 3600, round(median(sizes or [0])))
 
 

@@ -1,6 +1,6 @@
 """Properties of a device, from its birth message and telemetry."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from difflib import get_close_matches
 from functools import lru_cache
 from math import prod
@@ -35,6 +35,8 @@ SUGGESTED_FROM: Final = 1000
 """Comparing a mistyped name with more devices would hold up other commands."""
 PORTION: Final = 500
 """Devices that are loaded at a time. Each takes about 20 kB."""
+PER_TURN: Final = 200
+"""Devices that get a new rung in one turn of the coordinator. Each takes 1 to 2 ms."""
 SAME_ERROR_S: Final = 30.0
 """The tolerance for recognizing a repeated error. Telemetry is buffered, so the computed start time varies."""
 MAX_RETRY_S: Final = 24 * 3600.0
@@ -107,6 +109,11 @@ def in_portions(session: JobSession, size: int = PORTION) -> Iterator[list[Devic
     names = session.scalars(select(Device.id).where(belongs(session)).order_by(Device.id)).all()
     for start in range(0, len(names), size):
         yield members(session, Device.id.between(names[start], names[start : start + size][-1]))
+
+
+def by_id(session: JobSession, ids: Sequence[str]) -> Sequence[Device]:
+    """List those of these devices that exist, of any job, sorted by id."""
+    return session.scalars(select(Device).where(Device.id.in_(ids)).order_by(Device.id)).all()
 
 
 def members(session: JobSession, *conditions: ColumnElement[bool]) -> list[Device]:

@@ -30,7 +30,7 @@ from aggregator.upkeep.repair import Scrubber
 from protocol._stored import from_stored
 from protocol.cli.text import plural
 
-__all__ = ["Headline", "Kind", "Problem", "Severity", "current", "find", "headline", "verdict", "watching"]
+__all__ = ["Headline", "Kind", "Problem", "Severity", "current", "find", "headline", "recent", "verdict", "watching"]
 
 CHECK_EVERY_S: Final = 30.0
 
@@ -66,7 +66,17 @@ def current(session: JobSession, fleet: FleetContext) -> list[Problem]:
     found += of_budgets  # only now, because they do not explain a difference
     is_well = not any(problem.needs_attention for problem in found)
     fleet.well_since = (fleet.well_since or fleet.clock()) if is_well else 0.0
-    return sorted(found, key=urgency)
+    found.sort(key=urgency)
+    fleet.last_check = fleet.monotonic(), tuple(found)
+    return found
+
+
+def recent(session: JobSession, fleet: FleetContext) -> list[Problem]:
+    """Like `current`, but reuse the last check, unless it is overdue or an operator has changed something since."""
+    last = fleet.last_check
+    if last is None or fleet.monotonic() - last[0] > 2 * CHECK_EVERY_S:
+        return current(session, fleet)
+    return list(last[1])
 
 
 def _of_leaf(leaf: str, reported: Mapping[str, Any]) -> Problem:

@@ -1,7 +1,10 @@
 """Allocate precisions: read devices from the store, and write decisions back."""
 
+import logging
+import time
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from functools import partial
@@ -43,6 +46,8 @@ from protocol.wire.tasks import is_private
 
 RATED_VERSIONS: Final = 3
 """Accuracy is averaged over this many versions. A single one is noisy, and older ones are less well trained."""
+
+log = logging.getLogger("bitfleet.aggregator")
 
 
 class NoPrecision(Enum):
@@ -90,35 +95,70 @@ def choose_all(session: JobSession, job: Job, trained: Collection[str], *, over:
 def choose_rungs(session: JobSession, context: JobContext) -> set[str]:
     """Choose every device's rung again, and return the rungs of those whose choice has changed.
 
-    A large fleet is loaded in portions, unless its devices share a limit, and only if the ladder has changed much.
+    A large fleet chooses only if the ladder has changed much. Unless its devices share a limit, this only asks
+    `choose_next_rungs` to do so.
     """
     job = context.job
     if context.fleet.root is not None:
         _fixed_rungs.drop_unlisted(session, job)
-    found = set[str]()
-    count = stored_devices.count_members(session) or 1
+    count = stored_devices.count_members(session)
     statuses = status.of_rungs(session, job, _fixed_rungs.unlisted(session, job))
     shape: list[object] = [each.rating and round(each.rating.accuracy / NOTICEABLE) for each in statuses.values()]
     shape += [(name, status.objections_for(statuses, name)) for name in statuses]
     if count > devices.PORTION and shape == context.chosen_for:
-        return found
-    least = {str(precision): job.min_per_precision for precision in job.precisions if job.min_per_precision}
-    for rows in devices.in_portions(session, count if job.chooses_together else devices.PORTION):
-        before = {row.id: _offered_with(row) for row in rows}
-        found |= {
-            row.precision
-            for row in apply(_on_ladder(session, job, rows, _Others(), least), job.rung_name)
-            if _offered_with(row) != before[row.id]
-        }
-        session.flush()
+        return set()
+    moved = set[str]()
+    if count > devices.PER_TURN and not job.chooses_together:
+        entries.CHOSEN_UP_TO.put(session, "")
+    else:
+        moved = _choose_again(session, job, devices.members(session))
     context.chosen_for = shape
-    return found
+    return moved
+
+
+def choose_next_rungs(context: JobContext) -> bool:
+    """Choose and offer the rungs of a large fleet's next few devices. Return whether that was due."""
+    with context.store.reading() as session:
+        after = entries.CHOSEN_UP_TO.get(session)
+        if after is None:
+            return False
+        names = stored_devices.names_after(session, after, devices.PER_TURN)
+    with context.store.transaction() as session:
+        if not names:
+            entries.CHOSEN_UP_TO.delete(session)
+            return True
+        among = Device.id.between(names[0], names[-1])
+        _choose_again(session, context.job, devices.members(session, among))
+        for row in versions.released(session).values():
+            exports.offer_to_members(session, context, row.version, among=among)
+        entries.CHOSEN_UP_TO.put(session, names[-1])
+    return True
+
+
+def _choose_again(session: JobSession, job: Job, rows: Sequence[Device]) -> set[str]:
+    least = {str(precision): job.min_per_precision for precision in job.precisions if job.min_per_precision}
+    before = {row.id: _offered_with(row) for row in rows}
+    with _reporting_duration(job, rows):
+        changed = apply(_on_ladder(session, job, rows, _Others(), least), job.rung_name) if rows else []
+        session.flush()
+    return {row.precision for row in changed if _offered_with(row) != before[row.id]}
+
+
+@contextmanager
+def _reporting_duration(job: Job, rows: Sequence[Device]) -> Iterator[None]:
+    """A joint choice cannot be divided into turns, so the log says how long it has held up the fleet."""
+    began_s = time.monotonic()
+    yield
+    if job.chooses_together and len(rows) > devices.PER_TURN:
+        log.info("chose the rungs of %d devices together, in %.1f s", len(rows), time.monotonic() - began_s)
 
 
 def offer_rungs(session: JobSession, context: JobContext, number: int | None = None, made: Model | None = None) -> None:
     """Choose rungs again, and offer what has changed, or was just `made`. Round `number` waits for the offers."""
     session.flush()
     moved = choose_rungs(session, context)
+    if entries.CHOSEN_UP_TO.get(session) == "":  # each device gets its offer together with its rung
+        return
     for row in versions.released(session).values():
         if row is made or not moved.isdisjoint(row.precisions):
             exports.offer_to_members(session, context, row.version, round=number)
@@ -137,7 +177,8 @@ def assign(session: JobSession, job: Job, *rows: Device) -> None:
     wanted = [str(each) for each in job.precisions if running[str(each)] < job.min_per_precision]
     held = Counter(row.precision or wanted[0] for row in rows if wanted)
     least = {name: min(held[name], job.min_per_precision - running[name]) for name in wanted if held[name]}
-    apply(_chosen(session, job, rows, others, least, trained, over=over), job.rung_name)
+    with _reporting_duration(job, rows):
+        apply(_chosen(session, job, rows, others, least, trained, over=over), job.rung_name)
 
 
 def _others(session: JobSession, job: Job, chosen: frozenset[str]) -> _Others:

@@ -214,8 +214,8 @@ def _failures(view: FleetView) -> list[str]:
 
 
 def _trainers(view: FleetView, rung: str) -> Trainers:
-    ready = training_team.eligible(view)
-    team = training_team.team(view, ready, rung)
+    ready = view.once(training_team.eligible)
+    team = training_team.current_team(view, rung)
     count = team.count
     if count >= view.context.job.least:
         if not view.context.job.fleet_j_per_day:

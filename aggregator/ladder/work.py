@@ -132,7 +132,7 @@ def _carry_out(view: FleetView, action: Action) -> Due:
             return Step(RoundCode.SCORE, base, wanted_scores.scorers(view, base), leaves, rung)
         case actions.Train():
             paused = paused_training.under_way(view.session)
-            team = training_team.team(view, training_team.eligible(view), rung)
+            team = training_team.current_team(view, rung)
             rows = view.select(team.devices)
             return Step(RoundCode.TUNE, base, rows, team.leaves, rung, paused, left_out=team.left_out, run=action.run)
         case actions.Merge():

@@ -54,11 +54,13 @@ class Metrics(Collector):
         connected: Callable[[], bool],
         waiting: Callable[[], int],
         lag_s: Callable[[], float],
+        longest_turn_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self._fleet = fleet
         self._connected = connected
         self._waiting = waiting
         self._lag_s = lag_s
+        self._longest_turn_s = longest_turn_s
         self.registry = CollectorRegistry()
         steps = "Seconds that a step of the aggregator took"
         self._steps = Histogram("bitfleet_step_seconds", steps, ["step"], buckets=STEP_S, registry=self.registry)
@@ -98,6 +100,11 @@ class Metrics(Collector):
             "bitfleet_coordinator_lag_seconds",
             "Seconds since the coordinator thread last read its queue",
             self._lag_s(),
+        )
+        yield Gauge(
+            "bitfleet_coordinator_longest_turn_seconds",
+            "Processor time of the coordinator thread's longest turn since startup",
+            self._longest_turn_s(),
         )
 
 

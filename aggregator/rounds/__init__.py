@@ -18,6 +18,7 @@ from typing import Final
 
 from aggregator import _background
 from aggregator.context import JobContext, NotYet
+from aggregator.ladder import assignment
 from aggregator.models import exports
 from aggregator.policy.reasons import Ending
 from aggregator.rounds import leaf, stopping
@@ -61,6 +62,8 @@ def advance(context: JobContext) -> bool:
         end_rest(context)
         return True
     if current is not None and _resume_withdrawal(context, current):
+        return True
+    if assignment.choose_next_rungs(context):
         return True
     stopping.check(context)
     if _background.is_running(context, _background.Lane.EXPORT):  # the next step waits for these files

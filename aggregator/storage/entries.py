@@ -132,6 +132,14 @@ class _StartTraining:
     classes: int
 
 
+@dataclass(frozen=True, slots=True)
+class PendingChange:
+    """A change to many devices (`aggregator.api._large_changes`), and the devices that it has yet to reach."""
+
+    change: JsonObject
+    devices: list[str]
+
+
 # --- of the fleet ---
 
 FLEET: Final = ""
@@ -142,6 +150,7 @@ SIGN_IN: Final = Entry[JsonObject]("session ")
 """By the digest of its cookie."""
 TRAINING_BUDGET_J: Final = Entry[float]("training-budget/", float, repr)
 """By device: the daily limit that an operator has set."""
+PENDING_CHANGE: Final = _validated("pending-change", TypeAdapter(PendingChange))
 
 # --- of a job ---
 
@@ -163,6 +172,8 @@ _START_CLASSIFIERS: Final = _validated("start-classifiers:", TypeAdapter(dict[st
 NEXT_NETWORK: Final = _validated("next-network:", TypeAdapter(NextNetwork))
 PAST_MOVES: Final = Entry[list[tuple[int, dict[str, str]]]]("moves:")
 """The first version after each change of network, oldest first, with the `CREDIT` that applied until then."""
+CHOSEN_UP_TO: Final = Entry[str]("chosen-up-to:", str, str)
+"""While a large fleet's rungs are chosen again: the last device that has its rung. Empty before the first."""
 REQUESTED_RUNGS: Final = Entry[dict[str, bool]]("requested-rungs:")
 REQUESTED_ONCE: Final = Entry[dict[str, bool]]("requested-once:")
 """By rung: whether it is to be fine-tuned."""

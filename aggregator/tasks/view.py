@@ -1,9 +1,10 @@
 """What rounds share with the code that plans them: a view of the fleet, the round to open, and its results."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import islice
+from typing import Any, TypeVar, TypeVarTuple
 
 from aggregator import classes, devices
 from aggregator.context import JobContext
@@ -14,6 +15,9 @@ from aggregator.storage.job_state import stored_devices
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, Device, Model, Round, RoundCode
 from aggregator.tasks import selection
+
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 
 
 @dataclass
@@ -27,6 +31,15 @@ class FleetView:
     """Returns those of some devices, or of all, that are eligible."""
     why_excluded: Callable[[Device], str]
     """Says why a device is not eligible. Empty if it is."""
+    _answers: dict[Hashable, Any] = field(default_factory=dict, init=False)
+
+    def once(self, question: Callable[["FleetView", *Ts], T], *arguments: *Ts) -> T:
+        """Ask a costly question only once, although both the policy and the round need the answer."""
+        key = question, arguments
+        if key not in self._answers:
+            self._answers[key] = question(self, *arguments)
+        answer: T = self._answers[key]
+        return answer
 
     @cached_property
     def ready(self) -> list[Device]:

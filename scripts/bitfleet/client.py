@@ -54,7 +54,7 @@ class Fleet:
 
     def status(self, job: str = "main") -> Status:
         with as_error():
-            found = self._server.get(query("/status", job=job))
+            found = self._server.get(query("/status", job=job, brief="true"))
         headline = found["headline"]
         problems = tuple(problem["summary"] for problem in found["problems"])
         return Status(headline["text"], not headline["severity"], found["model_version"], found["accuracy"], problems)

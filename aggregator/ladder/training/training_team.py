@@ -239,8 +239,17 @@ def team(view: FleetView, ready: Sequence[Device], rung: str) -> Team:
     return choose(view, _able(view, ready, rung), rung)
 
 
+def current_team(view: FleetView, rung: str) -> Team:
+    """Return the `team` among the `eligible` devices."""
+    return view.once(_team_of_eligible, rung)
+
+
+def _team_of_eligible(view: FleetView, rung: str) -> Team:
+    return team(view, view.once(eligible), rung)
+
+
 def trainers(view: FleetView, rung: str) -> list[Device]:
-    return view.select(team(view, eligible(view), rung).devices)
+    return view.select(current_team(view, rung).devices)
 
 
 def why_unaffordable(view: FleetView, ready: Sequence[Device], rung: str) -> str:

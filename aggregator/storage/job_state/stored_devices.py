@@ -30,6 +30,11 @@ def _count_members() -> Select[int]:
     return select(func.count()).where(IS_MEMBER)
 
 
+def names_after(session: JobSession, name: str, most: int) -> Sequence[str]:
+    """List the next devices in the order of their names, whatever their job."""
+    return session.scalars(select(Device.id).where(Device.id > name).order_by(Device.id).limit(most)).all()
+
+
 @as_first
 def count_with_pictures() -> Select[int]:
     return select(func.count()).where(IS_MEMBER, columns.HAS_SAMPLES)
