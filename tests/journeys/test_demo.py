@@ -96,11 +96,13 @@ def test_three_devices_gain_from_the_fleet_within_their_budgets(tmp_path: Path) 
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     devices = json.loads((tmp_path / "result.json").read_text())["devices"]
-    assert [(each["precision"], each["budget_j_per_day"], each["needs_j_per_day"]) for each in devices] == [
-        ("W8A8", None, 105_000),
-        ("W4A4@64", 75_000, 50_000),
-        ("W1A4@32", 32_000, 20_000),
+    assert [(each["precision"], each["budget_j_per_day"]) for each in devices] == [
+        ("W8A8", None),
+        ("W4A4@64", 75_000),
+        ("W1A4@32", 32_000),
     ]
+    for each, pictures_j in zip(devices, (105_000, 50_000, 20_000), strict=True):
+        assert 0 < each["needs_j_per_day"] - pictures_j < 5000, "the rest of the day is the idle agent's"
     assert re.findall(r"gets a budget of ([\d,]+)", done.stdout) == ["75,000", "32,000"]
     assert done.stdout.count("merged updates from device-0 (8-bit), device-1 (4-bit), device-2 (1-bit)") == 2
     assert "step 4 of 5: fine-tuning" in done.stdout

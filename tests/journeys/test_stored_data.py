@@ -218,9 +218,8 @@ def test_a_fleet_with_two_trained_rungs_learns_a_new_class_on_both(tmp_path: Pat
         for digest in expected["patched files"]:
             assert sha256(http.get(f"/api/v1/blobs/{digest}").content).hexdigest() == digest
 
-        if archive in WITH_FLIPS:  # its stored costs of higher rungs are invented, and the agent's timing replaces them
-            http.put("/api/v1/devices/kitchen/budget", json={"joules_per_day": 0.01}).raise_for_status()
-            expected["devices"]["kitchen"][-1] = 0.01
+        # With so small a network, no rung saves a noticeable part of a day, so no budget keeps a device on one.
+        http.put("/api/v1/devices/kitchen/rung", json={"rung": rungs["kitchen"]}).raise_for_status()
         owl = label_owls(tmp_path)
         for name in rungs:
             agents.enter_context(stored_agent(tmp_path, name, service.endpoint.http))

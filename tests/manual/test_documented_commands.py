@@ -75,6 +75,7 @@ SHORT = "--quick --windows 4 --seconds 0.05"
 """Options that make `measure` finish quickly."""
 INSTEAD: dict[str, Callable[[Reader], str]] = {
     "--rung W8A8@224": lambda _: "--rung W8A8",  # the small network has another size
+    "kitchen W4A4@96": lambda _: "kitchen W4A4@24",  # likewise
     "URL": lambda reader: reader.address(),
     "bitfleet learn ~/pictures": lambda _: "bitfleet learn ~/pictures --start small",
     "bitfleet pick ~/card": lambda _: "bitfleet pick ~/card --model w8.onnx",  # instead of downloading a network
