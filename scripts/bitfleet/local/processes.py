@@ -140,7 +140,7 @@ class AggregatorApi:
 
     def answers(self) -> bool:
         try:
-            self.get("/api/v1/status")
+            self.get("/api/v1/status?brief=true")
         except urllib3.exceptions.HTTPError:
             return False
         return True

@@ -79,7 +79,8 @@ class Sample:
 def main() -> None:
     arguments = _arguments()
     if arguments.default:
-        found = default_load.figures(arguments.sizes, with_leaves=arguments.leaves, is_limited=not arguments.quick)
+        kind = {"with_leaves": arguments.leaves, "is_joint": arguments.joint, "is_limited": not arguments.quick}
+        found = default_load.figures(arguments.sizes, **kind)
         finish(arguments, found, ("numpy", "sqlalchemy", "paho-mqtt"))
     commit_ms = _commit_ms(scratch())
     with console.status("connecting") as status:
@@ -285,6 +286,7 @@ def _arguments() -> Namespace:
     parser.add_argument("--agents", type=int, help="virtual devices (default 1000; with --default, 1000 and 10000)")
     parser.add_argument("--default", action="store_true", help="a pretrained fleet with a solved classifier")
     parser.add_argument("--leaves", action="store_true", help="with --default: a root and leaf aggregators")
+    parser.add_argument("--joint", action="store_true", help="with --default: also an energy limit for the whole fleet")
     parser.add_argument("--rounds", type=int, help="rounds (default 30)")
     parser.add_argument("--asked", type=float, default=0.0, help="share selected per round (default: all, up to 1,024)")
     parser.add_argument("--churn", type=float, default=0.2, help="share of devices offline at any time (default 0.2)")

@@ -12,6 +12,7 @@ from typing import Final
 import numpy as np
 from bitfleet.local.stand_in import BIRTH, key_of, manifest_of
 
+from edge.storage.lifecycle import Lifecycle
 from protocol import networks
 from protocol.codec.payload import Content, Header, encode
 from protocol.model.architecture import Architecture, Role, Tensors
@@ -189,10 +190,19 @@ class VirtualAgent:
             yield Outgoing(topic, chunk_at(entry.payload, entry.manifest.chunk_bytes, number))
 
     def report(self) -> Outgoing:
-        """Telemetry of a device that waits for the next round."""
         self.reports += 1
-        sent_bytes = 1000 * self.reports
-        return self.sealed(self.topics.device(self.name, "tele"), Telemetry("IDLE", "", 0.0, sent_bytes, 0, 0, 0.0))
+        return self.sealed(self.topics.device(self.name, "tele"), self.telemetry())
+
+    def telemetry(self) -> Telemetry:
+        """Like a real agent, it names its work in the background only while it has no other."""
+        offers = sorted(self.working.values(), key=lambda offer: offer.background)
+        if offers:
+            lifecycle, task = Lifecycle.TRAINING, offers[0].task
+        elif self.outbox:
+            lifecycle, task = Lifecycle.AWAIT_RECEIPT, next(iter(self.outbox))
+        else:
+            lifecycle, task = Lifecycle.IDLE, ""
+        return Telemetry(lifecycle.value, task, 0.0, 1000 * self.reports, 0, 0, 0.0)
 
     def birth(self) -> Birth:
         return replace(BIRTH, session=self.session, samples=self.samples, model_digest=self.model_digest)

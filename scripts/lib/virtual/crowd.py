@@ -3,9 +3,9 @@
     python -m virtual.crowd PLAN.json
 
 It reads commands from standard input: `churn` makes devices come and go, and `settle` brings them all back. With
-`Plan.sums`, `relabel` changes the first device's pictures, `install` makes all run the offered model, `fetch`
-downloads its patch and classifiers first, and `err` makes all find mistakes. It exits at the end of the input. Once a
-second it prints its state:
+`Plan.sums`, `relabel` changes the first device's pictures, and `reprice` makes every device's pictures dearer. After
+`hold`, devices install no model until `fetch`, when they also download it. The crowd exits at the end of the input.
+Once a second it prints its state:
 
     {"present": 480, "owed": 12, "agents": 500, "departures": 31}
 
@@ -136,7 +136,6 @@ class Crowd:
         self._ping_at_s = 0.0
         self._fetched_bytes = 0
         self._installing = list[tuple[Member, SummingAgent]]()
-        self._fetches = False
         self._watched: dict[int, tuple[socket.socket, int]] = {}
         self._churn = Churn(plan.churn, plan.absence_s, plan.seed + plan.first)
         self.members = [self._member(index, ledger) for index in range(plan.first, plan.first + plan.count)]
@@ -203,20 +202,21 @@ class Crowd:
         if command == "relabel":
             summing[0][0].send(summing[0][1].relabel())
             self._watch(summing[0][0])
-        if command == "err":
+        if command == "reprice":
+            for member, agent in summing:
+                member.send(agent.reprice())
+                self._watch(member)
+        if command == "hold":
             for _, agent in summing:
-                agent.errs = True
-        if command in {"install", "fetch"}:
+                agent.holds = True
+        if command == "fetch":
             self._installing = summing
-            self._fetches = command == "fetch"
         return bool(command)
 
     def _install(self, member: Member, agent: SummingAgent) -> None:
-        offer = agent.offered
-        agent.offered = None
-        if offer is not None:
-            paths = f"{offer.digest.hex()}/patch/{agent.model_digest.hex()}", offer.held_out.hex()
-            for path in paths if self._fetches else ():
+        agent.holds = False
+        if (offer := agent.offered) is not None:
+            for path in f"{offer.digest.hex()}/patch/{agent.model_digest.hex()}", offer.held_out.hex():
                 answer = self._http.request("GET", f"{self._plan.http}/api/v1/blobs/{path}")
                 self._fetched_bytes += len(answer.data) if answer.status == 200 else offer.model_bytes
             member.send(agent.install(offer))

@@ -135,7 +135,12 @@ class LocalFleet(ProcessFleet):
             ledger = str(self.folder / f"ledger-{first}.jsonl")
             own = Plan(**common, **plan, ledger=ledger, first=first, count=last - first)
             self.crowds.append(CrowdProcess(own, self.folder, prefix))
-        self.until(lambda: self.told("present") == agents, "all devices are online", 300 + agents / 10)
+        started = self.crowds[-processes:]
+        self.until(
+            lambda: sum(crowd.told.get("present", 0) for crowd in started) == agents,
+            "all devices are online",
+            300 + agents / 10,
+        )
 
     def command(self, word: str) -> None:
         for crowd in self.crowds:

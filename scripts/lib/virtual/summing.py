@@ -1,4 +1,4 @@
-"""A virtual device of a default fleet: it sends feature sums and scores, trains, and reports how well models do."""
+"""A virtual device of a default fleet: it has a budget, sends feature sums and scores, trains, and rates models."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
@@ -7,23 +7,34 @@ from hashlib import sha256
 from typing import Final
 
 import numpy as np
-from bitfleet.local.stand_in import BIRTH
 
-from protocol.classifier import feature_sums
+from edge.daemon.birth import abilities
+from edge.training.process import TRAINABLE
+from protocol import networks
+from protocol.classifier import _grouping, feature_sums, model_labelled, turns
 from protocol.classifier.feature_sums import FOLDS, FeatureSums
 from protocol.classifier.held_out import Score, encode_score
-from protocol.model import rungs
-from protocol.model.method import TUNE
-from protocol.wire.messages import Answers, Birth, HeldBack, Message, ModelOffer, Offer, Stage, StageResult
-from protocol.wire.tasks import BACKGROUND
+from protocol.costs._picture_price import BOOKED
+from protocol.wire.messages import Answers, Birth, HeldBack, Message, ModelOffer, Offer, Stage, StageResult, Telemetry
+from protocol.wire.tasks import ENDS_EARLY, KEEPS_BUDGET, REMEMBERS_FOLDS
 from virtual.agent import Outgoing, VirtualAgent, update_for
+from virtual.board import KERNELS, PICTURES_PER_DAY, PROCESSOR, READING_MJ, Board
 
 CLASSES: Final = tuple(f"class {letter}" for letter in "abcdefghij")
 INPUTS: Final = 1024
 PICTURES: Final = 100
-MISTAKES: Final = 10
+RIGHT_AT_ANY_SIZE: Final = 72
+PRICE_RISE: Final = 1.05
 KINDS: Final = 20
 """Devices share this many sets of pictures, because 10,000 different sums would take an hour to make."""
+_GROUPING: Final = _grouping.Grouping(HeldBack.DAYS.value, 10, _grouping.class_bits(range(len(CLASSES))))
+_ANSWERS: Final = tuple(
+    Answers(at, (at + off) % len(CLASSES), count) for at in range(len(CLASSES)) for off, count in ((0, 9), (1, 1))
+)
+_STAGES: Final = tuple(
+    StageResult(stage.value, right, PICTURES, 10, len(CLASSES))
+    for stage, right in ((Stage.ALONE, 70), (Stage.FLEET, 90))
+)
 
 
 def source_of(kind: int) -> bytes:
@@ -41,6 +52,12 @@ def sums_of(kind: int, backbone: bytes) -> bytes:
     return feature_sums.encode(sums, backbone, source_of(kind))
 
 
+def _score_at(pixels: int) -> Score:
+    """A larger input is more accurate."""
+    right = RIGHT_AT_ANY_SIZE + pixels // 16
+    return Score(pictures=PICTURES, right=right, held_back=PICTURES // 4, merit=right / 4)
+
+
 @lru_cache(maxsize=2)
 def _shared_update(offer: Offer) -> bytes:
     """The devices of a crowd send the same update, because it takes a second to make."""
@@ -49,68 +66,107 @@ def _shared_update(offer: Offer) -> bytes:
 
 @dataclass
 class SummingAgent(VirtualAgent):
-    """It keeps an offered model in `offered` until `install` is called, so that the cost of that can be told apart."""
+    """While it `holds`, it keeps an offered model in `offered`, so that the cost of installing can be told apart."""
 
+    holds: bool = False
     offered: ModelOffer | None = None
+    model: ModelOffer | None = None
     kind: int = field(init=False)
-    errs: bool = False
-    """Whether it finds mistakes in the backbone that it measured first. That makes the fleet train."""
-    _first_backbone: bytes = b""
+    board: Board = field(init=False)
     _rated: bytes = b""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         self.kind = self.index % KINDS
+        self.board = Board(self.index)
 
     @property
     def samples(self) -> int:
         return PICTURES
 
     def on_opened(self, message: Message, now_s: float) -> Iterator[Outgoing]:
-        if isinstance(message, ModelOffer):
-            self.offered = message if message.digest != self.model_digest else None
-        else:
+        if not isinstance(message, ModelOffer):
             yield from super().on_opened(message, now_s)
+        elif self.holds and message.digest != self.model_digest:
+            self.offered = message
+        else:
+            yield from self.install(message)
 
     def relabel(self) -> Iterator[Outgoing]:
         self.kind += KINDS
         yield self._retained("birth", self.birth())
 
+    def reprice(self) -> Iterator[Outgoing]:
+        self.board.slowness *= PRICE_RISE
+        yield self._retained("birth", self.birth())
+
     def install(self, offer: ModelOffer) -> Iterator[Outgoing]:
-        """Announce the model, and then its evaluation."""
-        self.model_digest = offer.digest
-        self._rated = b""
-        yield self._retained("birth", self.birth())
+        """Announce a new model, and then its evaluation. Of the model that it has, only the terms can change."""
+        before = self.birth()
+        self.offered = None
+        self.model = offer
+        if offer.digest != self.model_digest:
+            self.model_digest = offer.digest
+            self.board.run(offer.precision)
+            self._rated = b""
+            yield self._retained("birth", self.birth())
+            yield self.report()
         self._rated = offer.held_out
-        yield self._retained("birth", self.birth())
+        if (after := self.birth()) != before:
+            yield self._retained("birth", after)
 
     def payload_for(self, offer: Offer) -> bytes:
         if offer.held_out:
-            return encode_score(self._score(offer.backbone))
+            score = _score_at(networks.parse(offer.architecture).input_shape[-1])
+            return encode_score(score) + (_grouping.encode(_GROUPING) if offer.folds else b"")
         if offer.features:
             return sums_of(self.kind, offer.backbone)
         return _shared_update(replace(offer, task="0" * len(offer.task), nonce=bytes(len(offer.nonce)), seed=0))
 
-    def _score(self, backbone: bytes) -> Score:
-        self._first_backbone = self._first_backbone or backbone
-        mistakes = MISTAKES if self.errs and backbone == self._first_backbone else 0
-        right = PICTURES - mistakes
-        return Score(pictures=PICTURES, right=right, held_back=PICTURES // 4, merit=right / 4)
+    def telemetry(self) -> Telemetry:
+        board = self.board
+        board.book()
+        model = self.model
+        budget = (model and model.budget) or str(board.own_budget_j)
+        telemetry = replace(super().telemetry(), account=board.account, budget_use=board.use_of(budget))
+        if model is None:
+            return telemetry
+        return replace(telemetry, model_version=model.version, latency_p50_ms=board.cost(board.rung).latency_ms)
 
     def birth(self) -> Birth:
-        codecs = (*BIRTH.codecs, feature_sums.CAPABILITY, rungs.CAPABILITY, TUNE, BACKGROUND)
+        model = self.model
         birth = replace(
-            super().birth(), codecs=codecs, classes=CLASSES, class_source="folders", source=source_of(self.kind)
+            super().birth(),
+            processor=PROCESSOR,
+            kernels=KERNELS,
+            memory_bytes=4 << 30,
+            codecs=_codecs(),
+            precisions=TRAINABLE,
+            trains_classifier=True,
+            classes=CLASSES,
+            class_source="folders",
+            source=source_of(self.kind),
+            budget=str(self.board.own_budget_j),
+            budget_j_per_day=self.board.own_budget_j,
+            inferences_per_day=PICTURES_PER_DAY,
+            costs=self.board.costs(),
+            frame_mj=READING_MJ,
         )
+        if model is None:
+            return birth
+        birth = replace(birth, offered_budget=model.budget, offered_training_budget=model.training_budget)
         if not self._rated:
             return birth
-        answers = (
-            Answers(at, (at + off) % len(CLASSES), count)
-            for at in range(len(CLASSES))
-            for off, count in ((0, 9), (1, 1))
-        )
-        right = {Stage.ALONE: 70, Stage.FLEET: 90}
-        stages = tuple(StageResult(stage.value, count, 100, 10, len(CLASSES)) for stage, count in right.items())
+        score = _score_at(networks.DEFAULT_NETWORK.rungs[model.precision])
+        birth = replace(birth, score=encode_score(score), validation_accuracy=score.right / score.pictures)
         return replace(
-            birth, stages=stages, rated=self._rated, answers=tuple(answers), held_back=HeldBack.DAYS, groups=10
+            birth, stages=_STAGES, rated=self._rated, answers=_ANSWERS, held_back=HeldBack.DAYS, groups=_GROUPING.groups
         )
+
+
+@cache
+def _codecs() -> tuple[str, ...]:
+    """What a real agent lists, apart from work that needs real pictures."""
+    unable = turns.CAPABILITY, model_labelled.CAPABILITY
+    able = (each for each in abilities()["codecs"] if each not in unable)
+    return *able, KEEPS_BUDGET, ENDS_EARLY, REMEMBERS_FOLDS, BOOKED
