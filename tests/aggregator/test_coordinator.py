@@ -22,7 +22,7 @@ from support.inputs.bundles import small_bundle
 from support.servers.mqtt_client import eventually
 
 from aggregator.context import FleetContext
-from aggregator.coordinator import POLL_INTERVAL_S, PREFETCH_ABOVE, SEND_BATCH, Busy, Coordinator, is_disk_full
+from aggregator.coordinator import BATCH, POLL_INTERVAL_S, PREFETCH_ABOVE, SEND_BATCH, Busy, Coordinator, is_disk_full
 from aggregator.members import rollout
 from aggregator.members.stages import Plan
 from aggregator.mqtt.broker import BrokerUrl
@@ -79,6 +79,26 @@ def test_commands_run_in_order_and_return_results_and_errors(fleet: Fleet) -> No
     assert sorted(seen) == list(range(50))
     with pytest.raises(Busy, match="stopping"):
         coordinator.submit(lambda: None)
+
+
+def test_a_command_goes_ahead_of_queued_messages(fleet: Fleet) -> None:
+    handled: list[int] = []
+    inbox: Queue[Any] = Queue()
+    submitted = threading.Event()
+
+    def flood() -> None:
+        for number in range(10 * BATCH):
+            inbox.put(Received("x", b"", acknowledge=partial(handled.append, number)))
+        submitted.set()
+        eventually(lambda: coordinator.waiting > 10 * BATCH, "the next command is queued")
+
+    with coordinating(fleet, inbox) as coordinator:
+        flooding = threading.Thread(target=coordinator.submit, args=(flood,))
+        flooding.start()
+        submitted.wait()
+        assert coordinator.submit(lambda: len(handled)) == 0
+        flooding.join()
+        eventually(lambda: len(handled) == 10 * BATCH, "all messages")
 
 
 def test_devices_are_asked_to_run_a_newer_agent(fleet: Fleet) -> None:

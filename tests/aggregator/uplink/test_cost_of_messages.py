@@ -11,7 +11,8 @@ from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 
 from aggregator.budgets import training_budget
 from aggregator.storage.tables import Base, Device
-from protocol.wire.messages import Cost, EnergySource, Status, Telemetry
+from protocol.classifier.held_out import Score, encode_score
+from protocol.wire.messages import Answers, Cost, EnergySource, Status, Telemetry
 from protocol.wire.spending import BudgetUse, Spending
 
 pytestmark = pytest.mark.scenario
@@ -61,7 +62,15 @@ def messages(ladder: Ladder, turn: int) -> dict[str, Callable[[], object]]:
     costs = tuple(Cost(rung, mj, mj * (1 + turn / 20), EnergySource.MEASURED) for rung, mj in ENERGY_MJ.items())
     use = BudgetUse("1000 J a day", 5.0, 60.0 * turn, 100.0 * turn)
     telemetry = Telemetry("idle", "", 0.0, 0, 0, 0, 0.0, budget_use=use, account=Spending(60.0 * turn, pictures=turn))
+    rated = bytes.fromhex(ladder.released().held_out)
+
+    def send_score() -> None:
+        score = Score(100, 90 + turn, 25, 45.0)
+        device.say_birth(rated=rated, score=encode_score(score), answers=(Answers(0, 0, 100),))
+        assert ladder.released().scores["a"]["right"] == score.right
+
     return {
+        "a score": send_score,
         "the same birth": device.say_birth,
         "a new price": lambda: device.say_birth(costs=costs),
         "telemetry": lambda: device.send(TOPICS.device("a", "tele"), telemetry),
@@ -73,8 +82,8 @@ def messages(ladder: Ladder, turn: int) -> dict[str, Callable[[], object]]:
 @pytest.mark.parametrize("job", [{}, {"fleet_j_per_day": 5e6}, {"fleet_uplink_bytes": 8_000_000}])
 def test_a_message_costs_the_same_in_a_larger_fleet(open_fleet: Opener, job: dict) -> None:
     ladder = Ladder.of(open_fleet, {"W8A8": (96,), "W4A4": (92,), "W1A4": (80,)}, "", training_share=0.0, **job)
-    for name in "ab":
-        ladder.join_on_budget(name, 1000)
+    ladder.join_on_budget("a", 1000)
+    ladder.join_on_budget("b", 60)
     ladder.rest()
     for send in messages(ladder, 1).values():
         send()
