@@ -14,6 +14,7 @@ is away, so a presence lasts (1 − share) / share times as long as an absence. 
 and half leave it open and silent.
 """
 
+import io
 import json
 import random
 import selectors
@@ -133,6 +134,7 @@ class Crowd:
         )
         self._bases = Bases(plan.http, self._http)
         self._selector = selectors.DefaultSelector()
+        self._commands = io.FileIO(sys.stdin.fileno(), closefd=False)  # a buffer would hide lines from the selector
         self._ping_at_s = 0.0
         self._fetched_bytes = 0
         self._installing = list[tuple[Member, SummingAgent]]()
@@ -164,7 +166,7 @@ class Crowd:
         now_s = time.monotonic()
         for member in self.members:
             member.connects_at_s = now_s
-        self._selector.register(sys.stdin, selectors.EVENT_READ, None)
+        self._selector.register(self._commands, selectors.EVENT_READ, None)
         tick_at_s = report_at_s = now_s
         while self._serve(TICK_S / 2):
             now_s = time.monotonic()
@@ -180,7 +182,7 @@ class Crowd:
         for key, events in self._selector.select(timeout_s):
             member: Member | None = key.data
             if member is None:
-                if not self._run_command(sys.stdin.readline().strip()):
+                if not self._run_command(self._commands.readline().decode().strip()):
                     return False
             elif (
                 member.client is None
