@@ -138,6 +138,7 @@ def choose_next_rungs(context: JobContext) -> bool:
 def _choose_again(session: JobSession, job: Job, rows: Sequence[Device]) -> set[str]:
     least = {str(precision): job.min_per_precision for precision in job.precisions if job.min_per_precision}
     before = {row.id: _offered_with(row) for row in rows}
+    session.once(_known_ladders).clear()
     with _reporting_duration(job, rows):
         changed = apply(_on_ladder(session, job, rows, _Others(), least), job.rung_name) if rows else []
         session.flush()
@@ -287,7 +288,7 @@ def _on_ladder(
     """Choose among the rungs that devices may run. One that has none of the job's runs the top rung."""
     able = [row for row in rows if devices.knows_network(job, row) and devices.runnable(row, [TOP])]
     fixed = {row.id: rung for row in able if (rung := _fixed_rungs.in_force(job, row))}
-    ladder = Ladder.read(session, job, fixed.values())
+    ladder = _ladder(session, job, frozenset(fixed.values()))
     common = replace(_common(job, rows, others, least, ladder.expected), tie=0.0)
     places = {row.id: ladder.place_of(row, fixed.get(row.id)) for row in able}
     members = {row.id: _on_rungs(session, job, row, places[row.id], common) for row in able}
@@ -296,6 +297,18 @@ def _on_ladder(
         decision = _without_detour(decided[row.id], common, members[row.id], places[row.id], row, ladder)
         decided[row.id] = _completed(decision, common, members[row.id], places[row.id], row, ladder)
     return [(row, decided.get(row.id) or _describe_none(job, row, [TOP])) for row in rows]
+
+
+def _ladder(session: JobSession, job: Job, fixed: frozenset[Precision]) -> Ladder:
+    """Messages that share a session also share this. If their scores change it, all rungs are chosen again."""
+    known = session.once(_known_ladders)
+    if fixed not in known:
+        known[fixed] = Ladder.read(session, job, fixed)
+    return known[fixed]
+
+
+def _known_ladders(_: JobSession) -> dict[frozenset[Precision], Ladder]:
+    return {}
 
 
 def _on_rungs(session: JobSession, job: Job, row: Device, place: Place, common: Common) -> Member:

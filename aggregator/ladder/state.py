@@ -214,6 +214,8 @@ def _failures(view: FleetView) -> list[str]:
 
 
 def _trainers(view: FleetView, rung: str) -> Trainers:
+    if not view.context.job.fleet_j_per_day and training_team.has_enough_among_few(view, rung):
+        return Trainers(view.context.job.least)
     ready = view.once(training_team.eligible)
     team = training_team.current_team(view, rung)
     count = team.count

@@ -142,7 +142,7 @@ class PausedRound:
 
 @dataclass(frozen=True, slots=True)
 class Trainers:
-    """How many devices could train a rung now. `obstacle` says why one of the others cannot.
+    """How many devices could train a rung now, or that there are enough. `obstacle` says why one of the others cannot.
 
     If the fleet has an energy limit, a round would take `round_j` of the `fleet_left_j`.
     """

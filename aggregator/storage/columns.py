@@ -63,7 +63,7 @@ PROCESSOR: Final = _text(Device.birth["processor"])
 OWN_BUDGET: Final = _text(Device.birth["budget"])
 OWN_BUDGET_J_PER_DAY: Final = _amount(Device.birth["budget_j_per_day"])
 KEEPS_ITS_BUDGET: Final[Condition] = CODECS.contains(f'"{KEEPS_BUDGET}"')
-LACKS_ENERGY: Final[Condition] = Device.birth["lacks_energy"].as_boolean()
+LACKS_ENERGY: Final[Condition] = Device.lacks_energy.expression
 GROUPS: Final = _count(Device.birth["groups"])
 _HAS_OWN_BUDGET: Final = (OWN_BUDGET_J_PER_DAY > 0) & (OWN_BUDGET_J_PER_DAY < MAINS_J_PER_DAY)
 HAS_BUDGET: Final[Condition] = (Device.budget != MAINS) & ((Device.budget != "") | _HAS_OWN_BUDGET)
@@ -73,7 +73,7 @@ HAS_BUDGET: Final[Condition] = (Device.budget != MAINS) & ((Device.budget != "")
 HAS_BATTERY: Final[Condition] = Device.telemetry["has_battery"].as_boolean()
 TASK: Final = _text(Device.telemetry["task"])
 NOTE: Final = _text(Device.telemetry["note"])
-HAS_PUT_OFF: Final[Condition] = Device.telemetry["has_put_off"].as_boolean()
+HAS_PUT_OFF: Final[Condition] = Device.has_put_off.expression
 ERROR: Final = _text(Device.telemetry["error"])
 ERROR_AT: Final[ColumnElement[float]] = func.coalesce(Device.telemetry["error_at"].as_float(), 0.0)
 MOVED_AT: Final[ColumnElement[float | None]] = Device.telemetry["moved_at"].as_float()
@@ -95,7 +95,7 @@ HAS_LARGE_LOSS: Final[ColumnElement[bool | None]] = Device.decision["has_large_l
 WHY: Final[Lists] = Device.decision["why"].as_json()
 NEEDS: Final[Lists] = Device.decision["needs"].as_json()
 BARRED: Final[Lists] = Device.decision["barred"].as_json()
-WANTS: Final = _text(Device.decision["wants"])
+WANTS: Final[Text] = Device.wants.expression
 CHOSEN_MOST_PER_DAY: Final = _count(Device.decision["most_per_day"])
 CHOSEN_BACKEND: Final = _text(Device.decision["backend"])
 

@@ -29,16 +29,24 @@ def members(session: JobSession) -> dict[str, BudgetedDevice]:
 
 
 def without_energy(session: JobSession) -> set[str]:
-    return {name for name, each in members(session).items() if each.lacks_energy}
+    return stored_devices.without_energy(session)
 
 
-def bystanders(session: JobSession, rung: str) -> set[str]:
-    return {name for name, each in members(session).items() if rung not in each.rungs}
+def _members_among(session: JobSession, names: Collection[str]) -> list[BudgetedDevice]:
+    """In a large fleet, it is far cheaper to look up a few than to read all `members`."""
+    if not names:
+        return []
+    found = stored_devices.on_budget(session, frozenset(names)) if len(names) <= devices.PORTION else members(session)
+    return [found[name] for name in names if name in found]
+
+
+def bystanders(session: JobSession, rung: str, among: Collection[str] | None = None) -> set[str]:
+    rows = members(session).values() if among is None else _members_among(session, among)
+    return {each.name for each in rows if rung not in each.rungs}
 
 
 def _keeping(session: JobSession, names: Collection[str]) -> list[BudgetedDevice]:
-    found = members(session)
-    return [found[name] for name in names if name in found and found[name].keeps_budget]
+    return [each for each in _members_among(session, names) if each.keeps_budget]
 
 
 def _target(session: JobSession, model: Model) -> Target:
@@ -98,7 +106,7 @@ def spared_sums(session: JobSession, model: Model, due: set[str]) -> set[str]:
     The top rung needs all pictures, since other models are compared with it. Stored sums are always renewed, or deleted
     pictures would stay. Each aggregator uses only the tolerance of its own devices, and offline devices use it first.
     """
-    candidates = set() if model.is_top else due & bystanders(session, model.rung)
+    candidates = set() if model.is_top else bystanders(session, model.rung, due)
     summed = stored_sums.summed_devices(session, model.backbone) if candidates else set()
     candidates -= summed
     if not candidates:
@@ -146,7 +154,7 @@ def spared_scores(session: JobSession, context: JobContext, model: Model, able: 
     Each rung is compared with the top rung on the same devices. So only devices without a budget, which measure all
     rungs, can stand in there.
     """
-    candidates = able & bystanders(session, model.rung)
+    candidates = bystanders(session, model.rung, able)
     others = able - (members(session).keys() if model.is_top else candidates)
     if not (candidates and others):
         return set()

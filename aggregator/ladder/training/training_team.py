@@ -28,6 +28,8 @@ from protocol.model.precision import Precision
 from protocol.model.rungs import network_of, parse_rung, precision_of
 from protocol.wire.tasks import ENDS_EARLY, SHARED
 
+_FEW: Final = 32
+
 log = logging.getLogger("bitfleet.aggregator")
 
 
@@ -230,8 +232,18 @@ def why_unable(job: Job, device: Device, rung: str, *, centres: bool | None = No
 
 def eligible(view: FleetView) -> list[Device]:
     """Return the eligible devices. A fleet that has more than a round can merge draws others for each round."""
+    return view.first(MAX_UPDATES, view.once(_drawn))
+
+
+def _drawn(view: FleetView) -> list[str]:
     names = sorted(view.names_there)
-    return view.first(MAX_UPDATES, random.Random(view.number).sample(names, min(len(names), MAX_UPDATES)))
+    return random.Random(view.number).sample(names, min(len(names), MAX_UPDATES))
+
+
+def has_enough_among_few(view: FleetView, rung: str) -> bool:
+    """Whether a large fleet is known to have enough trainers, without choosing its whole team."""
+    drawn = view.once(_drawn)
+    return len(drawn) > _FEW and team(view, view.first(_FEW, drawn), rung).count >= view.context.job.least
 
 
 def team(view: FleetView, ready: Sequence[Device], rung: str) -> Team:

@@ -14,6 +14,7 @@ from protocol.wire.messages import Status
 
 _IS_ONLINE: Final = Device.status == Status.ONLINE.value
 _IS_OFFLINE: Final = Device.status == Status.OFFLINE.value
+_LACKS_ENERGY: Final = _IS_ONLINE & (Device.lacks_energy | Device.has_put_off)
 IS_MEMBER: Final = ~Device.revoked & (Device.job == OWN_JOB)
 
 
@@ -128,22 +129,29 @@ def rungs_being_installed() -> Select[str]:
     return rows.where((columns.WANTS == "") | runs_another).distinct()
 
 
-def on_budget(session: JobSession) -> dict[str, BudgetedDevice]:
+def on_budget(session: JobSession, among: frozenset[str] | None = None) -> dict[str, BudgetedDevice]:
     """Return the members that have a budget and pictures, by name."""
     return {
         name: BudgetedDevice(name, {runs, *wants.split()}, pictures or 0, joined_at, bool(keeps), bool(lacks))
-        for name, runs, wants, pictures, joined_at, keeps, lacks in _on_budget(session)
+        for name, runs, wants, pictures, joined_at, keeps, lacks in _on_budget(session, among)
     }
 
 
 @as_rows
-def _on_budget() -> Select[str, str, str, int | None, float, bool, bool]:
+def _on_budget(among: frozenset[str] | None) -> Select[str, str, str, int | None, float, bool, bool]:
     keeps_budget = columns.KEEPS_ITS_BUDGET
-    lacks_energy = _IS_ONLINE & (columns.LACKS_ENERGY | columns.HAS_PUT_OFF)
     rows = select(
-        Device.id, Device.precision, columns.WANTS, columns.SAMPLES, Device.joined_at, keeps_budget, lacks_energy
+        Device.id, Device.precision, columns.WANTS, columns.SAMPLES, Device.joined_at, keeps_budget, _LACKS_ENERGY
     )
+    if among is not None:
+        rows = rows.where(Device.id.in_(among))
     return rows.where(IS_MEMBER, columns.HAS_BUDGET, columns.HAS_SAMPLES)
+
+
+@as_set
+def without_energy() -> Select[str]:
+    """Name those of `on_budget` that are online and lack energy."""
+    return select(Device.id).where(IS_MEMBER, _LACKS_ENERGY, columns.HAS_BUDGET, columns.HAS_SAMPLES)
 
 
 def not_keeping_budget(session: JobSession, names: Collection[str]) -> Sequence[Device]:

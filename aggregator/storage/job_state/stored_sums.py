@@ -11,7 +11,7 @@ from aggregator.storage import columns
 from aggregator.storage.job_state.stored_devices import IS_MEMBER, has_capability
 from aggregator.storage.queries import OWN_JOB, as_dict, as_list, as_rows, as_set, once_per_reading
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import MASKED, Device, DeviceSums, Round, Update
+from aggregator.storage.tables import IS_OUTLIER, MASKED, Device, DeviceSums, Round, Update
 from protocol.wire.messages import Status
 
 Labels = dict[str, int]
@@ -134,12 +134,12 @@ def summed_devices(backbone: str) -> Select[str]:
 
 @as_set
 def distrusted_devices() -> Select[str]:
-    return select(DeviceSums.device).where(DeviceSums.doubt != "", DeviceSums.leaf == "")
+    return select(DeviceSums.device).where(IS_OUTLIER, DeviceSums.leaf == "")
 
 
 @as_list
 def held_back_sums() -> Select[DeviceSums]:
-    return select(DeviceSums).where(DeviceSums.doubt != "")
+    return select(DeviceSums).where(IS_OUTLIER)
 
 
 @as_list

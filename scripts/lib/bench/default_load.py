@@ -32,8 +32,8 @@ from bench.harness import console, scratch
 FOUNDERS: Final = 30
 """Devices of each aggregator that send their own sums, and make the rungs."""
 LABEL_S: Final = 15.0
-TRAINING_S: Final = 80.0
-"""The longest that a device trains in a round. Four such rounds outlast the time between versions."""
+TRAINING_S: Final = 30.0
+"""The longest that a device trains in a round. A run of such rounds outlasts the time between versions."""
 IDLE_S: Final = 60.0
 """Includes two checks of the fleet's health, and several reports of a leaf."""
 QUIET_S: Final = 3.0

@@ -10,7 +10,7 @@ from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 
 from aggregator.budgets import training_budget
-from aggregator.storage.tables import Base, Device
+from aggregator.storage.tables import Base, Device, DeviceSums
 from protocol.classifier.held_out import Score, encode_score
 from protocol.wire.messages import Answers, Cost, EnergySource, Status, Telemetry
 from protocol.wire.spending import BudgetUse, Spending
@@ -23,11 +23,13 @@ STEPS_IN_AN_INDEX = 30
 
 
 def grow(ladder: Ladder, first: int, last: int) -> None:
-    """Add copies of device `b`, each with a training budget."""
+    """Add copies of device `b`, each with its sums and a training budget."""
     with ladder.fleet.context.store.transaction() as session:
         row = dict(session.execute(select(Device.__table__).where(Device.id == "b")).mappings().one())
         copies = [row | {"id": f"z{number}", "public_key": secrets.token_bytes()} for number in range(first, last)]
         session.execute(insert(Device.__table__), copies)
+        for sums in session.execute(select(DeviceSums.__table__).where(DeviceSums.device == "b")).mappings().all():
+            session.execute(insert(DeviceSums.__table__), [dict(sums) | {"device": each["id"]} for each in copies])
         for each in copies:
             training_budget.set_limit(session, each["id"], 500.0)
 
