@@ -87,6 +87,8 @@ def _waiting_reason(decision: Decision, member: Member) -> Reason | None:
         return Reason(Code.AWAITS_CLOSER, closer)
     if awaited:
         return Reason(Code.NOT_OFFERED, awaited.precision, detail=awaited.objection)
+    if _is_too_large(member, decision.option):
+        return None  # its size is no guess, and the device may never get to time it
     unmade = [each.precision for each in choice.barred if each.is_pending]
     is_guess = unmade and not member.latency_ms and member.limits.broken(decision.option.needs)
     return Reason(Code.UNTIMED, unmade[0]) if is_guess else None
