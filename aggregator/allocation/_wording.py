@@ -53,7 +53,7 @@ _SENTENCES: Final[Mapping[Code, str]] = {
     Code.AWAITS_FIXED: "an operator has fixed {rung}, which is being prepared",
     Code.FLEET_NEEDS: "the fleet needs {count:,} or more devices at this precision (min_per_precision)",
     Code.FLEET_PREFERS_OTHERS: "{rung} fits too, but other devices gain more from the fleet's budget",
-    Code.FLEET_EXCEEDED: "nothing fits {limit}, since its devices need at least {needed}",
+    Code.FLEET_EXCEEDED: "the fleet's limit leaves {allowed}, but its devices need at least {needed}",
 }
 _WITHOUT_FIGURES: Final[Mapping[Code, str]] = {
     Code.BEST: "the most accurate model, since it has no energy budget (mains power)",
@@ -75,6 +75,7 @@ def describe(reason: Reason, named: RungNamer = str) -> str:
     return _SENTENCES[reason.code].format(
         rung=reason.rung and named(reason.rung),
         limit=f"{name} of {allowed} {unit}",
+        allowed=f"{allowed} {unit}",
         needed=f"a predicted {needed}" if reason.is_predicted else needed,
         count=reason.count,
         detail=reason.detail,
@@ -116,7 +117,7 @@ def basis(planned: Day, used: Day | None, used_s: float) -> str:
     source = "measured for the network" if planned.network.source is Source.MEASURED else "modelled"
     plan = f"Energy is {source}, for {planned.pictures:,.0f} pictures a day; ~ marks a prediction."
     if used is None:
-        return f"{plan} Use appears once the device has reported enough at this budget and rung."
+        return f"{plan} Its use is not known yet."
     return f"{plan} Use is from the last {span(used_s)}, at {used.pictures:,.0f} pictures a day."
 
 

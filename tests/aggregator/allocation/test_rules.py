@@ -214,7 +214,7 @@ def test_an_infeasible_fleet_limit_is_reported_with_the_amount_needed() -> None:
     decisions = Program().choose(replace(COMMON, j_per_day=100.0), [member(None, "a"), member(None, "b")])
     assert names(decisions) == ["W1A8", "W1A8"]
     assert not any(decision.feasible for decision in decisions)
-    expectation = "nothing fits the fleet's limit of 100 J a day, since its devices need at least 150"
+    expectation = "the fleet's limit leaves 100 J a day, but its devices need at least 150"
     assert all(decision.reason.startswith(expectation) for decision in decisions)
 
 

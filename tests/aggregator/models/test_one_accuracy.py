@@ -34,6 +34,12 @@ TOP, LOWER = "W8A8", "W8A8@24"
 NAMES = {TOP: "W8A8@32", LOWER: LOWER}
 DEVICES = ("attic", "cellar", "porch")
 MOST_WORDS = 90
+TABLE_HEADS = ("J a day  ", "rung  ")
+
+
+def words_outside_tables(output: str) -> list[str]:
+    prose = [paragraph for paragraph in output.split("\n\n") if not paragraph.startswith(TABLE_HEADS)]
+    return " ".join(prose).split()
 
 
 class Fleet:
@@ -169,7 +175,7 @@ def test_all_surfaces_agree_through_fine_tuning_a_move_and_test_pictures(fleet: 
     assert "left out of the last fine-tuning of W8A8@32, because its budget" in run_command(http, "explain", "cellar")
     assert "W8A8@32 was fine-tuned without the pictures of cellar." in run_command(http, "status")
     for command in (["status"], ["explain", "attic"], ["explain", "cellar"]):
-        assert len(run_command(http, *command).split()) <= MOST_WORDS
+        assert len(words_outside_tables(run_command(http, *command))) <= MOST_WORDS
 
     fleet.context.job = replace(fleet.context.job, training_share=0.0)
     fleet_commands.set_budget(fleet.context.fleet, "cellar", 60)

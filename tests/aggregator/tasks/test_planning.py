@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.fleets.api_contexts import api_context_of, client_of, run_command
 from support.fleets.fleet import COSTS, JOB, STRAIGHT, Fleet, Opener
 
 from aggregator.context import HoldOut
@@ -131,7 +132,8 @@ def test_a_device_above_its_latency_limit_gets_another_precision(fleet: Fleet) -
     (a,) = fleet.connected("a")
     a.say_birth(max_latency_ms=20.0, costs=(slow,))
     device = fleet.device("a")
-    assert (device.precision, device.reason) == ("W4A8", "W8A8 takes 31 ms, its limit is 20")
+    assert device.precision == "W4A8"
+    assert device.reason == "the most accurate model within its latency limit of 20 ms, while W8A8 needs 31"
     a.say_birth(max_latency_ms=0.0)
     assert fleet.device("a").precision == "W8A8"
 
@@ -149,7 +151,8 @@ def test_a_measurement_ten_times_off_its_history_is_flagged_until_the_device_rej
     assert device.decision["doubts"] == [
         "W8A8 at 40 mJ is 10 times more than the 4 mJ it measured before: ignored as implausible"
     ]
-    assert device.reason.endswith(device.decision["doubts"][0])
+    with client_of(api_context_of(fleet)) as http:
+        assert device.decision["doubts"][0] in run_command(http, "explain", "a")
     token = joining.create_token(fleet.shared, uses=1, ttl_s=60.0)
     signature = a.key.sign(join_bytes("a", token))
     joining.join(fleet.shared, device="a", public_key=a.key.public.raw, token=token, signature=signature)
@@ -212,7 +215,7 @@ def test_a_later_device_gets_what_is_left_of_the_fleets_limit(open_fleet: Opener
     assert "gain more from the fleet's budget" in fleet.device("b").reason
     fleet.connected("c")
     assert fleet.device("c").decision["feasible"] is False
-    assert "of the fleet" in fleet.device("c").reason
+    assert fleet.device("c").reason == "the fleet's limit leaves 0.072 J a day, but its devices need at least 8"
 
 
 def test_devices_get_the_precisions_that_the_fleet_wants_and_keep_them(open_fleet: Opener) -> None:
@@ -224,7 +227,7 @@ def test_devices_get_the_precisions_that_the_fleet_wants_and_keep_them(open_flee
         device.say_birth(costs=(Cost(chosen[device.name], 5.0, 1.0, EnergySource.MODELLED),))
     assert {name: fleet.device(name).precision for name in "abcde"} == chosen
     wanted = [fleet.device(name).reason for name in "bcd"]
-    assert all("wants 1 or more at W" in reason for reason in wanted)
+    assert set(wanted) == {"the fleet needs 1 or more devices at this precision (min_per_precision)"}
 
 
 def test_ratings_of_exports_decide_between_precisions(open_fleet: Opener) -> None:

@@ -177,7 +177,7 @@ def test_a_device_that_starts_on_a_lower_rung_climbs_once_its_accelerator_has_tr
             costs = {"costs": birth.costs} if rung == "W8A8" else {}  # until then, the CPU is known to be too slow
             ladder.fleet.devices["a"].say_birth(backends=birth.backends, backend="", **costs)
             ladder.rest()
-            assert ("it tries W8A8@8 on openvino" in ladder.fleet.device("a").reason) == (rung == "W4A4")
+            assert ("it tries this model on openvino" in ladder.fleet.device("a").reason) == (rung == "W4A4")
     assert (ladder.runs("a"), ladder.models["a"][-1].backend.partition(":")[0]) == ("W8A8", "openvino")
 
 
