@@ -100,7 +100,11 @@ ROWS: dict[str, list[Panel]] = {
             {"{{step}}": "histogram_quantile(0.9, sum by (step, le) (rate(bitfleet_step_seconds_bucket[1h])))"},
             "s",
         ),
-        Panel("Coordinator", {"lag": "bitfleet_coordinator_lag_seconds"}, "s"),
+        Panel(
+            "Coordinator",
+            {"lag": "bitfleet_coordinator_lag_seconds", "longest turn": "bitfleet_coordinator_longest_turn_seconds"},
+            "s",
+        ),
         Panel("Waiting", {"events": "bitfleet_coordinator_queue_length", "messages": "bitfleet_outbox_messages"}),
         Panel("Memory", {"resident": "process_resident_memory_bytes"}, "bytes"),
         Panel(
