@@ -55,6 +55,8 @@ static const struct field BACKEND_FIELDS[] = {
     {0}, {TEXT_TO(16)}, {TEXT_TO(24)}, {INTEGER_IN(1, 4096)}, {NUMBER_TO(1e9), LATER}, {ENERGY, LATER},
     {ONE_OF(SOURCES), LATER, .preset = "modelled"}, {NUMBER_TO(1), LATER}, {TEXT_TO(220), LATER}, {A_FLAG, LATER}, {0}};
 static const struct field BACKEND = {.kind = MAP, .of = BACKEND_FIELDS};
+static const struct field FRAME_COST_FIELDS[] = {{0}, {INTEGER_IN(1, POWER(16))}, {ENERGY}, {0}};
+static const struct field FRAME_COST = {.kind = MAP, .of = FRAME_COST_FIELDS};
 
 /* A field's index is its key. */
 static const struct field STATE_FIELDS[] = {{0}, {ONE_OF(STATUSES)}, {COUNT}, {0}};
@@ -111,6 +113,7 @@ static const struct field BIRTH_FIELDS[] = {
     [BIRTH_SCORE] = {BYTES_TO(64), LATER},
     [BIRTH_VALIDATION_ACCURACY] = {NUMBER_TO(1), LATER},
     [BIRTH_IDLE_W] = {NUMBER_TO(1000), LATER},
+    [BIRTH_FRAME_COSTS] = {LIST_TO(16, &FRAME_COST), LATER},
     {0},
 };
 static const struct field SPENDING_FIELDS[] = {
@@ -122,7 +125,7 @@ static const struct field TELEMETRY_FIELDS[] = {
     {0},     {TEXT_TO(24)},   {TEXT_TO(32)},         {NUMBER_TO(1)},        {COUNT},          {COUNT},
     {ROUND}, {NUMBER_TO(1e9)}, {TEXT_TO(400), LATER}, {TEXT_TO(400), LATER}, {SECONDS, LATER}, {COUNT, LATER},
     {.kind = MAP, .of = SPENDING_FIELDS, LATER}, {A_FLAG, LATER}, {INTEGER_IN(0, 100), LATER}, {A_FLAG, LATER},
-    {.kind = MAP, .of = BUDGET_USE_FIELDS, LATER}, {0}};
+    {.kind = MAP, .of = BUDGET_USE_FIELDS, LATER}, {COUNT, LATER}, {COUNT, LATER}, {0}};
 static const struct field SERVER_STATE_FIELDS[] = {{0}, {A_FLAG}, {TEXT_TO(64)}, {SECONDS, LATER}, {0}};
 static const struct field ROUND_STATE_FIELDS[] = {{0}, {ROUND}, {TEXT_TO(16)}, {ROUND}, {TEXT_TO(64), LATER}, {0}};
 static const struct field OFFER_FIELDS[] = {

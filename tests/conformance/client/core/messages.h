@@ -1,8 +1,8 @@
-/* The message definitions: tests/conformance/v1/tables/messages-22.json as data (BF-015). */
+/* The message definitions: tests/conformance/v1/tables/messages-30.json as data (BF-015). */
 #pragma once
 #include "msgpack.h"
 
-enum { KEYS = 53 }; /* one more than the largest key */
+enum { KEYS = 54 }; /* one more than the largest key */
 
 /* A field's value. A list holds its packed items, with their number in `integer`. An enumeration holds its word, with
  * that word's index in `integer`. */
@@ -97,7 +97,8 @@ enum {
     BIRTH_STAGES,
     BIRTH_SCORE,
     BIRTH_VALIDATION_ACCURACY,
-    BIRTH_IDLE_W
+    BIRTH_IDLE_W,
+    BIRTH_FRAME_COSTS
 };
 enum { SERVER_STATE_ONLINE = 1, SERVER_STATE_FLEET, SERVER_STATE_TELEMETRY_S };
 enum {
