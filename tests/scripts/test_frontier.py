@@ -20,7 +20,9 @@ def test_the_lead_is_taken_wherever_either_side_gains_a_model() -> None:
 def test_the_chart_has_the_accuracies_of_the_learning_benchmark() -> None:
     (drawn,) = (each for each in read(RECORDS / "frontier.json") if each.name == "our ResNet18.W8A8.accuracy")
     sets = list(by_set_in(drawn))
-    fleets = recorded_accuracies(sorted(RECORDS.glob("rung-*.json")), sets)
     chart = recorded_accuracies([RECORDS / "frontier.json"], sets)
+    rungs = {point.partition(".")[2] for point in chart if point.startswith("our ResNet18")}
+    assert rungs == {"W8A8", "W8A8@160", "W4A4@128", "W4A4@96", "W1A4@96"}, "the page names these"
+    fleets = recorded_accuracies([RECORDS / f"rung-{rung}.json" for rung in sorted(rungs)], sets)
     assert {"our ResNet18.W8A8", "our ResNet18, fine-tuned.W4A4@96"} <= fleets.keys()
     assert {point: chart[point] for point in fleets} == fleets
