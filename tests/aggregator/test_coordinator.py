@@ -252,9 +252,9 @@ def test_no_failing_call_ends_the_coordinator(fleet: Fleet, monkeypatch: pytest.
                 for number in range(PREFETCH_ABOVE + 1):
                     inbox.put(Received("x", b"", acknowledge=partial(acknowledged.append, number)))
                 inbox.put(Sent(1, Client(CallbackAPIVersion.VERSION2)))
-                coordinator.submit(device.connect)
+                eventually(lambda: len(acknowledged) == PREFETCH_ABOVE + 1, f"acknowledgements despite {call}")
+                coordinator.submit(device.connect)  # only now: as a command, it would overtake the new connection
                 eventually(failed.is_set, f"the failure of {call}")
-                eventually(lambda: len(acknowledged) == PREFETCH_ABOVE + 1, f"acknowledgements after that of {call}")
                 acknowledged.clear()
         eventually(lambda: fleet.state() == "offered", "the round")
 

@@ -15,7 +15,7 @@ import psutil
 import pytest
 from bitfleet import load
 from bitfleet.demo import cli
-from bitfleet.demo.ladder_fleet import Ladder, LadderFleet
+from bitfleet.demo.ladder_fleet import INFERENCES_PER_DAY, Ladder, LadderFleet, reading_j
 from bitfleet.demo.photo_demo import described
 from bitfleet.local.photo_fleet import need_of
 from bitfleet.samples import handwritten
@@ -152,14 +152,17 @@ def test_a_fleet_of_one_learns_photographs_as_it_would_alone(tmp_path: Path) -> 
 @pytest.mark.slow
 def test_the_demo_waits_for_a_device_that_returns_to_an_older_rung(tmp_path: Path) -> None:
     with LadderFleet(tmp_path, lambda *_: None, Ladder(96, {"W4A4@32": 0.5}), 1, "embedded") as fleet:
-        agent = psutil.Process(fleet.join("pi", {kind: photographs(kind) for kind in SUBJECTS}).pid)
+        pictures = {kind: photographs(kind) for kind in SUBJECTS}
+        # With few inferences, most of a day is the idle agent's, and no rung saves enough of it.
+        agent = psutil.Process(fleet.join("pi", pictures, inferences_per_day=INFERENCES_PER_DAY).pid)
 
         def device() -> dict:
             return fleet.api.get("/api/v1/devices/pi")
 
         fleet.change(training_share=0.0, min_per_precision=0)
         fleet.wait(lambda: device()["model_version"], "the device has a model")
-        fleet.set_budget("pi", 0.5 * need_of(device()).j_per_day)
+        fleet.wait(lambda: need_of(device()).source != "predicted" and reading_j(device()), "it has timed the model")
+        fleet.set_budget("pi", reading_j(device(), "W4A4@32") + 0.5 * need_of(device()).j_per_day)
         fleet.wait(lambda: device()["precision"] != "W8A8", "a lower rung is chosen")
         lower = fleet.on_their_rungs()["pi"]
         agent.suspend()

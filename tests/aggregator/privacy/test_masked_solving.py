@@ -321,6 +321,7 @@ def test_settings_that_conflict_with_helpers_are_rejected(changes: dict, why: st
         replace(MASKED, **changes)
 
 
+@pytest.mark.scenario
 def test_a_class_that_returns_during_a_round_is_learned_in_the_next(fleet: Fleet) -> None:
     masked_round(fleet)
     has(fleet.devices["d"], ant=range(30, 40))

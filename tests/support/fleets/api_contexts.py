@@ -26,6 +26,7 @@ BODIES = {
     "rename": {"name": "Küche"},
     "set_budget": {"joules_per_day": 5.0},
     "set_training_budget": {"joules_per_day": 5.0},
+    "set_rung": {"rung": None},
     "shut_out": {"reason": "it lies"},
     "change_devices": {"devices": ["ghost"], "change": {"action": "release"}},
     "revoke_devices": {"devices": ["ghost"]},

@@ -56,6 +56,11 @@ LATER_COLUMNS = (
     "models.inputs",
     "models.accuracies",
     "tasks.source",
+    "devices.fixed_rung",
+    "devices.planned_work_j",
+    "devices.lacks_energy",
+    "devices.has_put_off",
+    "devices.wants",
 )
 LATER_INDEXES = (
     "updates_device_received_at",
@@ -77,6 +82,10 @@ LATER_INDEXES = (
     "models_rated",
     "models_rung",
     "exports_version",
+    "devices_fixed_rungs",
+    "devices_plans",
+    "devices_wants",
+    "devices_energy",
 )
 
 
