@@ -8,7 +8,7 @@ source scripts/lib/environment.sh
 case $name in
 budget) environment bench,dev ;; # with the tests' cameras and fleets
 inference | pictures | training) environment bench ;;
-camera | chaos | cluster | histories | page | versions) environment dev ;;
+camera | chaos | cluster | histories | load | page | versions) environment dev ;;
 flower | merge | private)
     environment demo
     flower
