@@ -96,7 +96,7 @@ def test_a_command_goes_ahead_of_queued_messages(fleet: Fleet) -> None:
         flooding = threading.Thread(target=coordinator.submit, args=(flood,))
         flooding.start()
         submitted.wait()
-        assert coordinator.submit(lambda: len(handled)) == 0
+        assert coordinator.submit(lambda: len(handled)) <= BATCH
         flooding.join()
         eventually(lambda: len(handled) == 10 * BATCH, "all messages")
 

@@ -19,6 +19,7 @@ from bitfleet.demo.ladder_fleet import INFERENCES_PER_DAY, Ladder, LadderFleet, 
 from bitfleet.demo.photo_demo import described
 from bitfleet.local.photo_fleet import need_of
 from bitfleet.samples import handwritten
+from support.commands.documents import blocks, pattern_of
 from support.inputs.foreign_networks import replace_default_network
 from support.inputs.photographs import SUBJECTS, photographs
 
@@ -106,6 +107,8 @@ def test_three_devices_gain_from_the_fleet_within_their_budgets(tmp_path: Path) 
     assert re.findall(r"gets a budget of ([\d,]+)", done.stdout) == ["75,000", "32,000"]
     assert done.stdout.count("merged updates from device-0 (8-bit), device-1 (4-bit), device-2 (1-bit)") == 2
     assert "step 4 of 5: fine-tuning" in done.stdout
+    for line in next(blocks("README.md", "text")).text.splitlines():
+        assert re.search(pattern_of(line), done.stdout), line
     assert set(re.findall(r" (W8A8[@\d]*)", done.stdout)) == {"W8A8@96"}
     for each in devices:
         assert each["percent_alone"] + 5 < each["percent_before"] < 97

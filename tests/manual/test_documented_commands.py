@@ -33,9 +33,12 @@ from protocol.model.precision import Precision
 
 pytestmark = pytest.mark.timeout(600)
 
+README = "README.md"
+"""test_readme_commands.py follows this page."""
 FIRST_FLEET = "docs/tutorials/first-fleet.md"
 FIRST_BOARD = "docs/tutorials/raspberry-pi.md"
 """tests/journeys/test_installed_board.py follows this page."""
+HAVE_OWN_TESTS = {README, FIRST_FLEET, FIRST_BOARD}
 EXAMPLE = "example.py"
 """The file for a Python block without a title."""
 
@@ -199,14 +202,14 @@ def test_the_first_fleet_starts_in_an_empty_home(tmp_path: Path) -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("page", [page for page in PAGES if commands(page) and page not in {FIRST_FLEET, FIRST_BOARD}])
+@pytest.mark.parametrize("page", [page for page in PAGES if commands(page) and page not in HAVE_OWN_TESTS])
 @pytest.mark.slow
 def test_the_commands_of_a_page_run(page: str, fleet: Path, tmp_path: Path) -> None:
     home, text = tmp_path / "home", "".join(block.text for block in blocks(page))
     if any(command.startswith("curl ") for command in commands(page)):
         needs("curl")
     move_in(home, fleet)
-    if "https://10.0.0.2" in text:  # the page joins a new device, instead of using the README's `kitchen`
+    if "https://10.0.0.2" in text:  # the page joins a new device, instead of using the fixture's `kitchen`
         shutil.rmtree(home / ".local/state/bitfleet-edge")
     with ExitStack() as stack:
         has_database = any("postgresql" in command for command in commands(page))

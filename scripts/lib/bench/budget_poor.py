@@ -1,4 +1,4 @@
-"""Times a fine-tuning of ResNet18 by two real devices on mains power, without and with a third on the README's budget.
+"""Times a fine-tuning of ResNet18 by two real devices on mains power, without and with a third on a small budget.
 
 The time runs from the first round of training until the result has been validated, which needs the poor device too.
 """
@@ -11,7 +11,7 @@ from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs
 from bitfleet.machine.evidence import Figure, at_most, measured
 
 from aggregator.policy.reasons import Why
-from bench.budget_rungs import JOB, QUICK, README_J, pictures_by_device
+from bench.budget_rungs import JOB, QUICK, SMALL_BUDGET_J, pictures_by_device
 from bench.harness import console, scratch
 
 POOR: Final = "attic"
@@ -41,7 +41,9 @@ def _fine_tune(job: Json, pictures: Mapping[str, Photographs]) -> Run:
     job = job | {"gather_s": 0, "min_devices": len(pictures)}
     with console.status("") as status, PhotoFleet(folder, status.update, job) as fleet:
         for name, own in pictures.items():
-            fleet.join(name, own, meter="none", trainer_threads=1, budget_j_per_day=README_J if name == POOR else 0)
+            fleet.join(
+                name, own, meter="none", trainer_threads=1, budget_j_per_day=SMALL_BUDGET_J if name == POOR else 0
+            )
         fleet.wait(lambda: is_fine_tuned(fleet, "W8A8"), "the fine-tuned model is validated")
         rounds = fleet.api.every("/api/v1/rounds")
         updates = fleet.api.every("/api/v1/updates")

@@ -1,6 +1,6 @@
 """Checks that budgets lead three real devices to 8, 4 and 1 bits, and that each ends within its budget.
 
-The fleet has ResNet18's default ladder, and no device has a training budget or mains power. `attic` gets the README's
+The fleet has ResNet18's default ladder, and no device has a training budget or mains power. `attic` gets a small
 budget. `door` and `yard` plan for a picture a second: `door` follows the advice for a budget that is too small, and
 that of `yard` is lowered until it runs one bit. The run ends when the fleet is at rest, or has to save up energy.
 """
@@ -18,7 +18,7 @@ from bench.harness import console, scratch
 from protocol.model.rungs import parse_rung
 
 NAMES: Final = ("attic", "door", "yard")
-README_J: Final = 3000
+SMALL_BUDGET_J: Final = 3000
 PICTURES: Final = 33
 """A device has at least this many."""
 INFERENCES: Final = {"attic": 1000, "door": 86_400, "yard": 86_400}
@@ -35,7 +35,7 @@ def figures(*, quick: bool, sites: Sequence[Path] | None = None) -> Iterator[Fig
             fleet.join(name, pictures, meter="none", inferences_per_day=INFERENCES[name])
         fleet.wait(lambda: all(runs_its_rung(fleet, name) for name in NAMES), "all have timed the top rung")
         advised_j = [_try_budget(fleet, "door", tried_j)["needs_j_per_day"] for tried_j in (0, 100, 1000, 1500)]
-        set_budget(fleet, "attic", README_J)
+        set_budget(fleet, "attic", SMALL_BUDGET_J)
         set_budget(fleet, "door", advised_j[0])
         set_budget(fleet, "yard", advised_j[0])
         fleet.wait(lambda: _all_fit(fleet), "the advised budgets are met")

@@ -29,7 +29,7 @@ from protocol.model.rungs import parse_rung, precision_of
 TEMPLATES: Final = Path(__file__).with_name("benchmark_pages")
 RECORDS: Final = MANUAL / "results" / "bench"
 PARTS: Final = {
-    ROOT / "README.md": ("headline", "beside-flower", "fleet-gain"),
+    ROOT / "README.md": ("headline",),
     MANUAL / "development" / "kernels.md": ("inference-speed", "mobilenet-speed", "around-the-network"),
 }
 """The templates that fill a part of another page."""

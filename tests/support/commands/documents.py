@@ -41,6 +41,13 @@ def commands(page: str) -> list[str]:
     return [command for block in blocks(page, "sh") for command in block.commands]
 
 
+def pattern_of(shown: str) -> str:
+    """Match a line of output, whatever its numbers and column widths. An ellipsis stands for anything."""
+    parts = (re.split(r"\d[\d.,]*", part) for part in shown.split("…"))
+    pattern = ".*".join(r"\d[\d.,]*".join(map(re.escape, texts)) for texts in parts)
+    return re.sub(r"(\\ )+", r"\\s+", pattern)
+
+
 def section(page: str, heading: str) -> str:
     """Return the text between `## heading` and the next such heading."""
     _, _, rest = (ROOT / page).read_text().partition(f"\n## {heading}\n")

@@ -47,6 +47,7 @@ class Reader:
         home: the home and working folder.
         instead: replacements for text that cannot run as written.
         variables: added to the environment of all commands.
+        prefix: the words that precede all commands, to enter a namespace.
     """
 
     def __init__(
@@ -56,6 +57,7 @@ class Reader:
     ) -> None:
         self.home, self.instead = home, instead
         self.variables: dict[str, str] = {}
+        self.prefix: list[str] = []
         self.database = ""
         """URL of an empty PostgreSQL database."""
         self.port = ports.free_port("127.0.0.1")
@@ -74,7 +76,7 @@ class Reader:
     def type(self, command: str) -> str:
         """Run a command until it succeeds, and return its output. A long-running one only has to get ready."""
         command = self._substitute(command)
-        if NEEDS_AGGREGATOR.match(command):
+        if NEEDS_AGGREGATOR.match(command) and not self.prefix:
             self.address()
         kind = next((kind for kind in LONG_RUNNING if command.startswith(kind)), "")
         if kind and "--once" not in command:
@@ -141,10 +143,10 @@ class Reader:
     def _arguments(self, command: str, prefix: str = "") -> list[str]:
         """The shell only expands the words of a plain `bitfleet` command, so that the launcher can fork it."""
         if not re.fullmatch(r"bitfleet [^|&;<>\n]*", command):
-            return ["bash", "-c", prefix + command]
+            return [*self.prefix, "bash", "-c", prefix + command]
         expanding = ["bash", "-c", rf"printf '%s\0' {command}"]
         words = subprocess.check_output(expanding, cwd=self.home, env=self._environment, text=True).split("\0")
-        return [*command_of("bitfleet"), *words[1:-1]]
+        return [*self.prefix, *command_of("bitfleet"), *words[1:-1]]
 
     def _start(self, kind: str, command: str) -> None:
         if kind == "mosquitto" or "--tls on" in command:  # the embedded broker has no TLS
