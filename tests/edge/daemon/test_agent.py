@@ -304,7 +304,7 @@ def test_the_birth_prices_a_picture_by_its_files_and_then_by_the_account(
     device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """BF-230."""
-    monkeypatch.setattr("edge.daemon.pictures.LOOK_EVERY_S", 3600.0)
+    monkeypatch.setattr("edge.daemon._scan_pace.LOOK_EVERY_S", 3600.0)
     monkeypatch.setattr("edge.daemon._pricing.LOOK_EVERY_S", 0.2)
     pictures = device.folder / "pictures"
     add_picture(pictures / "cat" / "1.png")
@@ -324,7 +324,7 @@ def test_a_misspelt_folder_raises_a_question_until_it_is_renamed(
     device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """BF-107."""
-    monkeypatch.setattr("edge.daemon.pictures.LOOK_EVERY_S", 0.5)
+    monkeypatch.setattr("edge.daemon._scan_pace.LOOK_EVERY_S", 0.5)
     pictures = device.folder / "pictures"
     for name in ("cat", "dgo"):
         add_picture(pictures / name / "1.png")
@@ -349,8 +349,8 @@ def test_pictures_may_arrive_while_the_agent_runs(
     device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This happens with a network share that is mounted late, or a folder that a camera fills."""
-    monkeypatch.setattr("edge.daemon.pictures.LOOK_EVERY_S", 0.1)
-    monkeypatch.setattr("edge.daemon.pictures.SETTLE_S", 0.1)
+    monkeypatch.setattr("edge.daemon._scan_pace.LOOK_EVERY_S", 0.1)
+    monkeypatch.setattr("edge.daemon._scan_pace.SETTLE_S", 0.1)
     pictures = device.folder / "pictures"
     with device.running(replace(device.config, data=pictures)):
         birth = aggregator.wait_for(Birth)

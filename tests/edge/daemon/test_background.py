@@ -111,9 +111,9 @@ def scene(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
     (tmp_path / "sitecustomize.py").write_text(HOOK.format(held=str(held), waiting=str(waiting)))
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.setattr("edge.training.process._QUIET_S", 600.0)
-    for name in ("pictures.LOOK_EVERY_S", "pictures.SETTLE_S", "loop.TICK_S"):
+    for name in ("_scan_pace.LOOK_EVERY_S", "_scan_pace.SETTLE_S", "loop.TICK_S"):
         monkeypatch.setattr(f"edge.daemon.{name}", 0.1)
-    monkeypatch.setattr("edge.daemon.pictures.BUSY", 1.0)
+    monkeypatch.setattr("edge.daemon._scan_pace.BUSY", 1.0)
     with broker("auto", tmp_path / "broker") as url, ScriptedAggregator.running(url) as aggregator:
         aggregator.say_state(online=True, telemetry_s=0.5)
         device = fresh(tmp_path / "device", aggregator)
@@ -249,7 +249,7 @@ def test_a_killed_process_declines_only_its_own_task(scene: Scene) -> None:
 def test_models_arrive_while_a_share_hangs(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     """BF-112. It hangs for scans and for a task, and still when the agent stops and starts."""
     aggregator, responds = scene.aggregator, threading.Event()
-    for name in ("daemon.pictures.HANGS_AFTER_S", "daemon.pictures.START_S", "training.process._QUIET_S"):
+    for name in ("daemon._scan_pace.HANGS_AFTER_S", "daemon.pictures.START_S", "training.process._QUIET_S"):
         monkeypatch.setattr(f"edge.{name}", 0.3)
     with scene.device.running(scene.config), scene.holding(PICTURE):
         before = aggregator.wait_for(Birth, lambda birth: birth.samples and not birth.faults)

@@ -15,7 +15,8 @@ from support.servers.mqtt_client import eventually
 
 from edge.config import Config
 from edge.daemon import folder_events
-from edge.daemon.pictures import LOOK_EVERY_S, FolderWatch, OwnPictures
+from edge.daemon._scan_pace import LOOK_EVERY_S
+from edge.daemon.pictures import FolderWatch, OwnPictures
 from edge.data import source
 from edge.storage.journal import Journal
 
@@ -52,7 +53,7 @@ class Watcher:
 
     def scan_on_timer(self) -> None:
         self.now_s += 4 * LOOK_EVERY_S
-        self.watch._due_s = self.now_s
+        self.watch._pace = replace(self.watch._pace, due_s=self.now_s)
         self.watch.look()
         self.pictures.scan.result()
         self.watch.look()
@@ -125,7 +126,7 @@ def test_with_a_budget_a_second_costly_scan_waits(watcher: Watcher, monkeypatch)
     look = watcher.pictures.look
     monkeypatch.setattr(watcher.pictures, "look", lambda: replace(look(), took_s=0.5))
     watcher.watch.saves_energy = True
-    watcher.watch._took_s.extend([0.5] * 3)
+    watcher.watch._pace = replace(watcher.watch._pace, took_s=(0.5,) * 3)
     for name in ("dog", "fox"):
         (watcher.data.parent / name).mkdir()
         shutil.copy(watcher.picture, watcher.data.parent / name)

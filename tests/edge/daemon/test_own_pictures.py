@@ -13,8 +13,9 @@ import pytest
 from PIL import Image
 
 from edge.config import Config
+from edge.daemon._scan_pace import LOOK_EVERY_S, pause_s
 from edge.daemon.classes import open_question
-from edge.daemon.pictures import LOOK_EVERY_S, FolderWatch, OwnPictures, Scan, pause_s
+from edge.daemon.pictures import FolderWatch, OwnPictures, Scan
 from edge.storage.journal import Journal, Record, read_record
 from protocol.wire.messages import NO_PICTURES
 
