@@ -570,7 +570,21 @@ def test_a_message_keeps_its_fields_and_the_newest_table_has_all_of_them() -> No
 
 def test_the_headers_are_as_the_table_says() -> None:
     """BF-010, BF-040, BF-129, BF-136: a new kind of content goes into a new file."""
-    assert len(_tables("headers")) == 9
+    *older, newest = _tables("headers")
+    assert len(older) == 8
+    assert newest == kit_writer.headers()["vectors"]
+    now = {each["header"]: {field["key"]: field for field in each["fields"]} for each in newest}
+    for was in (vector for table in older for vector in table):
+        fields = dict(now[was["header"]])
+        for field in was["fields"]:
+            assert _is_extended(field, fields.pop(field["key"])), f"{was['header']}: {field['name']} has changed"
+        assert all("default" in field for field in fields.values())
+
+
+def _is_extended(was: Vector, now: Vector) -> bool:
+    """Whether a field is as it was, apart from new values to choose from."""
+    has_old_values = set(was.get("values", ())) <= set(now.get("values", ()))
+    return has_old_values and was | {"values": None} == now | {"values": None}
 
 
 def test_error_codes_never_change() -> None:

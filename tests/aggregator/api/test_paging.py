@@ -1,12 +1,14 @@
 """Paging returns every row once and in order, even if rows are added meanwhile. Foreign cursors are rejected."""
 
 import base64
+import io
 import json
 from collections.abc import Iterator
 from typing import Any
 
 import httpx
 import pytest
+from rich.console import Console
 from support.fleets.api_contexts import ADMIN, api_context_of, client_of, is_problem
 from support.fleets.fleet import Fleet
 
@@ -99,7 +101,10 @@ def test_the_command_line_follows_every_page(http: httpx.Client) -> None:
     client = Client(str(http.base_url))
     found = client.every("/rounds?limit=2")
     assert [row["number"] for row in found] == list(ROUNDS)
-    assert round_table(found)
+    console = Console(width=200, file=(shown := io.StringIO()))
+    console.print(round_table(found))
+    _, *lines = shown.getvalue().splitlines()
+    assert [int(line.split()[0]) for line in lines] == list(ROUNDS)
     with pytest.raises(ClientError, match="limit"):
         client.every("/rounds?limit=0")
 
