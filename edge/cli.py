@@ -70,10 +70,10 @@ def _run_alone(command: Callable[..., None], options: list[str]) -> None:
 def _show_problem(error: Exception) -> int:
     """Show on the board that the user has to act, and return the exit code."""
     from edge.config import default_device
-    from edge.machine.waiting import Waiting
+    from edge.machine.waiting import Waiting, for_operator
     from edge.updating.slots import Launch, Role
 
-    Waiting(default_device()).show(f"you: {error}")
+    Waiting(default_device()).show(for_operator(str(error)))
     launch = Launch.read()
     on_trial = launch is not None and launch.role is Role.TRIAL
     return 1 if on_trial else NEEDS_PERSON_CODE  # after a failed trial, the launcher starts the previous agent

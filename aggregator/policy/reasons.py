@@ -160,7 +160,7 @@ SENTENCES: Final[Mapping[Why, str]] = {
     Why.TRAINING_OFF: "Fine-tuning is turned off (training_share = 0).",
     Why.NOT_NEEDED: "{rung} learns new labels, but is not fine-tuned, because no device needs it.",
     Why.NOT_MEASURED: "{rung} is fine-tuned after devices have measured it.",
-    Why.BEING_TRIED: "New layers for {rung} are being validated.",
+    Why.BEING_TRIED: "A new model at {rung} is being validated.",
     Why.NO_ERRORS: "{rung} classifies all pictures correctly, so it needs no fine-tuning.",
     Why.TOO_FEW_PICTURES: (
         "Fine-tuning of {rung} needs about {count} pictures, or more days or objects, to use a quarter for validation."

@@ -83,8 +83,8 @@ def unless_over(step: Step) -> Step:
                 abort(context, f"the root made version {state.versions[-1].number} without this leaf")
             return True
         if state is not None and given is not None and current.state in ACCEPTING:
-            goes_on = current.kind != RoundCode.TUNE or terms_of(current).first_round == state.training
-            ending = Ending.PAUSED if terms_of(current).ladder and goes_on else Ending.SUPERSEDED
+            is_continued = current.kind != RoundCode.TUNE or terms_of(current).first_round == state.training
+            ending = Ending.PAUSED if terms_of(current).ladder and is_continued else Ending.SUPERSEDED
             if given.number == current.number and given.failed:
                 abort(context, given.failed, ending)
                 return True

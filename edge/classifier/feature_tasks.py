@@ -242,8 +242,8 @@ def _features(request: dict[str, Any], model: FeatureModel, folder: Path, send: 
         try:
             file = cache_in(folder, model)
             features = features_of(labelled, model, folder, lambda done: progress(Progress(done, 0, 0.0)), file)
-            goes_on = _while_unchanged(open_pictures, names, state, progress)
-            features, unturned = with_copies(features, labelled, model, file, turning, goes_on)
+            should_continue = _while_unchanged(open_pictures, names, state, progress)
+            features, unturned = with_copies(features, labelled, model, file, turning, should_continue)
         except DataError:
             if source.state(names) == state:
                 raise
@@ -264,7 +264,7 @@ def _while_unchanged(
     """Return a function that reports progress, and says whether to go on: no new labels or urgent tasks wait."""
     looked_s = time.monotonic()
 
-    def goes_on(done: float) -> bool:
+    def should_continue(done: float) -> bool:
         nonlocal looked_s
         progress(Progress(done, 0, 0.0))
         if finishing.is_set():
@@ -275,7 +275,7 @@ def _while_unchanged(
         looked_s = time.monotonic()
         return is_unchanged
 
-    return goes_on
+    return should_continue
 
 
 if __name__ == "__main__":

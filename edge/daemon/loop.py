@@ -42,7 +42,7 @@ from edge.daemon.uploader import Revoked, Uploader
 from edge.joining.join import join_command
 from edge.joining.locator import Moved
 from edge.machine.memory import release_memory
-from edge.machine.waiting import Watchdog
+from edge.machine.waiting import Watchdog, for_operator
 from edge.policy.work import Demand, demand_of
 from edge.power.traffic import Allowance
 from edge.power.wakes import Outcome
@@ -442,7 +442,7 @@ class Agent:
         if self._link.foreign and self._monotonic() > self._join_due_s and self._device.config.token_path.exists():
             raise TokenAvailable
         if trouble := self._link.trouble:
-            self._health.waiting.report(f"you: {trouble.replace(JOIN, join_command(self._device.config))}")
+            self._health.waiting.report(for_operator(trouble.replace(JOIN, join_command(self._device.config))))
             return
         missing = ""
         if not self._link.connected:
@@ -455,7 +455,7 @@ class Agent:
             if question != self._question:
                 self._question, self._asked_at_s = question, self._monotonic()
             is_open = question and self._monotonic() - self._asked_at_s >= ANSWER_S
-            self._health.waiting.report(f"you: {question}" if is_open else "")
+            self._health.waiting.report(for_operator(question) if is_open else "")
         elif self._monotonic() - self._last_contact_s > AWAY_S:
             self._health.waiting.report(missing)
 

@@ -150,10 +150,12 @@ def _disambiguate(path: str, names: list[str]) -> str:
     for spelled in spellings if len(names) <= _MAX_CANDIDATES else ():
         wanted = spelled(path)
         written = [spelled(unicodedata.normalize("NFC", name)) for name in names]
-        for fits in (wanted.__eq__, lambda name, ending=f"/{wanted}": name.endswith(ending)):
-            fitting = [name for name, spelling in zip(names, written, strict=True) if fits(spelling)]
-            if len(fitting) == 1:
-                return fitting[0]
+        equal = [name for name, spelling in zip(names, written, strict=True) if spelling == wanted]
+        if len(equal) == 1:
+            return equal[0]
+        longer = [name for name, spelling in zip(names, written, strict=True) if spelling.endswith(f"/{wanted}")]
+        if len(longer) == 1:
+            return longer[0]
     return SEVERAL
 
 

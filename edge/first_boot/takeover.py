@@ -18,7 +18,7 @@ from typing import Final
 from edge.config import Config, ConfigError, default_device, read_config, read_toml
 from edge.first_boot.boot_file import NAME, BootFile, to_toml
 from edge.joining.membership import forget_membership
-from edge.machine.waiting import Waiting, waiting_file
+from edge.machine.waiting import Waiting, for_operator, waiting_file
 from edge.storage.files import owner_ids, remove, write_atomic
 from protocol.cli.spelling import spell
 from protocol.errors import ExpectedError
@@ -54,7 +54,7 @@ def take_over(file: Path, settings: Path = SETTINGS) -> str:
         with suppress(OSError):
             write_atomic(complaint, f"{error}\n{advice}\n".encode())
         with suppress(OSError), _as_owner(waiting_file().parent):
-            Waiting(default_device()).show(f"you: {error}; {advice}")
+            Waiting(default_device()).show(for_operator(f"{error}; {advice}"))
         raise TakeoverError(f"{file}: {error}; {advice}") from error
     with suppress(OSError):
         complaint.unlink(missing_ok=True)

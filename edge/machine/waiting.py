@@ -60,6 +60,11 @@ def request_pyav() -> None:
         waiting_file().with_name("needs-pyav").write_bytes(b"")
 
 
+def for_operator(problem: str) -> str:
+    """Return the line for a problem that only a person can solve. It reads "pi-1 waits for you: `problem`"."""
+    return f"you: {problem}"
+
+
 @dataclass
 class Waiting:
     """Reports what the agent is waiting for whenever that changes. Leaving the context clears it.

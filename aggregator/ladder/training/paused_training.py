@@ -95,7 +95,7 @@ def progress(session: JobSession, context: JobContext, row: Round) -> TrainingPr
         updates=stored_tasks.count_unmerged(session, rounds),
         working=working,
         away=len(training) - working,
-        can_pause=bool(terms_of(row).first_round) and all(goes_on for _, _, goes_on in training),
+        can_pause=bool(terms_of(row).first_round) and all(in_background for _, _, in_background in training),
         was_put_off=not working and was_put_off(session, rounds),
     )
 

@@ -33,10 +33,12 @@ def make(context: JobContext, current: Round, base: Model, names: str, downlink:
         )
         if newest and is_repeated and downlink.by_steps and context.fleet.blobs.is_intact(newest.state):
             return base_models.stored(session, newest, is_new=False)
-    goes_on = sent_in is not None and trained_in is not None and terms_of(sent_in).start == terms_of(trained_in).start
+    has_same_start = (
+        sent_in is not None and trained_in is not None and terms_of(sent_in).start == terms_of(trained_in).start
+    )
     seed = seed_of(context.job, current.number, names)
     model = context.models.read(terms.start)
     trained = networks.parse(terms.update_architecture)
     return base_models.make(
-        context, current.number, names, model, seed, downlink, anew=not goes_on, whole=FIRST, trained=trained
+        context, current.number, names, model, seed, downlink, anew=not has_same_start, whole=FIRST, trained=trained
     )

@@ -109,7 +109,7 @@ def learn(
         for line in source.overview():
             say(line, stderr=as_json)
         _require_nothing_lost(file, own, source)
-    goes_on = start is not None and bool(exported_facts(start))
+    starts_from_export = start is not None and bool(exported_facts(start))
     model_file = ModelFile(file)
     limits = {"budget": budget, "inferences": inferences, "max_ms": max_ms, "board": board}
     options: dict[str, Any] = {**limits, "network": network, "start": start, "flips": flips}
@@ -133,13 +133,13 @@ def learn(
         else:
             _print_rungs(model, inferences)
         _print_result(model, file, others, report, board)
-        if best or train or goes_on:
+        if best or train or starts_from_export:
             line = _best_model.serve_line(file, pictures, has_test_pictures=model.evaluation is not None)
             say(line, label="for a fleet")
         return model
 
     model = make_model(best=best, minutes=minutes, rung=rung, all_rungs=all_rungs, train=train)
-    if not (best or rung or all_rungs or train or as_json or goes_on):
+    if not (best or rung or all_rungs or train or as_json or starts_from_export):
         typed = options | {"inferences": budget and inferences, "out": out, "report": report}
         if _best_model.offer_search(model, pictures, len(source.pictures), typed):
             make_model(best=True)
