@@ -13,6 +13,8 @@ from threading import Lock, Thread
 from typing import Any, Final, Protocol, TypeVar, cast
 from weakref import WeakKeyDictionary
 
+from protocol._threads import fulfil
+
 T = TypeVar("T")
 
 
@@ -96,8 +98,5 @@ def _run(work: Callable[[], Any], result: Future[Any], working: Lock, wake: Call
     with working:
         if not result.set_running_or_notify_cancel():
             return
-        try:
-            result.set_result(work())
-        except Exception as error:  # noqa: BLE001 (raised again in the coordinator)
-            result.set_exception(error)
+        fulfil(result, work)
     wake()

@@ -6,11 +6,12 @@ its plug-in fail immediately. A plug-in is never called by two threads at once.
 
 from collections import defaultdict
 from collections.abc import Callable
-from concurrent.futures import Future, wait
-from threading import Lock, Thread
+from concurrent.futures import wait
+from threading import Lock
 from typing import Any, Final
 
 from protocol._plugins import Kind, Plugin
+from protocol._threads import call_in_thread
 
 LIMITS_S: Final = {Kind.CODEC: 15.0, Kind.BIT_POLICY: 15.0, Kind.MERGE_RULE: 45.0}
 """The coordinator waits for a codec or a policy, and a command waits 30 s for it. New labels wait for a rule."""
@@ -23,7 +24,6 @@ _TURNS: Final = defaultdict[tuple[Kind, str], Lock](Lock)
 def call_with_limit(plugin: Plugin, method: str, values: int, run: Callable[[], Any]) -> Any:
     """Return the result of `run`. Raises PluginError if it fails, or if it or an earlier call is overdue."""
     limit_s = LIMITS_S[plugin.kind] + S_PER_VALUE * values
-    result = Future[Any]()
 
     def end_hang(_: object) -> None:
         plugin.hang = ""
@@ -31,16 +31,9 @@ def call_with_limit(plugin: Plugin, method: str, values: int, run: Callable[[], 
     with _TURNS[plugin.kind, plugin.name]:
         if hang := plugin.hang:
             raise plugin.error(hang)
-        Thread(target=_fulfil, args=(result, run), name=plugin.name, daemon=True).start()
+        result = call_in_thread(plugin.name, run)
         if not wait([result], limit_s).done:
             hang = plugin.hang = f"{method} has not returned within {limit_s:.0f} s"
             result.add_done_callback(end_hang)
             raise plugin.error(hang)
     return result.result()
-
-
-def _fulfil(result: Future[Any], run: Callable[[], Any]) -> None:
-    try:
-        result.set_result(run())
-    except Exception as error:  # noqa: BLE001 (raised again in the calling thread)
-        result.set_exception(error)

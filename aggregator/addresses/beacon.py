@@ -10,6 +10,7 @@ from typing import Final
 import psutil
 
 from aggregator.addresses.ports import EVERY_ADDRESS
+from protocol._threads import running_thread
 from protocol.wire.locating import BEACON_PORT, encode_beacon
 from protocol.wire.signing import SigningKey
 
@@ -28,13 +29,8 @@ def announcing(key: SigningKey, scheme: str, host: str, port: int) -> Iterator[N
                     _send(encode_beacon(key, f"{scheme}://{interface.ip}:{port}"), interface)
             stopping.wait(INTERVAL_S)
 
-    thread = threading.Thread(target=run, name="beacon", daemon=True)
-    thread.start()
-    try:
+    with running_thread("beacon", run, stopping):
         yield
-    finally:
-        stopping.set()
-        thread.join()
 
 
 def interfaces(host: str = "0.0.0.0") -> Iterator[IPv4Interface]:  # noqa: S104 (nothing is bound here)

@@ -28,6 +28,7 @@ from aggregator.models.deployed import Deployed
 from aggregator.storage.store import JobSession
 from aggregator.upkeep.repair import Scrubber
 from protocol._stored import from_stored
+from protocol._threads import running_thread
 from protocol.cli.text import plural
 
 __all__ = ["Headline", "Kind", "Problem", "Severity", "current", "find", "headline", "recent", "verdict", "watching"]
@@ -128,10 +129,5 @@ def watching(fleet: FleetContext) -> Iterator[None]:
                 fleet.well_since = 0.0
                 log.warning("health check failed: %s", error)
 
-    thread = threading.Thread(target=watch, name="health", daemon=True)
-    thread.start()
-    try:
+    with running_thread("health", watch, stopping):
         yield
-    finally:
-        stopping.set()
-        thread.join()

@@ -21,6 +21,7 @@ from aggregator.errors import AggregatorError
 from aggregator.monitoring.home_assistant import HomeAssistant
 from aggregator.mqtt.broker import BrokerUrl
 from aggregator.storage.feed import watch_changes
+from protocol._threads import running_thread
 
 DISCOVERY_PREFIX: Final = "homeassistant"
 RETRY_S: Final = 10.0
@@ -56,15 +57,8 @@ class Entities:
     @contextmanager
     def running(self) -> Iterator[None]:
         """Publish for as long as the block runs."""
-        thread = threading.Thread(target=self._keep_connected, name="entities", daemon=True)
-        thread.start()
-        try:
-            with self._home.running():
-                yield
-        finally:
-            self._stopping.set()
-            self._lost.set()
-            thread.join()
+        with running_thread("entities", self._keep_connected, self._stopping, self._lost), self._home.running():
+            yield
 
     def _announce(self, topic: str, data: bytes, *, retain: bool = True) -> None:
         if (client := self._client) and client.is_connected():

@@ -35,6 +35,7 @@ from aggregator.security.secret_files import write_whole
 from aggregator.storage.feed import Change
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Energy, Export, Model
+from protocol._threads import running_thread
 from protocol.costs.budget import J_PER_WH
 from protocol.wire.envelope import AGGREGATOR
 from protocol.wire.messages import TELEMETRY_S
@@ -142,14 +143,8 @@ class HomeAssistant:
     @contextmanager
     def running(self) -> Iterator[Self]:
         """Publish changes for as long as the block runs."""
-        thread = threading.Thread(target=self._run, name="home-assistant", daemon=True)
-        thread.start()
-        try:
+        with running_thread("home-assistant", self._run, self._stopping, self._woken):
             yield self
-        finally:
-            self._stopping.set()
-            self._woken.set()
-            thread.join()
 
     def tell(self, change: Change) -> None:
         """Queue a change for publishing. Thread-safe."""

@@ -22,6 +22,7 @@ from aggregator.health import Kind, Problem, Severity
 from aggregator.monitoring.recipients import TIMEOUT_S, Notification, NotificationError, Recipient, recipients_of
 from aggregator.security.secret_files import write_whole
 from aggregator.storage.databases import StoreError
+from protocol._threads import running_thread
 from protocol.cli.text import printable, span
 
 FILE: Final = "notifications.json"
@@ -64,13 +65,8 @@ class Notifier:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        thread = threading.Thread(target=self._run, name="notifications", daemon=True)
-        thread.start()
-        try:
+        with running_thread("notifications", self._run, self._stopping, wait_s=TIMEOUT_S):
             yield
-        finally:
-            self._stopping.set()
-            thread.join(TIMEOUT_S)
 
     def _run(self) -> None:
         while not self._stopping.wait(CHECK_EVERY_S):

@@ -23,6 +23,7 @@ from edge.config import Config
 from edge.connection.trust import Trust
 from edge.joining.join import MAX_ANSWER_BYTES, TIMEOUT_S, JoinError, TokenRefused, Unavailable, confirmed, unreachable
 from edge.joining.membership import Membership
+from protocol._threads import running_thread
 from protocol.cli.urls import is_loopback
 from protocol.errors import RemoteProtocolError
 from protocol.wire.locating import BEACON_PORT, CHALLENGE_BYTES, MAX_BEACON_BYTES, check_identity, decode_beacon
@@ -118,11 +119,8 @@ class Locator:
             except TokenRefused as error:
                 on_revoked(str(error))
 
-        threading.Thread(target=run, name="locator", daemon=True).start()
-        try:
+        with running_thread("locator", run, ending, wait_s=0):
             yield
-        finally:
-            ending.set()
 
     def _search_while(self, needed: Callable[[], bool], ending: threading.Event) -> None:
         delays = delays_s(random.Random(), base_s=PATIENCE_S, cap_s=self.config.max_backoff_s)

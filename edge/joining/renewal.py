@@ -8,8 +8,9 @@ import random
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 import urllib3
@@ -19,6 +20,7 @@ from edge.config import Config
 from edge.connection.trust import Trust
 from edge.joining.join import TokenRefused, is_copied, join
 from edge.joining.membership import Membership
+from protocol._threads import running_thread
 from protocol.wire.signing import SigningKey
 
 LOOK_EVERY_S: Final = 2.0
@@ -44,17 +46,9 @@ class Renewal:
     def watching(self, certificate_rejected: Callable[[], bool], on_revoked: Callable[[str], None]) -> Iterator[None]:
         """Renew the certificate in time while the block runs. `on_revoked` is called with the reason."""
         ending = threading.Event()
-        thread = threading.Thread(
-            target=self._watch, args=(certificate_rejected, on_revoked, ending), name="renewal", daemon=True
-        )
-        if self.trust.pinned:
-            thread.start()
-        try:
+        watch = partial(self._watch, certificate_rejected, on_revoked, ending)
+        with running_thread("renewal", watch, ending) if self.trust.pinned else nullcontext():
             yield
-        finally:
-            ending.set()
-            if self.trust.pinned:
-                thread.join()
 
     @property
     def due(self) -> bool:

@@ -17,6 +17,7 @@ from typing import Final, TypeVar
 
 from edge.machine._cpu_clock import wait_for_idle_clock
 from edge.meters.base import Accuracy, Description, Meter, MeterError, Reading
+from protocol._threads import running_thread
 
 T = TypeVar("T")
 
@@ -69,13 +70,8 @@ def watch(meter: Meter, work: Callable[[], T], skip_s: float = 0.0) -> tuple[T, 
                 if not done.is_set():
                     readings.append(reading)
 
-    thread = threading.Thread(target=follow, name="watch", daemon=True)
-    thread.start()
-    try:
+    with running_thread("watch", follow, done):
         result = work()
-    finally:
-        done.set()
-        thread.join()
     return result, tuple(_between(readings))
 
 

@@ -17,6 +17,7 @@ from edge.camera.reasons import CameraError, LoginRejected
 from edge.camera.sources.frames import FIRST_FRAME_S, KEY_FRAMES, DamagedFrame, Frame, Patience, Source
 from edge.data._crop import Size
 from edge.data._orientation import turned_size
+from protocol._threads import running_thread
 
 log = logging.getLogger(__name__)
 
@@ -118,14 +119,8 @@ class Feed:
 
     @contextmanager
     def running(self) -> Iterator[Self]:
-        thread = threading.Thread(target=self._run, name="camera", daemon=True)  # it may hang in a driver
-        thread.start()
-        try:
+        with running_thread("camera", self._run, self._stopping, self._wanted, wait_s=1.0):  # it may hang in a driver
             yield self
-        finally:
-            self._stopping.set()
-            self._wanted.set()
-            thread.join(1.0)
 
     def rest(self) -> None:
         """Close the source until `resume`."""

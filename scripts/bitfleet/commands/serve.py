@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from threading import Event, Thread
+from threading import Event
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
@@ -19,6 +19,7 @@ from aggregator.commands.serve import FIRST_STEPS, ConfigOption, JobOptions, Ser
 from aggregator.mqtt import exit_with_parent
 from aggregator.storage.state_dir import LOCAL_AGENT
 from bitfleet.errors import Error
+from protocol._threads import running_thread
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import say
 
@@ -74,13 +75,9 @@ def check_pictures(data: Path) -> None:
 def _accompanied(data: Path | None, service: "Service") -> Iterator[None]:
     """Use the API from another thread, as any client would. It answers as soon as the service runs."""
     stopping = Event()
-    thread = Thread(target=_accompany, args=(data, service, stopping), name="invitation", daemon=True)
-    thread.start()
-    try:
+    accompany = partial(_accompany, data, service, stopping)
+    with running_thread("invitation", accompany, stopping, wait_s=STOPS_WITHIN_S + 1):
         yield
-    finally:
-        stopping.set()
-        thread.join(STOPS_WITHIN_S + 1)
 
 
 def _accompany(data: Path | None, service: "Service", stopping: Event) -> None:

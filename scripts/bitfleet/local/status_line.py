@@ -3,10 +3,11 @@
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from threading import Event, Thread
+from threading import Event
 
 from rich.console import Console
 
+from protocol._threads import running_thread
 from protocol.cli._spinner import spinner
 from protocol.cli.progress import LINE_EVERY_S, StepTimer
 from protocol.cli.terminal import shown
@@ -34,10 +35,5 @@ def logging_progress(console: Console, describe: Callable[[], Iterable[str]]) ->
             for line in describe():
                 console.print(shown(line), soft_wrap=True)
 
-    thread = Thread(target=repeat, name="status", daemon=True)
-    thread.start()
-    try:
+    with running_thread("status", repeat, stopping):
         yield
-    finally:
-        stopping.set()
-        thread.join()

@@ -3,11 +3,11 @@
 import logging
 import sys
 from collections.abc import Callable
-from concurrent.futures import Future, wait
-from threading import Thread
+from concurrent.futures import wait
 from typing import Any
 
 from bitfleet.model import OnProgress
+from protocol._threads import call_in_thread
 
 log = logging.getLogger("bitfleet")
 
@@ -28,15 +28,7 @@ class Steps:
 
     def wait_for(self, step: str, work: Callable[[], object]) -> None:
         """Report progress during work that has none of its own. If `progress` raises, the work is abandoned."""
-        result = Future[object]()
-
-        def run() -> None:
-            try:
-                result.set_result(work())
-            except Exception as error:  # noqa: BLE001 (raised below)
-                result.set_exception(error)
-
-        Thread(target=run, name=step, daemon=True).start()
+        result = call_in_thread(step, work)
         while not wait([result], timeout=1).done:
             self.begin(step)
         result.result()
