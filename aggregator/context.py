@@ -20,6 +20,7 @@ import numpy.typing as npt
 from aggregator import _background
 from aggregator._background import NotYet as NotYet  # noqa: PLC0414 (its public name)
 from aggregator.leaves.client import RootClient
+from aggregator.leaves.messages import LeafBackbone, LeafLadder
 from aggregator.leaves.registry import Leaves
 from aggregator.merge.global_model import ModelFiles
 from aggregator.mqtt.presence import Presence, Rival
@@ -315,6 +316,14 @@ class JobContext:
     def network_of(self, backbone: str) -> Architecture:
         move = self.move
         return move.job.network if move and move.backbone == backbone else self.job.network
+
+    def leaf_ladders(self, *, online: bool = True) -> dict[str, LeafLadder]:
+        """Return each leaf's part in the ladder, by default only of those that are online. Empty except on a root."""
+        return self.fleet.leaves.ladders(self.name, online=online) if self.fleet.leaves else {}
+
+    def leaf_backbones(self, backbone: str) -> dict[str, LeafBackbone]:
+        """Return the online leaves' reports on a backbone."""
+        return {name: own for name, each in self.leaf_ladders().items() if (own := each.backbones.get(backbone))}
 
     @property
     def waits_for(self) -> str:

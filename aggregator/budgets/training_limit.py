@@ -16,8 +16,7 @@ def left_j(session: JobSession, context: JobContext) -> float:
     """Return what is left today, after this aggregator's devices and those of its leaves. Infinity without a limit."""
     if not context.job.fleet_j_per_day:
         return inf
-    ladders = context.fleet.leaves.ladders(context.name, online=False) if context.fleet.leaves else {}
-    at_leaves_j = sum(each.committed_j for each in ladders.values())
+    at_leaves_j = sum(each.committed_j for each in context.leaf_ladders(online=False).values())
     return max(0.0, context.job.fleet_j_per_day - committed_j(session, context) - at_leaves_j)
 
 

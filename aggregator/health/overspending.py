@@ -174,7 +174,7 @@ def _of_fleet(session: JobSession, context: JobContext) -> Iterator[Problem]:
     if not limit_j:
         return
     spent_j = energy_ledger.spent_by_job(session, context.name, context.fleet.clock()).above_idle_j
-    leaves = context.fleet.leaves.ladders(context.name) if context.fleet.leaves else {}
+    leaves = context.leaf_ladders()
     spent_j += sum(each.committed_j for each in leaves.values())
     verb = "used or planned" if leaves else "used"
     if spent_j > TOLERANCE * limit_j:

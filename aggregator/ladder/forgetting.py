@@ -130,7 +130,7 @@ def withdraw(session: JobSession, fleet: FleetContext, numbers: Collection[int])
 
 def follow_leaves(context: JobContext) -> None:
     """On a root, withdraw the rounds that have merged, or would merge, what a leaf has withdrawn."""
-    ladders = context.fleet.leaves.ladders(context.name, online=False) if context.fleet.leaves else {}
+    ladders = context.leaf_ladders(online=False)
     numbers = set[int]()
     with context.store.reading() as session:
         for leaf, reported in ((name, each.withdrawn) for name, each in ladders.items() if each.withdrawn):

@@ -144,12 +144,10 @@ def _version(view: FleetView, row: Model, baseline: Model | None = None) -> Vers
 def _energy_waits(view: FleetView, row: Model) -> EnergyWaits:
     sums = {name: [name] for name in sorted(wanted_sums.waiting_for_energy(view.session, row))}
     scores = sorted(wanted_scores.waiting_for_energy(view, row))
-    leaves = view.context.fleet.leaves
-    for name, each in leaves.ladders(view.context.name).items() if leaves else ():
-        if part := each.backbones.get(row.backbone):
-            scores += part.waiting_to_score
-            if part.waiting_to_sum:
-                sums[f"{LEAF}{name}"] = part.waiting_to_sum
+    for name, part in view.context.leaf_backbones(row.backbone).items():
+        scores += part.waiting_to_score
+        if part.waiting_to_sum:
+            sums[f"{LEAF}{name}"] = part.waiting_to_sum
     return EnergyWaits(sums, scores)
 
 

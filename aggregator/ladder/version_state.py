@@ -69,7 +69,7 @@ def paired_scores(session: JobSession, candidate: Model, baseline: Model) -> tup
 def _comparison(session: JobSession, context: JobContext, candidate: Model, baseline: Model) -> Comparison:
     before, after = paired_scores(session, candidate, baseline)
     able = len(expected_to_score(session, context, candidate) & expected_to_score(session, context, baseline))
-    for each in context.fleet.leaves.ladders(context.name, online=False).values() if context.fleet.leaves else ():
+    for each in context.leaf_ladders(online=False).values():
         parts = (each.backbones.get(row.backbone) for row in (candidate, baseline))
         able += min((part.able for part in parts if part is not None), default=0)
     repairs_rounding = parse_rung(candidate.rung).weight_bits < 8

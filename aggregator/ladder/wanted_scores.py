@@ -51,9 +51,8 @@ def scorers_at_leaf(view: FleetView, model: Model, able: set[str]) -> int:
 
 def leaves_for(view: FleetView, model: Model) -> dict[str, int]:
     """Return the leaves that can add scores. A report on the version before it, or from before a round, is stale."""
-    ladders = view.context.fleet.leaves.ladders(view.context.name) if view.context.fleet.leaves else {}
-    parts = {name: each.backbones.get(model.backbone) for name, each in ladders.items()}
-    able = {name: part.scorers for name, part in parts.items() if part and part.version == model.version}
+    parts = view.context.leaf_backbones(model.backbone)
+    able = {name: part.scorers for name, part in parts.items() if part.version == model.version}
     if not any(able.values()) or wanted_sums.awaits_reports(view.context, model):
         return {}
     since = view.context.fleet.clock() - AWAY_S

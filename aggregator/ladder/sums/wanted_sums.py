@@ -110,28 +110,22 @@ def open_tasks(
 
 def awaits_reports(context: JobContext, model: Model) -> bool:
     """Whether a version is so new that some leaves have yet to report on it. A round now would need a second one."""
-    ladders = context.fleet.leaves.ladders(context.name) if context.fleet.leaves else {}
-    parts = (each.backbones.get(model.backbone) for each in ladders.values())
+    parts = (each.backbones.get(model.backbone) for each in context.leaf_ladders().values())
     is_new = 0 <= context.fleet.clock() - model.made_at < AWAY_S
     return is_new and any(part is None or part.version != model.version for part in parts)
 
 
 def leaves_without_sums(session: JobSession, context: JobContext, model: Model) -> set[str]:
     """Name the online leaves that have sums for a backbone, which are lost or were never stored here."""
-    ladders = context.fleet.leaves.ladders(context.name) if context.fleet.leaves else {}
-    able = {name for name, each in ladders.items() if (own := each.backbones.get(model.backbone)) and own.has_sums}
+    able = {name for name, own in context.leaf_backbones(model.backbone).items() if own.has_sums}
     stored = stored_sums.of_leaves(session) if able else ()
     return able - {row.leaf for row in stored if row.backbone == model.backbone and not row.is_damaged}
 
 
 def leaves_to_ask(session: JobSession, context: JobContext, model: Model) -> dict[str, int]:
     """Return the online leaves that have new sums for a backbone, with their number of devices."""
-    ladders = context.fleet.leaves.ladders(context.name) if context.fleet.leaves else {}
-    found = dict.fromkeys(leaves_without_sums(session, context, model), 1)
-    for name, each in ladders.items():
-        if (own := each.backbones.get(model.backbone)) and own.news:
-            found[name] = own.news
-    return found
+    with_new_sums = {name: own.news for name, own in context.leaf_backbones(model.backbone).items() if own.news}
+    return dict.fromkeys(leaves_without_sums(session, context, model), 1) | with_new_sums
 
 
 def has_changed(session: JobSession, context: JobContext, model: Model) -> bool:
@@ -177,10 +171,8 @@ def gap(session: JobSession, context: JobContext, model: Model) -> MissingData:
 def of_absent(session: JobSession, context: JobContext, model: Model) -> dict[str, int]:
     """Count the pictures that a backbone lacks, by device or leaf, except those that are `excused`."""
     missing = Counter(gap(session, context, model).missing)
-    ladders = context.fleet.leaves.ladders(context.name) if context.fleet.leaves else {}
-    for name, each in ladders.items():
-        if own := each.backbones.get(model.backbone):
-            missing[f"{LEAF}{name}"] -= own.excused_pictures
+    for name, own in context.leaf_backbones(model.backbone).items():
+        missing[f"{LEAF}{name}"] -= own.excused_pictures
     return dict(missing - Counter(excused(session, model)))
 
 

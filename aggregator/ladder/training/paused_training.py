@@ -108,7 +108,7 @@ def _is_working(context: JobContext, device: str, status: str) -> bool:
 
 def at_leaves(context: JobContext, row: Round) -> dict[str, TrainingProgress]:
     """Return what the online leaves report of a round of training."""
-    ladders = context.fleet.leaves.ladders(context.name) if context.fleet.leaves else {}
+    ladders = context.leaf_ladders()
     first = terms_of(row).first_round
     return {name: each.training for name, each in ladders.items() if first and each.training.first_round == first}
 

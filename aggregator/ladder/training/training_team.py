@@ -13,7 +13,6 @@ from aggregator.budgets import _centres, training_cost
 from aggregator.budgets.training_budget import Account
 from aggregator.context import JobContext
 from aggregator.ladder.training import schedule
-from aggregator.leaves.messages import LeafLadder
 from aggregator.merge import MAX_UPDATES
 from aggregator.settings.job import Job
 from aggregator.storage import entries
@@ -78,7 +77,7 @@ def choose(view: FleetView, able: Sequence[Device], rung: str) -> Team:
     affording = partial(training_cost.affording, job, rung=rung, accounts=accounts, passes=passes)
     excused = _excused_from_share(job, able, rung, accounts)
     concerned = affording([row for row in able if row.id not in excused])
-    ladders = _ladders(view.context)
+    ladders = view.context.leaf_ladders()
     leaves = {name: count for name, each in ladders.items() if (count := each.trainers.get(rung))}
     willing = {name: count for name, count in leaves.items() if rung not in ladders[name].last_resort}
     slow = _too_slow(job, concerned, rung, accounts, has_others=bool(willing or view.context.fleet.root))
@@ -162,10 +161,6 @@ def _describe(rung: str, why: str) -> str:
     return f"left out of the last fine-tuning of {rung}, because {_WHY_LEFT_OUT[LeftOut(why)]}"
 
 
-def _ladders(context: JobContext) -> dict[str, LeafLadder]:
-    return context.fleet.leaves.ladders(context.name) if context.fleet.leaves else {}
-
-
 def round_j(session: JobSession, context: JobContext, team: Team) -> float:
     """Estimate a usual round's energy. A leaf has done so as if its devices trained alone."""
     job = context.job
@@ -173,7 +168,7 @@ def round_j(session: JobSession, context: JobContext, team: Team) -> float:
     passes = schedule.usual_passes(job, max(1, len(invited) + sum(team.leaves.values())))
     at_leaves_j = sum(
         each.round_j.get(team.rung, 0.0) * passes / schedule.usual_passes(job, team.leaves[name])
-        for name, each in _ladders(context).items()
+        for name, each in context.leaf_ladders().items()
         if name in team.leaves
     )
     return training_cost.total_j(session, context, invited, team.rung, passes) + at_leaves_j
@@ -198,7 +193,7 @@ def trains_centres(session: JobSession, context: JobContext, step: Step, method_
     A run keeps its method while its devices can, because a change makes them download the base model again.
     """
     job = context.job
-    ladders = [each for name, each in _ladders(context).items() if name in step.leaves]
+    ladders = [each for name, each in context.leaf_ladders().items() if name in step.leaves]
     leaves_support = all(step.rung in each.supporting_centres for each in ladders)
     if not (leaves_support and _centres.all_support_centres(step.devices)):
         return False
