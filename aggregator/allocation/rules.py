@@ -30,7 +30,7 @@ from aggregator.allocation.options import (
     standing,
     worth_settling_for,
 )
-from aggregator.allocation.program import Choice, Infeasible, Solution, solve
+from aggregator.allocation.program import Choice, Infeasible, solve
 from aggregator.storage.records import Alternative, DeviceChoice, TrainingPlan
 
 
@@ -119,7 +119,6 @@ class _Found:
     """A selection for the fleet; `fault` names the fleet's limits that it exceeds."""
 
     picks: tuple[int, ...]
-    solution: Solution | None = None
     fault: Reason | None = None
     inputs: Mapping[str, Any] = field(default_factory=dict)
 
@@ -150,7 +149,7 @@ def _solved(cases: Sequence[_Case], at_most: Mapping[str, float], at_least: Mapp
             fault = Reason(Code.FLEET_EXCEEDED)
         else:
             shown = {"worth": solution.worth, "bound": solution.bound, "proven": solution.proven, "devices": len(cases)}
-            return _Found(solution.picks, solution, fault, shown)
+            return _Found(solution.picks, fault, shown)
     return _least(cases, at_most)
 
 
@@ -164,7 +163,7 @@ def _least(cases: Sequence[_Case], at_most: Mapping[str, float]) -> _Found:
         for name, need in needed.items()
         if need > at_most[name]
     ]
-    return _Found(picks, None, faults[0] if faults else Reason(Code.FLEET_EXCEEDED))
+    return _Found(picks, faults[0] if faults else Reason(Code.FLEET_EXCEEDED))
 
 
 def _choice(case: _Case, option: Option) -> Choice:

@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from types import MappingProxyType
-from typing import Final, Self
+from typing import Final
 
-from protocol.costs._inference import Inference, Source, daily_j
+from protocol.costs._inference import Source
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,15 +37,6 @@ class Day:
     network: Part = NONE
     learning: Part = NONE
     training: Part = NONE
-
-    @classmethod
-    def of_pictures(cls, pictures: float, network: Inference, reading_mj: float) -> Self:
-        """Return a day of nothing but classifying."""
-        return cls(
-            pictures,
-            reading=Part(daily_j(reading_mj, pictures)),
-            network=Part(daily_j(network.energy_mj, pictures), network.source),
-        )
 
     @property
     def parts(self) -> dict[str, Part]:

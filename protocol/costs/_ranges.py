@@ -18,9 +18,6 @@ class Span(NamedTuple):
     def ratio(self) -> float:
         return self.high / self.low
 
-    def times(self, factor: float) -> "Span":
-        return Span(factor * self.low, factor * self.high)
-
     def __str__(self) -> str:
         ends = (f"{end:,.0f}" if end >= 10 else f"{end:.2g}" for end in self)
         return " to ".join(dict.fromkeys(ends))

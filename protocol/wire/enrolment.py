@@ -8,6 +8,8 @@ import base64
 from hashlib import sha256
 from typing import Final
 
+from protocol.wire.signing import length_prefixed
+
 TOKEN_MARK: Final = "bf1"  # noqa: S105 (a prefix)
 PROOF: Final = b"bitfleet/1 certificate"
 JOIN: Final = b"bitfleet/1 join"
@@ -40,7 +42,7 @@ def proof_bytes(device: str, request: bytes) -> bytes:
         device: its name.
         request: the certificate signing request in DER.
     """
-    return PROOF + _sized(device) + request
+    return PROOF + length_prefixed(device) + request
 
 
 def join_bytes(device: str, secret: str, request: bytes = b"") -> bytes:
@@ -53,9 +55,4 @@ def join_bytes(device: str, secret: str, request: bytes = b"") -> bytes:
         secret: the secret of its join token; empty for none.
         request: the certificate signing request in DER; empty for none.
     """
-    return JOIN + _sized(device) + sha256(secret.encode()).digest() + request
-
-
-def _sized(device: str) -> bytes:
-    name = device.encode()
-    return len(name).to_bytes(2, "little") + name
+    return JOIN + length_prefixed(device) + sha256(secret.encode()).digest() + request

@@ -51,12 +51,12 @@ def working_folder(folder: StrPath | None) -> Iterator[Path]:
             with temporary_folder() as temporary:
                 yield temporary
         else:
-            yield _created(path_of(folder))
+            yield create_folder(path_of(folder))
     finally:
         forget_pictures()
 
 
-def _created(folder: Path) -> Path:
+def create_folder(folder: Path) -> Path:
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:

@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from pydantic import TypeAdapter, ValidationError
 
+from bitfleet.simulation._arguments import create_folder
 from bitfleet.simulation.setup import SimulationError
 from edge.data import Dataset
 from edge.storage.files import AlreadyRunning, exclusive_lock, write_atomic
@@ -33,10 +34,7 @@ def kept(folder: Path, inputs: object, kind: type[T], compute: Callable[[], T]) 
     key = sha256(f"{installed_version()} {inputs!r}".encode()).hexdigest()
     file = folder / f"fleet-{key[:16]}.json"
     adapter = TypeAdapter(kind)
-    try:
-        folder.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise SimulationError(f"folder {folder}: cannot be created: {error.strerror}") from error
+    create_folder(folder)
     try:
         with exclusive_lock(file.with_suffix(".lock")):
             with suppress(FileNotFoundError, ValidationError):

@@ -29,6 +29,7 @@ from bitfleet.machine.evidence import machine, versions
 from bitfleet.model import OnProgress
 from bitfleet.package.source import commit
 from bitfleet.simulation import default_fleet, rounds
+from bitfleet.simulation._arguments import create_folder
 from bitfleet.simulation._method_copies import RunMethods, run_methods
 from bitfleet.simulation.checkpoint import CheckpointFolder, State
 from bitfleet.simulation.evaluation import arithmetic_of
@@ -109,10 +110,7 @@ def run(
         Interrupted: Ctrl-C; the message says what was saved.
     """
     processor = "cpu" if cluster and device == "auto" else processor_of(device)
-    try:
-        folder.mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise SimulationError(f"folder {folder}: cannot be created: {error.strerror}") from error
+    create_folder(folder)
     progress = ignore if isinstance(show, bool) else Steps(show).progress
     folders = [CheckpointFolder(folder, setup) for setup in dict.fromkeys(setups)]
     with _bars(show is True) as bars, logging_progress(bars.console, partial(_progress_lines, bars)):

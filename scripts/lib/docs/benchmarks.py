@@ -21,7 +21,7 @@ from docs import ladder_chart
 from docs.markdown import MANUAL, filled
 from edge.board_check.synthetic import NETWORK, RUNGS
 from protocol import networks
-from protocol.costs._ranges import predicted_range_ms
+from protocol.costs._ranges import Span, predicted_range_ms
 from protocol.costs.boards import BOARDS, SHORT_NAMES, board_of
 from protocol.model._rung_names import with_pixels
 from protocol.model.rungs import parse_rung, precision_of
@@ -152,7 +152,8 @@ def _predicted(rung: str, board: str, unit: str) -> str:
     """Format what a rung of the default network is predicted to take on a board, in `ms` or `mJ`."""
     name, kernels = SHORT_NAMES[board]
     span = predicted_range_ms(BOARDS[name], networks.parse(NETWORK), parse_rung(rung), kernels)
-    return f"{span.times({'ms': 1.0, 'mJ': BOARDS[name].core_w}[unit])} {unit}"
+    factor = {"ms": 1.0, "mJ": BOARDS[name].core_w}[unit]
+    return f"{Span(factor * span.low, factor * span.high)} {unit}"
 
 
 def _record(file: Path) -> Record:
