@@ -62,6 +62,15 @@ def make_rung(context: JobContext, number: int, rung: str) -> None:
     record(context, Round(note=note, base_version=first.version, terms={"rung": rung}), row, file)
 
 
+def make_from_trained(context: JobContext, number: int, rung: str, digest: str, source: Model, note: str) -> None:
+    """Make weights that come from another rung a candidate. It inherits the training of that rung's version."""
+    row = Model(version=number, rung=rung, digest=digest, held_out="", is_approved=False)
+    row.trained = source.trained
+    row.trained_in = source.trained_in
+    made = Round(note=note, base_version=source.version, terms={"rung": rung, "scored": source.backbone})
+    record(context, made, row, features(context, row))
+
+
 def record(context: JobContext, made: Round, row: Model, file: ModelFile) -> None:
     """Store a candidate that no device has worked on. `made` has the note and the base of its round."""
     name = row.rung

@@ -17,7 +17,7 @@ from aggregator.policy.candidates import Outcome
 from aggregator.settings.job import Job
 from aggregator.storage.job_state import stored_models, stored_rounds
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Model, Round
+from aggregator.storage.tables import Model
 from aggregator.tasks.planning import terms_of
 from export.calibration.refit import can_refit
 from protocol.model.rungs import at_four_bits, needs_training, parse_rung
@@ -58,14 +58,9 @@ def derive(context: JobContext, number: int, rung: str) -> None:
         if teacher is None:  # it has just been withdrawn
             return
         digest = backbone.quantized(session, teacher.backbone)[rung]
-    row = Model(version=number, rung=rung, digest=digest, held_out="", is_approved=False)
-    row.trained = teacher.trained
-    row.trained_in = teacher.trained_in
     named = context.job.rung_name
     note = f"{named(rung)} was refitted to the fine-tuned {named(teacher.rung)}"
-    made = Round(note=note, base_version=teacher.version)
-    made.terms = {"rung": rung, "scored": teacher.backbone}
-    candidates.record(context, made, row, candidates.features(context, row))
+    candidates.make_from_trained(context, number, rung, digest, teacher, note)
 
 
 def is_derived(session: JobSession, row: Model) -> bool:

@@ -8,7 +8,7 @@ from aggregator.merge.global_model import GlobalModel
 from aggregator.models import backbone, versions
 from aggregator.storage.job_state import stored_rounds
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, Model, Round
+from aggregator.storage.tables import TOP_RUNG, Model
 from protocol.model.rungs import network_of, parse_rung, precision_of
 
 
@@ -33,9 +33,5 @@ def make_candidate(context: JobContext, number: int, rung: str) -> None:
     whole = training_start.with_precision(context, context.models.read(integers), precision, released[rung])
     network = network_of(parse_rung(rung), whole.network)
     own = GlobalModel(network.spec, whole.shared, {str(precision): whole.profiles[str(precision)]})
-    row = Model(version=number, rung=rung, digest=context.models.write(own), held_out="", is_approved=False)
-    row.trained = top.trained
-    row.trained_in = top.trained_in
-    made = Round(note=f"{context.job.rung_name(rung)} was made from the fine-tuned layers", base_version=top.version)
-    made.terms = {"rung": rung, "scored": top.backbone}
-    candidates.record(context, made, row, candidates.features(context, row))
+    note = f"{context.job.rung_name(rung)} was made from the fine-tuned layers"
+    candidates.make_from_trained(context, number, rung, context.models.write(own), top, note)
