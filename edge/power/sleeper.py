@@ -205,7 +205,7 @@ class Sleeper:
         """The change waits for the end of the wake, because a first boot may still install packages and reboot."""
         if self._changed_file.exists():
             self._keep_bootloader(found, "the change has been tried before")
-        elif not is_attended:
+        elif not is_attended:  # after a wake by the alarm, nobody may be there to repair a failed write
             self._keep_bootloader(found, "that needs a start by hand, with a charged battery")
         else:
             try:
