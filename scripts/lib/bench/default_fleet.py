@@ -132,17 +132,15 @@ class Fleet:
     def count(self, *conditions: Any) -> int:
         return sum(home.count(*conditions) for home in self.homes)
 
-    def newest(self, rung: str) -> Model:
-        """Return the version that the devices of a rung should run."""
-        query = select(Model).join(Export, Export.version == Model.version).where(Export.precision == rung)
-        row: Model = self.root.read(query.where(Model.released).order_by(Model.version.desc()))
-        return row
+    def of_newest(self, rung: str, column: Any) -> Any:
+        """Read a column of the version that the devices of a rung should run. None without one."""
+        query = select(column).join(Export, Export.version == Model.version).where(Export.precision == rung)
+        return self.root.read(query.where(Model.released).order_by(Model.version.desc()))
 
     def count_up_to_date(self, rung: str) -> int:
         """Count the devices that have this rung, and have rated its newest version."""
-        if not self.count(Device.precision == rung):
-            return 0
-        return self.count(Device.precision == rung, columns.RATED == self.newest(rung).held_out)
+        held_out = self.of_newest(rung, Model.held_out)
+        return self.count(Device.precision == rung, columns.RATED == held_out) if held_out else 0
 
     def is_at_rest(self) -> bool:
         return all(each.is_at_rest() for each in self.all)

@@ -175,7 +175,9 @@ class _Trial:
         fleet = self.fleet
         self._time_command("resume")
         least = PICTURES * (fleet.size - self._founders * len(fleet.homes))
-        fleet.until(lambda: all(fleet.newest(rung).pictures > least for rung in board.RUNGS), "all pictures count")
+        fleet.until(
+            lambda: min(fleet.of_newest(rung, Model.pictures) for rung in board.RUNGS) > least, "all pictures count"
+        )
         self._until_settled(fleet.size)
 
     def _rest(self) -> None:
