@@ -25,7 +25,7 @@ from bench.harness import resident_peak_mb
 
 LEAVES: Final = 2
 WITHIN_S: Final = 1800.0
-_COORDINATOR: Final = "bitfleet_coordinator_"
+_TURN: Final = "bitfleet_coordinator_longest_turn_seconds"
 
 
 class Aggregator(LocalFleet):
@@ -41,7 +41,6 @@ class Aggregator(LocalFleet):
         self.first = first
         self._earlier_cpu_s = 0.0
         self._earlier_peak_mb = 0.0
-        self._earlier_turn_s = 0.0
 
     @property
     def cpu_s(self) -> float:
@@ -51,20 +50,16 @@ class Aggregator(LocalFleet):
     def peak_mb(self) -> float:
         return max(self._earlier_peak_mb, resident_peak_mb(self.aggregator.pid))
 
-    @property
-    def longest_turn_s(self) -> float:
-        return max(self._earlier_turn_s, self.gauge("longest_turn_seconds"))
-
-    def gauge(self, name: str) -> float:
-        families = text_string_to_metric_families(urllib3.request("GET", f"{self.api.url}/metrics").data.decode())
-        return next(each.samples[0].value for each in families if each.name == _COORDINATOR + name)
+    def read_longest_turn_s(self) -> float:
+        """The metrics of a large fleet take seconds, so do not call this while its processor time counts."""
+        text = urllib3.request("GET", f"{self.api.url}/metrics", timeout=WITHIN_S).data.decode()
+        return next(each.samples[0].value for each in text_string_to_metric_families(text) if each.name == _TURN)
 
     @contextmanager
     def stopped(self) -> Iterator[None]:
         """Restart it with the `job` that it has at the end of the block. Its broker stops too."""
         self._earlier_cpu_s = self.cpu_s
         self._earlier_peak_mb = self.peak_mb
-        self._earlier_turn_s = self.longest_turn_s
         self.aggregator.stop()
         yield
         configure(self.folder, self.settings, self.job)
@@ -141,6 +136,9 @@ class Fleet:
         """Count the devices that have this rung, and have rated its newest version."""
         held_out = self.of_newest(rung, Model.held_out)
         return self.count(Device.precision == rung, columns.RATED == held_out) if held_out else 0
+
+    def planned_j(self) -> float:
+        return sum(home.read(select(func.sum(Device.planned_work_j))) or 0.0 for home in self.homes)
 
     def is_at_rest(self) -> bool:
         return all(each.is_at_rest() for each in self.all)

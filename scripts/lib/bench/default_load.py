@@ -37,7 +37,7 @@ TRAINING_S: Final = 30.0
 IDLE_S: Final = 60.0
 """Includes two checks of the fleet's health, and several reports of a leaf."""
 QUIET_S: Final = 3.0
-"""A phase has ended when no message has waited for this long."""
+"""A phase has ended when no device's plan has changed for this long."""
 MAX_GROWTH: Final = at_most(12)
 MAX_TURN_S: Final = at_most(1)
 MAX_STATUS_S: Final = at_most(0.3)
@@ -100,8 +100,8 @@ def _limited_figures(name: str, trial: "_Trial", *, is_limited: bool, is_joint: 
         return most if is_limited else None
 
     fleet = trial.fleet
-    turn_s = max(each.longest_turn_s for each in fleet.all)
-    yield measured(f"{name}.turn", turn_s, "s", None if is_joint else limit(MAX_TURN_S), "the coordinator's longest")
+    most_s = None if is_joint else limit(MAX_TURN_S)
+    yield measured(f"{name}.turn", max(trial.turns_s.values()), "s", most_s, "the coordinator's longest")
     yield measured(f"{name}.status", trial.status_s, "s", limit(MAX_STATUS_S), "processor time for `bitfleet status`")
     note = "the slowest pause, resume or abort under load, on the clock"
     yield measured(f"{name}.command", max(trial.commands_s), "s", limit(MAX_COMMAND_S), note, of=len(trial.commands_s))
@@ -114,6 +114,7 @@ class _Trial:
         self.spent = dict[str, Spent]()
         self.idle = Spent(0.0, IDLE_S)
         self.status_s = 0.0
+        self.turns_s = dict[str, float]()
         self.commands_s = list[float]()
         self.versions_in_training = 0
         self._founders = min(FOUNDERS, fleet.homes[0].members // 2)
@@ -140,7 +141,7 @@ class _Trial:
                 if phase == "version":
                     self._rest()
                 spent = self.spent[phase] = self._spent_on(work)
-                turn_s = max(each.longest_turn_s for each in self.fleet.all)
+                turn_s = self.turns_s[phase] = max(each.read_longest_turn_s() for each in self.fleet.all)
                 console.print(f"{size:,} {phase}: {spent.cpu_s:.1f} s in {spent.wall_s:.0f}; turns to {turn_s:.2f} s")
             self._time_command("abort")
 
@@ -217,10 +218,9 @@ class _Trial:
 
     def _change_prices(self) -> None:
         fleet = self.fleet
-        planned = select(func.sum(Device.planned_work_j))
-        before = [home.read(planned) for home in fleet.homes]
+        before_j = fleet.planned_j()
         fleet.command("reprice")
-        fleet.until(lambda: [home.read(planned) for home in fleet.homes] != before, "the prices arrive")
+        fleet.until(lambda: fleet.planned_j() != before_j, "the prices arrive")
         self._time_command("pause")
         self._time_command("resume")
         self._until_settled(fleet.size)
@@ -257,15 +257,18 @@ class _Trial:
         self.versions_in_training = fleet.root.read(released) - before
 
     def _until_settled(self, size: int) -> None:
-        """Wait until this many devices run the newest versions of the three rungs, and the aggregators are quiet."""
+        """Wait until this many devices run the newest versions of the three rungs, and keep their plans."""
         fleet = self.fleet
         busy_at_s = time.monotonic()
+        planned_j = 0.0
 
         def is_settled() -> bool:
-            nonlocal busy_at_s
+            nonlocal busy_at_s, planned_j
+            before_j = planned_j
+            planned_j = fleet.planned_j()
             counts = [fleet.count_up_to_date(rung) for rung in board.RUNGS]
             is_done = all(counts) and sum(counts) == size and fleet.is_at_rest()
-            if not is_done or any(home.gauge("queue_length") > size / 100 for home in fleet.homes):
+            if not is_done or planned_j != before_j:
                 busy_at_s = time.monotonic()
             return time.monotonic() - busy_at_s > QUIET_S
 
