@@ -11,6 +11,7 @@ from typing import Any, Final
 from urllib.parse import urljoin, urlsplit
 
 import urllib3
+from urllib3.exceptions import ProtocolError, ReadTimeoutError
 
 from aggregator.errors import AggregatorError
 from aggregator.security import secret_files
@@ -138,6 +139,8 @@ class Client:
             # Following a redirect would send token and content to an address that the user did not give.
             answer = self._pool.request(method, f"{self.url}{API}{path}", body=data, headers=headers, redirect=False)
         except urllib3.exceptions.HTTPError as error:
+            if method != "GET" and isinstance(error, ProtocolError | ReadTimeoutError):
+                raise ClientError(f"{self.url} did not answer the command: check whether it took effect") from error
             raise ClientError(f"no aggregator responds at {self.url}: {self._if_absent}") from error
         if moved := answer.get_redirect_location():
             raise ClientError(f"{self.url} redirects to {moved}: if that is the aggregator, give its address as --url")

@@ -116,7 +116,8 @@ def _of_round(session: JobSession, context: JobContext, current: Round) -> Progr
     if left_s is not None:
         left_s += (place.rounds - place.done - 1) * (usual_s or own_s or 0.0)
     done = (place.done + min((each.report.progress for each in working), default=0.0)) / place.rounds
-    step = f"{'Second run, step' if place.run.kind is Kind.SECOND else 'Step'} {place.done + 1} of {place.rounds}."
+    label = "Step" if place.run.kind is Kind.FIRST else f"{place.run.kind.capitalize()} run, step"
+    step = f"{label} {place.done + 1} of {place.rounds}."
     left_out = tuple((entries.LEFT_OUT.get(session) or {}).get(rung, ()))
     return Progress(f"Fine-tuning {name}", step, done, is_timed=True, left_s=left_s, waits=waits, left_out=left_out)
 

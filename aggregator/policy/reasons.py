@@ -166,7 +166,7 @@ SENTENCES: Final[Mapping[Why, str]] = {
         "Fine-tuning of {rung} needs about {count} pictures, or more days or objects, to use a quarter for validation."
     ),
     Why.UP_TO_DATE: "{rung} is fine-tuned again when there is a new class, or the number of pictures has changed much.",
-    Why.RESTING: "The fleet rests for {span} before it fine-tunes {rung} again (training_share).",
+    Why.RESTING: "The fleet rests for {span} before a {detail} run of fine-tuning {rung} (training_share).",
     Why.GONE_DEVICES: "Fine-tuning of {rung} waits for {names}, with pictures of {classes} that the result would lack.",
     Why.HELD_BACK_LABELS: (
         "New layers for {rung} would lack {classes}, and wait until the labels of {names} are corrected or accepted."

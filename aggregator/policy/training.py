@@ -37,7 +37,7 @@ def next_round(fleet: Snapshot, rung: RungState) -> Train | Merge | Wait:  # noq
     assert base is not None, "no run is due without one"
     if base is rung.candidate and not base.is_in_training:
         return Wait(Why.BEING_TRIED, rung.name)
-    if base is rung.released and fleet.paused is None and (wait := _why_not_yet(fleet, rung)):
+    if base is rung.released and fleet.paused is None and (wait := _why_not_yet(fleet, rung, run)):
         return wait
     if fleet.is_quantizing:  # a device is waiting for the new rung, and training would slow that down
         return Wait(Why.QUEUED, rung.name)
@@ -112,11 +112,11 @@ def _new_run(fleet: Snapshot, rung: RungState, released: Version) -> Run | Wait:
     return run or Wait(Why.UP_TO_DATE, rung.name)
 
 
-def _why_not_yet(fleet: Snapshot, rung: RungState) -> Wait | None:
+def _why_not_yet(fleet: Snapshot, rung: RungState, run: Run) -> Wait | None:
     if rung.is_superseded or (rung.is_refit_due and not rung.failure):
         return Wait(Why.QUEUED, rung.name)
     if rung.last_training is not None and (rest_s := _rest_s(fleet)) > 0:
-        return Wait(Why.RESTING, rung.name, seconds=rest_s)
+        return Wait(Why.RESTING, rung.name, seconds=rest_s, detail=run.kind.value)
     return None
 
 

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, cast
@@ -488,3 +489,12 @@ def test_advice_from_a_leaf_names_the_leaf_unless_it_is_typed_on_a_device(comman
     problem = {"severity": "warning", "summary": "", "remedy": "", "since": 0, "until": 0, "leaf": "north"}
     *_, line = _problems([problem | {"command": command}], "http://root")
     assert line.plain.strip() == command + added
+
+
+def test_a_command_whose_answer_is_lost_may_have_taken_effect() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as pool:
+        posted = pool.submit(Client(f"http://127.0.0.1:{server.getsockname()[1]}", "").post, "/rounds/pause")
+        with server.accept()[0] as connection:
+            connection.recv(4096)
+        with pytest.raises(ClientError, match="check whether it took effect"):
+            posted.result()

@@ -122,7 +122,7 @@ def test_no_run_follows_one_that_was_worse(open_fleet: Opener) -> None:
 def test_the_second_run_rests_and_survives_a_restart_but_not_a_metered_link(open_fleet, metered_mb, second_run):
     ladder = Ladder.of(open_fleet, {"W8A8": (90, 91, 92)}, "ab", passes_per_picture=3.0, batch=8)
     ladder.rest()
-    assert ladder.waits(Why.RESTING)
+    assert "before a second run of fine-tuning W8A8" in str(ladder.waits(Why.RESTING))
     ladder.fleet.restart()
     ladder.fleet.devices["b"].say_birth(metered_mb_per_month=metered_mb)
     ladder.fleet.clock.pass_(86_400)
