@@ -10,11 +10,11 @@ import numpy as np
 
 from edge.daemon.birth import abilities
 from edge.training.process import TRAINABLE
-from protocol import networks
 from protocol.classifier import _grouping, feature_sums, model_labelled, turns
 from protocol.classifier.feature_sums import FOLDS, FeatureSums
 from protocol.classifier.held_out import Score, encode_score
 from protocol.costs._picture_price import BOOKED
+from protocol.model.rungs import parse_rung
 from protocol.wire.messages import Answers, Birth, HeldBack, Message, ModelOffer, Offer, Stage, StageResult, Telemetry
 from protocol.wire.tasks import ENDS_EARLY, KEEPS_BUDGET, REMEMBERS_FOLDS
 from virtual.agent import Outgoing, VirtualAgent, update_for
@@ -23,7 +23,7 @@ from virtual.board import KERNELS, PICTURES_PER_DAY, PROCESSOR, READING_MJ, Boar
 CLASSES: Final = tuple(f"class {letter}" for letter in "abcdefghij")
 INPUTS: Final = 1024
 PICTURES: Final = 100
-RIGHT_AT_ANY_SIZE: Final = 72
+RIGHT_WITHOUT_BITS: Final = 78
 PRICE_RISE: Final = 1.05
 KINDS: Final = 20
 """Devices share this many sets of pictures, because 10,000 different sums would take an hour to make."""
@@ -52,9 +52,9 @@ def sums_of(kind: int, backbone: bytes) -> bytes:
     return feature_sums.encode(sums, backbone, source_of(kind))
 
 
-def _score_at(pixels: int) -> Score:
-    """A larger input is more accurate."""
-    right = RIGHT_AT_ANY_SIZE + pixels // 16
+def _score_at(rung: str) -> Score:
+    """Only bits count, because a task names no input size."""
+    right = RIGHT_WITHOUT_BITS + parse_rung(rung).weight_bits
     return Score(pictures=PICTURES, right=right, held_back=PICTURES // 4, merit=right / 4)
 
 
@@ -117,7 +117,7 @@ class SummingAgent(VirtualAgent):
 
     def payload_for(self, offer: Offer) -> bytes:
         if offer.held_out:
-            score = _score_at(networks.parse(offer.architecture).input_shape[-1])
+            score = _score_at(offer.precision)
             return encode_score(score) + (_grouping.encode(_GROUPING) if offer.folds else b"")
         if offer.features:
             return sums_of(self.kind, offer.backbone)
@@ -157,7 +157,7 @@ class SummingAgent(VirtualAgent):
         birth = replace(birth, offered_budget=model.budget, offered_training_budget=model.training_budget)
         if not self._rated:
             return birth
-        score = _score_at(networks.DEFAULT_NETWORK.rungs[model.precision])
+        score = _score_at(model.precision)
         birth = replace(birth, score=encode_score(score), validation_accuracy=score.right / score.pictures)
         return replace(
             birth, stages=_STAGES, rated=self._rated, answers=_ANSWERS, held_back=HeldBack.DAYS, groups=_GROUPING.groups
