@@ -125,11 +125,13 @@ class AggregatorApiError(Error):
 class AggregatorApi:
     """A client for the HTTP API of a local aggregator, which is found through its state folder."""
 
-    def __init__(self, url: str, state: Path) -> None:
+    def __init__(self, url: str, state: Path, timeout_s: float = 40.0) -> None:
         self.url = url
         self._state = state
         authority = str(state / "tls" / "ca.crt") if url.startswith("https:") else None
-        self._http = urllib3.PoolManager(timeout=40.0, retries=urllib3.Retry(3, backoff_factor=0.2), ca_certs=authority)
+        self._http = urllib3.PoolManager(
+            timeout=timeout_s, retries=urllib3.Retry(3, backoff_factor=0.2), ca_certs=authority
+        )
 
     @classmethod
     def awaited(cls, state: Path, aggregator: Child, within_s: float = inf) -> Self:

@@ -16,17 +16,17 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Final
 
-from bitfleet.local.processes import AggregatorApiError
+from bitfleet.local.processes import AggregatorApi, AggregatorApiError
 from bitfleet.machine.evidence import Bound, Figure, at_least, at_most, measured
 from sqlalchemy import func, select
 from virtual import board
-from virtual.agent import name_of
+from virtual.local_fleet import GROUP
 from virtual.summing import PICTURES
 
 from aggregator.ladder.sums.wanted_sums import DEVICE_PACE_S, LEAST_PACE_S
 from aggregator.ladder.training.rungs import ROUNDS
 from aggregator.storage.tables import Device, Model, Round, RoundCode, Update
-from bench.default_fleet import LEAVES, Fleet, running
+from bench.default_fleet import LEAVES, WITHIN_S, Fleet, running
 from bench.harness import console, scratch
 
 FOUNDERS: Final = 30
@@ -213,8 +213,9 @@ class _Trial:
 
     def _set_budgets(self, j_per_day: float | None) -> None:
         change = {"action": "set_budget", "joules_per_day": j_per_day}
-        names = list(map(name_of, range(self.fleet.size)))
-        self.fleet.root.api.post("/api/v1/bulk/change", {"devices": names, "change": change})
+        root = self.fleet.root
+        patient = AggregatorApi(root.api.url, root.state, WITHIN_S)
+        patient.post("/api/v1/bulk/change", {"groups": [GROUP], "change": change})
 
     def _change_prices(self) -> None:
         fleet = self.fleet

@@ -26,6 +26,8 @@ from virtual.crowd import Plan
 
 HERE: Final = Path(__file__).parent.parent
 FLEET: Final = "load"
+GROUP: Final = "enrolled"
+"""Of the devices that are enrolled in advance. One request cannot name thousands."""
 NETWORK: Final = "resnet18:width=0.0625,stem=3x3,input=1x8x8,classes=10"
 """A small network is enough, because virtual devices invent their updates."""
 DEVICES_PER_PROCESS: Final = 500
@@ -102,7 +104,8 @@ class LocalFleet(ProcessFleet):
         self.state.mkdir(mode=0o700, parents=True)
         store = Store(self.state / DATABASE)
         names = map(name_of, indices)
-        rows = [{"id": name, "public_key": key_of(name).public.raw, "joined_at": time.time()} for name in names]
+        same = {"joined_at": time.time(), "group": GROUP}
+        rows = [{"id": name, "public_key": key_of(name).public.raw, **same} for name in names]
         with store.transaction() as session:
             session.execute(insert(Device), rows)
         store.close()
