@@ -6,6 +6,7 @@ follows unless the first was rejected. It has longer rounds rather than more, si
 
 from dataclasses import dataclass, replace
 from enum import Enum, StrEnum, auto
+from math import sqrt
 from typing import Final
 
 SECOND_LENGTH: Final = 2
@@ -13,6 +14,9 @@ SLOWER: Final = 1 / 3
 """The factor for the rate after a run has diverged."""
 SLOWEST: Final = 0.1
 """The rate never falls below this share of the usual one."""
+USUAL_TRAINERS: Final = 3
+MOST_RATE_FACTOR: Final = 1.5
+"""This was measured with ten trainers. More were not tried, and neither was a higher rate."""
 
 
 class Kind(StrEnum):
@@ -50,6 +54,13 @@ class Run:
     def tolerated_sigmas(self) -> float:
         """Its result is released despite a loss of up to this many standard errors."""
         return 0.0 if self.kind is Kind.SECOND else 1.0
+
+
+def rate_factor(trainers: int, weight_bits: int) -> float:
+    """Scale the usual rate, since more trainers take fewer steps each. At eight bits, that has cost accuracy."""
+    if weight_bits != 4:
+        return 1.0
+    return min(MOST_RATE_FACTOR, max(1.0, sqrt(trainers / USUAL_TRAINERS)))
 
 
 def next_run(last: Run, result: Result) -> Run | None:

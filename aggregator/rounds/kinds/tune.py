@@ -33,7 +33,7 @@ from aggregator.merge._trained_part import part_of, with_part
 from aggregator.merge.global_model import GlobalModel
 from aggregator.merge.robust import Merging
 from aggregator.models import backbone, versions
-from aggregator.policy._runs import SECOND_LENGTH, Kind, Result, next_run
+from aggregator.policy._runs import SECOND_LENGTH, Kind, Result, next_run, rate_factor
 from aggregator.policy.reasons import Ending
 from aggregator.rates import FIXED
 from aggregator.rates.base import BudgetError
@@ -114,8 +114,9 @@ class Tune(WeightKind):
             start = training_start.of(context, row, sharing, centres=centres)
         else:
             start = context.models.read(row.digest)
+        factor = rate_factor(_device_count(carrying), parse_rung(rung).weight_bits)
         terms = RoundTerms(
-            learning_rate=job.learning_rate * _usual_rate(rung, centres=centres) * place.rate,
+            learning_rate=job.learning_rate * _usual_rate(rung, centres=centres) * factor * place.rate,
             steps=list(_codec_steps(context, row, start, trained_network(start.architecture, method))),
             leaves=dict(step.leaves),
             method=method,

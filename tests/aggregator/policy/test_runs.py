@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from aggregator.policy._runs import Kind, Result, Run, next_run
+from aggregator.policy._runs import Kind, Result, Run, next_run, rate_factor
 from aggregator.policy.actions import Train
 from aggregator.policy.reasons import Wait, Why
 from aggregator.policy.snapshot import RungState, Snapshot, Trainers, Training, Version
@@ -102,3 +102,9 @@ def test_one_bit_does_not_wait_untrained_or_for_a_teacher_that_cannot_be_trained
 def test_the_rests_of_all_rungs_add_up(ages_s: tuple[int, ...], rest_s: float) -> None:
     rungs = [RungState(str(at), TRAINED, last_training=replace(OUTGROWN, age_s=age)) for at, age in enumerate(ages_s)]
     assert [next_round(fleet_of(*rungs), rung).seconds for rung in rungs] == pytest.approx([rest_s] * 3)
+
+
+@pytest.mark.parametrize(("trainers", "factor"), [(1, 1.0), (3, 1.0), (4, 1.155), (10, 1.5), (1024, 1.5)])
+def test_the_rate_of_four_bits_rises_with_more_than_three_trainers(trainers: int, factor: float) -> None:
+    assert rate_factor(trainers, 4) == pytest.approx(factor, abs=0.001)
+    assert rate_factor(trainers, 8) == rate_factor(trainers, 1) == 1
