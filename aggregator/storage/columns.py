@@ -35,8 +35,8 @@ def _amount(field: Any) -> ColumnElement[float]:
 VERSION: Final = _text(Device.birth["version"])
 BUILD: Final = _text(Device.birth["build"])
 SAMPLES: Final[ColumnElement[int | None]] = Device.birth["samples"].as_integer()
-HAS_SAMPLES: Final[Condition] = SAMPLES > 0
-SOURCE: Final = _text(Device.birth["source"])
+HAS_SAMPLES: Final[Condition] = Device.samples > 0
+SOURCE: Final[Text] = Device.source.expression
 CODECS: Final[ColumnElement[str | None]] = Device.birth["codecs"].as_string()
 """As JSON text."""
 CLASSES: Final[Text] = func.coalesce(Device.birth["classes"].as_string(), "[]")

@@ -111,23 +111,22 @@ def spared_sums(session: JobSession, model: Model, due: set[str]) -> set[str]:
     candidates -= summed
     if not candidates:
         return candidates
-    pictures, learned = session.once(_learned)
+    labels, learned = session.once(_learned)
     present = stored_devices.online_members(session).keys()
-    absent = pictures.keys() - present - candidates - summed
-    in_order = {name: pictures.get(name, {}) for name in (*sorted(absent), *sorted(candidates))}
+    absent = labels.keys() - present - candidates - summed
+    by_name = collected_sums.naming(session)
+    in_order = {name: by_name(labels.get(name, {})) for name in (*sorted(absent), *sorted(candidates))}
     return candidates & coverage.dispensable(in_order, learned)
 
 
-def _learned(session: JobSession) -> tuple[dict[str, Pictures], Pictures]:
+def _learned(session: JobSession) -> tuple[dict[str, stored_sums.Labels], Pictures]:
     """Return what the top rung has learned from each of this aggregator's devices, and from all of them."""
     top = versions.current(session)
-    by_name = collected_sums.naming(session)
-    rows = stored_sums.learned_labels(session, top.backbone)
-    pictures: dict[str, Pictures] = {name: by_name(labels) for name, labels in rows if name}
+    labels = {name: own for name, own in stored_sums.learned_labels(session, top.backbone) if name}
     total = Counter[str]()
-    for own in pictures.values():
+    for own in labels.values():
         total.update(own)
-    return pictures, total & Counter(top.coverage)
+    return labels, Counter(collected_sums.naming(session)(total)) & Counter(top.coverage)
 
 
 # --- scores ---

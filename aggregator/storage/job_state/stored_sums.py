@@ -4,11 +4,25 @@ from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
 from typing import Final
 
-from sqlalchemy import ColumnElement, Row, Select, bindparam, case, delete, exists, false, func, or_, select, update
+from sqlalchemy import (
+    ColumnElement,
+    Row,
+    Select,
+    bindparam,
+    case,
+    delete,
+    exists,
+    false,
+    func,
+    or_,
+    select,
+    tuple_,
+    update,
+)
 from sqlalchemy.orm import aliased
 
 from aggregator.storage import columns
-from aggregator.storage.job_state.stored_devices import IS_MEMBER, has_capability
+from aggregator.storage.job_state.stored_devices import IS_MEMBER, capable_members, has_capability
 from aggregator.storage.queries import OWN_JOB, as_dict, as_list, as_rows, as_set, once_per_reading
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import IS_OUTLIER, MASKED, Device, DeviceSums, Round, Update
@@ -32,16 +46,21 @@ _IS_SAME_SENDER: Final = (
 
 
 @lru_cache(maxsize=64)
-def _is_usable(backbone: str) -> ColumnElement[bool]:
+def _is_usable(backbone: str, *, of_few: bool = False) -> ColumnElement[bool]:
     """Sums of removed devices count until they are forgotten, but not if they are in quarantine or in another job."""
     sender = aliased(Device)
-    is_trusted = exists().where(sender.id == DeviceSums.device, sender.job == DeviceSums.job, sender.quarantined == "")
+    if of_few:
+        is_sender = (sender.id == DeviceSums.device) & (sender.job == DeviceSums.job)
+        is_trusted: ColumnElement[bool] = exists().where(is_sender, sender.quarantined == "")
+    else:  # reads an index once, instead of each sender's long row
+        trusted = select(sender.job, sender.id).where(sender.quarantined == "")
+        is_trusted = tuple_(DeviceSums.job, DeviceSums.device).in_(trusted)
     return (DeviceSums.backbone == backbone) & ~DeviceSums.is_damaged & ((DeviceSums.leaf != "") | is_trusted)
 
 
-def _is_learned(backbone: str) -> ColumnElement[bool]:
+def _is_learned(backbone: str, *, of_few: bool = False) -> ColumnElement[bool]:
     """Usable sums are learned unless their labels are distrusted."""
-    return _is_usable(backbone) & (DeviceSums.doubt == "")
+    return _is_usable(backbone, of_few=of_few) & (DeviceSums.doubt == "")
 
 
 @as_rows
@@ -78,7 +97,7 @@ def count_sums(session: JobSession, backbone: str) -> int:
 
 @once_per_reading
 def has_learned(session: JobSession, backbone: str) -> bool:
-    return session.scalar(select(DeviceSums.device).where(_is_learned(backbone)).limit(1)) is not None
+    return session.scalar(select(DeviceSums.device).where(_is_learned(backbone, of_few=True)).limit(1)) is not None
 
 
 @as_rows
@@ -102,10 +121,15 @@ def learned_from_absent(backbone: str, seen_before: float) -> Select[str, Labels
     return select(DeviceSums.device, DeviceSums.labels).where(DeviceSums.device.in_(names), _is_learned(backbone))
 
 
+def learned_members(session: JobSession, backbone: str, capability: str) -> set[str]:
+    """The rungs share the slow half of this question."""
+    learned = _learned_senders(session, backbone)
+    return learned and learned & capable_members(session, capability)
+
+
 @as_set
-def learned_members(backbone: str, capability: str) -> Select[str]:
-    rows = select(DeviceSums.device).join(Device, _IS_ITS_DEVICE)
-    return rows.where(_is_learned(backbone), IS_MEMBER, has_capability(capability))
+def _learned_senders(backbone: str) -> Select[str]:
+    return select(DeviceSums.device).where(_is_learned(backbone))
 
 
 @as_list
@@ -186,8 +210,10 @@ def possibly_outdated(backbone: str, classes: int) -> Select[str, bool, int, str
     sums = DeviceSums
     own = _IS_ITS_DEVICE & (sums.job == Device.job) & (sums.backbone == backbone) & ~sums.is_damaged
     is_current = func.coalesce(sums.source == columns.SOURCE, false())
-    rows = select(Device.id, is_current, sums.classes, columns.CLASSES).outerjoin(sums, own)
-    return rows.where(IS_MEMBER, ~is_current | (sums.classes < classes), columns.HAS_SAMPLES)
+    rows = select(Device.id, is_current.label("is_current"), sums.classes).outerjoin(sums, own)
+    found = rows.where(IS_MEMBER, ~is_current | (sums.classes < classes), columns.HAS_SAMPLES).subquery()
+    own_classes = select(columns.CLASSES).where(Device.id == found.c.id).scalar_subquery()  # the rest is indexed
+    return select(found.c.id, found.c.is_current, found.c.classes, own_classes)
 
 
 @as_dict

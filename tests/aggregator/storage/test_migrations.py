@@ -63,6 +63,15 @@ def test_a_budget_in_joules_becomes_the_text_that_is_offered(old: Path, joules: 
         assert [(row.budget, row.budget_j_per_day) for row in rows] == [(text, joules), ("", None)]
 
 
+def test_indexed_columns_are_filled_from_what_devices_have_reported(old: Path) -> None:
+    birth = '{"samples": 5000000000, "source": "ab12", "lacks_energy": true}'
+    with closing(sqlite3.connect(old)) as connection, connection:
+        connection.execute("UPDATE devices SET birth = CASE id WHEN 'pi-1' THEN ? ELSE '{}' END", [birth])
+    with closing(Store(old)) as store, store.reading() as session:
+        rows = session.execute(select(Device.samples, Device.source, Device.lacks_energy).order_by(Device.id))
+        assert rows.all() == [(5_000_000_000, "ab12", True), (0, "", False)]
+
+
 def test_the_old_database_is_kept_unchanged_beside_the_new_one(old: Path) -> None:
     before = old.read_bytes()
     Store(old).close()

@@ -61,6 +61,8 @@ LATER_COLUMNS = (
     "devices.lacks_energy",
     "devices.has_put_off",
     "devices.wants",
+    "devices.samples",
+    "devices.source",
 )
 LATER_INDEXES = (
     "updates_device_received_at",
@@ -86,6 +88,7 @@ LATER_INDEXES = (
     "devices_plans",
     "devices_wants",
     "devices_energy",
+    "devices_pictures",
 )
 
 
