@@ -43,6 +43,7 @@ MAX_RETRY_S: Final = 24 * 3600.0
 """The longest pause that a device can request. It also limits the effect of a clock that jumps back."""
 MAX_TELEMETRY_PER_S: Final = 100
 """The maximum telemetry rate of the whole fleet. Handling it takes about 5 % of a core."""
+_ALL: Final = true()
 
 
 def on_state(device: Device, state: State) -> None:
@@ -104,11 +105,11 @@ def last_error(device: Device) -> tuple[str, float]:
     return device.report.error, device.report.error_at
 
 
-def in_portions(session: JobSession, size: int = PORTION) -> Iterator[list[Device]]:
+def in_portions(session: JobSession, size: int = PORTION, among: ColumnElement[bool] = _ALL) -> Iterator[list[Device]]:
     """Yield `members` a few at a time. Python keeps much of the memory that loading all of a large fleet takes."""
     names = session.scalars(select(Device.id).where(belongs(session)).order_by(Device.id)).all()
     for start in range(0, len(names), size):
-        yield members(session, Device.id.between(names[start], names[start : start + size][-1]))
+        yield members(session, Device.id.between(names[start], names[start : start + size][-1]), among)
 
 
 def by_id(session: JobSession, ids: Sequence[str]) -> Sequence[Device]:

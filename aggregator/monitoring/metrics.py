@@ -24,9 +24,9 @@ from aggregator.api.history import whole_history
 from aggregator.api.models import model_view
 from aggregator.api.rounds import energy_totals, update_bytes, update_counts
 from aggregator.api.words import USES
-from aggregator.budgets.balance import balances
+from aggregator.budgets.balance import Balance, balances, used_shares
 from aggregator.context import FleetContext, JobContext
-from aggregator.devices import PORTION, liveness
+from aggregator.devices import in_portions, liveness
 from aggregator.models import deployed, evaluation, versions
 from aggregator.storage import columns
 from aggregator.storage.history import DAY_S
@@ -148,9 +148,13 @@ def _accounts(session: JobSession, now: float) -> Iterator[Metric]:
     yield _series(Counter, "bitfleet_spent_joules", "All energy of devices, by use", ["use", "source"], rows)
     yield Counter("bitfleet_classified_pictures", "Pictures that devices have classified", whole.pictures)
 
-    limited = session.scalars(select(Device).where(~Device.revoked, columns.HAS_BUDGET | columns.HAS_BATTERY))
-    found = [each for part in limited.partitions(PORTION) for each in balances(session, part, now).values()]
-    used = max((each.used for each in found if each.used is not None), default=nan)
+    shares = list[float]()
+    found = list[Balance]()
+    for rows in in_portions(session, among=columns.HAS_BUDGET | columns.HAS_BATTERY):
+        shares += used_shares(session, rows, now).values()
+        if on_batteries := [row for row in rows if row.report.has_battery]:
+            found += balances(session, on_batteries, now).values()
+    used = max(shares, default=nan)
     charge = min((each.charge_percent / 100 for each in found if each.charge_percent is not None), default=nan)
     left_s = min((each.days_left * DAY_S for each in found if each.days_left is not None), default=nan)
     yield Gauge("bitfleet_highest_budget_used_ratio", "The highest rate of spending, as a share of its budget", used)
