@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from aggregator import _background
+from aggregator import _background, _draft
 from aggregator._background import NotYet as NotYet  # noqa: PLC0414 (its public name)
 from aggregator.leaves.client import RootClient
 from aggregator.leaves.messages import LeafBackbone, LeafLadder
@@ -258,6 +258,7 @@ class JobContext:
         uploads: updates that are arriving.
         deadlines: time left for the current round.
         newest_round: cached by `rounds.moves`.
+        draft: of a round whose plan goes on in the next turn.
         exclusions: the last reason why each device was not asked, so that only changes are logged.
         feature_totals: by backbone, the digests of the sums that were added up last, and their total.
         lost: the damaged files that cannot be rebuilt, by digest; `mended` is the last attempt (`upkeep.repair`).
@@ -290,6 +291,7 @@ class JobContext:
         self.uploads = Uploads()
         self.deadlines = Deadlines(self.fleet.clock, self.fleet.monotonic)
         self.newest_round: Round | None = None
+        self.draft: _draft.Draft | None = None
         self.exclusions = dict[str, str]()
         self.failed_exports = set[tuple[int, str]]()
         self.feature_totals = dict[str, tuple[Counter[str], FeatureSums]]()

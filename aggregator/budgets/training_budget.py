@@ -48,6 +48,7 @@ class Account:
         until: when one more round fits again; 0 if it fits now, or never will.
         is_leftover: whether the limit is what the device's budget leaves, because it has no training budget.
         pass_j: what its last training took for a picture, scaled to the top rung; 0 if unknown.
+        top_j: what an inference at the top rung takes on its processor; 0 if unknown.
     """
 
     limit_j: float
@@ -56,6 +57,7 @@ class Account:
     until: float = 0.0
     is_leftover: bool = False
     pass_j: float = 0.0
+    top_j: float = 0.0
 
     @property
     def allows_a_round(self) -> bool:

@@ -2,12 +2,13 @@
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from math import inf
 from typing import Final, NamedTuple
 
 from sqlalchemy import func, select
 
+from aggregator import _draft
 from aggregator.allocation.backends import reported
 from aggregator.allocation.explain import at_least, figure
 from aggregator.budgets import _centres, round_bits, training_budget
@@ -54,44 +55,55 @@ class PassCost(NamedTuple):
 
 def accounts(session: JobSession, context: JobContext, rows: Collection[Device]) -> dict[str, Account]:
     """Return the accounts of the devices whose training is limited, with what it has cost them lately."""
-    found = training_budget.with_leftovers(session, rows, context.fleet.clock())
-    passes_j = _last_passes_j(session, context, list(found))
-    return {name: replace(each, pass_j=passes_j.get(name, 0.0)) for name, each in found.items()}
+    by_name = {row.id: row for row in rows}
+
+    def read(names: list[str]) -> dict[str, Account]:
+        found = training_budget.with_leftovers(session, [by_name[name] for name in names], context.fleet.clock())
+        return _with_costs(session, context, {by_name[name]: each for name, each in found.items()})
+
+    return _draft.by_device(Account, by_name, read)
 
 
-def _last_passes_j(session: JobSession, context: JobContext, names: Collection[str]) -> dict[str, float]:
-    """Return `Account.pass_j` for those of the devices that have trained."""
-    return {name: cost.energy_j for name, cost in last_pass_costs(session, context, names).items()}
+def _with_costs(session: JobSession, context: JobContext, found: Mapping[Device, Account]) -> dict[str, Account]:
+    costs = last_pass_costs(session, context, [row.id for row in found])
+    passes_j = {name: cost.energy_j for name, cost in costs.items()}
+    return {row.id: replace(each, pass_j=passes_j.get(row.id, 0.0), top_j=_top_j(row)) for row, each in found.items()}
 
 
 def last_pass_costs(session: JobSession, context: JobContext, names: Collection[str]) -> dict[str, PassCost]:
     """Return the cost in each device's newest update. It is too low if the device has ended that task early."""
-    if not names:
-        return {}
+    return _draft.by_device(PassCost, names, partial(_read_pass_costs, session, context))
+
+
+def _read_pass_costs(session: JobSession, context: JobContext, names: Collection[str]) -> dict[str, PassCost]:
     is_recent = Round.opened_at > context.fleet.clock() - COST_KNOWN_S
     trainings = select(Round.number).where(Round.kind == RoundCode.TUNE, is_recent, Round.number > last_move(session))
     newest = select(Update.device, func.max(Update.round).label("round")).group_by(Update.device)
     last = newest.where(Update.accepted, Update.device.in_(names), Update.round.in_(trainings)).subquery()
     rows = select(Task, Update.samples, Update.energy_mj, Update.train_s).join(Update, Update.task == Task.id)
     rows = rows.join(last, (Update.device == last.c.device) & (Update.round == last.c.round))
+    top_work = training_work(context.job.network)
     found = {}
     for task, samples, energy_mj, train_s in session.execute(rows):
         offer = offer_of(task)
         passes = min(offer.most_steps * offer.batch or inf, offer.epochs * samples)
-        work = training_work(networks.parse(offer.architecture), centres=Method.parse(offer.method).centres)
-        top_passes = max(1, passes) * work / training_work(context.job.network)
+        top_passes = max(1, passes) * _training_work(offer.architecture, offer.method) / top_work
         is_short = 0 < offer.most_steps * offer.batch < SHORT_TASK_PASSES
         energy_j = 0.0 if is_short else energy_mj / MJ_PER_J
         found[task.device] = PassCost(energy_j / top_passes, train_s / top_passes)
     return found
 
 
+@lru_cache(maxsize=32)  # a round asks for each of a thousand devices
+def _training_work(architecture: str, method: str) -> float:
+    return training_work(networks.parse(architecture), centres=Method.parse(method).centres)
+
+
 def total_j(session: JobSession, context: JobContext, rows: Sequence[Device], rung: str, passes: int) -> float:
     """Estimate what a round takes on all of these devices, with or without a budget."""
-    passes_j = _last_passes_j(session, context, [row.id for row in rows])
     bits = round_bits.choices(context.job)[0]
-    unlimited = {row: Account(inf, is_leftover=True, pass_j=passes_j.get(row.id, 0.0)) for row in rows}
-    return sum(_cost(context.job, row, rung, account, passes).needed_j(bits) for row, account in unlimited.items())
+    unlimited = _with_costs(session, context, dict.fromkeys(rows, Account(inf, is_leftover=True)))
+    return sum(_cost(context.job, row, rung, unlimited[row.id], passes).needed_j(bits) for row in rows)
 
 
 def is_slow(job: Job, device: Device, rung: str, account: Account, passes: int) -> bool:
@@ -247,7 +259,7 @@ def _cost(job: Job, device: Device, rung: str, account: Account, passes: int) ->
     """
     info = device.info
     shared = _rung_cost(job, rung, supports_centres=_centres.all_support_centres([device]))
-    top_j = _top_mj(device) / MJ_PER_J
+    top_j = account.top_j or _top_j(device)
     pass_j = shared.pass_share * max(shared.inferences_per_pass * top_j, account.pass_j)
     reserve_j = shared.download_j
     if account.is_leftover:
@@ -288,11 +300,11 @@ def _download_j(job: Job) -> float:
     return job.link.down_mj(job.network.parameters) / MJ_PER_J
 
 
-def _top_mj(device: Device) -> float:
+def _top_j(device: Device) -> float:
     """Return the energy of an inference at the top rung on the processor, since an accelerator does not train."""
     needs = device.choice.needs
     top_mj = next((each.energy_mj for each in needs if each.precision == str(TOP)), None)
     if top_mj is None:
         top_mj = max((each.energy_mj for each in needs), default=0.0)
     on_cpu_mj = (each.energy_mj for each in reported(device.birth, str(TOP)) if each.provider == CPU)
-    return max(top_mj, min(on_cpu_mj, default=0.0))
+    return max(top_mj, min(on_cpu_mj, default=0.0)) / MJ_PER_J

@@ -1,9 +1,9 @@
 """Ask the policy what a pretrained fleet does next, and turn its answer into a round."""
 
 from functools import partial
-from typing import Final, assert_never
+from typing import Final, NamedTuple, Self, assert_never
 
-from aggregator import ladder
+from aggregator import _draft, devices, ladder
 from aggregator.context import JobContext
 from aggregator.ladder import (
     assignment,
@@ -22,6 +22,8 @@ from aggregator.models import backbone, quantizing, versions
 from aggregator.policy import actions
 from aggregator.policy.actions import Action
 from aggregator.policy.pretrained import Plan, next_action, reasons
+from aggregator.storage.job_state import stored_devices
+from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, Model, Round, RoundCode
 from aggregator.tasks.planning import terms_of
 from aggregator.tasks.view import Due, FleetView, Step
@@ -33,6 +35,19 @@ _MAKERS: Final = {
     actions.ShareLayers: shared_layers.make_candidate,
     actions.Derive: few_bits.derive,
 }
+
+
+class _Standing(NamedTuple):
+    """The versions and the paused round that an action may refer to. The policy is asked again if they change."""
+
+    versions: tuple[int, ...]
+    paused: int | None
+
+    @classmethod
+    def of(cls, session: JobSession) -> Self:
+        rows = (*versions.released(session).values(), *versions.candidates(session))
+        paused = paused_training.under_way(session)
+        return cls(tuple(row.version for row in rows), paused.number if paused else None)
 
 
 def has_ladder(context: JobContext) -> bool:
@@ -71,7 +86,9 @@ def prepare_masked_move(view: FleetView) -> Due | None:
 
 
 def due(view: FleetView) -> Due | None:
-    action = _plan(view, trains=True).action
+    action = _draft.once(_Standing.of(view.session), lambda: _plan(view, trains=True).action)
+    if isinstance(action, actions.Train) and stored_devices.count_members(view.session) > devices.PORTION:
+        _draft.end_turn(after=action)
     return None if action is None else _carry_out(view, action)
 
 

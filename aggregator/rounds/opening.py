@@ -4,7 +4,7 @@ import logging
 from dataclasses import asdict, replace
 from typing import Final
 
-from aggregator import classes, devices
+from aggregator import _draft, classes, devices
 from aggregator.context import JobContext
 from aggregator.ladder import work
 from aggregator.ladder.training import training_team
@@ -38,7 +38,10 @@ log = logging.getLogger(__name__)
 
 
 def plan(context: JobContext, last: Round | None, given: RootRound | None = None) -> bool:
-    """Open the next round if it is due and there are enough devices. A leaf opens the `given` round of its root."""
+    """Open the next round if it is due and there are enough devices. A leaf opens the `given` round of its root.
+
+    A large round takes several calls, which all return True.
+    """
     number = given.number if given else 1 if last is None else last.number + 1
     quarantine.release_expired(context)
     with context.store.reading() as session:
@@ -52,12 +55,25 @@ def plan(context: JobContext, last: Round | None, given: RootRound | None = None
         work.settle(context)
         if _restore_kept_backbone(context):
             return True
+    draft = context.draft if context.draft and context.draft.number == number else _draft.Draft(number)
+    context.draft = None
+    try:
+        with _draft.working_on(draft, context.fleet.monotonic()):
+            return _begin_due_work(context, number, given)
+    except _draft.NextTurn:
+        context.draft = draft
+        return True
+
+
+def _begin_due_work(context: JobContext, number: int, given: RootRound | None) -> bool:
     with context.store.reading() as session:
         view = eligibility.fleet_view(session, context, number)
         step = _given(view, given) if given and given.terms.ladder else _due(view)
         if step is None or masked.absent(session, context.job):
             return False
         if isinstance(step, Step):
+            if context.job.solves and len(step.devices) > devices.PORTION:
+                _draft.end_turn(after="its devices")
             kind = kinds.of_step(context.job, step)
             masks = Masking.begin(session, context.job, kind.lanes(session, context.job, len(step.devices)))
             slowest = [device for device in step.devices if trains_everything(context.job, device)] or step.devices

@@ -1,0 +1,72 @@
+"""What is known of a round while it is being planned.
+
+Every decision asks for the devices' energy, which is looked up only once. A large round is planned in several turns of
+the coordinator. Each begins again, and finds the slow answers here. Devices are read anew, since they may have left.
+"""
+
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeVar, cast
+
+T = TypeVar("T")
+
+VALID_S: Final = 5.0
+"""A change that arrives during a plan counts as if it had come just after it. Older answers are dropped."""
+MOST_TURNS: Final = 5
+"""A plan whose answers keep expiring is then finished in one turn."""
+
+
+class NextTurn(Exception):
+    """The plan goes on after the waiting commands and messages."""
+
+
+@dataclass
+class Draft:
+    number: int
+    turns: int = 1
+    began_s: float = 0.0
+    answers: dict[Hashable, Any] = field(default_factory=dict)
+
+
+_CURRENT: Final = ContextVar[Draft | None]("draft", default=None)
+
+
+@contextmanager
+def working_on(draft: Draft, now_s: float) -> Iterator[None]:
+    """Outside this block, nothing is remembered, and no turn ends early."""
+    if not (draft.answers and 0 <= now_s - draft.began_s < VALID_S):
+        draft.began_s = now_s
+        draft.answers.clear()
+    token = _CURRENT.set(draft)
+    try:
+        yield
+    finally:
+        _CURRENT.reset(token)
+
+
+def once(question: Hashable, ask: Callable[[], T]) -> T:
+    draft = _CURRENT.get()
+    if draft is None:
+        return ask()
+    if question not in draft.answers:
+        draft.answers[question] = ask()
+    return cast("T", draft.answers[question])
+
+
+def by_device(question: Hashable, names: Collection[str], ask: Callable[[list[str]], Mapping[str, T]]) -> dict[str, T]:
+    """Like `once`, for each device. `ask` gets those that are new to the question, and may leave some out."""
+    known: dict[str, T | None] = once(question, dict)
+    if new := [name for name in names if name not in known]:
+        known |= dict.fromkeys(new) | dict(ask(new))
+    return {name: answer for name in names if (answer := known[name]) is not None}
+
+
+def end_turn(after: Hashable) -> None:
+    """Raise `NextTurn` if the plan gets here for the first time."""
+    draft = _CURRENT.get()
+    if draft is not None and draft.turns < MOST_TURNS and (end_turn, after) not in draft.answers:
+        draft.answers[end_turn, after] = True
+        draft.turns += 1
+        raise NextTurn

@@ -1,0 +1,72 @@
+"""A large round is planned in several turns. Here, three devices are many."""
+
+import pytest
+from support.fleets.fleet import Opener
+from support.fleets.ladder_fleet import Ladder
+
+from aggregator import _draft, devices, rounds
+from aggregator.budgets import training_budget
+from aggregator.ladder.requests import cancel_rung_request, request_rung
+from aggregator.storage.tables import Round, RoundCode, Task
+from protocol.model.rungs import parse_rung
+from protocol.wire.messages import Status
+
+pytestmark = pytest.mark.scenario
+
+NAMES = list("abcd")
+
+
+@pytest.fixture
+def ladder(open_fleet: Opener, monkeypatch: pytest.MonkeyPatch) -> Ladder:
+    """Its first turn of planning a training is over."""
+    monkeypatch.setattr(devices, "PORTION", 2)
+    made = Ladder.of(open_fleet, {"W8A8": (100,)}, "", precisions=(parse_rung("W8A8"),))
+    for name in NAMES:
+        made.join_on_budget(name, 1e6, energy_mj={"W8A8": 100.0})
+    made.rest()
+    request_rung(made.fleet.context, "W8A8", train=True)
+    while made.fleet.context.draft is None:
+        assert rounds.advance(made.fleet.context)
+    assert not trainers(made)
+    return made
+
+
+def trainers(ladder: Ladder) -> list[str]:
+    tuning = [row.number for row in ladder.fleet.rows(Round) if row.kind == RoundCode.TUNE]
+    return sorted(task.device for task in ladder.fleet.rows(Task) if task.round in tuning)
+
+
+def test_each_account_is_read_once_in_all_turns(ladder: Ladder, monkeypatch: pytest.MonkeyPatch) -> None:
+    read = []
+    original = training_budget.with_leftovers
+
+    def counted(session, rows, now):
+        read.extend(row.id for row in rows)
+        return original(session, rows, now)
+
+    monkeypatch.setattr(training_budget, "with_leftovers", counted)
+    ladder.fleet.context.draft.answers.clear()
+    while not trainers(ladder):
+        assert rounds.advance(ladder.fleet.context)
+    assert trainers(ladder) == sorted(read) == NAMES
+
+
+def test_a_device_that_leaves_between_two_turns_is_not_asked(ladder: Ladder) -> None:
+    rounds.advance(ladder.fleet.context)
+    ladder.fleet.devices["b"].say_state(Status.OFFLINE)
+    ladder.fleet.run()
+    assert trainers(ladder) == ["a", "c", "d"]
+
+
+def test_an_old_decision_is_made_again(ladder: Ladder) -> None:
+    cancel_rung_request(ladder.fleet.context, "W8A8")
+    ladder.fleet.clock.pass_(_draft.VALID_S)
+    ladder.rest()
+    assert not trainers(ladder)
+
+
+def test_the_round_opens_even_if_its_answers_keep_expiring(ladder: Ladder) -> None:
+    for _ in range(_draft.MOST_TURNS):
+        ladder.fleet.clock.pass_(_draft.VALID_S)
+        rounds.advance(ladder.fleet.context)
+    assert trainers(ladder) == NAMES
