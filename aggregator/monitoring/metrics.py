@@ -150,9 +150,9 @@ def _accounts(session: JobSession, now: float) -> Iterator[Metric]:
 
     shares = list[float]()
     found = list[Balance]()
-    for rows in in_portions(session, among=columns.HAS_BUDGET | columns.HAS_BATTERY):
-        shares += used_shares(session, rows, now).values()
-        if on_batteries := [row for row in rows if row.report.has_battery]:
+    for portion in in_portions(session, among=columns.HAS_BUDGET | columns.HAS_BATTERY):
+        shares += used_shares(session, portion, now).values()
+        if on_batteries := [row for row in portion if row.report.has_battery]:
             found += balances(session, on_batteries, now).values()
     used = max(shares, default=nan)
     charge = min((each.charge_percent / 100 for each in found if each.charge_percent is not None), default=nan)
