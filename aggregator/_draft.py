@@ -4,6 +4,7 @@ Every decision asks for the devices' energy, which is looked up only once. A lar
 the coordinator. Each begins again, and finds the slow answers here. Devices are read anew, since they may have left.
 """
 
+import time
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -12,9 +13,11 @@ from typing import Any, Final, TypeVar, cast
 
 T = TypeVar("T")
 
+LONG_S: Final = 0.25
+"""The processor time after which a plan ends its turn at the next opportunity."""
 VALID_S: Final = 5.0
 """A change that arrives during a plan counts as if it had come just after it. Older answers are dropped."""
-MOST_TURNS: Final = 5
+MOST_TURNS: Final = 6
 """A plan whose answers keep expiring is then finished in one turn."""
 
 
@@ -24,10 +27,15 @@ class NextTurn(Exception):
 
 @dataclass
 class Draft:
+    """`began_s` is when the oldest answer was found. `turn_ends_s` is in the thread's processor time."""
+
     number: int
+    may_take_turns: bool
     turns: int = 1
     began_s: float = 0.0
+    turn_ends_s: float = 0.0
     answers: dict[Hashable, Any] = field(default_factory=dict)
+    passed: set[Hashable] = field(default_factory=set)
 
 
 _CURRENT: Final = ContextVar[Draft | None]("draft", default=None)
@@ -39,6 +47,8 @@ def working_on(draft: Draft, now_s: float) -> Iterator[None]:
     if not (draft.answers and 0 <= now_s - draft.began_s < VALID_S):
         draft.began_s = now_s
         draft.answers.clear()
+        draft.passed.clear()
+    draft.turn_ends_s = time.thread_time() + LONG_S
     token = _CURRENT.set(draft)
     try:
         yield
@@ -63,10 +73,12 @@ def by_device(question: Hashable, names: Collection[str], ask: Callable[[list[st
     return {name: answer for name in names if (answer := known[name]) is not None}
 
 
-def end_turn(after: Hashable) -> None:
-    """Raise `NextTurn` if the plan gets here for the first time."""
+def end_turn_if_long(after: Hashable) -> None:
+    """Raise `NextTurn`, unless the plan has been here before, or this turn is still short."""
     draft = _CURRENT.get()
-    if draft is not None and draft.turns < MOST_TURNS and (end_turn, after) not in draft.answers:
-        draft.answers[end_turn, after] = True
+    if draft is None or not draft.may_take_turns or after in draft.passed:
+        return
+    draft.passed.add(after)
+    if draft.turns < MOST_TURNS and time.thread_time() >= draft.turn_ends_s:
         draft.turns += 1
         raise NextTurn

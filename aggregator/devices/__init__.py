@@ -35,8 +35,8 @@ SUGGESTED_FROM: Final = 1000
 """Comparing a mistyped name with more devices would hold up other commands."""
 PORTION: Final = 500
 """Devices that are loaded at a time. Each takes about 20 kB."""
-PER_TURN: Final = 100
-"""Devices that get a new rung in one turn of the coordinator. Each takes 2 to 4 ms."""
+PER_TURN: Final = 50
+"""Devices that get a new rung in one turn of the coordinator. Each takes 3 to 8 ms."""
 SAME_ERROR_S: Final = 30.0
 """The tolerance for recognizing a repeated error. Telemetry is buffered, so the computed start time varies."""
 MAX_RETRY_S: Final = 24 * 3600.0

@@ -3,7 +3,7 @@
 from functools import partial
 from typing import Final, NamedTuple, Self, assert_never
 
-from aggregator import _draft, devices, ladder
+from aggregator import _draft, ladder
 from aggregator.context import JobContext
 from aggregator.ladder import (
     assignment,
@@ -22,7 +22,6 @@ from aggregator.models import backbone, quantizing, versions
 from aggregator.policy import actions
 from aggregator.policy.actions import Action
 from aggregator.policy.pretrained import Plan, next_action, reasons
-from aggregator.storage.job_state import stored_devices
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, Model, Round, RoundCode
 from aggregator.tasks.planning import terms_of
@@ -87,9 +86,10 @@ def prepare_masked_move(view: FleetView) -> Due | None:
 
 def due(view: FleetView) -> Due | None:
     action = _draft.once(_Standing.of(view.session), lambda: _plan(view, trains=True).action)
-    if isinstance(action, actions.Train) and stored_devices.count_members(view.session) > devices.PORTION:
-        _draft.end_turn(after=action)
-    return None if action is None else _carry_out(view, action)
+    if action is None:
+        return None
+    _draft.end_turn_if_long(after="the action")
+    return _carry_out(view, action)
 
 
 def must_yield(view: FleetView, current: Round) -> bool:

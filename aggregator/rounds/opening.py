@@ -8,7 +8,7 @@ from aggregator import _draft, classes, devices
 from aggregator.context import JobContext
 from aggregator.ladder import work
 from aggregator.ladder.training import training_team
-from aggregator.leaves.messages import RootRound
+from aggregator.leaves.messages import RootRound, RoundTerms
 from aggregator.models import versions
 from aggregator.rates.base import BudgetError
 from aggregator.rounds import eligibility, kinds
@@ -17,6 +17,7 @@ from aggregator.rounds.paths import leaves, masked
 from aggregator.rounds.paths.masked import Masking
 from aggregator.rounds.restoring import _restore_kept_backbone
 from aggregator.storage import history, training_log
+from aggregator.storage.job_state import stored_devices
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, TOP_RUNG, Model, Pause, Round, RoundCode, RoundState
 from aggregator.tasks import (
@@ -50,12 +51,13 @@ def plan(context: JobContext, last: Round | None, given: RootRound | None = None
         if not given and (_resting(context, last) or not _enough_are_there(session, context, number, last)):
             context.waits = ()
             return False
+        is_large = context.job.solves and stored_devices.count_members(session) > devices.PORTION
     classes.settle(context)
     if work.has_ladder(context):
         work.settle(context)
         if _restore_kept_backbone(context):
             return True
-    draft = context.draft if context.draft and context.draft.number == number else _draft.Draft(number)
+    draft = context.draft if context.draft and context.draft.number == number else _draft.Draft(number, is_large)
     context.draft = None
     try:
         with _draft.working_on(draft, context.fleet.monotonic()):
@@ -72,8 +74,7 @@ def _begin_due_work(context: JobContext, number: int, given: RootRound | None) -
         if step is None or masked.absent(session, context.job):
             return False
         if isinstance(step, Step):
-            if context.job.solves and len(step.devices) > devices.PORTION:
-                _draft.end_turn(after="its devices")
+            _draft.end_turn_if_long(after="the devices")
             kind = kinds.of_step(context.job, step)
             masks = Masking.begin(session, context.job, kind.lanes(session, context.job, len(step.devices)))
             slowest = [device for device in step.devices if trains_everything(context.job, device)] or step.devices
@@ -87,9 +88,17 @@ def _begin_due_work(context: JobContext, number: int, given: RootRound | None) -
     current.coding = {}
     current.votes = {}
     current.deadline_s = min(deadline_s, OF_ROOT * given.left_s) if given else deadline_s
-    terms = replace(given.terms, leaves={}) if given else kind.terms(context, number, step)
-    current.terms = asdict(terms)
+    current.terms = asdict(replace(given.terms, leaves={}) if given else _terms(context, number, step))
     return _open(context, current, step)
+
+
+def _terms(context: JobContext, number: int, step: Step) -> RoundTerms:
+    """They are found again if the step or its devices have changed since the last turn."""
+    work = step.kind, step.model.version, step.paused and step.paused.number, step.is_turning, step.run
+    question = work, *step.leaves.items(), *(row.id for row in step.devices)
+    terms = _draft.once(question, lambda: kinds.of_step(context.job, step).terms(context, number, step))
+    _draft.end_turn_if_long(after="the terms")
+    return terms
 
 
 def _due(view: FleetView) -> Due | None:

@@ -20,6 +20,7 @@ NAMES = list("abcd")
 def ladder(open_fleet: Opener, monkeypatch: pytest.MonkeyPatch) -> Ladder:
     """Its first turn of planning a training is over."""
     monkeypatch.setattr(devices, "PORTION", 2)
+    monkeypatch.setattr(_draft, "LONG_S", 0.0)
     made = Ladder.of(open_fleet, {"W8A8": (100,)}, "", precisions=(parse_rung("W8A8"),))
     for name in NAMES:
         made.join_on_budget(name, 1e6, energy_mj={"W8A8": 100.0})
@@ -51,8 +52,11 @@ def test_each_account_is_read_once_in_all_turns(ladder: Ladder, monkeypatch: pyt
     assert trainers(ladder) == sorted(read) == NAMES
 
 
-def test_a_device_that_leaves_between_two_turns_is_not_asked(ladder: Ladder) -> None:
-    rounds.advance(ladder.fleet.context)
+@pytest.mark.parametrize("turns", range(3))
+def test_a_device_that_leaves_between_two_turns_is_not_asked(ladder: Ladder, turns: int) -> None:
+    for _ in range(turns):
+        rounds.advance(ladder.fleet.context)
+    assert not trainers(ladder)
     ladder.fleet.devices["b"].say_state(Status.OFFLINE)
     ladder.fleet.run()
     assert trainers(ladder) == ["a", "c", "d"]
