@@ -10,7 +10,7 @@ The sums that every device would then send for that backbone are left out, like 
 """
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from statistics import median
@@ -42,7 +42,11 @@ MAX_GROWTH: Final = at_most(12)
 MAX_TURN_S: Final = at_most(1)
 MAX_STATUS_S: Final = at_most(0.3)
 MAX_COMMAND_S: Final = at_most(2)
-MAX_RSS_MB: Final = at_most(510)
+MAX_VERSION_S: Final = at_most(6.5)
+MAX_LEAVES_VERSION_S: Final = at_most(8.5)
+MAX_VERSION_GROWTH: Final = at_most(4)
+MAX_RSS_MB: Final = at_most(425)
+MAX_TRAINING_RSS_MB: Final = at_most(510)
 _SLOWEST: Final = 1.5
 
 
@@ -70,19 +74,23 @@ def figures(sizes: Sequence[int], *, with_leaves: bool, is_joint: bool, is_limit
             trial = _Trial(fleet)
             trial.play()
             costs.append(trial.costs_s())
-            yield from _cost_figures(f"{name}.{size}", trial, where)
+            most_s = MAX_LEAVES_VERSION_S if with_leaves else MAX_VERSION_S
+            limits = {"version": most_s} if is_limited and not is_joint else {}
+            yield from _cost_figures(f"{name}.{size}", trial, where, limits)
             yield from _limited_figures(f"{name}.{size}", trial, is_limited=is_limited, is_joint=is_joint)
     for phase in costs[0] if len(costs) > 1 else ():
         growth = costs[-1][phase] / costs[0][phase]
-        limit = MAX_GROWTH if is_limited else None
-        yield measured(f"{name}.growth.{phase}", growth, "ratio", limit, "with ten times the devices")
+        most = MAX_VERSION_GROWTH if phase == "version" and not is_joint else MAX_GROWTH
+        yield measured(
+            f"{name}.growth.{phase}", growth, "ratio", most if is_limited else None, "with ten times the devices"
+        )
 
 
-def _cost_figures(name: str, trial: "_Trial", where: str) -> Iterator[Figure]:
+def _cost_figures(name: str, trial: "_Trial", where: str, limits: Mapping[str, Bound]) -> Iterator[Figure]:
     size = trial.fleet.size
     costs_s = trial.costs_s()
     for phase, cost_s in costs_s.items():
-        yield measured(f"{name}.{phase}", cost_s, "s", note=f"processor time above idle; {where}")
+        yield measured(f"{name}.{phase}", cost_s, "s", limits.get(phase), f"processor time above idle; {where}")
         yield measured(f"{name}.{phase}.wall", trial.spent[phase].wall_s, "s", note="on the clock")
     yield measured(f"{name}.idle", 100 * trial.idle.cpu_s / trial.idle.wall_s, "% of a core", digits=1)
     note = "processor time for a device that fetches, announces and evaluates a version"
@@ -105,7 +113,9 @@ def _limited_figures(name: str, trial: "_Trial", *, is_limited: bool, is_joint: 
     yield measured(f"{name}.status", trial.status_s, "s", limit(MAX_STATUS_S), "processor time for `bitfleet status`")
     note = "the slowest pause, resume or abort under load, on the clock"
     yield measured(f"{name}.command", max(trial.commands_s), "s", limit(MAX_COMMAND_S), note, of=len(trial.commands_s))
-    yield measured(f"{name}.rss", fleet.peak_mb, "MB", limit(MAX_RSS_MB), "peak resident set, without the broker")
+    note = "peak resident set before fine-tuning, without the broker"
+    yield measured(f"{name}.rss", trial.untrained_peak_mb, "MB", limit(MAX_RSS_MB), note)
+    yield measured(f"{name}.training.rss", fleet.peak_mb, "MB", limit(MAX_TRAINING_RSS_MB), "peak resident set")
 
 
 class _Trial:
@@ -117,6 +127,7 @@ class _Trial:
         self.turns_s = dict[str, float]()
         self.commands_s = list[float]()
         self.versions_in_training = 0
+        self.untrained_peak_mb = 0.0
         self._founders = min(FOUNDERS, fleet.homes[0].members // 2)
 
     @property
@@ -241,6 +252,7 @@ class _Trial:
 
     def _train(self) -> None:
         fleet = self.fleet
+        self.untrained_peak_mb = fleet.peak_mb
         released = select(func.count()).select_from(Model).where(Model.released)
         before = fleet.root.read(released)
         trained = select(Model.version).where(Model.trained >= ROUNDS, Model.backbone != "")
