@@ -79,8 +79,17 @@ def with_others(
     return with_reason(decision, reason) if reason else decision
 
 
+def _down_to_chosen(decision: Decision) -> DeviceChoice:
+    """A shared limit needs all rungs, but a device whose own rung fits does not wait for the lower ones."""
+    wanted = decision.choice.wants.split()
+    chosen = str(decision.option.precision)
+    if not decision.feasible or chosen not in wanted:
+        return decision.choice
+    return decision.choice | DeviceChoice(wants=" ".join(wanted[: wanted.index(chosen) + 1]))
+
+
 def _waiting_reason(decision: Decision, member: Member) -> Reason | None:
-    choice = decision.choice
+    choice = _down_to_chosen(decision)
     if (awaited := choice.next_rung) and awaited.is_pending:
         return Reason(Code.AWAITS, awaited.precision)
     if closer := choice.closer_rung(str(decision.option.precision)):
