@@ -139,6 +139,7 @@ def _choose_again(session: JobSession, job: Job, rows: Sequence[Device]) -> set[
     least = {str(precision): job.min_per_precision for precision in job.precisions if job.min_per_precision}
     before = {row.id: _offered_with(row) for row in rows}
     session.once(_known_ladders).clear()
+    session.once(_known_totals).clear()
     with _reporting_duration(job, rows):
         changed = apply(_on_ladder(session, job, rows, _Others(), least), job.rung_name) if rows else []
         session.flush()
@@ -173,30 +174,49 @@ def assign(session: JobSession, job: Job, *rows: Device) -> None:
     """Choose precisions for some devices. The others keep theirs, and their share of the fleet's limits."""
     trained = session.once(versions.current).precisions
     over = has_ended(job, session.once(newest_round))
-    others = _others(session, job, frozenset(row.id for row in rows))
+    others = _others(session, job, rows)
     running = others.running
     wanted = [str(each) for each in job.precisions if running[str(each)] < job.min_per_precision]
     held = Counter(row.precision or wanted[0] for row in rows if wanted)
     least = {name: min(held[name], job.min_per_precision - running[name]) for name in wanted if held[name]}
     with _reporting_duration(job, rows):
         apply(_chosen(session, job, rows, others, least, trained, over=over), job.rung_name)
+    if job.chooses_together and job.solves:
+        session.once(_known_totals)[:] = [_with_plans(others, rows, +1)]
 
 
-def _others(session: JobSession, job: Job, chosen: frozenset[str]) -> _Others:
-    """On a ladder, an index has all that matters, so that one device's message does not read the whole fleet."""
+def _others(session: JobSession, job: Job, chosen: Sequence[Device]) -> _Others:
+    """On a ladder, an index has all that matters, and the messages that share a session read it once."""
     if not job.chooses_together:
         return _Others()
     if job.solves:
-        plans = stored_devices.plans_by_rung(session, chosen)
-        running = Counter({rung: count for rung, count, _ in plans})
-        return _Others(running, sum(work_j or 0.0 for _, _, work_j in plans))
-    rows = [each for each in devices.members(session) if each.id not in chosen]
+        known = session.once(_known_totals)
+        return _with_plans(known[0] if known else _totals(session), chosen, -1)
+    names = {row.id for row in chosen}
+    rows = [each for each in devices.members(session) if each.id not in names]
     return _Others(
         running=Counter(each.precision for each in rows),
         work_j=sum(each.choice.uses.get(FLEET_ENERGY, 0.0) for each in rows),
         uplink_bytes=sum(each.choice.uses.get(FLEET_UPLINK, 0.0) for each in rows),
         samples=[_samples(job, each) for each in rows],
     )
+
+
+def _totals(session: JobSession) -> _Others:
+    plans = stored_devices.plans_by_rung(session)
+    return _Others(Counter({rung: count for rung, count, _ in plans}), sum(work_j or 0.0 for _, _, work_j in plans))
+
+
+def _known_totals(_: JobSession) -> list[_Others]:
+    """Has the totals of all devices, once a choice in this session has needed them."""
+    return []
+
+
+def _with_plans(totals: _Others, rows: Sequence[Device], sign: int) -> _Others:
+    running = totals.running.copy()
+    for row in rows:
+        running[row.precision] += sign
+    return _Others(running, totals.work_j + sign * sum(row.planned_work_j or 0.0 for row in rows))
 
 
 def apply(choices: Choices, named: RungNamer = str) -> list[Device]:

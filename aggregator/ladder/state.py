@@ -7,7 +7,6 @@ from statistics import fmean
 from typing import Final
 
 from aggregator import classes, devices, ladder
-from aggregator.budgets import training_limit
 from aggregator.budgets.training_budget import DAY_S
 from aggregator.devices.failures import decline_detail, decline_reason
 from aggregator.ladder import (
@@ -212,7 +211,7 @@ def _failures(view: FleetView) -> list[str]:
 
 
 def _trainers(view: FleetView, rung: str) -> Trainers:
-    if not view.context.job.fleet_j_per_day and training_team.has_enough_among_few(view, rung):
+    if training_team.has_enough_among_few(view, rung):
         return Trainers(view.context.job.least)
     ready = view.once(training_team.eligible)
     team = training_team.current_team(view, rung)
@@ -221,7 +220,7 @@ def _trainers(view: FleetView, rung: str) -> Trainers:
         if not view.context.job.fleet_j_per_day:
             return Trainers(count)
         round_j = training_team.round_j(view.session, view.context, team)
-        return Trainers(count, round_j=round_j, fleet_left_j=training_limit.left_j(view.session, view.context))
+        return Trainers(count, round_j=round_j, fleet_left_j=view.once(training_team.fleet_left_j))
     if why := training_team.why_unaffordable(view, ready, rung) or _why_put_off(view, ready):
         return Trainers(count, why)
     for device in ready:

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final
 
 from aggregator import devices
-from aggregator.budgets import _centres, training_cost
+from aggregator.budgets import _centres, training_cost, training_limit
 from aggregator.budgets.training_budget import Account
 from aggregator.context import JobContext
 from aggregator.ladder.training import schedule
@@ -28,6 +28,8 @@ from protocol.model.rungs import network_of, parse_rung, precision_of
 from protocol.wire.tasks import ENDS_EARLY, SHARED
 
 _FEW: Final = 32
+_AMPLE: Final = 4
+"""A fleet's limit must leave this many times the energy that a few devices predict for a round of all."""
 
 log = logging.getLogger("bitfleet.aggregator")
 
@@ -236,9 +238,24 @@ def _drawn(view: FleetView) -> list[str]:
 
 
 def has_enough_among_few(view: FleetView, rung: str) -> bool:
-    """Whether a large fleet is known to have enough trainers, without choosing its whole team."""
+    """Whether a large fleet is known to have enough trainers, and the energy, without choosing its whole team."""
     drawn = view.once(_drawn)
-    return len(drawn) > _FEW and team(view, view.first(_FEW, drawn), rung).count >= view.context.job.least
+    if len(drawn) <= _FEW:
+        return False
+    few = team(view, view.once(_few), rung)
+    job = view.context.job
+    if few.count < job.least or not job.fleet_j_per_day:
+        return few.count >= job.least
+    whole_round_j = round_j(view.session, view.context, few) * len(drawn) / max(1, len(few.devices))
+    return _AMPLE * whole_round_j < view.once(fleet_left_j)
+
+
+def _few(view: FleetView) -> list[Device]:
+    return view.first(_FEW, view.once(_drawn))
+
+
+def fleet_left_j(view: FleetView) -> float:
+    return training_limit.left_j(view.session, view.context)
 
 
 def team(view: FleetView, ready: Sequence[Device], rung: str) -> Team:

@@ -105,10 +105,10 @@ def _run_or_wanted() -> Select[str, str]:
 
 
 @as_rows
-def plans_by_rung(without: frozenset[str]) -> Select[str, int, float | None]:
+def plans_by_rung() -> Select[str, int, float | None]:
     """Count the members at each rung, and add up the energy that is planned for their work."""
     rows = select(Device.precision, func.count(), func.sum(Device.planned_work_j))
-    return rows.where(IS_MEMBER, Device.id.not_in(without)).group_by(Device.precision)
+    return rows.where(IS_MEMBER).group_by(Device.precision)
 
 
 @as_set

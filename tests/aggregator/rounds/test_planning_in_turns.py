@@ -7,6 +7,8 @@ from support.fleets.ladder_fleet import Ladder
 from aggregator import _draft, devices, rounds
 from aggregator.budgets import training_budget
 from aggregator.ladder.requests import cancel_rung_request, request_rung
+from aggregator.ladder.training import training_team
+from aggregator.rounds import eligibility
 from aggregator.storage.tables import Round, RoundCode, Task
 from protocol.model.rungs import parse_rung
 from protocol.wire.messages import Status
@@ -74,3 +76,15 @@ def test_the_round_opens_even_if_its_answers_keep_expiring(ladder: Ladder) -> No
         ladder.fleet.clock.pass_(_draft.VALID_S)
         rounds.advance(ladder.fleet.context)
     assert trainers(ladder) == NAMES
+
+
+@pytest.mark.parametrize(("limit_j", "is_known"), [(1e9, True), (500.0, False)])
+def test_a_few_devices_show_that_an_ample_limit_allows_a_round(
+    open_fleet: Opener, monkeypatch: pytest.MonkeyPatch, limit_j: float, is_known: bool
+) -> None:
+    monkeypatch.setattr(training_team, "_FEW", 2)
+    ladder = Ladder.of(open_fleet, {"W8A8": (100,)}, "abcd", precisions=(parse_rung("W8A8"),), fleet_j_per_day=limit_j)
+    ladder.rest()
+    context = ladder.fleet.context
+    with context.store.reading() as session:
+        assert training_team.has_enough_among_few(eligibility.fleet_view(session, context, 99), "W8A8") is is_known

@@ -3,6 +3,7 @@
 import secrets
 from collections import Counter
 from collections.abc import Callable
+from unittest.mock import Mock
 
 import pytest
 from sqlalchemy import Engine, event, insert, select
@@ -10,6 +11,7 @@ from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 
 from aggregator.budgets import training_budget
+from aggregator.storage.job_state import stored_devices
 from aggregator.storage.tables import Base, Device, DeviceSums
 from protocol.classifier.held_out import Score, encode_score
 from protocol.wire.messages import Answers, Cost, EnergySource, Status, Telemetry
@@ -18,6 +20,7 @@ from protocol.wire.spending import BudgetUse, Spending
 pytestmark = pytest.mark.scenario
 
 SIZES = (20, 320)
+AMPLE_LIMIT = {"training_share": 0.0, "fleet_j_per_day": 5000.0}
 STEPS_IN_AN_INDEX = 30
 """SQLite's steps for each entry of a covering index. Only a limit for the whole fleet may add up such entries."""
 
@@ -98,3 +101,20 @@ def test_a_message_costs_the_same_in_a_larger_fleet(open_fleet: Opener, job: dic
         large = found[1][kind]
         assert (kind, large["queries"], large["objects"]) == (kind, small["queries"], small["objects"])
         assert large["steps"] <= 1.1 * small["steps"] + added_steps, kind
+
+
+def test_a_batch_adds_up_the_fleets_plans_once_and_keeps_them_current(open_fleet: Opener, monkeypatch) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (96,), "W4A4": (92,), "W1A4": (80,)}, "abc", **AMPLE_LIMIT)
+    ladder.rest()
+    before_j = [row.planned_work_j for row in ladder.fleet.rows(Device)]
+    plans = Mock(wraps=stored_devices.plans_by_rung)
+    monkeypatch.setattr(stored_devices, "plans_by_rung", plans)
+    with ladder.fleet.shared.store.together():
+        for device in ladder.fleet.devices.values():
+            device.say_birth(inferences_per_day=3000)
+    assert plans.call_count == 1
+    rows = ladder.fleet.rows(Device)
+    for at, row in enumerate(rows):
+        others_j = sum(each.planned_work_j for each in rows[:at]) + sum(before_j[at + 1 :])
+        assert row.planned_work_j == pytest.approx(3 * before_j[at])
+        assert row.choice.fleet["j_per_day"] == pytest.approx(AMPLE_LIMIT["fleet_j_per_day"] - others_j)
