@@ -3,6 +3,7 @@
     scripts/bench/traffic SETS/meters                        about five minutes
     scripts/bench/traffic SETS/meters --quick                small inputs and a short training
     scripts/bench/traffic SETS/meters --metered              all devices are on metered links
+    scripts/bench/traffic SETS/meters --all-runs             go on through the second runs
     scripts/bench/traffic SETS/fruit --label                 what one more label costs, without fine-tuning
 
 Three real agents share the set's `train` pictures, and fine-tune W8A8 and W4A4@96 once each. A latency limit puts the
@@ -27,6 +28,7 @@ from bench import traffic_label
 from bench.harness import console, finish, limited, options, scratch
 from bench.learning_fleet import METERED_MB
 from bench.traffic_fleet import UNREACHABLE_MS, CountedFleet
+from protocol.wire.messages import Offer
 
 DEVICES: Final = ("first", "second", "third")
 JOB: Final = {
@@ -39,7 +41,7 @@ RESTS: Final = 6
 MB: Final = 1e6
 LIMITS_MB: Final = {"received": at_most(15), "sent": at_most(5.5)}
 METERED_LIMITS_MB: Final = {"received": at_most(11), "sent": at_most(3)}
-"""For `meters`, with the default downlink."""
+"""For the first runs on `meters`, with the default downlink."""
 
 
 def main() -> None:
@@ -48,6 +50,7 @@ def main() -> None:
     parser.add_argument("--pixels", type=int, help="the top rung's input size, which changes no file's size")
     parser.add_argument("--downlink", help="the job's downlink, instead of the default")
     parser.add_argument("--metered", action="store_true", help="put the devices on metered links")
+    parser.add_argument("--all-runs", action="store_true", help="do not rest between runs, and wait for the last")
     parser.add_argument("--label", action="store_true", help="measure single labels, a correction and a deletion")
     parser.add_argument("--many", type=int, default=1000, metavar="N", help="then labels beside N pictures (1000)")
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep the fleet's files in this new folder")
@@ -67,22 +70,26 @@ def _of_labels(arguments: Namespace) -> Iterator[Figure]:
 def _measured(arguments: Namespace) -> Iterator[Figure]:
     photographs = found_in(arguments.data / "train")
     limit_mb = METERED_MB if arguments.metered else 0
-    with _fleet(arguments, JOB) as fleet:
+    job = {**JOB, "training_share": 1.0} if arguments.all_runs else JOB
+    with _fleet(arguments, job) as fleet:
         for at, name in enumerate(DEVICES):
             share = {label: files[at :: len(DEVICES)] for label, files in photographs.items()}
             latency_ms = UNREACHABLE_MS if name == DEVICES[-1] else 0
             fleet.join(name, share, max_latency_ms=latency_ms, trainer_threads=1, metered_mb_per_month=limit_mb)
+        trainings = list[Offer]()
         for _ in range(RESTS):
             devices = fleet.settled()
+            before = trainings
             trainings = fleet.trainings(DEVICES[0])
-            if len({offer.precision for offer in trainings}) > 1:
+            may_go_on = arguments.all_runs and len(trainings) > len(before)
+            if len({offer.precision for offer in trainings}) > 1 and not may_go_on:
                 break
         else:
             sys.exit(f"the fleet did not fine-tune both rungs: {fleet.api.get('/api/v1/status')['activity']}")
         files = {each["precision"]: fleet.file(each["model_version"], each["precision"]) for each in devices.values()}
     yield measured("rounds", len(trainings), "", note="of fine-tuning, for both rungs")
     traffic = fleet.traffic()
-    is_limited = arguments.data.name == "meters" and not arguments.downlink
+    is_limited = arguments.data.name == "meters" and not (arguments.downlink or arguments.all_runs)
     limits = METERED_LIMITS_MB if arguments.metered else LIMITS_MB
     for rung, file in files.items():
         own = [traffic[name] for name in DEVICES if devices[name]["precision"] == rung]
