@@ -6,10 +6,10 @@ The energy of updates counts only if the job sets the rounds per day.
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cache, cached_property, partial
+from functools import cache, cached_property, lru_cache, partial
 from math import prod
 from types import MappingProxyType
-from typing import Final
+from typing import Any, Final
 
 from aggregator.allocation.accuracy import Expected
 from aggregator.allocation.limits import DOWNLOADS, ENERGY, EQUAL, LATENCY, MEMORY, Limits
@@ -185,8 +185,7 @@ class Common:
     @cached_property
     def relative_times(self) -> Callable[[str], dict[str, float]]:
         """Maps a device's kernels to each precision's latency relative to W8A8."""
-        precisions = {name: parse_rung(name) for name in self.accuracy}
-        return cache(lambda kernels: {name: relative_time(self.network, p, kernels) for name, p in precisions.items()})
+        return cache(partial(_by_rung, relative_time, self.network, tuple(self.accuracy)))
 
     @cached_property
     def _speed_up(self) -> Callable[[str], float]:
@@ -218,11 +217,11 @@ class Common:
     @cached_property
     def file_bytes(self) -> dict[str, int]:
         """Without the classifier: a rung's file has only the few outputs that are in use."""
-        return {name: backbone_bytes(self.network, parse_rung(name)) for name in self.accuracy}
+        return _by_rung(backbone_bytes, self.network, tuple(self.accuracy))
 
     @cached_property
     def memory_bytes(self) -> dict[str, int]:
-        return {name: memory_bytes(self.network, parse_rung(name)) for name in self.accuracy}
+        return _by_rung(memory_bytes, self.network, tuple(self.accuracy))
 
     @cached_property
     def modelled_mj(self) -> dict[str, float]:
@@ -243,6 +242,11 @@ class Common:
         board = board_of(processor)
         seconds = pytorch_inferences(board) * self._training_work / board.multiply_adds_per_s
         return seconds * (ENGINE_STEP if has_engine else 1) * board.core_w * MJ_PER_J
+
+
+@lru_cache(maxsize=64)  # each device's message asks again
+def _by_rung(figure: Callable[..., Any], network: Architecture, rungs: tuple[str, ...], *more: str) -> dict[str, Any]:
+    return {name: figure(network, parse_rung(name), *more) for name in rungs}
 
 
 @dataclass(frozen=True, slots=True)
