@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Hashable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from math import inf
 from typing import Any, Final, TypeVar, cast
 
 T = TypeVar("T")
@@ -16,7 +17,7 @@ T = TypeVar("T")
 LONG_S: Final = 0.25
 """The processor time after which a plan ends its turn at the next opportunity."""
 VALID_S: Final = 5.0
-"""A change that arrives during a plan counts as if it had come just after it. Older answers are dropped."""
+"""How long answers are kept. A new budget or request in that time counts as if it had come just after the plan."""
 MOST_TURNS: Final = 6
 """A plan whose answers keep expiring is then finished in one turn."""
 
@@ -32,7 +33,7 @@ class Draft:
     number: int
     may_take_turns: bool
     turns: int = 1
-    began_s: float = 0.0
+    began_s: float = -inf
     turn_ends_s: float = 0.0
     answers: dict[Hashable, Any] = field(default_factory=dict)
     passed: set[Hashable] = field(default_factory=set)
@@ -44,7 +45,7 @@ _CURRENT: Final = ContextVar[Draft | None]("draft", default=None)
 @contextmanager
 def working_on(draft: Draft, now_s: float) -> Iterator[None]:
     """Outside this block, nothing is remembered, and no turn ends early."""
-    if not (draft.answers and 0 <= now_s - draft.began_s < VALID_S):
+    if not 0 <= now_s - draft.began_s < VALID_S:
         draft.began_s = now_s
         draft.answers.clear()
         draft.passed.clear()
@@ -63,6 +64,12 @@ def once(question: Hashable, ask: Callable[[], T]) -> T:
     if question not in draft.answers:
         draft.answers[question] = ask()
     return cast("T", draft.answers[question])
+
+
+def forget(question: Hashable) -> bool:
+    """Drop an answer that no longer holds. Return False if there is none from an earlier turn."""
+    draft = _CURRENT.get()
+    return draft is not None and draft.turns > 1 and draft.answers.pop(question, None) is not None
 
 
 def by_device(question: Hashable, names: Collection[str], ask: Callable[[list[str]], Mapping[str, T]]) -> dict[str, T]:

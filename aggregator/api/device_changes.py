@@ -71,6 +71,7 @@ def preview(fleet: FleetContext, ids: Sequence[str], change: Change) -> ChangeAn
                     row.job = job
                     row.precision = ""
                     row.choice = DeviceChoice()
+                    row.planned_work_j = None
                 _choose(session, fleet, moved)
         return answer_for(session, fleet, change, rows, _effects(session, fleet, rows, before), warnings)
 

@@ -208,7 +208,7 @@ def _totals(session: JobSession) -> _Others:
 
 
 def _known_totals(_: JobSession) -> list[_Others]:
-    """Has the totals of all devices, once a choice in this session has needed them."""
+    """Has the totals of all devices once `assign` has needed them. Anything else that changes a plan must clear it."""
     return []
 
 

@@ -85,11 +85,25 @@ def prepare_masked_move(view: FleetView) -> Due | None:
 
 
 def due(view: FleetView) -> Due | None:
-    action = _draft.once(_Standing.of(view.session), lambda: _plan(view, trains=True).action)
+    standing = _Standing.of(view.session)
+    found = _due_for(view, standing)
+    return _due_for(view, standing) if _lacks_devices(view, found) and _draft.forget(standing) else found
+
+
+def _due_for(view: FleetView, standing: _Standing) -> Due | None:
+    action = _draft.once(standing, lambda: _plan(view, trains=True).action)
     if action is None:
         return None
     _draft.end_turn_if_long(after="the action")
     return _carry_out(view, action)
+
+
+def _lacks_devices(view: FleetView, found: Due | None) -> bool:
+    """Devices may have left since an earlier turn chose the action. Stored sums and updates need none."""
+    if not isinstance(found, Step) or found.only_merges or (found.kind == RoundCode.SOLVE and not found.is_turning):
+        return False
+    least = view.context.job.least if found.kind == RoundCode.TUNE else 1
+    return len(found.devices) + sum(found.leaves.values()) < least
 
 
 def must_yield(view: FleetView, current: Round) -> bool:

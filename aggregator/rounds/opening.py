@@ -2,6 +2,7 @@
 
 import logging
 from dataclasses import asdict, replace
+from functools import partial
 from typing import Final
 
 from aggregator import _draft, classes, devices
@@ -44,6 +45,8 @@ def plan(context: JobContext, last: Round | None, given: RootRound | None = None
     A large round takes several calls, which all return True.
     """
     number = given.number if given else 1 if last is None else last.number + 1
+    draft = context.draft
+    context.draft = None
     quarantine.release_expired(context)
     with context.store.reading() as session:
         if holds.why_held(session, context, last):
@@ -57,8 +60,8 @@ def plan(context: JobContext, last: Round | None, given: RootRound | None = None
         work.settle(context)
         if _restore_kept_backbone(context):
             return True
-    draft = context.draft if context.draft and context.draft.number == number else _draft.Draft(number, is_large)
-    context.draft = None
+    if draft is None or draft.number != number:
+        draft = _draft.Draft(number, is_large)
     try:
         with _draft.working_on(draft, context.fleet.monotonic()):
             return _begin_due_work(context, number, given)
@@ -96,7 +99,10 @@ def _terms(context: JobContext, number: int, step: Step) -> RoundTerms:
     """They are found again if the step or its devices have changed since the last turn."""
     work = step.kind, step.model.version, step.paused and step.paused.number, step.is_turning, step.run
     question = work, *step.leaves.items(), *(row.id for row in step.devices)
-    terms = _draft.once(question, lambda: kinds.of_step(context.job, step).terms(context, number, step))
+    find = partial(kinds.of_step(context.job, step).terms, context, number, step)
+    terms = _draft.once(question, find)
+    if terms.start and terms.start not in context.fleet.blobs and _draft.forget(question):
+        terms = find()  # no row refers to that file yet, so a clean-up between two turns removes it
     _draft.end_turn_if_long(after="the terms")
     return terms
 

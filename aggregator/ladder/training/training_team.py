@@ -251,7 +251,7 @@ def has_enough_among_few(view: FleetView, rung: str) -> bool:
 
 
 def _few(view: FleetView) -> list[Device]:
-    return view.first(_FEW, view.once(_drawn))
+    return view.first(_FEW, view.once(_drawn)[:_FEW])
 
 
 def fleet_left_j(view: FleetView) -> float:

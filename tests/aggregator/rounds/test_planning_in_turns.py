@@ -10,6 +10,7 @@ from aggregator.ladder.requests import cancel_rung_request, request_rung
 from aggregator.ladder.training import training_team
 from aggregator.rounds import eligibility
 from aggregator.storage.tables import Round, RoundCode, Task
+from aggregator.upkeep import retention
 from protocol.model.rungs import parse_rung
 from protocol.wire.messages import Status
 
@@ -62,6 +63,22 @@ def test_a_device_that_leaves_between_two_turns_is_not_asked(ladder: Ladder, tur
     ladder.fleet.devices["b"].say_state(Status.OFFLINE)
     ladder.fleet.run()
     assert trainers(ladder) == ["a", "c", "d"]
+
+
+def test_no_round_opens_if_all_trainers_leave_between_two_turns(ladder: Ladder) -> None:
+    before = len(ladder.fleet.rows(Round))
+    for name in NAMES:
+        ladder.sleep(name)
+    ladder.fleet.run()
+    assert len(ladder.fleet.rows(Round)) == before
+
+
+def test_a_clean_up_between_two_turns_does_not_cost_the_round_its_start(ladder: Ladder) -> None:
+    fleet = ladder.fleet
+    while not trainers(ladder):
+        retention.remove_old(fleet.shared)
+        assert rounds.advance(fleet.context)
+    assert fleet.rows(Round)[-1].terms["start"] in fleet.shared.blobs
 
 
 def test_an_old_decision_is_made_again(ladder: Ladder) -> None:
