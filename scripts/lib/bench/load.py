@@ -284,6 +284,7 @@ def _plot(samples: Sequence[Sample], path: Path) -> None:
 def _arguments() -> Namespace:
     parser = options(__doc__, quick="50 devices, 3 rounds, a narrow network for the cost")
     parser.add_argument("--agents", type=int, help="virtual devices (default 1000; with --default, 1000 and 10000)")
+    parser.add_argument("--tenth", action="store_true", help="with --default: first a tenth of --agents, to compare")
     parser.add_argument("--default", action="store_true", help="a pretrained fleet with a solved classifier")
     parser.add_argument("--leaves", action="store_true", help="with --default: a root and leaf aggregators")
     parser.add_argument("--joint", action="store_true", help="with --default: also an energy limit for the whole fleet")
@@ -296,7 +297,8 @@ def _arguments() -> Namespace:
     parser.add_argument("--keep", type=Path, metavar="FOLDER", help="copy the aggregator's folder and the ledgers here")
     arguments = parser.parse_args()
     usual = 50 if arguments.quick else 1000
-    arguments.sizes = [arguments.agents] if arguments.agents else [usual, 10 * usual]
+    largest = arguments.agents or 10 * usual
+    arguments.sizes = [largest // 10, largest] if arguments.tenth or not arguments.agents else [largest]
     arguments.agents = arguments.agents or usual
     arguments.rounds = arguments.rounds or (3 if arguments.quick else ROUNDS)
     arguments.absence = arguments.absence or (5.0 if arguments.quick else 60.0)
