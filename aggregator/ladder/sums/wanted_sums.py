@@ -9,6 +9,8 @@ from typing import Final
 
 from aggregator import classes, devices, tasks
 from aggregator.context import JobContext
+from aggregator.ladder import stages
+from aggregator.ladder.stages import Stage
 from aggregator.ladder.sums import _accepted_sums, budgeted, collected_sums, inputs, wanted_turns
 from aggregator.ladder.sums.inputs import NO_SUMS
 from aggregator.leaves.registry import AWAY_S
@@ -36,6 +38,8 @@ FIRST_BACKOFF_S: Final = 6.0
 LEAST_PACE_S: Final = 1.0
 DEVICE_PACE_S: Final = 0.03
 """The least time between versions, and what each device adds: all of them fetch and evaluate each one."""
+TRAINING_PACES: Final = 3
+"""During a run, each device adds this many times as much. Otherwise a large fleet's versions leave it no time."""
 
 
 def outdated_devices(session: JobSession, model: Model) -> set[str]:
@@ -267,12 +271,20 @@ def last_turn(session: JobSession, context: JobContext, model: Model) -> tuple[i
         return last.number, False
     leaves = context.fleet.leaves.all() if context.fleet.leaves else ()
     members = stored_devices.count_members(session)
-    pace_s = max(LEAST_PACE_S, DEVICE_PACE_S * max([members, *(leaf.report.members for leaf in leaves)]))
+    now = context.fleet.clock()
+    devices_s = DEVICE_PACE_S * max([members, *(leaf.report.members for leaf in leaves)])
+    longer_s = TRAINING_PACES * devices_s
+    is_held_for_run = longer_s > LEAST_PACE_S and model.released and _has_trained_since(session, now - longer_s)
+    pace_s = max(LEAST_PACE_S, longer_s if is_held_for_run else devices_s)
     if failures := len(tasks.failed_in_a_row(session)):
         pace_s = max(pace_s, min(PACE_S, FIRST_BACKOFF_S * 2 ** (failures - 1)))
-    now = context.fleet.clock()
     until = last.closed_at + pace_s
     is_paced = last.closed_at <= now < until
     if is_paced and not now < context.paced_until < until:
         context.paced_until = until
     return last.number, is_paced
+
+
+def _has_trained_since(session: JobSession, since: float) -> bool:
+    """Whether a run has rounds to go, and has merged one lately."""
+    return any(stages.of(row) is Stage.TRAINING and row.made_at > since for row in versions.candidates(session))

@@ -24,7 +24,7 @@ from aggregator.storage.tables import FINISHED, MAIN, Device, DeviceSums, Export
 from bench.harness import resident_peak_mb
 
 LEAVES: Final = 2
-WITHIN_S: Final = 1800.0
+WITHIN_S: Final = 3600.0
 _TURN: Final = "bitfleet_coordinator_longest_turn_seconds"
 
 
