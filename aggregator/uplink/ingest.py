@@ -76,8 +76,10 @@ def _task_of(session: JobSession, device: str, manifest: Manifest) -> Task:
 def _answer_again(session: JobSession, context: JobContext, task: Task, manifest: Manifest) -> bool:
     if task.state not in JUDGED:
         return False
-    session.flush()  # the verdict may have been added in this transaction
     verdict = session.get(Update, task.id)
+    if verdict is None:
+        session.flush()  # it may have been added in this transaction
+        verdict = session.get(Update, task.id)
     if verdict is None:
         return False
     if verdict.digest != manifest.digest.hex():
