@@ -97,8 +97,8 @@ def _begin_due_work(context: JobContext, number: int, given: RootRound | None) -
 
 def _terms(context: JobContext, number: int, step: Step) -> RoundTerms:
     """They are found again if the step or its devices have changed since the last turn."""
-    work = step.kind, step.model.version, step.paused and step.paused.number, step.is_turning, step.run
-    question = work, *step.leaves.items(), *(row.id for row in step.devices)
+    task = step.kind, step.model.version, step.paused and step.paused.number, step.is_turning, step.run
+    question = task, *step.leaves.items(), *(row.id for row in step.devices)
     find = partial(kinds.of_step(context.job, step).terms, context, number, step)
     terms = _draft.once(question, find)
     if terms.start and terms.start not in context.fleet.blobs and _draft.forget(question):
