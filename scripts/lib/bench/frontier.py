@@ -33,7 +33,7 @@ from PIL import Image
 from bench import frontier_probes, learning_runs
 from bench.frontier_peers import PEERS, Peer, onnx_of
 from bench.frontier_probes import Pictures, Probe
-from bench.harness import finish, inference_ms, limited, options, progress, scratch
+from bench.harness import finish, inference_ms, limited, options, progress, ratios, scratch
 from bench.learning_figures import by_set_in, note_with
 from bench.learning_fleet import outcome_of
 from bench.learning_runs import Run, start_of
@@ -201,11 +201,13 @@ def _pictures(data: Path, pixels: int, folder: Path) -> tuple[Pictures, Pictures
 
 
 def _timed(points: Sequence[Point], data: Path) -> list[Point]:
-    """Time all files in turns, on a photograph. A fine-tuned rung gets the time of its untrained file."""
+    """Time all files on a photograph, against the first in each turn. A fine-tuned rung gets its untrained file's."""
     photograph = next(iter(found_in(data / "test").values()))[0]
     calls = {point.onnx: _call(point, photograph) for point in points}
     turns = [{onnx: inference_ms(call) for onnx, call in calls.items()} for _ in progress(range(REPEATS), "timing")]
-    return [replace(point, ms=median(turn[point.onnx] for turn in turns)) for point in points]
+    tops_ms = [turn[points[0].onnx] for turn in turns]
+    shares = {onnx: median(ratios([turn[onnx] for turn in turns], tops_ms)) for onnx in calls}
+    return [replace(point, ms=median(tops_ms) * shares[point.onnx]) for point in points]
 
 
 def _call(point: Point, photograph: Path) -> Callable[[], object]:
