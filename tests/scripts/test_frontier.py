@@ -5,6 +5,8 @@ from bench.learning_figures import by_set_in
 from bitfleet.machine.evidence import read
 from docs.benchmarks import RECORDS
 
+from protocol.networks import DEFAULT_NETWORK
+
 
 def points(kind, *rows):
     return [Point(kind, "", "", {"meters": digits, "waste": waste}, ms=ms) for ms, digits, waste in rows]
@@ -22,7 +24,7 @@ def test_the_chart_has_the_accuracies_of_the_learning_benchmark() -> None:
     sets = list(by_set_in(drawn))
     chart = recorded_accuracies([RECORDS / "frontier.json"], sets)
     rungs = {point.partition(".")[2] for point in chart if point.startswith("our ResNet18")}
-    assert rungs == {"W8A8", "W8A8@160", "W4A4@128", "W4A4@96", "W1A4@96"}, "the page names these"
+    assert rungs == set(DEFAULT_NETWORK.rungs), "the page says so"
     fleets = recorded_accuracies([RECORDS / f"rung-{rung}.json" for rung in sorted(rungs)], sets)
     assert {"our ResNet18.W8A8", "our ResNet18, fine-tuned.W4A4@96"} <= fleets.keys()
     assert {point: chart[point] for point in fleets} == fleets
