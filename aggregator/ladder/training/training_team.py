@@ -242,15 +242,17 @@ def has_enough_among_few(view: FleetView, rung: str) -> bool:
     drawn = view.once(_drawn)
     if len(drawn) <= _FEW:
         return False
-    few = team(view, view.once(_few), rung)
+    few = team(view, view.once(_sampled_devices), rung)
     job = view.context.job
-    if few.count < job.least or not job.fleet_j_per_day:
-        return few.count >= job.least
+    if few.count < job.least:
+        return False
+    if not job.fleet_j_per_day:
+        return True
     whole_round_j = round_j(view.session, view.context, few) * len(drawn) / max(1, len(few.devices))
     return _AMPLE * whole_round_j < view.once(fleet_left_j)
 
 
-def _few(view: FleetView) -> list[Device]:
+def _sampled_devices(view: FleetView) -> list[Device]:
     return view.first(_FEW, view.once(_drawn)[:_FEW])
 
 
