@@ -101,6 +101,33 @@ def test_a_command_goes_ahead_of_queued_messages(fleet: Fleet) -> None:
         eventually(lambda: len(handled) == 10 * BATCH, "all messages")
 
 
+def test_a_command_does_not_wait_for_a_whole_batch_of_slow_messages(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    topics = [f"t/{number}" for number in range(5)]
+    happened: list[str] = []
+    inbox: Queue[Any] = Queue()
+    asking = threading.Thread(target=lambda: coordinator.submit(partial(happened.append, "command")))
+
+    def on_message(_, topic, *__):
+        happened.append(topic)
+        if topic == topics[0]:
+            asking.start()
+            eventually(lambda: coordinator.waiting, "the command is queued")
+
+    def flood() -> None:
+        for topic in topics:
+            inbox.put(Received(topic, b"", acknowledge=partial(happened.append, f"acknowledged {topic}")))
+
+    monkeypatch.setattr("aggregator.coordinator.MESSAGES_S", 0.0)
+    monkeypatch.setattr("aggregator.uplink.handlers.on_message", on_message)
+    with coordinating(fleet, inbox) as coordinator:
+        coordinator.submit(flood)
+        eventually(lambda: len(happened) == 2 * len(topics) + 1, "all messages")
+        asking.join()
+    assert happened == [topics[0], "command", *topics[1:], *(f"acknowledged {topic}" for topic in topics)]
+
+
 def test_devices_are_asked_to_run_a_newer_agent(fleet: Fleet) -> None:
     fleet.connected("pi-1", birth={"build": "arm64-3.13"})
     rollout.add_agent(fleet.shared, "0.2.0", rollout.contents_of(small_bundle()), "0" * 64, 1, bytes(64), Plan())
