@@ -52,7 +52,7 @@ _SENTENCES: Final[Mapping[Code, str]] = {
     Code.FIXED_EXCEEDS: "an operator has fixed this rung, which needs {needed} and exceeds {limit}",
     Code.AWAITS_FIXED: "an operator has fixed {rung}, which is being prepared",
     Code.FLEET_NEEDS: "the fleet needs {count:,} or more devices at this precision (min_per_precision)",
-    Code.FLEET_PREFERS_OTHERS: "{rung} fits too, but other devices gain more from the fleet's budget",
+    Code.FLEET_PREFERS_OTHERS: "{rung} fits its own limits, but the fleet's limit leaves too little for it",
     Code.FLEET_EXCEEDED: "the fleet's limit leaves {allowed}, but its devices need at least {needed}",
 }
 _WITHOUT_FIGURES: Final[Mapping[Code, str]] = {

@@ -200,7 +200,7 @@ def test_the_fleet_budget_goes_where_it_is_worth_most() -> None:
     decisions = Program().choose(common, [*thrifty, hungry])
     assert names(decisions) == ["W8A8", "W8A8", "W8A8", "W1A8"]
     assert all(decision.feasible for decision in decisions)
-    assert decisions[3].reason == "W2A8 fits too, but other devices gain more from the fleet's budget"
+    assert decisions[3].reason == "W2A8 fits its own limits, but the fleet's limit leaves too little for it"
     assert decisions[0].inputs["program"]["proven"] is True
 
 

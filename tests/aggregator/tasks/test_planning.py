@@ -212,7 +212,7 @@ def test_a_later_device_gets_what_is_left_of_the_fleets_limit(open_fleet: Opener
     fleet = open_fleet(replace(JOB, fleet_j_per_day=1.001 * (j_per_day["W8A8"] + j_per_day["W1A8"])))
     fleet.connected("a", "b")
     assert (fleet.device("a").precision, fleet.device("b").precision) == ("W8A8", "W1A8")
-    assert "gain more from the fleet's budget" in fleet.device("b").reason
+    assert "the fleet's limit leaves too little for it" in fleet.device("b").reason
     fleet.connected("c")
     assert fleet.device("c").decision["feasible"] is False
     assert fleet.device("c").reason == "the fleet's limit leaves 0.072 J a day, but its devices need at least 8"
