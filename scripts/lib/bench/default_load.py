@@ -25,6 +25,8 @@ from virtual.summing import PICTURES
 
 from aggregator.ladder.sums.wanted_sums import DEVICE_PACE_S, LEAST_PACE_S
 from aggregator.ladder.training.rungs import ROUNDS
+from aggregator.storage import columns
+from aggregator.storage.history import HOUR_S
 from aggregator.storage.tables import Device, Model, Round, RoundCode, Update
 from bench.default_fleet import LEAVES, WITHIN_S, Fleet, running
 from bench.harness import console, scratch
@@ -118,6 +120,12 @@ def _limited_figures(name: str, trial: "_Trial", *, is_limited: bool, is_joint: 
     yield measured(f"{name}.training.rss", fleet.peak_mb, "MB", limit(MAX_TRAINING_RSS_MB), "peak resident set")
 
 
+def _avoid_the_full_hour() -> None:
+    """Each device's first report of an hour costs more. Counted as idling, that would make every phase look cheaper."""
+    margin_s = 2 * IDLE_S
+    time.sleep(max(0.0, 2 * margin_s - (time.time() + margin_s) % HOUR_S))
+
+
 class _Trial:
     def __init__(self, fleet: Fleet) -> None:
         self.fleet = fleet
@@ -176,11 +184,14 @@ class _Trial:
                 home.store_sums(range(home.first + self._founders, home.first + home.members))
 
     def _join(self) -> None:
-        for home in self.fleet.homes:
+        """A device's first report changes its plan. It belongs here, however long the others take to join."""
+        fleet = self.fleet
+        for home in fleet.homes:
             begin = home.first + self._founders
             home.populate(home.members - self._founders, begin=begin, sums=True, reports=True, training_s=TRAINING_S)
             self._time_command("pause")
-        self._until_settled(self.fleet.size)
+        fleet.until(lambda: fleet.count(columns.WAITING_J_PER_DAY > 0) == fleet.size, "all have reported")
+        self._until_settled(fleet.size)
 
     def _make_first_versions(self) -> None:
         """Some of the first devices are spared the sums of rungs that they do not run."""
@@ -198,6 +209,7 @@ class _Trial:
         closed_at = fleet.root.read(select(func.max(Round.closed_at)).where(Round.kind == RoundCode.SOLVE))
         pace_s = max(LEAST_PACE_S, DEVICE_PACE_S * fleet.homes[0].members)
         time.sleep(max(QUIET_S, closed_at + pace_s - IDLE_S - time.time()))
+        _avoid_the_full_hour()
         self.idle = self._spent_on(lambda: time.sleep(IDLE_S))
         requests = [self._spent_on(lambda: fleet.root.api.get("/api/v1/status?brief=true")) for _ in range(9)]
         self.status_s = median(each.cpu_s for each in requests)
