@@ -68,10 +68,7 @@ def preview(fleet: FleetContext, ids: Sequence[str], change: Change) -> ChangeAn
                 job = fleet.job_of_group(change.group)
                 moved = [row for row in rows if row.job != job]
                 for row in moved:
-                    row.job = job
-                    row.precision = ""
-                    row.choice = DeviceChoice()
-                    row.planned_work_j = None
+                    placing.start_afresh(row, job)
                 _choose(session, fleet, moved)
         return answer_for(session, fleet, change, rows, _effects(session, fleet, rows, before), warnings)
 

@@ -18,14 +18,12 @@ from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.health.wordings import subject
 from aggregator.ladder import freshness
 from aggregator.ladder.sums import wanted_sums
-from aggregator.ladder.sums.wanted_sums import DEVICE_PACE_S
 from aggregator.ladder.work import has_ladder
 from aggregator.models import versions
 from aggregator.policy.freshness import Change
 from aggregator.policy.reasons import Why
 from aggregator.rounds import eligibility
 from aggregator.storage import columns
-from aggregator.storage.job_state import stored_devices
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MAIN, TOP_RUNG, Device, DeviceSums, Export, Model, Pause
 from aggregator.tasks import has_ended, newest_round, planning
@@ -34,8 +32,8 @@ from protocol.wire.messages import Status
 
 GRACE_S: Final = 2 * wanted_sums.WAIT_S
 """How long a difference may stand still: the open round may have to end before the one that closes it."""
-TURNS: Final = 4
-"""A large fleet also gets the time of this many versions, since its rungs take turns."""
+TURNS: Final = 3
+"""A large fleet also gets its longest pause, and the time of this many versions, since its rungs take turns."""
 COMPARE_EVERY_S: Final = 20.0
 """Comparing reads a column of every device, and the page asks far more often."""
 
@@ -128,9 +126,7 @@ def _overdue(session: JobSession, context: JobContext) -> dict[Difference, float
 
 
 def _grace_s(session: JobSession, context: JobContext) -> float:
-    members = stored_devices.count_members(session)
-    leaves = context.fleet.leaves.all() if context.fleet.leaves else ()
-    return GRACE_S + TURNS * DEVICE_PACE_S * max([members, *(leaf.report.members for leaf in leaves)])
+    return GRACE_S + (wanted_sums.TRAINING_PACES + TURNS) * wanted_sums.fleet_pace_s(session, context)
 
 
 def _differences(session: JobSession, context: JobContext) -> Iterator[Difference]:

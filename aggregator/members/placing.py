@@ -36,14 +36,19 @@ def place(session: JobSession, fleet: FleetContext, device: Device) -> bool:
     cancel(session, fleet, Task.device == device.id)
     if device.job in fleet.jobs:
         fleet.jobs[device.job].uploads.drop(device.id)
+    start_afresh(device, job)
+    session.flush()
+    session.enter(job)
+    return True
+
+
+def start_afresh(device: Device, job: str) -> None:
+    """Put a device's row into a job, without what its old job has decided."""
     device.job = job
     device.precision = ""
     device.reason = ""
     device.choice = DeviceChoice()
     device.planned_work_j = None
-    session.flush()
-    session.enter(job)
-    return True
 
 
 def welcome(session: JobSession, fleet: FleetContext, moved: Sequence[Device]) -> None:

@@ -269,10 +269,8 @@ def last_turn(session: JobSession, context: JobContext, model: Model) -> tuple[i
         return 0, False
     if last.closed_at is None or context.fleet.root is not None:
         return last.number, False
-    leaves = context.fleet.leaves.all() if context.fleet.leaves else ()
-    members = stored_devices.count_members(session)
     now = context.fleet.clock()
-    devices_s = DEVICE_PACE_S * max([members, *(leaf.report.members for leaf in leaves)])
+    devices_s = fleet_pace_s(session, context)
     longer_s = TRAINING_PACES * devices_s
     is_held_for_run = longer_s > LEAST_PACE_S and model.released and _has_trained_since(session, now - longer_s)
     pace_s = max(LEAST_PACE_S, longer_s if is_held_for_run else devices_s)
@@ -283,6 +281,12 @@ def last_turn(session: JobSession, context: JobContext, model: Model) -> tuple[i
     if is_paced and not now < context.paced_until < until:
         context.paced_until = until
     return last.number, is_paced
+
+
+def fleet_pace_s(session: JobSession, context: JobContext) -> float:
+    """Return the time that the aggregator with the most devices gets to deliver a version."""
+    leaves = context.fleet.leaves.all() if context.fleet.leaves else ()
+    return DEVICE_PACE_S * max([stored_devices.count_members(session), *(leaf.report.members for leaf in leaves)])
 
 
 def _has_trained_since(session: JobSession, since: float) -> bool:
