@@ -19,7 +19,7 @@ from protocol.costs._inference import CostModel, Source, daily_j
 from protocol.costs._inference import Inference as Inference  # noqa: PLC0414 (its old place)
 from protocol.costs.boards import board_of
 from protocol.costs.energy import MJ_PER_J, backbone_bytes, inference_energy, model_bytes
-from protocol.costs.speed import ENGINE_STEP, relative_time, speed_up, work
+from protocol.costs.speed import ENGINE_STEP, relative_size, relative_time, speed_up, work
 from protocol.costs.training_time import pytorch_inferences, training_work
 from protocol.model._rung_names import RungNamer
 from protocol.model.architecture import Architecture
@@ -215,6 +215,11 @@ class Common:
         return {name: network_of(parse_rung(name), self.network).multiply_adds / whole for name in self.accuracy}
 
     @cached_property
+    def relative_sizes(self) -> dict[str, float]:
+        """What each rung's input size alone does to its latency."""
+        return _by_rung(_relative_size, self.network, tuple(self.accuracy))
+
+    @cached_property
     def file_bytes(self) -> dict[str, int]:
         """Without the classifier: a rung's file has only the few outputs that are in use."""
         return _by_rung(backbone_bytes, self.network, tuple(self.accuracy))
@@ -247,6 +252,10 @@ class Common:
 @lru_cache(maxsize=64)  # each device's message asks again
 def _by_rung(figure: Callable[..., Any], network: Architecture, rungs: tuple[str, ...], *more: str) -> dict[str, Any]:
     return {name: figure(network, parse_rung(name), *more) for name in rungs}
+
+
+def _relative_size(network: Architecture, rung: Precision) -> float:
+    return relative_size(network, network_of(rung, network))
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,10 +8,9 @@ from aggregator.allocation.limits import EQUAL
 from aggregator.allocation.options import Common, Member
 from aggregator.storage.records import DeviceChoice, Saving
 from export.prediction import Source
-from protocol.costs.speed import relative_size
 from protocol.model._rung_names import RungNamer
 from protocol.model.precision import Precision
-from protocol.model.rungs import network_of, precision_of
+from protocol.model.rungs import precision_of
 
 LEAST_MJ: Final = 1e-6
 """A device may report any energy, and ratios must stay finite."""
@@ -36,7 +35,7 @@ def savings(common: Common, member: Member, top: Precision, rungs: Sequence[Prec
         if precision_of(rung) == top:
             by_size[size] = factor
         elif size not in by_size:
-            of_size = relative_size(common.network, network_of(rung, common.network))
+            of_size = common.relative_sizes[name]
             by_size[size] = factor ** _share_of_pixels(of_size, common.relative_times(member.kernels)[name])
         found[rung] = Saving(
             precision=name,

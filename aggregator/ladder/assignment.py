@@ -78,6 +78,22 @@ class _Others:
     samples: Sequence[int] = ()
 
 
+@dataclass(slots=True)
+class _Plans:
+    """How many devices run each rung, and the work that they plan. Whoever changes a plan must keep this up to date."""
+
+    running: Counter[str]
+    work_j: float
+
+    def add(self, rows: Sequence[Device]) -> None:
+        self.running.update(row.precision for row in rows)
+        self.work_j += sum(row.planned_work_j or 0.0 for row in rows)
+
+    def remove(self, rows: Sequence[Device]) -> None:
+        self.running.subtract(row.precision for row in rows)
+        self.work_j -= sum(row.planned_work_j or 0.0 for row in rows)
+
+
 NOTICEABLE: Final = 0.02
 """A change in a rung's accuracy that makes a large fleet choose again."""
 
@@ -101,14 +117,15 @@ def choose_rungs(session: JobSession, context: JobContext) -> set[str]:
     job = context.job
     if context.fleet.root is not None:
         _fixed_rungs.drop_unlisted(session, job)
-    count = stored_devices.count_members(session)
+    is_large = stored_devices.count_members(session) > devices.PER_TURN
     statuses = status.of_rungs(session, job, _fixed_rungs.unlisted(session, job))
     shape: list[object] = [each.rating and round(each.rating.accuracy / NOTICEABLE) for each in statuses.values()]
     shape += [(name, status.objections_for(statuses, name)) for name in statuses]
-    if count > devices.PORTION and shape == context.chosen_for:
+    shape += [(each.leads, each.is_trained) for each in statuses.values()]
+    if is_large and shape == context.chosen_for:
         return set()
     moved = set[str]()
-    if count > devices.PER_TURN and not job.chooses_together:
+    if is_large and not job.chooses_together:
         entries.CHOSEN_UP_TO.put(session, "")
     else:
         moved = _choose_again(session, job, devices.members(session))
@@ -138,8 +155,8 @@ def choose_next_rungs(context: JobContext) -> bool:
 def _choose_again(session: JobSession, job: Job, rows: Sequence[Device]) -> set[str]:
     least = {str(precision): job.min_per_precision for precision in job.precisions if job.min_per_precision}
     before = {row.id: _offered_with(row) for row in rows}
-    session.once(_known_ladders).clear()
-    session.once(_known_totals).clear()
+    session.forget(_known_ladders)
+    session.forget(_plans)
     with _reporting_duration(job, rows):
         changed = apply(_on_ladder(session, job, rows, _Others(), least), job.rung_name) if rows else []
         session.flush()
@@ -174,24 +191,31 @@ def assign(session: JobSession, job: Job, *rows: Device) -> None:
     """Choose precisions for some devices. The others keep theirs, and their share of the fleet's limits."""
     trained = session.once(versions.current).precisions
     over = has_ended(job, session.once(newest_round))
-    others = _others(session, job, rows)
-    running = others.running
-    wanted = [str(each) for each in job.precisions if running[str(each)] < job.min_per_precision]
-    held = Counter(row.precision or wanted[0] for row in rows if wanted)
-    least = {name: min(held[name], job.min_per_precision - running[name]) for name in wanted if held[name]}
-    with _reporting_duration(job, rows):
+    with _others(session, job, rows) as others, _reporting_duration(job, rows):
+        running = others.running
+        wanted = [str(each) for each in job.precisions if running[str(each)] < job.min_per_precision]
+        held = Counter(row.precision or wanted[0] for row in rows if wanted)
+        least = {name: min(held[name], job.min_per_precision - running[name]) for name in wanted if held[name]}
         apply(_chosen(session, job, rows, others, least, trained, over=over), job.rung_name)
-    if job.chooses_together and job.solves:
-        session.once(_known_totals)[:] = [_with_plans(others, rows, +1)]
 
 
-def _others(session: JobSession, job: Job, chosen: Sequence[Device]) -> _Others:
+@contextmanager
+def _others(session: JobSession, job: Job, chosen: Sequence[Device]) -> Iterator[_Others]:
     """On a ladder, an index has all that matters, and the messages that share a session read it once."""
     if not job.chooses_together:
-        return _Others()
-    if job.solves:
-        known = session.once(_known_totals)
-        return _with_plans(known[0] if known else _totals(session), chosen, -1)
+        yield _Others()
+    elif not job.solves:
+        yield _other_trainers(session, job, chosen)
+    else:
+        plans = session.once(_plans)
+        plans.remove(chosen)
+        try:
+            yield _Others(plans.running, plans.work_j)
+        finally:
+            plans.add(chosen)
+
+
+def _other_trainers(session: JobSession, job: Job, chosen: Sequence[Device]) -> _Others:
     names = {row.id for row in chosen}
     rows = [each for each in devices.members(session) if each.id not in names]
     return _Others(
@@ -202,21 +226,10 @@ def _others(session: JobSession, job: Job, chosen: Sequence[Device]) -> _Others:
     )
 
 
-def _totals(session: JobSession) -> _Others:
+def _plans(session: JobSession) -> _Plans:
+    session.flush()
     plans = stored_devices.plans_by_rung(session)
-    return _Others(Counter({rung: count for rung, count, _ in plans}), sum(work_j or 0.0 for _, _, work_j in plans))
-
-
-def _known_totals(_: JobSession) -> list[_Others]:
-    """Has the totals of all devices once `assign` has needed them. Anything else that changes a plan must clear it."""
-    return []
-
-
-def _with_plans(totals: _Others, rows: Sequence[Device], sign: int) -> _Others:
-    running = totals.running.copy()
-    for row in rows:
-        running[row.precision] += sign
-    return _Others(running, totals.work_j + sign * sum(row.planned_work_j or 0.0 for row in rows))
+    return _Plans(Counter({rung: count for rung, count, _ in plans}), sum(work_j or 0.0 for _, _, work_j in plans))
 
 
 def apply(choices: Choices, named: RungNamer = str) -> list[Device]:

@@ -81,6 +81,10 @@ class JobSession(Session):
         answer: T = answers[key]
         return answer
 
+    def forget(self, question: Callable[["JobSession"], object]) -> None:
+        """Make `once` run a query again."""
+        self.info.get("answers", {}).pop((self.job, question), None)
+
     def remember(self, *rows: object) -> None:
         """Keep rows for later calls of `get`."""
         self.info.setdefault("remembered", []).extend(rows)

@@ -1,6 +1,7 @@
 """Work on all devices of a large fleet is done in turns. Here, a turn has two devices."""
 
 from collections.abc import Callable
+from unittest.mock import Mock
 
 import pytest
 from support.fleets.api_contexts import ADMIN, api_context_of, client_of, is_problem
@@ -11,6 +12,7 @@ from support.fleets.solved_fleet import ready
 from aggregator import devices
 from aggregator.api import _large_changes, summaries
 from aggregator.coordinator import Busy
+from aggregator.ladder import assignment
 from aggregator.storage.tables import Audit, Device
 
 pytestmark = pytest.mark.scenario
@@ -57,6 +59,16 @@ def test_a_change_in_turns_has_the_effect_and_the_answer_of_one_made_at_once(lad
     assert len(ladder.fleet.rows(Audit)) == audited + 1
     ladder.rest()
     assert [ladder.models[name][-1].precision for name in NAMES] == ["W4A4"] * 5
+
+
+def test_a_label_that_changes_no_accuracy_does_not_choose_all_rungs_again(ladder: Ladder, monkeypatch) -> None:
+    before = ladder.released().version
+    choose_again = Mock(wraps=assignment._choose_again)
+    monkeypatch.setattr(assignment, "_choose_again", choose_again)
+    ladder.label("a", ant=range(51))
+    ladder.rest()
+    assert all(ladder.models[name][-1].version > before for name in NAMES)
+    choose_again.assert_not_called()
 
 
 def test_a_change_that_is_refused_for_one_device_is_made_for_none(ladder: Ladder) -> None:
