@@ -17,6 +17,7 @@ from sqlalchemy import func, select
 from aggregator.settings.job import Job
 from aggregator.storage import history, training_log
 from aggregator.storage.history import DAY_S, FLEET, HOUR_S, HOURS
+from aggregator.storage.records import DeviceReport
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Energy, Task, TaskState
 from aggregator.tasks import offer_of
@@ -157,7 +158,9 @@ def book_update(session: JobSession, job: Job, task: Task, manifest: Manifest, n
     """Add the energy of an accepted or rejected update to the ledger."""
     link = job.link
     modelled = EnergySource.MODELLED
-    books = _Ledger.of(session, now, task.round, task.device)
+    with session.no_autoflush:
+        has_account = session.get_one(Device, task.device).report.has_account
+    books = _Ledger.of(session, now, task.round, {task.device} if has_account else set(), task.device)
     books.add(task, Purpose.UP, link.up_mj(manifest.payload_bytes), modelled)
     books.add(task, Purpose.DOWN, link.down_mj(manifest.fetched_bytes), modelled)
     books.add(task, Purpose.TRAINING, manifest.energy_mj, manifest.energy_source)
@@ -175,7 +178,13 @@ def book_broadcast(session: JobSession, job: Job, number: int, tasks: Iterable[T
         offer = offer_of(task)
         if offer.broadcast:
             sharing.setdefault(offer.newest.digest, []).append((task, offer.newest.payload_bytes))
-    books = _Ledger.of(session, now, number)
+    if not sharing:
+        return
+    asked = select(Task.device).where(Task.round == number)
+    reports = session.execute(select(Device.id, Device.telemetry).where(Device.id.in_(asked)))
+    books = _Ledger.of(
+        session, now, number, {name for name, report in reports if DeviceReport.view(report).has_account}
+    )
     for equals in sharing.values():
         each_mj = job.link.down_mj(equals[0][1], len(equals))
         for task, _ in equals:
@@ -186,21 +195,27 @@ def book_broadcast(session: JobSession, job: Job, number: int, tasks: Iterable[T
 
 @dataclass(frozen=True, slots=True)
 class _Ledger:
-    """One round's energy entries, for one device or all, loaded with a single query."""
+    """One round's energy entries, for one device or all, loaded with a single query.
+
+    The devices `with_accounts` report their energy themselves, so their history is not added to.
+    """
 
     session: JobSession
     now: float
     entries: dict[tuple[str, str, str], Energy]
+    with_accounts: Collection[str]
 
     @classmethod
-    def of(cls, session: JobSession, now: float, number: int, device: str | None = None) -> "_Ledger":
+    def of(
+        cls, session: JobSession, now: float, number: int, with_accounts: Collection[str], device: str | None = None
+    ) -> "_Ledger":
         rows = select(Energy).where(Energy.of_job(session), Energy.round == number)
         if device is not None:
             rows = rows.where(Energy.device == device)
         with session.no_autoflush:  # so that the entries of a hundred updates are written together
             entries = [*session.scalars(rows), *(row for row in session.new if isinstance(row, Energy))]
         same = (entry for entry in entries if entry.round == number and device in {None, entry.device})
-        return cls(session, now, {(entry.device, entry.purpose, entry.source): entry for entry in same})
+        return cls(session, now, {(entry.device, entry.purpose, entry.source): entry for entry in same}, with_accounts)
 
     def add(self, task: Task, purpose: Purpose, energy_mj: float, source: EnergySource) -> None:
         if not energy_mj:
@@ -210,7 +225,5 @@ class _Ledger:
             self.entries[key] = Energy(round=task.round, device=key[0], purpose=key[1], source=key[2], energy_mj=0.0)
             self.session.add(self.entries[key])
         self.entries[key].energy_mj += energy_mj
-        with self.session.no_autoflush:
-            has_account = self.session.get_one(Device, task.device).report.has_account
-        if not has_account:
+        if task.device not in self.with_accounts:
             history.add(self.session, self.now, task.job, task.device, **{f"{purpose}_{source}_mj": energy_mj})
