@@ -1,7 +1,7 @@
 """What is known of a round while it is being planned.
 
 Every decision asks for the devices' energy, which is looked up only once. A large round is planned in several turns of
-the coordinator. Each begins again, and finds the slow answers here. Devices are read anew, since they may have left.
+the coordinator. Each begins again, and finds the slow answers here, but checks that its devices are still there.
 """
 
 import time
@@ -18,7 +18,7 @@ LONG_S: Final = 0.25
 """The processor time after which a plan ends its turn at the next opportunity."""
 VALID_S: Final = 5.0
 """How long answers are kept. A new budget or request in that time counts as if it had come just after the plan."""
-MOST_TURNS: Final = 6
+MOST_TURNS: Final = 8
 """A plan whose answers keep expiring is then finished in one turn."""
 
 

@@ -1,9 +1,11 @@
 """Divide the steps of a fine-tuning round among its devices, by their speed and their spare energy."""
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from statistics import median
 from typing import Final, NamedTuple
 
+from aggregator import _draft
 from aggregator.allocation.backends import reported
 from aggregator.budgets import training_cost
 from aggregator.budgets.training_budget import Account
@@ -41,6 +43,13 @@ def steps_by_device(
     session: JobSession, context: JobContext, terms: RoundTerms, team: Sequence[Device], accounts: Mapping[str, Account]
 ) -> dict[str, int]:
     """Return each device's steps. `terms.most_steps` is their mean, without those of poor contributors."""
+    question = steps_by_device, terms.rung, terms.most_steps, *(row.id for row in team)
+    return _draft.once(question, partial(_find_steps, session, context, terms, team, accounts))
+
+
+def _find_steps(
+    session: JobSession, context: JobContext, terms: RoundTerms, team: Sequence[Device], accounts: Mapping[str, Account]
+) -> dict[str, int]:
     job = context.job
     share = schedule.usual_passes(job, max(1, len(team)))
     poor = training_cost.poor_contributors(job, team, terms.rung, accounts, share)

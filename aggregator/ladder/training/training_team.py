@@ -8,7 +8,7 @@ from enum import StrEnum
 from functools import partial
 from typing import Final
 
-from aggregator import devices
+from aggregator import _draft, devices
 from aggregator.budgets import _centres, training_cost, training_limit
 from aggregator.budgets.training_budget import Account
 from aggregator.context import JobContext
@@ -16,7 +16,7 @@ from aggregator.ladder.training import schedule
 from aggregator.merge import MAX_UPDATES
 from aggregator.settings.job import Job
 from aggregator.storage import entries
-from aggregator.storage.job_state import stored_sums
+from aggregator.storage.job_state import stored_devices, stored_sums
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, Device
 from aggregator.tasks.view import FleetView, Step
@@ -271,7 +271,12 @@ def current_team(view: FleetView, rung: str) -> Team:
 
 
 def _team_of_eligible(view: FleetView, rung: str) -> Team:
-    return team(view, view.once(eligible), rung)
+    """A plan that takes several turns chooses once, and then only leaves out the devices that have gone."""
+    able = _draft.once((_able, rung), lambda: _able(view, view.once(eligible), rung))
+    _draft.end_turn_if_long(after="the able devices")
+    chosen = _draft.once((Team, rung), partial(choose, view, able, rung))
+    names = view.names_there.difference(stored_devices.quarantined_names(view.session))
+    return replace(chosen, devices=[row for row in chosen.devices if row.id in names])
 
 
 def trainers(view: FleetView, rung: str) -> list[Device]:

@@ -14,7 +14,7 @@ from math import log
 from statistics import median_low
 from typing import Any, Final
 
-from aggregator import _background, classes
+from aggregator import _background, _draft, classes
 from aggregator.budgets import _sparse_coding, round_bits, training_cost, training_limit
 from aggregator.context import JobContext
 from aggregator.ladder import candidates, few_bits
@@ -267,6 +267,7 @@ def _coding(context: JobContext, current: Round, step: Step, place: Schedule) ->
     with context.store.reading() as session:
         accounts = training_cost.accounts(session, context, step.devices)
         steps = _workload.steps_by_device(session, context, terms, step.devices, accounts)
+    _draft.end_turn_if_long(after="the steps")
     rounds_left = place.rounds - place.done
     passes = {name: count * job.batch for name, count in steps.items()}
     chosen = training_cost.bits_of(job, step.devices, step.rung, accounts, passes, rounds_left)

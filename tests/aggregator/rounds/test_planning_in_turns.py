@@ -9,7 +9,8 @@ from aggregator.budgets import training_budget
 from aggregator.ladder.requests import cancel_rung_request, request_rung
 from aggregator.ladder.training import training_team
 from aggregator.rounds import eligibility
-from aggregator.storage.tables import Round, RoundCode, Task
+from aggregator.storage.tables import Device, Round, RoundCode, Task
+from aggregator.tasks import quarantine
 from aggregator.upkeep import retention
 from protocol.model.rungs import parse_rung
 from protocol.wire.messages import Status
@@ -55,13 +56,24 @@ def test_each_account_is_read_once_in_all_turns(ladder: Ladder, monkeypatch: pyt
     assert trainers(ladder) == sorted(read) == NAMES
 
 
-@pytest.mark.parametrize("turns", range(3))
-def test_a_device_that_leaves_between_two_turns_is_not_asked(ladder: Ladder, turns: int) -> None:
+def go_offline(ladder: Ladder, name: str) -> None:
+    ladder.fleet.devices[name].say_state(Status.OFFLINE)
+
+
+def shut_out(ladder: Ladder, name: str) -> None:
+    context = ladder.fleet.context
+    with context.store.transaction() as session:
+        quarantine.shut_out(session, context, session.get_one(Device, name), "an operator has decided so")
+
+
+@pytest.mark.parametrize("leave", [go_offline, shut_out])
+@pytest.mark.parametrize("turns", range(5))
+def test_a_device_that_leaves_between_two_turns_is_not_asked(ladder: Ladder, turns: int, leave) -> None:
     for _ in range(turns):
         rounds.advance(ladder.fleet.context)
     assert not trainers(ladder)
-    ladder.fleet.devices["b"].say_state(Status.OFFLINE)
-    ladder.fleet.run()
+    leave(ladder, "b")
+    ladder.until_training()
     assert trainers(ladder) == ["a", "c", "d"]
 
 
