@@ -7,6 +7,7 @@ restart. Until then, its remaining devices accept no other change, which it migh
 import logging
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from typing import Final, NoReturn
 
 from pydantic import TypeAdapter
@@ -17,9 +18,11 @@ from aggregator.api.bulk_schemas import Change, ChangeAnswer, Effect, Revoke
 from aggregator.api.context import ApiContext
 from aggregator.context import FleetContext
 from aggregator.errors import CommandRefused
+from aggregator.ladder import other_network
 from aggregator.storage import entries
 from aggregator.storage.audit import AuditedCommand
 from aggregator.storage.store import JobSession
+from aggregator.storage.tables import Device
 
 _CHANGE: Final = TypeAdapter[Change](Change)
 
@@ -44,7 +47,14 @@ def apply(api: ApiContext, command: AuditedCommand, ids: list[str], change: Chan
         turns = iter(partial(api.submit, partial(_apply_next, fleet)), None)
         effects = [effect for turn in turns for effect in turn]
     with fleet.store.reading() as session:
-        return device_changes.answer_for(session, fleet, change, devices.by_id(session, affected), effects, warnings)
+        advised = _to_advise(session, fleet, affected) if change.action == "set_budget" else []
+        return device_changes.answer_for(session, fleet, change, advised, effects, warnings)
+
+
+def _to_advise(session: JobSession, fleet: FleetContext, ids: list[str]) -> list[Device]:
+    """Keep only the devices that another network may help. Ten thousand rows take hundreds of megabytes."""
+    rows = chain.from_iterable(devices.by_id_in_portions(session, ids))
+    return [row for row in rows if other_network.may_help(fleet.jobs[row.job].job, row)]
 
 
 def resume(api: ApiContext) -> bool:

@@ -115,13 +115,17 @@ def apply_to(session: JobSession, fleet: FleetContext, rows: Sequence[Device], c
 def check(fleet: FleetContext, ids: Sequence[str], change: Change) -> tuple[list[str], list[str]]:
     """Raise what `apply` would raise, or else return the devices that it affects, and its warnings of too few."""
     with fleet.store.reading() as session:
-        rows = _affected(session, ids, change)
-        if isinstance(change, SetBudget):
-            _budget(change)
-        if isinstance(change, SetRung):
-            for context, members in _by_job(session, fleet, rows):
-                _rung_for(context, members, change.rung)
-        return [row.id for row in rows], list(_shortages(session, fleet, rows, change))
+        rows = _affected(session, ids, change, is_brief=True)
+        affected = [row.id for row in rows]
+        warnings = list(_shortages(session, fleet, rows, change))
+    if isinstance(change, SetBudget):
+        _budget(change)
+    if isinstance(change, SetRung):
+        with fleet.store.reading() as session:
+            for portion in devices.by_id_in_portions(session, affected):
+                for context, members in _by_job(session, fleet, portion):
+                    _rung_for(context, members, change.rung)
+    return affected, warnings
 
 
 def still_changing(pending: entries.PendingChange) -> CommandRefused:
@@ -169,8 +173,8 @@ def not_members(names: Sequence[str], hint: str = "") -> CommandRefused:
     return CommandRefused(Fault.NOT_FOUND, f"{subject} of the fleet{hint}")
 
 
-def _affected(session: JobSession, ids: Sequence[str], change: Change) -> Sequence[Device]:
-    rows = devices.by_id(session, ids)
+def _affected(session: JobSession, ids: Sequence[str], change: Change, *, is_brief: bool = False) -> Sequence[Device]:
+    rows = devices.by_id(session, ids, is_brief=is_brief)
     if unknown := sorted(set(ids) - {row.id for row in rows}):
         raise not_members(unknown, suggestion(session, unknown[0]))
     if isinstance(change, Release) and not (rows := [row for row in rows if row.quarantined]):

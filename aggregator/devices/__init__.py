@@ -7,6 +7,7 @@ from math import prod
 from typing import Any, Final
 
 from sqlalchemy import ColumnElement, func, select, true
+from sqlalchemy.orm import defer
 
 from aggregator.allocation import _days
 from aggregator.allocation.limits import Limits
@@ -112,9 +113,17 @@ def in_portions(session: JobSession, size: int = PORTION, among: ColumnElement[b
         yield members(session, Device.id.between(names[start], names[start : start + size][-1]), among)
 
 
-def by_id(session: JobSession, ids: Sequence[str]) -> Sequence[Device]:
-    """List those of these devices that exist, of any job, sorted by id."""
-    return session.scalars(select(Device).where(Device.id.in_(ids)).order_by(Device.id)).all()
+def by_id(session: JobSession, ids: Sequence[str], *, is_brief: bool = False) -> Sequence[Device]:
+    """List those of these devices that exist, of any job, sorted by id. Brief rows read their long columns on use."""
+    rows = select(Device).where(Device.id.in_(ids)).order_by(Device.id)
+    if is_brief:
+        rows = rows.options(*map(defer, (Device.birth, Device.telemetry, Device.decision, Device.stamps)))
+    return session.scalars(rows).all()
+
+
+def by_id_in_portions(session: JobSession, ids: Sequence[str]) -> Iterator[Sequence[Device]]:
+    for start in range(0, len(ids), PORTION):
+        yield by_id(session, ids[start : start + PORTION])
 
 
 def members(session: JobSession, *conditions: ColumnElement[bool]) -> list[Device]:

@@ -58,6 +58,13 @@ def advise(session: JobSession, context: JobContext, rows: Sequence[Device]) -> 
     return ""
 
 
+def may_help(job: Job, row: Device) -> bool:
+    """Whether `advise` may name a device."""
+    if not (job.solves and row.choice.alternative(row.precision)):
+        return False
+    return bool(advice.unmet_limits(row)) or _lacks_memory(job, row, job.architecture, row.precision)
+
+
 def _fits(job: Job, other: PretrainedNetwork, rows: Sequence[Device]) -> Iterator[str]:
     by_rung = defaultdict[str, dict[str, float]](dict)
     for row in rows:

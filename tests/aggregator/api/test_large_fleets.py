@@ -32,6 +32,7 @@ def started(ladder: Ladder) -> Ladder:
 @pytest.fixture
 def ladder(open_fleet: Opener, monkeypatch: pytest.MonkeyPatch) -> Ladder:
     monkeypatch.setattr(devices, "PER_TURN", 2)
+    monkeypatch.setattr(devices, "PORTION", 2)
     return started(Ladder.of(open_fleet, RIGHT, "", training_share=0.0))
 
 

@@ -3,9 +3,10 @@
 from dataclasses import replace
 
 import pytest
+from support.fleets.api_contexts import ADMIN, api_context_of, client_of
 from support.fleets.ladder_fleet import Ladder
 
-from aggregator import config
+from aggregator import config, devices
 from aggregator.api import device_changes, queries
 from aggregator.api.bulk_schemas import SetBudget
 from aggregator.settings.job import TOP
@@ -39,6 +40,16 @@ def test_a_budget_that_only_the_other_network_fits(ladder: Ladder) -> None:
     assert "update the agents, then restart the aggregator as 'bitfleet serve --network mobilenetv2'" in advice(ladder)
     device.say_birth(codecs=(*device.birth["codecs"], *LISTED_FAMILIES))
     assert "To move the job, restart" in advice(ladder)
+
+
+def test_a_change_in_turns_gets_the_same_advice(ladder: Ladder, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(devices, "PER_TURN", 1)
+    ladder.join("a")
+    ladder.join("b", inferences_per_day=1)
+    body = {"devices": ["a", "b"], "change": {"action": "set_budget", "joules_per_day": 50.0}}
+    with client_of(api_context_of(ladder.fleet)) as http:
+        warnings = http.post("/api/v1/bulk/change", json=body, headers=ADMIN).json()["warnings"]
+    assert "MobileNetV2 is predicted to fit a," in warnings[-1]
 
 
 def test_a_time_limit_counts_but_not_a_budget_that_waiting_exceeds(ladder: Ladder) -> None:
