@@ -57,14 +57,14 @@ TELEMETRY: Final = Cost("to store a telemetry message", 0.426, "ms", "telemetry.
 AGGREGATOR: Final = Cost("memory of an aggregator", 245.0, "MB", "service.rss")
 DEVICE: Final = Cost("additional memory per device", 53.3, "kB", "service.rss_per_device")
 COSTS: Final = (MEMBER, INGEST, MERGE, TELEMETRY, AGGREGATOR, DEVICE)
-VERSION: Final = Cost("CPU time to make and offer a version", 9.53, "s", "default.10000.version", SOLVED_SOURCE)
-DELIVERY: Final = Cost("for each device that installs it", 12.2, "ms", "default.10000.delivery", SOLVED_SOURCE)
-PATCH: Final = Cost("fetched by a device, with ten classes", 171.0, "kB", "default.10000.down", SOLVED_SOURCE)
+VERSION: Final = Cost("CPU time to make and offer a version", 6.95, "s", "default.10000.version", SOLVED_SOURCE)
+DELIVERY: Final = Cost("for each device that installs it", 14.2, "ms", "default.10000.delivery", SOLVED_SOURCE)
+PATCH: Final = Cost("fetched by a device, with ten classes", 181.0, "kB", "default.10000.down", SOLVED_SOURCE)
 """Not used here. Programs that were written for earlier releases may import it."""
-PEAK: Final = Cost("memory of an aggregator with 10,000 devices", 401.0, "MB", "default.10000.rss", SOLVED_SOURCE)
+PEAK: Final = Cost("memory of an aggregator with 10,000 devices", 798.0, "MB", "default.10000.rss", SOLVED_SOURCE)
 SOLVED_COSTS: Final = (VERSION, DELIVERY, PEAK, TELEMETRY)
 SUMS_MS: Final = 120.0
-"""To receive a device's sums and check their labels, as in the first round of that benchmark."""
+"""To receive a device's sums and check their labels. It is not recorded: that benchmark stores most sums in advance."""
 MEASURED_CLASSES: Final = 10
 MERGED_BYTES: Final = 1_429_982
 
