@@ -100,7 +100,9 @@ def apply_to(session: JobSession, fleet: FleetContext, rows: Sequence[Device], c
         case SetRung():
             _offer(session, fleet, _set_rung(session, fleet, rows, change.rung))
             for context, _ in _by_job(session, fleet, rows):
-                context.has_new_scores |= context.job.chooses_together  # the others get what is left
+                if context.job.chooses_together:  # the others get what is left
+                    context.has_new_scores = True
+                    context.chosen_for = None
         case SetBudget():
             _set_training_budget(session, fleet, rows, _budget(change))
         case SetGroup():

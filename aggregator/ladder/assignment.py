@@ -117,7 +117,8 @@ def choose_rungs(session: JobSession, context: JobContext) -> set[str]:
     job = context.job
     if context.fleet.root is not None:
         _fixed_rungs.drop_unlisted(session, job)
-    is_large = stored_devices.count_members(session) > devices.PER_TURN
+    # Choosing again also passes on what others have left of a shared limit, which is worth more time.
+    is_large = stored_devices.count_members(session) > (devices.PORTION if job.chooses_together else devices.PER_TURN)
     statuses = status.of_rungs(session, job, _fixed_rungs.unlisted(session, job))
     shape: list[object] = [each.rating and round(each.rating.accuracy / NOTICEABLE) for each in statuses.values()]
     shape += [(name, status.objections_for(statuses, name)) for name in statuses]

@@ -146,7 +146,10 @@ def test_a_device_that_can_no_longer_run_its_fixed_rung_gets_another_and_says_so
         fix(ladder, "W4A4")
 
 
-def test_a_limit_of_the_fleet_is_shared_by_the_other_devices(open_fleet: Opener) -> None:
+@pytest.mark.parametrize("is_large", [False, True])
+def test_a_limit_of_the_fleet_is_shared_by_the_other_devices(open_fleet: Opener, monkeypatch, is_large: bool) -> None:
+    if is_large:
+        monkeypatch.setattr("aggregator.devices.PORTION", 1)
     ladder = Ladder.of(open_fleet, dict(RIGHT), "ab", training_share=0.0, fleet_j_per_day=150.0)
     ladder.rest()
     for name, other in ("ab", "ba"):
