@@ -32,7 +32,6 @@ def started(ladder: Ladder) -> Ladder:
 @pytest.fixture
 def ladder(open_fleet: Opener, monkeypatch: pytest.MonkeyPatch) -> Ladder:
     monkeypatch.setattr(devices, "PER_TURN", 2)
-    monkeypatch.setattr(devices, "PORTION", 2)
     return started(Ladder.of(open_fleet, RIGHT, "", training_share=0.0))
 
 
@@ -72,7 +71,8 @@ def test_a_label_that_changes_no_accuracy_does_not_choose_all_rungs_again(ladder
     choose_again.assert_not_called()
 
 
-def test_a_change_that_is_refused_for_one_device_is_made_for_none(ladder: Ladder) -> None:
+def test_a_change_that_is_refused_for_one_device_is_made_for_none(ladder: Ladder, monkeypatch) -> None:
+    monkeypatch.setattr(devices, "PORTION", 2)
     ladder.fleet.devices["e"].say_birth(precisions=("W8A8",))
     with client_of(api_context_of(ladder.fleet)) as http:
         body = {"devices": NAMES, "change": {"action": "set_rung", "rung": "W4A4"}}
