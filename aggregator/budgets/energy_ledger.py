@@ -158,9 +158,7 @@ def book_update(session: JobSession, job: Job, task: Task, manifest: Manifest, n
     """Add the energy of an accepted or rejected update to the ledger."""
     link = job.link
     modelled = EnergySource.MODELLED
-    with session.no_autoflush:
-        has_account = session.get_one(Device, task.device).report.has_account
-    books = _Ledger.of(session, now, task.round, {task.device} if has_account else set(), task.device)
+    books = _Ledger.of(session, now, task.round, task.device)
     books.add(task, Purpose.UP, link.up_mj(manifest.payload_bytes), modelled)
     books.add(task, Purpose.DOWN, link.down_mj(manifest.fetched_bytes), modelled)
     books.add(task, Purpose.TRAINING, manifest.energy_mj, manifest.energy_source)
@@ -180,11 +178,7 @@ def book_broadcast(session: JobSession, job: Job, number: int, tasks: Iterable[T
             sharing.setdefault(offer.newest.digest, []).append((task, offer.newest.payload_bytes))
     if not sharing:
         return
-    asked = select(Task.device).where(Task.round == number)
-    reports = session.execute(select(Device.id, Device.telemetry).where(Device.id.in_(asked)))
-    books = _Ledger.of(
-        session, now, number, {name for name, report in reports if DeviceReport.view(report).has_account}
-    )
+    books = _Ledger.of(session, now, number)
     for equals in sharing.values():
         each_mj = job.link.down_mj(equals[0][1], len(equals))
         for task, _ in equals:
@@ -193,11 +187,21 @@ def book_broadcast(session: JobSession, job: Job, number: int, tasks: Iterable[T
             entry.received_bytes += sum(size_bytes for _, size_bytes in equals)
 
 
+def _devices_with_accounts(session: JobSession, number: int, device: str | None) -> set[str]:
+    """Look at one device, whose row is usually loaded already, or else at all devices of a round."""
+    if device is not None:
+        with session.no_autoflush:
+            return {device} if session.get_one(Device, device).report.has_account else set()
+    asked = select(Task.device).where(Task.round == number)
+    reports = session.execute(select(Device.id, Device.telemetry).where(Device.id.in_(asked)))
+    return {name for name, report in reports if DeviceReport.view(report).has_account}
+
+
 @dataclass(frozen=True, slots=True)
 class _Ledger:
     """One round's energy entries, for one device or all, loaded with a single query.
 
-    The devices `with_accounts` report their energy themselves, so their history is not added to.
+    The devices `with_accounts` report their energy themselves, so nothing is added to their history.
     """
 
     session: JobSession
@@ -206,14 +210,13 @@ class _Ledger:
     with_accounts: Collection[str]
 
     @classmethod
-    def of(
-        cls, session: JobSession, now: float, number: int, with_accounts: Collection[str], device: str | None = None
-    ) -> "_Ledger":
+    def of(cls, session: JobSession, now: float, number: int, device: str | None = None) -> "_Ledger":
         rows = select(Energy).where(Energy.of_job(session), Energy.round == number)
         if device is not None:
             rows = rows.where(Energy.device == device)
         with session.no_autoflush:  # so that the entries of a hundred updates are written together
             entries = [*session.scalars(rows), *(row for row in session.new if isinstance(row, Energy))]
+        with_accounts = _devices_with_accounts(session, number, device)
         same = (entry for entry in entries if entry.round == number and device in {None, entry.device})
         return cls(session, now, {(entry.device, entry.purpose, entry.source): entry for entry in same}, with_accounts)
 

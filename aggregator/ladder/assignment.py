@@ -157,7 +157,7 @@ def _choose_again(session: JobSession, job: Job, rows: Sequence[Device]) -> set[
     least = {str(precision): job.min_per_precision for precision in job.precisions if job.min_per_precision}
     before = {row.id: _offered_with(row) for row in rows}
     session.forget(_known_ladders)
-    session.forget(_plans)
+    session.forget(_read_plans)
     with _reporting_duration(job, rows):
         changed = apply(_on_ladder(session, job, rows, _Others(), least), job.rung_name) if rows else []
         session.flush()
@@ -192,7 +192,7 @@ def assign(session: JobSession, job: Job, *rows: Device) -> None:
     """Choose precisions for some devices. The others keep theirs, and their share of the fleet's limits."""
     trained = session.once(versions.current).precisions
     over = has_ended(job, session.once(newest_round))
-    with _others(session, job, rows) as others, _reporting_duration(job, rows):
+    with _share_of_others(session, job, rows) as others, _reporting_duration(job, rows):
         running = others.running
         wanted = [str(each) for each in job.precisions if running[str(each)] < job.min_per_precision]
         held = Counter(row.precision or wanted[0] for row in rows if wanted)
@@ -201,14 +201,14 @@ def assign(session: JobSession, job: Job, *rows: Device) -> None:
 
 
 @contextmanager
-def _others(session: JobSession, job: Job, chosen: Sequence[Device]) -> Iterator[_Others]:
+def _share_of_others(session: JobSession, job: Job, chosen: Sequence[Device]) -> Iterator[_Others]:
     """On a ladder, an index has all that matters, and the messages that share a session read it once."""
     if not job.chooses_together:
         yield _Others()
     elif not job.solves:
         yield _other_trainers(session, job, chosen)
     else:
-        plans = session.once(_plans)
+        plans = session.once(_read_plans)
         plans.remove(chosen)
         try:
             yield _Others(plans.running, plans.work_j)
@@ -227,7 +227,7 @@ def _other_trainers(session: JobSession, job: Job, chosen: Sequence[Device]) -> 
     )
 
 
-def _plans(session: JobSession) -> _Plans:
+def _read_plans(session: JobSession) -> _Plans:
     session.flush()
     plans = stored_devices.plans_by_rung(session)
     return _Plans(Counter({rung: count for rung, count, _ in plans}), sum(work_j or 0.0 for _, _, work_j in plans))
