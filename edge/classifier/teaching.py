@@ -39,7 +39,8 @@ def model_labelled_sums(
     Raises:
         OSError, ModelRefused, RemoteProtocolError: the disk is full, or a file of the teacher is unusable.
     """
-    pictures = StoredFiles(_some(unlabelled_files(source, fleet), teaching.pictures))
+    files = unlabelled_files(source, fleet, with_camera=teaching.with_camera)
+    pictures = StoredFiles(_some(files, teaching.pictures))
     stamps = pictures.stamps()
     teacher = FeatureModel(Path(teaching.model))
     (folder / FOLDER).mkdir(exist_ok=True)

@@ -10,6 +10,7 @@ import msgpack
 
 from edge.budget import above_idle_j, read_offered
 from edge.camera import status
+from edge.config import Config
 from edge.daemon.assembly import AgentParts
 from edge.daemon.classes import announced
 from edge.daemon.context import Device
@@ -91,7 +92,7 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
     birth = replace(
         birth,
         codecs=(
-            *birth.codecs,
+            *(codec for codec in birth.codecs if codec not in _turned_off(config)),
             KEEPS_BUDGET,
             ENDS_EARLY,
             weight_patch.CAPABILITY,
@@ -126,6 +127,12 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
         held_back=record.held_back,
         groups=record.groups,
     )
+
+
+def _turned_off(config: Config) -> tuple[str, ...]:
+    """Few devices get a teacher, so a camera that keeps its unlabelled pictures to itself must not take a place."""
+    is_private = config.camera is not None and not config.camera.share_unlabelled
+    return (model_labelled.CAPABILITY,) if is_private else ()
 
 
 def _own_classifier(parts: AgentParts) -> tuple[str, ...]:

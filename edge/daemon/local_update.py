@@ -131,6 +131,7 @@ def _keep_sample(path: Path, offer: Offer, result: TrainingResult) -> None:
 
 def _site(device: Device, work: Work, models: Models) -> Site:
     assert device.config.data is not None
+    camera = device.config.camera
     return Site(
         fleet=device.topics.fleet,
         name=device.name,
@@ -144,6 +145,7 @@ def _site(device: Device, work: Work, models: Models) -> Site:
         residual=lambda offer: work.residuals.load(_trained(offer), offer.round),
         download_model=work.downloads.fetch_weights,
         download_classifiers=work.downloads.fetch_classifiers,
+        shares_camera_pictures=camera is not None and camera.share_unlabelled,
     )
 
 

@@ -66,6 +66,7 @@ class Site:
         download_model: replaces `download` for model files.
         download_classifiers: replaces it for held-out classifiers, and is also given earlier ones.
         transient: replaces `folder` for the base model and the result of a training.
+        shares_camera_pictures: whether the fleet may learn from a camera's unlabelled pictures.
     """
 
     fleet: str
@@ -81,6 +82,7 @@ class Site:
     download_model: Callable[[bytes, int], Path] | None = None
     download_classifiers: Callable[[bytes, int, bytes], bytes] | None = None
     transient: Path | None = None
+    shares_camera_pictures: bool = False
 
 
 class Encoded(NamedTuple):
@@ -186,7 +188,8 @@ def _fetch_features(site: Site, offer: Offer) -> FeaturesRequest:
 
 def _teaching(site: Site, offer: Offer) -> Teaching | None:
     """Fetch the teacher, if there is anything for it to label. Labels do not wait for one that is missing."""
-    if not (offer.teachers and unlabelled_files(site.data, offer.classes)):
+    with_camera = site.shares_camera_pictures
+    if not (offer.teachers and unlabelled_files(site.data, offer.classes, with_camera=with_camera)):
         return None
     (teacher,) = offer.teachers
     try:
@@ -196,7 +199,7 @@ def _teaching(site: Site, offer: Offer) -> Teaching | None:
     except DownloadError as error:
         log.warning("unlabelled pictures are left out: %s", error)
         return None
-    return Teaching(str(model.absolute()), str(held_out.absolute()), teacher.pictures, teacher.seconds)
+    return Teaching(str(model.absolute()), str(held_out.absolute()), teacher.pictures, teacher.seconds, with_camera)
 
 
 def _held_out_file(site: Site, wanted: Offer | Teacher) -> Path:

@@ -11,7 +11,7 @@ from edge.storage.files import NEW_PICTURES
 from protocol.classifier._unsorted import is_left_unlabelled
 
 
-def unlabelled_files(source: Path, fleet: Sequence[str] = ()) -> list[Path]:
+def unlabelled_files(source: Path, fleet: Sequence[str] = (), *, with_camera: bool = True) -> list[Path]:
     """List them by name. Those of a test split are left out, like its labelled pictures.
 
     A folder such as `to sort`, or the copy of a card, counts too, unless it is one of the `fleet`'s classes.
@@ -22,8 +22,9 @@ def unlabelled_files(source: Path, fleet: Sequence[str] = ()) -> list[Path]:
     folders = tuple(f"{place}/" for place in layout.unlabelled)
     unsorted = (inside for label, inside in layout.classes.items() if is_left_unlabelled(label, fleet))
     waiting = folder / NEW_PICTURES
+    of_camera = islice(files_below(waiting), MAX_FILES) if with_camera else ()
     return [
         *(folder / name for name in names if name.startswith(folders)),
         *(folder / name for inside in unsorted for name in inside),
-        *(waiting / name for name in islice(files_below(waiting), MAX_FILES) if is_picture(name)),
+        *(waiting / name for name in of_camera if is_picture(name)),
     ]

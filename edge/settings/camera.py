@@ -81,6 +81,7 @@ class CameraConfig:
     region: Mapping[str, Region] = field(default_factory=lambda: WHOLE)
     more: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     keep_bytes: int = 2_000_000_000
+    share_unlabelled: bool = False
     history_days: int = 14
     mqtt: str = ""
     mqtt_pictures: bool = False
@@ -310,6 +311,7 @@ _CHECKS: Final[Checks] = {
     "more": cameras,
     "network": _network,
     "keep_bytes": integer(100_000, 1 << 50, "bytes"),
+    "share_unlabelled": flag,
     "history_days": integer(0, 3650, "days"),
     "mqtt": broker,
     "mqtt_pictures": flag,

@@ -119,12 +119,13 @@ class TrainingTask:
 
 @dataclass(frozen=True, slots=True)
 class Teaching:
-    """The paths of a `Teacher`'s files, and its limits."""
+    """The paths of a `Teacher`'s files, and its limits. `with_camera` includes the pictures that a camera has kept."""
 
     model: str
     held_out: str
     pictures: int
     seconds: float
+    with_camera: bool
 
 
 @dataclass(frozen=True, slots=True)

@@ -88,7 +88,7 @@ def school(tmp_path: Path, network: Path) -> Iterator[School]:
 @pytest.mark.smoke
 def test_they_change_the_lower_classifier_but_neither_its_accuracy_nor_its_pictures(school, tmp_path, network) -> None:
     """BF-162."""
-    device = school.join("a", unlabelled=UNLABELLED[:10], **{NEW_PICTURES: UNLABELLED[10:]})
+    device = school.join("a", unlabelled=UNLABELLED)
     (tmp_path / "a/pictures/unlabelled/broken.jpg").write_bytes(b"no picture")
     taught = school.rest()
     with closing(School(tmp_path / "off", network, unlabelled_pictures=0)) as other:
@@ -123,6 +123,14 @@ def test_their_sums_travel_as_patches_too(school: School, monkeypatch) -> None:
         assert school.model_labelled() == [0, len(UNLABELLED) - labelled]
     *_, payload = (call.args[2] for call in upload.call_args_list if call.args[1].teachers)
     assert _sums_patch.read(SumsUpload.split(payload).model_labelled).rank == 1
+
+
+@pytest.mark.scenario
+@pytest.mark.parametrize(("is_shared", "pictures"), [(False, len(UNLABELLED[::2])), (True, len(UNLABELLED))])
+def test_those_of_a_camera_count_only_if_it_shares_them(school: School, *, is_shared: bool, pictures: int) -> None:
+    device = school.join("a", unlabelled=UNLABELLED[::2], **{NEW_PICTURES: UNLABELLED[1::2]})
+    device._site = replace(device._site, shares_camera_pictures=is_shared)
+    assert school.model_labelled() == [0, pictures]
 
 
 @pytest.mark.scenario

@@ -29,12 +29,13 @@ from edge.data.load import open_source
 from edge.data.source import in_fleet
 from edge.inference.runtime import Runtime
 from edge.storage import fold_order
+from edge.storage.files import NEW_PICTURES
 from edge.storage.journal import Journal
 from edge.training.process import FeaturesRequest
 from edge.training.task import read_result
 from export.check import export_model
-from protocol.classifier import _site, _sums_patch, held_out, ridge
-from protocol.classifier.feature_sums import CAPABILITY, FeatureSums, SumsHeader, decode
+from protocol.classifier import _site, _sums_patch, held_out, model_labelled, ridge
+from protocol.classifier.feature_sums import CAPABILITY, FeatureSums, SumsHeader, decode, model_labelled_in
 from protocol.classifier.gain import stages_in
 from protocol.classifier.held_out import HeldOut
 from protocol.model import patch
@@ -56,6 +57,7 @@ from protocol.wire.messages import (
     Offer,
     StageResult,
     StoredSums,
+    Teacher,
     Telemetry,
 )
 from protocol.wire.schema import MAX_MAP_BYTES, to_map
@@ -519,6 +521,23 @@ def test_a_device_without_labels_adapts_to_its_pictures(folder: Path, aggregator
             assert _site.HAS_GUESSES in first.codecs, "the classifier is installed with its file"
             eventually(lambda: not own_classifier(folder).is_provisional, "it is learned again")
     assert own_classifier(folder).has_guesses
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("setting", "is_shared"), [("", False), ("share_unlabelled = true", True)])
+def test_a_camera_sends_sums_of_unlabelled_pictures_only_on_request(
+    folder: Path, aggregator: ScriptedAggregator, setting: str, *, is_shared: bool
+) -> None:
+    shutil.copytree(folder / "pictures" / "birds", folder / "pictures" / NEW_PICTURES)
+    (folder / "camera.toml").write_text(f"[camera]\n{setting}")
+    model = model_of(0)
+    judges = held_out.encode(ridge.solve(expected(folder, model), 1.0).held_out)
+    teacher = Teacher(BACKBONE, aggregator.keep(model), len(model), aggregator.keep(judges), len(judges), 1000, 60.0)
+    with agent(folder, *options(folder, aggregator), "--config", folder / "camera.toml"):
+        assert (model_labelled.CAPABILITY in aggregator.wait_for(Birth).codecs) == is_shared
+        ask(aggregator, model, "taught", teachers=(teacher,))
+        aggregator.take_payload()
+    assert bool(model_labelled_in(aggregator.payload)) == is_shared
 
 
 @pytest.mark.processes
