@@ -8,6 +8,7 @@ from aggregator.allocation._reasons import Code, Reason
 from aggregator.allocation._wording import describe
 from aggregator.allocation.limits import ENERGY, LATENCY, contradiction
 from aggregator.allocation.options import Member, Option
+from aggregator.allocation.over_budget import passed_over
 from aggregator.storage.records import DeviceChoice
 from protocol.costs._inference import Source
 
@@ -48,6 +49,8 @@ def against(code: Code, member: Member, option: Option, limit: str) -> Reason:
 
 
 def nothing_fits(member: Member, options: Sequence[Option], closest: Option) -> Reason:
-    """Name the limits that no option satisfies together."""
+    """Name the limits that no option satisfies together, and a cheaper option that has measured worse."""
     limits = contradiction(member.limits, [each.needs for each in options]) or member.limits.broken(closest.needs)
-    return replace(against(Code.NOTHING_FITS, member, closest, limits[0]), rung="", limits=limits)
+    cheaper = passed_over(member, options, closest)
+    rung = str(cheaper.precision) if cheaper else ""
+    return replace(against(Code.NOTHING_FITS, member, closest, limits[0]), rung=rung, limits=limits)

@@ -1,6 +1,6 @@
-"""Keep a device on one rung whatever its limits: it is fixed, the next is not ready, or a move would save little."""
+"""Keep a device on one rung whatever its limits: it is fixed, or the next is not ready."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
 
@@ -8,27 +8,13 @@ from aggregator.allocation._decisions import Decision, against, with_reason
 from aggregator.allocation._reasons import Code, Reason
 from aggregator.allocation.limits import ENERGY
 from aggregator.allocation.objections import BEHIND, UNMEASURED, WITHDRAWN, Objection
-from aggregator.allocation.options import Member, Option, same
+from aggregator.allocation.options import Member
 from protocol.costs.budget import BURST_S
 
 LONGEST_WAIT_S: Final = BURST_S
 """A rung may never arrive, as in a paused job. The device then takes the best that exists."""
 _SOON_GONE: Final = frozenset({UNMEASURED, BEHIND, WITHDRAWN})
 """A rung that has to be fine-tuned first takes too long, and may never be useful."""
-
-
-def nearly_fitting(member: Member, options: Sequence[Option]) -> Option | None:
-    """Return the option of a device that nothing fitted, if all that fits now is less accurate and saves little.
-
-    Otherwise, a slightly larger budget would cost it accuracy. The options begin with the most accurate.
-    """
-    last = member.previous if member.has_settled else None
-    own = next((each for each in options if last and same(each, last)), None)
-    fitting = [each for each in options if not member.limits.broken(each.needs)]
-    if own is None or not fitting or member.limits.broken(own.needs) != (ENERGY,):
-        return None
-    is_best = options.index(own) < options.index(fitting[0])
-    return own if is_best and not any(member.saves(each, own) for each in fitting) else None
 
 
 def with_fixed_rung(member: Member, fixed: str, runs: str) -> Member:

@@ -40,7 +40,7 @@ _SENTENCES: Final[Mapping[Code, str]] = {
     Code.UNCLEAR_LEAD: "{rung} measures higher, but is not clearly better on the same pictures",
     Code.BELOW_IDLE: "idle power alone exceeds its budget, which no model can change",
     Code.NOTHING_FITS: "nothing fits {limit}; this model needs {needed}, and no other comes much closer",
-    Code.NEARLY_FITS: "this model needs {needed} and exceeds {limit}, but {rung} would save under a tenth of that",
+    Code.NEARLY_FITS: "this model needs {needed} and exceeds {limit}, but {rung} measures lower and saves little",
     Code.PACED: "its camera looks less often, {detail} {count:,} times a day, to keep {limit}",
     Code.UNTIMED: "a cheaper rung is chosen once the device has timed its first model",
     Code.AWAITS: "{rung} fits its limits, and is being prepared",
@@ -55,6 +55,7 @@ _SENTENCES: Final[Mapping[Code, str]] = {
     Code.FLEET_PREFERS_OTHERS: "{rung} fits its own limits, but the fleet's limit leaves too little for it",
     Code.FLEET_EXCEEDED: "the fleet's limit leaves {allowed}, but its devices need at least {needed}",
 }
+_CHEAPER_IS_WORSE: Final = "nothing fits {limit}; this model needs {needed}, but {rung} measures lower and saves little"
 _WITHOUT_FIGURES: Final[Mapping[Code, str]] = {
     Code.BEST: "the most accurate model, since it has no energy budget (mains power)",
     Code.FLEET_EXCEEDED: "the fleet's limits cannot all be met",
@@ -72,7 +73,8 @@ def describe(reason: Reason, named: RungNamer = str) -> str:
         return f"no model meets its limits for {' and '.join(reason.limits)} together, and this one comes closest"
     name, unit, scale = _UNITS[reason.limits[0] if reason.limits else ENERGY]
     needed, allowed = apart(reason.needed / scale, reason.allowed / scale)
-    return _SENTENCES[reason.code].format(
+    sentence = _CHEAPER_IS_WORSE if reason.code is Code.NOTHING_FITS and reason.rung else _SENTENCES[reason.code]
+    return sentence.format(
         rung=reason.rung and named(reason.rung),
         limit=f"{name} of {allowed} {unit}",
         allowed=f"{allowed} {unit}",

@@ -52,3 +52,9 @@ def expected(precisions: Sequence[Precision], rated: Mapping[str, Sequence[float
         least = max(value, least + UNIT)
         found[name] = Expected(least, "rated" if name in means else "prior")
     return found
+
+
+def beaten(rated: Mapping[str, Sequence[float]]) -> dict[str, set[str]]:
+    """Return the precisions that have measured a lower accuracy than each of the `rated` ones."""
+    means = {name: fmean(values) for name, values in rated.items() if values}
+    return {name: {other for other in means if means[other] < mean} for name, mean in means.items()}

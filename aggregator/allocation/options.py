@@ -30,8 +30,6 @@ from protocol.wire.messages import Cost, EnergySource
 LEAST_BUSY: Final = 0.02
 """An inference keeps a core busy for at least this share of its latency. A lower energy was stored by the first
 release, whose model of energy gave a thousandth."""
-REAL_PART: Final = 0.1
-"""If nothing fits, a device gives up a better option only to save this share of its day."""
 _CLEARLY_SLOWER: Final = 1.5
 """A rung that is predicted to take this many times the limit is not worth a trial. Predictions err by a quarter."""
 
@@ -150,11 +148,6 @@ class Member:
     pinned: str = ""
     worse: Collection[str] = ()
 
-    def saves(self, option: "Option", against: "Option") -> bool:
-        """Whether an option saves `REAL_PART` of the day. A camera spends its budget anyway, but looks more."""
-        before_j = against.day.work_j if self.paces_itself else against.day.total_j
-        return against.day.work_j - option.day.work_j >= REAL_PART * before_j > 0
-
 
 @dataclass(frozen=True)
 class Common:
@@ -169,6 +162,7 @@ class Common:
         uplink_bytes: the limit on the total size of a round's updates, if any.
         least: the minimum number of devices, by precision.
         tie: if nothing fits, options that exceed the limits by this fraction more count as equally close.
+        beats: the precisions that have measured a lower accuracy than a precision, by its name.
     """
 
     network: Architecture
@@ -181,6 +175,7 @@ class Common:
     least: Mapping[str, int] = field(default_factory=dict)
     tie: float = EQUAL
     named: RungNamer = str
+    beats: Mapping[str, Collection[str]] = field(default_factory=dict)
 
     @cached_property
     def relative_times(self) -> Callable[[str], dict[str, float]]:
@@ -277,6 +272,8 @@ class Option:
     download_bytes: int | None = None
     named: RungNamer = field(default=str, compare=False, repr=False)
     day: Day = field(default_factory=Day)
+    beats: Collection[str] = ()
+    """The precisions that have measured a lower accuracy."""
 
     @property
     def name(self) -> str:
@@ -352,6 +349,7 @@ def _option(
         download_bytes=member.download_bytes.get(name),
         named=common.named,
         day=day,
+        beats=common.beats.get(name, ()),
     )
 
 
@@ -481,28 +479,3 @@ def cautious_needs(member: Member, option: Option) -> dict[str, float | None]:
     if str(option.precision) not in member.outgrown:
         return option.needs
     return option.needs | {ENERGY: option.day.waiting_j + option.day.work_j / (1 - RETURN_ROOM)}
-
-
-def worth_settling_for(member: Member, options: Sequence[Option], closest: Option) -> Option:
-    """If only energy is short, return the best of the options from which no other saves `REAL_PART`.
-
-    So that noise does not move a device back and forth, it leaves such an option only for a better one that adds next
-    to nothing to what bitfleet takes, and that it has not outgrown.
-    """
-    short = [each for each in options if member.limits.broken(cautious_needs(member, each)) == (ENERGY,)]
-    if closest not in short:
-        return closest
-    cheapest = min(short, key=lambda each: each.day.work_j)
-    settled = [each for each in short if not member.saves(cheapest, each)]
-    now = next((each for each in short if member.previous and same(each, member.previous)), None)
-    if now is None:
-        return settled[0]
-    if now not in settled:
-        return next(each for each in settled if member.saves(each, now))
-    steps_up = (each for each in settled if str(each.precision) not in member.outgrown)
-    cheap = (each for each in steps_up if _above_board_j(each) <= (1 + REAL_PART / 2) * _above_board_j(cheapest))
-    return min([now, *cheap], key=settled.index)
-
-
-def _above_board_j(option: Option) -> float:
-    return option.day.total_j - option.day.idle_board.joules

@@ -12,7 +12,6 @@ from typing import Any, Final, Protocol
 
 from aggregator.allocation._decisions import Decision as Decision  # noqa: PLC0414
 from aggregator.allocation._decisions import against, best, nothing_fits, with_reason
-from aggregator.allocation._pins import nearly_fitting
 from aggregator.allocation._reasons import Code, Reason
 from aggregator.allocation._wording import FLEET_ENERGY as FLEET_ENERGY  # noqa: PLC0414
 from aggregator.allocation._wording import FLEET_UPLINK as FLEET_UPLINK  # noqa: PLC0414
@@ -28,8 +27,8 @@ from aggregator.allocation.options import (
     options_of,
     same,
     standing,
-    worth_settling_for,
 )
+from aggregator.allocation.over_budget import cheapest_sensible, nearly_fitting
 from aggregator.allocation.program import Choice, Infeasible, solve
 from aggregator.storage.records import Alternative, DeviceChoice, TrainingPlan
 
@@ -69,10 +68,10 @@ class _Case:
 
     @property
     def nearest(self) -> Option:
-        """The option that exceeds the limits least."""
+        """The option for a device that nothing fits."""
         needs = [cautious_needs(self.member, option) for option in self.options]
         closest = self.options[nearest(self.member.limits, needs, self.tie)]
-        return worth_settling_for(self.member, self.options, closest)
+        return cheapest_sensible(self.member, self.options, closest)
 
     def better(self, option: Option) -> Option | None:
         """The cheapest option of the next better precision."""

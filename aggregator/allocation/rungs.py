@@ -6,7 +6,6 @@ from math import inf
 from typing import Final
 
 from aggregator.allocation._decisions import with_choice, with_reason
-from aggregator.allocation._pins import nearly_fitting
 from aggregator.allocation._reasons import PREPARING, Code, Reason
 from aggregator.allocation.accuracy import PRIOR_FP32, Expected
 from aggregator.allocation.limits import DOWNLOADS, ENERGY, EQUAL, MEMORY, nearest
@@ -20,7 +19,8 @@ from aggregator.allocation.objections import (
     WITHDRAWN,
     Objection,
 )
-from aggregator.allocation.options import STAY, Common, Member, Option, has_room, options_of, worth_settling_for
+from aggregator.allocation.options import STAY, Common, Member, Option, has_room, options_of
+from aggregator.allocation.over_budget import cheapest_sensible, nearly_fitting
 from aggregator.allocation.rules import Decision, alternative_of
 from aggregator.allocation.savings import savings
 from aggregator.storage.records import Alternative, DeviceChoice
@@ -198,7 +198,7 @@ def _by_preference(member: Member, options: Sequence[Option]) -> Iterator[Option
     while left:
         option = left[nearest(member.limits, [each.needs for each in left], tie=0.0)]
         if member.limits.broken(option.needs):
-            option = worth_settling_for(member, left, option)
+            option = cheapest_sensible(member, left, option)
         left.remove(option)
         yield option
 

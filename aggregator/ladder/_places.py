@@ -65,6 +65,12 @@ class Ladder:
         return {name: each.rating.accuracy for name, each in self.statuses.items() if each.rating}
 
     @cached_property
+    def beats(self) -> dict[str, frozenset[str]]:
+        """The rungs that have measured a lower accuracy than each measured one."""
+        names = self.measured
+        return {own: frozenset(other for other in names if self._is_worse(other, own)) for own in names}
+
+    @cached_property
     def lost_points(self) -> dict[str, int]:
         return {name: each.lost_points for name, each in self.statuses.items()}
 
@@ -83,7 +89,7 @@ class Ladder:
             objections = {name: why for name, why in objections.items() if name != str(fixed) or why in rungs.PENDING}
         usable = [each for each in runnable if str(each) not in objections] or [TOP]
         usable.sort(key=lambda each: -self.expected[str(each)].accuracy)
-        worse = frozenset(name for name in self.measured if self._is_worse(name, runs))
+        worse = self.beats.get(runs, frozenset())
         return Place(runnable, usable, objections, worse, self._sides, str(fixed or ""))
 
     def is_only_ahead(self, name: str, runs: str) -> bool:
@@ -96,8 +102,6 @@ class Ladder:
 
     def _is_worse(self, name: str, runs: str) -> bool:
         """Rungs may be measured by different devices. A clear lead on the same pictures outweighs the shown figures."""
-        if runs not in self.measured:
-            return False
         other = self.statuses[name].ranked
         own = self.statuses[runs].ranked
         lead_points = 100 * (other.accuracy - own.accuracy) if other and own else 0.0

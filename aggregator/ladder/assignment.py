@@ -15,7 +15,7 @@ from aggregator.allocation import _days, _pins, advice, allowance, backends, run
 from aggregator.allocation._decisions import with_choice, with_reason
 from aggregator.allocation._reasons import PREPARING, Code, Reason
 from aggregator.allocation._wording import describe
-from aggregator.allocation.accuracy import Expected, expected
+from aggregator.allocation.accuracy import Expected, beaten, expected
 from aggregator.allocation.limits import ENERGY, Limits
 from aggregator.allocation.options import Common, Member, Previous, filter_measurements, latencies, modelled
 from aggregator.allocation.rules import FLEET_ENERGY, FLEET_UPLINK, POLICIES, BestThatFits, Decision
@@ -307,7 +307,8 @@ def _chosen(
     offered = {row.id: _offered(job, row, trained, over=over) for row in rows}
     runnable = {row.id: devices.runnable(row, offered[row.id]) for row in rows if devices.knows_network(job, row)}
     members = [_trainer(session, job, row, runnable[row.id]) for row in rows if runnable.get(row.id)]
-    common = _common(job, rows, others, least, expected(job.precisions, session.once(_rated)))
+    rated = session.once(_rated)
+    common = replace(_common(job, rows, others, least, expected(job.precisions, rated)), beats=beaten(rated))
     decided = _decided(job, common, members)
     return [(row, decided.get(row.id) or _describe_none(job, row, offered[row.id])) for row in rows]
 
@@ -323,7 +324,7 @@ def _on_ladder(
     able = [row for row in rows if devices.knows_network(job, row) and devices.runnable(row, [TOP])]
     fixed = {row.id: rung for row in able if (rung := _fixed_rungs.in_force(job, row))}
     ladder = _ladder(session, job, frozenset(fixed.values()))
-    common = replace(_common(job, rows, others, least, ladder.expected), tie=0.0)
+    common = replace(_common(job, rows, others, least, ladder.expected), tie=0.0, beats=ladder.beats)
     places = {row.id: ladder.place_of(row, fixed.get(row.id)) for row in able}
     members = {row.id: _on_rungs(session, job, row, places[row.id], common) for row in able}
     decided = _decided(job, common, list(members.values()))

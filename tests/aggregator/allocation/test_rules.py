@@ -1,6 +1,7 @@
 """The precisions that the integer program and the simple rule choose, and the reasons that they give."""
 
-from collections.abc import Sequence
+import random
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from itertools import pairwise, product
 
@@ -10,8 +11,8 @@ from hypothesis import strategies as st
 from support.inputs.strategies import SMALL
 
 from aggregator.allocation import BestThatFits, Decision, Policy, Program
-from aggregator.allocation.accuracy import UNIT, expected
-from aggregator.allocation.limits import Limits
+from aggregator.allocation.accuracy import UNIT, beaten, expected
+from aggregator.allocation.limits import EQUAL, Limits
 from aggregator.allocation.options import Common, Member, Previous, options_of
 from aggregator.allocation.rules import FLEET_ENERGY
 from aggregator.allocation.ways import TrainingOption
@@ -34,6 +35,12 @@ def member(j_per_day: float | None = None, name: str = "pi-07", **known: object)
 def one(policy: Policy, device: Member, common: Common = COMMON) -> Decision:
     (decision,) = policy.choose(common, [device])
     return decision
+
+
+def rated_at(percents: Iterable[int]) -> Common:
+    """The first precisions have measured these accuracies."""
+    rated = {name: [percent / 100] for name, percent in zip(COSTS, percents, strict=False)}
+    return replace(COMMON, accuracy=expected(ALL, rated), beats=beaten(rated))
 
 
 def told(device: Member, decision: Decision) -> Previous:
@@ -86,14 +93,59 @@ class TestOfOneDevice:
         assert names([one(policy, replace(device, limits=Limits(total_j - 1)))]) == ["W2A8"]
 
     @pytest.mark.parametrize(
-        ("runs", "gets"), [("", "W4A8"), ("W8A8", "W2A8"), ("W4A8", "W4A8"), ("W2A8", "W2A8"), ("W1A8", "W2A8")]
+        ("runs", "percents", "gets"),
+        [
+            ("", (), "W2A8"),
+            ("W8A8", (90, 90, 90, 90), "W2A8"),
+            ("W8A8", (90, 80), "W2A8"),
+            ("W8A8", (90, 85, 80, 75), "W2A8"),
+            ("W4A8", (90, 85, 80, 75), "W4A8"),
+            ("W4A8", (90, 85, 80, 85), "W1A8"),
+            ("W1A8", (90, 85, 80, 75), "W1A8"),
+        ],
     )
-    def test_if_nothing_fits_a_move_down_saves_a_tenth_of_the_day(self, policy: Policy, runs: str, gets: str) -> None:
+    def test_if_nothing_fits_a_device_goes_down_unless_that_saves_little_and_has_measured_worse(
+        self, policy: Policy, runs: str, percents: tuple[int, ...], gets: str
+    ) -> None:
+        """From W8A8, only the last two save a tenth of the day. They differ by less than timings vary."""
         costs = {"W8A8": 50.0, "W4A8": 41.0, "W2A8": 35.0, "W1A8": 34.0}
+        common = rated_at(percents)
         device = member(1.0, costs=costs, inferences_per_day=1000, idle=Day(idle_agent=Part(50.0)))
-        decision = one(policy, replace(device, previous=Previous(runs, "", 0, device.limits, 1000) if runs else None))
+        previous = Previous(runs, "", 0, device.limits, 1000) if runs else None
+        decision = one(policy, replace(device, previous=previous), common)
         assert names([decision]) == [gets]
-        assert names([one(policy, replace(device, previous=told(device, decision)))]) == [gets]
+        assert names([one(policy, replace(device, previous=told(device, decision)), common)]) == [gets]
+
+    @pytest.mark.parametrize("seed", range(4))
+    def test_the_rule_for_devices_that_nothing_fits_holds_for_random_ones(self, policy: Policy, seed: int) -> None:
+        rng = random.Random(seed)
+        for _ in range(50):
+            percents = dict(zip(COSTS, rng.choices([70, 80, 90], k=rng.randrange(5)), strict=False))
+            common = rated_at(percents.values())
+            network_j = {name: rng.uniform(1, 10) for name in COSTS}
+            reading_j = {name: rng.choice([0, 2, 200]) + rng.random() for name in COSTS}
+            idle_j = rng.choice([0, 20, 800])
+            day_j = {name: idle_j + reading_j[name] + network_j[name] for name in COSTS}
+            device = member(
+                rng.choice([0, 0.99]) * min(day_j.values()),
+                costs=network_j,
+                reading_mj=reading_j,
+                inferences_per_day=1000,
+                idle=Day(idle_agent=Part(idle_j)),
+            )
+            runs = rng.choice(list(COSTS))
+            decision = one(policy, replace(device, previous=Previous(runs, "", 0, Limits(), 1000)), common)
+            (gets,) = names([decision])
+
+            assert gets == runs or day_j[gets] < day_j[runs], "it never moves up"
+            cheaper = [name for name in COSTS if day_j[gets] - day_j[name] > EQUAL * network_j[gets]]
+            for name in cheaper:
+                assert percents[name] < percents[gets]
+                assert day_j[name] > 0.9 * day_j[gets]
+            if percents.get(gets, 100) < percents.get(runs, 0):
+                assert day_j[gets] <= 0.9 * day_j[runs]
+            assert decision.inputs["why"]["rung"] == min(cheaper, key=day_j.get, default="")
+            assert names([one(policy, replace(device, previous=told(device, decision)), common)]) == [gets]
 
     def test_if_nothing_fits_the_smallest_working_budget_is_given(self, policy: Policy) -> None:
         decision = one(policy, member(10.0))

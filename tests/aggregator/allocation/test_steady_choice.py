@@ -88,6 +88,37 @@ def test_a_slightly_larger_budget_does_not_cost_a_device_the_rung_that_it_was_le
         assert (installed(ladder), ladder.fleet.device("a").choice.code) == (["W8A8"], code)
 
 
+@pytest.mark.parametrize(
+    ("percents", "rungs", "reason"),
+    [
+        ((96, 96, 96), ["W8A8", "W1A4"], "needs 1,020, and no other comes much closer"),
+        ((90, 96, 80), ["W8A8", "W4A4"], "needs 1,040, but W1A4@8 measures lower and saves little"),
+        ((96, 92, 88), ["W8A8"], "needs 1,100, but W1A4@8 measures lower and saves little"),
+    ],
+)
+def test_if_nothing_fits_only_a_better_measurement_keeps_a_device_on_a_dearer_rung(
+    open_fleet: Opener, percents: tuple[int, ...], rungs: list[str], reason: str
+) -> None:
+    """The idle agent takes most of the day, and another device measures the rungs."""
+    right = {rung: (percent,) for rung, percent in zip(ENERGY_MJ, percents, strict=True)}
+    ladder = Ladder.of(open_fleet, right, "b", training_share=0.0)
+    ladder.join_on_budget("a", 1e6, waiting_j=1000)
+    ladder.rest()
+    ladder.budget("a", 1)
+    ladder.rest()
+    assert installed(ladder) == rungs
+    assert ladder.fleet.device("a").reason == f"nothing fits its budget of 1 J a day; this model {reason}"
+
+
+def test_a_device_does_not_move_up_when_its_rung_no_longer_fits(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, {"W8A8": (96,), "W4A4": (92,), "W1A4": (88,)}, "", training_share=0.0)
+    ladder.join_on_budget("a", 1e6, waiting_j=10_000)
+    for j_per_day in (10_030, 10_000, 0):
+        ladder.budget("a", j_per_day)
+        ladder.rest()
+        assert ladder.runs("a") == "W1A4"
+
+
 def test_a_battery_is_the_limit_even_if_idle_power_takes_all_of_it(open_fleet: Opener) -> None:
     """A PC idles at 240 Wh a day."""
     ladder = Ladder.of(open_fleet, {"W8A8": (96,), "W4A4": (92,), "W1A4": (88,)}, "", training_share=0.0)
