@@ -10,6 +10,7 @@ from aggregator.allocation.limits import ENERGY
 from aggregator.allocation.objections import BEHIND, UNMEASURED, WITHDRAWN, Objection
 from aggregator.allocation.options import Member
 from protocol.costs.budget import BURST_S
+from protocol.model.precision import Precision
 
 LONGEST_WAIT_S: Final = BURST_S
 """A rung may never arrive, as in a paused job. The device then takes the best that exists."""
@@ -17,9 +18,17 @@ _SOON_GONE: Final = frozenset({UNMEASURED, BEHIND, WITHDRAWN})
 """A rung that has to be fine-tuned first takes too long, and may never be useful."""
 
 
-def with_fixed_rung(member: Member, fixed: str, runs: str) -> Member:
-    """Pin a device to its fixed rung, or to the one that it `runs` until that is ready."""
-    return replace(member, pinned=fixed if fixed in map(str, member.precisions) else runs)
+def with_fixed_rung(member: Member, fixed: str, own: Precision | None) -> Member:
+    """Pin a device to its fixed rung, or to its `own` until that is ready."""
+    if own is None or fixed in map(str, member.precisions):
+        return replace(member, pinned=fixed)
+    return staying_on(member, own)
+
+
+def staying_on(member: Member, own: Precision) -> Member:
+    """Pin a device to the rung that it runs, which the ladder need not list."""
+    precisions = tuple(dict.fromkeys([*member.precisions, own]))
+    return replace(member, precisions=precisions, pinned=str(own))
 
 
 def as_fixed(decision: Decision, member: Member, fixed: str) -> Decision:
@@ -39,13 +48,11 @@ def is_first_choice(decision: Decision, runs: str) -> bool:
     )
 
 
-def would_pass_through(decision: Decision, runs: str, objections: Mapping[str, Objection]) -> bool:
-    """Whether a device would leave the rung that it `runs` for one that it will soon leave too.
+def would_pass_through(decision: Decision, objections: Mapping[str, Objection]) -> bool:
+    """Whether a device would soon leave the chosen rung too, for one that is being prepared."""
+    return any(objections.get(name) in _SOON_GONE for name in decision.choice.wants.split())
 
-    It waits only if energy is all that it lacks, since an hour's excess is harmless.
-    """
-    choice = decision.choice
-    own = next((need for need in choice.needs if need.precision == runs), None)
-    if own is None or not set(own.exceeds) <= {ENERGY}:
-        return False
-    return any(objections.get(name) in _SOON_GONE for name in choice.wants.split())
+
+def can_wait(staying: Decision, member: Member) -> bool:
+    """Whether energy is all that a device lacks on its rung. An hour's excess of that is harmless."""
+    return set(member.limits.broken(staying.option.needs)) <= {ENERGY}

@@ -61,13 +61,13 @@ _FEW_COLUMNS: Final[Columns] = {
     "status": presence,
     "doing": doing,
     "progress": lambda row: f"{row['progress']:.0%}" if row["task"] and row["status"] != Status.OFFLINE else "",
-    "precision": lambda row: running(row) + (" (fixed)" if row.get("fixed_rung") else ""),
+    "precision": lambda row: running(row) + _fixed_note(row["precision"], row.get("fixed_rung", "")),
     "accuracy": lambda row: row.get("accuracy", ""),
     "J a day": lambda row: _against_budget(row.get("planned_j_per_day"), row.get("day_limit_j")),
     "budget used": lambda row: used(row.get("budget_used")),
 }
 DEVICES: Final[Columns] = {**_FEW_COLUMNS, "last update": lambda row: ago(row.get("last_update_at", 0.0))}
-_RUNG_KEYS: Final = ("precision", "model_precision", "moving_to")
+_RUNG_KEYS: Final = ("precision", "model_precision", "moving_to", "fixed_rung")
 SEVERITIES: Final = {"critical": "red", "warning": "yellow", "info": "blue"}
 
 
@@ -125,7 +125,7 @@ def status_table(answer: Json, url: str = "", *, every: bool = False, verbose: b
         records = {model["rung"]: model["accuracy_record"] for model in answer["models"]}
         accuracies = {rung: short_accuracy(record) for rung, record in records.items() if record}
         live = [device | {"accuracy": accuracies.get(device["model_precision"], "")} for device in live]
-        live = [device | {key: named(device[key]) for key in _RUNG_KEYS} for device in live]
+        live = [device | {key: named(device.get(key, "")) for key in _RUNG_KEYS} for device in live]
         parts += map(shown, _summary(answer, verbose=verbose))
     else:
         in_headline = well and any(file["accuracy"] for file in answer["running"])
@@ -142,6 +142,13 @@ def status_table(answer: Json, url: str = "", *, every: bool = False, verbose: b
     headed = {rung_heading(has_ladder) if title == "precision" else title: cell for title, cell in columns.items()}
     parts += _devices(live, found, count=count, every=every, columns=headed)
     return Group(*parts)
+
+
+def _fixed_note(chosen: str, fixed: str) -> str:
+    """A device has another rung while its fixed one is being made, or if it cannot run that."""
+    if not fixed:
+        return ""
+    return " (fixed)" if chosen == fixed else f" ({fixed} is fixed)"
 
 
 def _against_budget(planned_j: float | None, limit_j: float | None) -> str:

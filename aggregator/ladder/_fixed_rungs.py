@@ -1,6 +1,7 @@
 """Rungs that operators have fixed for devices. Any that the job can make will do, even outside `precisions`."""
 
 import logging
+from collections.abc import Iterable
 
 from sqlalchemy import select
 
@@ -53,9 +54,19 @@ def in_force(job: Job, device: Device) -> Precision | None:
 
 
 def unlisted(session: JobSession, job: Job) -> set[str]:
-    """Name the fixed rungs that the job's `precisions` lack."""
-    names = session.once(stored_devices.fixed_rungs) - {str(each) for each in (*job.rungs, *job.precisions)}
-    return {name for name in names if _is_possible(job, name)}
+    """Name the rungs that the job's `precisions` lack, and that are fixed, or run until a fixed one is ready."""
+    fixed = session.once(stored_devices.fixed_rungs)
+    return _possible_unlisted(job, fixed | session.once(stored_devices.chosen_rungs)) if fixed else set()
+
+
+def still_run(job: Job, rows: Iterable[Device]) -> set[Precision]:
+    """Return the rungs that these devices run, although the job's `precisions` lack them."""
+    return set(map(parse_rung, _possible_unlisted(job, {row.precision for row in rows})))
+
+
+def _possible_unlisted(job: Job, names: set[str]) -> set[str]:
+    listed = map(str, (*job.rungs, *job.precisions))
+    return {name for name in names - set(listed) if name and _is_possible(job, name)}
 
 
 def drop_unlisted(session: JobSession, job: Job) -> None:

@@ -8,7 +8,7 @@ from typing import Self
 from aggregator import devices
 from aggregator.allocation import rungs
 from aggregator.allocation.accuracy import Expected
-from aggregator.allocation.objections import Objection
+from aggregator.allocation.objections import UNMEASURED, Objection
 from aggregator.ladder import status
 from aggregator.ladder.status import LEAD_POINTS, RungStatus
 from aggregator.models import versions
@@ -30,6 +30,7 @@ class Place:
         worse: those that have measured a lower accuracy than its own.
         sides: the width of each rung's input.
         fixed: the rung that an operator has chosen for it, if any.
+        own: the rung that it runs, listed or not, if it can stay there while it waits for another.
     """
 
     runnable: Sequence[Precision]
@@ -38,11 +39,12 @@ class Place:
     worse: frozenset[str]
     sides: Mapping[str, int]
     fixed: str
+    own: Precision | None
 
 
 @dataclass(frozen=True)
 class Ladder:
-    """The job's `listed` rungs, and any others that are fixed for devices."""
+    """The job's `listed` rungs, and any others that are fixed for devices, or that they still run."""
 
     session: JobSession
     job: Job
@@ -52,8 +54,8 @@ class Ladder:
     _objections: dict[str, dict[str, Objection]] = field(default_factory=dict)
 
     @classmethod
-    def read(cls, session: JobSession, job: Job, fixed: Iterable[Precision]) -> Self:
-        unlisted = sorted(set(fixed) - {TOP, *job.precisions}, key=str)
+    def read(cls, session: JobSession, job: Job, also: Iterable[Precision]) -> Self:
+        unlisted = sorted(set(also) - {TOP, *job.precisions}, key=str)
         statuses = status.of_rungs(session, job, map(str, unlisted))
         listed = [each for each in job.precisions if str(each) in statuses or each == FP32]
         listed.sort(key=lambda each: each == FP32 or not statuses[str(each)].leads)
@@ -86,11 +88,13 @@ class Ladder:
         runnable = devices.runnable(device, self.listed)
         if fixed is not None:
             runnable = list(dict.fromkeys([*runnable, fixed]))
-            objections = {name: why for name, why in objections.items() if name != str(fixed) or why in rungs.PENDING}
+            objections = _overruled(objections, str(fixed), runs)
         usable = [each for each in runnable if str(each) not in objections] or [TOP]
         usable.sort(key=lambda each: -self.expected[str(each)].accuracy)
         worse = self.beats.get(runs, frozenset())
-        return Place(runnable, usable, objections, worse, self._sides, str(fixed or ""))
+        may_stay = runs in self.expected and runs not in objections and devices.runnable(device, [parse_rung(runs)])
+        own = parse_rung(runs) if may_stay else None
+        return Place(runnable, usable, objections, worse, self._sides, str(fixed or ""), own)
 
     def is_only_ahead(self, name: str, runs: str) -> bool:
         """Whether a rung has been fine-tuned, while the first run of the one that a device `runs` is still to end."""
@@ -106,3 +110,13 @@ class Ladder:
         own = self.statuses[runs].ranked
         lead_points = 100 * (other.accuracy - own.accuracy) if other and own else 0.0
         return lead_points < 0 or (self.measured[name] < self.measured[runs] and lead_points < LEAD_POINTS)
+
+
+def _overruled(objections: Mapping[str, Objection], fixed: str, runs: str) -> dict[str, Objection]:
+    """Poor accuracy counts neither against a fixed rung, nor against the one that a device `runs` until then."""
+    left = dict(objections)
+    if left.get(fixed) not in rungs.PENDING:
+        left.pop(fixed, None)
+    if runs != fixed and left.get(runs) != UNMEASURED:
+        left.pop(runs, None)
+    return left

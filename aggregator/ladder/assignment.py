@@ -323,7 +323,7 @@ def _on_ladder(
     """Choose among the rungs that devices may run. One that has none of the job's runs the top rung."""
     able = [row for row in rows if devices.knows_network(job, row) and devices.runnable(row, [TOP])]
     fixed = {row.id: rung for row in able if (rung := _fixed_rungs.in_force(job, row))}
-    ladder = _ladder(session, job, frozenset(fixed.values()))
+    ladder = _ladder(session, job, frozenset(fixed.values()) | _fixed_rungs.still_run(job, able))
     common = replace(_common(job, rows, others, least, ladder.expected), tie=0.0, beats=ladder.beats)
     places = {row.id: ladder.place_of(row, fixed.get(row.id)) for row in able}
     members = {row.id: _on_rungs(session, job, row, places[row.id], common) for row in able}
@@ -334,12 +334,12 @@ def _on_ladder(
     return [(row, decided.get(row.id) or _describe_none(job, row, [TOP])) for row in rows]
 
 
-def _ladder(session: JobSession, job: Job, fixed: frozenset[Precision]) -> Ladder:
+def _ladder(session: JobSession, job: Job, also: frozenset[Precision]) -> Ladder:
     """Messages that share a session also share this. If their scores change it, all rungs are chosen again."""
     known = session.once(_known_ladders)
-    if fixed not in known:
-        known[fixed] = Ladder.read(session, job, fixed)
-    return known[fixed]
+    if also not in known:
+        known[also] = Ladder.read(session, job, also)
+    return known[also]
 
 
 def _known_ladders(_: JobSession) -> dict[frozenset[Precision], Ladder]:
@@ -352,7 +352,7 @@ def _on_rungs(session: JobSession, job: Job, row: Device, place: Place, common: 
     member = replace(member, reading_mj={name: row.info.frame_mj_at(side) for name, side in place.sides.items()})
     if row.info.metered_mb_per_month:
         member = with_downloads(session, job, row, member, common.file_bytes)
-    return _pins.with_fixed_rung(member, place.fixed, row.precision) if place.fixed else member
+    return _pins.with_fixed_rung(member, place.fixed, place.own) if place.fixed else member
 
 
 def _without_detour(
@@ -367,12 +367,14 @@ def _without_detour(
     heard_at = max(row.seen_at, row.report.received_at)
     since = row.choice.waits_since or heard_at
     may_wait = common.j_per_day is None and not common.least and heard_at - since < _pins.LONGEST_WAIT_S
-    if place.fixed or chosen == row.precision or not may_wait:
+    if place.fixed or place.own is None or chosen == row.precision or not may_wait:
         return decision
     is_early = _pins.is_first_choice(decision, row.precision) and ladder.is_only_ahead(chosen, row.precision)
-    if not (is_early or _pins.would_pass_through(decision, row.precision, place.objections)):
+    if not (is_early or _pins.would_pass_through(decision, place.objections)):
         return decision
-    (staying,) = BestThatFits().choose(common, [replace(member, pinned=row.precision)])
+    (staying,) = BestThatFits().choose(common, [_pins.staying_on(member, place.own)])
+    if not _pins.can_wait(staying, member):
+        return decision
     staying = with_choice(with_others(staying), DeviceChoice(waits_since=since))
     return with_reason(staying, Reason(Code.AWAITS_TUNING, chosen)) if is_early else staying
 

@@ -1,6 +1,7 @@
 """An operator's rung wins over the budget, is made if it is missing, and is refused if the device cannot run it."""
 
 from dataclasses import replace
+from itertools import groupby
 
 import pytest
 from support.fleets.api_contexts import ADMIN, api_context_of, client_of, run_command
@@ -16,6 +17,7 @@ from aggregator.api.bulk_schemas import ChangeAnswer, SetRung
 from aggregator.commands.export import _over_limits
 from aggregator.errors import CommandRefused
 from aggregator.health import Kind
+from aggregator.ladder import in_demand
 from aggregator.storage.tables import MAIN
 from protocol.model import rungs
 from protocol.model.rungs import parse_rung
@@ -102,6 +104,55 @@ def test_a_rung_outside_the_ladder_goes_only_to_the_device_that_it_is_fixed_for(
     ladder.label("b", cat=range(50))
     ladder.rest()
     assert (ladder.runs("a"), ladder.models["a"][-1].version > version) == ("W4A8", True)
+
+
+def on_fixed_rung(ladder: Ladder, rung: str) -> None:
+    for name in "ab":
+        ladder.fleet.devices[name].say_birth(precisions=tuple(RIGHT))
+    fix(ladder, rung)
+    ladder.rest()
+
+
+def installed_since(ladder: Ladder, rung: str) -> list[str]:
+    installed = [name for name, _ in groupby(offer.precision for offer in ladder.models["a"])]
+    return installed[installed.index(rung) :]
+
+
+@pytest.mark.parametrize("first", ["W4A8", "W1A4"], ids=["unlisted", "guessing"])
+def test_a_device_keeps_its_rung_until_the_newly_fixed_one_exists(ladder: Ladder, first: str) -> None:
+    on_fixed_rung(ladder, first)
+    (effect,) = device_changes.preview(ladder.fleet.shared, ["a"], SetRung(action="set_rung", rung="W4A4")).effects
+    assert (effect.after.precision, effect.awaited.precision) == (first, "W4A4")
+    with client_of(api_context_of(ladder.fleet)) as http:
+        http.headers.update(ADMIN)
+        http.post("/api/v1/rounds/pause").raise_for_status()
+        fix(ladder, "W4A4")
+        ladder.budget("a", 0)
+        ladder.rest()
+        assert f"{first}@8 (W4A4@8 is fixed)" in run_command(http, "status")
+        assert f"a runs {first}@8: an operator has fixed W4A4@8, which is" in run_command(http, "explain", "a")
+        http.post("/api/v1/rounds/resume").raise_for_status()
+    ladder.rest()
+    assert installed_since(ladder, first) == [first, "W4A4"]
+
+
+def test_an_unlisted_rung_stays_up_to_date_while_a_device_waits_on_it(ladder: Ladder) -> None:
+    on_fixed_rung(ladder, "W4A8")
+    fix(ladder, "W4A4")
+    with ladder.fleet.context.store.reading() as session:
+        assert "W4A8" in in_demand(session, ladder.fleet.context)
+    ladder.rest()
+    with ladder.fleet.context.store.reading() as session:
+        assert "W4A8" not in in_demand(session, ladder.fleet.context)
+
+
+def test_auto_does_not_take_a_device_from_an_unlisted_rung_through_the_top(ladder: Ladder) -> None:
+    on_fixed_rung(ladder, "W4A8")
+    ladder.budget("a", 60)
+    fix(ladder, "auto")
+    assert ladder.fleet.device("a").reason == "W4A4@8 fits its limits, and is being prepared"
+    ladder.rest()
+    assert installed_since(ladder, "W4A8") == ["W4A8", "W4A4"]
 
 
 def test_a_fixed_rung_outlives_its_removal_from_the_precisions(ladder: Ladder) -> None:
