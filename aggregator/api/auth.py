@@ -48,7 +48,7 @@ Bearer = Annotated[str, Header(alias="Authorization", include_in_schema=False)]
 
 
 def authorized(request: Request, authorization: Bearer = "") -> None:
-    """Reject users who lack the route's role (`roles.LEAST`). With open reads, reading needs no role."""
+    """Reject users who lack the route's role (`roles.LEAST`)."""
     _require_role(request, _who(request, authorization))
 
 
@@ -80,10 +80,9 @@ def _who(request: Request, authorization: str) -> Actor:
 
 
 def _require_role(request: Request, actor: Actor) -> None:
-    api: ApiContext = request.app.state.api
     needed = least(request.scope["route"].name)
     request.state.actor = actor
-    if api.allows(actor, needed, request):
+    if actor.may(needed):
         return
     if actor is ANONYMOUS:
         raise HTTPException(
@@ -114,7 +113,7 @@ def still_authorized(request: Request, authorization: Bearer = "") -> Callable[[
     if (visitor := sent_by_root(request)) and api.fleet.root:
         return partial(api.fleet.root.vouches_for, visitor)
     digest = digest_of(_token(authorization))
-    return lambda: api.allows(api.holder(digest), needed, request)
+    return lambda: api.holder(digest).may(needed)
 
 
 @contextmanager

@@ -21,7 +21,7 @@ from aggregator.storage import state_dir
 from aggregator.storage.state_dir import running
 from protocol.cli.spelling import spell
 from protocol.cli.text_files import NotText, text_of
-from protocol.wire.token_kinds import is_join_token
+from protocol.wire.token_kinds import is_join_token, may_be_plain_join_token
 
 API: Final = "/api/v1"
 """The prefix of the HTTP API's routes; defined here, since commands do not load the server."""
@@ -176,7 +176,7 @@ def find(url: str | None, state: Path, environment: Mapping[str, str]) -> Client
         ClientError: another aggregator has the directory's address, or the token has invalid characters.
     """
     endpoint = state_dir.read_endpoint(state)
-    authority = Path(environment["BITFLEET_CA"]) if environment.get("BITFLEET_CA") else _local_authority(state)
+    authority = _authority(state, environment)
     token = environment.get("BITFLEET_TOKEN", "")
     given = url or environment.get("BITFLEET_URL")
     if not (token.isascii() and token.isprintable()):
@@ -185,14 +185,17 @@ def find(url: str | None, state: Path, environment: Mapping[str, str]) -> Client
         )
     if is_join_token(token):  # meant for the agent, which reads the same variable
         token = ""
+    prefers_local = not token or may_be_plain_join_token(token)
     if not given:
         found = endpoint.http if endpoint else DEFAULT_URL
         advice = _advice(state, found)
-        if endpoint and not token:
-            token = _local_token(state)
+        if endpoint and prefers_local:
+            token = _local_token(state) or token
         return Client(found, token, authority, if_absent=advice)
-    if token or (endpoint and _is_same(given, endpoint.http)):
-        return Client(given, token or _local_token(state), authority)
+    if prefers_local and (own_state := _state_serving(given, state)):
+        return Client(given, _local_token(own_state) or token, _authority(own_state, environment))
+    if token:
+        return Client(given, token, authority)
     return Client(
         given, "", authority, if_unknown=f"set BITFLEET_TOKEN; the token in {state} is for another aggregator"
     )
@@ -217,6 +220,15 @@ def _advice(state: Path, url: str) -> str:
     return f"start the one in {state} with '{spell('serve')}', or give --state or --url"
 
 
+def _state_serving(url: str, state: Path) -> Path | None:
+    """Find the state folder of the local aggregator at `url`: one that this user runs, or else `state`."""
+    for folder in (*running(), state):
+        endpoint = state_dir.read_endpoint(folder)
+        if endpoint and _is_same(url, endpoint.http):
+            return folder
+    return None
+
+
 def _is_same(url: str, own: str) -> bool:
     """Whether `url` points to the local aggregator whose recorded URL is `own`."""
     one = urlsplit(url)
@@ -236,7 +248,9 @@ def _is_here(host: str) -> bool:
     return True
 
 
-def _local_authority(state: Path) -> Path | None:
+def _authority(state: Path, environment: Mapping[str, str]) -> Path | None:
+    if environment.get("BITFLEET_CA"):
+        return Path(environment["BITFLEET_CA"])
     path = state / CERTIFICATES / AUTHORITY
     return path if path.exists() else None
 
@@ -246,4 +260,4 @@ def _local_token(state: Path) -> str:
     try:
         return text_of(path.read_bytes()).strip()
     except (OSError, NotText):
-        return ""  # reads may be open; a write will say what is missing
+        return ""  # the aggregator's response says what is missing

@@ -9,9 +9,7 @@ from typing import Concatenate, Final, ParamSpec, Protocol, TypeVar
 
 from prometheus_client import CollectorRegistry
 from sqlalchemy.exc import SQLAlchemyError
-from starlette.requests import HTTPConnection
 
-from aggregator.addresses.ports import LOOPBACK
 from aggregator.api.users import AuditQuota, Throttle, digest_of, holder
 from aggregator.context import FleetContext, JobContext
 from aggregator.coordinator import Busy
@@ -22,25 +20,11 @@ from aggregator.storage import audit
 from aggregator.storage.feed import Feed
 from protocol.wire._ladder import LadderListing
 
-PROXY_HEADERS: Final = frozenset({"forwarded", "via", "x-real-ip"})
 P = ParamSpec("P")
 T = TypeVar("T")
 HOUR_S: Final = 3600
 
 log = logging.getLogger("bitfleet.aggregator")
-
-
-def _is_local(connection: HTTPConnection) -> bool:
-    """Whether the request comes directly from a program on this machine.
-
-    Another site can point its host name at this machine and read through a visitor's browser, but it cannot use
-    `localhost`. A reverse proxy forwards anyone's requests under any host name. We recognize a proxy by the headers it
-    adds, or by HTTP/1.0, which nginx uses by default.
-    """
-    added = any(name in PROXY_HEADERS or name.startswith("x-forwarded-") for name in connection.headers)
-    is_old = connection.scope.get("http_version") == "1.0"
-    under_path = connection.scope.get("root_path")  # `UnderPath` has removed the header
-    return connection.url.hostname in LOOPBACK and not (added or is_old or under_path)
 
 
 class Submit(Protocol):
@@ -57,9 +41,9 @@ class ApiContext:
         context: the requested job. Its store can be read freely; changes go through `submit`.
         connected: whether the broker is connected.
         admin_token: the local administrator's token.
-        open_reads: whether reading needs no token.
         broker_for: the broker's URL for a device that reached the API under the given host name.
         broker_trust: the authority that certifies the broker, `fleet` or `system`.
+        loopback_only: whether the API listens only on this machine, where no board can reach it.
         prove_identity: signs a device's challenge with the aggregator's key.
         cards: what the web page prepares cards with; None if the program that serves has nothing for that.
         sign_listing: encodes a device's ladder, with the aggregator's signature.
@@ -70,9 +54,9 @@ class ApiContext:
     submit: Submit
     connected: Callable[[], bool]
     admin_token: str
-    open_reads: bool
     broker_for: Callable[[str], str]
     broker_trust: str = "system"
+    loopback_only: bool = False
     actor: Actor = ANONYMOUS
     throttle: Throttle = field(default_factory=Throttle)
     quota: AuditQuota = field(default_factory=AuditQuota)
@@ -82,10 +66,6 @@ class ApiContext:
     cards: Cards | None = None
     sign_listing: Callable[[LadderListing], bytes] = field(default=lambda _: b"")
     large_change: Lock = field(default_factory=Lock)
-
-    def allows(self, actor: Actor, least: Role, connection: HTTPConnection) -> bool:
-        """Whether `actor` has at least this role. With open reads, local requests may read without one."""
-        return actor.may(least) or (least is Role.VIEWER and self.open_reads and _is_local(connection))
 
     def identify(self, token: str, address: str) -> Actor:
         """Return the owner of a token sent from `address`, or the anonymous user if the token is invalid.

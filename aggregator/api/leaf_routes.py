@@ -25,7 +25,7 @@ from aggregator.api.paging import LARGEST, BadCursor, Page, Window
 from aggregator.api.routing import MISSING, DeviceName, found, reading_router, writing_router
 from aggregator.leaves import passes
 from aggregator.leaves.registry import Leaf, Leaves
-from aggregator.security.roles import ANONYMOUS, Actor, Role
+from aggregator.security.roles import Actor
 from aggregator.storage.tables import Device
 from protocol.wire.enrolment import fingerprint
 
@@ -46,8 +46,6 @@ reading = reading_router()
 writing = writing_router()
 handed_on = APIRouter(include_in_schema=False, dependencies=[Depends(signed_in)])
 METHODS: Final = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE")
-ANYONE: Final = Actor("anyone", Role.VIEWER)
-"""The user of requests without a token when reads are open."""
 OF_LEAF: Final = "."
 """Separates a leaf's name from the rest of a cursor."""
 
@@ -286,4 +284,4 @@ def requests_of(request: Request) -> LeafRequests:
 
 def _user(request: Request) -> Actor:
     actor: Actor = request.state.actor
-    return ANYONE if actor is ANONYMOUS else actor
+    return actor

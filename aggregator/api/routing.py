@@ -1,9 +1,9 @@
 """Helpers shared by the API's routes, which only translate requests into queries and commands.
 
-`roles.LEAST` holds the role that each route needs. Reads need a token unless only this machine can reach the API. A
-join request carries a join token and a signature by the device's key. Blobs need no token: they are named by their
-SHA-256, which cannot be guessed and appears only in signed offers and API responses. A network's table needs no token
-either, since anyone who knows its digest knows the network.
+`roles.LEAST` holds the role that each route needs. Reading needs a token wherever a request seems to come from, since a
+reverse proxy looks like a program on this machine. A join request carries a join token and a signature by the device's
+key. Blobs need no token: they are named by their SHA-256, which cannot be guessed and appears only in signed offers and
+API responses. A network's table needs no token either, since anyone who knows its digest knows the network.
 """
 
 from http import HTTPStatus

@@ -18,7 +18,7 @@ from aggregator.health import Headline, Kind, Problem, Severity, incidents
 from aggregator.health.accuracy import describe_undo
 from aggregator.health.incidents import Incident
 from aggregator.health.wordings import NAMED
-from aggregator.security.roles import ANONYMOUS, least
+from aggregator.security.roles import least
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
 
@@ -106,7 +106,7 @@ def _problem(context: PageContext, view: View, problem: Problem) -> None:
             return
         if problem.kind in ELSEWHERE:
             words, target, route = ELSEWHERE[problem.kind]
-            if context.actor is ANONYMOUS or context.may(route):
+            if context.may(route):
                 link(words, target, "button")
             else:
                 say(f"{words}: for {least(route)}s", "soft small")

@@ -154,7 +154,7 @@ def _address(context: PageContext) -> str:
     url = url_for_devices(context.request)
     parts = urlsplit(url)
     interface = next(interfaces(), None)
-    if is_loopback(url) and parts.port and interface and not context.api.open_reads:
+    if is_loopback(url) and parts.port and interface and not context.api.loopback_only:
         return f"{parts.scheme}://{interface.ip}:{parts.port}"
     return url
 
@@ -166,9 +166,9 @@ def _address_warnings(api: ApiContext, cards: Cards, url: str) -> list[str]:
     except ValueError:
         return []  # `_checked` reports a malformed URL
     if is_own:
-        cure = "Start the aggregator with --lan." if api.open_reads else "Enter this machine's network address."
+        cure = "Start the aggregator with --lan." if api.loopback_only else "Enter this machine's network address."
         raise CommandRefused(Fault.INVALID, f"On the board, {url} is the board itself. {cure}")
-    if api.open_reads:
+    if api.loopback_only:
         return ["The aggregator accepts only this machine. Unless its ports are forwarded, start it with --lan."]
     if cards.maker.is_isolated(url):
         return [ISOLATED]

@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
-from urllib.parse import quote
 
 from fastapi import APIRouter, Request, Response
 from fastapi.concurrency import run_in_threadpool
@@ -26,11 +25,11 @@ from aggregator.api.bulk_schemas import ChangeAnswer
 from aggregator.api.context import ApiContext
 from aggregator.coordinator import Busy
 from aggregator.dashboard.live import PageContext, RightsChanged
-from aggregator.dashboard.parts import Draw, box, button, empty, link, say
+from aggregator.dashboard.parts import Draw, box, button, empty, say
 from aggregator.dashboard.sessions import Sessions
 from aggregator.dashboard.virtual_dom import Branch, Node, drawn
 from aggregator.errors import CommandRefused, storage_failure
-from aggregator.security.roles import ANONYMOUS, least
+from aggregator.security.roles import least
 from aggregator.storage.store import JobSession
 from protocol.cli.text import printable
 
@@ -116,13 +115,8 @@ class Question:
 def offer(
     context: PageContext, route: str, words: str, question: Question | Callable[[], Question], classes: str = ""
 ) -> None:
-    """A button that opens a dialog, for users who may use a route of the API.
-
-    Other users see the required role instead, and anonymous visitors are sent to the sign-in page.
-    """
-    if context.actor is ANONYMOUS:
-        button(words, lambda: ui.navigate.to(f"/login?next={quote(context.address)}"), classes)
-    elif context.may(route):
+    """A button that opens a dialog, for users who may use a route of the API. Others see the required role."""
+    if context.may(route):
         button(words, lambda: _open(context, route, question() if callable(question) else question), classes)
     else:
         say(f"{words}: for {least(route)}s", "soft small")
@@ -134,11 +128,9 @@ def _open(context: PageContext, route: str, question: Question) -> None:
         _Dialog(context, route, question)
 
 
-def only_for(context: PageContext, route: str, what: str) -> None:
-    """Show the required role and a sign-in link in place of restricted content."""
-    with empty(f"{what} is for {least(route)}s", "Sign in with a token that has this role."):
-        if context.actor is ANONYMOUS:
-            link("Sign in", f"/login?next={quote(context.address)}", "button main-one")
+def only_for(route: str, what: str) -> None:
+    """Show the required role in place of restricted content."""
+    empty(f"{what} is for {least(route)}s", "Sign in with a token that has this role.")
 
 
 class _Dialog:

@@ -24,7 +24,7 @@ from aggregator.dashboard.parts import box, link, say
 from aggregator.dashboard.reverse_proxy import outside
 from aggregator.dashboard.sessions import Sessions
 from aggregator.dashboard.virtual_dom import Branch, drawn
-from aggregator.security.roles import ANONYMOUS
+from aggregator.security.roles import Role
 from export.version import installed_version
 
 NOTICES: Final = {"primary": "#0a6e6e", "positive": "#0a6e6e", "negative": "#b3261e"}
@@ -76,7 +76,7 @@ def install(page: Page, api: ApiContext, sessions: Sessions) -> None:
         zone = request.cookies.get(ZONE_COOKIE, "")
         times = zone_of(zone) or UTC
         context = PageContext(_of_job(api, request), request, client, sessions, actor, title, query, times)
-        if not sessions.may_look(request, actor):
+        if not actor.may(Role.VIEWER):
             return RedirectResponse(f"/login?next={quote(context.address)}")
         client.title = f"{title} · {api.fleet.topics.fleet}"
         ui.colors(**NOTICES)
@@ -130,13 +130,9 @@ def _draw_top(context: PageContext, page: Page) -> None:
                 if page.path == target or (target != "/" and page.path.startswith(f"{target}/")):
                     element.props["aria-current"] = "page"
         _jobs(context)
-        if context.actor is not ANONYMOUS:
-            say(f"{context.actor.name}, {context.actor.role}", "soft small user")
+        say(f"{context.actor.name}, {context.actor.role}", "soft small user")
         if sent_by_root(context.request):
             link("All leaves", ROOT_PAGE, "small")
-        elif context.actor is ANONYMOUS:
-            element = link("Sign in", f"/login?next={quote(context.address)}", "small")
-            element.props["data-sign-in"] = ""
         elif not visit_of(context.request):
             with box(tag="form") as form:
                 form.props |= {"method": "post", "action": "/logout"}

@@ -41,7 +41,6 @@ from aggregator.dashboard.sessions import LIVES_S, Sessions
 from aggregator.security.roles import ANONYMOUS, Role
 from aggregator.security.secret_files import ADMIN_TOKEN
 from protocol.cli.spelling import spell
-from protocol.cli.text import printable
 
 FOLDER: Final = Path(__file__).parent
 ICON: Final = (
@@ -74,7 +73,7 @@ _LOGIN_PAGE = """<!doctype html>
 <main class="login card">
 <h1>Sign in</h1>
 <p class="soft">Run <code>{command}</code> on the aggregator's machine. Or enter your user token, or the one in
-the file <code style="overflow-wrap: anywhere">{file}</code>.</p>
+the file <code>{file}</code> of the state folder.</p>
 {trouble}
 <form method="post" action="login">
 <input type="hidden" name="next" value="{target}">
@@ -145,8 +144,8 @@ def _page_routes(api: ApiContext, sessions: Sessions) -> APIRouter:
         return JSONResponse({"code": code}) if code else problems.problem(HTTPStatus.UNAUTHORIZED, "expected a token")
 
     @router.get("/job/{name}")
-    def choose_job(name: str, next: str = "/") -> Response:  # noqa: A002
-        if name not in api.fleet.jobs:
+    def choose_job(request: Request, name: str, next: str = "/") -> Response:  # noqa: A002
+        if sessions.actor(request).may(Role.VIEWER) and name not in api.fleet.jobs:  # strangers learn no names
             return problems.problem(HTTPStatus.NOT_FOUND, f"job {name!r} is not known")
         return RedirectResponse(URL(_local_path(next)).include_query_params(job=name), HTTPStatus.SEE_OTHER)
 
@@ -155,10 +154,6 @@ def _page_routes(api: ApiContext, sessions: Sessions) -> APIRouter:
 
 def _sign_in_routes(api: ApiContext, sessions: Sessions) -> APIRouter:
     router = APIRouter(include_in_schema=False)
-
-    def form(request: Request, target: str, trouble: str = "", status: int = HTTPStatus.OK) -> HTMLResponse:
-        is_near = api.allows(ANONYMOUS, Role.VIEWER, request)  # strangers learn no paths
-        return HTMLResponse(login_page(target, trouble, api.fleet.blobs.folder.parent if is_near else None), status)
 
     def signed_in(request: Request, cookie: str, target: str) -> Response:
         sessions.end(request)  # end the old session, or signing out later would leave it open
@@ -170,12 +165,12 @@ def _sign_in_routes(api: ApiContext, sessions: Sessions) -> APIRouter:
     @router.get("/login")
     def login(request: Request, next: str = "/", code: str = "") -> Response:  # noqa: A002 (name of the parameter)
         if not code:
-            return form(request, next)
+            return _login_page(next)
         if cookie := sessions.begin_by_code(code, _address(request)):
             return signed_in(request, cookie, next)
         if sessions.actor(request) is not ANONYMOUS:
             return RedirectResponse(_local_path(next), HTTPStatus.SEE_OTHER)
-        return form(request, next, "This link has expired, or was used before.", HTTPStatus.FORBIDDEN)
+        return _login_page(next, "This link has expired, or was used before.", HTTPStatus.FORBIDDEN)
 
     @router.post("/login")
     def sign_in(
@@ -186,12 +181,10 @@ def _sign_in_routes(api: ApiContext, sessions: Sessions) -> APIRouter:
         try:
             cookie = sessions.begin(token, _address(request))
         except TooManyWrongTokens as error:
-            answer = form(request, next, f"Invalid token; {error}.", HTTPStatus.TOO_MANY_REQUESTS)
+            answer = _login_page(next, f"Invalid token; {error}.", HTTPStatus.TOO_MANY_REQUESTS)
             answer.headers["Retry-After"] = str(error.wait_s)
             return answer
-        return (
-            signed_in(request, cookie, next) if cookie else form(request, next, "Invalid token.", HTTPStatus.FORBIDDEN)
-        )
+        return signed_in(request, cookie, next) if cookie else _login_page(next, "Invalid token.", HTTPStatus.FORBIDDEN)
 
     @router.post("/logout")
     def sign_out(request: Request) -> Response:
@@ -253,10 +246,14 @@ class RequireSameOrigin:
             await problems.problem(HTTPStatus.FORBIDDEN, words)(scope, receive, send)
 
 
-def login_page(target: str, trouble: str = "", state: Path | None = None) -> str:
+def _login_page(target: str, trouble: str = "", status: int = HTTPStatus.OK) -> HTMLResponse:
     """Render a plain form, which needs no scripts and suits password managers. It redirects to `target`."""
     notice = f'<p class="notice" role="alert">{escape(trouble)}</p>' if trouble else ""
-    file = escape(printable(str(state.absolute() / ADMIN_TOKEN))) if state else f"STATE/{ADMIN_TOKEN}"
-    return _LOGIN_PAGE.format(
-        command=spell("open"), file=file, target=escape(target, quote=True), trouble=notice, nicegui=nicegui.__version__
+    page = _LOGIN_PAGE.format(
+        command=spell("open"),
+        file=ADMIN_TOKEN,
+        target=escape(target, quote=True),
+        trouble=notice,
+        nicegui=nicegui.__version__,
     )
+    return HTMLResponse(page, status)

@@ -66,7 +66,7 @@ def show(context: PageContext, view: paging.Page[AuditView]) -> None:
         if view.rows:
             link("Download as CSV", f"{API}/audit.csv?{urlencode(wanted)}", "button").props["download"] = "audit.csv"
     if not context.may("audit_log"):
-        only_for(context, "audit_log", "The log")
+        only_for("audit_log", "The log")
         return
     with box("stack"):
         _filters(context)

@@ -20,7 +20,7 @@ from aggregator.api.users import digest_of
 from aggregator.coordinator import Busy
 from aggregator.dashboard.ingress import visit_of
 from aggregator.errors import CommandRefused, Fault
-from aggregator.security.roles import ANONYMOUS, Actor, Role, least
+from aggregator.security.roles import ANONYMOUS, Actor, least
 from aggregator.storage import entries
 
 LIVES_S: Final = 12 * 3600
@@ -137,10 +137,6 @@ class Sessions:
         if not actor.may(needed):
             raise CommandRefused(Fault.FORBIDDEN, actor.refusal(needed))
         return actor
-
-    def may_look(self, connection: HTTPConnection, actor: Actor) -> bool:
-        """Whether the page may be shown: reading is open, or a user is signed in."""
-        return self._api.allows(actor, Role.VIEWER, connection)
 
     def _key_of(self, connection: HTTPConnection) -> str:
         return _key(connection.cookies.get(self.cookie, ""))

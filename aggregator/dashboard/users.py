@@ -21,7 +21,7 @@ def show(context: PageContext, users: list[UserView]) -> None:
         if context.may("add_user"):
             offer(context, "add_user", "Add user", questions.add_user(), "main-one")
     if not context.may("list_users"):
-        only_for(context, "list_users", "The list of users")
+        only_for("list_users", "The list of users")
     elif users:
 
         def remove(user: UserView) -> None:

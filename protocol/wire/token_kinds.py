@@ -10,6 +10,7 @@ from protocol.wire.enrolment import TOKEN_MARK
 
 _USER: Final = re.compile(r"[A-Za-z0-9_-]{43}")
 """32 random bytes in base64url; the secret of a join token has 24."""
+_JOIN_SECRET: Final = re.compile(r"[A-Za-z0-9_-]{32}")
 
 
 def is_user_token(token: str) -> bool:
@@ -20,6 +21,11 @@ def is_user_token(token: str) -> bool:
 def is_join_token(token: str) -> bool:
     """Whether this is a join token of a fleet with TLS. Without TLS, join tokens have no prefix to recognize."""
     return token.startswith(f"{TOKEN_MARK}.")
+
+
+def may_be_plain_join_token(token: str) -> bool:
+    """Whether this has the length of a join token without TLS. An admin token that the user chose may have it too."""
+    return _JOIN_SECRET.fullmatch(token) is not None
 
 
 def is_placeholder(token: str) -> bool:

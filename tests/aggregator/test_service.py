@@ -305,6 +305,7 @@ def test_services_that_follow_each_other_in_a_process_show_their_own_pages(tmp_p
     for fleet in ("first", "second"):
         config = config_of(tmp_path / fleet, fleet=fleet, page=True)
         with open_service(config) as service, httpx.Client(base_url=service.endpoint.http, trust_env=False) as http:
+            http.post("/login", data={"token": admin_token(config.state_dir)})
             for path in ("/", "/devices"):
                 assert f"· {fleet}</title>" in http.get(path).text
 

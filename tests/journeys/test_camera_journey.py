@@ -65,7 +65,7 @@ def test_a_second_home_without_labels_answers_after_the_next_round(tmp_path: Pat
         expect(page.locator("#accuracy")).to_contain_text("'Besuch'")
 
         token = (fleet.state / "admin-token").read_text().strip()
-        page.goto(f"{fleet.api.url}/devices/yard")
+        page.goto(f"{fleet.api.sign_in_link()}&next=/devices/yard")
         expect(page.get_by_text("unlabelled picture")).to_be_visible()
         page.get_by_role("link", name="Label pictures").click()
         expect(page.locator("#locked")).to_be_visible()

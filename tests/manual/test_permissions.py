@@ -72,7 +72,6 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[httpx.Clie
             asks = {"device": name, "public_key": key.public.raw.hex(), "signature": signature}
             people[who] = Caller(headers, asks, trust)
         del admin.headers["Authorization"]
-        admin.headers["Host"] = "fleet.lan"  # as if from another machine, since anonymous callers may read on loopback
         yield admin, service.endpoint.broker, people
 
 

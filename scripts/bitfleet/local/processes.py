@@ -123,7 +123,7 @@ class AggregatorApiError(Error):
 
 
 class AggregatorApi:
-    """A client for the HTTP API of a local aggregator, which is found through its state folder."""
+    """The administrator's client for the HTTP API of a local aggregator, which is found through its state folder."""
 
     def __init__(self, url: str, state: Path, timeout_s: float = 40.0) -> None:
         self.url = url
@@ -163,9 +163,8 @@ class AggregatorApi:
         return rows
 
     def post(self, path: str, body: Mapping[str, Any] = NOTHING, method: str = "POST") -> Any:
-        """Send a command as the administrator. Return None if the response is empty."""
-        token = (self._state / "admin-token").read_text().strip()
-        answer = self._request(method, path, json=dict(body), headers={"Authorization": f"Bearer {token}"})
+        """Send a command. Return None if the response is empty."""
+        answer = self._request(method, path, json=dict(body))
         return answer.json() if answer.data else None
 
     def put(self, path: str, body: Mapping[str, Any]) -> Any:
@@ -175,11 +174,21 @@ class AggregatorApi:
         """A new token for one device."""
         return str(self.post("/api/v1/tokens", {"uses": 1})["token"])
 
+    def sign_in_link(self) -> str:
+        """A link that signs a browser in to the web page, once."""
+        return f"{self.url}/login?code={self.post('/api/v1/sign-in-codes')['code']}"
+
+    def metrics(self) -> str:
+        return self._request("GET", "/metrics").data.decode()
+
     def blob(self, digest: str) -> bytes:
         return bytes(self._request("GET", f"/api/v1/blobs/{digest}").data)
 
     def _request(self, method: str, path: str, **arguments: Any) -> urllib3.BaseHTTPResponse:
-        response = self._http.request(method, self.url + path, **arguments)
+        token = (self._state / "admin-token").read_text().strip()
+        response = self._http.request(
+            method, self.url + path, headers={"Authorization": f"Bearer {token}"}, **arguments
+        )
         if response.status >= 400:
             raise AggregatorApiError(
                 f"aggregator returned {response.status} for {path}: {response.data.decode()[:300]}"

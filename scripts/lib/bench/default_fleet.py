@@ -7,8 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import psutil
-import urllib3
-from bitfleet.local.processes import configure, cpu_s
+from bitfleet.local.processes import AggregatorApi, configure, cpu_s
 from fleets import postgres
 from prometheus_client.parser import text_string_to_metric_families
 from sqlalchemy import func, insert, select
@@ -52,7 +51,7 @@ class Aggregator(LocalFleet):
 
     def read_longest_turn_s(self) -> float:
         """The metrics of a large fleet take seconds, so do not call this while its processor time counts."""
-        text = urllib3.request("GET", f"{self.api.url}/metrics", timeout=WITHIN_S).data.decode()
+        text = AggregatorApi(self.api.url, self.state, WITHIN_S).metrics()
         return next(each.samples[0].value for each in text_string_to_metric_families(text) if each.name == _TURN)
 
     @contextmanager

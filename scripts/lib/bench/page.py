@@ -94,11 +94,12 @@ def main() -> None:
 
 
 @contextmanager
-def _browser(url: str) -> Iterator[Page]:
+def _browser(api: AggregatorApi) -> Iterator[Page]:
     with sync_playwright() as playwright:
         program = shutil.which("chromium") or shutil.which("chromium-headless-shell")
         browser = playwright.chromium.launch(executable_path=program, args=["--no-sandbox", "--disable-gpu"])
-        page = browser.new_page(viewport={"width": 1440, "height": 900}, base_url=url)
+        page = browser.new_page(viewport={"width": 1440, "height": 900}, base_url=api.url)
+        page.request.get(api.sign_in_link(), max_redirects=0)  # sets the cookie, and loads nothing of the page
         yield page
         browser.close()
 
@@ -120,7 +121,7 @@ def _watched(arguments: Namespace, folder: Path) -> Iterator[Figure]:
         with console.status("devices join"):
             fleet.populate(arguments.agents, reports=True)
         process = psutil.Process(fleet.aggregator.pid)
-        with _browser(fleet.api.url) as page:
+        with _browser(fleet.api) as page:
             shown_s = [_shown_s(page) for _ in range(OPENINGS)]
             wait(5 if arguments.quick else SETTLE_S, "waiting for the fleet to go idle")
             samples = [(time.monotonic(), cpu_s(process), process.memory_info().rss / 1e6)]
@@ -177,7 +178,7 @@ def _redraws(process: psutil.Process, api: AggregatorApi) -> Iterator[Figure]:
     _changes_s(process, api)  # the first ones take longer
     bare_s = _changes_s(process, api)
     for name, path in PAGES.items():
-        with _browser(api.url) as page:
+        with _browser(api) as page:
             _shown_s(page, path)
             page.wait_for_load_state("networkidle")
             time.sleep(CHANGE_EVERY_S)

@@ -9,7 +9,7 @@ from typing import Any
 import httpx
 import pytest
 from rich.console import Console
-from support.fleets.api_contexts import ADMIN, api_context_of, client_of, is_problem
+from support.fleets.api_contexts import ADMIN, TOKEN, api_context_of, client_of, is_problem
 from support.fleets.fleet import Fleet
 
 from aggregator.api.client import Client, ClientError, following
@@ -89,7 +89,7 @@ def test_rows_inserted_meanwhile_do_not_shift_the_pages(http: httpx.Client, flee
 
 
 def test_the_ledger_comes_in_pages_with_the_sums_of_all(http: httpx.Client) -> None:
-    client = Client(str(http.base_url))
+    client = Client(str(http.base_url), TOKEN)
     whole = client.get("/energy?limit=1000")
     assert len(whole["entries"]) == 35
     assert whole["total_mj"] == pytest.approx(sum(entry["energy_mj"] for entry in whole["entries"]), rel=1e-12)
@@ -98,7 +98,7 @@ def test_the_ledger_comes_in_pages_with_the_sums_of_all(http: httpx.Client) -> N
 
 
 def test_the_command_line_follows_every_page(http: httpx.Client) -> None:
-    client = Client(str(http.base_url))
+    client = Client(str(http.base_url), TOKEN)
     found = client.every("/rounds?limit=2")
     assert [row["number"] for row in found] == list(ROUNDS)
     console = Console(width=200, file=(shown := io.StringIO()))

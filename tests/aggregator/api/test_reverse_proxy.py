@@ -1,4 +1,4 @@
-"""Behind a real nginx, every request to the API counts as remote, whatever its Host header says."""
+"""Behind a real nginx, a visitor needs a token, whatever the proxy and the Host header say."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,8 +12,8 @@ from support.servers.nginx import AGGREGATOR, PREFIX, proxied
 from aggregator.api.users import WRONG_AT_MOST
 
 pytestmark = pytest.mark.processes
-BARE = f"location {PREFIX}/ {{ proxy_pass {AGGREGATOR}/; }}"
-"""Without header settings, nginx uses HTTP/1.0 and sends the aggregator's address as Host."""
+BARE = f"location {PREFIX}/ {{ proxy_pass {AGGREGATOR}/; proxy_http_version 1.1; }}"
+"""The defaults since nginx 1.29.7. Nothing tells such a request from that of a program on this machine."""
 SUMMARY = "/api/v1/summary"
 
 
@@ -23,8 +23,7 @@ def direct(fleet: Fleet) -> Iterator[str]:
         yield url
 
 
-def test_reading_is_open_on_this_machine_and_closed_through_a_proxy(direct: str, tmp_path: Path) -> None:
-    assert httpx.get(direct + SUMMARY, trust_env=False).status_code == 200
+def test_reading_through_a_proxy_needs_a_token(direct: str, tmp_path: Path) -> None:
     for name, location in {"documented": {}, "bare": {"location": BARE}}.items():
         (folder := tmp_path / name).mkdir()
         with proxied(direct, folder, **location) as url, httpx.Client(base_url=url + PREFIX, trust_env=False) as client:

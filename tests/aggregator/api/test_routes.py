@@ -146,7 +146,8 @@ def test_a_model_is_shown_with_its_checked_exports_and_they_are_blobs(client_of:
 
 def test_a_client_in_another_language_can_fetch_the_table_of_its_network(client_of: Opener, trained: Fleet) -> None:
     """BF-060, BF-068."""
-    client, network = client_of(trained, open_reads=False), trained.job.network
+    client, network = client_of(trained), trained.job.network
+    del client.headers["Authorization"]
     table = client.get(f"/api/v1/networks/{network.digest.hex()}").json()
     assert sha256("\n".join(table["layers"]).encode()).digest() == network.digest
     assert [name for name, _, _ in table["shared"] + table["profiles"]["W4A8"]] == [
@@ -207,7 +208,9 @@ def test_missing_things_give_404_and_invalid_requests_422(client_of: Opener, fle
 @pytest.fixture
 def blob(client_of: Opener, fleet: Fleet) -> tuple[httpx.Client, str, bytes]:
     data = bytes(range(251)) * (5 * MAX_PIECE_BYTES // 500)
-    return client_of(fleet, open_reads=False), f"/api/v1/blobs/{fleet.shared.blobs.put(data)}", data
+    client = client_of(fleet)
+    del client.headers["Authorization"]
+    return client, f"/api/v1/blobs/{fleet.shared.blobs.put(data)}", data
 
 
 def test_a_blob_has_its_digest_as_etag_and_is_not_sent_twice(blob: tuple[httpx.Client, str, bytes]) -> None:
@@ -244,7 +247,8 @@ def test_an_interrupted_download_resumes(blob: tuple[httpx.Client, str, bytes]) 
 
 
 def test_a_device_joins_with_a_token_and_learns_key_and_broker(client_of: Opener, fleet: Fleet) -> None:
-    client = client_of(fleet, open_reads=False)
+    client = client_of(fleet)
+    del client.headers["Authorization"]
     token = client.post("/api/v1/tokens", json={}, headers=ADMIN).json()["token"]
     answer = client.post("/api/v1/join", json={"device": "pi-9", "public_key": KEY, "token": token})
     assert answer.status_code == 201
@@ -300,30 +304,12 @@ WRITES = [
 @pytest.mark.scenario
 def test_nothing_is_changed_without_the_token(client_of: Opener, fleet: Fleet) -> None:
     client = client_of(fleet)
+    del client.headers["Authorization"]
     for header in ({}, {"Authorization": "Bearer wrong"}, {"Authorization": TOKEN}, {"Authorization": ""}):
         for method, path, body in WRITES:
             answer = client.request(method, f"/api/v1/{path}", json=body, headers=header)
             is_problem(answer, 401, "admin-token")
             assert answer.headers["www-authenticate"] == "Bearer"
-
-
-READS = ["status", "devices", "devices/pi-1", "rounds", "rounds/1", "updates", "updates/t", "models", "models/0"]
-
-
-@pytest.mark.scenario
-def test_reads_need_a_token_if_the_api_is_open_to_others(client_of: Opener, fleet: Fleet) -> None:
-    client = client_of(fleet, open_reads=False)
-    for path in READS:
-        is_problem(client.get(f"/api/v1/{path}"), 401, "admin-token")
-        assert client.get(f"/api/v1/{path}", headers=ADMIN).status_code in {200, 404}
-
-
-@pytest.mark.scenario
-def test_another_sites_name_for_this_machine_does_not_allow_reading(client_of: Opener, fleet: Fleet) -> None:
-    client = client_of(fleet)
-    is_problem(client.get("/api/v1/status", headers={"Host": "evil.example"}), 401, "admin-token")
-    for name in ("localhost:8700", "[::1]:8700", "127.0.0.1"):
-        assert client.get("/api/v1/status", headers={"Host": name}).status_code == 200
 
 
 # --- commands ---

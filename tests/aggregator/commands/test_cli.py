@@ -106,7 +106,6 @@ def state(fleet: Fleet, tmp_path: Path) -> Iterator[Path]:
         submit=run_at_once,
         connected=lambda: True,
         admin_token=admin_token(folder),
-        open_reads=False,
         broker_for=lambda host: f"mqtt://{host}:1883",
     )
     with served(api) as url:

@@ -112,6 +112,20 @@ def test_a_token_is_sent_only_to_its_own_aggregator(tmp_path: Path) -> None:
             assert token_of(find(other, state, {"BITFLEET_TOKEN": "mine"})) == "mine"
 
 
+def test_the_url_of_any_running_aggregator_of_this_user_needs_no_token(tmp_path: Path) -> None:
+    with aggregator(tmp_path / "a", "http://127.0.0.1:7"), aggregator(tmp_path / "b", "http://127.0.0.1:9"):
+        assert token_of(find("http://127.0.0.1:7", likely_state_dir(), {})) == "secret of a"
+        assert token_of(find("http://localhost:9/leaves/north", likely_state_dir(), {})) == "secret of b"
+
+
+def test_an_agents_join_token_in_the_environment_does_not_replace_the_local_token(tmp_path: Path) -> None:
+    environment = {"BITFLEET_TOKEN": "j" * 32}
+    with aggregator(tmp_path / "a", "http://127.0.0.1:9") as state:
+        for url in (None, "http://127.0.0.1:9"):
+            assert token_of(find(url, state, environment)) == "secret of a"
+        assert token_of(find("http://127.0.0.1:7", state, environment)) == "j" * 32
+
+
 def test_a_folder_that_never_ran_gives_its_token_to_nobody(tmp_path: Path) -> None:
     (tmp_path / "admin-token").write_text("secret")
     assert token_of(find(None, tmp_path, {})) == ""

@@ -274,7 +274,7 @@ def main() -> None:
         populate(fleet)
     feed = Feed(1)
     watch_changes(fleet.context.store, feed.tell)
-    api = api_context_of(fleet, feed=feed)
+    api = api_context_of(fleet, feed=feed, loopback_only=True)
     app = build_app(api)
     dashboard.install(app, api)
     with serve_http(app, "127.0.0.1", 0) as url:

@@ -1,7 +1,6 @@
 """The web page in a real browser, which can reach only this machine.
 
-All tests share one server. It requires no token at 127.0.0.1, but does at `CLOSED`, a name that the browser resolves to
-the same address. Its fleet has a job `main` with history, and a job `night` without devices.
+All tests share one server. Its fleet has a job `main` with history, and a job `night` without devices.
 """
 
 import re
@@ -32,7 +31,6 @@ from aggregator.security.keyring import Keyring
 pytestmark = pytest.mark.processes
 MAX_CLICKS = 4
 PHONE, DESKTOP = {"width": 390, "height": 844}, {"width": 1440, "height": 900}
-CLOSED = "fleet.test"
 ZONE = "Asia/Kolkata"
 LONGEST = "the-longest-name-that-a-device-can-have-has-sixty-four-characters"[:64]
 PAGES = {
@@ -61,7 +59,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    with chromium(f"--host-resolver-rules=MAP {CLOSED} 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1") as browser:
+    with chromium("--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1") as browser:
         yield browser
 
 
@@ -69,7 +67,7 @@ def browser() -> Iterator[Browser]:
 def profile(browser: Browser, fleet: Served) -> BrowserContext:
     """All tests share this profile. An idle window keeps its process alive, so that scripts are compiled only once."""
     profile = browser.new_context(viewport=DESKTOP, color_scheme="light", timezone_id=ZONE, reduced_motion="reduce")
-    profile.new_page().goto(f"{fleet.url}/api/v1/problems")
+    profile.new_page().goto(f"{fleet.url}/healthz")
     return profile
 
 
@@ -131,13 +129,14 @@ class Window:
 
 
 def _is_local(url: str) -> bool:
-    return url.startswith("data:") or urlsplit(url).hostname in {"127.0.0.1", CLOSED}
+    return url.startswith("data:") or urlsplit(url).hostname == "127.0.0.1"
 
 
 @pytest.fixture
 def window(profile: BrowserContext, fleet: Served) -> Iterator[Window]:
-    """A fresh, signed-out window. The test fails on any browser error, or any request to another host."""
+    """A fresh window of the administrator. The test fails on any browser error, or any request to another host."""
     profile.clear_cookies()
+    profile.request.post(f"{fleet.url}/login", form={"token": TOKEN}, max_redirects=0)
     window = Window(profile.new_page(), fleet.url)
     window.watch()
     yield window
@@ -174,10 +173,10 @@ def test_a_chart_does_not_widen_the_page_until_it_is_drawn_again(window: Window)
 
 
 def test_it_shows_what_the_api_says(window: Window, fleet: Served) -> None:
-    device = httpx.get(f"{fleet.url}/api/v1/devices/pi-kitchen-2", trust_env=False).json()
-    (model, *_) = httpx.get(f"{fleet.url}/api/v1/models", trust_env=False).json()
+    device = httpx.get(f"{fleet.url}/api/v1/devices/pi-kitchen-2", headers=ADMIN, trust_env=False).json()
+    (model, *_) = httpx.get(f"{fleet.url}/api/v1/models", headers=ADMIN, trust_env=False).json()
     exports = {export["precision"]: export for export in model["exports"]}
-    tasks = httpx.get(f"{fleet.url}/api/v1/rounds", trust_env=False).json()[-1]["tasks"]
+    tasks = httpx.get(f"{fleet.url}/api/v1/rounds", headers=ADMIN, trust_env=False).json()[-1]["tasks"]
     window.open("/")
     window.sees(f"and {tasks['offered'] + tasks['uploading'] - AWAITED} more")
     window.open("/devices/pi-kitchen-2")
@@ -199,7 +198,7 @@ def test_it_says_how_good_the_model_is(window: Window) -> None:
 
 
 def test_times_use_the_browsers_zone_and_keep_updating(window: Window, fleet: Served) -> None:
-    seen_at = httpx.get(f"{fleet.url}/api/v1/devices/pi-kitchen-6", trust_env=False).json()["seen_at"]
+    seen_at = httpx.get(f"{fleet.url}/api/v1/devices/pi-kitchen-6", headers=ADMIN, trust_env=False).json()["seen_at"]
     window.open("/devices/pi-kitchen-6")
     age = window.page.locator("time[data-shape=for]").first
     before = age.inner_text()
@@ -231,6 +230,7 @@ def test_a_list_is_filtered_and_sorted_by_its_address(window: Window) -> None:
 
 
 def test_it_works_under_a_path_of_a_reverse_proxy(window: Window, fleet: Served, tmp_path: Path) -> None:
+    window.page.context.clear_cookies()
     with proxied(fleet.url, tmp_path) as proxy:
         url = proxy + PREFIX
         window.page.goto(f"{url}/devices?status=offline")
@@ -252,6 +252,12 @@ def test_a_session_over_https_stays_there(fleet: Served, tmp_path: Path) -> None
 
 
 def test_changes_are_marked_in_the_accuracy_chart_and_listed_below(window: Window) -> None:
+    viewer = httpx.post(
+        f"{window.url}/api/v1/users", json={"name": "vera", "role": "viewer"}, headers=ADMIN, trust_env=False
+    )
+    window.open("/login")
+    window.sign_in(viewer.json()["token"])
+    window.sees("vera, viewer")
     page = window.page
     window.open("/models?changes=devices")
     row = page.get_by_role("row").filter(has_text="Quarantined pi-hall-2")
@@ -298,7 +304,10 @@ def test_several_devices_get_a_budget_after_a_preview_and_the_log_has_it(window:
     window.ask("Budget")
     page.keyboard.type("0")
     window.sees("No precision fits the budget of cam-gate-3, cam-gate-4")
-    assert httpx.get(f"{fleet.url}/api/v1/devices/cam-gate-4", trust_env=False).json()["limit_j_per_day"] == 268
+    assert (
+        httpx.get(f"{fleet.url}/api/v1/devices/cam-gate-4", headers=ADMIN, trust_env=False).json()["limit_j_per_day"]
+        == 268
+    )
     page.get_by_label("Battery or daily limit").fill("777")
     expect(window.dialog).to_contain_text("cam-gate-4: W4A8 → W8A8 (8-bit weights), accuracy 88.8% → 91.8%")
     page.keyboard.press("Enter")
@@ -431,21 +440,21 @@ def test_changes_to_a_device_appear_on_its_page(window: Window, fleet: Served) -
     window.ask("Remove")
     window.dialog.get_by_role("button", name="Remove").click()
     expect(page.get_by_role("button", name="Remove")).to_have_count(0)
-    assert httpx.get(f"{fleet.url}/api/v1/devices/pi-kitchen-3", trust_env=False).json()["revoked"]
+    assert httpx.get(f"{fleet.url}/api/v1/devices/pi-kitchen-3", headers=ADMIN, trust_env=False).json()["revoked"]
     window.open("/log")
     window.sees("quarantined pi-kitchen-3")
 
 
 def test_devices_join_with_what_the_page_shows(window: Window, fleet: Served) -> None:
     page = window.page
+    page.context.clear_cookies()
     window.open("/devices?job=night")
-    window.sees("No devices yet")
-    window.press("Add devices")
     window.sign_in("wrong")
     window.sees("Invalid token")
     window.trouble.clear()  # Chromium logs status 403 as an error
     window.sign_in()
     expect(page).to_have_url(f"{fleet.url}/devices?job=night")
+    window.sees("No devices yet")
     window.ask("Add devices")
     page.get_by_label("Number of devices").fill("2")
     page.get_by_label("Group").fill("cellar")
@@ -474,14 +483,14 @@ def test_users_can_be_added_and_removed(window: Window) -> None:
     window.sign_in(token)
     window.sees("Pause rounds: for operators")
     httpx.delete(f"{window.url}/api/v1/users/ada", headers=ADMIN, trust_env=False)
-    expect(page.get_by_role("link", name="Sign in")).to_be_visible()
+    expect(page.get_by_label("Token")).to_be_visible()
 
 
 # --- who may ---
 
 
-def test_under_another_host_name_nothing_is_shown_before_signing_in(window: Window, fleet: Served) -> None:
-    window.url = fleet.url.replace("127.0.0.1", CLOSED)
+def test_nothing_is_shown_before_signing_in(window: Window) -> None:
+    window.page.context.clear_cookies()
     window.open("/rounds?show=3")
     assert urlsplit(window.page.url).path == "/login"
     window.sign_in()
@@ -494,7 +503,7 @@ def test_under_another_host_name_nothing_is_shown_before_signing_in(window: Wind
 @pytest.fixture
 def client(fleet: Served) -> Iterator[httpx.Client]:
     """An HTTP client with a cookie jar, which has to sign in."""
-    with httpx.Client(base_url=fleet.url, headers={"Host": CLOSED}, trust_env=False) as client:
+    with httpx.Client(base_url=fleet.url, trust_env=False) as client:
         yield client
 
 
@@ -513,6 +522,7 @@ def test_no_page_can_be_shown_in_a_frame(client: httpx.Client) -> None:
 
 @pytest.mark.parametrize("job", ["☃", "a b", "nothing", "%0d%0aset-cookie:x"])
 def test_a_job_with_an_odd_name_is_not_found(client: httpx.Client, job: str) -> None:
+    sign_in(client, TOKEN)
     assert client.get(f"/job/{job}").status_code == 404
     assert client.get("/job/night").status_code == 303
 
@@ -575,7 +585,7 @@ def test_many_wrong_tokens_do_not_lock_out_a_good_one(client: httpx.Client) -> N
 def test_every_problem_is_on_the_overview_with_its_remedy(window: Window, fleet: Served) -> None:
     page = window.page
     fleet.tell("trouble")
-    problems = httpx.get(f"{fleet.url}/api/v1/problems", trust_env=False).json()["problems"]
+    problems = httpx.get(f"{fleet.url}/api/v1/problems", headers=ADMIN, trust_env=False).json()["problems"]
     others = {
         Kind.TOO_FEW,
         Kind.CERTIFICATE,

@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from sqlalchemy import update
-from support.fleets.api_contexts import api_context_of, client_of, run_command
+from support.fleets.api_contexts import NO_TOKEN, api_context_of, client_of, run_command
 from support.fleets.fleet import Fleet
 from support.fleets.solved_fleet import SOLVED, has, joined, layer, ready, right, round_of
 
@@ -103,7 +103,7 @@ def test_two_devices_that_begin_together_are_only_told_that_they_disagree(fleet)
 def test_the_owner_accepts_a_device_that_is_right(pair):
     with client_of(api_context_of(pair)) as http:
         assert "bitfleet model accept --device b" in run_command(http, "status")
-        assert http.post("/api/v1/labels/b/accept").status_code == 401
+        assert http.post("/api/v1/labels/b/accept", headers=NO_TOKEN).status_code == 401
         assert "learns from the labels of b" in run_command(http, "accept", "--device", "b")
     assert (pair.rows(Audit)[-1].action, pair.rows(Audit)[-1].object) == ("accept_labels", "b")
     pair.restart()

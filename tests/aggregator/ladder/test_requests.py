@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from support.fleets.api_contexts import ADMIN, api_context_of, client_of, is_problem, run_command
+from support.fleets.api_contexts import ADMIN, NO_TOKEN, api_context_of, client_of, is_problem, run_command
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
@@ -77,7 +77,7 @@ def test_the_command_requests_and_cancels_and_impossible_requests_are_rejected(o
         is_problem(http.put(path("fp32"), json={}, headers=ADMIN), 404, "export --precision fp32")
         is_problem(http.put(path("W4A4"), json={"train": True}, headers=ADMIN), 409, "training_share = 0")
         is_problem(http.put(path("W4A4"), json={"trained": True}, headers=ADMIN), 422, "trained")
-        assert http.put(path("W4A4"), json={}).status_code == 401
+        assert http.put(path("W4A4"), json={}, headers=NO_TOKEN).status_code == 401
         assert not ladder.activity("W4A4").requested
 
 

@@ -3,7 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from support.fleets.api_contexts import ADMIN, api_context_of, client_of, is_problem
+from support.fleets.api_contexts import ADMIN, NO_TOKEN, api_context_of, client_of, is_problem
 from support.fleets.fleet import TOPICS, Fleet, ScriptedDevice
 from support.servers.mqtt_client import eventually
 
@@ -50,7 +50,7 @@ def test_operators_fetch_the_log_from_the_device(fleet: Fleet) -> None:
         asking = threads.submit(http.get, "/api/v1/devices/a/log", headers=ADMIN)
         answer(a, "one", "two")
         assert asking.result().json() == {"device": "a", "lines": ["one", "two"]}
-        is_problem(http.get("/api/v1/devices/a/log"), 401, "expected header")
+        is_problem(http.get("/api/v1/devices/a/log", headers=NO_TOKEN), 401, "expected header")
         done = fleet.rows(Audit)[-1]
         assert (done.action, done.object, done.detail, done.outcome) == ("request_log", "a", {}, "done")
         a.say_state(Status.OFFLINE)

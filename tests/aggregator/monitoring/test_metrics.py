@@ -42,7 +42,7 @@ def samples(fleet: Fleet) -> list[Sample]:
     with fleet.context.store.transaction() as session:
         session.get_one(Export, (1, "W8A8")).accuracy = 0.9
     with served(api_context_of(fleet, registry=metrics.registry)) as url:
-        text = httpx.get(f"{url}/metrics", trust_env=False).text
+        text = httpx.get(f"{url}/metrics", headers=ADMIN, trust_env=False).text
     return [sample for family in parse(text) for sample in family.samples]
 
 
@@ -88,7 +88,7 @@ def test_no_label_grows_with_the_fleet(samples: list[Sample]) -> None:
 
 
 def test_metrics_need_a_token_if_reading_does(fleet: Fleet) -> None:
-    with served(api_context_of(fleet, open_reads=False)) as url:
+    with served(api_context_of(fleet)) as url:
         is_problem(httpx.get(f"{url}/metrics", trust_env=False), 401, "admin-token")
         accept = {"Accept": "application/openmetrics-text; version=1.0.0"}
         answer = httpx.get(f"{url}/metrics", headers=ADMIN | accept, trust_env=False)

@@ -55,7 +55,7 @@ def prometheus(open_fleet: Opener, tmp_path: Path) -> Iterator[httpx.Client]:
     fleet = open_fleet(jobs={"night": replace(JOB, groups=("cellar",))})
     trained(fleet)
     metrics = Metrics(fleet.shared, connected=lambda: True, waiting=lambda: 0, lag_s=lambda: 0.0)
-    app = build_app(api_context_of(fleet, registry=metrics.registry, open_reads=False))
+    app = build_app(api_context_of(fleet, registry=metrics.registry))
     keyring = Keyring(tmp_path / "tls", "test", (), time.time)
     with serve_http(app, HOST, 0, keyring) as url:
         settings = grafana.BOARD.with_name("prometheus.yml").read_text()

@@ -8,7 +8,7 @@ import httpx
 import pytest
 from fastapi.routing import APIRoute
 from support.fleets import api_contexts
-from support.fleets.api_contexts import ADMIN, BODIES, TOKEN, api_context_of, is_problem
+from support.fleets.api_contexts import ADMIN, BODIES, NO_TOKEN, TOKEN, api_context_of, is_problem
 from support.fleets.fleet import Fleet
 from support.inputs.bundles import small_bundle
 
@@ -60,15 +60,8 @@ def test_every_route_states_its_least_role() -> None:
     assert {route.name for route in ROUTES} == set(LEAST)
 
 
-def test_reads_are_open_on_this_machine_and_commands_are_not(client_of: Opener, fleet: Fleet) -> None:
-    client = client_of(fleet)
-    assert client.get("/api/v1/devices").status_code == 200
-    assert client.get("/api/v1/tokens").status_code == 401
-    is_problem(client.post("/api/v1/rounds/pause"), 401, "user add")
-
-
 def test_a_revoked_token_grants_nothing(client_of: Opener, fleet: Fleet) -> None:
-    client = client_of(fleet, open_reads=False)
+    client = client_of(fleet)
     answer = client.post("/api/v1/users", json={"name": "grace", "role": "viewer"}, headers=ADMIN)
     mine = {"Authorization": f"Bearer {answer.json()['token']}"}
     assert client.get("/api/v1/status", headers=mine).status_code == 200
@@ -111,7 +104,7 @@ def test_many_wrong_tokens_are_throttled_and_valid_ones_from_the_same_address_wo
     answer = client.post("/api/v1/rounds/pause", headers=wrong)
     is_problem(answer, 429, "too many wrong tokens")
     assert answer.headers["Retry-After"] == "60"
-    assert client.get("/api/v1/status").status_code == 200, "who shows none is not meant"
+    assert client.get("/api/v1/status", headers=NO_TOKEN).status_code == 401, "only wrong tokens are throttled"
     assert client.post("/api/v1/rounds/pause", headers=ADMIN).status_code == 204
     now[0] += 61.0
     assert client.post("/api/v1/rounds/pause", headers=wrong).status_code == 401

@@ -155,7 +155,7 @@ def events(lines: Iterator[str]) -> Iterator[dict[str, str]]:
 
 
 def stream(url: str, **headers: str) -> Any:
-    return httpx.stream("GET", f"{url}/api/v1/events", headers=headers, trust_env=False, timeout=WITHIN_S)
+    return httpx.stream("GET", f"{url}/api/v1/events", headers=ADMIN | headers, trust_env=False, timeout=WITHIN_S)
 
 
 def test_changes_are_server_sent_events_with_ids_to_resume_from(url: str, fleet: Fleet) -> None:
@@ -185,8 +185,8 @@ def test_a_listener_does_not_delay_shutdown(fleet: Fleet) -> None:
         assert list(lines)[-1] == "", "a whole event was the last"
 
 
-def test_events_need_a_token_if_reading_does(fleet: Fleet) -> None:
-    with serve_http(build_app(api_context_of(fleet, open_reads=False)), "127.0.0.1", 0) as url:
+def test_events_need_a_token(fleet: Fleet) -> None:
+    with serve_http(build_app(api_context_of(fleet)), "127.0.0.1", 0) as url:
         is_problem(httpx.get(f"{url}/api/v1/events", trust_env=False), 401, "admin-token")
         with stream(url, **ADMIN) as answer:
             assert answer.status_code == 200
@@ -199,7 +199,7 @@ def test_the_stream_ends_for_a_user_who_is_removed_and_continues_for_others(
     grace = {"Authorization": f"Bearer {users.add_user(fleet.shared, 'grace', 'viewer')}"}
     feed = Feed(3)
     watch_changes(fleet.context.store, feed.tell)
-    app = build_app(api_context_of(fleet, feed=feed, open_reads=False))
+    app = build_app(api_context_of(fleet, feed=feed))
     with serve_http(app, "127.0.0.1", 0) as url, stream(url, **ADMIN) as other, stream(url, **grace) as answer:
         heard, others = events(answer.iter_lines()), events(other.iter_lines())
         assert next(heard)["event"] == next(others)["event"] == "hello"

@@ -18,6 +18,8 @@ from aggregator.coordinator import Busy
 
 TOKEN = "the-admin-token"
 ADMIN = {"Authorization": f"Bearer {TOKEN}"}
+NO_TOKEN = {"Authorization": ""}
+"""Headers that replace a client's token for one request."""
 BODIES = {
     "create_token": {},
     "add_job": {"name": "main"},
@@ -56,7 +58,6 @@ def api_context_of(fleet: Fleet, **changes: Any) -> ApiContext:
         submit=run_at_once,
         connected=lambda: True,
         admin_token=TOKEN,
-        open_reads=True,
         broker_for=lambda host: f"mqtt://{host}:1883",
     )
     return replace(api, **changes)
@@ -74,8 +75,11 @@ def served(api: ApiContext) -> Iterator[str]:
 
 @contextmanager
 def client_of(api: ApiContext) -> Iterator[httpx.Client]:
-    """Serve the API, and connect a client to it."""
-    with served(api) as url, httpx.Client(base_url=url, trust_env=False, verify=WITHOUT_TLS, timeout=60.0) as client:
+    """Serve the API, and connect to it as the administrator."""
+    with (
+        served(api) as url,
+        httpx.Client(base_url=url, headers=ADMIN, trust_env=False, verify=WITHOUT_TLS, timeout=60.0) as client,
+    ):
         yield client
 
 
