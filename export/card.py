@@ -13,7 +13,6 @@ from math import nan
 
 from onnx import ModelProto
 
-from export._fine_tuning import describe_layers
 from export.card_facts import (
     FLEET_ACCURACY,
     FLEET_AGE,
@@ -30,6 +29,7 @@ from export.errors import ExportError
 from export.usage import instructions, listed, read_class_names
 from export.writer import parse
 from protocol.classifier import _site_file, confidence, turns
+from protocol.classifier.fine_tuning import describe_layers
 from protocol.cli.spelling import spell
 from protocol.cli.text import markdown
 from protocol.model._rung_names import with_pixels

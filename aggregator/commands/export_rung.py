@@ -24,7 +24,6 @@ from aggregator.storage import audit, state_dir
 from aggregator.storage.blobs import BlobReader
 from aggregator.storage.store import StoreReader
 from aggregator.storage.tables import MAIN, Model
-from export._fine_tuning import describe_layers
 from export.cache import Cache
 from export.card import card
 from export.card_facts import FLEET_ACCURACY, FLEET_VALIDATION, INDEX, accuracy_text
@@ -35,6 +34,7 @@ from export.files import keep_model, write_together
 from export.targets import form_for
 from export.usage import read_class_names
 from export.writer import parse, read_metadata
+from protocol.classifier.fine_tuning import describe_layers
 from protocol.cli.progress import ProgressLog
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import say, say_note

@@ -26,7 +26,6 @@ from aggregator.storage import columns
 from aggregator.storage.records import read_answers
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, DeviceSums, Model
-from export._fine_tuning import START_FINE_TUNED
 from protocol.classifier import _grouping
 from protocol.classifier._few_pictures import ADVICE, TOO_FEW
 from protocol.classifier._grouping import Grouping
@@ -34,6 +33,7 @@ from protocol.classifier._linear import REPORTED_UNKNOWN
 from protocol.classifier.accuracy import APPLIES_TO, CURE, NOT_KNOWN, Accuracy, ClassAccuracy
 from protocol.classifier.class_names import listed
 from protocol.classifier.confidence import UNKNOWN
+from protocol.classifier.fine_tuning import START_FINE_TUNED
 from protocol.wire.messages import HeldBack
 
 MOST_DEVICES: Final = 1000

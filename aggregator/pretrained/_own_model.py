@@ -7,13 +7,13 @@ from typing import Self
 
 from aggregator.errors import StartError
 from aggregator.pretrained._default_ladders import rungs_below
-from export._fine_tuning import START_FINE_TUNED, is_fine_tuned
 from export._read_back import EIGHT_BITS, ExportedModel, exported_facts, read_back
 from export.card_facts import PRETRAINED, PRETRAINED_LICENCE
 from export.errors import ExportError
 from export.usage import read_class_names
 from protocol import networks
 from protocol.classifier.class_names import class_list_error
+from protocol.classifier.fine_tuning import START_FINE_TUNED, is_fine_tuned
 from protocol.errors import ProtocolError
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Precision

@@ -51,7 +51,6 @@ from aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, 
 from aggregator.tasks import planning, was_put_off
 from aggregator.tasks.planning import Work, terms_of
 from aggregator.tasks.view import Due, FleetView, Part, Rejection, Step
-from export._fine_tuning import START_FINE_TUNED
 from export.errors import ExportError
 from protocol.classifier import confidence, feature_sums, held_out, model_labelled, ridge, turn_probe
 from protocol.classifier._conflicts import HoldOutCodes
@@ -60,6 +59,7 @@ from protocol.classifier._learned import LearnedFrom
 from protocol.classifier._start import StartClassifier
 from protocol.classifier.estimates import MOST_SITES, at_new_site
 from protocol.classifier.feature_sums import FeatureSums
+from protocol.classifier.fine_tuning import START_FINE_TUNED
 from protocol.cli.heap import release_memory
 from protocol.cli.text import plural
 from protocol.errors import Malformed
