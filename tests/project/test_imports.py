@@ -41,7 +41,8 @@ def test_imports_that_point_up_are_caught(tmp_path: Path) -> None:
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
     sources = [module for contract in contracts for module in contract.get("source_modules", ())]
     forbidden = [module for contract in contracts for module in contract.get("forbidden_modules", ()) if "." in module]
-    for module in (*sources, *forbidden):
+    protected = [module for contract in contracts for module in contract.get("protected_modules", ())]
+    for module in (*sources, *forbidden, *protected):
         folder = tmp_path.joinpath(*module.split("."))
         folder.mkdir(parents=True, exist_ok=True)
         for package in (folder, folder.parent):
