@@ -1,6 +1,7 @@
 """The aggregator's settings: read once, from defaults, a TOML file, the environment and the command line.
 
-Later sources win. A wrong value stops the program with the key, the value and what was expected.
+Later sources win, and `aggregator.starting` adds those of the last start.
+A wrong value stops the program with the key, the value and what was expected.
 
     fleet = "greenhouse"
     start = "weights.bf"                 # from bitfleet model adopt
@@ -45,6 +46,7 @@ from aggregator.storage.disk_space import KEEP_FREE_MB, Keep
 from aggregator.storage.state_dir import default_state_dir, reject_newer
 from aggregator.storage.tables import MAIN, SCHEMA
 from protocol import networks
+from protocol.cli.remembered import Values, flatten, nest
 from protocol.cli.spelling import spell
 from protocol.cli.text_files import NotText, toml_of
 from protocol.cli.urls import without_secrets
@@ -232,14 +234,23 @@ def load(
         ConfigError: a file cannot be read, a key is unknown or a value is wrong.
         StateDirError, StoreError: the state folder cannot be read.
     """
-    table = _read(path) if path else {}
-    job = table.pop("job", {})
+    return from_table(nest(flatten(read_file(path) if path else {}) | given_options(environment, overrides or {})))
+
+
+def given_options(environment: Mapping[str, str], overrides: Mapping[str, Any]) -> Values:
+    """Return the values of the variables and of the command line, which wins. Raises ConfigError."""
+    options = _given(overrides)
+    of_job = {f"job.{key}": value for key, value in _given(options.pop("job", {})).items()}
+    return _from_environment(environment) | options | of_job
+
+
+def from_table(table: Mapping[str, Any]) -> Config:
+    """Like `load`, for values that are arranged as in a settings file."""
+    values = dict(table)
+    job = values.pop("job", {})
     if not isinstance(job, dict):
         raise ConfigError(f"job = {without_secrets(job)}: expected a table, written as [job]")
-    beside = _tables(table.pop("jobs", {}), "jobs")
-    line = _given(overrides or {})
-    job |= _given(line.pop("job", {}))
-    values = table | _from_environment(environment) | line
+    beside = _tables(values.pop("jobs", {}), "jobs")
     _require_known(Config, values, "")
     config = Config(Job(EXAMPLE_NETWORK), **values)
     reject_newer(config.state_dir, SCHEMA)
@@ -263,9 +274,8 @@ def load(
     return replace(config, start=start, job=main, jobs=others)
 
 
-def load_notify(path: Path | None, environment: Mapping[str, str]) -> tuple[str, tuple[str, ...]]:
-    """Load only `fleet` and `notify`, without opening the state folder. Raises ConfigError."""
-    values = (_read(path) if path else {}) | _from_environment(environment)
+def load_notify(values: Mapping[str, Any]) -> tuple[str, tuple[str, ...]]:
+    """Return only `fleet` and `notify` of a table of settings, without opening the state folder. Raises ConfigError."""
     _require_known(Config, values, "")
     if isinstance(job := values.get("job"), dict) and "notify" in job:
         raise ConfigError("job.notify: expected notify above [job]")
@@ -275,9 +285,14 @@ def load_notify(path: Path | None, environment: Mapping[str, str]) -> tuple[str,
 
 def named_state_dir(path: Path | None, environment: Mapping[str, str]) -> Path | None:
     """Return the state folder that the file or the environment names, without opening it. Raises ConfigError."""
-    values = (_read(path) if path else {}) | _from_environment(environment)
+    values = (read_file(path) if path else {}) | _from_environment(environment)
+    return state_dir_in(values) if "state_dir" in values else None
+
+
+def state_dir_in(values: Mapping[str, Any]) -> Path:
+    """Return the state folder of these settings, without opening it. Raises ConfigError or StateDirError."""
     if "state_dir" not in values:
-        return None
+        return default_state_dir()
     return Config(Job(EXAMPLE_NETWORK), state_dir=values["state_dir"]).state_dir
 
 
@@ -417,9 +432,9 @@ def _given(options: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in options.items() if value is not None}
 
 
-def _read(path: Path) -> dict[str, Any]:
+def read_file(path: Path | str) -> dict[str, Any]:
     try:
-        return toml_of(path.read_bytes())
+        return toml_of(Path(path).read_bytes())
     except OSError as error:
         raise ConfigError(f"configuration file {path}: {error.strerror}") from error
     except NotText as error:

@@ -100,13 +100,18 @@ Listener = Callable[[str, int, RoundState], None]
 
 @contextmanager
 def open_service(  # noqa: PLR0915
-    config: Config, *, on_transition: Listener = ignore, card_maker: CardMaker | None = None
+    config: Config,
+    *,
+    on_transition: Listener = ignore,
+    on_assembled: Callable[[], object] = ignore,
+    card_maker: CardMaker | None = None,
 ) -> Iterator[Service]:
     """Start an aggregator. Leaving the block stops everything and notifies the devices.
 
     Args:
         config: what to serve.
         on_transition: called after each round transition.
+        on_assembled: called once the fleet exists in its locked folder, before any port is opened.
         card_maker: makes the files for a Raspberry Pi's card, which the web page then offers.
 
     Raises:
@@ -134,6 +139,7 @@ def open_service(  # noqa: PLR0915
         hold_outs.clear()  # frees the pictures once they are replaced
         store = fleet.store
         stack.callback(store.close)
+        on_assembled()
         key = secret_files.server_key(config.state_dir)
 
         http_port, broker_port = _free_ports(config, last)

@@ -6,14 +6,18 @@
 """
 
 import os
+from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from edge.config import Config, ConfigError, default_state_dir, parse_config, read_config
+from edge import starting
+from edge.config import Config, ConfigError, default_state_dir, given_options, parse_config, read_toml
 from edge.storage import _public
 from edge.storage._permissions import Access, access_to
 from edge.storage.files import INSTALLED_STATE, MEMBERSHIP_FILE
+from protocol.cli.remembered import Given, flatten
 
 CONFIG_VARIABLE: Final = "BITFLEET_EDGE_CONFIG"
 STATE_VARIABLE: Final = "BITFLEET_EDGE_STATE"
@@ -38,10 +42,17 @@ def is_named_by_environment() -> bool:
 
 
 def find_settings(config: Path | None = None, state: Path | None = None, **options: Any) -> Config:
-    """Return that agent's settings, overridden by the options that are not None. Raises ConfigError.
+    """Return that agent's settings, overridden by the options that are not None. Raises ConfigError or SettingsError.
 
-    Users who cannot read its settings file get what the agent has published. `require_access` tells what they may do.
+    Only the agent's own user gets the settings that it remembers, because these can name programs. Users who cannot
+    read its settings file get what the agent has published. `require_access` tells what they may do.
     """
+    state_dir, given = find_agent(config, state, options)
+    return starting.prepare(state_dir, replace(given, defaults=not _is_own(state_dir))).settings
+
+
+def find_agent(config: Path | None, state: Path | None, options: Mapping[str, Any]) -> tuple[Path, Given]:
+    """Return that agent's state folder, and the settings that were given for it. Raises ConfigError."""
     if config is None and state is None:
         config = _from_environment(CONFIG_VARIABLE)
         state = _from_environment(STATE_VARIABLE)
@@ -50,10 +61,19 @@ def find_settings(config: Path | None = None, state: Path | None = None, **optio
     if config == installed_settings() and has_installed_agent() and not os.access(config, os.R_OK):
         config = None
         state = state or installed_state()
-    given = {key: value for key, value in options.items() if value is not None}
+    given = given_options(options)
     if config is None and state is not None and access_to(state) is Access.USER:
         given = _published_settings(state) | given
-    return read_config(config, given | {"state_dir": state})
+    from_file = flatten(read_toml(config)) if config else {}
+    named = state or from_file.get("state_dir")
+    state_dir = parse_config({} if named is None else {"state_dir": named}).state_dir
+    return state_dir, Given(file=config, from_file=from_file, options=given)
+
+
+def _is_own(folder: Path) -> bool:
+    with suppress(OSError):
+        return folder.stat().st_uid == os.geteuid()
+    return False
 
 
 def _from_environment(variable: str) -> Path | None:

@@ -33,15 +33,15 @@ def _run_command(arguments: list[str]) -> None:
     """Run a command. The service avoids importing typer, which would use 6 MB for as long as it runs."""
     match arguments:
         case ["run", "--config", file] if VARIABLES.isdisjoint(os.environ):
-            from edge.commands.settings import settings_of
+            from edge.commands.settings import start_of
             from edge.daemon.service import serve
 
-            serve(settings_of(Path(file)))
+            serve(start_of(Path(file), None, {}))
         case ["run", "--config", file, "--once"] if VARIABLES.isdisjoint(os.environ):
-            from edge.commands.settings import settings_of
+            from edge.commands.settings import start_of
             from edge.commands.wake import wake
 
-            wake(settings_of(Path(file)))
+            wake(start_of(Path(file), None, {}))
         case ["infer", *options]:
             with importing():
                 from edge.commands.infer import infer

@@ -143,9 +143,18 @@ def read_config(path: Path | None = None, overrides: Mapping[str, Any] | None = 
     Raises ConfigError for an invalid file, key or value, and if a newer version wrote the state folder.
     """
     values = read_toml(path) if path is not None else {}
-    if (overrides or {}).get("budget") is not None:
-        values.pop("budget_j_per_day", None)
-    config = parse_config(values | {key: value for key, value in (overrides or {}).items() if value is not None})
+    return usable_config(values | given_options(overrides or {}))
+
+
+def given_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Drop the options that were not given. In the result, None removes a value of the settings file."""
+    given = {key: value for key, value in options.items() if value is not None}
+    return {"budget_j_per_day": None} | given if "budget" in given else given
+
+
+def usable_config(values: Mapping[str, Any]) -> Config:
+    """Like `parse_config`, but also check that this machine and this version can follow the settings."""
+    config = parse_config({key: value for key, value in values.items() if value is not None})
     if config.trainer_memory_bytes and sys.platform == "darwin":
         raise ConfigError("trainer_memory_bytes: expected 0 on macOS, which cannot limit the memory of a process")
     if (found := state_format(config.state_dir)) > FORMAT:
@@ -186,10 +195,10 @@ def default_device(hostname: str | None = None) -> str:
         return "device"
 
 
-def read_toml(path: Path) -> dict[str, Any]:
+def read_toml(path: Path | str) -> dict[str, Any]:
     """Read a settings file without validating it. Raises ConfigError if it is unreadable or not TOML."""
     try:
-        return toml_of(path.read_bytes())
+        return toml_of(Path(path).read_bytes())
     except OSError as error:
         raise ConfigError(f"config file {path}: {error.strerror}") from error
     except NotText as error:

@@ -91,10 +91,11 @@ def plan(
 
 
 def _settings(file: Path | None, state: Path | None, name: str, architecture: str | None) -> "Job":
-    from aggregator.config import load
+    from aggregator import config as settings
+    from aggregator import starting
     from aggregator.storage.tables import MAIN
 
-    config = load(file, environment=os.environ, overrides={"state_dir": state})
+    config = settings.from_table(starting.recall_table(file, os.environ, state))
     jobs = {MAIN: config.job} | {other: each.job for other, each in config.jobs.items()}
     if name not in jobs:
         raise typer.BadParameter(f"{name!r}: expected {', '.join(jobs)}, or a --config that has it", param_hint="--job")

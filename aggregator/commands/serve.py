@@ -5,8 +5,8 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Collection, Mapping
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
@@ -16,6 +16,7 @@ import typer
 from aggregator.settings.presets import PRESETS
 from export.version import installed_version
 from protocol.cli.entry import importing
+from protocol.cli.remembered_options import DefaultsOption, UnsetOption
 from protocol.cli.spelling import NETWORKS, spell
 from protocol.cli.terminal import say
 
@@ -208,12 +209,15 @@ class JobOptions:
 def serve(
     *,
     config: ConfigOption = None,
+    unset: UnsetOption = None,
+    defaults: DefaultsOption = False,
     service: ServiceOptions,
     job: JobOptions,
 ) -> None:
     """Run the aggregator until it is stopped.
 
-    Options override environment variables (BITFLEET_…), which override the settings file.
+    Options override environment variables (BITFLEET_…), which override the settings file. The fleet remembers all
+    of them for the next start, except --lan, --host, --broker-host and --tls off.
 
     [bold]bitfleet serve[/bold]
 
@@ -221,7 +225,7 @@ def serve(
 
     [bold]bitfleet serve --config fleet.toml --lan[/bold]
     """
-    run(config, overrides_of(service, job), _with_hint)
+    run(config, overrides_of(service, job), unset=unset or (), defaults=defaults)
 
 
 def overrides_of(service: ServiceOptions, job: JobOptions) -> dict[str, Any]:
@@ -231,7 +235,7 @@ def overrides_of(service: ServiceOptions, job: JobOptions) -> dict[str, Any]:
     return hosts | given | {"job": vars(job) | {"precisions": precisions}}
 
 
-def _with_hint(_: "Service") -> AbstractContextManager[object]:
+def _with_hint(_service: "Service", _data: Path | None) -> AbstractContextManager[object]:
     """This command often writes to a log, so it prints no secrets."""
     logging.getLogger("bitfleet.aggregator").info(FIRST_STEPS)
     return nullcontext()
@@ -240,27 +244,33 @@ def _with_hint(_: "Service") -> AbstractContextManager[object]:
 def run(
     file: Path | None,
     overrides: Mapping[str, Any],
-    alongside: Callable[["Service"], AbstractContextManager[object]] = nullcontext,
+    alongside: Callable[["Service", Path | None], AbstractContextManager[object]] = _with_hint,
     card_maker: "CardMaker | None" = None,
+    *,
+    unset: Collection[str] = (),
+    defaults: bool = False,
 ) -> None:
     """Serve until SIGTERM or SIGINT.
 
     Args:
         file: settings in TOML, or None.
         overrides: command-line options, which take precedence over the environment and the file.
-        alongside: entered once the service is up, and left before it stops.
+        alongside: entered once the service is up, and left before it stops. It also gets the folder of `--data`.
         card_maker: makes the files for a Raspberry Pi's card, which the web page then offers.
+        unset: the remembered settings that return to their defaults.
+        defaults: whether all of them do.
 
     Raises:
         AggregatorError: a setting is invalid, or something that the service needs is unavailable.
     """
     with importing():
-        from aggregator.config import load
+        from aggregator import starting
         from aggregator.monitoring import logs
         from aggregator.mqtt.broker import check_folder
         from aggregator.storage.state_dir import note_version, noted
 
-    settings = load(file, environment=os.environ, overrides=overrides)
+    start = starting.prepare(file, os.environ, overrides, unset=unset, defaults=defaults)
+    settings = start.config
     check_folder(settings.broker, settings.state_dir)
     with importing():
         from aggregator.models import release
@@ -276,7 +286,11 @@ def run(
     # handler could be swallowed by a finalizer. Only Linux ends the broker child along with it.
     end = os._exit if sys.platform == "linux" else sys.exit
     signal.signal(signal.SIGTERM, lambda *_: end(128 + signal.SIGTERM))
-    with open_service(settings, card_maker=card_maker) as service, noted(settings.state_dir), alongside(service):
+    with ExitStack() as stack:
+        service = stack.enter_context(open_service(settings, card_maker=card_maker, on_assembled=start.remember_first))
+        start.remember()
+        stack.enter_context(noted(settings.state_dir))
+        stack.enter_context(alongside(service, start.data))
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, lambda *_: service.stop())
         log = logging.getLogger("bitfleet.aggregator")
@@ -294,15 +308,19 @@ def run(
 
 def notify_test(
     config: Annotated[Path | None, typer.Option(help="The aggregator's settings file.")] = None,
+    state: Annotated[
+        Path | None, typer.Option(help="The state folder of the fleet, which remembers its settings.")
+    ] = None,
 ) -> None:
     """Send a test message to every URL in the setting notify, or in BITFLEET_NOTIFY. Exit code 1 if one fails.
 
     [bold]bitfleet service notify-test --config fleet.toml[/bold]
     """
+    from aggregator import starting
     from aggregator.config import load_notify
     from aggregator.monitoring.recipients import Notification, NotificationError, recipients_of
 
-    fleet, urls = load_notify(config, os.environ)
+    fleet, urls = load_notify(starting.recall_table(config, os.environ, state))
     if not urls:
         raise NotificationError('no recipients: give --config a file with notify = ["URL"], or set BITFLEET_NOTIFY')
     message = Notification("test", fleet, f"Fleet {fleet}: test", "Notifications work.", time.time())

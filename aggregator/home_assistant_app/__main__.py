@@ -43,7 +43,8 @@ def main() -> None:
     settings = {"state_dir": STATE, "http_port": HTTP_PORT, "broker_port": BROKER_PORT, "page": False}
     if (port := supervisor.published_port(BROKER_PORT)) != BROKER_PORT:
         settings["advertise_broker"] = f"mqtts://{EVERY_ADDRESS}:{port}"
-    serve.run(SETTINGS if SETTINGS.exists() else None, settings, partial(_inside_home_assistant, supervisor, options))
+    alongside = partial(_inside_home_assistant, supervisor, options)
+    serve.run(SETTINGS if SETTINGS.exists() else None, settings, alongside, defaults=True)  # each start gives them all
 
 
 def _become_user() -> None:
@@ -58,7 +59,9 @@ def _become_user() -> None:
 
 
 @contextmanager
-def _inside_home_assistant(supervisor: Supervisor, options: Options, service: Service) -> Iterator[None]:
+def _inside_home_assistant(
+    supervisor: Supervisor, options: Options, service: Service, _data: Path | None
+) -> Iterator[None]:
     """Serve the page to the supervisor, which speaks no TLS, and publish the entities."""
     app = build_app(service.api)
     add_page(app, service.api, STATE)

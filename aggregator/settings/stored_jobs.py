@@ -1,7 +1,8 @@
 """Read the jobs that already exist in a state folder when the aggregator starts."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -20,6 +21,8 @@ _NEWEST: Final = (
     " WHERE version = (SELECT max(version) FROM models AS other WHERE other.job = one.job{main})"
 )
 _IS_MAIN: Final = " AND other.rung = '' AND other.released"
+_STAFFED: Final = text("SELECT DISTINCT job FROM devices")
+_APPROVAL: Final = text("SELECT 1 FROM audit WHERE action = 'approve' UNION ALL SELECT 1 FROM applicants LIMIT 1")
 _FACT: Final = text("SELECT value FROM facts WHERE name = :name")
 
 
@@ -30,9 +33,8 @@ class StoredJob:
     Attributes:
         version, digest: identify the newest model.
         defaults: the job's initial defaults (`settings.defaults`); empty for jobs that predate them.
-        last_architecture: that of the last start, for when the model cannot be read.
+        last_settings: those of the last start, as text.
         groups: those of a job that an operator has added (`aggregator.api.added_jobs`); otherwise empty.
-        last_precisions: those of the last start.
         move: the network that it is moving to, if any.
     """
 
@@ -40,10 +42,19 @@ class StoredJob:
     digest: str
     blobs: BlobReader
     defaults: Mapping[str, Any] = field(default_factory=dict)
-    last_architecture: str = ""
+    last_settings: Mapping[str, str] = field(default_factory=dict)
     groups: tuple[str, ...] = ()
-    last_precisions: tuple[str, ...] = ()
     move: entries.NextNetwork | None = None
+    has_devices: bool = False
+
+    @property
+    def last_architecture(self) -> str:
+        """That of the last start, for when the model cannot be read."""
+        return self.last_settings.get("architecture", "")
+
+    @property
+    def last_precisions(self) -> tuple[str, ...]:
+        return precisions_in(self.last_settings)
 
     @property
     def architecture(self) -> str:
@@ -69,19 +80,35 @@ def stored_jobs(folder: Path, database: str = "") -> dict[str, StoredJob]:
         StateDirError: the directory cannot be read, or uses a different database from the given one.
         StoreError: the database cannot be read.
     """
+    with _connected(folder, database) as connection:
+        return {} if connection is None else _read(connection, BlobReader(folder / state_dir.BLOBS))
+
+
+def has_needed_approval(folder: Path, database: str = "") -> bool:
+    """Whether any device has waited for an operator's approval. Raises like `stored_jobs`."""
+    with _connected(folder, database) as connection:
+        if connection is None or not {"audit", "applicants"} <= set(inspect(connection).get_table_names()):
+            return False
+        return connection.scalar(_APPROVAL) is not None
+
+
+@contextmanager
+def _connected(folder: Path, database: str) -> Iterator[Connection | None]:
     try:
         where = state_dir.database_of(folder, database)
-        if isinstance(where, Path) and not where.is_file():
-            return {}
+        is_new = isinstance(where, Path) and not where.is_file()
     except OSError as error:
         raise state_dir.unusable(folder, error) from error
+    if is_new:
+        yield None
+        return
     try:
         opened = open_database(where, writes=False)
     except DatabaseError as error:
         raise StoreError(f"database: {error.orig}") from error
     try:
         with opened.engine.connect() as connection:
-            return _read(connection, BlobReader(folder / state_dir.BLOBS))
+            yield connection
     except DatabaseError as error:
         raise StoreError(f"database {opened}: {error.orig}{opened.advice}") from error
     finally:
@@ -92,16 +119,18 @@ def _read(connection: Connection, blobs: BlobReader) -> dict[str, StoredJob]:
     if not inspect(connection).has_table("models"):
         return {}
     has_rungs = any(column["name"] == "rung" for column in inspect(connection).get_columns("models"))
+    has_jobs = any(column["name"] == "job" for column in inspect(connection).get_columns("devices"))
+    staffed = set(connection.scalars(_STAFFED)) if has_jobs else set()
     return {
         job: StoredJob(
             version,
             digest,
             blobs,
             _fact(connection, entries.DEFAULTS, job),
-            _fact(connection, entries.LAST_SETTINGS, job).get("architecture", ""),
+            _fact(connection, entries.LAST_SETTINGS, job),
             tuple(_fact(connection, entries.ADDED_GROUPS, job)),
-            precisions_in(_fact(connection, entries.LAST_SETTINGS, job)),
             _fact(connection, entries.NEXT_NETWORK, job) or None,
+            job in staffed,
         )
         for job, version, digest in connection.execute(text(_NEWEST.format(main=_IS_MAIN if has_rungs else "")))
     }

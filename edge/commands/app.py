@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.progress import track
 from rich.text import Text
 
-from edge._finding import find_settings, has_installed_agent, installed_state
+from edge._finding import find_agent, find_settings, has_installed_agent, installed_state
 from edge.commands._findings import Finding, Verdict
 from edge.commands.camera import camera, open_page
 from edge.commands.codecs import SHOWN, last_update
@@ -32,9 +32,9 @@ from edge.commands.options import (
     Token,
     Version,
 )
-from edge.commands.settings import as_agent, own_unless_named, settings_of
+from edge.commands.settings import own_unless_named, settings_of, start_of
 from edge.commands.wake import check_sleep, wake, warn_of_budget
-from edge.config import Config
+from edge.config import Config, ConfigError
 from edge.daemon import service
 from edge.data import DataError
 from edge.data.class_folders import split_column
@@ -51,6 +51,7 @@ from edge.storage.files import MEMBERSHIP_FILE, MODELS_FOLDER, WORK_FOLDER, act_
 from protocol._plugins import Kind, codec_stages
 from protocol.cli._earlier import is_export
 from protocol.cli._entry_points import load_installed
+from protocol.cli.remembered_options import DefaultsOption, UnsetOption
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import Cell, Table, console, say, say_note, shown
 from protocol.model._rung_names import with_pixels
@@ -131,7 +132,7 @@ def key(config: ConfigFile = None, state: StateDir = None, device: DeviceName = 
     Example:
         ssh pi-hall sudo bitfleet agent key
     """
-    settings = settings_of(config, state, device)
+    settings = settings_of(config, state, device=device)
     settings.state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     member = load_membership(settings.state_dir)
     print(Identity(member.device if member else settings.device, device_key(settings.state_dir).public.raw))
@@ -188,8 +189,12 @@ def run(
         typer.Option("--once", help="Synchronize with the fleet if that is due, announce the next time, and exit."),
     ] = False,
     sleep: Sleep = None,
+    unset: UnsetOption = None,
+    defaults: DefaultsOption = False,
 ) -> None:
     """Join the fleet if needed, then train and infer until stopped.
+
+    The agent remembers its options and its settings file for the next start.
 
     Examples:
         bitfleet run --aggregator http://10.0.0.2:8700 --token TOKEN --data ~/pictures
@@ -198,7 +203,12 @@ def run(
 
         bitfleet run --config edge.toml --budget "88Wh for 30 days" --once --sleep 600
     """
-    limits = {
+    options = {
+        "device": device,
+        "aggregator": aggregator,
+        "data": data,
+        "meter": meter,
+        "sleep_s": sleep,
         "budget": budget,
         "inferences_per_day": inferences,
         "training_budget_j_per_day": training_budget,
@@ -207,15 +217,16 @@ def run(
     check_sleep(sleep, once=once)
     if token:
         state = own_unless_named(config, state)
-    settings = settings_of(config, state, device, aggregator, data=data, meter=meter, sleep_s=sleep, **limits)
+    start = start_of(config, state, options, unset=unset or (), defaults=defaults)
+    settings = start.settings
     # On the first start this is probably a typo. Later it may be a share that is not mounted yet.
     if data is not None and not (settings.state_dir / MEMBERSHIP_FILE).exists() and not split_column(data)[0].exists():
         raise DataError(f"--data {data}: no such file or folder")
     warn_of_budget(settings, once=once)
     if once:
-        wake(settings, token)
+        wake(start, token)
     else:
-        service.serve(settings, token)
+        service.serve(start, token)
 
 
 @app.command(rich_help_panel=FLEET)
@@ -244,7 +255,8 @@ def join(
     if is_foreign and aggregator and not (config or state):
         say_note("this joins an agent of your own; for the installed one, use sudo")
         state = own_unless_named(config, state)
-    membership = service.join(settings_of(config, state, device, aggregator), token, timeout)
+    start = start_of(config, state, {"device": device, "aggregator": aggregator})
+    membership = service.join(start, token, timeout)
     if membership is not None:
         say(f"device {membership.device} is a member of fleet {membership.fleet}")
 
@@ -275,6 +287,27 @@ def leave(
         f"device {left.device} has left fleet {left.fleet}; its aggregator lists it as offline until an operator"
         f" runs: {spell('revoke', left.device)}"
     )
+
+
+@app.command(rich_help_panel=FLEET)
+def withdraw(config: ConfigFile = None, state: StateDir = None) -> None:
+    """Withdraw this device's pictures from the fleet, and from then on only run its model. No file is deleted.
+
+    Stop the agent first. When you start it again, the fleet treats the pictures as deleted.
+
+    Example:
+        sudo bitfleet agent withdraw
+    """
+    _, given = find_agent(config, state, {})
+    if "data" in given.from_file:
+        raise ConfigError(f"{given.file} would name the pictures again at the next start: remove data from it first")
+    start = start_of(config, state, {}, unset=["data"])
+    if start.settings.data is not None:
+        raise ConfigError(f"the camera keeps its pictures in {start.settings.data}: delete them on its page")
+    if not (start.settings.state_dir / MEMBERSHIP_FILE).exists():
+        raise ConfigError("this device is not a member of a fleet")
+    service.withdraw_pictures(start)
+    say("the pictures are withdrawn; the fleet learns of that when the agent next starts")
 
 
 @app.command(rich_help_panel=FLEET)
@@ -380,11 +413,12 @@ def doctor(
     """
     if report is not None and data is not None:
         raise typer.BadParameter("--report uses only synthetic pictures", param_hint="--data")
-    settings = find_settings(config, state, device=device, aggregator=aggregator, data=data, meter=meter)
+    options = {"device": device, "aggregator": aggregator, "data": data, "meter": meter}
+    settings = find_settings(config, state, **options)
     if report is not None:
         findings = _check_board(settings, report)
     elif access_to(settings.state_dir) is Access.FULL:
-        findings = examine(as_agent(settings))
+        findings = examine(settings_of(config, state, **options))
     else:
         findings = examine(settings)
     if as_json:

@@ -4,6 +4,7 @@ import os
 import sys
 from contextlib import suppress
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -14,15 +15,17 @@ from edge.camera.launch import replace_process
 from edge.camera.page.address import address_of, host_name, make_certificate
 from edge.camera.page.keys import Keys
 from edge.commands.options import BudgetOption, ConfigFile, DeviceName, Sleep, StateDir
-from edge.commands.settings import own_unless_named, settings_of
+from edge.commands.settings import own_unless_named, settings_of, start_of
 from edge.commands.wake import check_sleep, end_wake, synchronize, warn_of_budget
 from edge.config import Config, ConfigError
 from edge.joining.membership import load_membership
 from edge.power.battery import Battery
 from edge.power.policy import LONGEST_SLEEP_S
 from edge.settings.camera import CameraConfig
-from edge.storage.files import CAMERA_FOLDER, CAMERA_PICTURES, AlreadyRunning
+from edge.starting import AgentStart
+from edge.storage.files import CAMERA_FOLDER, CAMERA_PICTURES, AlreadyRunning, exclusive_lock
 from protocol.cli.entry import importing
+from protocol.cli.remembered_options import DefaultsOption, UnsetOption
 from protocol.cli.spelling import NETWORKS, spell
 from protocol.cli.terminal import say
 from protocol.cli.urls import is_loopback
@@ -63,11 +66,15 @@ def camera(
             show_default="the last one used, or resnet18",
         ),
     ] = None,
+    unset: UnsetOption = None,
+    defaults: DefaultsOption = False,
 ) -> None:
     """Watch cameras: keep pictures worth labelling, serve the page for labelling them, and publish what they see.
 
     Prints a line whenever a prediction changes. Without a fleet, it downloads the pretrained network once. Next to
     'bitfleet run', it uses the fleet's network and shares what the labels teach. The fleet never gets pictures.
+
+    It remembers its cameras, options and settings file for the next start, except --host and --model.
 
     Examples:
         bitfleet camera
@@ -77,13 +84,20 @@ def camera(
         bitfleet camera --config /etc/bitfleet/edge.toml
     """
     check_sleep(sleep, once=once)
-    settings = settings_of(config, own_unless_named(config, state), device, sleep_s=sleep, data=data, budget=budget)
-    first = next(iter(source or ()), None)
-    others = (source or [])[1:]
-    more = {f"camera {number}": {"source": each} for number, each in enumerate(others, 2)}
-    given = {"source": first, "command": first and (), "more": more or None, "page_host": host, "page_port": port}
-    options = {key: value for key, value in (given | {"network": network}).items() if value is not None}
-    chosen = CameraConfig.parse(asdict(settings.camera or CameraConfig()) | options)
+    options = {
+        "device": device,
+        "sleep_s": sleep,
+        "data": data,
+        "budget": budget,
+        "camera.page_host": host,
+        "camera.page_port": port,
+        "camera.network": network,
+        **_source_options(source or []),
+    }
+    state = own_unless_named(config, state)
+    start = start_of(config, state, options, unset=unset or (), defaults=defaults, folder=CAMERA_FOLDER)
+    settings = start.settings
+    chosen = settings.camera or CameraConfig()
     if network and model:
         raise ConfigError("--network and --model both choose the model: give only one of them")
     if network and (settings.aggregator or load_membership(settings.state_dir)):
@@ -105,6 +119,8 @@ def camera(
         remedy = f"use '{spell('budget')} {member.device}' on the aggregator"
         raise ConfigError(f"--budget: this camera is in a fleet; {remedy}")
     warn_of_budget(settings, once=once)
+    if not _is_running(folder):  # otherwise this start fails
+        start.remember(partial(say, stderr=True), partial(say, label="warning", stderr=True))
     is_known = place is not None and place[1].device == settings.device  # to Home Assistant, from before it joined
     arguments = {
         "state_dir": settings.state_dir,
@@ -126,6 +142,23 @@ def camera(
         replace_process(arguments)
 
 
+def _is_running(folder: Path) -> bool:
+    if not (folder / "lock").exists():
+        return False
+    with suppress(AlreadyRunning), exclusive_lock(folder / "lock"):
+        return False
+    return True
+
+
+def _source_options(sources: list[str]) -> dict[str, Any]:
+    """A folder's path is made absolute, so that it can be remembered."""
+    if not sources:
+        return {}
+    first, *others = (str(Path(each).absolute()) if each and os.path.isdir(each) else each for each in sources)  # noqa: PTH112 (a URL may be too long for Path)
+    more = {f"camera {number}": {"source": each} for number, each in enumerate(others, 2)}
+    return {"camera.source": first, "camera.command": (), "camera.more": more or None}
+
+
 def _wake(settings: Config, arguments: dict[str, Any], *, has_fleet: bool) -> None:
     """Answer, then synchronize. A camera that may not change the agent's state leaves that to the agent's service."""
     with importing():
@@ -136,7 +169,7 @@ def _wake(settings: Config, arguments: dict[str, Any], *, has_fleet: bool) -> No
         has_seen = start(arguments | {"sleep_s": battery.next_sleep_s or max(settings.sync_s, LONGEST_SLEEP_S)})
     if has_fleet and os.access(settings.state_dir, os.W_OK):
         with suppress(AlreadyRunning):  # that agent synchronizes
-            synchronize(replace(settings, data=arguments["data"]), battery)
+            synchronize(AgentStart(replace(settings, data=arguments["data"])), battery)
     end_wake(battery)
     if not has_seen:
         raise typer.Exit(1)

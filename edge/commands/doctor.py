@@ -205,10 +205,9 @@ def check_key(config: Config) -> Finding:
 
 
 def _without_data(config: Config) -> Finding:
-    """The agent may have been given its pictures on the command line."""
     if samples := read_record(config.state_dir / JOURNAL_FILE).samples:
         detail = f"not checked: the agent last had {plural(samples, 'picture')}, but the settings name no folder"
-        return warning(detail, "give doctor the same --data as the agent")
+        return warning(detail, "give the agent its --data again")
     return warning("none set: this device only runs inference", "set data to train as well")
 
 

@@ -1,43 +1,56 @@
 """The settings that a command works with: the file, the options, and what the state folder adds."""
 
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
-from edge._finding import find_settings, installed_state
+from edge import starting
+from edge._finding import find_agent, installed_state
 from edge.config import Config, default_state_dir
+from edge.starting import AgentStart
 from edge.storage._permissions import Access, keep_new_files_private, require_access
 from edge.storage.files import CAMERA_PICTURES, JOURNAL_FILE, act_as_owner
 from edge.storage.journal import read_record
 
 
-def settings_of(
-    config: Path | None,
-    state: Path | None = None,
-    device: str | None = None,
-    aggregator: str | None = None,
-    **others: float | str | Path | None,
-) -> Config:
-    """Find the settings, apply the options and switch to the state folder's owner. Raises ConfigError or NoAccess.
+def settings_of(config: Path | None, state: Path | None = None, **options: float | str | Path | None) -> Config:
+    """Like `start_of`, for a command that does not change what the agent remembers."""
+    return start_of(config, state, options).settings
 
-    The aggregator defaults to the one that the device joined, and the pictures to those of its camera.
+
+def start_of(
+    config: Path | None,
+    state: Path | None,
+    options: Mapping[str, Any],
+    *,
+    unset: Collection[str] = (),
+    defaults: bool = False,
+    folder: str = "",
+) -> AgentStart:
+    """Find the settings, apply the options and switch to the state folder's owner.
+
+    The aggregator defaults to the one that the device joined, and the pictures to those of its camera. `folder` is
+    where in the state folder this program keeps its memory.
+
+    Raises:
+        ConfigError, SettingsError, NoAccess: the message says what to do.
     """
-    return as_agent(find_settings(config, state, device=device, aggregator=aggregator, **others))
+    state_dir, given = find_agent(config, state, options)
+    require_access(state_dir, Access.FULL)
+    act_as_owner(state_dir)
+    keep_new_files_private(state_dir)
+    start = starting.prepare(state_dir, replace(given, unset=unset, defaults=defaults), folder)
+    settings = start.settings
+    if settings.data is None and _had_camera(state_dir):
+        settings = replace(settings, data=state_dir / CAMERA_PICTURES)
+    aggregator = settings.aggregator or read_record(state_dir / JOURNAL_FILE).aggregator
+    return replace(start, settings=replace(settings, aggregator=aggregator))
 
 
 def own_unless_named(config: Path | None, state: Path | None) -> Path | None:
     """Return the `--state` of a command that sets up something new, which must not take over an installed agent."""
     return state if config or state else default_state_dir()
-
-
-def as_agent(settings: Config) -> Config:
-    """Like `settings_of`, for settings that have been found."""
-    require_access(settings.state_dir, Access.FULL)
-    act_as_owner(settings.state_dir)
-    keep_new_files_private(settings.state_dir)
-    if settings.data is None and _had_camera(settings.state_dir):
-        settings = replace(settings, data=settings.state_dir / CAMERA_PICTURES)
-    joined = read_record(settings.state_dir / JOURNAL_FILE).aggregator
-    return settings if settings.aggregator or not joined else replace(settings, aggregator=joined)
 
 
 def _had_camera(state_dir: Path) -> bool:

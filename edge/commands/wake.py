@@ -7,6 +7,7 @@ from edge.machine.waiting import READY, notify
 from edge.power import wakes
 from edge.power.battery import Battery
 from edge.power.shortfall import own_shortfall
+from edge.starting import AgentStart
 from edge.storage.files import MEMBERSHIP_FILE
 
 
@@ -21,25 +22,26 @@ def warn_of_budget(settings: Config, *, once: bool) -> None:
         print(f"warning: {short}", file=sys.stderr, flush=True)
 
 
-def wake(settings: Config, token: str | None = None) -> None:
+def wake(start: AgentStart, token: str | None = None) -> None:
     """`run --once`. Raises like `edge.daemon.service.serve`."""
     notify(READY)
     wakes.report(is_done=False)
-    battery = Battery(settings)
+    battery = Battery(start.settings)
     battery.look()
-    synchronize(settings, battery, token)
+    synchronize(start, battery, token)
     end_wake(battery)
 
 
-def synchronize(settings: Config, battery: Battery, token: str | None = None) -> None:
+def synchronize(start: AgentStart, battery: Battery, token: str | None = None) -> None:
     """Run the agent until it has nothing left to do, if that is due or the device has to join."""
+    settings = start.settings
     has_joined = (settings.state_dir / MEMBERSHIP_FILE).exists() and token is None
     if has_joined and not wakes.must_connect(settings, battery.next_sleep_s):
         wakes.skip(settings.state_dir, battery.next_sleep_s)
         return
     from edge.daemon.service import serve  # noqa: PLC0415
 
-    serve(settings, token, once=True)
+    serve(start, token, once=True)
 
 
 def end_wake(battery: Battery) -> None:

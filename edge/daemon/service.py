@@ -26,8 +26,10 @@ from edge.joining.provisioning import Provisioner
 from edge.machine.memory import MEMORY_LIMIT_ADVICE, limits_memory, release_memory
 from edge.machine.waiting import ALIVE, READY, notify
 from edge.power import traffic, wakes
+from edge.starting import AgentStart
 from edge.storage._permissions import close_private_files, is_shared
 from edge.storage.files import (
+    MEMBERSHIP_FILE,
     close_to_others,
     exclusive_lock,
     write_atomic,
@@ -38,11 +40,12 @@ from protocol.cli.heap import keep_small
 from protocol.cli.os_errors import describe
 from protocol.cli.text import OneLine
 from protocol.cli.urls import without_login
+from protocol.wire.messages import NO_PICTURES
 
 log = logging.getLogger(__name__)
 
 
-def serve(settings: Config, token: str | None = None, *, once: bool = False) -> None:
+def serve(start: AgentStart, token: str | None = None, *, once: bool = False) -> None:
     """Join the fleet if needed, then train and infer until SIGTERM or SIGINT.
 
     `token` is used instead of the one in the state folder. With `once`, it also returns when no work is left.
@@ -57,16 +60,17 @@ def serve(settings: Config, token: str | None = None, *, once: bool = False) -> 
     if not limits_memory():
         log.warning("the kernel does not limit the memory of programs: %s", MEMORY_LIMIT_ADVICE)
     with _Signals() as signals:
-        while (replaced := _work(settings, token, signals, once=once)) is None:
+        while (replaced := _work(start, token, signals, once=once)) is None:
             token = None  # it is in the state folder
     if replaced and (launch := Launch.read()):
         launch.again()
 
 
-def _work(settings: Config, token: str | None, signals: "_Signals", *, once: bool) -> bool | None:
+def _work(start: AgentStart, token: str | None, signals: "_Signals", *, once: bool) -> bool | None:
     """Run the agent. Returns whether a newer agent should replace it, or None to rejoin or reconnect."""
+    settings = start.settings
     wait = _for_at_most(PATIENCE_S, signals.wait) if once else signals.wait
-    with _member(settings, token, wait) as (journal, membership, http):
+    with _member(start, token, wait) as (journal, membership, http):
         if membership is None or not (once or _wait_for_allowance(settings, signals)):
             return False
         with assembled(settings, membership, journal, http, once=once) as parts:
@@ -114,13 +118,13 @@ def _follow(moved: Moved, settings: Config, journal: Journal) -> bool:
     return True
 
 
-def join(settings: Config, token: str | None, patience_s: float = math.inf) -> Membership | None:
+def join(start: AgentStart, token: str | None, patience_s: float = math.inf) -> Membership | None:
     """Join, or confirm that the device is still a member. Returns None if the program is stopped first.
 
     Waits up to `patience_s` for the aggregator to respond. Raises the same errors as `serve`.
     """
     _log_to_stderr()
-    with _Signals() as signals, _member(settings, token, signals.wait, patience_s) as (_, membership, _http):
+    with _Signals() as signals, _member(start, token, signals.wait, patience_s) as (_, membership, _http):
         return membership
 
 
@@ -132,11 +136,19 @@ def leave(settings: Config, *, new_key: bool = False) -> Membership | None:
         return leave_fleet(settings.state_dir, open_journal(settings), settings.token_path, new_key=new_key)
 
 
+def withdraw_pictures(start: AgentStart) -> None:
+    """Forget the picture folder, and have the fleet forget its pictures at the next start. Raises AlreadyRunning."""
+    with exclusive_lock(start.settings.state_dir / "lock"):
+        start.store()
+        open_journal(start.settings).change(source=NO_PICTURES.hex(), samples=0, folder="", shares={})
+
+
 @contextmanager
 def _member(
-    settings: Config, token: str | None, wait: Callable[[float], bool], patience_s: float | None = None
+    start: AgentStart, token: str | None, wait: Callable[[float], bool], patience_s: float | None = None
 ) -> Iterator[tuple[Journal, Membership | None, urllib3.PoolManager]]:
     """Yield the journal, the membership (None if the program is stopped first) and an HTTP pool."""
+    settings = start.settings
     settings.state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     _make_private(settings)
     with exclusive_lock(settings.state_dir / "lock"), urllib3.PoolManager(maxsize=DOWNLOADS) as http:
@@ -146,7 +158,10 @@ def _member(
         key = device_key(settings.state_dir)
         provisioner = Provisioner(settings, journal, key, http, wait, patience_s=patience_s)
         _share(settings)  # joining may take days
+        if not (settings.state_dir / MEMBERSHIP_FILE).exists():
+            start.store()  # the wait for approval may be interrupted
         membership = provisioner.membership()
+        start.remember()  # only now, so that a member keeps its settings if the start fails
         _share(settings)
         yield journal, membership, http
 

@@ -17,7 +17,7 @@ _VERBS: Final = {
     " calibrate mixed",
     "job": "list add remove rounds pause resume abort privacy",
     "service": "install uninstall backup restore-backup storage user audit notify-test broker-config leaves plan",
-    "agent": "join leave doctor meters rollback save-model codecs key first-boot open",
+    "agent": "join leave withdraw doctor meters rollback save-model codecs key first-boot open",
 }
 """The commands, by the noun that precedes them."""
 

@@ -20,6 +20,7 @@ from aggregator.mqtt import exit_with_parent
 from aggregator.storage.state_dir import LOCAL_AGENT
 from bitfleet.errors import Error
 from protocol._threads import running_thread
+from protocol.cli.remembered_options import DefaultsOption, UnsetOption
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import say
 
@@ -42,6 +43,8 @@ def serve(
     *,
     data: DataOption = None,
     config: ConfigOption = None,
+    unset: UnsetOption = None,
+    defaults: DefaultsOption = False,
     package: PackageOption = None,
     service: ServiceOptions,
     job: JobOptions,
@@ -49,7 +52,8 @@ def serve(
     """Run the aggregator until it is stopped.
 
     In a terminal, it prints a link that signs you in to the web page, and the line that makes a device join. Each works
-    once. Options override environment variables (BITFLEET_…), which override the settings file.
+    once. Options override environment variables (BITFLEET_…), which override the settings file. The fleet remembers all
+    of them for the next start, except --lan, --host, --broker-host and --tls off.
 
     Examples:
         bitfleet serve --lan
@@ -62,7 +66,9 @@ def serve(
 
     if data is not None:
         check_pictures(data)
-    run(config, overrides_of(service, job), partial(_accompanied, data), Downloads([package] if package else []))
+    options = overrides_of(service, job) | {"data": data}
+    downloads = Downloads([package] if package else [])
+    run(config, options, _accompanied, downloads, unset=unset or (), defaults=defaults)
 
 
 def check_pictures(data: Path) -> None:
@@ -72,7 +78,7 @@ def check_pictures(data: Path) -> None:
 
 
 @contextmanager
-def _accompanied(data: Path | None, service: "Service") -> Iterator[None]:
+def _accompanied(service: "Service", data: Path | None) -> Iterator[None]:
     """Use the API from another thread, as any client would. It answers as soon as the service runs."""
     stopping = Event()
     accompany = partial(_accompany, data, service, stopping)

@@ -65,9 +65,9 @@ _SERVICE: Final = (
     | _of(f"{_A}.fleet", "leaves")
     | _of(f"{_A}.plan", "plan")
 )
-_AGENT: Final = _of("edge.commands.app", "join leave doctor meters rollback save_model codecs key first_boot") | _of(
-    "edge.commands.camera", "", open="open_page"
-)
+_AGENT: Final = _of(
+    "edge.commands.app", "join leave withdraw doctor meters rollback save_model codecs key first_boot"
+) | _of("edge.commands.camera", "", open="open_page")
 
 COMMANDS: Final[Mapping[str, Entry]] = {
     "demo": Entry(

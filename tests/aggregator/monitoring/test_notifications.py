@@ -20,7 +20,7 @@ from support.servers.programs import needs_mosquitto
 from typer.testing import CliRunner
 
 from aggregator.cli import app
-from aggregator.config import load_notify
+from aggregator.config import load_notify, read_file
 from aggregator.errors import AggregatorError
 from aggregator.monitoring import notifications
 from aggregator.monitoring.notifications import FILE, Notifier
@@ -211,7 +211,7 @@ def test_the_command_tries_every_recipient_and_follows_no_redirect(hook: Hook) -
 def test_wrong_settings_do_not_reveal_the_url(setting: str, tmp_path: Path) -> None:
     (tmp_path / "fleet.toml").write_text(setting)
     with pytest.raises(AggregatorError, match="notify") as raised:
-        recipients_of(load_notify(tmp_path / "fleet.toml", {})[1])
+        recipients_of(load_notify(read_file(tmp_path / "fleet.toml"))[1])
     assert SECRET not in str(raised.value)
 
 

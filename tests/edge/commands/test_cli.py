@@ -42,6 +42,7 @@ def aggregator(tmp_path: Path) -> Iterator[ScriptedAggregator]:
         "run",
         "join",
         "leave",
+        "withdraw",
         "infer",
         "rollback",
         "save-model",
