@@ -15,10 +15,11 @@ from typing import Any, Final
 from export.card import card
 from export.check import MAX_CLASSES_TOLD, Export, export_model
 from export.errors import BundleError
-from export.files import write_together
 from export.usage import CLASS_NAMES
 from export.version import installed_version
 from protocol.errors import RemoteProtocolError
+from protocol.files.earlier import Notify
+from protocol.files.outputs import ignore_note, make_output_folder, write_outputs
 
 __all__ = [
     "MAX_CLASSES_TOLD",
@@ -52,7 +53,7 @@ class Bundle:
     manifest: Mapping[str, Any]
 
 
-def write_bundle(folder: Path, export: Export, sign: Sign) -> None:
+def write_bundle(folder: Path, export: Export, sign: Sign, notify: Notify = ignore_note) -> None:
     """Write model, card, manifest and signature; `folder` is created if needed.
 
     All files are synced before the first is renamed. If the power fails between two renames, `read_bundle` detects the
@@ -62,15 +63,14 @@ def write_bundle(folder: Path, export: Export, sign: Sign) -> None:
         OSError: the folder cannot be written. Existing files are unchanged.
     """
     manifest = json.dumps(_manifest(export), indent=1, sort_keys=True).encode() + b"\n"
-    folder.mkdir(parents=True, exist_ok=True)
-    write_together(
-        {
-            folder / MODEL_FILE: export.model,
-            folder / MANIFEST_FILE: manifest,
-            folder / SIGNATURE_FILE: sign(manifest),
-            folder / CARD_FILE: card(export.model).encode(),
-        }
-    )
+    files = {
+        folder / MODEL_FILE: export.model,
+        folder / MANIFEST_FILE: manifest,
+        folder / SIGNATURE_FILE: sign(manifest),
+        folder / CARD_FILE: card(export.model).encode(),
+    }
+    make_output_folder(folder)
+    write_outputs(files, notify=notify)
 
 
 def _manifest(export: Export) -> dict[str, Any]:

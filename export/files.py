@@ -1,13 +1,12 @@
-"""Write files atomically: temporary file, fsync, rename. `edge.storage.files` does the same on devices."""
+"""Write state files atomically, as `edge.storage.files` does on devices. Outputs go through `protocol.files`."""
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import Final
 
-from protocol.cli._earlier import copy_names, is_copy_name, is_export, kept_note
 from protocol.cli.os_errors import naming
 from protocol.cli.spelling import MODEL_FILE
 
@@ -29,21 +28,6 @@ def write_together(files: Mapping[Path, bytes], mode: int = 0o644) -> None:
             temporary.replace(path)
         for folder in {path.parent for path in files}:
             sync_folder(folder)
-
-
-def keep_model(file: Path, notify: Callable[[str], object]) -> None:
-    """Copy a model that an export is about to replace, unless it is an export too (`protocol.cli._earlier`)."""
-    if file.suffix.lower() != ".onnx" or not file.is_file():
-        return
-    model = file.read_bytes()
-    if not model or is_export(model):
-        return
-    older = (path for path in file.parent.iterdir() if is_copy_name(path.name, file.stem, file.suffix))
-    same = (path for path in older if path.is_file() and path.read_bytes() == model)
-    free = (path for path in map(file.with_name, copy_names(file.stem, file.suffix)) if not os.path.lexists(path))
-    copy = next(same, None) or next(free)
-    write_together({copy: model})
-    notify(kept_note(file, copy))
 
 
 def _stage(path: Path, data: bytes, mode: int, undo: ExitStack) -> Path:

@@ -11,9 +11,10 @@ from aggregator.mqtt.broker import BrokerUrl
 from aggregator.mqtt.configurations import KINDS
 from aggregator.security.authority import AUTHORITY, Authority, backdated, check_names, private_key
 from aggregator.security.keyring import CERTIFICATES, REVOKED, SERVER
-from aggregator.security.secret_files import write_whole
 from protocol.cli.terminal import say
 from protocol.cli.urls import BROKER_PORTS
+from protocol.files.outputs import make_output_folder, write_outputs
+from protocol.files.writing import OWNER_ONLY
 from protocol.wire.topics import Topics
 
 
@@ -51,16 +52,14 @@ def broker_config(
         raise typer.BadParameter(f"--installed {there}: the configuration of {kind} {error}") from error
     folder = state / CERTIFICATES
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    out.mkdir(mode=0o700, parents=True, exist_ok=True)
+    make_output_folder(out, 0o700)
     authority = Authority.open(folder, fleet)
     public = private_key(out / f"{SERVER}.key").public_key()
     certificate = authority.server(public, names, time.time())
     listed = folder / REVOKED
     revoked = listed.read_bytes() if listed.exists() else authority.revoked((), backdated(time.time()))
-    write_whole(out / AUTHORITY, authority.pem.encode())
-    write_whole(out / f"{SERVER}.crt", certificate)
-    write_whole(out / REVOKED, revoked)
-    for file, text in files.items():
-        write_whole(out / file, text.encode())
+    contents = {AUTHORITY: authority.pem.encode(), f"{SERVER}.crt": certificate, REVOKED: revoked}
+    contents |= {file: text.encode() for file, text in files.items()}
+    write_outputs({out / file: data for file, data in contents.items()}, mode=OWNER_ONLY)
     where = BrokerUrl(names[0] if names else "HOST", port, tls=True)
     say(f'wrote {out}; serve with --tls on, --broker {where} and broker_trust = "fleet"', stderr=True)

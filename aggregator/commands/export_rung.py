@@ -27,10 +27,9 @@ from aggregator.storage.tables import MAIN, Model
 from export.cache import Cache
 from export.card import card
 from export.card_facts import FLEET_ACCURACY, FLEET_VALIDATION, INDEX, accuracy_text
-from export.commands.console import show
+from export.commands.console import model_file_in, show
 from export.commands.target import write_for
 from export.errors import ExportError
-from export.files import keep_model, write_together
 from export.targets import form_for
 from export.usage import read_class_names
 from export.writer import parse, read_metadata
@@ -38,6 +37,7 @@ from protocol.classifier.fine_tuning import describe_layers
 from protocol.cli.progress import ProgressLog
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import say, say_note
+from protocol.files.outputs import make_parent_folder, write_outputs
 from protocol.model.rungs import parse_rung
 from protocol.operators._mending import mended
 
@@ -118,12 +118,12 @@ def from_folder(state: Path, job: str, order: Order, fleet: str | None, cache: P
 def write(found: Fetched, out: Path, target: str | None, pictures: Path | None, *, as_json: bool) -> None:
     """Write the model, its card and the files for a target. `out` is a folder, or the model's file."""
     plan = found.plan
-    file = out if out.suffix == ".onnx" else out / f"{parse_rung(plan.rung)}.onnx"
+    file = model_file_in(out, f"{parse_rung(plan.rung)}.onnx")
     card_file = file.with_suffix(".card.md")
     for_target = write_for(target, found.model, file.with_stem(f"{file.stem}-{target}"), pictures) if target else None
-    file.parent.mkdir(parents=True, exist_ok=True)
-    keep_model(file, say_note)
-    write_together({file: found.model, card_file: card(found.model).encode()} | _updated_index(file, found.model))
+    files = {file: found.model, card_file: card(found.model).encode()} | _updated_index(file, found.model)
+    make_parent_folder(file)
+    write_outputs(files, notify=say_note)
     metadata = read_metadata(parse(found.model))
     accuracy = metadata.get(FLEET_ACCURACY) or metadata.get("accuracy")
     facts: dict[str, Any] = {

@@ -4,7 +4,7 @@ import io
 import os
 from codecs import BOM_UTF8
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
@@ -19,12 +19,12 @@ from edge.inference._heat_maps import HeatMapper, draw, read_for_drawing
 from edge.inference._sorting import Sorter, has_fat_names, open_sorter, safe_name, tag_of
 from edge.inference.answers import Answer, Skipped
 from edge.inference.session import Session, metadata
-from edge.storage._earlier import Notify, replacing_table
-from edge.storage.files import write_atomic
 from protocol.classifier._learned import LearnedFrom
 from protocol.cli._tables import csv_text, excel_note
-from protocol.cli.os_errors import naming
 from protocol.cli.spelling import spell
+from protocol.files.earlier import Notify
+from protocol.files.formats import CSV
+from protocol.files.outputs import check_output, check_output_folder, make_output_folder, open_output
 
 PASSED_OVER: Final = "passed over: not a picture"
 
@@ -42,9 +42,7 @@ class Wanted:
     excel: bool = False
 
     def check(self, sources: Sequence[Path]) -> None:
-        """Raise DataError if an output would replace an input, or would be read as one."""
-        if self.csv and self.csv.suffix.lower() != ".csv":
-            raise DataError(f"--csv {self.csv}: expected a name that ends in .csv")
+        """Reject an output that would replace an input, would be read as one, or cannot be written."""
         for option, output in {"--csv": self.csv, "--sort": self.sort, "--heat-maps": self.heat_maps}.items():
             if output is None:
                 continue
@@ -53,12 +51,13 @@ class Wanted:
             if source := next((each for each in protected if _is_within(each, output)), None):
                 advice = f"choose another{sorting_again(output)}"
                 raise DataError(f"{option} {output}: {source} is read from there, and stays as it is: {advice}")
-            if option != "--csv" and output.exists() and not output.is_dir():
-                raise DataError(f"{option} {output}: is a file: expected a folder")
             if not is_sort and self.sort and _is_within(output, self.sort):
                 raise DataError(f"{option} {output}: would be learned from with {self.sort}: choose a place outside it")
         if self.sort and (archive := next((each for each in sources if each.suffix == ".npz"), None)):
             raise DataError(f"--sort: {archive} is an archive: expected picture files, or use --csv")
+        check_output("--csv", self.csv, CSV)
+        check_output_folder("--sort", self.sort)
+        check_output_folder("--heat-maps", self.heat_maps)
 
 
 def sorting_again(folder: Path | None) -> str:
@@ -89,7 +88,7 @@ class HeatMapFolder:
         self._folder = folder
         self._mapper = mapper
         self._names = names
-        folder.mkdir(parents=True, exist_ok=True)
+        make_output_folder(folder)
         self._is_fat = has_fat_names(folder)
 
     def add(self, answer: Answer) -> Path:
@@ -98,21 +97,21 @@ class HeatMapFolder:
         assert item is not None
         shape = self._mapper.input_shape
         division = self._mapper.divide(item.read(shape), self._names.index(str(answer.guesses[0].label)))
-        jpeg = io.BytesIO()
         image = draw(division.cells_HW, read_for_drawing(item.read, shape))
+        jpeg = io.BytesIO()
         image.save(jpeg, "JPEG", quality=90, comment=HEAT_MAP_COMMENT)
         stem = safe_name(item.file.stem if item.file else Path(item.name).name, is_fat=self._is_fat)
         tag = tag_of(sha256(os.fsencode(item.file.absolute() if item.file else item.name)).digest())
         file = self._folder / f"{stem}_heat_{tag}.jpg"
-        write_atomic(file, jpeg.getvalue(), mode=0o644, lasting=False)
+        with open_output(file, lasting=False) as output:
+            output.write(jpeg.getvalue())
         return file
 
 
 class Table:
     """A CSV file that is written line by line, so that it is useful while a stream runs, and after an error."""
 
-    def __init__(self, path: Path, file: BinaryIO, columns: Sequence[str]) -> None:
-        self._path = path
+    def __init__(self, file: BinaryIO, columns: Sequence[str]) -> None:
         self._file = file
         self._columns = columns
         self.is_ascii = True
@@ -121,9 +120,8 @@ class Table:
     def add(self, row: dict[str, str]) -> None:
         line = csv_text([[row.get(column, "") for column in self._columns]])
         self.is_ascii &= line.isascii()
-        with naming(self._path):
-            self._file.write(line.encode())
-            self._file.flush()
+        self._file.write(line.encode())
+        self._file.flush()
 
 
 @dataclass(frozen=True)
@@ -175,15 +173,10 @@ def open_outputs(
 
 @contextmanager
 def _open_table(path: Path, wanted: Wanted, notify: Notify) -> Iterator[Table]:
-    with replacing_table(path, notify):
-        file = path.open("wb")
-        try:
-            file.write(BOM_UTF8 if wanted.excel else b"")
-            table = Table(path, file, _columns(wanted))
-            yield table
-        finally:
-            with suppress(OSError):  # it would repeat the error of the last line, without the file's name
-                file.close()
+    with open_output(path, CSV, notify=notify, streamed=True) as file:
+        file.write(BOM_UTF8 if wanted.excel else b"")
+        table = Table(file, _columns(wanted))
+        yield table
     if not wanted.excel and not table.is_ascii:
         notify(excel_note(path))
 

@@ -31,7 +31,7 @@ from edge.measure.history import Entry, entries_of, remember
 from edge.measure.on_provider import OnProvider, Trial
 from edge.measure.per_call import MIN_READINGS
 from edge.measure.pictures import pictures_for
-from edge.measure.plot import check_plot, write_plot
+from edge.measure.plot import PLOT, write_plot
 from edge.measure.quick import QUICK_READINGS
 from edge.measure.report import comparison_table, notes_on, summary, table
 from edge.measure.run import measure as measure_all
@@ -40,9 +40,11 @@ from edge.measure.subject import Facts, MeasureError, ModelFile, Subject, Traini
 from edge.meters.base import Description, Meter
 from edge.meters.choose import open_meter
 from edge.meters.power import seconds_for
-from edge.storage.files import JOURNAL_FILE, MODELS_FOLDER, write_atomic
+from edge.storage.files import JOURNAL_FILE, MODELS_FOLDER
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import console, say
+from protocol.files.formats import JSON
+from protocol.files.outputs import check_output, write_output
 from protocol.model._rung_names import typed_precision
 
 USUAL: Final = Plan(baseline_s=15.0)
@@ -56,11 +58,8 @@ _MAX_PIXELS: Final = 4096
 
 
 def check_targets(json_file: Path | None, plot: Path | None) -> None:
-    for name, path in (("json", None if json_file == STDOUT else json_file), ("plot", plot)):
-        if path is not None and not path.absolute().parent.is_dir():
-            raise MeasureError(f"--{name} {path}: there is no folder {path.absolute().parent}")
-    if plot is not None:
-        check_plot(plot)
+    check_output("--json", None if json_file == STDOUT else json_file, JSON)
+    check_output("--plot", plot, PLOT)
 
 
 def check_pictures(source: Path | None) -> None:
@@ -267,7 +266,7 @@ def compare(first: Path, second: Path, json_file: Path | None) -> None:
         _print_json(plain)
         return
     if json_file is not None:
-        write_atomic(json_file, json.dumps(plain, indent=1, ensure_ascii=False).encode() + b"\n", mode=0o644)
+        write_output(json_file, json.dumps(plain, indent=1, ensure_ascii=False).encode() + b"\n", JSON)
     console().print(comparison_table(comparisons))
     for difference in differences:
         say(difference, label="note", style="yellow")

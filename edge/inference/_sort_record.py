@@ -23,9 +23,10 @@ from edge.data._identity import identity_of
 from edge.data._set_aside import RECORD_FILE, SET_ASIDE
 from edge.data.class_folders import files_below, is_picture, is_unlabelled, is_visible
 from edge.inference._sorted_layout import SortedLayout, layout_of_placed, layout_of_unrecorded
-from edge.storage._copies import copy_atomic, sync_path
+from edge.storage._copies import copy_atomic
 from edge.storage._folder_lock import locked_folder
 from edge.storage.temporary import temporary_folder
+from protocol.files.writing import sync_path
 
 _SCHEMA: Final = """
     PRAGMA journal_mode = OFF;

@@ -14,10 +14,11 @@ from edge.measure.conditions import Conditions
 from edge.measure.per_call import Baseline, CallEnergy, Latency, WarmUp
 from edge.measure.subject import ADDED_LATER, Facts
 from edge.meters.base import Description
-from edge.storage.files import write_atomic
 from protocol.costs._day import Day
 from protocol.costs.backends import CPU
 from protocol.errors import ExpectedError
+from protocol.files.formats import JSON
+from protocol.files.outputs import write_output
 from protocol.wire.messages import EnergySource
 
 SCHEMA: Final = "bitfleet/measure/1"
@@ -146,7 +147,7 @@ class Document:
 
 
 def write_document(path: Path, document: Document) -> None:
-    write_atomic(path, json.dumps(asdict(document), indent=1, ensure_ascii=False).encode() + b"\n", mode=0o644)
+    write_output(path, json.dumps(asdict(document), indent=1, ensure_ascii=False).encode() + b"\n", JSON)
 
 
 def read_document(path: Path) -> Document:

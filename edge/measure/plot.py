@@ -6,6 +6,7 @@ would take tens of megabytes on a device.
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from io import BytesIO
 from itertools import cycle
 from math import ceil, floor, log10
 from pathlib import Path
@@ -23,10 +24,11 @@ from edge.measure._marks import (
     occasional_ms,
 )
 from edge.measure.document import Document, Limits, Measured
-from edge.measure.subject import MeasureError
 from protocol.cli.text import printable
+from protocol.files.formats import Format, check_ending
+from protocol.files.outputs import write_output
 
-FORMATS: Final = (".svg", ".png", ".pdf")
+PLOT: Final = Format("a plot", (".svg", ".png", ".pdf"), needs_ending=True)
 COLOURS: Final = ("#5b6b7b", "#0b6e99", "#c8553d", "#2a9d8f", "#e09f3e", "#7b4b94")
 _LIMIT_COLOUR: Final = "#c1121f"
 INK: Final = "#222222"
@@ -73,18 +75,12 @@ class Word:
 Shape = Bar | Word
 
 
-def check_plot(path: Path) -> None:
-    if path.suffix not in FORMATS:
-        raise MeasureError(f"--plot {path}: expected a name that ends in {', '.join(FORMATS)}")
-
-
 def write_plot(path: Path, document: Document) -> None:
     shapes = list(_shapes(document))
     height = TOP + ROW * len(document.subjects) + BOTTOM
-    if path.suffix == ".svg":
-        path.write_text(_svg(shapes, height), encoding="utf-8")
-    else:
-        _paint(path, shapes, height)
+    check_ending(path, PLOT)
+    form = path.suffix.lower().removeprefix(".")
+    write_output(path, _svg(shapes, height).encode() if form == "svg" else _paint(shapes, height, form))
 
 
 def _shapes(document: Document) -> Iterator[Shape]:
@@ -198,7 +194,7 @@ def _svg(shapes: Sequence[Shape], height: int) -> str:
     return "\n".join([*lines, "</svg>", ""])
 
 
-def _paint(path: Path, shapes: Sequence[Shape], height: int) -> None:
+def _paint(shapes: Sequence[Shape], height: int, form: str) -> bytes:
     from PIL import Image, ImageDraw, ImageFont  # noqa: PLC0415 (only PNG and PDF need it)
 
     picture = Image.new("RGB", (SHARPNESS * WIDTH, SHARPNESS * height), "#ffffff")
@@ -215,4 +211,6 @@ def _paint(path: Path, shapes: Sequence[Shape], height: int) -> None:
             draw.text(
                 (x, y), printable(shape.text), INK, font, anchor={"start": "ls", "middle": "ms"}.get(shape.anchor, "rs")
             )
-    picture.save(path, resolution=SHARPNESS * 96)
+    painted = BytesIO()
+    picture.save(painted, form, resolution=SHARPNESS * 96)
+    return painted.getvalue()

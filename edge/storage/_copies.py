@@ -1,6 +1,5 @@
 """Copy files so that a kill leaves no half of one, and recognize what a power cut has left of one."""
 
-import errno
 import os
 import shutil
 from contextlib import suppress
@@ -8,10 +7,9 @@ from pathlib import Path
 from typing import Final
 
 from protocol.cli.os_errors import naming
+from protocol.files.writing import sync_path
 
 _TAIL_BYTES: Final = 64
-_NO_SYNC: Final = frozenset({errno.EINVAL, errno.ENOTSUP, errno.EBADF})
-"""How some shares say that they cannot sync a folder, or a file that is only open for reading."""
 
 
 def copy_atomic(original: Path, target: Path, *, lasting: bool = False) -> None:
@@ -32,19 +30,6 @@ def copy_atomic(original: Path, target: Path, *, lasting: bool = False) -> None:
         raise
     if lasting:
         sync_path(target.parent)
-
-
-def sync_path(path: Path) -> None:
-    """Wait until a file's content, or a folder's names, are on the disk."""
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        with naming(path):
-            os.fsync(descriptor)
-    except OSError as error:
-        if error.errno not in _NO_SYNC:
-            raise
-    finally:
-        os.close(descriptor)
 
 
 def is_cut_short(copy: Path, original: Path) -> bool:

@@ -13,6 +13,7 @@ from export.foreign.checkpoint import read_checkpoint
 from export.foreign.preprocess import EXAMPLE, Preprocessing
 from export.weights import weights_file
 from protocol.cli.spelling import spell
+from protocol.files.formats import WEIGHTS
 from protocol.model.architecture import Shape
 
 
@@ -71,7 +72,7 @@ def adopt_checkpoint(
                 f" use '{spell('learn FOLDER --start', checkpoint)}', or give it to a new fleet as --start"
             ) from error
         raise ExportError(f"{checkpoint}: {error}") from error
-    save(out, weights_file(made.weights))
+    save(out, weights_file(made.weights), WEIGHTS)
     table = made.architecture
     others = [place[:-1] for place in made.places.others]
     show(

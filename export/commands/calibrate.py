@@ -12,6 +12,7 @@ from export.commands.console import JsonOption, WeightsOption, save, show
 from export.pictures import load_pictures
 from export.weights import Weights, load_weights, weights_file
 from protocol.cli.terminal import progress_bar
+from protocol.files.formats import WEIGHTS
 from protocol.model._rung_names import typed_precision
 from protocol.model.architecture import Architecture, Tensors
 from protocol.model.pooling import roots_of
@@ -66,7 +67,7 @@ def calibrate(
     shown = load_pictures(pictures, loaded.architecture, most_seen(loaded.architecture))
     with progress_bar(f"calibrating {target}") as progress:
         made = calibrated_weights(loaded, target, shown.pictures_NCHW, progress)
-    save(out, weights_file(made))
+    save(out, weights_file(made), WEIGHTS)
     show(
         {
             "file": str(out),

@@ -13,12 +13,13 @@ import numpy.typing as npt
 import typer
 
 from export.errors import ExportError
-from export.files import keep_model, write_together
 from export.pictures import Pictures, chosen
 from protocol.classifier.accuracy import Accuracy
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import Table, class_table, console, progress_bar, say, say_note
 from protocol.errors import ProtocolError
+from protocol.files.formats import ONNX, Format, check_ending
+from protocol.files.outputs import check_output_folder, make_parent_folder, write_output
 from protocol.model.architecture import Architecture
 
 ModelArgument = Annotated[Path, typer.Argument(metavar="MODEL", help="An exported .onnx file, or a bundle's folder.")]
@@ -116,8 +117,24 @@ def about(path: Path) -> Iterator[None]:
         raise ExportError(f"{path}: {error}") from error
 
 
-def save(path: Path, data: bytes) -> None:
-    """Write a file atomically, creating its folder if needed."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    keep_model(path, say_note)
-    write_together({path: data})
+def is_onnx_name(path: Path) -> bool:
+    return path.suffix.lower() in ONNX.endings
+
+
+def model_file_in(out: Path, name: str) -> Path:
+    """`out` is the model's file, or a folder in which it gets this name."""
+    return out if is_onnx_name(out) else out / name
+
+
+def check_model_or_folder(out: Path) -> None:
+    """For an `--out` that names either one ONNX file or a folder. Raises OutputError."""
+    if not out.is_dir():
+        check_ending(out, ONNX)
+    if not is_onnx_name(out):
+        check_output_folder("--out", out)
+
+
+def save(path: Path, data: bytes, form: Format | None = None) -> None:
+    """Write an output, creating its folder if needed."""
+    make_parent_folder(path)
+    write_output(path, data, form, notify=say_note)

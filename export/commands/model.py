@@ -21,6 +21,8 @@ from export.commands.console import (
     PicturesOption,
     WeightsOption,
     about,
+    check_model_or_folder,
+    is_onnx_name,
     pictures_for,
     rate,
     save,
@@ -32,8 +34,9 @@ from export.nested import write_nested
 from export.pictures import Pictures, names_of_folders
 from export.weights import Weights, load_weights
 from protocol.cli.spelling import spell
-from protocol.cli.terminal import progress_bar, say
+from protocol.cli.terminal import progress_bar, say, say_note
 from protocol.cli.text_files import text_of
+from protocol.files.formats import NESTED, ONNX
 from protocol.model._rung_names import typed_precision
 from protocol.model.architecture import Architecture
 from protocol.model.nested import Nested, require_nestable
@@ -96,7 +99,7 @@ def export_models(
     named = [loaded.precision] if precision is None else [typed_precision(name) for name in precision.split(",")]
     targets = list(dict.fromkeys(named))
     several = len(targets) > 1
-    if accelerator and (several or key or out.suffix != ".onnx"):
+    if accelerator and (several or key or not is_onnx_name(out)):
         raise ExportError("--target writes one unsigned model: expected one precision, --out NAME.onnx, and no --key")
     signing_key = _signing_key(out, key, targets)
     classes = names_of_classes(names, pictures, loaded.architecture)
@@ -148,10 +151,11 @@ def _warn_of_fleet_weights(weights: Weights) -> None:
 
 def _signing_key(out: Path, key: Path | None, targets: list[Precision]) -> SigningKey | None:
     """The key that signs manifests; None if no bundle is written."""
-    is_file = out.suffix == ".onnx"
+    is_file = is_onnx_name(out)
     several = len(targets) > 1
     if several and is_file:
         raise ExportError(f"--out {out} is one file for {join(targets)}: expected a folder")
+    check_model_or_folder(out)
     if not several and not is_file and key is None:
         raise ExportError(
             f"--out {out} is a folder and its manifest is signed: give --key, or a name that ends in .onnx"
@@ -189,7 +193,7 @@ def _write(out: Path, target: Precision, made: Export, key: SigningKey | None, *
     """Write the export; returns the path of the model file."""
     if key is not None:
         folder = out / str(target) if several else out
-        write_bundle(folder, made, key.sign)
+        write_bundle(folder, made, key.sign, say_note)
         return folder / MODEL_FILE
     file = out / f"{target}.onnx" if several else out
     save(file, made.model)
@@ -250,7 +254,7 @@ def nested(
     classes = names_of_classes(names, pictures, loaded.architecture)
     made = {each: job_of(loaded, each, shown, None, classes, real=pictures is not None).make() for each in served}
     data = write_nested(loaded.architecture, loaded.at, {precision: export.model for precision, export in made.items()})
-    save(out, data)
+    save(out, data, NESTED)
     facts = _file_facts(out, data) | {"architecture": loaded.architecture.spec, "pictures": shown.source}
     facts["pictures_checked"] = len(shown.pictures_NCHW)
     cuts = {
@@ -278,6 +282,6 @@ def cut(
         nested_file = Nested.parse(path.read_bytes())
         wanted = typed_precision(precision)
         model = mended(nested_file.cut(wanted))
-    save(out, model)
+    save(out, model, ONNX)
     facts = _file_facts(out, model) | {"architecture": nested_file.architecture.spec, "precision": str(wanted)}
     show(facts | {"file_serves": join(nested_file.rests)}, as_json=as_json)

@@ -6,8 +6,8 @@ from typing import Annotated, Any
 
 import typer
 
-from export.files import keep_model, write_together
 from protocol.cli.terminal import progress_bar, say_note
+from protocol.files.outputs import make_parent_folder, write_outputs
 from protocol.targets.forms import TARGETS
 
 
@@ -34,7 +34,6 @@ def write_for(target: str, model: bytes, path: Path, pictures: Path | None) -> d
 
     with progress_bar(f"checking for {target}") as progress:
         files, report = files_for(target, model, path, pictures, progress)
-    path.parent.mkdir(parents=True, exist_ok=True)
-    keep_model(path, say_note)
-    write_together(files)
+    make_parent_folder(path)
+    write_outputs(files, notify=say_note)
     return asdict(report)

@@ -27,7 +27,7 @@ CSV: Final = Format("CSV", (".csv",), needs_ending=True)
 HTML: Final = Format("HTML", (".html", ".htm"), needs_ending=True)
 JSON: Final = Format("JSON", (".json", ".txt"))
 MARKDOWN: Final = Format("Markdown", (".md", ".txt"))
-NPZ: Final = Format("NumPy's archive", (".npz",))
+CHART: Final = Format("a chart", (".svg", ".png"), needs_ending=True)
 TAR: Final = Format("tar", (".tar", ".tgz", ".gz"))
 
 _MODEL_ENDINGS: Final = (
@@ -46,11 +46,10 @@ def check_ending(path: Path, form: Format) -> None:
     ending = path.suffix.lower()
     if ending in form.endings:
         return
-    usual = form.endings[0]
     if form.needs_ending:
-        raise OutputError(f"{path}: expected a name that ends in {usual}")
+        raise OutputError(f"{path}: expected a name that ends in {' or '.join(form.endings)}")
     if ending in KNOWN_ENDINGS:
-        raise OutputError(f"{path}: the format is {form.name}, not {path.suffix}: name it {path.stem}{usual}")
+        raise OutputError(f"{path}: the format is {form.name}, not {path.suffix}: name it {path.stem}{form.endings[0]}")
 
 
 def check_folder_name(folder: Path) -> None:

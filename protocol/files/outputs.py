@@ -21,7 +21,7 @@ _MAX_LINKS: Final = 40
 """As in Linux."""
 
 
-def _ignore(_: str) -> None:
+def ignore_note(_: str) -> None:
     pass
 
 
@@ -30,7 +30,7 @@ def open_output(
     path: Path,
     form: Format | None = None,
     *,
-    notify: Notify = _ignore,
+    notify: Notify = ignore_note,
     mode: int = ANYONE,
     streamed: bool = False,
     lasting: bool = True,
@@ -72,12 +72,12 @@ def open_output(
             replacement.commit()
 
 
-def write_output(path: Path, data: bytes, form: Format | None = None, *, notify: Notify = _ignore) -> None:
+def write_output(path: Path, data: bytes, form: Format | None = None, *, notify: Notify = ignore_note) -> None:
     with open_output(path, form, notify=notify) as file:
         file.write(data)
 
 
-def write_outputs(files: Mapping[Path, bytes], *, notify: Notify = _ignore, mode: int = ANYONE) -> None:
+def write_outputs(files: Mapping[Path, bytes], *, notify: Notify = ignore_note, mode: int = ANYONE) -> None:
     """Write files that belong together. None is replaced before all are written, so a full disk changes nothing."""
     with ExitStack() as stack:
         for path, data in reversed(list(files.items())):  # the first may need a copy, which can fail too
@@ -100,16 +100,38 @@ def check_output(option: str, path: Path | None, form: Format | None = None) -> 
         return
     if path.is_dir() or not os.access(_followed(path).parent, os.W_OK):
         raise OutputError(f"{option} {_with_target(path)}: expected a file in a folder that exists and can be written")
-    try:
+    with _about(option):
         _target_of(path, form)
-    except OutputError as error:
-        raise OutputError(f"{option} {error}") from error
+
+
+def check_output_folder(option: str, folder: Path | None) -> None:
+    """Like `check_output`, for a folder that need not exist yet."""
+    if folder is not None:
+        with _about(option):
+            check_folder_name(folder)
 
 
 def make_output_folder(folder: Path, mode: int = 0o777) -> None:
     """Create a folder for outputs, also behind a dangling link. Raises OutputError if it has the name of a file."""
     check_folder_name(folder)
+    _make_folder(folder, mode)
+
+
+def make_parent_folder(path: Path) -> None:
+    _make_folder(path.parent)
+
+
+def _make_folder(folder: Path, mode: int = 0o777) -> None:
+    """If a link's target has no parent, it is probably on a disk that is not mounted."""
     _followed(folder).mkdir(mode, parents=not folder.is_symlink(), exist_ok=True)
+
+
+@contextmanager
+def _about(option: str) -> Iterator[None]:
+    try:
+        yield
+    except OutputError as error:
+        raise OutputError(f"{option} {error}") from error
 
 
 def _target_of(path: Path, form: Format | None) -> Path:

@@ -20,9 +20,9 @@ from bitfleet.simulation import comparison
 from bitfleet.simulation._runs import Run
 from bitfleet.simulation._summary import ClientResult, SystemResult, mean_of
 from bitfleet.simulation.setup import Outcome
-from edge.storage.files import write_atomic
-from protocol.cli.os_errors import naming
 from protocol.cli.text import plural, printable
+from protocol.files.formats import CHART, check_ending
+from protocol.files.outputs import write_output
 
 __all__ = ["ClientResult", "Results", "RoundResult", "SystemResult"]
 
@@ -93,9 +93,9 @@ class Results:
     def plot(self, path: StrPath) -> Path:
         """Draw the summary and the rounds into an .svg or .png file, and return its path."""
         file = path_of(path)
-        require_chart_name(file)
-        with as_error(), naming(file):
-            write_atomic(file, self._chart(file.suffix.removeprefix(".")), mode=0o644)
+        with as_error():
+            check_ending(file, CHART)
+            write_output(file, self._chart(file.suffix.lower().removeprefix(".")))
         return file
 
     def _chart(self, form: str) -> bytes:
@@ -152,11 +152,6 @@ def summary_of(runs: Sequence[Run]) -> list[SystemResult]:
             by_system[row.system, row.precision].append(row)
             test_pictures[row.system] = run.test_pictures
     return [mean_of(seeds, test_pictures[system]) for (system, _), seeds in by_system.items()]
-
-
-def require_chart_name(file: Path) -> None:
-    if file.suffix not in {".svg", ".png"}:
-        raise Error(f"plot {file}: expected a file named .svg or .png")
 
 
 def _cell(value: object) -> str:

@@ -9,7 +9,7 @@ from numbers import Integral
 from os import PathLike
 from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, overload
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, overload
 
 import numpy as np
 import numpy.typing as npt
@@ -34,12 +34,12 @@ from edge.inference.sources import Item, Read
 from edge.measure.pictures import pictures_for
 from edge.measure.quick import measure_pictures
 from edge.meters.choose import AUTO, open_meter
-from edge.storage.files import write_atomic
+from protocol.classifier._learned import LEARNED_ACCURACY
 from protocol.classifier.class_names import listed
-from protocol.cli._earlier import LEARNED_ACCURACY
 from protocol.cli.entry import lacking
-from protocol.cli.os_errors import naming
 from protocol.costs._ranges import as_range
+from protocol.files.formats import HTML, ONNX, check_ending
+from protocol.files.outputs import open_output, write_output, write_outputs
 from protocol.model._rung_names import network_name
 from protocol.model.rungs import parse_rung, precision_of
 from protocol.networks import PRETRAINED
@@ -53,40 +53,6 @@ StrPath: TypeAlias = str | PathLike[str]
 Picture: TypeAlias = StrPath | bytes | bytearray | Image.Image | npt.NDArray[Any]
 OnProgress: TypeAlias = Callable[[str, float | None], object]
 """Called with the current step, and the fraction of it that is done if that is known."""
-
-OTHER_FORMATS: Final = frozenset(
-    [
-        ".bf",
-        ".bfn",
-        ".bin",
-        ".blob",
-        ".engine",
-        ".h5",
-        ".hef",
-        ".json",
-        ".keras",
-        ".mlmodel",
-        ".mlpackage",
-        ".mnn",
-        ".ncnn",
-        ".ort",
-        ".param",
-        ".pb",
-        ".pkl",
-        ".plan",
-        ".pt",
-        ".pte",
-        ".pth",
-        ".rknn",
-        ".safetensors",
-        ".tflite",
-        ".torchscript",
-        ".trt",
-        ".xml",
-        ".zip",
-    ]
-)
-"""Endings that an ONNX file must not have."""
 
 
 @dataclass(frozen=True)
@@ -389,18 +355,17 @@ class Model:
     @overload
     def export(self, path: StrPath, *, target: str, pictures: StrPath | None = None) -> Exported: ...
     def export(self, path: StrPath, *, target: str | None = None, pictures: StrPath | None = None) -> Path | Exported:
-        """Write the ONNX file, and return its path. An existing file is replaced only by a complete one.
+        """Write the ONNX file, and return its path. A learned model that it replaces is kept as `NAME.earlier.onnx`.
 
         With a `target`, write the files for that accelerator instead, after a check on `pictures` or on synthetic ones.
         """
         file = path_of(path)
-        require_onnx_name(file)
         if target is not None:
             return _for_target(self._onnx, file, target, pictures)
         if pictures is not None:
             raise Error("pictures are only used to check the file for a target: name one")
-        with as_error(), naming(path):
-            write_atomic(file, mended(self._onnx), mode=0o644)
+        with as_error():
+            write_output(file, mended(self._onnx), ONNX)
         return file
 
     @overload
@@ -418,14 +383,12 @@ class Model:
     def report(self, path: StrPath, evaluation: Evaluation | None = None) -> Path:
         """Write one HTML file with the rungs and an evaluation, by default that of `learn`. Return its path."""
         file = path_of(path)
-        if file.suffix.lower() not in {".html", ".htm"}:
-            raise Error(f"{file}: expected a name that ends in .html")
         try:
             from bitfleet.report.model import render  # noqa: PLC0415 (the extra `edge` has no Jinja)
         except ModuleNotFoundError as error:
             raise Error(lacking(error, "a report", "local-fleet") or str(error)) from error
-        with as_error(), naming(file):
-            write_atomic(file, render(self, evaluation or self.evaluation).encode(), mode=0o644)
+        with as_error(), open_output(file, HTML) as output:
+            output.write(render(self, evaluation or self.evaluation).encode())
         return file
 
     def __repr__(self) -> str:
@@ -475,11 +438,6 @@ def require_threads(threads: object) -> None:
         raise Error(f"threads = {threads!r}: expected at least 1")
 
 
-def require_onnx_name(file: Path) -> None:
-    if file.suffix.lower() in OTHER_FORMATS:
-        raise Error(f"{file}: the format is ONNX, not {file.suffix}: name it {file.with_suffix('.onnx').name}")
-
-
 def _stated_accuracy(facts: Mapping[str, str]) -> Accuracy | None:
     """Read what `learn` or a fleet has noted in a file. None if that is missing or malformed."""
     with suppress(KeyError, TypeError, ValueError):
@@ -507,15 +465,15 @@ def _for_target(onnx: bytes, path: Path, target: str, pictures: StrPath | None) 
     if problem := hiding_file("export"):
         raise Error(problem)
     try:
-        from export.files import write_together  # noqa: PLC0415 (a user's export.py may hide the package)
         from export.targets import files_for  # noqa: PLC0415 (the extra `edge` has no ONNX)
     except ModuleNotFoundError as error:
         raise Error(lacking(error, "a target", "export") or str(error)) from error
     if path.is_dir():
         raise Error(f"{path} is a folder: expected the name of a file")
     with as_error():
+        check_ending(path, ONNX)
         files, report = files_for(target, onnx, path, path_of(pictures) if pictures else None)
-        write_together(files)
+        write_outputs(files)
     calibration = Path(report.calibration) if report.calibration else None
     return Exported(path, Path(report.classifier), calibration, report.features_id, report.agreement)
 

@@ -10,6 +10,7 @@ import numpy.typing as npt
 from PIL import Image
 
 from edge.data import Dataset, load
+from protocol.files.outputs import open_output
 
 SHAPE = (1, 32, 32)
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
@@ -95,7 +96,8 @@ def write_samples(folder: Path) -> int:
             place = folder / split / name
             place.mkdir(parents=True)
             for number, picture_HW in enumerate(chosen_NHW, 1):
-                Image.fromarray(picture_HW).convert("RGB").save(place / f"{number:02}.png")
+                with open_output(place / f"{number:02}.png", lasting=False) as file:
+                    Image.fromarray(picture_HW).convert("RGB").save(file, "PNG")
     return len(digits.class_names) * (TRAIN_PER_CLASS + TEST_PER_CLASS)
 
 

@@ -9,7 +9,6 @@ import typer
 
 import bitfleet
 from bitfleet._comparing import PUBLISHED, FromScratch
-from bitfleet._results import require_chart_name
 from bitfleet.commands._warnings import warnings_shown
 from bitfleet.simulation import SimulationError, comparison
 from bitfleet.simulation.cli import (
@@ -19,12 +18,14 @@ from bitfleet.simulation.cli import (
     CsvOption,
     ExcelOption,
     FreshOption,
+    check_outputs,
     seeds_of,
     write_file,
     write_rounds,
 )
 from protocol.cli._tables import EXCEL_WITHOUT_TABLE
 from protocol.cli.terminal import console, say
+from protocol.files.formats import JSON
 
 OWN: Final = "Your own system: options as for simulate; a method may be FILE.py:CLASS"
 FLEET: Final = "The simulated fleet"
@@ -116,13 +117,9 @@ def compare(
     Example:
         bitfleet compare --data ~/pictures --preset fbq,qrfl,oqfl,fedaq,fedzip
     """
-    require_chart_name(plot)
     if excel and not csv_file:
         raise SimulationError(EXCEL_WITHOUT_TABLE)
-    if lost := next(
-        (file for file in (plot, json_file, csv_file) if file and not file.absolute().parent.is_dir()), None
-    ):
-        raise SimulationError(f"{lost}: its folder does not exist")
+    check_outputs(plot, json_file, csv_file)
     methods = {"recipe": recipe, "merge": merge, "rates": rates}
     settings = methods | {"precision": precision, "downlink": downlink, "optimizer": optimizer}
     own = {key: value for key, value in settings.items() if value}
@@ -157,7 +154,7 @@ def compare(
     console().print(results)
     say(f"chart: {results.plot(plot)}")
     if json_file:
-        write_file(json_file, results.as_json().encode())
+        write_file(json_file, results.as_json().encode(), JSON)
     if csv_file:
         write_rounds(csv_file, results, excel=excel)
 

@@ -1,7 +1,6 @@
 """`bitfleet evaluate`: test a model on labelled pictures."""
 
 import json
-import os
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -13,11 +12,12 @@ from bitfleet.evaluation import Evaluation, percent
 from bitfleet.installed import device
 from bitfleet.local.status_line import status_line
 from bitfleet.model import Model, load
-from edge.storage._earlier import write_table
 from export.files import LEARNED
 from protocol.cli._tables import EXCEL_HELP, EXCEL_WITHOUT_TABLE
 from protocol.cli.terminal import Table, console, say, say_note
 from protocol.cli.text import printable
+from protocol.files.formats import CSV, HTML
+from protocol.files.outputs import check_output, write_table
 
 MATRIX_CLASSES: Final = 10
 """A larger confusion matrix does not fit a terminal."""
@@ -46,8 +46,8 @@ def evaluate(
     """
     if excel and not csv:
         raise Error(EXCEL_WITHOUT_TABLE)
-    require_writable("--csv", csv, ".csv")
-    require_writable("--report", report, ".html")
+    check_output("--csv", csv, CSV)
+    check_output("--report", report, HTML)
     chosen = _model(model)
     with status_line(console(stderr=True), "looking at the pictures") as progress:
         found = chosen.evaluate(pictures, progress=progress)
@@ -68,16 +68,6 @@ def evaluate(
     if report:
         say(str(report), label="report")
     say(str(found), label="result")
-
-
-def require_writable(option: str, file: Path | None, ending: str = "") -> None:
-    """Reject now what would fail only after the work."""
-    if file is None:
-        return
-    if file.is_dir() or not os.access(file.absolute().parent, os.W_OK):
-        raise Error(f"{option} {file}: expected a file in a folder that exists and can be written")
-    if not file.name.lower().endswith(ending):
-        raise Error(f"{option} {file}: expected a name that ends in {ending}")
 
 
 def _model(file: Path | None) -> Model:

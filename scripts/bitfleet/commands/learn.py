@@ -15,23 +15,24 @@ from bitfleet import learning
 from bitfleet.commands import _best_model
 from bitfleet.commands._model_file import ModelFile
 from bitfleet.commands._warnings import warnings_shown
-from bitfleet.commands.evaluate import require_writable
 from bitfleet.errors import Error, as_error
 from bitfleet.local._search import USUAL_MINUTES
-from bitfleet.local._start_model import losses
 from bitfleet.local.rung_costs import PREDICTED
 from bitfleet.local.status_line import status_line
-from bitfleet.model import Model, OnProgress, load, path_of, require_onnx_name
+from bitfleet.model import Model, OnProgress, load, path_of
 from edge.data.load import open_source
 from edge.data.source import LabelledPictures
 from export._read_back import exported_facts
 from export.files import LEARNED
 from export.writer import PREFIX
+from protocol.classifier._learned import losses
 from protocol.cli.spelling import NETWORKS, spell
 from protocol.cli.terminal import Table, console, say
 from protocol.costs._inference import daily_j
 from protocol.costs._ranges import as_range
 from protocol.costs.boards import SHORT_NAMES
+from protocol.files.formats import HTML, ONNX
+from protocol.files.outputs import check_output
 
 SUSPECTS_SHOWN: Final = 10
 
@@ -102,7 +103,7 @@ def learn(
         bitfleet learn ~/pictures --max-ms 5 --train --out small.onnx
     """
     file = _checked(out)
-    require_writable("--report", report, ".html")
+    check_output("--report", report, HTML)
     with as_error():
         own = OwnModel.at(start)
         source = open_source(path_of(pictures), known=own.classes if own else ())
@@ -149,7 +150,7 @@ def _require_nothing_lost(file: Path, start: OwnModel | None, source: LabelledPi
     """Do not replace the start with a model that knows less."""
     if start is None or not file.exists() or not file.samefile(start.path):
         return
-    if loss := next(losses(start, source.class_names, len(source.pictures)), ""):
+    if loss := next(losses(start.path, start.facts, source.class_names, len(source.pictures)), ""):
         raise Error(f"{loss}: add its pictures to the folder, or write another file with --out")
 
 
@@ -223,8 +224,7 @@ def _table_of_suspects(model: Model) -> Table:
 def _checked(out: Path | None) -> Path:
     """Return the file to write, after checking what would otherwise fail only at the end."""
     file = out or LEARNED
-    require_writable("--out", file)
-    require_onnx_name(file)
+    check_output("--out", file, ONNX)
     if out is None and file.exists() and f"{PREFIX}architecture".encode() not in file.read_bytes():
         raise Error(f"{file} exists, and bitfleet did not write it: choose the file with --out")
     return file

@@ -32,6 +32,8 @@ from edge.data import DataError
 from edge.data.idx import has_idx
 from edge.storage.temporary import temporary_folder
 from protocol.errors import ProtocolError
+from protocol.files.formats import JSON
+from protocol.files.outputs import check_output, make_output_folder, write_output
 from protocol.model._rung_names import typed_precision
 from protocol.model.architecture import Architecture
 from protocol.networks import resnet18
@@ -90,12 +92,13 @@ def demo(
     kills one agent midway.
     """
     if samples is not None:
-        _require_empty("--samples", samples)
+        _make_empty_folder("--samples", samples)
         say(f"wrote {write_samples(samples)} pictures of handwritten digits to {samples}")
         return
     began_s = time.monotonic()
     with _answering(), ExitStack() as stack:
         folder = _working_folder(keep, stack)
+        check_output("--json", json_file, JSON)  # it may be in that folder
         is_pretrained = data in PACKAGED or _holds_photographs(data)
         if is_pretrained and not any(_is_given(context, name) for name in FROM_SCRATCH) and _has_network():
             pictures = deal_pictures(data, folder, devices or 3, alpha if _is_given(context, "alpha") else None, seed)
@@ -121,7 +124,7 @@ def demo(
         result = evaluate(running, began_s)
     _show(result)
     report = (keep or Path.cwd()) / "demo-report.html"
-    report.write_text(render(result), encoding="utf-8")
+    write_output(report, render(result).encode())
     _write(json_file, result)
     say(f"report: {report}" + (f"; models, logs and state: {keep}" if keep else ""))
     if result["failures"]:
@@ -171,7 +174,7 @@ def _is_given(context: typer.Context, option: str) -> bool:
 
 def _write(json_file: Path | None, result: dict[str, Any]) -> None:
     if json_file:
-        json_file.write_text(json.dumps(result, indent=1) + "\n")
+        write_output(json_file, json.dumps(result, indent=1).encode() + b"\n", JSON)
 
 
 def _network(width: float, classes: int) -> Architecture:
@@ -191,14 +194,14 @@ def _precisions(text: str) -> list[str]:
 def _working_folder(keep: Path | None, stack: ExitStack) -> Path:
     if keep is None:
         return stack.enter_context(temporary_folder())
-    _require_empty("--keep", keep)
-    keep.mkdir(parents=True, exist_ok=True)
+    _make_empty_folder("--keep", keep)
     return keep.absolute()
 
 
-def _require_empty(option: str, folder: Path) -> None:
+def _make_empty_folder(option: str, folder: Path) -> None:
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise DemoError(f"{option} {folder}: expected a new or empty folder")
+    make_output_folder(folder)
 
 
 def _output(keep: Path | None) -> Path:

@@ -13,6 +13,7 @@ from bitfleet.demo.launch import DemoFleet
 from bitfleet.samples import Fleet
 from export.check import check, export_model
 from export.errors import CheckFailed
+from protocol.files.outputs import write_output
 from protocol.model.architecture import Architecture
 from protocol.model.precision import FP32, Precision
 
@@ -32,7 +33,7 @@ def evaluate(running: DemoFleet, began_s: float) -> Json:
     exports = {}
     for export in models[-1]["exports"]:
         file = api.blob(export["digest"])
-        (running.folder / f"model-{models[-1]['version']}-{export['precision']}.onnx").write_bytes(file)
+        write_output(running.folder / f"model-{models[-1]['version']}-{export['precision']}.onnx", file)
         exports[export["precision"]] = _examined(export, file, final, fleet)
     trained = sum(row["note"] != CALIBRATION for row in rounds)
     per_round = _per_round(final, fleet, updates, devices, trained)

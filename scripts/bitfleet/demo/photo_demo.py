@@ -25,6 +25,7 @@ from bitfleet.local.status_line import status_line
 from bitfleet.model import Model, load
 from edge.measure._disturbance import present_disturbance
 from protocol.classifier.class_names import same_names
+from protocol.files.outputs import write_output
 from protocol.model._rung_names import RungNamer
 from protocol.model.rungs import parse_rung
 
@@ -84,7 +85,7 @@ def photo_demo(pictures: Dealt, ladder: Ladder, folder: Path, *, output: Path, b
             *_rung_notes(devices, rungs, untrained, ladder.with_pixels),
         ]
         report = output / "demo-report.html"
-        report.write_text(results.report(rows, notes, pictures, load(top), tested(top)), encoding="utf-8")
+        write_output(report, results.report(rows, notes, pictures, load(top), tested(top)).encode())
     console.print(results.table(rows))
     for note in notes:
         say(note)

@@ -20,10 +20,11 @@ from bitfleet.flash import FlashError
 from bitfleet.flash.fleet import Fleet
 from edge.data.csv_text import DELIMITERS, numbered_rows
 from edge.first_boot.boot_file import NAME, BootFile
-from edge.storage.files import write_atomic
 from protocol.cli.spelling import spell
 from protocol.cli.text_files import NotText, text_of
 from protocol.errors import LocalProtocolError
+from protocol.files.outputs import make_output_folder, write_outputs
+from protocol.files.writing import OWNER_ONLY
 from protocol.wire.topics import check_name
 
 COLUMNS = ("device", "group")
@@ -107,10 +108,14 @@ def identities(
                     f" '{spell('group', card.device, 'GROUP')}'"
                 )
             token = token or fleet.join_token(days=days, group=card.group, note=f"card of {card.device}")
-            path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-            write_atomic(path.with_name(".gitignore"), b"*\n")  # the token must not get into a repository
-            write_atomic(path, BootFile(fleet.url, token, card.device, settings).dump())
-            write_atomic(path.with_name(GROUP), card.group.encode())
+            make_output_folder(folder)
+            path.parent.mkdir(exist_ok=True, mode=0o700)
+            files = {
+                path.with_name(".gitignore"): b"*\n",  # the token must not get into a repository
+                path: BootFile(fleet.url, token, card.device, settings).dump(),
+                path.with_name(GROUP): card.group.encode(),
+            }
+            write_outputs(files, mode=OWNER_ONLY)
         yield card, path
 
 

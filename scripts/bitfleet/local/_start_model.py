@@ -1,12 +1,9 @@
 """What `learn --start` does differently with a model that bitfleet wrote. It takes the backbone, and solves again."""
 
-from collections.abc import Iterator, Sequence
-
 from aggregator.pretrained._own_model import OwnModel
 from bitfleet.errors import Error
 from bitfleet.local.steps import Steps
-from protocol.classifier._learned import LearnedFrom
-from protocol.classifier.class_names import listed, same_names
+from protocol.classifier._learned import losses
 from protocol.model._rung_names import network_name, network_title
 from protocol.wire.messages import Birth
 
@@ -26,16 +23,7 @@ def require_fit(start: OwnModel, network: str | None, *, train: bool) -> None:
 
 
 def warn(start: OwnModel, birth: Birth, steps: Steps, *, compares: bool) -> None:
-    for loss in losses(start, birth.classes, birth.samples):
+    for loss in losses(start.path, start.facts, birth.classes, birth.samples):
         steps.warn(loss)
     if compares and start.is_fine_tuned:
         steps.warn(f"{start.path} may have learned from these pictures, so validation accuracies are upper bounds")
-
-
-def losses(start: OwnModel, classes: Sequence[str], pictures: int) -> Iterator[str]:
-    """Say what the file knows that a model of these pictures would not."""
-    kept = same_names(start.classes, tuple(classes))
-    if lost := [name for name in start.classes if name not in kept]:
-        yield f"there are no pictures of {listed(lost)}, which {start.path} knows and the new model would not"
-    elif (learned := LearnedFrom.parse(start.facts)) and 2 * pictures < (before := sum(learned.pictures.values())):
-        yield f"{start.path} has learned from {before:,} pictures, and the new classifier would know only {pictures:,}"

@@ -26,8 +26,7 @@ from edge.data.dataset import DataError
 from edge.data.load import open_source
 from edge.data.source import in_fleet
 from export.writer import attach_metadata
-from protocol.classifier._learned import LearnedFrom
-from protocol.cli._earlier import LEARNED_ACCURACY
+from protocol.classifier._learned import LEARNED_ACCURACY, LearnedFrom
 from protocol.cli.text import span
 from protocol.wire.messages import Offer
 from protocol.wire.tasks import TaskKind, is_tuning, kind_of

@@ -15,8 +15,8 @@ from pydantic import Field, NonNegativeInt, TypeAdapter, ValidationError
 from bitfleet.model import StrPath, path_of
 from bitfleet.simulation.partition import forget_pictures
 from bitfleet.simulation.setup import SimulationError
-from edge.storage.files import write_atomic
 from edge.storage.temporary import temporary_folder
+from protocol.files.outputs import make_output_folder, write_output
 
 Arrays: TypeAlias = tuple[npt.ArrayLike, npt.ArrayLike]
 """Pictures and their labels."""
@@ -58,7 +58,7 @@ def working_folder(folder: StrPath | None) -> Iterator[Path]:
 
 def create_folder(folder: Path) -> Path:
     try:
-        folder.mkdir(parents=True, exist_ok=True)
+        make_output_folder(folder)
     except OSError as error:
         raise SimulationError(f"folder {folder}: cannot be created: {error.strerror}") from error
     return folder
@@ -87,7 +87,8 @@ def source_of(data: Data, folder: Path) -> str:
     for array in arrays.values():
         digest.update(f"{array.dtype} {array.shape}".encode() + array.tobytes())
     file = folder.absolute() / f"arrays-{digest.hexdigest()[:12]}.npz"
-    write_atomic(file, archive.getvalue(), mode=0o644)
+    if not file.exists():
+        write_output(file, archive.getvalue())
     return str(file)
 
 

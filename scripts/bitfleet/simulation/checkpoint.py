@@ -33,8 +33,9 @@ from bitfleet.simulation.downlink import Chain
 from bitfleet.simulation.rates import Past
 from bitfleet.simulation.setup import Outcome, Setup, SimulationError
 from edge.storage.arrays import DamagedArrays, read_arrays, write_arrays
-from edge.storage.files import remove, write_atomic
+from edge.storage.files import remove
 from protocol.codec.payload import MAX_AGE_ROUNDS, aged
+from protocol.files.outputs import write_output
 from protocol.model.architecture import Tensors
 from protocol.model.precision import Float32
 
@@ -279,7 +280,7 @@ class CheckpointFolder:
 
     def _write(self, path: Path, data: bytes) -> None:
         try:
-            write_atomic(path, data, mode=0o644)
+            write_output(path, data)
         except OSError as error:
             raise SimulationError(
                 f"{path}: {len(data)} bytes cannot be written: {error.strerror}; the previous file is intact, and the"

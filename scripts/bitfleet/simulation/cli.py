@@ -31,10 +31,10 @@ from bitfleet.machine.extension import in_checkout
 from bitfleet.simulation import Interrupted, SimulationError
 from bitfleet.simulation.report import plot, table
 from bitfleet.simulation.setup import Tier
-from edge.storage._earlier import write_table
-from edge.storage.files import write_atomic
 from protocol.cli._tables import EXCEL_HELP, EXCEL_WITHOUT_TABLE
 from protocol.cli.terminal import console, say_note
+from protocol.files.formats import CHART, CSV, JSON, Format, check_ending
+from protocol.files.outputs import check_output, write_output, write_table
 
 FOLDER: Final = in_checkout("simulations")
 CsvOption = Annotated[Path | None, typer.Option("--csv", help="Write a row for each round to this file.")]
@@ -205,6 +205,7 @@ def simulate(
     """
     if excel and not csv_file:
         raise SimulationError(EXCEL_WITHOUT_TABLE)
+    check_outputs(plot_file, json_file, csv_file)
     given = {name: value for name, value in vars(changes).items() if value not in {None, ""}}
     try:
         with warnings_shown():
@@ -230,13 +231,13 @@ def simulate(
         Console().print(table(outcomes, label))
     console().print(results)
     if json_file:
-        write_file(json_file, results.as_json().encode())
+        write_file(json_file, results.as_json().encode(), JSON)
     if csv_file:
         write_rounds(csv_file, results, excel=excel)
     if plot_file and (tier is Tier.DEFAULT or baselines):
         results.plot(plot_file)
     elif plot_file:
-        write_file(plot_file, plot(outcomes, label, plot_file.suffix.removeprefix(".")))
+        write_file(plot_file, plot(outcomes, label, plot_file.suffix.lower().removeprefix(".")), CHART)
 
 
 def seeds_of(seeds: str) -> list[int]:
@@ -245,9 +246,17 @@ def seeds_of(seeds: str) -> list[int]:
     return list(map(int, seeds.split(",")))
 
 
-def write_file(path: Path, data: bytes) -> None:
+def check_outputs(plot_file: Path | None, json_file: Path | None, csv_file: Path | None) -> None:
+    if plot_file:
+        check_ending(plot_file, CHART)  # even a pipe's name chooses the format
+    check_output("--plot", plot_file)
+    check_output("--json", json_file, JSON)
+    check_output("--csv", csv_file, CSV)
+
+
+def write_file(path: Path, data: bytes, form: Format) -> None:
     with _writing(path):
-        write_atomic(path, data, mode=0o644)
+        write_output(path, data, form)
 
 
 def write_rounds(path: Path, results: "bitfleet.Results", *, excel: bool = False) -> None:

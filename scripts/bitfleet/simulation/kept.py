@@ -11,8 +11,9 @@ from pydantic import TypeAdapter, ValidationError
 from bitfleet.simulation._arguments import create_folder
 from bitfleet.simulation.setup import SimulationError
 from edge.data import Dataset
-from edge.storage.files import AlreadyRunning, exclusive_lock, write_atomic
+from edge.storage.files import AlreadyRunning, exclusive_lock
 from export.version import installed_version
+from protocol.files.outputs import write_output
 
 T = TypeVar("T")
 
@@ -40,7 +41,7 @@ def kept(folder: Path, inputs: object, kind: type[T], compute: Callable[[], T]) 
             with suppress(FileNotFoundError, ValidationError):
                 return adapter.validate_json(file.read_bytes())
             result = compute()
-            write_atomic(file, adapter.dump_json(result), mode=0o644)
+            write_output(file, adapter.dump_json(result))
             return result
     except AlreadyRunning as error:
         raise Busy(f"another process is running the same fleet in {folder}; expected one at a time") from error

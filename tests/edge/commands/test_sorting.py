@@ -24,6 +24,7 @@ from edge.inference._sorting import open_sorter
 from edge.inference.answers import Answer, Guess
 from edge.inference.runtime import ModelSlot
 from edge.inference.sources import stored
+from protocol.files.formats import OutputError
 
 
 def answer_for(file: Path, classes, label, *, is_unknown=False) -> Answer:
@@ -95,7 +96,7 @@ def test_a_target_inside_the_source_is_not_read(classify, capsys) -> None:
 )
 def test_options_that_would_do_harm_or_nothing_are_rejected(classify, options, message) -> None:
     before = contents(".")
-    with pytest.raises(DataError, match=message):
+    with pytest.raises((DataError, OutputError), match=message):
         classify(**options)
     assert contents(".") == before
 

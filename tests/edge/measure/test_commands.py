@@ -204,7 +204,7 @@ def test_every_error_is_one_line(
         ((model, "--windows", "0"), "--windows 0"),
         ((model, "--seconds", "0"), "--seconds 0"),
         ((model, "--threads", "0"), "--threads 0"),
-        ((model, "--json", tmp_path / "none" / "x.json"), "there is no folder"),
+        ((model, "--json", tmp_path / "none" / "x.json"), "x.json: expected a file in a folder that exists"),
         ((model, "--plot", tmp_path / "x.gif"), "expected a name that ends in .svg"),
         (("--train", "resnet99"), "--train resnet99"),
         (("--train", SPEC, "--precision", "W16A32"), "expected one of fp32, W8A8"),
