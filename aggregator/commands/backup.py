@@ -1,6 +1,9 @@
 """Commands for disk usage and backups."""
 
 import json
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Annotated
@@ -12,29 +15,36 @@ from rich.text import Text
 from aggregator.api.words import Json, size
 from aggregator.commands.console import JsonOption, Server, StateOption, show
 from aggregator.storage.state_dir import default_state_dir
+from protocol.cli.progress import Progress, ProgressLog
 from protocol.cli.spelling import spell
-from protocol.cli.terminal import Table, progress_bar, say, shown
+from protocol.cli.terminal import Table, console, progress_bar, say, shown
 from protocol.cli.text import plural
 
 
 def backup(
-    target: Annotated[Path, typer.Argument(help="File to write, .tar or .tar.gz; replaced if it exists.")],
+    target: Annotated[Path, typer.Argument(help="File to write, .tar or .tar.gz.")],
     *,
     state: StateOption,
     as_json: JsonOption = False,
 ) -> None:
     """Back up the fleet to one file, which also holds its keys; the aggregator may be running.
 
-    Every file is verified. Damaged ones are named, and the exit status is then 1.
+    It has the fleet's settings, but no pictures and no passwords of other systems. It replaces only a backup of the
+    same fleet: any other file at TARGET is renamed. Every file is verified. Damaged ones are named, and the exit status
+    is then 1.
 
     [bold]bitfleet service backup fleet-2026-11-25.tar.gz[/bold]
     """
     from aggregator.storage import audit
-    from aggregator.storage.backup import back_up
+    from aggregator.storage.backup import BEFORE_DAMAGE, back_up
 
     damaged = list[str]()
-    with progress_bar("backing up") as progress:
-        files = back_up(state, target, progress, damaged.append)
+    kept = list[Path]()
+    with _showing_progress("backing up") as progress:
+        files = back_up(state, target, progress, damaged.append, kept.append)
+    for path in kept:
+        why = "was the last backup before the damage" if path.suffix == BEFORE_DAMAGE else "was no backup of this fleet"
+        say(f"{target} {why}, and is kept as {path}", label="warning", stderr=True)
     audit.leave(state, "backup", file=str(target.absolute()))
     length = target.stat().st_size
     if as_json:
@@ -44,6 +54,17 @@ def backup(
         _name_damaged(damaged)
     if damaged:
         raise typer.Exit(1)
+
+
+@contextmanager
+def _showing_progress(what: str) -> Iterator[Progress]:
+    """Show a bar in a terminal, and occasional lines in a log."""
+    if console(stderr=True).is_terminal:
+        with progress_bar(what) as progress:
+            yield progress
+    else:
+        lines = ProgressLog(partial(say, stderr=True), time.monotonic)
+        yield lambda done, total: lines.update(what, done / max(total, 1))
 
 
 def _name_damaged(damaged: list[str]) -> None:
@@ -72,8 +93,8 @@ def restore_backup(
 ) -> None:
     """Restore a backup into an empty state folder; every file is checked first.
 
-    Devices continue with the restored fleet. Updates that they sent after the backup no longer count, and the next
-    round starts from the restored model.
+    The fleet has its settings again, and devices continue with it. Updates that they sent after the backup no longer
+    count, and the next round starts from the restored model.
 
     [bold]bitfleet service restore-backup fleet-2026-11-25.tar.gz --state /var/lib/bitfleet[/bold]
     """
@@ -81,7 +102,7 @@ def restore_backup(
     from aggregator.storage.backup import restore
 
     damaged = list[str]()
-    with progress_bar("restoring") as progress:
+    with _showing_progress("restoring") as progress:
         files = restore(source, state, progress, database, damaged.append)
     audit.leave(state, "restore_backup", file=str(source.absolute()))
     if as_json:

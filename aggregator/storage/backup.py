@@ -1,10 +1,13 @@
 """Back up a running fleet to a single file, and restore it into an empty folder.
 
 The file is a tar archive, gzipped if its name ends in .gz or .tgz. It contains a snapshot of the database (always as
-SQLite), all blobs and secrets, and finally `backup.json` with the SHA-256 of each file. Blobs are immutable and are not
-deleted during a backup, so they match the snapshot. Only the owner can read the archive, as it holds the fleet's keys.
+SQLite), the files that `backup_contents` chooses, and finally `backup.json` with the SHA-256 of each. Blobs are
+immutable and are not deleted during a backup, so they match the snapshot. Only the owner can read the archive, as it
+holds the fleet's keys.
 """
 
+import errno
+import gzip
 import io
 import json
 import os
@@ -12,36 +15,38 @@ import shutil
 import sqlite3
 import tempfile
 import time
-from collections.abc import Callable, Iterator
-from contextlib import closing, suppress
-from hashlib import file_digest, sha256
+import zlib
+from collections.abc import Callable, Collection, Mapping
+from contextlib import closing, nullcontext, suppress
+from hashlib import sha256
+from itertools import count
 from pathlib import Path
-from typing import IO, Final
+from typing import BinaryIO, Final
 
 from sqlalchemy import insert, select
+from sqlalchemy.exc import DBAPIError
 
+from aggregator.security.secret_files import SERVER_KEY
+from aggregator.storage import state_dir
+from aggregator.storage._identity import FLEET_ID, assign_id
+from aggregator.storage.backup_contents import BackupError, list_files, read_without_secrets, reject_broken_link
+from aggregator.storage.blobs import DIGEST_LENGTH, BlobReader
 from aggregator.storage.databases import StoreError, is_disk_full
 from aggregator.storage.store import Store, StoreReader
-from aggregator.storage.tables import Base
+from aggregator.storage.tables import BOOT, Base, KeyValue, Pause, Round
+from export.files import sync_folder
+from protocol.cli.os_errors import REMEDIES
+from protocol.cli.progress import Progress
+from protocol.cli.remembered import MEMORY_FILE
+from protocol.files.formats import TAR
+from protocol.files.outputs import open_output
+from protocol.files.writing import OWNER_ONLY
+from protocol.wire.signing import KEY_BYTES
 
 try:
     from backports import tarfile  # Debian 12's Python predates 3.11.4, which added extraction filters
 except ModuleNotFoundError:
     import tarfile
-
-import errno
-
-from sqlalchemy.exc import DBAPIError
-
-from aggregator.errors import AggregatorError
-from aggregator.security.secret_files import OWNER_ONLY, SERVER_KEY
-from aggregator.storage import state_dir
-from aggregator.storage._identity import REPAIR_ANYWAY, assign_id
-from aggregator.storage.blobs import DIGEST_LENGTH, BlobReader
-from aggregator.storage.tables import BOOT, KeyValue, Pause, Round
-from export.files import sync_folder
-from protocol.cli.os_errors import REMEDIES, naming
-from protocol.wire.signing import KEY_BYTES
 
 INDEX: Final = "backup.json"
 FORMAT: Final = 1
@@ -49,12 +54,15 @@ UNCOUNTED: Final = (
     "the fleet was restored from a backup, which lacks the private rounds since then: add their number to earlier in"
     " the job's private, restart, and resume"
 )
-LEFT_OUT: Final = frozenset({state_dir.LOCK, state_dir.DATABASE_URL, REPAIR_ANYWAY, "broker", "page"})
-"""Not backed up: files that are recreated at startup, the database URL, and the answer to one loss of files."""
-
+_IDENTITY: Final = (FLEET_ID, SERVER_KEY)
+"""The files that tell whose backup an archive is. They come first in it."""
+_FASTEST: Final = 1
+"""Models hardly shrink, so gzip's higher levels only cost time."""
+_PIECE: Final = 1 << 20
 _SCRATCH: Final = ".bitfleet-backup-"
 _ABANDONED_S: Final = 86_400.0
 BEFORE_DAMAGE: Final = ".before-damage"
+OTHER_FLEET: Final = ".other-fleet"
 _NEWEST: Final = "SELECT {0} FROM {1} WHERE (job, version) IN (SELECT job, max(version) FROM {1} GROUP BY job)"
 _IN_USE: Final = (
     "SELECT digest FROM device_sums",
@@ -66,62 +74,86 @@ _IN_USE: Final = (
 
 OnDamage = Callable[[str], object]
 """Called with each missing or damaged file, as a path in the state folder."""
-Progress = Callable[[int, int], None]
-"""Called with the number of files done and the total."""
 
 
-class BackupError(AggregatorError):
-    """A backup cannot be written or restored. The message names the file and says what to do."""
+def back_up(
+    state: Path,
+    target: Path,
+    progress: Progress,
+    on_damage: OnDamage = lambda _: None,
+    on_kept: Callable[[Path], object] = lambda _: None,
+) -> int:
+    """Back up a state folder, which may be in use, and return the number of files. `progress` counts bytes.
 
-
-def back_up(state: Path, target: Path, progress: Progress, on_damage: OnDamage = lambda _: None) -> int:
-    """Back up a state folder, which may be in use, and return the number of files.
-
-    If stored files are missing or damaged, an earlier backup at `target` is kept with the suffix `BEFORE_DAMAGE`.
+    The file at `target` is replaced only by a sound backup of the same fleet. Otherwise it is kept under a name with
+    the suffix `BEFORE_DAMAGE` or `OTHER_FLEET`, which `on_kept` is told.
 
     Raises:
         BackupError: there is no fleet in the directory, its database is damaged, or a link in it is broken.
         StoreError: its database is on a server and cannot be read.
-        OSError: the backup cannot be written; nothing is left behind.
+        OSError, OutputError: the backup cannot be written; nothing is left behind.
     """
-    _reject_broken_link(state / state_dir.BLOBS)
+    reject_broken_link(state / state_dir.BLOBS)
     database = state_dir.database_of(state)
     if isinstance(database, Path) and not database.is_file():
         raise BackupError(f"{state} holds no {state_dir.DATABASE}: expected an aggregator's state folder")
-    _remove_abandoned(target.parent)
-    part = target.with_name(f".{target.name}.part")
+    blobs = BlobReader(state / state_dir.BLOBS)
+    real = target.resolve()
     try:
-        with naming(target):
-            part.touch(OWNER_ONLY)
-        blobs = BlobReader(state / state_dir.BLOBS)
-        with blobs.held(), tempfile.TemporaryDirectory(dir=target.parent, prefix=_SCRATCH) as folder:
-            snapshot = Path(folder) / state_dir.DATABASE
-            _copy(database, snapshot)
-            damaged = _damaged(snapshot, blobs, on_damage)
-            members = [(snapshot, state_dir.DATABASE), *_members(state, {target.resolve(), Path(folder).resolve()})]
-            with part.open("wb") as file:
-                _write(file, _gzipped(target), members, progress)
-                file.flush()
-                os.fsync(file.fileno())
-        earlier = target.with_name(f"{target.name}{BEFORE_DAMAGE}")
-        if damaged and target.exists() and not earlier.exists():
-            target.replace(earlier)
-        part.replace(target)
+        with open_output(target, TAR, mode=OWNER_ONLY, keeps_earlier=False) as file, blobs.held():
+            scratch = real.parent if file.seekable() and os.access(real.parent, os.W_OK) else state
+            _remove_abandoned(scratch)
+            with tempfile.TemporaryDirectory(dir=scratch, prefix=_SCRATCH) as folder:
+                snapshot = Path(folder) / state_dir.DATABASE
+                _copy(database, snapshot)
+                files = {state_dir.DATABASE: snapshot} | list_files(state, {real})
+                written = _write(file, target.suffix in {".gz", ".tgz"}, files, progress)
+                is_damaged = _damaged(snapshot, blobs, on_damage, intact=_sound_blobs(written))
+            file.flush()
+            if kept := _keep_earlier(real, written, is_damaged=bool(is_damaged)):
+                on_kept(kept)
     except (OSError, sqlite3.Error, DBAPIError) as error:
         if is_disk_full(error):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(target)) from error
         if getattr(error, "sqlite_errorname", "") in {"SQLITE_CORRUPT", "SQLITE_NOTADB"}:
             raise BackupError(f"database {database} is damaged ({error}): restore a backup") from error
         raise
-    finally:
-        with suppress(OSError):
-            part.unlink()
-    sync_folder(target.parent)
-    return len(members)
+    return len(written)
 
 
-def _damaged(database: Path, blobs: BlobReader, on_damage: OnDamage) -> int:
-    """Check a database, the key, all blobs, and that those in use exist. Count the missing or damaged files."""
+def _keep_earlier(target: Path, written: Mapping[str, str], *, is_damaged: bool) -> Path | None:
+    """Rename the file that the new backup must not replace, if any, and return its new path."""
+    if not target.is_file() or not target.stat().st_size:
+        return None
+    kept = target.with_name(f"{target.name}{BEFORE_DAMAGE}")
+    if _identity_in(target) != {name: written[name] for name in _IDENTITY if name in written}:
+        names = (f"{target.name}{OTHER_FLEET}-{number}" for number in count(1))
+        kept = next(path for path in map(target.with_name, names) if not path.exists())
+    elif not is_damaged or kept.exists():
+        return None
+    return target.rename(kept)
+
+
+def _identity_in(backup: Path) -> dict[str, str] | None:
+    """Return the digests of an archive's `_IDENTITY`. None if it cannot be read."""
+    found = {}
+    try:
+        with tarfile.open(backup) as archive:
+            for member in archive:
+                if member.name in _IDENTITY and (content := archive.extractfile(member)):
+                    found[member.name] = sha256(content.read()).hexdigest()
+                if len(found) == len(_IDENTITY):
+                    break
+    except (tarfile.TarError, EOFError, OSError, zlib.error):
+        return None
+    return found
+
+
+def _damaged(database: Path, blobs: BlobReader, on_damage: OnDamage, intact: Collection[str] = ()) -> int:
+    """Check a database, the key, all blobs, and that those in use exist. Count the missing or damaged files.
+
+    `intact` has the blobs that were just verified.
+    """
     with closing(sqlite3.connect(database)) as connection:
         if (found := connection.execute("PRAGMA quick_check(1)").fetchone()[0]) != "ok":
             raise BackupError(f"the database of {blobs.folder.parent} is damaged ({found}): restore a backup")
@@ -130,7 +162,8 @@ def _damaged(database: Path, blobs: BlobReader, on_damage: OnDamage) -> int:
             with suppress(sqlite3.OperationalError):  # an older schema lacks the table or column
                 digests |= {digest for (digest,) in connection.execute(query)}
     for digest in sorted(each for each in digests if len(each) == DIGEST_LENGTH):
-        blobs.is_intact(digest)
+        if digest not in intact:
+            blobs.is_intact(digest)
     state = blobs.folder.parent
     names = [str(blobs.file(digest).relative_to(state)) for digest in sorted(blobs.damaged)]
     key = state / SERVER_KEY
@@ -139,6 +172,10 @@ def _damaged(database: Path, blobs: BlobReader, on_damage: OnDamage) -> int:
     for name in names:
         on_damage(name)
     return len(names)
+
+
+def _sound_blobs(written: Mapping[str, str]) -> set[str]:
+    return {digest for name, digest in written.items() if name.endswith(f"/{digest}")}
 
 
 def _copy(database: Path | str, snapshot: Path) -> None:
@@ -151,33 +188,6 @@ def _copy(database: Path | str, snapshot: Path) -> None:
         copy_all(source, target)
 
 
-def _gzipped(path: Path) -> bool:
-    return path.suffix in {".gz", ".tgz"}
-
-
-def _members(state: Path, own: set[Path]) -> Iterator[tuple[Path, str]]:
-    """Yield each file with its name in the archive. `own` are the backup's files, which may be in the same folders."""
-    for top in sorted(state.iterdir()):
-        if top.name not in LEFT_OUT and not top.name.startswith(state_dir.DATABASE):
-            for path in _files(top, own | {state.resolve()}):
-                yield path, str(path.relative_to(state))
-
-
-def _files(path: Path, skipped: set[Path]) -> Iterator[Path]:
-    """Yield a file, or those below a folder. Links are followed, except into a loop."""
-    is_hidden = path.name.startswith(".")
-    real = Path(os.path.realpath(path))
-    if real in skipped or path.name == "lost+found":  # only root can read it
-        return
-    if path.is_dir():
-        for below in sorted(path.iterdir()):
-            yield from _files(below, skipped | {real})
-    elif path.is_file() and not is_hidden:
-        yield path
-    elif not is_hidden:
-        _reject_broken_link(path)
-
-
 def _remove_abandoned(parent: Path) -> None:
     """Remove the copies of the database that killed backups have left."""
     for folder in parent.glob(f"{_SCRATCH}*"):
@@ -186,24 +196,64 @@ def _remove_abandoned(parent: Path) -> None:
                 shutil.rmtree(folder)
 
 
-def _reject_broken_link(path: Path) -> None:
-    if path.is_symlink() and not path.exists():
-        raise BackupError(f"{path} is a link to {path.readlink()}, which does not exist: is its disk mounted?")
+class _HashingReader:
+    """Hashes what the archive takes from a file, so that the index fits even if the file changes afterwards."""
+
+    def __init__(self, raw: BinaryIO, on_read: Callable[[int], object]) -> None:
+        self.digest = sha256()
+        self._raw = raw
+        self._on_read = on_read
+
+    def read(self, size: int = -1, /) -> bytes:
+        data = self._raw.read(size)
+        self.digest.update(data)
+        self._on_read(len(data))
+        return data
 
 
-def _write(file: IO[bytes], gzipped: bool, members: list[tuple[Path, str]], progress: Progress) -> None:
+def _write(file: BinaryIO, is_gzipped: bool, files: Mapping[str, Path], progress: Progress) -> dict[str, str]:
+    """Write the archive, and return the digests of its files by name."""
+    total_bytes = sum(map(_size_of, files.values()))
+    done_bytes = 0
+
+    def count_bytes(length: int) -> None:
+        nonlocal done_bytes
+        done_bytes += length
+        progress(min(done_bytes, total_bytes), total_bytes)
+
     digests = {}
-    with tarfile.open(fileobj=file, mode="w:gz" if gzipped else "w", dereference=True) as archive:
-        for done, (path, name) in enumerate(members):
-            progress(done, len(members))
-            with path.open("rb") as source:
-                digests[name] = file_digest(source, "sha256").hexdigest()
-            archive.add(path, name)
+    packing = gzip.GzipFile("", "wb", _FASTEST, file) if is_gzipped else nullcontext(file)
+    with packing as stream, tarfile.open(fileobj=stream, mode="w|", bufsize=_PIECE, copybufsize=_PIECE) as archive:
+        for name in sorted(files, key=lambda name: name not in _IDENTITY):
+            path = files[name]
+            try:
+                source = io.BytesIO(read_without_secrets(path)) if path.name == MEMORY_FILE else path.open("rb")
+            except FileNotFoundError:  # a running agent replaces its files; `_damaged` names a missing blob
+                continue
+            with source:
+                digests[name] = _add(archive, name, source, count_bytes)
         index = json.dumps({"format": FORMAT, "made_at": time.time(), "files": digests}).encode()
-        entry = tarfile.TarInfo(INDEX)
-        entry.size = len(index)
-        archive.addfile(entry, io.BytesIO(index))
-    progress(len(members), len(members))
+        _add(archive, INDEX, io.BytesIO(index), count_bytes)
+    progress(total_bytes, total_bytes)
+    return digests
+
+
+def _size_of(path: Path) -> int:
+    with suppress(FileNotFoundError):
+        return path.stat().st_size
+    return 0
+
+
+def _add(archive: tarfile.TarFile, name: str, source: BinaryIO, on_read: Callable[[int], object]) -> str:
+    """Add an open file that only its owner can read, and return its digest."""
+    entry = tarfile.TarInfo(name)
+    entry.size = source.seek(0, os.SEEK_END)
+    entry.mode = OWNER_ONLY
+    entry.mtime = int(time.time() if isinstance(source, io.BytesIO) else os.fstat(source.fileno()).st_mtime)
+    source.seek(0)
+    reader = _HashingReader(source, on_read)
+    archive.addfile(entry, reader)
+    return reader.digest.hexdigest()
 
 
 def restore(
@@ -214,7 +264,7 @@ def restore(
     Args:
         source: the backup file.
         state: the new state folder, which must be empty or not exist.
-        progress: called after each file.
+        progress: counts the bytes of the archive.
         database: the URL of an empty PostgreSQL database. By default, rows stay in a SQLite file in the folder.
         on_damage: hears of files that were damaged before the backup was made.
 
@@ -223,7 +273,7 @@ def restore(
         StoreError: this version cannot read the backup's database, or the target database is not empty.
         OSError: the folder cannot be written; nothing is left behind.
     """
-    _reject_broken_link(state)
+    reject_broken_link(state)
     if state.exists() and any(state.iterdir()):
         raise BackupError(f"state folder {state} is not empty: move it, or restore into another folder")
     state = state.resolve()  # a link stays, and the files go to its disk
@@ -249,18 +299,18 @@ def restore(
 def _unpack(source: Path, folder: Path, progress: Progress) -> int:
     found: dict[str, str] = {}
     try:
-        with tarfile.open(source) as archive:
-            members = archive.getmembers()
-            for done, member in enumerate(members):
-                progress(done, len(members))
+        size_bytes = source.stat().st_size
+        with source.open("rb") as file, tarfile.open(fileobj=file) as archive:
+            for member in archive:
+                progress(file.tell(), size_bytes)
                 archive.extract(member, folder, filter="data")
                 found[member.name] = sha256((folder / member.name).read_bytes()).hexdigest()
-    except (tarfile.TarError, EOFError, OSError) as error:
+    except (tarfile.TarError, EOFError, OSError, zlib.error) as error:
         if isinstance(error, OSError) and error.errno and (error.filename is None or error.errno in REMEDIES):
             error.filename = error.filename or str(folder.parent)
             raise
         raise BackupError(f"backup {source}: incomplete or invalid archive: {error}") from error
-    progress(len(members), len(members))
+    progress(size_bytes, size_bytes)
     found.pop(INDEX, None)
     expected = _index(source, folder / INDEX)
     wrong = sorted(name for name in expected.keys() | found.keys() if expected.get(name) != found.get(name))

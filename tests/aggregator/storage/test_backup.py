@@ -10,9 +10,13 @@ from pathlib import Path
 import pytest
 from support.fleets.fleet import JOB, Fleet, Opener
 
+from aggregator.models import _test_features
 from aggregator.security import secret_files
-from aggregator.storage.backup import BackupError, back_up, restore
+from aggregator.storage.backup import back_up, restore
+from aggregator.storage.backup_contents import BackupError
 from aggregator.storage.tables import BOOT, KeyValue
+from edge.storage.files import CAMERA_PICTURES, TRAINED_FOLDS_FILE, WORK_FOLDER
+from protocol.cli.remembered import MEMORY_FILE, Memory
 
 
 def nobody(*_: int) -> None:
@@ -156,3 +160,42 @@ def test_a_backup_is_restored_through_a_link(archive: Path, trained: Fleet, tmp_
     restore(archive, link, nobody)
     assert link.is_symlink()
     assert contents(tmp_path / "disk") == contents(trained.folder)
+
+
+def test_a_backup_keeps_a_file_that_is_not_of_its_fleet(archive: Path, trained: Fleet) -> None:
+    earlier = [archive.read_bytes(), b"somebody's notes"]
+    (trained.folder / "server-key").write_bytes(bytes(32))
+    kept = []
+    back_up(trained.folder, archive, nobody, on_kept=kept.append)
+    back_up(trained.folder, archive, nobody, on_kept=kept.append)
+    archive.write_bytes(earlier[1])
+    back_up(trained.folder, archive, nobody, on_kept=kept.append)
+    assert [path.name for path in kept] == ["fleet.tar.gz.other-fleet-1", "fleet.tar.gz.other-fleet-2"]
+    assert [path.read_bytes() for path in kept] == earlier
+
+
+def test_a_backup_holds_no_pictures_and_no_features(trained: Fleet, tmp_path: Path) -> None:
+    needed = ["agent/device.key", "agent/models/slots.json", f"agent/{WORK_FOLDER}/{TRAINED_FOLDS_FILE}"]
+    private = [
+        f"{_test_features.FOLDER}/main/features.npz",
+        f"agent/{WORK_FOLDER}/pictures.npz",
+        f"agent/{CAMERA_PICTURES}/cat/1.jpg",
+        "agent/outbox/update",
+        "own/cat/1.jpg",
+        "held-out/cat/1.jpg",
+    ]
+    for name in needed + private:
+        (trained.folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (trained.folder / name).write_bytes(b"content")
+    used = {"data": str(trained.folder / "own"), "jobs.door.holdout": str(trained.folder / "held-out")}
+    (trained.folder / MEMORY_FILE).write_bytes(Memory(used=used).to_bytes())
+    back_up(trained.folder, tmp_path / "fleet.tar", nobody)
+    with tarfile.open(tmp_path / "fleet.tar") as written:
+        assert set(written.getnames()).intersection(needed + private) == set(needed)
+
+
+def test_progress_counts_bytes_to_the_end(trained: Fleet, tmp_path: Path) -> None:
+    steps = []
+    back_up(trained.folder, tmp_path / "fleet.tar", lambda *step: steps.append(step))
+    assert steps == sorted(steps)
+    assert steps[0][0] < steps[-1][0] == steps[-1][1] >= sum(map(len, contents(trained.folder).values()))
