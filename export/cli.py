@@ -36,6 +36,7 @@ from protocol.cli.os_errors import describe
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import progress_bar, say, say_note
 from protocol.errors import ExpectedError
+from protocol.files.formats import MARKDOWN
 from protocol.operators._mending import mended
 from protocol.wire.signing import VerifyKey
 
@@ -118,7 +119,7 @@ def write_card(
     if out is None:
         typer.echo(text, nl=False)
         return
-    save(out, text.encode())
+    save(out, text.encode(), MARKDOWN)
 
 
 app.command("compare")(compare_models)

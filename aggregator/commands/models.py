@@ -26,7 +26,8 @@ from aggregator.commands.console import (
 from aggregator.commands.fleet import findings
 from protocol.classifier.accuracy import ClassAccuracy
 from protocol.cli.spelling import spell
-from protocol.cli.terminal import Table, class_table, say, shown
+from protocol.cli.terminal import Table, class_table, say, say_note, shown
+from protocol.files.outputs import make_output_folder, write_output
 
 
 def models(
@@ -115,7 +116,7 @@ def download_newest(client: Client, model: dict[str, Any], folder: Path) -> None
 
     exports = {parse_rung(made["precision"]): made["digest"] for made in model["exports"]}
     files = {f"model-{int(model['version'])}-{precision}.onnx": digest for precision, digest in exports.items()}
-    folder.mkdir(parents=True, exist_ok=True)
+    make_output_folder(folder)
     for name, digest in files.items():
         _write(folder / name, mended(client.blob(digest)))
     if model.get("rung"):
@@ -127,7 +128,7 @@ def download_newest(client: Client, model: dict[str, Any], folder: Path) -> None
 
 
 def _write(path: Path, data: bytes) -> None:
-    path.write_bytes(data)
+    write_output(path, data, notify=say_note)
     say(f"wrote {path}", stderr=True)
 
 

@@ -45,15 +45,15 @@ from edge.inference.runtime import Runtime
 from edge.inference.session import UNTESTED
 from edge.joining.membership import device_key, load_membership
 from edge.meters.choose import Look, probe_meters
-from edge.storage._earlier import keep_earlier
 from edge.storage._permissions import Access, access_to, require_access
-from edge.storage.files import MEMBERSHIP_FILE, MODELS_FOLDER, WORK_FOLDER, act_as_owner, exclusive_lock, write_atomic
+from edge.storage.files import MEMBERSHIP_FILE, MODELS_FOLDER, WORK_FOLDER, act_as_owner, exclusive_lock
 from protocol._plugins import Kind, codec_stages
-from protocol.cli._earlier import is_export
 from protocol.cli._entry_points import load_installed
 from protocol.cli.remembered_options import DefaultsOption, UnsetOption
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import Cell, Table, console, say, say_note, shown
+from protocol.files.formats import MARKDOWN, ONNX
+from protocol.files.outputs import open_output, write_output
 from protocol.model._rung_names import with_pixels
 from protocol.wire.identity import Identity
 
@@ -342,9 +342,7 @@ def save_model(
     require_access(state_dir, Access.USER)
     runtime, _ = Runtime.restore(state_dir / MODELS_FOLDER, batch=UNTESTED)
     require_classes(runtime.serving)
-    if out.is_file() and not is_export(out.read_bytes()):
-        keep_earlier(out, say_note)
-    write_atomic(out, runtime.own_file(), mode=0o644)
+    write_output(out, runtime.own_file(), ONNX, notify=say_note)
     slot = runtime.serving.slot
     say(f"wrote {out}: model version {slot.version} at {with_pixels(slot.precision, slot.network)}")
 
@@ -442,11 +440,11 @@ def _check_board(settings: Config, path: Path) -> list[Finding]:
     from edge.board_check.run import check_board  # noqa: PLC0415 (imports the camera)
     from edge.commands.board_report import findings_of, report_of  # noqa: PLC0415
 
-    with path.open("w", encoding="utf-8") as file:  # now, because the state folder's owner may not write there
+    with open_output(path, MARKDOWN, streamed=True) as file:  # now: the state folder's owner may not write there
         act_as_owner(settings.state_dir, group="video")  # as in the camera's service
         results = check_board(settings, partial(say, stderr=True))
         findings = findings_of(results)
-        file.write(report_of(results, findings))
+        file.write(report_of(results, findings).encode())
     say(f"wrote {path}", stderr=True)
     return findings
 
