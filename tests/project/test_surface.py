@@ -13,7 +13,7 @@ from compatibility import surface
 from protocol.old_names import RENAMED
 
 ROOT = Path(__file__).parents[2]
-pytestmark = pytest.mark.timeout(600)  # it imports every module
+pytestmark = pytest.mark.timeout(600)  # it imports every command
 
 COMPATIBILITY = ROOT / "tests" / "golden" / "compatibility"
 SNAPSHOTS = sorted(COMPATIBILITY.glob("*/surface.json"))
@@ -24,8 +24,7 @@ EARLIER = {
         "GET /api/v1/rounds": {"parameters": ["wings"], "answers": {"200": ["number", "feathers"]}},
     },
     "settings": {"aggregator": {"fleet": "home", "wings": 2}, "job": {"recipe": "feathers"}, "edge": {}},
-    "modules": {"edge.config": None, "edge.wings": None},
-    "python": {"edge.config": {"WINGS": None, "read_config": ["path", "wings"], "Config": {"__init__": [], "fly": []}}},
+    "python": {"bitfleet": {"WINGS": None, "load": ["wings"], "Model": {"classify": [], "fly": []}}},
 }
 """Some existing things, and one missing thing of each kind."""
 MISSING = [
@@ -36,16 +35,15 @@ MISSING = [
     "route GET /api/v1/rounds: answer 200: feathers",
     "setting wings = 2 of aggregator: ",
     'setting recipe = "feathers" of job: ',
-    "module edge.wings: ",
-    "name edge.config.WINGS",
-    "name edge.config.read_config: arguments: wings",
-    "name edge.config.Config.fly",
+    "name bitfleet.WINGS",
+    "name bitfleet.load: arguments: wings",
+    "name bitfleet.Model.fly",
 ]
 
 
 @pytest.mark.processes
 def test_nothing_is_missing_that_an_earlier_version_offered(tmp_path: Path) -> None:
-    """Runs in a separate process, since it imports every module. An invented version shows that gaps are found."""
+    """Runs in a separate process, since it imports every command. An invented version shows that gaps are found."""
     (invented := tmp_path / "surface.json").write_text(json.dumps(EARLIER))
     command = [sys.executable, ROOT / "scripts" / "lib" / "compatibility" / "surface.py", *SNAPSHOTS, invented]
     told = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
@@ -57,8 +55,7 @@ def test_nothing_is_missing_that_an_earlier_version_offered(tmp_path: Path) -> N
         assert line.startswith(f"{invented}: {expected}")
 
 
-def test_a_snapshot_has_the_one_command_and_its_api_but_no_private_module() -> None:
-    assert [module for module, _ in surface._sources() if "._" in module] == []
+def test_a_snapshot_has_the_one_command_and_its_api() -> None:
     assert list(surface.python_api()) == bitfleet.__all__
     assert "--best" in surface.commands()["bitfleet learn"]
 

@@ -5,7 +5,6 @@
 `scripts/golden --snapshot COMMIT` writes such files.
 """
 
-import ast
 import json
 import sys
 import tempfile
@@ -22,25 +21,12 @@ from typing import Any, Final
 import typer
 
 ROOT: Final = Path(__file__).parents[3]
-PACKAGES: Final = ("protocol", "export", "edge", "aggregator")
 PROGRAMS: Final = {
     "bitfleet-edge": "edge.commands.app",
     "bitfleet-aggregator": "aggregator.cli",
     "bitfleet-export": "export.cli",
 }
 """The module with each program's typer application."""
-LIBRARY: Final = (
-    *("protocol", "export"),
-    *(f"edge.{name}" for name in ("classifier", "config", "data", "inference", "measure", "meters", "training")),
-    *(f"aggregator.{name}" for name in ("allocation", "client", "config", "errors", "merge", "rates", "service")),
-    *(f"aggregator.settings.{name}" for name in ("job", "presets")),
-    *(f"aggregator.storage.{name}" for name in ("backup", "blobs", "store", "tables")),
-)
-"""Modules and packages whose names and arguments must stay; other modules need only stay importable."""
-INTERNAL: Final = tuple(
-    f"export.commands.{name}" for name in ("adopt", "calibrate", "compare", "console", "inspect", "model", "nested")
-)
-"""Modules of the library that only tests, commands or child processes use."""
 NETWORK: Final = "cnn4:width=0.25,input=1x28x28,classes=10"
 
 Surface = dict[str, dict[str, Any]]
@@ -51,8 +37,7 @@ def surface() -> Surface:
         "commands": commands(),
         "routes": routes(),
         "settings": settings(),
-        "modules": dict.fromkeys(module for module, _ in _sources()),
-        "python": library() | {"bitfleet": python_api()},
+        "python": {"bitfleet": python_api()},
     }
 
 
@@ -61,8 +46,7 @@ def missing(earlier: Surface) -> Iterator[str]:
     yield from _missing_commands(earlier["commands"])
     yield from _missing_routes(earlier["routes"])
     yield from _missing_settings(earlier["settings"])
-    yield from _missing_modules(earlier["modules"])
-    yield from _missing_names(earlier["python"])
+    yield from _missing_names(earlier["python"].get("bitfleet", {}))
 
 
 def as_json(surface: Surface) -> str:
@@ -184,36 +168,8 @@ def _toml(value: Any) -> str:
     return "inf" if isinstance(value, float) and isinf(value) else json.dumps(value)
 
 
-def _sources() -> Iterator[tuple[str, Path]]:
-    """Modules that others may import, and their files."""
-    for file in sorted(file for package in PACKAGES for file in (ROOT / package).rglob("*.py")):
-        module = ".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
-        is_private = "._" in module
-        if "migrations" not in module and not is_private and module not in INTERNAL:
-            yield module, file
-
-
-def _missing_modules(earlier: Iterable[str]) -> Iterator[str]:
-    for module in earlier:
-        try:
-            import_module(module)
-        except Exception as error:  # noqa: BLE001  # whatever it is, a program that imports it stops
-            yield f"module {module}: {type(error).__name__}: {error}"
-
-
-def library() -> dict[str, dict[str, Any]]:
-    """Names that the library's modules define: functions with arguments, classes with methods, and values."""
-    found = {}
-    for module, file in _sources():
-        if any(f"{module}.".startswith(f"{name}.") for name in LIBRARY):
-            names = dict(_names(ast.parse(file.read_text(encoding="utf-8"))))
-            if names:
-                found[module] = names
-    return found
-
-
 def python_api() -> dict[str, Any]:
-    """Like an entry of `library`, for the names in `bitfleet.__all__`, wherever they are defined."""
+    """The names in `bitfleet.__all__`: functions with their arguments, and classes with their methods."""
     package = import_module("bitfleet")
     found: dict[str, Any] = {}
     for name in package.__all__:
@@ -241,48 +197,20 @@ def _named_parameters(function: Any) -> list[str]:
     return [parameter.name for parameter in parameters if parameter.name != "self" and parameter.kind not in variadic]
 
 
-def _names(module: ast.Module) -> Iterator[tuple[str, Any]]:
-    for node in module.body:
-        match node:
-            case ast.FunctionDef(name=name):
-                members: Any = _arguments(node)
-            case ast.ClassDef(name=name):
-                methods = [method for method in node.body if isinstance(method, ast.FunctionDef)]
-                members = {
-                    each.name: _arguments(each) for each in methods if each.name[0] != "_" or each.name == "__init__"
-                }
-            case ast.AnnAssign(target=ast.Name(id=name)) | ast.Assign(targets=[ast.Name(id=name)]):
-                members = None
-            case _:
-                continue
-        if name[0] != "_":
-            yield name, members
-
-
-def _arguments(function: ast.FunctionDef) -> list[str]:
-    given = function.args
-    names = [argument.arg for argument in (*given.posonlyargs, *given.args, *given.kwonlyargs)]
-    return [name for name in names if name not in ("self", "cls")]
-
-
-def _missing_names(earlier: dict[str, dict[str, Any]]) -> Iterator[str]:
-    for module, names in earlier.items():
-        try:
-            here = import_module(module)
-        except Exception:  # noqa: BLE001, S112  # reported as a missing module
-            continue
-        for name, members in names.items():
-            if not hasattr(here, name):
-                yield f"name {module}.{name}"
-            elif isinstance(members, list):
-                yield from _missing_arguments(f"{module}.{name}", getattr(here, name), members)
-            else:
-                for method, arguments in (members or {}).items():
-                    if hasattr(getattr(here, name), method):
-                        function = getattr(getattr(here, name), method)
-                        yield from _missing_arguments(f"{module}.{name}.{method}", function, arguments)
-                    else:
-                        yield f"name {module}.{name}.{method}"
+def _missing_names(earlier: dict[str, Any]) -> Iterator[str]:
+    package = import_module("bitfleet")
+    for name, members in earlier.items():
+        if not hasattr(package, name):
+            yield f"name bitfleet.{name}"
+        elif isinstance(members, list):
+            yield from _missing_arguments(f"bitfleet.{name}", getattr(package, name), members)
+        else:
+            for method, arguments in (members or {}).items():
+                if hasattr(getattr(package, name), method):
+                    function = getattr(getattr(package, name), method)
+                    yield from _missing_arguments(f"bitfleet.{name}.{method}", function, arguments)
+                else:
+                    yield f"name bitfleet.{name}.{method}"
 
 
 def _missing_arguments(name: str, function: Any, earlier: list[str]) -> Iterator[str]:
