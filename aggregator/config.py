@@ -46,11 +46,11 @@ from aggregator.storage.disk_space import KEEP_FREE_MB, Keep
 from aggregator.storage.state_dir import default_state_dir, reject_newer
 from aggregator.storage.tables import MAIN, SCHEMA
 from protocol import networks
-from protocol.cli.remembered import Values, flatten, nest
 from protocol.cli.spelling import spell
 from protocol.cli.text_files import NotText, toml_of
 from protocol.cli.urls import without_secrets
 from protocol.errors import ProtocolError
+from protocol.files.remembered import Values, flatten, nest
 from protocol.model._rung_names import stored_name
 from protocol.model.precision import OF_AGENTS
 from protocol.model.rungs import precision_of
@@ -432,9 +432,9 @@ def _given(options: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in options.items() if value is not None}
 
 
-def read_file(path: Path | str) -> dict[str, Any]:
+def read_file(path: Path) -> dict[str, Any]:
     try:
-        return toml_of(Path(path).read_bytes())
+        return toml_of(path.read_bytes())
     except OSError as error:
         raise ConfigError(f"configuration file {path}: {error.strerror}") from error
     except NotText as error:

@@ -13,7 +13,7 @@ from aggregator.security.secret_files import write_whole
 from aggregator.settings.presets import PRESETS
 from aggregator.unremembered import recover_settings
 from protocol.cli.os_errors import describe
-from protocol.cli.remembered import MEMORY_FILE, Given, Memory, Rules, Start, combine, flatten, read_memory
+from protocol.files.remembered import MEMORY_FILE, Given, Memory, Rules, Start, combine, flatten, read_memory
 
 DATA: Final = "data"
 """The key of `serve --data`, which no settings file has."""

@@ -17,7 +17,7 @@ from aggregator.settings import shared_job
 from aggregator.settings.job import Job
 from aggregator.settings.stored_jobs import StoredJob, has_needed_approval, stored_jobs
 from aggregator.storage.tables import MAIN
-from protocol.cli.remembered import Values
+from protocol.files.remembered import Values
 
 _KEPT_BY_THE_JOB: Final = frozenset({"architecture", "classifier"})
 _TEXTS: Final = frozenset(item.name for item in fields(Job) if isinstance(item.default, str))

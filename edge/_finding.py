@@ -17,7 +17,7 @@ from edge.config import Config, ConfigError, default_state_dir, given_options, p
 from edge.storage import _public
 from edge.storage._permissions import Access, access_to
 from edge.storage.files import INSTALLED_STATE, MEMBERSHIP_FILE
-from protocol.cli.remembered import Given, flatten
+from protocol.files.remembered import Given, flatten
 
 CONFIG_VARIABLE: Final = "BITFLEET_EDGE_CONFIG"
 STATE_VARIABLE: Final = "BITFLEET_EDGE_STATE"

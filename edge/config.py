@@ -195,10 +195,10 @@ def default_device(hostname: str | None = None) -> str:
         return "device"
 
 
-def read_toml(path: Path | str) -> dict[str, Any]:
+def read_toml(path: Path) -> dict[str, Any]:
     """Read a settings file without validating it. Raises ConfigError if it is unreadable or not TOML."""
     try:
-        return toml_of(Path(path).read_bytes())
+        return toml_of(path.read_bytes())
     except OSError as error:
         raise ConfigError(f"config file {path}: {error.strerror}") from error
     except NotText as error:

@@ -9,7 +9,7 @@ from typing import Any, Final
 from edge.config import Config, ConfigError, read_toml, usable_config
 from edge.storage.files import write_atomic
 from protocol.cli.os_errors import describe
-from protocol.cli.remembered import MEMORY_FILE, Given, Memory, Rules, Start, combine, read_memory
+from protocol.files.remembered import MEMORY_FILE, Given, Memory, Rules, Start, combine, read_memory
 
 _REPLACED: Final = {
     "budget_j_per_day": ("budget",),

@@ -16,8 +16,8 @@ import typer
 from aggregator.settings.presets import PRESETS
 from export.version import installed_version
 from protocol.cli.entry import importing
-from protocol.cli.remembered_options import DefaultsOption, UnsetOption
 from protocol.cli.spelling import NETWORKS, spell
+from protocol.cli.start_options import DefaultsOption, UnsetOption
 from protocol.cli.terminal import say
 
 if TYPE_CHECKING:

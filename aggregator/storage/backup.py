@@ -37,9 +37,9 @@ from aggregator.storage.tables import BOOT, Base, KeyValue, Pause, Round
 from export.files import sync_folder
 from protocol.cli.os_errors import REMEDIES
 from protocol.cli.progress import Progress
-from protocol.cli.remembered import MEMORY_FILE
 from protocol.files.formats import TAR
 from protocol.files.outputs import open_output
+from protocol.files.remembered import MEMORY_FILE
 from protocol.files.writing import OWNER_ONLY
 from protocol.wire.signing import KEY_BYTES
 

@@ -10,7 +10,7 @@ from typing import Final
 from aggregator.errors import AggregatorError
 from aggregator.storage import state_dir
 from aggregator.storage._identity import REPAIR_ANYWAY
-from protocol.cli.remembered import MEMORY_FILE, Memory
+from protocol.files.remembered import MEMORY_FILE, Memory
 
 _LEFT_OUT: Final = frozenset(
     {state_dir.LOCK, state_dir.DATABASE_URL, REPAIR_ANYWAY, "broker", "page", "test-features", "timing"}

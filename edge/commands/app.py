@@ -49,8 +49,8 @@ from edge.storage._permissions import Access, access_to, require_access
 from edge.storage.files import MEMBERSHIP_FILE, MODELS_FOLDER, WORK_FOLDER, act_as_owner, exclusive_lock
 from protocol._plugins import Kind, codec_stages
 from protocol.cli._entry_points import load_installed
-from protocol.cli.remembered_options import DefaultsOption, UnsetOption
 from protocol.cli.spelling import spell
+from protocol.cli.start_options import DefaultsOption, UnsetOption
 from protocol.cli.terminal import Cell, Table, console, say, say_note, shown
 from protocol.files.formats import MARKDOWN, ONNX
 from protocol.files.outputs import open_output, write_output

@@ -25,8 +25,8 @@ from edge.settings.camera import CameraConfig
 from edge.starting import AgentStart
 from edge.storage.files import CAMERA_FOLDER, CAMERA_PICTURES, AlreadyRunning, exclusive_lock
 from protocol.cli.entry import importing
-from protocol.cli.remembered_options import DefaultsOption, UnsetOption
 from protocol.cli.spelling import NETWORKS, spell
+from protocol.cli.start_options import DefaultsOption, UnsetOption
 from protocol.cli.terminal import say
 from protocol.cli.urls import is_loopback
 

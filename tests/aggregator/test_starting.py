@@ -20,7 +20,7 @@ from aggregator.storage.tables import Applicant
 from export.weights import Weights, weights_file
 from protocol import networks
 from protocol.cli.progress import ignore
-from protocol.cli.remembered import MEMORY_FILE, SettingsError
+from protocol.files.remembered import MEMORY_FILE, SettingsError
 from protocol.model.initial import initial_tensors
 from protocol.model.precision import FP32
 

@@ -13,7 +13,7 @@ from edge.commands.settings import start_of
 from edge.daemon.pictures import NO_FOLDER
 from edge.storage.files import CAMERA_FOLDER, JOURNAL_FILE
 from edge.storage.journal import read_record
-from protocol.cli.remembered import MEMORY_FILE
+from protocol.files.remembered import MEMORY_FILE
 from protocol.wire.messages import NO_PICTURES
 
 

@@ -20,8 +20,8 @@ from aggregator.mqtt import exit_with_parent
 from aggregator.storage.state_dir import LOCAL_AGENT
 from bitfleet.errors import Error
 from protocol._threads import running_thread
-from protocol.cli.remembered_options import DefaultsOption, UnsetOption
 from protocol.cli.spelling import spell
+from protocol.cli.start_options import DefaultsOption, UnsetOption
 from protocol.cli.terminal import say
 
 if TYPE_CHECKING:

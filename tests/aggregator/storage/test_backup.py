@@ -16,7 +16,7 @@ from aggregator.storage.backup import back_up, restore
 from aggregator.storage.backup_contents import BackupError
 from aggregator.storage.tables import BOOT, KeyValue
 from edge.storage.files import CAMERA_PICTURES, TRAINED_FOLDS_FILE, WORK_FOLDER
-from protocol.cli.remembered import MEMORY_FILE, Memory
+from protocol.files.remembered import MEMORY_FILE, Memory
 
 
 def nobody(*_: int) -> None:

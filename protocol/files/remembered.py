@@ -5,13 +5,12 @@ is given, and the latest wins: a given option, then a given file, then what was 
 remembered options, and then the rest of that file.
 """
 
-# ruff: noqa: PTH109, PTH110, PTH113, PTH116, PTH118, PTH123 (this package does not import pathlib)
-
 import json
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from fnmatch import fnmatchcase
+from pathlib import Path
 from typing import Any, Final, Self
 
 from protocol._stored import from_stored
@@ -48,7 +47,7 @@ class Rules:
         optional: the secrets without which the program can start, if a backup has withheld them.
     """
 
-    read: Callable[[str], dict[str, Any]]
+    read: Callable[[Path], dict[str, Any]]
     paths: Collection[str] = ()
     once: Collection[str] = ()
     passing: Collection[str] = ()
@@ -98,7 +97,7 @@ class Memory:
 class Given:
     """What a start was given: `--config`, other options and variables, `--unset` and `--defaults`."""
 
-    file: os.PathLike[str] | None = None
+    file: Path | None = None
     from_file: Values = field(default_factory=dict)
     options: Values = field(default_factory=dict)
     unset: Collection[str] = ()
@@ -147,14 +146,13 @@ class Start:
         return str(error)
 
 
-def read_memory(folder: os.PathLike[str], given: Given) -> Memory | None:
+def read_memory(folder: Path, given: Given) -> Memory | None:
     """Return None if there is none. One that cannot be read raises SettingsError, unless the start can do without."""
-    path = os.path.join(folder, MEMORY_FILE)
-    if not os.path.exists(path):
+    path = folder / MEMORY_FILE
+    if not os.access(path, os.F_OK):
         return None
     try:
-        with open(path, "rb") as file:
-            return Memory.from_bytes(file.read())
+        return Memory.from_bytes(path.read_bytes())
     except (OSError, ValueError, TypeError) as error:
         if given.file or given.defaults:
             return None
@@ -201,26 +199,26 @@ def combine(given: Given, last: Memory | None, rules: Rules) -> Start:
     )
 
 
-def _of_file(file: os.PathLike[str], values: Values, rules: Rules) -> Memory:
-    memory = Memory(folder=os.getcwd(), from_file=_to_stored(values, os.getcwd(), rules))
-    path = os.path.join(memory.folder, file)
-    if path.startswith(_STREAMS) or not os.path.isfile(path):
+def _of_file(file: Path, values: Values, rules: Rules) -> Memory:
+    memory = Memory(folder=str(Path.cwd()), from_file=_to_stored(values, "", rules))
+    path = str(file.absolute())
+    if path.startswith(_STREAMS) or not file.is_file():
         return memory
-    return replace(memory, file=path, owner=os.stat(path).st_uid)
+    return replace(memory, file=path, owner=file.stat().st_uid)
 
 
 def _read_again(last: Memory, rules: Rules) -> tuple[Memory, list[str]]:
     """Bring the copy of the settings file up to date. If the file is gone, return the copy and a warning."""
     if not last.file:
         return last, []
-    if not os.access(last.file, os.R_OK):
-        problem = "cannot be read" if os.access(last.file, os.F_OK) else "is missing"
-    elif os.stat(last.file).st_uid not in {last.owner, os.geteuid(), 0}:  # anybody can take a free name in /tmp
+    file = Path(last.file)
+    if not os.access(file, os.R_OK):
+        problem = "cannot be read" if os.access(file, os.F_OK) else "is missing"
+    elif file.stat().st_uid not in {last.owner, os.geteuid(), 0}:  # anybody can take a free name in /tmp
         problem = "belongs to another user"
     else:
-        values = flatten(rules.read(last.file))
-        return replace(last, from_file=_to_stored(values, last.folder, rules)), []
-    return last, [f"settings file {last.file} {problem}, so its values of the last start apply"]
+        return replace(last, from_file=_to_stored(flatten(rules.read(file)), last.folder, rules)), []
+    return last, [f"settings file {file} {problem}, so its values of the last start apply"]
 
 
 def _unset(keys: Iterable[str], values: Values, rules: Rules) -> Values:
@@ -244,7 +242,7 @@ def _to_stored(values: Values, folder: str, rules: Rules) -> Values:
     stored: Values = json.loads(json.dumps(values, default=str))
     for key, value in stored.items():
         if _matches(key, rules.paths) and isinstance(value, str) and value and not value.startswith(("~", "/")):
-            stored[key] = os.path.join(folder or os.getcwd(), value)
+            stored[key] = str(Path(folder, value).absolute())
     return stored
 
 

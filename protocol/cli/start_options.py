@@ -1,4 +1,4 @@
-"""The options with which a program forgets the settings of its last start (`remembered`)."""
+"""The options with which a program forgets the settings of its last start (`protocol.files.remembered`)."""
 
 from typing import Annotated
 
