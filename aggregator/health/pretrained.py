@@ -24,7 +24,7 @@ _WAITS: Final[Mapping[Why, tuple[Severity, str]]] = {
     Why.TOO_MANY_FAILURES: (Severity.WARNING, "Fix the cause of the last failure."),
     Why.LACKS_ENERGY: (Severity.INFO, "Wait, or raise the budget."),
     Why.FLEET_LIMIT: (Severity.INFO, "Wait, or raise fleet_j_per_day in the job's settings."),
-    Why.NO_TRAINER: (Severity.INFO, "Connect a device that can train."),
+    Why.NO_TRAINER: (Severity.INFO, "Fix what keeps the devices from training, or connect one that can train."),
     Why.NO_SCORER: (Severity.INFO, "Connect a device that has pictures."),
     Why.ABSENT_SCORES: (Severity.INFO, "Connect the devices that are offline."),
 }

@@ -181,7 +181,7 @@ def _devices(session: JobSession, fleet: FleetContext, now: float) -> list[Devic
     told_in_groups = (status == Status.OFFLINE.value) & (Device.quarantined == "")
     rows = [_facts(row) for row in session.execute(selected.where(~Device.revoked, ~told_in_groups, suspect))]
     found: dict[str, Mapping[str, Any]] = {
-        "declined": declined(session, [row.name for row in rows if devices.rests(row.retry_at, now)]),
+        "declined": _reasons_for_resting(session, [row for row in rows if devices.rests(row.retry_at, now)]),
         "delivered_at": last_updates(session, [row.name for row in rows if row.error_at > now - DAY_S]),
         "refused": refused,
         **_exceeded(session, [row.name for row in rows if row.feasible is False]),
@@ -197,6 +197,13 @@ def _devices(session: JobSession, fleet: FleetContext, now: float) -> list[Devic
         for device, value in values.items():
             more[device][name] = value
     return [replace(row, **more[row.name]) if row.name in more else row for row in rows]
+
+
+def _reasons_for_resting(session: JobSession, resting: Sequence[DeviceFacts]) -> dict[str, str]:
+    """A device that has declined to fine-tune may have sent sums since."""
+    from_tuning = [row.name for row in resting if row.only_skips_tuning]
+    from_all = [row.name for row in resting if not row.only_skips_tuning]
+    return declined(session, from_tuning, only_tuning=True) | declined(session, from_all)
 
 
 def _lacking_network(session: JobSession, context: JobContext) -> Sequence[str]:

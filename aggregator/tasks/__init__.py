@@ -11,6 +11,7 @@ from aggregator.context import FleetContext, JobContext
 from aggregator.policy.reasons import Ending
 from aggregator.settings.job import Job
 from aggregator.storage import entries, outbox
+from aggregator.storage.job_state.stored_rounds import IS_TUNING
 from aggregator.storage.job_state.stored_tasks import OPEN_TASKS as OPEN_TASKS
 from aggregator.storage.queries import once_per_reading
 from aggregator.storage.store import JobSession, per_job
@@ -80,11 +81,13 @@ def at_work(session: JobSession, job: Job, number: int) -> set[str]:
     return set(session.scalars(select(Task.device).where(Task.round < number, Task.state.in_(OPEN_TASKS))))
 
 
-def declined(session: JobSession, names: Collection[str]) -> dict[str, str]:
-    """Return the reason for each of these devices that declined its last offer."""
+def declined(session: JobSession, names: Collection[str], *, only_tuning: bool = False) -> dict[str, str]:
+    """Return the reason for each of these devices that declined its last offer, or its last one of fine-tuning."""
     if not names:
         return {}
     newest = select(Task.device, func.max(Task.round).label("round")).where(Task.device.in_(names))
+    if only_tuning:
+        newest = newest.where(Task.round.in_(select(Round.number).where(IS_TUNING)))
     last = newest.group_by(Task.device).subquery()
     tasks = select(Task.device, Task.note).join(last, (Task.device == last.c.device) & (Task.round == last.c.round))
     return dict(session.execute(tasks.where(Task.state == TaskState.DECLINED)).all())

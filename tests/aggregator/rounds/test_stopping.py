@@ -3,9 +3,11 @@
 import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import ONE_CHUNK, Ladder
+from support.fleets.solved_fleet import problems
 
 from aggregator import rounds
 from aggregator.api import fleet_commands
+from aggregator.health.problem import Kind
 from aggregator.policy.reasons import Ending, Why
 from aggregator.policy.training import MOST_FAILURES
 from aggregator.rounds.stopping import CHECK_EVERY_S
@@ -129,6 +131,19 @@ def test_declines_for_energy_are_no_failures_and_a_new_budget_ends_the_pause(ope
         assert "a has put it off" in ladder.says()
         fleet_commands.set_budget(ladder.fleet.shared, "a", 2e5 + attempt)
     assert not has_failed(ladder)
+
+
+@pytest.mark.scenario
+def test_a_failed_training_is_a_problem_until_it_is_repeated_even_if_labels_arrive(open_fleet: Opener) -> None:
+    ladder = Ladder.of(open_fleet, RIGHT)
+    ladder.fleet.devices["a"].decline(training(ladder)["a"], 600.0, DeclineReason.TRAINING_FAILED)
+    ladder.label("a", cat=range(20))
+    ladder.rest()
+    assert "cat" in ladder.released().coverage
+    assert problems(ladder.fleet)[Kind.DECLINED].needs_attention
+    ladder.fleet.clock.pass_(600)
+    training(ladder)
+    assert Kind.DECLINED not in problems(ladder.fleet)
 
 
 @pytest.mark.scenario
