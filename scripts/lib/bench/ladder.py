@@ -10,6 +10,10 @@ and 30 % of the top rung's energy, and do not fine-tune.
 
 In these parts, each FOLDER is one device. Set BITFLEET_CACHE=off to measure with an empty cache. Writes count only if
 the fleet's folder is on a disk.
+
+    sudo scripts/bench/ladder --part memory --data FOLDER...             new pictures while a Zero 2 W fine-tunes
+
+In this part, one device gets 300 pictures from all folders, and a control group limits its memory.
 """
 
 import threading
@@ -28,12 +32,13 @@ from bitfleet.machine.evidence import Bound, Figure, at_most, measured
 from aggregator.allocation import options as allocation
 from aggregator.models.falls import Drop, Rating
 from aggregator.storage.records import DeviceChoice
-from bench import ladder_start
+from bench import ladder_memory, ladder_start
 from bench.harness import console, finish, limited, options, resident_peak_mb, scratch
 from edge.machine.board import processor
 from protocol.cli.terminal import shown
 from protocol.costs.budget import predicted_waiting_j
 
+PARTS: Final = ("budgets", "start", "tuning", "memory")
 DEVICES: Final = ("a", "b", "c")
 SHARES: Final = (1.0, 0.6, 0.3)
 ROOM: Final = 1.001
@@ -71,9 +76,9 @@ class Results:
 def main() -> None:
     parser = options(__doc__, quick="no limits")
     parser.add_argument("--data", type=Path, nargs="+", required=True, metavar="FOLDER", help="pictures")
-    parser.add_argument("--part", choices=["budgets", "start", "tuning"], default="budgets", help="what to measure")
+    parser.add_argument("--part", choices=PARTS, default="budgets", help="what to measure")
     parser.add_argument("--budgets", type=float, nargs="+", default=[], metavar="J", help="a day, for each folder")
-    parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep the files of start or tuning in this folder")
+    parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep the fleet's files here, except for budgets")
     arguments = parser.parse_args()
     sites = [each.resolve() for each in arguments.data]
     folder = (arguments.keep or scratch()).resolve()
@@ -83,6 +88,8 @@ def main() -> None:
         figures = ladder_start.until_lower_rung(folder, dict(zip(sites, arguments.budgets, strict=True)))
     elif arguments.part == "tuning":
         figures = ladder_start.until_fine_tuned(folder, sites)
+    elif arguments.part == "memory":
+        figures = ladder_memory.during_fine_tuning(folder, sites)
     else:
         figures = _of_budgets(sites)
     finish(arguments, limited(figures, arguments), ("numpy", "onnxruntime"))
