@@ -15,6 +15,10 @@ FREE_FACTOR: Final = 2
 """The files take at most half of the free space, because other programs use it too."""
 
 
+def fit_in_memory(file_bytes: int, trainer_bytes: int) -> bool:
+    return AGENT_BYTES + trainer_bytes + file_bytes <= usable_memory_bytes()
+
+
 @contextmanager
 def transient_folder(fallback: Path, file_bytes: int, trainer_bytes: int = 0) -> Iterator[Path]:
     """Yield a temporary folder in memory, or `fallback` if the files would not fit beside the trainer."""
@@ -23,6 +27,6 @@ def transient_folder(fallback: Path, file_bytes: int, trainer_bytes: int = 0) ->
         with suppress(OSError):  # macOS has no such file system
             remove_abandoned(SHARED_MEMORY)  # a killed agent's files would count as used space
             has_space = FREE_FACTOR * file_bytes <= shutil.disk_usage(SHARED_MEMORY).free
-            if has_space and AGENT_BYTES + trainer_bytes + file_bytes <= usable_memory_bytes():
+            if has_space and fit_in_memory(file_bytes, trainer_bytes):
                 folder = stack.enter_context(temporary_folder(SHARED_MEMORY))
         yield folder

@@ -3,12 +3,15 @@
 It has its own lane: a worker, a trainer process, an outbox and a place in the journal (`Record.training`). The journal
 says what is wanted, and `advance` stops or starts work to match. The trainer pauses while the agent computes something
 else, which keeps that fast and the energy of the two apart. It also pauses while its budget has no energy for it.
+
+If the memory is too small for both, the trainer also swaps out for other work (`edge.policy.memory_turns`).
 """
 
 import logging
 import random
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from math import ceil, inf
@@ -16,12 +19,14 @@ from math import ceil, inf
 from edge.daemon.context import AgentContext, BackgroundLane, Health, Models, Work
 from edge.daemon.gates import first_closed
 from edge.daemon.local_update import Trained, make_update
+from edge.daemon.memory_plan import paused_trainer_limit_bytes
 from edge.daemon.offers import check_offer, decline, decline_for_energy, is_expired, reason_for
 from edge.daemon.tasks import TaskDeclined
 from edge.daemon.uploader import Uploader
 from edge.joining.locator import Locator
 from edge.meters.pausable import PausableMeter
 from edge.policy.credit import saving_s
+from edge.policy.memory_turns import Claim, MemoryTurn, Training
 from edge.policy.offers import Admission, admit
 from edge.policy.snapshot import Energy, Run, Tasks
 from edge.policy.work import Course, Demand, Turns, steer, steered
@@ -30,6 +35,7 @@ from edge.storage.lifecycle import Lifecycle
 from edge.storage.outbox import Entry
 from edge.training.task import Progress
 from protocol.cli.progress import ProgressLog
+from protocol.errors import ProtocolError
 from protocol.wire.messages import Offer, Outcome, Receipt
 from protocol.wire.tasks import SAVING_ENERGY
 
@@ -62,6 +68,10 @@ class BackgroundTraining:
         self._monotonic = monotonic
         self._lane = BackgroundLane(context)
         self._turns = Turns(monotonic())
+        self._memory_turn = MemoryTurn()
+        self._paused_limit_bytes: int | None = None
+        """What the trainer may keep beside other work. None if there is enough memory for both."""
+        self._can_run = False
         self._progress_log = ProgressLog(log.info, monotonic)
         self._running: Offer | None = None
         self._is_stopping = False
@@ -87,6 +97,30 @@ class BackgroundTraining:
     def is_working(self) -> bool:
         """Whether it makes or sends an update, and does not wait for energy."""
         return self._lane.worker.busy and not (self.is_running and self._course is Course.HOLD)
+
+    @property
+    def leaves_memory(self) -> bool:
+        """Whether there is memory to start other work."""
+        return not self._takes_turns or self._memory_turn.admits_work(self._state, self._monotonic())
+
+    @property
+    def needs_all_memory(self) -> bool:
+        return self._takes_turns and self._memory_turn.is_for_training
+
+    @property
+    def _takes_turns(self) -> bool:
+        has_task = self.is_running or self._journal.record.training is not None
+        return has_task and self._paused_limit_bytes is not None
+
+    @property
+    def _must_yield_memory(self) -> bool:
+        return self._takes_turns and not self._memory_turn.is_for_training
+
+    @property
+    def _state(self) -> Training:
+        """While a task is fetched or encoded, its weights are in the agent's own memory."""
+        is_swapped_out = self._lane.lifecycle is Lifecycle.TRAINING and self._work.trainer.is_swapped_out
+        return Training(self._can_run, self.is_running, holds_memory=self.is_running and not is_swapped_out)
 
     def on_offer(self, offer: Offer, tasks: Tasks) -> None:
         closed = first_closed(self._health.gates_for(offer))
@@ -122,8 +156,20 @@ class BackgroundTraining:
             log.info("device %s, round %d: the training is no longer needed", self._device, task.offer.round)
             self._journal.change(training=None)
 
-    def advance(self, demand: Demand, *, may_start: bool) -> None:
+    def decide(self, find_claim: Callable[[], Claim], *, is_gated: bool, may_start: bool) -> None:
+        """Settle whether the training has energy and memory. `advance` acts on that."""
         self._ask_policy()
+        can_start = may_start and not self._lane.worker.busy and self._lane.lifecycle is Lifecycle.IDLE
+        self._can_run = (self.is_running or can_start) and self._course is not Course.HOLD and not is_gated
+        if not self._takes_turns:
+            self._memory_turn = MemoryTurn()
+            return
+        before = self._memory_turn
+        self._memory_turn = before.after(find_claim(), self._state, self._monotonic())
+        if self.is_running and before.is_for_training and not self._memory_turn.is_for_training:
+            log.info("device %s: pauses its training, because other work needs the memory", self._device)
+
+    def advance(self, demand: Demand) -> None:
         if self._keeps_trainer and self._running is None:
             self._release_trainer(demand)
         task = self._journal.record.training
@@ -135,7 +181,7 @@ class BackgroundTraining:
             self.uploader.advance()
         elif (entry := self.uploader.next_entry()) is not None:
             self._upload(entry)
-        elif task is not None and may_start and self._course is Course.GO_ON:
+        elif task is not None and self._can_run and self._course is Course.GO_ON and not self._must_yield_memory:
             self._start(task.offer)
             self._steer(task.offer, demand)
 
@@ -172,6 +218,9 @@ class BackgroundTraining:
         self._run = Run(task.offer, self._health.budgeting.energy.training_j_per_day)
         self._course = Course.GO_ON
         self._due_s = self._monotonic() + task.left_s(self._clock())
+        with suppress(ProtocolError):  # a task from before a restart may need a plug-in that is gone, and then fails
+            config = self._context.device.config
+            self._paused_limit_bytes = paused_trainer_limit_bytes(config, task.offer, self._journal.record.samples)
 
     def _ask_policy(self) -> None:
         """Set the course. A training that is to finish early does so, whatever happens meanwhile."""
@@ -215,10 +264,12 @@ class BackgroundTraining:
             return
         if self._course is Course.FINISH:
             self._work.trainer.finish_early()
-        is_held = self._course is Course.HOLD
+        is_held = self._course is Course.HOLD or self._must_yield_memory
         self._turns = self._turns.after(demand, self._monotonic())
         self._work.trainer.set_paused(paused=is_held or self._turns.is_paused)
         self._meter.set_paused(paused=is_held or demand is not Demand.NOTHING)  # other work accounts for the board
+        if self._must_yield_memory:
+            self._work.trainer.swap_out(self._work.folder, self._paused_limit_bytes or 0)
 
     def _interrupt(self) -> None:
         self._work.downloads.stop.set()

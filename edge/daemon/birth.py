@@ -14,6 +14,7 @@ from edge.config import Config
 from edge.daemon.assembly import AgentParts
 from edge.daemon.classes import announced
 from edge.daemon.context import Device
+from edge.daemon.memory_plan import agent_memory_bytes
 from edge.data.memory_limit import usable_memory_bytes
 from edge.machine.binaries import installed_version
 from edge.machine.board import processor
@@ -91,6 +92,7 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
     )
     birth = replace(
         birth,
+        memory_bytes=agent_memory_bytes(config),
         codecs=(
             *(codec for codec in birth.codecs if codec not in _turned_off(config)),
             KEEPS_BUDGET,

@@ -7,7 +7,6 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from hashlib import sha256
-from math import prod
 from pathlib import Path
 
 import numpy as np
@@ -15,6 +14,7 @@ import numpy as np
 from edge.connection.downloads import BaseModels
 from edge.daemon._transient_files import transient_folder
 from edge.daemon.context import Device, Models, Work
+from edge.daemon.memory_plan import trainer_bytes, weight_files_bytes
 from edge.daemon.tasks import STEPS, Encoded, Site, TaskDeclined
 from edge.inference.runtime import model_path
 from edge.inference.session import metadata
@@ -26,12 +26,10 @@ from edge.storage.lifecycle import Lifecycle
 from edge.storage.outbox import Entry
 from edge.training.process import FeaturesRequest, TrainingRequest
 from edge.training.task import Progress, TrainerError, TrainingResult, read_result, write_result
-from protocol import networks
 from protocol._plugins import PluginError
-from protocol.costs.training_memory import peak_bytes
 from protocol.errors import LocalProtocolError, RemoteProtocolError
 from protocol.model.method import Method
-from protocol.model.precision import Precision, parse_several
+from protocol.model.precision import Precision
 from protocol.model.rungs import parse_rung, precision_of
 from protocol.wire.chunks import DEFAULT_CHUNK_BYTES
 from protocol.wire.messages import DeclineReason, Manifest, Offer
@@ -105,14 +103,12 @@ def make_update(
 
 @contextmanager
 def _folder_for_weights(device: Device, work: Work, offer: Offer) -> Iterator[Path]:
-    """Choose where the base model and the result go. Each is at most as large as the base in floats."""
+    """Choose where the base model and the result go."""
     if kind_of(offer) is not TaskKind.TUNE:
         yield work.folder
         return
-    network = networks.parse(offer.architecture)
-    trainer_bytes = peak_bytes(network, parse_several(offer.precision), Method.parse(offer.method), offer.batch)
-    trainer_bytes += device.journal.record.samples * prod(network.input_shape)
-    with transient_folder(work.folder, 2 * np.float32().nbytes * network.parameters, trainer_bytes) as folder:
+    needed_bytes = trainer_bytes(offer, device.journal.record.samples)
+    with transient_folder(work.folder, weight_files_bytes(offer), needed_bytes) as folder:
         try:
             yield folder
         except (OSError, TrainerError) as error:

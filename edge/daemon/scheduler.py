@@ -12,6 +12,7 @@ from edge.daemon.model_update import ModelUpdate
 from edge.daemon.training_tasks import TrainingTasks
 from edge.daemon.uploader import Uploader
 from edge.policy import work
+from edge.policy.memory_turns import Claim
 from edge.policy.payment import Payment, can_pay
 from edge.policy.snapshot import Foreground, Ready
 from edge.policy.work import Next
@@ -54,7 +55,9 @@ class Scheduler:
         """Start the next work in the foreground. The worker must be free."""
         match self.context.lifecycle:
             case Lifecycle.IDLE:
-                self._start(self._next())
+                chosen = self._next()
+                if chosen is Next.UPLOAD or self.training.leaves_memory:
+                    self._start(chosen)
             case Lifecycle.UPLOADING | Lifecycle.AWAIT_RECEIPT:
                 self.uploader.advance()
             case Lifecycle.SAFE_MODE if self.agent_update.ready:
@@ -74,8 +77,11 @@ class Scheduler:
     def advance_training(self, *, is_resumed: bool) -> None:
         foreground = self.foreground
         may_start = is_resumed and work.may_start_training(foreground) and not self.health.power.check()
+        self.training.decide(self._memory_claim, is_gated=foreground.is_gated, may_start=may_start)
+        if self.training.needs_all_memory:
+            self.trainer.stop()
         was_running = self.training.is_running
-        self.training.advance(work.demand_of(foreground), may_start=may_start)
+        self.training.advance(work.demand_of(foreground))
         if self.training.is_running and not was_running and not self.context.worker.busy:
             self.trainer.stop()  # an idle process would take memory from the training
 
@@ -100,6 +106,15 @@ class Scheduler:
             is_for_model = self.model_update.is_fetching or self.model_update.ready or self.evaluator.is_pending
             return Use.LEARNING, is_for_model and self.model_update.payment is Payment.SETUP
         return Use.TRAINING if self.training.is_working else Use.OVERHEAD, False
+
+    def _memory_claim(self) -> Claim:
+        """Everything but an upload needs much memory."""
+        lifecycle = self.context.lifecycle
+        if self.context.worker.busy and lifecycle not in _SENDING:
+            return Claim.USING
+        if lifecycle is not Lifecycle.IDLE:
+            return Claim.NOTHING
+        return Claim.NOTHING if self._next() in {None, Next.UPLOAD} else Claim.WAITING
 
     def _next(self) -> Next | None:
         energy = self.health.budgeting.energy

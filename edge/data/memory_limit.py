@@ -15,14 +15,15 @@ _LIMITS: Final = ("memory.high", "memory.max", "memory.limit_in_bytes")
 
 
 @cache
-def usable_memory_bytes(root: Path = Path("/")) -> int:
+def usable_memory_bytes(root: Path = Path("/"), *, reserved_bytes: int = 0) -> int:
     """Return the memory for this program and its children.
 
     That is the machine's without the system's share, or the lowest limit of the process's control groups and their
     parents. The system runs outside these groups, so nothing is subtracted from their limits.
+    `reserved_bytes` adds to the system's share.
     """
     machine_bytes = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    limits = [machine_bytes - min(_SYSTEM_BYTES, machine_bytes // 2)]
+    limits = [machine_bytes - min(_SYSTEM_BYTES, machine_bytes // 2) - min(reserved_bytes, machine_bytes // 4)]
     for folder, name in product(control_groups("memory", root), _LIMITS):
         with suppress(OSError, ValueError):  # "max" means no limit
             limits.append(int((folder / name).read_bytes()))

@@ -8,6 +8,7 @@ The agent sends one JSON line per task, and the trainer answers with JSON lines:
     ← {"event": "done", "result": "…"}    or    {"event": "error", "message": "…"}
 
 The line `pause` halts the trainer until the line `resume`. After SIGSTOP, it would not notice the agent's death.
+During a pause, `swap {…}` has it free its memory (`edge.training.swap`), which it confirms with the event `swapped`.
 
 The other fields, and the module that handles the request, depend on its kind. The process is kept for the next request,
 because imports take a while. It exits as soon as its input closes, which happens however the agent dies.
@@ -42,7 +43,9 @@ from edge.training.task import (
     OUT_OF_MEMORY,
     PAUSE,
     RESUME,
+    SWAP,
     Progress,
+    SwapRequest,
     Teaching,
     TrainerError,
     TrainingTask,
@@ -279,7 +282,8 @@ class Trainer:
             finally:
                 use = Use.LEARNING if isinstance(request, FeaturesRequest) else Use.TRAINING
                 self.timesheet.add(use, child.take_cpu_s())
-            has_reason = child.cpu_s - cpu_s >= _COMPUTING_S or child.is_runnable or self.paused_s > paused_s
+            has_rested = self.paused_s > paused_s and not child.is_swapping  # other work waits for the swap
+            has_reason = child.cpu_s - cpu_s >= _COMPUTING_S or child.is_runnable or has_rested
             quiet_periods = 0 if has_reason else quiet_periods + 1
             silent_periods += self.paused_s == paused_s
             if silent_periods >= _SILENT_PERIODS and isinstance(request, TrainingRequest) and request.torch_device:
@@ -296,6 +300,17 @@ class Trainer:
                 self._paused_before_s += time.monotonic() - self._paused_since_s
             self._paused_since_s = time.monotonic() if paused else None
         self._pass_on_pause()
+
+    def swap_out(self, folder: Path, keep_bytes: int) -> None:
+        """Have a paused child move its memory into `folder` until the pause ends. Repeating this does nothing."""
+        with self._pausing:
+            if (child := self._child) is not None:
+                child.swap_out(folder, keep_bytes)
+
+    @property
+    def is_swapped_out(self) -> bool:
+        child = self._child
+        return child is not None and child.is_swapped_out
 
     def finish_early(self) -> None:
         """Make the running training or flips end after the present step, with the result so far."""
@@ -355,6 +370,9 @@ class TrainerChild:
         self._tail: deque[str] = deque(maxlen=_TAIL_LINES)
         self._lacked_memory = False
         self._is_paused = False
+        self._swap_number = 0
+        self._awaited_swap: int | None = None
+        self._confirmed_swap = 0
         self._is_abandoned = False
         self._taken_s = 0.0
         self._writing = threading.Lock()
@@ -409,7 +427,23 @@ class TrainerChild:
     def set_paused(self, *, paused: bool) -> None:
         if paused != self._is_paused:
             self._is_paused = paused
+            self._awaited_swap = None
             self._write(PAUSE if paused else RESUME)
+
+    def swap_out(self, folder: Path, keep_bytes: int) -> None:
+        if self._is_paused and self._awaited_swap is None:
+            self._swap_number += 1
+            self._awaited_swap = self._swap_number
+            request = SwapRequest(self._swap_number, str(folder.absolute()), keep_bytes)
+            self._write(f"{SWAP} {json.dumps(asdict(request))}")
+
+    @property
+    def is_swapped_out(self) -> bool:
+        return self._awaited_swap == self._confirmed_swap
+
+    @property
+    def is_swapping(self) -> bool:
+        return self._awaited_swap not in {None, self._confirmed_swap}
 
     def finish_early(self) -> None:
         self._write(FINISH)
@@ -453,7 +487,11 @@ class TrainerChild:
         # A child killed while it writes leaves half a line, which is not JSON.
         with self._process.stdout as answers, suppress(json.JSONDecodeError):
             for line in answers:
-                self._answers.put(json.loads(line))
+                answer = json.loads(line)
+                if answer["event"] == "swapped":
+                    self._confirmed_swap = answer["number"]
+                else:
+                    self._answers.put(answer)
         self._answers.put(None)
 
     def _read_log(self) -> None:

@@ -27,6 +27,7 @@ from edge.data.load import open_source
 from edge.machine.memory import release_memory
 from edge.storage.arrays import Arrays, DamagedArrays, read_arrays, write_arrays
 from edge.training.stored_tensors import StoredTensors
+from edge.training.swap import SwapFile, allow_swapping
 from protocol import networks
 from protocol.errors import ExpectedError, ProtocolError
 from protocol.model.architecture import Architecture, Tensors, TensorSpec
@@ -39,6 +40,7 @@ PROGRESS_S: Final = 1.0
 """The interval between progress messages. Each one wakes the agent, which delays the trainer on a busy board."""
 PAUSE: Final = "pause"
 RESUME: Final = "resume"
+SWAP: Final = "swap"
 FINISH: Final = "finish"
 """Lines that the agent may send during a task."""
 finishing: Final = threading.Event()
@@ -302,22 +304,50 @@ def serve(answer: Answer) -> None:
         release_memory()  # the agent loads its next model while this process waits
 
 
+@dataclass(frozen=True, slots=True)
+class SwapRequest:
+    """Asks a paused trainer to move all but `keep_bytes` of its memory into `folder`. Its answer repeats `number`."""
+
+    number: int
+    folder: str
+    keep_bytes: int
+
+
 class _Pause:
     """Halts the main thread wherever it is, by sleeping in a signal handler. Other threads soon run out of work."""
 
-    def __init__(self) -> None:
+    def __init__(self, answers: TextIO) -> None:
+        self.swap_request: SwapRequest | None = None
+        self._answers = answers
         self._is_active = False
         self._main_thread = threading.get_ident()
         signal.signal(signal.SIGUSR1, self._sleep)
 
     def set(self, *, active: bool) -> None:
+        self.swap_request = None
         self._is_active = active
         if active:
             signal.pthread_kill(self._main_thread, signal.SIGUSR1)
 
     def _sleep(self, *_: object) -> None:
+        swap_file = SwapFile()
+        try:
+            self._wait(swap_file)
+            swap_file.swap_in()
+        except (OSError, MemoryError) as error:  # the interrupted code might catch it, and go on without its arrays
+            os.write(2, f"cannot swap its memory to make room for other work: {error}\n".encode())
+            os._exit(1)
+
+    def _wait(self, swap_file: SwapFile) -> None:
         poll_s = _PAUSE_POLL_S
+        answered = None
         while self._is_active:
+            request = self.swap_request
+            if request is not None and request != answered:
+                swap_file.swap_out(Path(request.folder), request.keep_bytes)
+                answer = json.dumps({"event": "swapped", "number": request.number})
+                os.write(self._answers.fileno(), f"{answer}\n".encode())  # the interrupted code may be in the stream
+                answered = request
             time.sleep(poll_s)
             poll_s = min(1.02 * poll_s, _LONG_PAUSE_POLL_S)  # a long pause is there to save energy
 
@@ -334,12 +364,14 @@ def start_child() -> tuple[TextIO, "queue.SimpleQueue[str]", int]:
     answers = os.fdopen(os.dup(1), "w", encoding="utf-8")
     os.dup2(2, 1)  # whatever libraries print goes to standard error
     lines: queue.SimpleQueue[str] = queue.SimpleQueue()  # a pause must not hold its lock
-    pause = _Pause()
+    pause = _Pause(answers)
 
     def read_ahead() -> None:
         for line in sys.stdin:
             if line.strip() in {PAUSE, RESUME}:
                 pause.set(active=line.strip() == PAUSE)
+            elif line.startswith(SWAP):
+                pause.swap_request = SwapRequest(**json.loads(line.removeprefix(SWAP)))
             elif line.strip() == FINISH:
                 finishing.set()
             else:
@@ -394,6 +426,7 @@ def _train(request: dict[str, Any], threads: int, send: Send, train: Train) -> P
     result_path = Path(request["result"])
     folder = Path(request.get("folder", result_path.parent))
     dataset, class_names = _read_pictures(request, task, threads, folder)
+    allow_swapping(dataset.pictures_NCHW)
     for note in _notes(dataset):
         send({"event": "note", "message": note})
     with Path(request["base"]).open("rb") as base:

@@ -8,6 +8,7 @@ import numpy as np
 import numpy.typing as npt
 
 from edge.training.engine import _kernels
+from edge.training.swap import allow_swapping
 from protocol.costs.training_memory import Buffer, Layout
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Float32, UInt8
@@ -55,7 +56,7 @@ Outputs = dict[str, Values]
 def pages(count: int) -> Float32:
     """Return zeros that begin on a cache line, and that go back to the system when they are freed."""
     try:
-        return np.frombuffer(mmap.mmap(-1, 4 * count, flags=mmap.MAP_PRIVATE), np.float32)
+        return allow_swapping(np.frombuffer(mmap.mmap(-1, 4 * count, flags=mmap.MAP_PRIVATE), np.float32))
     except OSError as error:
         raise MemoryError(f"no room for {4 * count >> 20} MB more") from error
 

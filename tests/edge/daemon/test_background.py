@@ -36,6 +36,7 @@ pytestmark = pytest.mark.processes
 CLASSES = ("cat", "dog")
 BASE, PICTURE = "base.msgpack", ".png"
 """A trainer opens the first after it has read its pictures."""
+RESULT = "result.msgpack"
 HOOK = """
 import os, sys, time
 def wait(event, values):
@@ -167,6 +168,33 @@ def test_the_trainer_stays_for_the_next_round_until_other_work_needs_its_memory(
         assert trainer.is_running()
         scene.ask_sums("sums")
         scene.ended(BASE, trainer)
+
+
+@pytest.mark.linux
+def test_on_a_small_board_the_trainer_and_other_work_take_turns(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("edge.policy.memory_turns.FOLLOW_UP_S", 0.0)
+
+    def has_swap_file(process: psutil.Process) -> bool:
+        files = map(os.path.realpath, Path(f"/proc/{process.pid}/fd").iterdir())
+        return any(file.startswith(str(scene.config.state_dir)) and file.endswith("(deleted)") for file in files)
+
+    with scene.device.running(scene.config):
+        scene.aggregator.wait_for(Birth)
+        scene.train("roomy", recipe="sign")
+        digest = scene.accept("roomy").digest
+        monkeypatch.setattr("edge.daemon.memory_plan.agent_memory_bytes", lambda _: 200 << 20)
+        with scene.holding(RESULT):
+            scene.train("tight", recipe="sign")
+            trainer = scene.waiter(RESULT)
+            with scene.holding(PICTURE):
+                scene.ask_sums("sums")
+                worker = scene.waiter(PICTURE)
+                assert has_swap_file(trainer)
+            scene.accept("sums")
+            scene.install(1)
+            eventually(lambda: not has_swap_file(trainer), "the training's turn")
+            assert not worker.is_running()
+        assert scene.accept("tight").digest == digest
 
 
 def test_a_training_is_resumed_replaced_and_cancelled(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
@@ -398,7 +426,7 @@ def test_training_outlives_its_folder_in_memory(scene: Scene, tmp_path: Path, mo
         lose_folder_before(BASE, "early")
         declined = scene.aggregator.wait_for(Decline)
         assert (declined.reason, declined.retry_after_s) == (DeclineReason.DOWNLOAD_FAILED, 60)
-        lose_folder_before("result.msgpack", "late")
+        lose_folder_before(RESULT, "late")
         digest = scene.accept("late").digest
         scene.train("undisturbed", recipe="sign")
         assert scene.accept("undisturbed").digest == digest

@@ -12,6 +12,7 @@ from pathlib import Path
 import numpy as np
 import psutil
 import pytest
+from support.servers.mqtt_client import eventually
 
 from edge.data import Dataset
 from edge.training.engine import trainer as in_engine
@@ -101,6 +102,32 @@ def test_the_child_trains_exactly_as_the_function_does(
     assert result.report.loss == expected.report.loss
     assert result.report.samples == expected.report.samples
     assert seen[-1].fraction == 1.0
+
+
+@pytest.mark.processes
+def test_swapping_does_not_change_the_result(trainer: Trainer, request_for: Requests, digits: Dataset) -> None:
+    def swap(_: Progress) -> None:
+        for _attempt in range(2):
+            trainer.set_paused(paused=True)
+            trainer.swap_out(request_for.folder, 0)
+            eventually(lambda: trainer.is_swapped_out, "the swap")
+            trainer.set_paused(paused=False)
+            assert not trainer.is_swapped_out
+
+    request = request_for(epochs=3)
+    result = read_result(trainer.run(request, swap, timeout_s=TIMEOUT_S))
+    expected = in_engine.train(request.task, request_for.base, digits, ignore)
+    assert all(np.array_equal(result.tensors[name], value) for name, value in expected.tensors.items())
+
+
+@pytest.mark.processes
+def test_a_child_that_cannot_swap_frees_its_memory_by_ending(request_for: Requests) -> None:
+    def swap(_: Progress) -> None:
+        trainer.set_paused(paused=True)
+        trainer.swap_out(request_for.folder / "gone", 0)
+
+    with Trainer(TrainerLimits()) as trainer, pytest.raises(TrainerError, match=r"cannot swap .*No such file"):
+        trainer.run(request_for(epochs=LONG), swap, timeout_s=TIMEOUT_S)
 
 
 @pytest.mark.processes
