@@ -6,7 +6,6 @@ it without a lock, because entries are replaced atomically.
 
 import os
 import platform
-import stat
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -22,14 +21,12 @@ import export
 import protocol
 from export.cache_folder import read_entry, source_digest, write_entry
 from export.version import installed_version
-from protocol.cli._user_cache import OFF, VARIABLE, cache_location  # noqa: F401 (released names)
+from protocol.files.cache import NETWORKS, Area, optional_folder
 
 MAX_BYTES: Final = 400_000_000
 """Enough for the rungs of the default network, of 30 MB each, and most of an earlier version."""
 _MAX_ENTRY_BYTES: Final = 80_000_000
 """A transformer's rungs are larger. They take no time to make, and would displace those that do."""
-_SUBFOLDER: Final = "networks"
-"""Old files are deleted, so they must not be in the very folder that a user names."""
 
 
 def key_of(*inputs: str | bytes | memoryview) -> str:
@@ -41,15 +38,14 @@ def key_of(*inputs: str | bytes | memoryview) -> str:
 
 
 @dataclass(frozen=True)
-class _Folder:
-    """A folder of the cache. If it `is_secret`, other users must not even be able to read it."""
+class CachedResults:
+    """An area of the cache with a file for each result, and a limit on its size."""
 
-    name: str
+    area: Area
     max_bytes: int
-    is_secret: bool = False
 
     def get(self, key: str) -> bytes | None:
-        folder = self._path()
+        folder = optional_folder(self.area)
         found = None if folder is None else read_entry(folder, key)
         if folder is not None and found is not None:
             with suppress(OSError):
@@ -57,7 +53,7 @@ class _Folder:
         return found
 
     def put(self, key: str, result: bytes) -> None:
-        if self.has_room_for(len(result)) and (folder := self._path()) is not None:
+        if self.has_room_for(len(result)) and (folder := optional_folder(self.area)) is not None:
             with suppress(OSError):
                 _make_room(folder.iterdir(), len(result), self.max_bytes)
                 write_entry(folder, key, result)
@@ -65,23 +61,9 @@ class _Folder:
     def has_room_for(self, entry_bytes: int) -> bool:
         return entry_bytes <= _MAX_ENTRY_BYTES
 
-    def _path(self) -> Path | None:
-        """None if the cache is off, the folder cannot be created, or other users could put results there."""
-        if not (location := cache_location()):
-            return None
-        try:
-            folder = Path(location, self.name).expanduser()
-            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            status = folder.stat()
-        except (OSError, RuntimeError):  # the latter if the user has no home folder
-            return None
-        forbidden = stat.S_IRWXG | stat.S_IRWXO if self.is_secret else stat.S_IWGRP | stat.S_IWOTH
-        is_private = status.st_uid in {0, os.getuid()} and not status.st_mode & forbidden
-        return folder if is_private else None
-
 
 def read_cached(key: str) -> bytes | None:
-    return _Folder(_SUBFOLDER, MAX_BYTES).get(key)
+    return CachedResults(NETWORKS, MAX_BYTES).get(key)
 
 
 def cached(
@@ -92,7 +74,7 @@ def cached(
         return found
     result = compute()
     if is_lasting(result):
-        _Folder(_SUBFOLDER, MAX_BYTES).put(key, result)
+        CachedResults(NETWORKS, MAX_BYTES).put(key, result)
     return result
 
 

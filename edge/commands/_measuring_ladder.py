@@ -11,7 +11,7 @@ from edge.budget import above_idle_j
 from edge.config import Config
 from edge.inference.runtime import NoModel, Runtime, model_path
 from edge.joining._sharing import fleet_contact
-from edge.measure._ladder import Ladder, NoLadder, ladder_folder, ladder_of_fleet
+from edge.measure._ladder import Ladder, NoLadder, ladder_of_fleet
 from edge.measure.document import Limits
 from edge.measure.foreign import is_foreign
 from edge.measure.subject import models_in
@@ -24,6 +24,7 @@ from protocol.cli.progress import StepTimer
 from protocol.cli.terminal import console, say
 from protocol.costs._day import Day, Part
 from protocol.errors import ProtocolError
+from protocol.files.cache import LADDERS, working_folder
 from protocol.operators import onnx_file
 
 _ADVICE: Final = "name ONNX files to measure, or --train SPEC"
@@ -108,10 +109,10 @@ def _ladder(settings: Config, alone: WithoutFleet | None, at_hand: list[Row], st
     timer.update("making the ladder's files; the first time can take minutes", None)
     stack.enter_context(spinner_or_lines(console(stderr=True), timer.__str__))
     if contact is not None:
-        return ladder_of_fleet(settings, contact, stack.enter_context(ladder_folder()), timer.update)
+        return ladder_of_fleet(settings, contact, working_folder(LADDERS), timer.update)
     if alone is None:
         return None
-    files = alone.ladder_files(at_hand[0].architecture if at_hand else "", stack.enter_context(ladder_folder()))
+    files = alone.ladder_files(at_hand[0].architecture if at_hand else "", working_folder(LADDERS))
     limits = Limits(settings.inferences_per_day, None, settings.max_latency_ms or None)
     budget = settings.own_budget
     if budget.is_mains:

@@ -16,6 +16,7 @@ from typing import Final
 from zipfile import BadZipFile, ZipFile, ZipInfo, is_zipfile
 
 from edge.data.dataset import DataError
+from protocol.files.cache import UNPACKED, delete_expired, hold_entry, working_folder
 
 MAX_BYTES: Final = 20_000_000_000
 """An archive may unpack to this much, and to half of the free disk space."""
@@ -23,9 +24,6 @@ MAX_FILES: Final = 500_000
 """Their list takes 250 MB of memory."""
 MAX_DEPTH: Final = 100
 """Python creates, lists and deletes nested folders by recursion."""
-KEPT_S: Final = 7 * 86_400
-"""An unpacked archive is deleted after it has not been used for this long."""
-_FOLDER: Final = "unpacked-pictures"
 _BLOCK_BYTES: Final = 4096
 """What the smallest file or folder takes on a disk."""
 _ENCRYPTED: Final = 1
@@ -47,33 +45,23 @@ def is_archive(path: Path) -> bool:
 
 
 def unpacked(archive: Path) -> Path:
-    """Return the folder with the archive's files.
+    """Return the folder with the archive's files, which stays while this program runs.
 
     Raises:
         DataError: it is damaged, encrypted or too large, a path leaves it, or the cache cannot be written.
     """
     try:
         found = archive.stat()
-        place = _cache() / sha256(os.fsencode(archive.resolve())).hexdigest()[:12]
+        place = hold_entry(working_folder(UNPACKED) / sha256(os.fsencode(archive.resolve())).hexdigest()[:12])
         folder = place / f"{found.st_size:x}-{found.st_mtime_ns:x}" / archive.name
-        place.mkdir(0o700, parents=True, exist_ok=True)
         if not folder.is_dir():
+            delete_expired(UNPACKED)  # the space may be needed
             _unpack_once(archive, folder)
-        if _is_older(place, KEPT_S / 7):
-            place.touch()
-        _forget_unused(place.parent)
     except _DAMAGED as error:
         raise DataError(f"{archive}: damaged or unsupported zip file ({error}); unpack it yourself") from error
     except OSError as error:
         raise DataError(f"{archive}: cannot be unpacked ({error}); unpack it yourself") from error
     return folder
-
-
-def _cache() -> Path:
-    """The agent's service can only write to its state folder."""
-    if state := os.environ.get("STATE_DIRECTORY"):
-        return Path(state.partition(":")[0], _FOLDER)
-    return Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "bitfleet" / _FOLDER
 
 
 def _unpack_once(archive: Path, folder: Path) -> None:
@@ -136,14 +124,3 @@ def _check_size(archive: Path, members: Sequence[ZipInfo], names: Sequence[str],
             f"{archive}: unpacks to {size_bytes / 1e6:,.0f} MB, expected at most {limit_bytes / 1e6:,.0f} MB (half of"
             f" the free disk space, up to {MAX_BYTES / 1e9:.0f} GB); unpack it yourself"
         )
-
-
-def _is_older(path: Path, age_s: float) -> bool:
-    return time.time() - path.stat().st_mtime > age_s
-
-
-def _forget_unused(cache: Path) -> None:
-    for place in cache.iterdir():
-        with suppress(OSError):
-            if _is_older(place, KEPT_S):
-                shutil.rmtree(place)

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from edge.data.dataset import Classes, DataError, Dataset
+from protocol.files.cache import schedule_expiry
 from protocol.model.architecture import Shape
 
 if TYPE_CHECKING:
@@ -54,6 +55,7 @@ def open_source(source: Path, *, held_out: bool = False, known: "KnownClasses" =
     from edge.data.npz import is_npz, open_npz  # noqa: PLC0415
     from edge.data.source import open_folder  # noqa: PLC0415
 
+    schedule_expiry()  # a zip file may have been the source before
     file, _ = split_column(source)
     is_label_file = file.is_file() and (
         file.name.lower().endswith((*TABLES, *EXPORTS, *BINARY_TABLES)) or is_label_list(file)

@@ -1,12 +1,11 @@
 """The ladder that `bitfleet measure` times when no file is named, and how a device gets it from its aggregator."""
 
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Final
 
 import urllib3
@@ -19,11 +18,10 @@ from edge.measure.document import Limits
 from edge.measure.subject import MeasureError
 from edge.storage._public import FleetContact
 from edge.storage.files import has_digest
-from edge.storage.temporary import temporary_folder
-from protocol.cli._user_cache import cache_location
 from protocol.costs._day import PART_NAMES, Day, Part
 from protocol.costs._inference import Source
 from protocol.errors import ProtocolError
+from protocol.files.cache import hold_entry
 from protocol.model.rungs import parse_rung
 from protocol.wire._ladder import PATH, SIGNATURE_HEADER, LadderListing, PlannedPart, TimingFile, decode_listing
 from protocol.wire.schema import MAX_MAP_BYTES
@@ -51,23 +49,6 @@ class Ladder:
     days: Mapping[str, Day] = field(default_factory=dict)
 
 
-@contextmanager
-def ladder_folder() -> Iterator[Path]:
-    """Yield a folder in the user's cache, or a temporary one if the cache is off or read-only."""
-    folder = None
-    if location := cache_location():
-        with suppress(OSError, RuntimeError):  # the latter if the user has no home folder
-            usable = Path(location, "ladders").expanduser()
-            usable.mkdir(mode=0o700, parents=True, exist_ok=True)
-            TemporaryDirectory(dir=usable).cleanup()
-            folder = usable
-    if folder is not None:
-        yield folder
-        return
-    with temporary_folder() as temporary:
-        yield temporary
-
-
 def file_of(folder: Path, rung: str) -> Path:
     """Raises ProtocolError unless `rung` names one."""
     return folder / f"{parse_rung(rung)}.onnx"
@@ -85,7 +66,7 @@ def ladder_of_fleet(
     url = contact.url
     with urllib3.PoolManager() as plain, trust_for_http(settings.state_dir).connections(plain) as http:
         try:
-            folder = parent / check_name(contact.fleet, "fleet")
+            folder = hold_entry(parent / check_name(contact.fleet, "fleet"))
             on_step("waiting for the aggregator to make the ladder's files", None)
             listing = _listing(http, contact)
             files = {}

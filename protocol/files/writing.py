@@ -105,9 +105,9 @@ def replacing(path: Path, mode: int, *, lasting: bool = True) -> Iterator[Replac
 def in_place(path: Path, mode: int) -> Iterator[BinaryIO]:
     """Open and lock a file, and leave its content. This needs no rights after the start. Raises Busy."""
     with buffered(os.open(path, os.O_WRONLY | os.O_CREAT, mode), path) as file:
-        if not _try_lock(file.fileno(), fcntl.LOCK_EX) or _is_locked(partial_file(path)):
+        if not try_lock(file.fileno(), fcntl.LOCK_EX) or _is_locked(partial_file(path)):
             raise Busy(path)
-        if not _is_at(file.fileno(), path):  # it was replaced just now
+        if not is_open_as(file.fileno(), path):  # it was replaced just now
             raise Busy(path)
         with suppress(OSError):
             os.fchmod(file.fileno(), os.fstat(file.fileno()).st_mode & mode)
@@ -153,14 +153,14 @@ def _reserved(path: Path, mode: int) -> Iterator[BinaryIO]:
     except FileExistsError:
         raise Busy(path) from None
     with buffered(descriptor, path) as file:
-        if not _try_lock(descriptor, fcntl.LOCK_EX) or not _is_at(descriptor, partial):  # taken for an abandoned one
+        if not try_lock(descriptor, fcntl.LOCK_EX) or not is_open_as(descriptor, partial):  # taken for an abandoned one
             raise Busy(path)
         try:
             if _is_locked(path):
                 raise Busy(path)
             yield file
         finally:
-            if _is_at(descriptor, partial):
+            if is_open_as(descriptor, partial):
                 with suppress(OSError):
                     partial.unlink()
 
@@ -172,7 +172,7 @@ def _remove_abandoned(partial: Path) -> None:
     except (FileNotFoundError, NotADirectoryError):
         return
     try:
-        if _try_lock(descriptor, fcntl.LOCK_EX) and _is_at(descriptor, partial):
+        if try_lock(descriptor, fcntl.LOCK_EX) and is_open_as(descriptor, partial):
             partial.unlink()
     finally:
         os.close(descriptor)
@@ -192,7 +192,7 @@ def _inherit_permissions(file: BinaryIO, path: Path, mode: int) -> None:
             os.fchown(file.fileno(), before.st_uid if os.geteuid() == 0 else -1, before.st_gid)
 
 
-def _try_lock(descriptor: int, kind: int) -> bool:
+def try_lock(descriptor: int, kind: int) -> bool:
     """Return False only if another holds the lock. Some network shares have no locks."""
     try:
         fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
@@ -208,12 +208,12 @@ def _is_locked(path: Path) -> bool:
     except OSError:
         return False
     try:
-        return not _try_lock(descriptor, fcntl.LOCK_SH)
+        return not try_lock(descriptor, fcntl.LOCK_SH)
     finally:
         os.close(descriptor)
 
 
-def _is_at(descriptor: int, path: Path) -> bool:
+def is_open_as(descriptor: int, path: Path) -> bool:
     try:
         return os.path.samestat(os.fstat(descriptor), path.lstat())
     except OSError:

@@ -40,6 +40,7 @@ from protocol.classifier._unsorted import is_ambiguous, is_left_unlabelled
 from protocol.classifier.class_names import listed, quoted, same_names, sendable
 from protocol.costs.boards import SHORT_NAMES
 from protocol.costs.budget import MAINS_J_PER_DAY
+from protocol.files.cache import delete_expired
 from protocol.networks import PRETRAINED, pretrained_named
 from protocol.wire.messages import Birth, ClassSource
 from protocol.wire.tasks import REMEMBERS_FOLDS
@@ -110,6 +111,7 @@ def learn(
     data = path_of(pictures).absolute()
     steps = Steps(progress)
     with as_error(), one_thread(), ExitStack() as stack:
+        stack.callback(delete_expired)  # a notebook may run for weeks
         named = None if network is None else pretrained_named(str(network)).name
         own = OwnModel.at(path_of(start) if start else None)
         known = own.classes if own else ()

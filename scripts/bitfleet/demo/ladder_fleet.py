@@ -19,9 +19,9 @@ from bitfleet.local.processes import NOTHING, Child
 from edge.cores import usable_cores
 from edge.training.process import _NORMAL_PRIORITY
 from export.prediction import Source
-from protocol.cli._user_cache import cache_location
 from protocol.cli.text import plural
 from protocol.costs._inference import daily_j
+from protocol.files.cache import is_cache_off
 
 JOB: Final = {
     "gather_s": 0,
@@ -119,7 +119,7 @@ class LadderFleet(PhotoFleet):
 
     def _quantize_ahead(self) -> None:
         """The aggregator begins with the lowest rung. Make the others meanwhile; if that fails, it makes them too."""
-        if not cache_location():
+        if is_cache_off():
             return
         program = [sys.executable, "-P", "-m", "bitfleet.demo._quantize_ahead"]
         start = self.api.get("/api/v1/models/0")["digest"]

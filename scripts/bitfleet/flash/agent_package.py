@@ -14,6 +14,7 @@ from bitfleet.flash.pi_os import check_package
 from bitfleet.package import debian, slot, source
 from bitfleet.package.wheels import TARGETS
 from edge.storage.temporary import temporary_folder
+from protocol.files.cache import PACKAGES, hold_entry, working_folder
 from protocol.wire.signing import VerifyKey
 
 TARGET: Final = TARGETS["arm64"]
@@ -22,6 +23,10 @@ CHECKSUMS: Final = "SHA256SUMS"
 
 def cache() -> Path:
     return Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "bitfleet"
+
+
+def _cache() -> Path:
+    return hold_entry(working_folder(PACKAGES) / f"agent-{source.version()}")
 
 
 def obtain(given: Sequence[Path], on_step: Callable[[str], object]) -> list[Path]:
@@ -44,7 +49,7 @@ def _in_folder(folder: Path) -> Path:
 def _own(on_step: Callable[[str], object]) -> Path:
     is_exact = "+" not in source.version()  # otherwise the version does not tell which files a package has
     places = (folder / debian.name_of(TARGET) for folder in _places()) if is_exact else ()
-    return next((path for path in places if path.is_file()), None) or build(cache(), None, on_step)
+    return next((path for path in places if path.is_file()), None) or build(_cache(), None, on_step)
 
 
 def _places() -> Iterator[Path]:
@@ -52,7 +57,8 @@ def _places() -> Iterator[Path]:
     origin = json.loads(distribution("bitfleet").read_text("direct_url.json") or "{}")
     if "archive_info" in origin and origin["url"].startswith("file:"):
         yield Path(unquote(urlsplit(origin["url"]).path)).parent
-    yield from (slot.OUTPUT / source.version(), slot.OUTPUT, cache())
+    yield from (slot.OUTPUT / source.version(), slot.OUTPUT)
+    yield _cache()
 
 
 def build(folder: Path, release_key: VerifyKey | None, on_step: Callable[[str], object]) -> Path:

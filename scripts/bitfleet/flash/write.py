@@ -69,13 +69,18 @@ def head_of(path: Path) -> bytes:
 
 def copy_start(image: Path, copy: Path, size: int) -> None:
     """Unpack the first `size` bytes of an image into a file that takes no space for empty blocks."""
-    with opened(image) as (source, _), copy.open("wb") as target:
+    with copy.open("wb") as target:
+        copy_sparse(image, target, size)
+
+
+def copy_sparse(image: Path, target: IO[bytes], size: int) -> None:
+    with opened(image) as (source, _):
         while target.tell() < size and (block := source.read(min(BLOCK_BYTES, size - target.tell()))):
             if block.count(0) < len(block):
                 target.write(block)
             else:
                 target.seek(len(block), os.SEEK_CUR)
-        target.truncate()
+    target.truncate()
 
 
 @contextmanager

@@ -12,6 +12,7 @@ from aggregator.pretrained.layout import layout_spec
 from edge.measure._ladder import NoLadder, file_of
 from edge.storage.files import has_digest, write_atomic
 from protocol.costs.speed import at_any_size
+from protocol.files.cache import hold_entry
 from protocol.networks import DEFAULT_NETWORK, pretrained_of
 
 
@@ -26,7 +27,7 @@ def ladder_files(architecture: str, parent: Path) -> dict[str, Path]:
     ):
         return {}
     network = pretrained.name
-    folder = parent / network
+    folder = hold_entry(parent / network)
     digests = partial(cache.cached, cache.key_of("timing files", network), partial(_written, network, folder))
     listed = json.loads(digests())
     if not all(has_digest(file_of(folder, rung), digest) for rung, digest in listed.items()):
@@ -42,7 +43,6 @@ def _written(network: str, folder: Path) -> bytes:
     from bitfleet.local.in_process import Aggregator  # noqa: PLC0415
     from bitfleet.local.rung_costs import _at_top  # noqa: PLC0415
 
-    folder.mkdir(exist_ok=True)
     digests = {}
     try:
         with fleet_folder() as state, closing(Aggregator(fleet_settings(state, network=network))) as fleet:

@@ -8,12 +8,13 @@ from typing import Final
 
 import edge
 from aggregator.pretrained import cache
-from aggregator.pretrained.cache import _Folder
+from aggregator.pretrained.cache import CachedResults
 from edge.inference.session import runtime
 from export._read_back import exported_facts
 from export.cache_folder import source_digest
+from protocol.files.cache import WORK
 
-LEARNED: Final = _Folder("learned", max_bytes=400_000_000, is_secret=True)
+LEARNED: Final = CachedResults(WORK, max_bytes=400_000_000)
 """Enough for 20,000 pictures with their flips, in four networks. Features reveal what pictures show."""
 
 

@@ -17,8 +17,8 @@ from bitfleet.machine.evidence import Figure, at_most, measured
 from aggregator import config
 from aggregator.models import backbone, calibrating
 from export.workers import run_one
-from protocol.cli._user_cache import OFF, VARIABLE
 from protocol.cli.progress import Progress, ignore
+from protocol.files.cache import OFF, VARIABLE
 from protocol.model.rungs import at_four_bits, needs_training, parse_rung
 
 MOST_S: Final = at_most(35)

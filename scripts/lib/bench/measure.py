@@ -23,9 +23,10 @@ import onnxruntime
 from bitfleet.machine.evidence import Figure, at_most, measured
 
 from bench.harness import finish, limited, options, progress, scratch
-from edge.measure._ladder import file_of, ladder_folder
+from edge.measure._ladder import file_of
 from edge.measure.document import Document, read_document
 from edge.measure.subject import ModelFile
+from protocol.files.cache import LADDERS, working_folder
 from protocol.networks import DEFAULT_NETWORK
 
 BITFLEET: Final = (sys.executable, "-Pm", "bitfleet")
@@ -38,11 +39,11 @@ def main() -> None:
     parser.add_argument("--data", type=Path, required=True, metavar="FOLDER", help="labelled pictures")
     arguments = parser.parse_args()
     runs = 1 if arguments.quick else 3
-    with ladder_folder() as parent:
-        ladder, wall_s = _first_runs()
-        files = {each.facts.rung: file_of(parent / DEFAULT_NETWORK.name, each.facts.rung) for each in ladder.subjects}
-        figures = [measured("wall_s", wall_s, "s", at_most(60), "the default ladder, once its files exist")]
-        figures += [*_against_bare_loop(files, runs), _against_calibrated(files, arguments.data)]
+    ladder, wall_s = _first_runs()
+    folder = working_folder(LADDERS) / DEFAULT_NETWORK.name
+    files = {each.facts.rung: file_of(folder, each.facts.rung) for each in ladder.subjects}
+    figures = [measured("wall_s", wall_s, "s", at_most(60), "the default ladder, once its files exist")]
+    figures += [*_against_bare_loop(files, runs), _against_calibrated(files, arguments.data)]
     finish(arguments, limited(figures, arguments), ("numpy", "onnxruntime"))
 
 

@@ -12,11 +12,12 @@ from aggregator.merge.global_model import GlobalModel
 from aggregator.models import calibrating
 from aggregator.pretrained import cache
 from aggregator.storage.blobs import Blobs
+from protocol.files.cache import VARIABLE
 
 
 @pytest.fixture(autouse=True)
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setenv(cache.VARIABLE, str(tmp_path / "cache"))
+    monkeypatch.setenv(VARIABLE, str(tmp_path / "cache"))
     return tmp_path / "cache/networks"
 
 
@@ -43,9 +44,9 @@ def test_a_refreshed_result_replaces_the_stored_one() -> None:
 def test_an_unusable_cache_is_ignored(trouble: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     cache.cached("key", lambda: b"old")
     if trouble == "off":
-        monkeypatch.setenv(cache.VARIABLE, "off")
+        monkeypatch.setenv(VARIABLE, "off")
     elif trouble == "not a folder":
-        monkeypatch.setenv(cache.VARIABLE, str(folder / "key"))
+        monkeypatch.setenv(VARIABLE, str(folder / "key"))
     elif trouble == "cannot be written":  # permissions would not stop root
         (folder / "key").unlink()
         (folder / "key").mkdir()

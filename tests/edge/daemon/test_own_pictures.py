@@ -49,6 +49,7 @@ def test_a_service_unpacks_a_zip_file_in_its_state_folder_and_logs_each_class(
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.delenv("BITFLEET_CACHE")
     monkeypatch.setenv("STATE_DIRECTORY", str(data.with_name("state")))
     caplog.set_level("INFO")
     for name in ("cat/1.png", "cat/2.png", "dog/1.png"):

@@ -170,7 +170,7 @@ def test_far_cells_take_little_memory(tmp_path: Path) -> None:
 
 
 def test_a_very_deep_zip_file_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("STATE_DIRECTORY", str(tmp_path))
+    monkeypatch.setenv("BITFLEET_CACHE", str(tmp_path))
     with ZipFile(tmp_path / "set.zip", "w") as file:
         file.writestr("a/" * 1500 + "1.jpg", "")
     with pytest.raises(DataError, match="1,500 folders deep"):

@@ -11,6 +11,7 @@ import pytest
 from edge.data import DataError, archive
 from edge.data.labelled_files import labelled_files
 from edge.data.load import open_source
+from protocol.files.cache import release_entries
 
 pytestmark = pytest.mark.quick
 Files = dict[str, str]
@@ -71,8 +72,7 @@ def classes_in(source: Path, *, held_out: bool = False) -> Files:
 
 @pytest.fixture(autouse=True)
 def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.delenv("STATE_DIRECTORY", raising=False)
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setenv("BITFLEET_CACHE", str(tmp_path / "cache"))
     return tmp_path / "cache"
 
 
@@ -220,6 +220,7 @@ def test_an_archive_is_unpacked_once_until_it_changes(tmp_path: Path, cache: Pat
     assert abs((first.source / "cat/1.jpg").stat().st_mtime - 1_777_636_800) < 86_400
     assert classes_in(zipped(path, empty("fox\\1.jpg"))) == {"fox/1.jpg": "fox"}
     assert [each.parent.name for each in cache.rglob("*.jpg")] == ["fox"]
+    release_entries()
     os.utime(first.source.parent.parent, (0, 0))
     open_source(zipped(tmp_path / "other.zip", empty("owl/1.jpg")))
     assert [each.parent.name for each in cache.rglob("*.jpg")] == ["owl"]
