@@ -28,7 +28,7 @@ HTML: Final = Format("HTML", (".html", ".htm"), needs_ending=True)
 JSON: Final = Format("JSON", (".json", ".txt"))
 MARKDOWN: Final = Format("Markdown", (".md", ".txt"))
 CHART: Final = Format("a chart", (".svg", ".png"), needs_ending=True)
-IMAGE: Final = Format("a disk image", (".img", ".zst"))
+DISK_IMAGE: Final = Format("a disk image", (".img", ".zst"))
 TAR: Final = Format("tar", (".tar", ".tgz", ".gz"))
 
 _MODEL_ENDINGS: Final = (
