@@ -50,7 +50,7 @@ from bitfleet.flash.options import (
     Yes,
 )
 from bitfleet.flash.pi_os import give
-from bitfleet.flash.write import claimed, copy_start, created, head_of, imager_manifest, verify
+from bitfleet.flash.write import claimed, copy_sparse, copy_start, created, head_of, imager_manifest, verify
 from bitfleet.flash.write import write as write_image
 from bitfleet.image.build import build, check_programs
 from bitfleet.local.status_line import status_line
@@ -63,11 +63,13 @@ from edge.first_boot.boot_file import BootFile
 from edge.storage.temporary import temporary_folder
 from protocol.cli.terminal import say
 from protocol.cli.text import printable
+from protocol.files.cache import PACKAGES, hold_entry, working_folder
+from protocol.files.formats import DISK_IMAGE, JSON
+from protocol.files.outputs import check_output, make_parent_folder, open_output, write_output
 
 app = typer.Typer(help=__doc__, no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False)
 console = Console(stderr=True)
 
-CACHE: Final = agent_package.cache()
 STEPS: Final = "Single steps"
 PACKED: Final = ".zst"
 CLUSTER_BYTES: Final = 4096
@@ -80,7 +82,8 @@ Agent = Annotated[
 ReleaseKey = Annotated[Path | None, typer.Option(help="Public key that devices verify agent updates with.")]
 Trains = Annotated[bool, typer.Option(help="Include PyTorch (1 GB), which only older agents need for training.")]
 Cache = Annotated[
-    Path, typer.Option(help="Cache folder for Debian's packages and the base system.", show_default="~/.cache/bitfleet")
+    Path | None,
+    typer.Option(help="Folder for Debian's packages and the base system.", show_default="in bitfleet's cache"),
 ]
 Mirror = Annotated[str, typer.Option(help="Debian mirror; default: this machine's.")]
 
@@ -91,7 +94,7 @@ def image(
     package: Agent = None,
     release_key: ReleaseKey = None,
     trains: Trains = False,
-    cache: Cache = CACHE,
+    cache: Cache = None,
     mirror: Mirror = "",
 ) -> None:
     """Build the reference image for Raspberry Pi 3 and 4: Debian 13 with the agent, for sites without internet.
@@ -109,22 +112,23 @@ def image(
         raise FlashError("--release-key: cannot be combined with --package, which has its own key")
     key = read_public(release_key) if release_key else None
     check_programs()
-    for folder in (cache, output.parent):
-        folder.mkdir(parents=True, exist_ok=True)
+    cache = cache or hold_entry(working_folder(PACKAGES) / "image")
+    cache.mkdir(parents=True, exist_ok=True)
+    make_parent_folder(output)
+    check_output("image", output, DISK_IMAGE)
     with _steps("building the image") as begin, temporary_folder(output.parent) as scratch:
         agent = package or agent_package.build(scratch, key, begin)
         plain = scratch / "card.img"
         build(plain, agent, cache, mirror or own_mirror(), made_at(), trains=trains, on_step=begin)
-        if output.suffix == PACKED:
-            begin("compressing")
-            made = plain.with_name(output.name)
-            subprocess.run(["zstd", "-q", "-T0", "-10", str(plain), "-o", str(made)], check=True)  # noqa: S607
-        else:
-            made = plain
-        made.replace(output)
+        with open_output(output, DISK_IMAGE) as target:
+            if output.suffix == PACKED:
+                begin("compressing")
+                subprocess.run(["zstd", "-q", "-T0", "-10", "-c", str(plain)], stdout=target, check=True)  # noqa: S607
+            else:
+                copy_sparse(plain, target, plain.stat().st_size)
         with output.open("rb") as file:
             digest = file_digest(file, "sha256").hexdigest()
-    output.with_name(f"{output.name}.sha256").write_text(f"{digest}  {output.name}\n")
+    write_output(output.with_name(f"{output.name}.sha256"), f"{digest}  {output.name}\n".encode())
     say(f"{output}: {output.stat().st_size / 1e6:.0f} MB, SHA-256 {digest}", stderr=True)
 
 
@@ -238,6 +242,7 @@ def pi_os(
     """
     if manifest is not None and not image.is_file():
         raise FlashError(f"--manifest: Raspberry Pi Imager writes image files, and {image} is not one")
+    check_output("--manifest", manifest, JSON)
     wifi = network.chosen()
     person = login.chosen()
     boot = find(image)
@@ -247,7 +252,7 @@ def pi_os(
     pi.prepare(boot, packages, wifi=wifi, person=person, time_zone=time_zone, release_key=key)
     say(f"{image}: installs {', '.join(one.name for one in packages)} at its first boot", stderr=True)
     if manifest is not None:
-        manifest.write_bytes(imager_manifest(image))
+        write_output(manifest, imager_manifest(image), JSON)
         say(f"rpi-imager --repo {manifest.resolve()} offers it", stderr=True)
 
 
