@@ -160,6 +160,8 @@ def _is_device(config: Config) -> bool:
 
 def check_boot_file(folders: tuple[Path, ...] = BOOT_FOLDERS) -> Finding:
     """Was the boot partition's file applied, and its token erased? Anybody with the card could read it."""
+    if any(os.path.lexists(each) and not os.access(each, os.X_OK, effective_ids=True) for each in folders):
+        return passed(f"closed to this user; 'sudo {spell('doctor')}' checks it")
     file = find(folders)
     if file is None:
         return passed("none to apply")

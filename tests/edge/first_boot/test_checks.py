@@ -3,12 +3,15 @@
 import os
 import subprocess
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
 from edge.commands.doctor import Verdict, check_boot_file, check_disk, check_waiting
 from edge.config import Config
 from edge.machine.waiting import Waiting
+
+NOBODY = 65534
 
 
 def test_a_boot_file_that_was_not_applied_is_noticed(tmp_path: Path) -> None:
@@ -20,6 +23,18 @@ def test_a_boot_file_that_was_not_applied_is_noticed(tmp_path: Path) -> None:
     (tmp_path / "bitfleet.toml").write_text('agregator = "https://a:1"\n')
     finding = check_boot_file((tmp_path,))
     assert (finding.verdict, "did you mean aggregator?" in finding.detail) == (Verdict.FAIL, True)
+
+
+def test_a_boot_partition_that_is_closed_to_the_user_is_left_to_sudo() -> None:
+    user = os.geteuid()
+    with TemporaryDirectory() as name:  # unlike `tmp_path`, another user can find it
+        Path(name).chmod(0)
+        os.seteuid(user or NOBODY)
+        try:
+            finding = check_boot_file((Path(name),))
+        finally:
+            os.seteuid(user)
+    assert (finding.verdict, "sudo" in finding.detail) == (Verdict.PASS, True)
 
 
 def test_the_doctor_says_what_the_board_shows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
