@@ -10,10 +10,11 @@ from typing import Final
 from aggregator.errors import AggregatorError
 from aggregator.storage import state_dir
 from aggregator.storage._identity import REPAIR_ANYWAY
+from protocol.files.cache import UNPACKED
 from protocol.files.remembered import MEMORY_FILE, Memory
 
 _LEFT_OUT: Final = frozenset(
-    {state_dir.LOCK, state_dir.DATABASE_URL, REPAIR_ANYWAY, "broker", "page", "test-features", "timing"}
+    {state_dir.LOCK, state_dir.DATABASE_URL, REPAIR_ANYWAY, "broker", "page", "test-features", "timing", UNPACKED.name}
 )
 """Files that are made again, the database URL, and the answer to one loss of files."""
 _OF_THE_AGENT: Final = ("models/*", "helper/*", "work/trained-folds*", "work/fold-order*", "work/held_out")
