@@ -59,6 +59,7 @@ from bitfleet.package import debian, slot
 from bitfleet.package.release_key import read_public
 from bitfleet.package.source import made_at
 from edge.config import read_toml
+from edge.data.label_table import counted
 from edge.first_boot.boot_file import BootFile
 from edge.storage.temporary import temporary_folder
 from protocol.cli.terminal import say
@@ -190,13 +191,16 @@ def card(
     target = disk and _checked(image, disk)
     draft = who.draft()
     power.warn(draft.settings)
-    with pictures.packed(data, draft) as archive:
+    with pictures.packed(data, draft) as packed:
+        if packed.left_out:
+            left_out = counted(packed.left_out, "file", "left off the card, which the agent does not need")
+            say(f"{data}: {left_out}", label="note", stderr=True)
         packages = _packages(package)
         key = _release_key(release_key, packages)
 
         def fill(boot: BootPartition, file: BootFile = draft) -> None:
             pi.prepare(boot, packages, wifi=wifi, person=person, time_zone=time_zone, release_key=key)
-            give(boot, pictures.put(boot, archive, file))
+            give(boot, pictures.put(boot, packed.archive, file))
 
         if target is None:
             _rehearse_mounted(image, fill)

@@ -1,17 +1,18 @@
 """Puts labelled pictures on a card's boot partition, as one zip file, since FAT forbids many file names."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import ceil
 from pathlib import Path
 from typing import Final
-from zipfile import ZipFile
+from zipfile import ZIP_DEFLATED, ZIP_STORED, ZipFile
 
 from bitfleet.flash import FlashError
 from bitfleet.flash.boot_partition import BootPartition, Inside
 from bitfleet.flash.installer import BOARD_FOLDER
-from edge.data.archive import is_archive
+from bitfleet.flash.needed_files import needed_files
+from edge.data.archive import is_archive, unpacked
 from edge.data.class_folders import files_below
 from edge.data.load import open_source
 from edge.first_boot.boot_file import BootFile
@@ -25,29 +26,41 @@ _SPARE_BYTES: Final = 100_000
 _REMEDY: Final = "copy fewer or smaller pictures"
 
 
+@dataclass(frozen=True, slots=True)
+class Packed:
+    """A zip file, and the names of the files that it lacks because an agent would not read them."""
+
+    archive: Path | None = None
+    left_out: Sequence[str] = ()
+
+
 @contextmanager
-def packed(data: Path | None, file: BootFile) -> Iterator[Path | None]:
-    """Yield a zip file of a folder, after checking that an agent can learn from it. Raises FlashError or DataError."""
+def packed(data: Path | None, file: BootFile) -> Iterator[Packed]:
+    """Pack what an agent needs of a folder or zip file. Raises FlashError or DataError."""
     if data is None:
-        yield None
+        yield Packed()
         return
     if file.settings.keys() & {"data", "camera"}:
         raise FlashError("--data: the settings have pictures already, from data or a camera")
     open_source(data)
-    if is_archive(data):
-        yield data
-        return
-    if not data.is_dir():
+    is_zipped = is_archive(data)
+    source = unpacked(data) if is_zipped else data
+    if not source.is_dir():
         raise FlashError(f"--data {data}: expected a folder or a zip file")
-    names = [name for name in files_below(data) if (data / name).is_file()]
-    if (size_bytes := sum((data / name).stat().st_size for name in names)) > MOST_BYTES:
+    names = [name for name in files_below(source) if (source / name).is_file()]
+    needed = needed_files(source, names)
+    size_bytes = sum((source / name).stat().st_size for name in needed)
+    if is_zipped:
+        size_bytes = min(size_bytes, data.stat().st_size)
+    if size_bytes > MOST_BYTES:
         room = f"a boot partition, which holds at most {MOST_BYTES / 1e6:.0f} MB"
         raise FlashError(f"--data {data}: {size_bytes / 1e6:,.0f} MB do not fit on {room}: {_REMEDY}")
+    compression = ZIP_DEFLATED if is_zipped else ZIP_STORED
     with temporary_folder() as folder:
-        with ZipFile(archive := folder / FILE, "w", strict_timestamps=False) as opened:
-            for name in names:
-                opened.write(data / name, name)
-        yield archive
+        with ZipFile(archive := folder / FILE, "w", compression, strict_timestamps=False) as opened:
+            for name in needed:
+                opened.write(source / name, name)
+        yield Packed(archive, sorted(set(names) - set(needed)))
 
 
 def put(boot: BootPartition, archive: Path | None, file: BootFile) -> BootFile:

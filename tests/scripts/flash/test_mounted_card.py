@@ -157,7 +157,9 @@ def test_damaged_settings_stop_the_command_and_their_passwords_are_not_shown(boo
 def test_pictures_are_copied_in_a_form_that_the_agent_reads(boot: Path, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     link(tmp_path / "data", {"what: a flower?": photographs("flower")[:3], "pagoda": photographs("pagoda")[:2]})
-    prepare(boot, "--data", tmp_path / "data")
+    (tmp_path / "data/owners.pdf").write_text("%PDF")
+    said = " ".join(prepare(boot, "--data", tmp_path / "data").split())
+    assert "1 file left off the card, which the agent does not need: owners.pdf" in said
     assert BootFile.parse((boot / "bitfleet.toml").read_bytes()).settings == {"data": "/boot/firmware/pictures.zip"}
     assert open_source(boot / "pictures.zip").overview() == open_source(tmp_path / "data").overview()
     assert "have pictures already" in prepare(boot, "--data", tmp_path / "data", "--camera", expect=1)
