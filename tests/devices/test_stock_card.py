@@ -80,7 +80,8 @@ def check_system(board: StockBoard, host_name: str) -> None:
     assert (host, zone.partition("zoneinfo/")[2]) == (host_name, ZONE)
     assert "memory" in controllers.split()
     assert f"{PROFILE}-spare" in connections
-    assert board.run("ls /boot/firmware | grep -c 'bitfleet.toml\\|bitfleet-error' || true") == "0"
+    assert board.run("test -r /boot/firmware/network-config || echo closed") == "closed"
+    assert board.run("sudo ls /boot/firmware | grep -c 'bitfleet.toml\\|bitfleet-error' || true") == "0"
 
 
 def cut_while_unpacking(board: StockBoard) -> None:

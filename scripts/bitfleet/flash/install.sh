@@ -13,6 +13,8 @@ ERROR_FILE=bitfleet-error.txt
 FAILED="the installation failed"
 COPY_AGAIN="put bitfleet's files on the boot partition again, and check that it is not full"
 MEMORY_LIMITS=cgroup_enable=memory
+BOOT_MOUNT='^[^#]\S*\s+/boot/firmware\s+\S+\s+\S+' # its line in fstab, up to the end of the options
+CLOSED=fmask=0027,dmask=0027
 NEEDS_PERSON=78
 
 main() {
@@ -71,11 +73,21 @@ check_card() {
 configure_system() {
     changed=
     edit cmdline.txt "1{/$MEMORY_LIMITS/!s/[[:space:]]*\$/ $MEMORY_LIMITS/}"
-    edit "$ROOT/etc/fstab" '/,utf8\s/!s|^[^#]\S*\s+/boot/firmware\s+\S+\s+\S+|&,utf8|'
+    edit "$ROOT/etc/fstab" "/,utf8[,[:space:]]/!s|$BOOT_MOUNT|&,utf8|"
+    close_boot_partition
     [ -n "$changed" ] || return 0
     echo "bitfleet: restarting with the new system settings"
     systemctl reboot
     exit
+}
+
+# It has the Wi-Fi key and the pictures, and FAT has no owners. Only root and the agent's group may read it.
+# The group is given by its number, since a name that is missing after a power cut would stop the boot.
+close_boot_partition() {
+    systemd-sysusers --root="$ROOT/" --inline 'g bitfleet -' && sync
+    group=$(sed -n 's/^bitfleet:[^:]*:\([0-9]*\):.*/\1/p' "$ROOT/etc/group")
+    [ -n "$group" ] || fail "the group bitfleet cannot be added: is the card full or worn out?"
+    edit "$ROOT/etc/fstab" "\|$BOOT_MOUNT|s|,gid=[0-9]+,$CLOSED||; s|$BOOT_MOUNT|&,gid=$group,$CLOSED|"
 }
 
 # FAT forbids "?" in names, so it stands for a letter that was lost.

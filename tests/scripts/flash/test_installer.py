@@ -1,6 +1,7 @@
 """A card's installer below a folder, with stand-ins for systemd and dpkg. `tests/devices` boots it."""
 
 import os
+import re
 import subprocess
 from configparser import ConfigParser
 from pathlib import Path
@@ -9,12 +10,14 @@ import pytest
 from bitfleet.flash import installer
 from bitfleet.flash.pi_os import MEMORY_LIMITS, network_config
 from bitfleet.flash.wifi import WiFi
+from bitfleet.package.debian import SYSTEM
 from support.servers.programs import needs
 
 pytestmark = [pytest.mark.processes, pytest.mark.linux]
 FSTAB = "PARTUUID=1-01  /boot/firmware  vfat    defaults{}    0  2\nPARTUUID=1-02  /  ext4  defaults,noatime  0  1\n"
 STAND_INS = {
-    **dict.fromkeys(("systemctl", "rfkill", "nmcli", "sync"), ""),
+    **dict.fromkeys(("systemctl", "rfkill", "nmcli"), ""),
+    "sync": 'eval "$SYNC"',
     "systemd-run": 'until [ "$1" = sh ]; do shift; done; "$@" "$FOLDER"',
     "dpkg": 'case $1 in --print*) echo "${SYSTEM:-arm64}" ;; *) eval "$DPKG" ;; esac',
     "apt-get": "exit 100",
@@ -29,6 +32,7 @@ class Card:
         self.root = root
         self.files = root / "boot/firmware"
         self.error = self.files / "bitfleet-error.txt"
+        needs("systemd-sysusers")
         for folder in ("boot/firmware", "etc", "var/lib", "proc", "bin"):
             (root / folder).mkdir(parents=True)
         for name, text in STAND_INS.items():
@@ -43,6 +47,12 @@ class Card:
         (source := self.root / "package").write_text(package)
         for name, content in installer.files({"the agent.deb": source}, release_key).items():
             (self.files / name).write_bytes(content)
+
+    @property
+    def closed_fstab(self) -> str:
+        """Only root and the agent's group may read the partition."""
+        (group,) = re.findall(r"^bitfleet:x:(\d+):", (self.root / "etc/group").read_text(), re.MULTILINE)
+        return FSTAB.format(f",utf8,gid={group},fmask=0027,dmask=0027")
 
     def boot(self, **variables: str) -> str:
         """Run cloud-init's command, and return the calls of the stand-ins."""
@@ -65,12 +75,41 @@ def card(tmp_path: Path) -> Card:
 def test_each_package_is_installed_once_on_a_prepared_system(card: Card) -> None:
     log = card.boot()
     assert log.index("nmcli radio wifi on") < log.index(INSTALLS)
-    assert (card.root / "etc/fstab").read_text() == FSTAB.format(",utf8")
+    assert (card.root / "etc/fstab").read_text() == card.closed_fstab
     assert (card.files / "cmdline.txt").read_bytes() == f"rootwait {MEMORY_LIMITS}\n".encode()
     assert card.boot() == ""
     card.copy("version 2")
     assert INSTALLS in card.boot()
     assert not card.error.exists()
+
+
+def test_the_agents_user_gets_the_group_that_may_read_the_partition(card: Card) -> None:
+    subprocess.run(["systemd-sysusers", f"--root={card.root}", SYSTEM / "sysusers.conf"], check=True)
+    (group,) = re.findall(r"^bitfleet:x:\d+:(\d+):", (card.root / "etc/passwd").read_text(), re.MULTILINE)
+    assert f",gid={group}," in (card.root / "etc/fstab").read_text()
+
+
+@pytest.mark.parametrize("options", [",utf8", ",utf8,gid=7,fmask=0027,dmask=0027"])
+def test_a_new_package_closes_the_partition_of_an_installed_board_and_moves_nothing(card: Card, options: str) -> None:
+    card.boot()
+    (card.root / "etc/fstab").write_text(FSTAB.format(options))
+    (card.root / "etc/group").write_text("bitfleet-users:x:990:ada\nbitfleet:x:991:\n")
+    (card.files / "pictures.zip").write_text("pictures")
+    card.copy("version 2")
+    before = {file: file.read_bytes() for file in card.files.iterdir()}
+    assert card.boot().endswith("systemctl reboot\n")
+    assert INSTALLS in card.boot()
+    assert (card.root / "etc/fstab").read_text() == FSTAB.format(",utf8,gid=991,fmask=0027,dmask=0027")
+    assert {file: file.read_bytes() for file in card.files.iterdir()} == before
+
+
+@pytest.mark.parametrize("step", range(1, 8))
+def test_a_power_cut_while_the_system_is_prepared_does_no_harm(tmp_path: Path, step: int) -> None:
+    """The power fails at one `sync` after another."""
+    card = Card(tmp_path)
+    assert "reboot" not in card.boot(SYNC=f'[ "$(grep -c ^sync "$FOLDER/log")" != {step} ] || kill -9 0')
+    assert INSTALLS in card.boot() + card.boot()
+    assert (card.root / "etc/fstab").read_text() == card.closed_fstab
 
 
 def test_it_tries_again_after_a_power_cut_and_after_an_error(card: Card) -> None:

@@ -45,6 +45,7 @@ PROGRAMS = {
     "zstd": "zstd",
     "dpkg-deb": "dpkg",
     "systemd-analyze": "systemd",
+    "systemd-sysusers": "systemd",
     "make": "make",
     "upsd": "nut-server",
     "ssh": "openssh-client",
