@@ -5,7 +5,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from aggregator.allocation._reasons import Code, Reason
-from aggregator.allocation._wording import describe
+from aggregator.allocation._wording import MEASURES_LOWER, describe
 from aggregator.allocation.limits import ENERGY, LATENCY, contradiction
 from aggregator.allocation.options import Member, Option
 from aggregator.allocation.over_budget import passed_over
@@ -51,6 +51,6 @@ def against(code: Code, member: Member, option: Option, limit: str) -> Reason:
 def nothing_fits(member: Member, options: Sequence[Option], closest: Option) -> Reason:
     """Name the limits that no option satisfies together, and a cheaper option that has measured worse."""
     limits = contradiction(member.limits, [each.needs for each in options]) or member.limits.broken(closest.needs)
+    reason = replace(against(Code.NOTHING_FITS, member, closest, limits[0]), rung="", limits=limits)
     cheaper = passed_over(member, options, closest)
-    rung = str(cheaper.precision) if cheaper else ""
-    return replace(against(Code.NOTHING_FITS, member, closest, limits[0]), rung=rung, limits=limits)
+    return replace(reason, rung=str(cheaper.precision), detail=MEASURES_LOWER) if cheaper else reason

@@ -46,7 +46,7 @@ class Reason:
         limits: the names of the limits that matter. `needed` and `allowed` are in the unit of the first.
         is_predicted: whether `needed` is from a prediction.
         count: a number of devices or of pictures.
-        detail: an objection to `rung`, or the names of accelerators.
+        detail: why the device does not run `rung`, or the names of accelerators.
     """
 
     code: Code

@@ -55,7 +55,9 @@ _SENTENCES: Final[Mapping[Code, str]] = {
     Code.FLEET_PREFERS_OTHERS: "{rung} fits its own limits, but the fleet's limit leaves too little for it",
     Code.FLEET_EXCEEDED: "the fleet's limit leaves {allowed}, but its devices need at least {needed}",
 }
-_CHEAPER_IS_WORSE: Final = "nothing fits {limit}; this model needs {needed}, but {rung} measures lower and saves little"
+_WITH_CHEAPER_RUNG: Final = "nothing fits {limit}; this model needs {needed}, but {rung} {detail}"
+MEASURES_LOWER: Final = "measures lower and saves little"
+IS_BEING_PREPARED: Final = "needs a little less, and is being prepared"
 _WITHOUT_FIGURES: Final[Mapping[Code, str]] = {
     Code.BEST: "the most accurate model, since it has no energy budget (mains power)",
     Code.FLEET_EXCEEDED: "the fleet's limits cannot all be met",
@@ -73,7 +75,7 @@ def describe(reason: Reason, named: RungNamer = str) -> str:
         return f"no model meets its limits for {' and '.join(reason.limits)} together, and this one comes closest"
     name, unit, scale = _UNITS[reason.limits[0] if reason.limits else ENERGY]
     needed, allowed = apart(reason.needed / scale, reason.allowed / scale)
-    sentence = _CHEAPER_IS_WORSE if reason.code is Code.NOTHING_FITS and reason.rung else _SENTENCES[reason.code]
+    sentence = _WITH_CHEAPER_RUNG if reason.code is Code.NOTHING_FITS and reason.rung else _SENTENCES[reason.code]
     return sentence.format(
         rung=reason.rung and named(reason.rung),
         limit=f"{name} of {allowed} {unit}",

@@ -43,6 +43,12 @@ def nearly_fitting(member: Member, options: Sequence[Option]) -> Option | None:
     return own if all(_is_poor_trade(member, own, each) for each in fitting) else None
 
 
+def saves_little(member: Member, own: Option, other: Option) -> bool:
+    """Whether the `other` option saves less than `REAL_PART` of the day. A camera spends its savings on more looks."""
+    day_j = own.day.work_j if member.paces_itself else own.day.total_j
+    return own.day.work_j - other.day.work_j < REAL_PART * day_j
+
+
 def _own_option(member: Member, options: Sequence[Option]) -> Option | None:
     last = member.previous
     if last is None:
@@ -62,6 +68,4 @@ def _is_cheaper(member: Member, own: Option, other: Option) -> bool:
 
 
 def _is_poor_trade(member: Member, own: Option, other: Option) -> bool:
-    """Whether the `other` option has measured worse, and saves little. A camera spends its savings on more looks."""
-    day_j = own.day.work_j if member.paces_itself else own.day.total_j
-    return str(other.precision) in own.beats and own.day.work_j - other.day.work_j < REAL_PART * day_j
+    return str(other.precision) in own.beats and saves_little(member, own, other)

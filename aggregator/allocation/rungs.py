@@ -5,8 +5,9 @@ from dataclasses import replace
 from math import inf
 from typing import Final
 
-from aggregator.allocation._decisions import with_choice, with_reason
+from aggregator.allocation._decisions import against, with_choice, with_reason
 from aggregator.allocation._reasons import PREPARING, Code, Reason
+from aggregator.allocation._wording import IS_BEING_PREPARED
 from aggregator.allocation.accuracy import PRIOR_FP32, Expected
 from aggregator.allocation.limits import DOWNLOADS, ENERGY, EQUAL, MEMORY, nearest
 from aggregator.allocation.objections import (
@@ -20,7 +21,7 @@ from aggregator.allocation.objections import (
     Objection,
 )
 from aggregator.allocation.options import STAY, Common, Member, Option, has_room, options_of
-from aggregator.allocation.over_budget import cheapest_sensible, nearly_fitting
+from aggregator.allocation.over_budget import cheapest_sensible, nearly_fitting, saves_little
 from aggregator.allocation.rules import Decision, alternative_of
 from aggregator.allocation.savings import savings
 from aggregator.storage.records import Alternative, DeviceChoice
@@ -75,7 +76,7 @@ def with_others(
         wants=fixed or " ".join(str(each.precision) for each in wanted),
     )
     decision = with_choice(decision, others)
-    reason = _waiting_reason(decision, member)
+    reason = _waiting_reason(decision, member, options)
     return with_reason(decision, reason) if reason else decision
 
 
@@ -88,12 +89,12 @@ def _down_to_chosen(decision: Decision) -> DeviceChoice:
     return decision.choice | DeviceChoice(wants=" ".join(wanted[: wanted.index(chosen) + 1]))
 
 
-def _waiting_reason(decision: Decision, member: Member) -> Reason | None:
+def _waiting_reason(decision: Decision, member: Member, options: Sequence[Option]) -> Reason | None:
     choice = _down_to_chosen(decision)
     if (awaited := choice.next_rung) and awaited.is_pending:
         return Reason(Code.AWAITS, awaited.precision)
     if closer := choice.closer_rung(str(decision.option.precision)):
-        return Reason(Code.AWAITS_CLOSER, closer)
+        return _awaiting_closer(decision, member, next(each for each in options if str(each.precision) == closer))
     if awaited:
         return Reason(Code.NOT_OFFERED, awaited.precision, detail=awaited.objection)
     if _is_too_large(member, decision.option):
@@ -101,6 +102,15 @@ def _waiting_reason(decision: Decision, member: Member) -> Reason | None:
     unmade = [each.precision for each in choice.barred if each.is_pending]
     is_guess = unmade and not member.latency_ms and member.limits.broken(decision.option.needs)
     return Reason(Code.UNTIMED, unmade[0]) if is_guess else None
+
+
+def _awaiting_closer(decision: Decision, member: Member, closer: Option) -> Reason:
+    """A rung that saves little does not hold back advice on the budget, which may be too small ever to make it."""
+    own = decision.option
+    name = str(closer.precision)
+    if member.limits.broken(own.needs) == (ENERGY,) and saves_little(member, own, closer):
+        return replace(against(Code.NOTHING_FITS, member, own, ENERGY), rung=name, detail=IS_BEING_PREPARED)
+    return Reason(Code.AWAITS_CLOSER, name)
 
 
 def _saving_nothing(

@@ -5,6 +5,7 @@ from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 
 from aggregator import health
+from aggregator.allocation import advice
 from aggregator.allocation._pins import LONGEST_WAIT_S
 from aggregator.allocation._reasons import Code
 from aggregator.api import progress
@@ -105,6 +106,8 @@ def test_if_nothing_fits_only_a_better_measurement_keeps_a_device_on_a_dearer_ru
     ladder.join_on_budget("a", 1e6, waiting_j=1000)
     ladder.rest()
     ladder.budget("a", 1)
+    assert ladder.fleet.device("a").reason.endswith("but W1A4@8 needs a little less, and is being prepared")
+    assert "smallest budget that works" in advice.clauses(ladder.fleet.device("a"))[0]
     ladder.rest()
     assert installed(ladder) == rungs
     assert ladder.fleet.device("a").reason == f"nothing fits its budget of 1 J a day; this model {reason}"
