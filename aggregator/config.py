@@ -213,7 +213,7 @@ class Config:
 
     @property
     def loopback_only(self) -> bool:
-        """Whether only this machine can reach the HTTP API. If so, reading needs no token."""
+        """Whether only this machine can reach the HTTP API."""
         return self.http_host in LOOPBACK
 
 
