@@ -28,6 +28,7 @@ from aggregator.policy.reasons import Wait
 from aggregator.security.authority import DEVICE_DAYS
 from aggregator.security.duplicates import Duplicates
 from aggregator.security.keyring import Keyring
+from aggregator.security.logins import Logins
 from aggregator.settings.job import Job
 from aggregator.storage.blobs import Blobs
 from aggregator.storage.disk_space import Keep, Space
@@ -173,6 +174,7 @@ class FleetContext:
         on_transition: called with job, round and state after every committed transition.
         timed: wraps a step whose duration is measured: merge or export.
         keyring: certificates of the fleet; None if it has no authority.
+        logins: those of the aggregator's own broker; None with TLS or another broker.
         certificate_days: how long a device's certificate is valid.
         approve: `auto` admits every device with a valid token, `manual` waits for an operator.
         disconnect: ends the connections of the revoked devices that it is called with, without waiting.
@@ -204,6 +206,7 @@ class FleetContext:
     on_transition: Callable[[str, int, RoundState], object] = ignore
     timed: Callable[[str], AbstractContextManager[object]] = nullcontext
     keyring: Keyring | None = None
+    logins: Logins | None = None
     certificate_days: float = DEVICE_DAYS
     approve: str = AUTO
     disconnect: Callable[..., None] = ignore

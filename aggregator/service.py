@@ -34,8 +34,9 @@ from aggregator.coordinator import Coordinator
 from aggregator.devices import liveness
 from aggregator.health import watching
 from aggregator.leaves.exchange import Exchange
+from aggregator.members.broker_access import disconnect_revoked, open_logins
 from aggregator.members.cards import CardMaker, Cards
-from aggregator.members.certificates import drop_queued, guarding, open_keyring
+from aggregator.members.certificates import guarding, open_keyring
 from aggregator.monitoring import logs
 from aggregator.monitoring.home_assistant import HomeAssistant, earlier_prefixes
 from aggregator.monitoring.metrics import Metrics
@@ -43,6 +44,7 @@ from aggregator.monitoring.notifications import notifying
 from aggregator.mqtt.broker import BrokerUrl, Guard, open_broker
 from aggregator.mqtt.connection import Link
 from aggregator.security import secret_files
+from aggregator.security.keyring import Keyring
 from aggregator.storage import state_dir
 from aggregator.storage.feed import Feed, watch_changes
 from aggregator.storage.state_dir import Endpoint
@@ -147,20 +149,7 @@ def open_service(  # noqa: PLR0915
             ports.held(config.http_host, http_port, what=ports.HTTP, change=ports.CHANGE[ports.HTTP])
         )
         keyring = open_keyring(config, fleet)
-        broker = stack.enter_context(
-            open_broker(
-                config.broker,
-                host=config.broker_host,
-                port=broker_port,
-                folder=config.state_dir / "broker",
-                report=lambda sentence: log.warning("broker: %s", sentence),
-                guard=Guard(keyring, fleet.topics.root) if keyring else None,
-            )
-        )
-        if keyring:
-            stack.enter_context(guarding(keyring, fleet, broker, evicts=config.trusts_fleet))
-        elif config.own_broker:
-            fleet.disconnect = partial(drop_queued, fleet, broker)
+        broker = stack.enter_context(_guarded_broker(config, fleet, key, keyring, broker_port))
 
         liveness.start(fleet, own_broker=config.own_broker)
         inbox: Queue[Any] = Queue()
@@ -234,6 +223,32 @@ def open_service(  # noqa: PLR0915
         state_dir.write_endpoint(config.state_dir, endpoint)
         _warn_of_openness(config)
         yield Service(endpoint, api, link, coordinator, config)
+
+
+@contextmanager
+def _guarded_broker(
+    config: Config, fleet: FleetContext, key: SigningKey, keyring: Keyring | None, port: int
+) -> Iterator[BrokerUrl]:
+    """Provide the broker. Our own asks for certificates or, without TLS, for logins."""
+    folder = config.state_dir / "broker"
+    if config.own_broker and not keyring:
+        fleet.logins = open_logins(fleet, folder, key)
+    with ExitStack() as stack:
+        broker = stack.enter_context(
+            open_broker(
+                config.broker,
+                host=config.broker_host,
+                port=port,
+                folder=folder,
+                report=lambda sentence: log.warning("broker: %s", sentence),
+                guard=Guard(keyring, fleet.topics.root) if keyring else fleet.logins,
+            )
+        )
+        if keyring:
+            stack.enter_context(guarding(keyring, fleet, broker, evicts=config.trusts_fleet))
+        elif fleet.logins:
+            fleet.disconnect = partial(disconnect_revoked, fleet.logins, broker)
+        yield broker
 
 
 @contextmanager
@@ -362,8 +377,7 @@ def _warn_of_openness(config: Config) -> None:
         log.warning("HTTP listens on %s without TLS: tokens and models can be read in transit", config.http_host)
     if child and config.broker_host not in ports.LOOPBACK and not config.guarded:
         log.warning(
-            "the broker listens on %s and lets everyone connect: messages are signed, but use a firewall",
-            config.broker_host,
+            "the broker listens on %s without TLS: logins and updates can be read in transit", config.broker_host
         )
     if child and config.broker_host in ports.LOOPBACK and not config.loopback_only:
         log.warning("HTTP listens on %s, but the broker only on this machine: set broker_host", config.http_host)

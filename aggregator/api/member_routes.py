@@ -18,6 +18,7 @@ from aggregator.api.routing import COMMAND_PROBLEMS, MISSING, DeviceName, open_t
 from aggregator.context import FleetContext
 from aggregator.leaves.registry import NoLeaf
 from aggregator.members import joining
+from aggregator.mqtt.broker import BrokerUrl
 
 identity = writing_router()
 AT_ITS_LEAF = [Depends(at_its_leaf)]
@@ -52,10 +53,13 @@ def join(api: ApiDep, body: members.JoinRequest, request: Request, response: Res
         return _redirect_to_leaf(api.fleet, body.device, result.leaf)
     if result.waits:
         response.status_code = HTTPStatus.ACCEPTED
+    broker = api.broker_for(request.url.hostname or "")
+    if result.login:
+        broker = BrokerUrl.parse(broker).for_user(result.login).with_password()
     return members.JoinAnswer(
         fleet=api.fleet.topics.fleet,
         server_key=api.fleet.server_key.raw.hex(),
-        broker="" if result.waits else api.broker_for(request.url.hostname or ""),  # it may hold a password
+        broker="" if result.waits else broker,  # it may hold a password
         ca=api.fleet.keyring.authority.pem if api.fleet.keyring else "",
         certificate=result.certificate,
         broker_trust=api.broker_trust,

@@ -27,8 +27,7 @@ from aggregator.security.keyring import CERTIFICATES, Keyring
 from aggregator.security.secret_files import write_whole
 from aggregator.storage import audit
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Certificate, Device
-from protocol.wire.messages import Status
+from aggregator.storage.tables import Certificate
 
 DAY_S: Final = 86_400.0
 HELD_AT_MOST: Final = 8
@@ -165,23 +164,6 @@ def _evict(
             else:
                 log.info("device %s: revoked, and its connection is ended", device)
                 connected.remove(device)
-
-
-def drop_queued(fleet: FleetContext, broker: BrokerUrl, *devices: str) -> None:
-    """Make a broker without TLS discard the messages queued for revoked, offline devices."""
-    with fleet.store.reading() as session:
-        away = session.scalars(
-            select(Device.id).where(Device.id.in_(devices), Device.status == Status.OFFLINE.value)
-        ).all()
-
-    def drop() -> None:
-        try:
-            for device in away:
-                take_over(broker.host, broker.port, device, context=None)
-        except NoBroker as error:
-            log.warning("messages for revoked devices may still be queued at the broker: %s", error)
-
-    threading.Thread(target=drop, name="revoked", daemon=True).start()
 
 
 MINUTE_DAYS: Final = 1 / (24 * 60)

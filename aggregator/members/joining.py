@@ -16,6 +16,7 @@ from aggregator.context import MANUAL, FleetContext
 from aggregator.errors import CommandRefused, Fault
 from aggregator.leaves.exchange import Invitation
 from aggregator.members import certificates, labels, placing
+from aggregator.security.logins import Login
 from aggregator.storage import audit
 from aggregator.storage.records import DeviceChoice, DeviceInfo, DeviceReport
 from aggregator.storage.store import JobSession
@@ -51,12 +52,14 @@ class JoinResult:
         waits: whether an operator still has to approve it.
         leaf: its token for joining a leaf aggregator; None if it is a member here.
         duplicate: whether another device uses its name and key.
+        login: its own at the aggregator's broker, if that asks for one.
     """
 
     certificate: str = ""
     waits: bool = False
     duplicate: bool = False
     leaf: LeafToken | None = None
+    login: Login | None = None
 
 
 def join(
@@ -69,7 +72,7 @@ def join(
     proof: bytes = b"",
     signature: bytes = b"",
 ) -> JoinResult:
-    """Add a device to the token's group, and issue the certificate it requests (BF-097, BF-104).
+    """Add a device to the token's group, and issue its certificate or its login (BF-097, BF-104).
 
     A device that proves its key can ask again without a valid token, since its first answer may be lost or its
     certificate due. With a token that it has not used yet it starts over: sessions, stamps and measurements are
@@ -124,7 +127,8 @@ def join(
             return JoinResult(waits=True)
         certificate = certificates.issue(session, fleet, device, request) if request else ""
     duplicate = fleet.duplicates.recently(device, fleet.monotonic())
-    return JoinResult(certificate, duplicate=duplicate)
+    login = fleet.logins.admit(device, public_key) if fleet.logins else None
+    return JoinResult(certificate, duplicate=duplicate, login=login)
 
 
 def _for_a_leaf(

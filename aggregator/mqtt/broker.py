@@ -9,16 +9,17 @@ import ssl
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Final, Self
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 from aggregator.addresses import ports
 from aggregator.errors import AggregatorError
 from aggregator.mqtt.supervisor import Child, ChildError
 from aggregator.security.keyring import REVOKED, SERVER, Keyring
+from aggregator.security.logins import GUEST, Login, Logins, protocol_topics
 from aggregator.security.secret_files import write_whole
 from protocol.cli.urls import broker_parts
 from protocol.wire.envelope import AGGREGATOR
@@ -28,6 +29,9 @@ AUTO: Final = "auto"
 MOSQUITTO: Final = "mosquitto"
 EMBEDDED: Final = "embedded"
 ACCESS: Final = "access"
+AGGREGATOR_URL: Final = "aggregator-url"
+GUEST_URL: Final = "guest-url"
+"""Private files in the broker's folder, each with its URL and a login, for the owner's other programs."""
 PACKET_BYTES: Final = 256 * 1024
 """Fits a 64 kB chunk with room to spare, and limits what a client can make the broker buffer."""
 QUEUED_MESSAGES: Final = 50_000
@@ -41,6 +45,8 @@ MQTT_311: Final = 4
 MQTT_5: Final = 5
 TIMEOUT_S: Final = 5.0
 CONNACK: Final = 0x20
+CLEAN_START: Final = 0x02
+HAS_LOGIN: Final = 0xC0
 DISCONNECT: Final = b"\xe0\0"
 REFUSED_VERSION: Final = frozenset({0x01, 0x84})
 """The CONNACK codes for an unsupported protocol level, in MQTT 3.1.1 and MQTT 5."""
@@ -81,6 +87,15 @@ class BrokerUrl:
         host = f"[{self.host}]" if ":" in self.host else self.host
         return f"{'mqtts' if self.tls else 'mqtt'}://{host}:{self.port}"
 
+    def for_user(self, login: Login) -> Self:
+        return replace(self, username=login.user, password=login.password)
+
+    def with_password(self) -> str:
+        """The whole URL, which must not be logged."""
+        if not self.username:
+            return str(self)
+        return str(self).replace("://", f"://{quote(self.username, safe='')}:{quote(self.password, safe='')}@")
+
 
 def _expected(text: str) -> str:
     form = "expected mqtt://host:port or mqtts://host:port, with a port up to 65535"
@@ -120,10 +135,13 @@ class Guard:
     keyring: Keyring
     root: str
 
+    def listen(self, changed: Callable[[], None]) -> None:
+        self.keyring.listen(changed)
+
 
 @contextmanager
 def open_broker(
-    wanted: str, *, host: str, port: int, folder: Path, report: Callable[[str], None], guard: Guard | None = None
+    wanted: str, *, host: str, port: int, folder: Path, report: Callable[[str], None], guard: Guard | Logins | None
 ) -> Iterator[BrokerUrl]:
     """Provide a broker while the block runs. If Mosquitto cannot start, `auto` gives a local fleet the embedded one.
 
@@ -133,7 +151,10 @@ def open_broker(
         port: its port.
         folder: where a child keeps its files.
         report: called with a message when a child dies or is running again.
-        guard: who may connect to a child; None accepts all clients.
+        guard: who may connect to a child: holders of certificates, or of logins. None only if `wanted` is a URL.
+
+    Yields:
+        Its URL, with the aggregator's login if it needs one.
 
     Raises:
         BrokerError: the program is not installed, or lacks the required TLS support.
@@ -144,15 +165,22 @@ def open_broker(
     if chosen not in {MOSQUITTO, EMBEDDED}:
         yield BrokerUrl.parse(chosen)
         return
-    if chosen == EMBEDDED and guard is not None:
+    assert guard is not None
+    if chosen == EMBEDDED and isinstance(guard, Guard):
         raise BrokerError(
             "the embedded broker is for this machine only: install Mosquitto, give a broker's URL (--broker),"
             " or, on a network where you trust everyone, turn TLS off (--tls off)"
         )
     ports.claim(host, port, what=ports.BROKER, change=ports.CHANGE[ports.BROKER])
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    url = BrokerUrl(ports.reachable(host), port, tls=guard is not None)
-    probe = guard.keyring.client_context("probe") if guard else None
+    url = BrokerUrl(ports.reachable(host), port, tls=isinstance(guard, Guard))
+    probe = None
+    if isinstance(guard, Guard):
+        probe = guard.keyring.client_context("probe")
+    else:
+        url = url.for_user(guard.aggregator)
+        write_whole(folder / AGGREGATOR_URL, f"{url.with_password()}\n".encode())
+        write_whole(folder / GUEST_URL, f"{url.for_user(guard.guest).with_password()}\n".encode())
     supervised = partial(
         Child,
         log=folder / "broker.log",
@@ -160,31 +188,31 @@ def open_broker(
         report=report,
         environment=_import_path(),
     )
-    is_local = guard is None and host in ports.LOOPBACK
+    has_fallback = wanted == AUTO and isinstance(guard, Logins) and host in ports.LOOPBACK
     with ExitStack() as stack:
         if chosen == MOSQUITTO:
             try:
                 child = stack.enter_context(supervised(mosquitto_command(host, port, folder, guard)))
             except ChildError as error:
                 cause = str(error).rstrip(".")
-                if wanted != AUTO or not is_local:
+                if not has_fallback:
                     raise ChildError(f"{cause}. {_remedy(cause, folder, guard)}") from error
                 report(f"{cause}; using the embedded broker instead")
                 (folder / "mosquitto.conf").unlink()
                 chosen = EMBEDDED
         if chosen == EMBEDDED:
-            child = stack.enter_context(supervised(embedded_command(host, port)))
-        if guard:
-            guard.keyring.listen(lambda: child.signal(signal.SIGHUP))  # reloads certificates and access lists
+            assert isinstance(guard, Logins)
+            child = stack.enter_context(supervised(embedded_command(host, port, guard)))
+        guard.listen(lambda: child.signal(signal.SIGHUP))  # reloads certificates, passwords and access lists
         yield url
 
 
-def _remedy(cause: str, folder: Path, guard: Guard | None) -> str:
+def _remedy(cause: str, folder: Path, guard: Guard | Logins) -> str:
     """Say what to do about a Mosquitto that does not start."""
     if not _FILE_DENIED.search(cause):
         return f"See {folder / 'broker.log'}, and check that Mosquitto 2 works, or give a broker's URL (--broker)"
     rules = [f'"{folder.resolve()}/**" rwk,']
-    if guard:
+    if isinstance(guard, Guard):
         keyring = guard.keyring
         files = keyring.certificate("ca"), keyring.certificate(SERVER), keyring.key(SERVER), keyring.folder / REVOKED
         names = ",".join(file.name for file in files)  # but not the authority's key
@@ -196,20 +224,22 @@ def _remedy(cause: str, folder: Path, guard: Guard | None) -> str:
     )
 
 
-def mosquitto_command(host: str, port: int, folder: Path, guard: Guard | None) -> list[str]:
+def mosquitto_command(host: str, port: int, folder: Path, guard: Guard | Logins) -> list[str]:
     """Write Mosquitto's configuration, and return the command that starts it."""
     path = folder / "mosquitto.conf"
     path.write_text(mosquitto_configuration(host, port, folder, guard), encoding="utf-8")
-    if guard:
-        write_whole(folder / ACCESS, mosquitto_access(guard.root).encode())
+    access = mosquitto_access(guard.root) if isinstance(guard, Guard) else _access_by_login(guard.root)
+    write_whole(folder / ACCESS, access.encode())
     return [_mosquitto() or MOSQUITTO, "-c", str(path)]
 
 
-def mosquitto_configuration(host: str, port: int, folder: Path, guard: Guard | None = None) -> str:
+def mosquitto_configuration(host: str, port: int, folder: Path, guard: Guard | Logins) -> str:
     """Configure Mosquitto 2 with one listener, persistent sessions, a packet size limit and error logging."""
     lines = [
         f"listener {port} {host}",
-        *(_guarded(guard.keyring, folder) if guard else ["allow_anonymous true"]),  # messages are still signed
+        "allow_anonymous false",
+        *(_guarded(guard.keyring) if isinstance(guard, Guard) else [f"password_file {guard.file}"]),
+        f"acl_file {folder / ACCESS}",
         f"max_packet_size {PACKET_BYTES}",
         f"max_queued_messages {QUEUED_MESSAGES}",
         "persistence true",
@@ -226,10 +256,9 @@ def mosquitto_configuration(host: str, port: int, folder: Path, guard: Guard | N
     return "\n".join(lines) + "\n"
 
 
-def _guarded(keyring: Keyring, folder: Path) -> list[str]:
+def _guarded(keyring: Keyring) -> list[str]:
     """Identify clients by certificate: the common name overrides the user name and client id."""
     return [
-        "allow_anonymous false",
         "require_certificate true",
         "use_identity_as_username true",
         "use_username_as_clientid true",
@@ -238,12 +267,12 @@ def _guarded(keyring: Keyring, folder: Path) -> list[str]:
         f"certfile {keyring.certificate(SERVER)}",
         f"keyfile {keyring.key(SERVER)}",
         f"crlfile {keyring.folder / REVOKED}",
-        f"acl_file {folder / ACCESS}",
     ]
 
 
-def embedded_command(host: str, port: int) -> list[str]:
-    return [sys.executable, "-P", "-m", "aggregator.mqtt.embedded", "--host", host, "--port", str(port)]
+def embedded_command(host: str, port: int, logins: Logins) -> list[str]:
+    options = ["--host", host, "--port", str(port), f"--passwords={logins.file}", "--root", logins.root]
+    return [sys.executable, "-P", "-m", "aggregator.mqtt.embedded", *options]
 
 
 def _mosquitto() -> str | None:
@@ -262,9 +291,19 @@ VERBS = {Act.PUBLISH: "write", Act.SUBSCRIBE: "read"}
 
 def mosquitto_access(root: str) -> str:
     """Return the access list for the topics under `root`. `%u` is the user, that is, the certificate's common name."""
-    lines = [f"user {AGGREGATOR}", f"topic readwrite {root}/#", ""]
-    lines += [f"pattern {VERBS[right.act]} {right.filter(root, '%u')}" for right in DEVICE_RIGHTS]
+    lines = [f"user {AGGREGATOR}", f"topic readwrite {root}/#", "", *_device_patterns(root)]
     return "\n".join(lines) + "\n"
+
+
+def _access_by_login(root: str) -> str:
+    """Return `may_use_topic` as an access list."""
+    lines = [f"user {AGGREGATOR}", "topic readwrite #", ""]
+    lines += [f"user {GUEST}", *(f"topic deny {closed}" for closed in protocol_topics(root)), "topic readwrite #", ""]
+    return "\n".join([*lines, *_device_patterns(root)]) + "\n"
+
+
+def _device_patterns(root: str) -> list[str]:
+    return [f"pattern {VERBS[right.act]} {right.filter(root, '%u')}" for right in DEVICE_RIGHTS]
 
 
 # --- probing ---
@@ -290,22 +329,27 @@ def protocol_level(host: str, port: int, *, context: ssl.SSLContext | None = Non
     return MQTT_311 if answer[3] in REFUSED_VERSION else MQTT_5
 
 
-def take_over(host: str, port: int, client: str, *, context: ssl.SSLContext | None) -> None:
+def take_over(
+    host: str, port: int, client: str, *, context: ssl.SSLContext | None = None, login: Login | None = None
+) -> None:
     """Connect as `client` and disconnect, which makes the broker drop that client's connection and session.
 
     Raises:
         NoBroker: nothing listens there, or the broker refuses the connection.
     """
-    answer = _answer(host, port, connect_packet(MQTT_311, client), context, DISCONNECT)
+    answer = _answer(host, port, connect_packet(MQTT_311, client, login), context, DISCONNECT)
     if answer != bytes([CONNACK, 2, 0, 0]):
         raise NoBroker(f"broker {host}:{port}: replied {answer.hex()} to CONNECT as {client}, expected 20020000")
 
 
-def connect_packet(level: int, client: str = "") -> bytes:
+def connect_packet(level: int, client: str = "", login: Login | None = None) -> bytes:
     """Build a CONNECT with clean start and a 5 s keep-alive. Without a client id, the broker keeps no session."""
     properties = b"\0" if level == MQTT_5 else b""
-    name = client.encode()
-    body = b"\0\4MQTT" + bytes([level, 0x02]) + b"\0\5" + properties + len(name).to_bytes(2, "big") + name
+    flags = CLEAN_START | HAS_LOGIN if login else CLEAN_START
+    texts = (client, login.user, login.password) if login else (client,)
+    body = b"\0\4MQTT" + bytes([level, flags]) + b"\0\5" + properties
+    body += b"".join(len(text).to_bytes(2, "big") + text.encode("ascii") for text in texts)
+    assert len(body) < 128  # its length must fit in one byte, and does with the longest device id
     return bytes([0x10, len(body)]) + body
 
 

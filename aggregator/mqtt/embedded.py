@@ -1,6 +1,6 @@
 """A broker in pure Python for machines without Mosquitto: amqtt, MQTT 3.1.1, all in memory.
 
-Run as `python -m aggregator.mqtt.embedded --host 127.0.0.1 --port 1883`; the aggregator does so as a child process.
+The aggregator runs it as a child process, which reads the password file again on SIGHUP, as Mosquitto does.
 Everything is forgotten when it stops. Aggregator and devices repeat what matters on every connect (SPEC.md, BF-020),
 so a restart costs time and loses nothing.
 
@@ -10,7 +10,7 @@ amqtt 0.12 has faults that affect a fleet; `FleetBroker` corrects these four and
    in the meantime, "dictionary changed size during iteration" leaves it hanging.
 2. Keep-alive is not enforced: a device that lost its power stays online forever, and its will is never published.
 3. When a client takes over its own kept session, the end of the old connection marks the new one disconnected.
-4. Kept sessions of clients without a password are thrown away after a second.
+4. Kept sessions are thrown away after a second, unless a plugin says that their clients are not anonymous.
 
 Not fixed: a message in flight to a client that disconnects at that moment is lost despite QoS 1, and so is one
 that is not acknowledged within 5 s. The protocol does not rely on the broker for delivery (BF-024, BF-025).
@@ -22,23 +22,35 @@ import logging
 import signal
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Final
 
+from amqtt.adapters import BufferReader
 from amqtt.broker import Broker
+from amqtt.errors import MQTTError
+from amqtt.mqtt.connack import NOT_AUTHORIZED, ConnackPacket
+from amqtt.mqtt.connect import ConnectPacket
+from amqtt.mqtt.packet import MQTTFixedHeader
 from amqtt.plugins.base import BaseAuthPlugin
 
+from aggregator.security.logins import Login, may_use_topic
 from protocol.cli.text import OneLine
+from protocol.wire.rights import Act
 
 SESSION_EXPIRY_S: Final = 24 * 3600
 KEEP_ALIVE_GRACE_S: Final = 15
 """Added to a client's keep-alive before it is considered dead: half of the 30 s that our clients use."""
+PROTOCOL_LEVEL: Final = 4
+"""MQTT 3.1.1."""
+MAX_CONNECT_BYTES: Final = 128 * 1024
+"""Fits the largest will, and limits what a client without a login can make the broker buffer."""
 
 LAST_WORDS_S: Final = 0.2
 """Time to forward the aggregator's last message, sent just before SIGTERM: amqtt acknowledges before forwarding."""
 
 
-class AcceptEveryone(BaseAuthPlugin):  # type: ignore[misc]
-    """Accepts all clients and keeps their sessions (fault 4). Messages are signed, so no password is needed."""
+class KeepSessions(BaseAuthPlugin):  # type: ignore[misc]
+    """Keeps the sessions of all clients (fault 4). `GuardedBroker` has already checked their logins."""
 
     async def authenticate(self, *, session: Any) -> bool:
         session.is_anonymous = False
@@ -63,7 +75,7 @@ class FleetBroker(Broker):  # type: ignore[misc]
 
     async def _initialize_client_session(self, *arguments: Any) -> Any:
         handler, session = await super()._initialize_client_session(*arguments)
-        handler.handle_read_timeout = lambda: asyncio.ensure_future(handler.handle_connection_closed())
+        handler.handle_read_timeout = lambda: _disconnect(handler)
         return handler, session
 
     async def _client_message_loop(self, client_session: Any, handler: Any) -> None:
@@ -78,6 +90,79 @@ class FleetBroker(Broker):  # type: ignore[misc]
             await self._stop_handler(handler)
 
 
+class GuardedBroker(FleetBroker):
+    """Accepts only the logins in a password file, each on its own topics.
+
+    amqtt's plugins cannot do this. They are asked for a login only after the client has taken over the session that it
+    names, and are not asked about wills or retained messages.
+    """
+
+    def __init__(self, config: dict[str, Any], passwords: Path, root: str) -> None:
+        super().__init__(config)
+        self._passwords = passwords
+        self._root = root
+        self._lines = set[str]()
+
+    def read_passwords(self) -> None:
+        """Read the password file, and disconnect the clients that are not in it."""
+        self._lines = set(self._passwords.read_text(encoding="ascii").splitlines(keepends=True))
+        for session, handler in self._sessions.values():
+            if not self._has_login(session):
+                _disconnect(handler)
+
+    def _has_login(self, client: Any) -> bool:
+        """`client` is a session or a CONNECT packet."""
+        return Login(client.username or "", client.password or "").line in self._lines
+
+    def _may(self, client: Any, act: Act, topic: str) -> bool:
+        return self._has_login(client) and may_use_topic(client.username, act, topic, self._root)
+
+    async def _initialize_client_session(self, reader: Any, writer: Any, *address: Any) -> Any:
+        packet = await _read_packet(reader)
+        connect = await ConnectPacket.from_stream(BufferReader(packet))
+        if connect.proto_level == PROTOCOL_LEVEL:  # amqtt rejects the others
+            await self._admit(connect, writer)
+        handler, session = await super()._initialize_client_session(BufferReader(packet), writer, *address)
+        deliver = handler.mqtt_publish
+
+        async def deliver_if_allowed(topic: str, *arguments: Any, **named: Any) -> None:
+            if self._may(connect, Act.SUBSCRIBE, topic):
+                await deliver(topic, *arguments, **named)
+
+        handler.mqtt_publish = deliver_if_allowed
+        return handler, session
+
+    async def _admit(self, connect: Any, writer: Any) -> None:
+        """Reject a client without a login. If its client id has another user's session, end that session."""
+        if not self._has_login(connect):
+            await ConnackPacket.build(0, NOT_AUTHORIZED).to_stream(writer)
+            await writer.close()
+            raise MQTTError("not authorized")
+        session, handler = self._sessions.get(connect.client_id, (None, None))
+        if session is not None and (session.username, session.password) != (connect.username, connect.password):
+            _disconnect(handler)
+            await self._delete_session(connect.client_id)
+
+    async def _broadcast_message(self, session: Any, topic: str, *arguments: Any) -> None:
+        if self._may(session, Act.PUBLISH, topic):
+            await super()._broadcast_message(session, topic, *arguments)
+
+    async def retain_message(self, session: Any, topic: str, *arguments: Any) -> None:
+        if self._may(session, Act.PUBLISH, topic):
+            await super().retain_message(session, topic, *arguments)
+
+
+async def _read_packet(reader: Any) -> bytes:
+    header = await MQTTFixedHeader.from_stream(reader)
+    if header is None or header.remaining_length > MAX_CONNECT_BYTES:
+        raise MQTTError("expected a CONNECT packet")
+    return bytes(header.to_bytes() + await reader.read(header.remaining_length))
+
+
+def _disconnect(handler: Any) -> "asyncio.Future[None]":
+    return asyncio.ensure_future(handler.handle_connection_closed())
+
+
 class _SafeToIterate(dict[str, Any]):
     """A dictionary that can be modified during iteration (fault 1)."""
 
@@ -86,20 +171,23 @@ class _SafeToIterate(dict[str, Any]):
 
 
 def configuration(host: str, port: int) -> dict[str, Any]:
-    """Configure amqtt with one listener, no authentication and no other plugins."""
+    """Configure amqtt with one listener, and none of its own plugins."""
     bind = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     return {
         "listeners": {"default": {"type": "tcp", "bind": bind}},
         "timeout_disconnect_delay": KEEP_ALIVE_GRACE_S,
         "session_expiry_interval": SESSION_EXPIRY_S,
-        "plugins": {"aggregator.mqtt.embedded.AcceptEveryone": {}},
+        "plugins": {"aggregator.mqtt.embedded.KeepSessions": {}},
     }
 
 
-async def serve(host: str, port: int) -> None:
+async def serve(host: str, port: int, passwords: Path, root: str) -> None:
+    broker = GuardedBroker(configuration(host, port), passwords, root)
     stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
-    await FleetBroker(configuration(host, port)).start()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, broker.read_passwords)
+    broker.read_passwords()
+    await broker.start()
     await stopping.wait()
     await asyncio.sleep(LAST_WORDS_S)
 
@@ -108,12 +196,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m aggregator.mqtt.embedded", description="A small MQTT broker.")
     parser.add_argument("--host", default="127.0.0.1", help="address to listen on (default: %(default)s)")
     parser.add_argument("--port", type=int, default=1883, help="port to listen on (default: %(default)s)")
+    parser.add_argument("--passwords", type=Path, required=True, help="file with the logins")
+    parser.add_argument("--root", required=True, help="root of the fleet's topics")
     arguments = parser.parse_args()
     handler = logging.StreamHandler()
     handler.setFormatter(OneLine("%(asctime)s %(name)s: %(message)s"))
     logging.basicConfig(level=logging.ERROR, handlers=[handler])
     logging.getLogger("transitions").setLevel(logging.CRITICAL)  # it logs every rejected transition as an error
-    asyncio.run(serve(arguments.host, arguments.port))
+    asyncio.run(serve(arguments.host, arguments.port, arguments.passwords, arguments.root))
 
 
 if __name__ == "__main__":

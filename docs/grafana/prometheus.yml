@@ -1,6 +1,6 @@
 # What Prometheus needs to know of an aggregator that other machines reach. Two files belong beside this one, readable by the
 # user who runs Prometheus: the token that 'bitfleet service user add prometheus' prints, and a copy of tls/ca.crt in the
-# aggregator's state folder. On the aggregator's own machine, at 127.0.0.1:8700 without TLS, the targets alone are enough.
+# aggregator's state folder. On the aggregator's own machine, at 127.0.0.1:8700 without TLS, leave out scheme and tls_config.
 scrape_configs:
   - job_name: bitfleet
     scrape_interval: 30s

@@ -20,6 +20,7 @@ from PIL import Image
 from support.fleets.fleet import STRAIGHT
 from support.fleets.wire_device import WireDevice
 from support.inputs.strategies import SHALLOW
+from support.servers.brokers import url_in
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 
@@ -27,7 +28,6 @@ from aggregator import coordinator
 from aggregator.addresses import ports
 from aggregator.config import Config, ConfigError, load
 from aggregator.models.versions import JobMismatch
-from aggregator.mqtt.broker import BrokerUrl
 from aggregator.security.secret_files import admin_token
 from aggregator.service import Service, _free_ports, load_hold_out, next_boot, open_service
 from aggregator.storage import state_dir
@@ -196,7 +196,7 @@ def test_a_stopped_service_publishes_offline_and_leaves_nothing_behind(tmp_path:
     with process(config) as (child, _):
         endpoint = state_dir.read_endpoint(config.state_dir)
         assert endpoint
-        url = BrokerUrl.parse(endpoint.broker)
+        url = url_in(config.state_dir)
         with MqttClient(url, "pi") as pi:
             pi.subscribe(TOPICS.server_state)
             eventually(lambda: pi.on(TOPICS.server_state), "the retained state")
@@ -214,7 +214,7 @@ def test_a_stopped_service_publishes_offline_and_leaves_nothing_behind(tmp_path:
 @pytest.mark.processes
 def test_rubbish_on_every_topic_stops_nothing(tmp_path: Path) -> None:
     with running(config_of(tmp_path)) as (service, http):
-        url = BrokerUrl.parse(service.endpoint.broker)
+        url = url_in(service.config.state_dir)
         with MqttClient(url, "stranger") as stranger:
             for topic in (
                 TOPICS.device("pi", "birth"),
@@ -304,7 +304,7 @@ def test_a_second_aggregator_on_the_same_folder_is_rejected(tmp_path: Path) -> N
 def test_services_that_follow_each_other_in_a_process_show_their_own_pages(tmp_path: Path) -> None:
     for fleet in ("first", "second"):
         config = config_of(tmp_path / fleet, fleet=fleet, page=True)
-        with open_service(config) as service, httpx.Client(base_url=service.endpoint.http, trust_env=False) as http:
+        with running(config) as (_, http):
             http.post("/login", data={"token": admin_token(config.state_dir)})
             for path in ("/", "/devices"):
                 assert f"· {fleet}</title>" in http.get(path).text
@@ -371,7 +371,7 @@ def test_the_state_of_the_round_is_retained_again_after_the_broker_was_killed(tm
     with running(config_of(tmp_path, kind)) as (service, http):
         for device in devices_of(http, "pi-1", "pi-2"):
             device.close()
-        url = BrokerUrl.parse(service.endpoint.broker)
+        url = url_in(service.config.state_dir)
         eventually(lambda: round_state(http) == "collecting", "a round")
         os.kill(int(ports.holder(url.port).partition("process ")[2].rstrip(")")), signal.SIGKILL)
         eventually(lambda: not service.link.connected, "the link to break")
@@ -395,7 +395,7 @@ def test_the_round_state_is_published_before_a_long_merge(
     monkeypatch.setattr(coordinator, "LARGE", large)
     with running(config_of(tmp_path)) as (service, http):
         key = VerifyKey(bytes.fromhex(service.endpoint.server_key))
-        with MqttClient(BrokerUrl.parse(service.endpoint.broker), "ear") as ear:
+        with MqttClient(url_in(service.config.state_dir), "ear") as ear:
 
             def phases() -> list[str]:
                 heard = [open_envelope(data, topic=topic, key_of=lambda _: key).message for data in ear.on(topic)]

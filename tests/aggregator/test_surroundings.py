@@ -19,6 +19,7 @@ from cryptography import x509
 from support.fleets.real_fleet import config_of, running, token_of
 from support.fleets.wire_device import WireDevice
 from support.inputs.strategies import SMALL
+from support.servers.brokers import home_broker, url_in
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 
@@ -42,7 +43,7 @@ HOST, TOPICS = "127.0.0.1", Topics("test")
 
 @pytest.fixture
 def url(tmp_path: Path) -> Iterator[BrokerUrl]:
-    with open_broker("mosquitto", host=HOST, port=ports.free_port(HOST), folder=tmp_path, report=print) as found:
+    with home_broker(tmp_path) as found:
         yield found
 
 
@@ -121,7 +122,7 @@ def test_two_aggregators_with_devices_both_warn(tmp_path: Path, url: BrokerUrl, 
 def test_the_broker_drops_queued_messages_for_a_revoked_device(tmp_path: Path) -> None:
     with running(config_of(tmp_path, tls="off")) as (service, http):
         add_device(http)
-        url = BrokerUrl.parse(service.endpoint.broker)
+        url = url_in(service.config.state_dir)
         with MqttClient(url, "pi-1", clean=False) as device:
             device.subscribe(TOPICS.device("pi-1", "offer"))
         http.post("/api/v1/devices/pi-1/revoke")

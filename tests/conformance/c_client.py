@@ -39,7 +39,7 @@ def device(program: Path, folder: Path, **environment: str) -> Iterator[subproce
 
 def join(program: Path, folder: Path, url: str, token: str, name: str) -> None:
     subprocess.run([program / "bitfleet-device", "join", folder, url, token, name], check=True)
-    (folder / "features").mkdir()
+    (folder / "features").mkdir(exist_ok=True)
 
 
 def write_features(folder: Path, digest: str, features_NI: Float32, labels_N: Sequence[int]) -> None:

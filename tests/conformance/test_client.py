@@ -281,6 +281,20 @@ def test_an_update_outlives_a_kill(sanitized: Path, tmp_path: Path) -> None:
         assert aggregator.wait_for(State, lambda state: state.status is Status.OFFLINE)
 
 
+def test_a_member_without_a_login_is_told_how_to_get_one(sanitized: Path, tmp_path: Path) -> None:
+    """BF-095, BF-097."""
+    folder = tmp_path / "device"
+    with running(config_of(tmp_path, broker="auto", tls="auto")) as (service, http):
+        join(sanitized, folder, service.endpoint.http, token_of(http), DEVICE)
+        (membership,) = folder.glob("membership*")
+        membership.write_text(re.sub(r"mqtt://[^@]*@", "mqtt://", membership.read_text()))
+        with device(sanitized, folder):
+            eventually(lambda: "join again with an empty token" in (folder / "log").read_text(), "the advice")
+        join(sanitized, folder, service.endpoint.http, "", DEVICE)
+        with device(sanitized, folder):
+            eventually(lambda: http.get(f"/api/v1/devices/{DEVICE}").json()["status"] == "online", "the client")
+
+
 @contextmanager
 def python_device(folder: Path, http: httpx.Client, token: str) -> Iterator[WireDevice]:
     """A virtual device that trains everything, in a fleet with TLS."""

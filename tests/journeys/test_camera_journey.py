@@ -9,8 +9,8 @@ from cameras.journey import Journey
 from cameras.scenes import Scenes
 from cameras.story import Frame, play
 from playwright.sync_api import expect
-from support.commands.edge_support import broker
 from support.inputs.photographs import park, photographs
+from support.servers.brokers import home_broker
 from support.servers.chromium import chromium
 from support.servers.mqtt_client import MqttClient
 from support.servers.programs import needs
@@ -32,7 +32,7 @@ def test_a_second_home_without_labels_answers_after_the_next_round(tmp_path: Pat
     first, second = garden(320, 1), garden(380, 2)
     (tmp_path / "broker").mkdir()
     with (
-        broker("mosquitto", tmp_path / "broker") as url,
+        home_broker(tmp_path / "broker") as url,
         MqttClient(url, "home-assistant") as assistant,
         Journey(tmp_path, {"precisions": ["W8A8"], "gather_s": 0.0, "training_share": 0.0}) as fleet,
         chromium() as browser,

@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from urllib.parse import urlsplit
 
 import bitfleet
 import numpy as np
@@ -22,7 +21,7 @@ from support.inputs.cards import PI_OS, card, listing, package
 from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 
-from aggregator.storage.state_dir import read_endpoint
+from aggregator.mqtt.broker import AGGREGATOR_URL
 from edge.config import Config
 from edge.first_boot.boot_file import BootFile
 from edge.joining._sharing import fleet_contact
@@ -52,8 +51,8 @@ def program_of_guide(file: str) -> list[str]:
 
 @contextmanager
 def capturing_an_update(fleet: PhotoFleet) -> Iterator[None]:
-    port = urlsplit(read_endpoint(fleet.state).broker).port
-    with subprocess.Popen([*program_of_guide("capture.py"), str(port)], cwd=fleet.folder) as process:
+    url_file = fleet.state / "broker" / AGGREGATOR_URL
+    with subprocess.Popen([*program_of_guide("capture.py"), url_file], cwd=fleet.folder) as process:
         try:
             yield
         finally:

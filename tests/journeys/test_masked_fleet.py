@@ -16,10 +16,10 @@ from fleets.plain_job import PLAIN_JOB
 from support.commands.edge_support import write_digits
 from support.inputs.photographs import photographs
 from support.inputs.strategies import random_tensors
+from support.servers.brokers import url_in
 from support.servers.mqtt_client import MqttClient, eventually
 from urllib3.exceptions import HTTPError
 
-from aggregator.mqtt.broker import BrokerUrl
 from aggregator.storage.blobs import BlobReader
 from aggregator.storage.state_dir import BLOBS, DATABASE
 from edge.joining.membership import KEY_FILE, device_key
@@ -61,8 +61,7 @@ def test_a_killed_fleet_ends_its_round_and_nobody_holds_a_single_vote(tmp_path: 
     with Children(tmp_path) as children:
         aggregator = children.start_aggregator(tmp_path, {"broker": "auto", "tls": "off", "page": False}, JOB)
         api = AggregatorApi.awaited(state, aggregator, within_s=60)
-        endpoint = json.loads((state / "endpoint.json").read_text())
-        with MqttClient(BrokerUrl.parse(endpoint["broker"]), "spy") as spy:
+        with MqttClient(url_in(state), "spy") as spy:
             spy.subscribe("#")
             api.post("/api/v1/rounds/pause", {})
             known = {"helper_least": 3, "helper_roster": str(tmp_path / "roster")}
@@ -128,8 +127,7 @@ def solved_fleet(
     with Children(folder) as children:
         aggregator = children.start_aggregator(folder, settings, job)
         api = AggregatorApi.awaited(state, aggregator, within_s=60)
-        endpoint = json.loads((state / "endpoint.json").read_text())
-        with MqttClient(BrokerUrl.parse(endpoint["broker"]), "spy") as spy:
+        with MqttClient(url_in(state), "spy") as spy:
             spy.subscribe("#")
             for name in job.get("helpers", ()):
                 children.start_agent(api, name, folder / name, meter="none", helper_least=3)

@@ -97,10 +97,9 @@ def test_a_search_finds_a_new_address_a_new_login_and_a_revocation(tls: str, tmp
         edge("join", "--state", device, "--device", "pi", "--aggregator", old, "--token", token_of(http))
     member = load_membership(device)
     assert member is not None
-    locator, broker = (
-        Locator(Config(device, "pi", old), member, device_key(device)),
-        member.broker.replace("//", "//a:b@"),
-    )
+    locator = Locator(Config(device, "pi", old), member, device_key(device))
+    # Without TLS, the aggregator's broker accepts only the device's own login.
+    broker = member.broker.replace("//", "//a:b@") if tls == "on" else member.broker.replace("127.0.0.1", "localhost")
     changed = config_of(tmp_path, tls=tls, http_port=ports.quiet_port("127.0.0.1"), advertise_broker=broker)
     with running(changed) as (service, http):
         with pytest.raises(Moved) as moved:

@@ -6,10 +6,10 @@ import pytest
 from federation import Federation
 from paho.mqtt.client import MQTTMessage
 from support.fleets.fleet import TOPICS, Fleet
+from support.servers.brokers import url_in
 from support.servers.mqtt_client import MqttClient
 from support.servers.programs import needs
 
-from aggregator.mqtt.broker import BrokerUrl
 from aggregator.uplink import handlers
 from protocol.wire.chunks import DEFAULT_CHUNK_BYTES
 from protocol.wire.envelope import Stamp, seal
@@ -24,7 +24,7 @@ def heard(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[MQTTMessage], 
     """Every message of a federation of two rounds, and what the broker retains after it."""
     needs("mosquitto")
     with Federation(tmp_path_factory.mktemp("wire"), 2, "mosquitto") as federation:
-        url = BrokerUrl.parse(federation.api.get("/api/v1/status")["broker"])
+        url = url_in(federation.state)
         with MqttClient(url, "listener") as listener:
             listener.client.subscribe("#", 2)  # the broker then delivers each message with the QoS it was sent with
             federation.populate()

@@ -34,7 +34,8 @@ def test_lacks_it_in_a_fixture(shared, turn):
     pass
 
 def test_lacks_it_for_tls(tmp_path):
-    with broker.open_broker("auto", host="127.0.0.1", port=0, folder=tmp_path, report=print, guard=object()):
+    guard = broker.Guard(None, "")
+    with broker.open_broker("auto", host="127.0.0.1", port=0, folder=tmp_path, report=print, guard=guard):
         pass
 
 def test_lacks_its_command():

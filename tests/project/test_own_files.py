@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from support.inputs.strategies import SMALL, random_tensors
+from support.servers.brokers import logins_in
 
 from aggregator.mqtt.broker import embedded_command
 from edge.training.process import TrainerChild
@@ -31,8 +32,9 @@ def test_a_trainer_starts() -> None:
     assert child._process.returncode == 0, child._tail
 
 
-def test_the_embedded_broker_starts() -> None:
-    ended = subprocess.run([*embedded_command("127.0.0.1", 0), "--help"], capture_output=True, text=True, check=False)
+def test_the_embedded_broker_starts(tmp_path: Path) -> None:
+    command = embedded_command("127.0.0.1", 0, logins_in(tmp_path))
+    ended = subprocess.run([*command, "--help"], capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr
 
 

@@ -31,6 +31,7 @@ from typing import Final
 
 import urllib3
 
+from aggregator.mqtt.broker import BrokerUrl
 from protocol.wire.signing import VerifyKey
 from protocol.wire.topics import Topics
 from virtual.agent import VirtualAgent, name_of
@@ -102,12 +103,11 @@ class Churn:
 class Plan:
     """The settings of a crowd of `count` devices, numbered from `first`. `Churn` and `Member` explain the rest.
 
-    Without a `token`, the devices must already be members of the fleet.
+    Without a `token`, the devices must already be members of the fleet, and use the login in `broker_url_file`.
     """
 
     http: str
-    broker_host: str
-    broker_port: int
+    broker_url_file: str
     fleet: str
     token: str
     server_key: str
@@ -148,11 +148,17 @@ class Crowd:
         agent = (SummingAgent if plan.sums else VirtualAgent)(
             name_of(index), index, Topics(plan.fleet), ledger, server_key=key
         )
-        return Member(agent, (plan.broker_host, plan.broker_port), self._bases, random.Random(index), plan.training_s)
+        return Member(agent, self._bases, random.Random(index), plan.training_s)
 
     def join(self) -> None:
-        with ThreadPoolExecutor(PARALLEL_JOINS) as pool:
-            list(pool.map(self._join, self.members))
+        """Give each device its broker and login."""
+        if self._plan.token:
+            with ThreadPoolExecutor(PARALLEL_JOINS) as pool:
+                list(pool.map(self._join, self.members))
+            return
+        broker = BrokerUrl.parse(Path(self._plan.broker_url_file).read_text().strip())
+        for member in self.members:
+            member.broker = broker
 
     def _join(self, member: Member) -> None:
         agent = member.agent
@@ -160,6 +166,7 @@ class Crowd:
         answer = self._http.request("POST", f"{self._plan.http}/api/v1/join", json=body)
         if answer.status != 201:
             sys.exit(f"{agent.name} cannot join: {answer.status} {answer.data.decode()[:300]}")
+        member.broker = BrokerUrl.parse(answer.json()["broker"])
 
     def run(self) -> None:
         """Serve until the standard input ends."""
@@ -295,8 +302,7 @@ def main(arguments: Sequence[str]) -> None:
     plan = Plan(**json.loads(Path(arguments[0]).read_text()))
     with Path(plan.ledger).open("a", encoding="utf-8", buffering=1 << 16) as file:
         crowd = Crowd(plan, Ledger(file))
-        if plan.token:
-            crowd.join()
+        crowd.join()
         crowd.run()
 
 

@@ -23,13 +23,16 @@ from sqlalchemy import select
 
 from aggregator.addresses.ports import quiet_port
 from aggregator.mqtt.broker import open_broker
+from aggregator.security.logins import Logins
 from aggregator.storage.databases import StoreError
 from aggregator.storage.state_dir import DATABASE
 from aggregator.storage.store import StoreReader
 from aggregator.storage.tables import Model
 from aggregator.tasks import newest_round
+from protocol.wire.signing import SigningKey
+from protocol.wire.topics import Topics
 from virtual import accountant, ledger
-from virtual.local_fleet import NETWORK, LocalFleet
+from virtual.local_fleet import FLEET, NETWORK, LocalFleet
 
 HOST: Final = "127.0.0.1"
 FINISHED: Final = frozenset({"announced", "aborted"})
@@ -204,11 +207,13 @@ def _has_passed(at_s: float) -> bool:
 @contextmanager
 def _started(folder: Path, job: dict[str, Any], **settings: str) -> Iterator[CrashingFleet]:
     """Start an aggregator with a separate broker, which survives when the aggregator is killed."""
-    (folder / "broker").mkdir(parents=True)
-    broker = open_broker("mosquitto", host=HOST, port=quiet_port(HOST), folder=folder / "broker", report=lambda _: None)
+    logins = Logins(folder / "broker", SigningKey.generate(), Topics(FLEET).root, {})
+    broker = open_broker(
+        "mosquitto", host=HOST, port=quiet_port(HOST), folder=folder / "broker", report=lambda _: None, guard=logins
+    )
     with (
         broker as url,
-        CrashingFleet(folder, job, {"broker": str(url), "http_port": quiet_port(HOST), **settings}) as fleet,
+        CrashingFleet(folder, job, {"broker": url.with_password(), "http_port": quiet_port(HOST), **settings}) as fleet,
     ):
         yield fleet
 

@@ -18,6 +18,7 @@ from bitfleet.local.stand_in import key_of
 from fleets.plain_job import PLAIN_JOB
 from sqlalchemy import insert
 
+from aggregator.mqtt.broker import AGGREGATOR_URL
 from aggregator.storage.state_dir import DATABASE
 from aggregator.storage.store import Store
 from aggregator.storage.tables import Device
@@ -124,11 +125,9 @@ class LocalFleet(ProcessFleet):
         """
         processes = processes or -(-agents // DEVICES_PER_PROCESS)
         endpoint = json.loads((self.state / "endpoint.json").read_text())
-        host, _, port = endpoint["broker"].removeprefix("mqtt://").rpartition(":")
         common = {
             "http": endpoint["http"],
-            "broker_host": host,
-            "broker_port": int(port),
+            "broker_url_file": str(self.state / "broker" / AGGREGATOR_URL),
             "fleet": FLEET,
             "token": "" if self.members else self.api.post("/api/v1/tokens", {"uses": agents})["token"],
             "server_key": endpoint["server_key"],

@@ -15,6 +15,7 @@ import paho.mqtt.client as mqtt
 import urllib3
 from paho.mqtt.enums import CallbackAPIVersion
 
+from aggregator.mqtt.broker import BrokerUrl
 from protocol.errors import RemoteProtocolError
 from protocol.wire.messages import Offer
 from virtual.agent import Outgoing, VirtualAgent
@@ -63,10 +64,10 @@ class Member:
     """
 
     agent: VirtualAgent
-    broker: tuple[str, int]
     bases: Bases
     rng: random.Random
     training_s: float
+    broker: BrokerUrl = field(init=False)
     present: bool = False
     silent: bool = False
     leaves_at_s: float = inf
@@ -96,6 +97,8 @@ class Member:
         client = mqtt.Client(CallbackAPIVersion.VERSION2, self.agent.name, clean_session=False)
         will = self.agent.will()
         client.connect_timeout = CONNECT_WITHIN_S
+        if self.broker.username:
+            client.username_pw_set(self.broker.username, self.broker.password)
         client.will_set(will.topic, will.data, 1, retain=True)
         client.max_inflight_messages_set(IN_FLIGHT)
         client.on_connect = self._on_connect
@@ -104,7 +107,7 @@ class Member:
         self.client = client
         self.connects_at_s = inf
         try:
-            client.connect(*self.broker, KEEP_ALIVE_S)
+            client.connect(self.broker.host, self.broker.port, KEEP_ALIVE_S)
         except OSError:
             self.lost(now_s)
 

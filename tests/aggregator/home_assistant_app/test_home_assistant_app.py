@@ -10,8 +10,8 @@ from starlette.applications import Starlette
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 from starlette.testclient import TestClient
-from support.commands.edge_support import broker
 from support.fleets.fleet import Fleet
+from support.servers.brokers import home_broker
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 
@@ -136,7 +136,7 @@ def test_entities_appear_when_a_broker_does_and_follow_it(
         known.mqtt = {"host": "127.0.0.1", "port": ports.quiet_port("127.0.0.1")}
         eventually(lambda: "cannot be reached" in caplog.text, "another warning")
         for name in ("first", "reinstalled"):
-            with broker("mosquitto", tmp_path / name) as found, MqttClient(found, "home") as home:
+            with home_broker(tmp_path / name) as found, MqttClient(found, "home") as home:
                 home.subscribe("homeassistant/#")
                 known.mqtt = {"host": found.host, "port": found.port, "ssl": False}
                 eventually(lambda: any("_kitchen/" in each.topic for each in home.received), "the device's entities")
@@ -147,7 +147,7 @@ def test_entities_appear_when_a_broker_does_and_follow_it(
 @needs_mosquitto
 def test_entities_go_when_the_option_is_turned_off(fleet: Fleet, tmp_path: Path):
     topics = "homeassistant/device/bitfleet_test_kitchen/config", "bitfleet/v1/test/ha/kitchen"
-    with broker("mosquitto", tmp_path) as found, MqttClient(found, "home") as home:
+    with home_broker(tmp_path) as found, MqttClient(found, "home") as home:
         home.subscribe("#")
         for topic in topics:
             home.publish(topic, b"{}", retain=True)

@@ -11,13 +11,13 @@ import pytest
 from support.fleets.real_fleet import running
 from support.fleets.wire_device import WireDevice
 from support.inputs.strategies import SMALL
+from support.servers.brokers import home_broker, url_in
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 
-from aggregator.addresses import ports
 from aggregator.config import ConfigError, load
 from aggregator.monitoring.home_assistant import SENSORS
-from aggregator.mqtt.broker import BrokerUrl, open_broker
+from aggregator.mqtt.broker import GUEST_URL
 from aggregator.security.secret_files import admin_token
 from aggregator.service import open_service
 from protocol.wire.topics import Topics
@@ -51,11 +51,11 @@ def http(tmp_path: Path) -> Iterator[httpx.Client]:
 
 @pytest.mark.processes
 @needs_mosquitto
-def test_a_device_is_discovered_updated_and_removed(http: httpx.Client) -> None:
+def test_a_device_is_discovered_updated_and_removed(http: httpx.Client, tmp_path: Path) -> None:
     device = WireDevice("pi-1", http, Topics("test"))
     device.join(http.post("/api/v1/tokens", json={}).json()["token"])
     device.connect()
-    url = BrokerUrl.parse(http.get("/api/v1/status").json()["broker"])
+    url = url_in(tmp_path / "state", GUEST_URL)
     with MqttClient(url, "home") as home:
         home.subscribe("homeassistant/#", "bitfleet/v1/test/ha/+")
 
@@ -102,9 +102,9 @@ def test_states_expire_unless_repeated_and_leftovers_are_removed(
 ) -> None:
     monkeypatch.setattr("aggregator.monitoring.home_assistant.REPEAT_INTERVALS", 0.01)
     monkeypatch.setattr("aggregator.monitoring.home_assistant.CALM_S", 0.1)
-    old_config, old_state, host = CONFIG.replace("pi-1", "old"), STATE.replace("pi-1", "old"), "127.0.0.1"
+    old_config, old_state = CONFIG.replace("pi-1", "old"), STATE.replace("pi-1", "old")
     with (
-        open_broker("mosquitto", host=host, port=ports.free_port(host), folder=tmp_path, report=print) as url,
+        home_broker(tmp_path) as url,
         MqttClient(url, "home") as home,
     ):
         home.subscribe("homeassistant/#", "bitfleet/v1/test/ha/+")
@@ -126,9 +126,7 @@ def test_sensors_need_a_live_aggregator_and_go_when_they_are_switched_off(
     monkeypatch.setattr("aggregator.monitoring.home_assistant.HEARTBEAT_S", 1.0)
     monkeypatch.setattr("aggregator.monitoring.home_assistant.CALM_S", 0.1)
     config, state = (topic.replace("pi-1", "aggregator") for topic in (CONFIG, STATE))
-    with open_broker(
-        "mosquitto", host="127.0.0.1", port=ports.free_port("127.0.0.1"), folder=tmp_path, report=print
-    ) as url:
+    with home_broker(tmp_path) as url:
         with (
             MqttClient(url, "home") as home,
             running(settings(tmp_path, home_assistant="homeassistant", broker=str(url))),

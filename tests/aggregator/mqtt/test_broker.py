@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from support.inputs.strategies import SMALL
+from support.servers.brokers import logins_in, own_broker
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 
@@ -51,7 +52,7 @@ class BrokerContract:
     @pytest.fixture
     def url(self, tmp_path: Path, reports: list[str]) -> Iterator[BrokerUrl]:
         port = ports.free_port(HOST)
-        with open_broker(self.kind, host=HOST, port=port, folder=tmp_path / "broker", report=reports.append) as url:
+        with own_broker(self.kind, tmp_path / "broker", port, reports.append) as url:
             yield url
 
     def test_it_speaks_the_version_it_should(self, url: BrokerUrl) -> None:
@@ -115,7 +116,7 @@ class BrokerContract:
         with MqttClient(url, "a") as a, socket.create_connection((url.host, url.port)) as silent:
             a.subscribe("d/b/state")
             will = b"\0\x09d/b/state" + b"\0\4gone"
-            body = b"\0\4MQTT\4\x06\0\1" + b"\0\1b" + will  # clean session, will, keep-alive of one second
+            body = b"\0\4MQTT\4\xc6\0\1" + b"\0\1b" + will + _login(url)  # clean session, will, keep-alive of 1 s
             silent.sendall(bytes([0x10, len(body)]) + body)
             eventually(lambda: a.on("d/b/state") == [b"gone"], "the will of a silent client", within_s=40)
 
@@ -133,7 +134,7 @@ class BrokerContract:
 
     def test_a_session_that_was_taken_over_continues(self, url: BrokerUrl) -> None:
         with MqttClient(url, "a") as a, socket.create_connection((url.host, url.port)) as half_open:
-            body = b"\0\4MQTT\4\0\0\x3c" + b"\0\1b"
+            body = b"\0\4MQTT\4\xc0\0\x3c" + b"\0\1b" + _login(url)
             half_open.sendall(bytes([0x10, len(body)]) + body)
             assert half_open.recv(4)[3] == 0
             with MqttClient(url, "b", clean=False) as b:
@@ -181,15 +182,16 @@ class BrokerContract:
 
     def test_it_ends_with_the_block(self, tmp_path: Path) -> None:
         port = ports.free_port(HOST)
-        with open_broker(self.kind, host=HOST, port=port, folder=tmp_path, report=print):
+        with own_broker(self.kind, tmp_path, port):
             pass
         ports.claim(HOST, port, what="the test", change="")
 
     def test_it_dies_with_an_aggregator_that_is_killed(self, tmp_path: Path) -> None:
         port = ports.free_port(HOST)
         program = (
-            "import sys, time; from pathlib import Path; from aggregator.mqtt.broker import open_broker\n"
-            f"with open_broker({self.kind!r}, host={HOST!r}, port={port}, folder=Path(sys.argv[1]), report=print):\n"
+            "import sys, time; from pathlib import Path; sys.path.append('tests')\n"
+            "from support.servers.brokers import own_broker\n"
+            f"with own_broker({self.kind!r}, Path(sys.argv[1]), {port}):\n"
             "    print('open', flush=True); time.sleep(60)"
         )
         with subprocess.Popen(
@@ -208,10 +210,10 @@ class TestMosquitto(BrokerContract):
 
     def test_retained_messages_survive_its_restart(self, tmp_path: Path) -> None:
         port = ports.free_port(HOST)
-        with open_broker("mosquitto", host=HOST, port=port, folder=tmp_path, report=print) as url:  # noqa: SIM117
+        with own_broker("mosquitto", tmp_path, port) as url:  # noqa: SIM117
             with MqttClient(url, "b") as b:
                 b.publish("d/b/birth", b"hello", retain=True)
-        with open_broker("mosquitto", host=HOST, port=port, folder=tmp_path, report=print) as url:  # noqa: SIM117
+        with own_broker("mosquitto", tmp_path, port) as url:  # noqa: SIM117
             with MqttClient(url, "a") as a:
                 a.subscribe("d/b/birth")
                 eventually(lambda: a.on("d/b/birth") == [b"hello"], "the birth")
@@ -220,6 +222,11 @@ class TestMosquitto(BrokerContract):
 @pytest.mark.processes
 class TestEmbedded(BrokerContract):
     kind, level = "embedded", 4
+
+
+def _login(url: BrokerUrl) -> bytes:
+    """The end of a CONNECT packet."""
+    return b"".join(bytes([0, len(text)]) + text.encode() for text in (url.username, url.password))
 
 
 def _listener(port: int) -> int:
@@ -251,7 +258,7 @@ def confined(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.mark.processes
 def test_a_local_fleet_uses_the_embedded_broker_if_mosquitto_cannot_start(confined: Path, tmp_path: Path) -> None:
     reports = []
-    with open_broker("auto", host=HOST, port=ports.quiet_port(HOST), folder=tmp_path, report=reports.append) as url:
+    with own_broker("auto", tmp_path, report=reports.append) as url:
         assert protocol_level(url.host, url.port) == broker.MQTT_311
     (report,) = reports
     assert report.startswith(f"{confined} did not start: Error: Unable to open")
@@ -262,7 +269,7 @@ def test_a_local_fleet_uses_the_embedded_broker_if_mosquitto_cannot_start(confin
 @pytest.mark.parametrize(("wanted", "host"), [("mosquitto", HOST), ("auto", "0.0.0.0")])
 def test_other_fleets_get_the_cause_and_the_remedy(confined: Path, tmp_path: Path, wanted: str, host: str) -> None:
     def failure() -> str:
-        opening = open_broker(wanted, host=host, port=ports.quiet_port(HOST), folder=tmp_path, report=print)
+        opening = own_broker(wanted, tmp_path, host=host)
         with pytest.raises(ChildError) as caught, opening:
             pass
         return str(caught.value)
@@ -282,9 +289,12 @@ def test_a_state_folder_that_mosquitto_cannot_use_is_rejected_before_it_is_creat
 
 
 def test_a_url_is_used_as_it_is_and_nothing_is_started(tmp_path: Path) -> None:
-    with open_broker("mqtts://user:se%40cret@broker", host=HOST, port=1, folder=tmp_path, report=print) as url:
+    with open_broker(
+        "mqtts://user:se%40cret@broker", host=HOST, port=1, folder=tmp_path, report=print, guard=None
+    ) as url:
         assert url == BrokerUrl("broker", 8883, tls=True, username="user", password="se@cret")
         assert "cret" not in str(url)
+        assert url.with_password() == "mqtts://user:se%40cret@broker:8883"
     assert not list(tmp_path.iterdir())
 
 
@@ -363,8 +373,8 @@ def test_a_log_that_grew_too_long_is_restarted(tmp_path: Path) -> None:
         assert log.stat().st_size < 1000
 
 
-def test_the_mosquitto_configuration_sets_the_address_and_limits_packets() -> None:
-    lines = mosquitto_configuration(HOST, 1884, Path("/folder")).splitlines()
+def test_the_mosquitto_configuration_sets_the_address_and_limits_packets(tmp_path: Path) -> None:
+    lines = mosquitto_configuration(HOST, 1884, Path("/folder"), logins_in(tmp_path)).splitlines()
     assert "listener 1884 127.0.0.1" in lines
     assert "max_packet_size 262144" in lines
     assert "persistence_location /folder/" in lines
@@ -373,7 +383,7 @@ def test_the_mosquitto_configuration_sets_the_address_and_limits_packets() -> No
 @pytest.mark.processes
 def test_the_brokers_folder_is_private(tmp_path: Path) -> None:
     folder = tmp_path / "broker"
-    with open_broker("embedded", host=HOST, port=ports.free_port(HOST), folder=folder, report=print):
+    with own_broker("embedded", folder):
         assert stat.S_IMODE(folder.stat().st_mode) == 0o700
 
 

@@ -13,12 +13,13 @@ from typing import Any
 
 import msgpack
 import pytest
+from support.servers.brokers import logins_in, own_broker
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs, needs_mosquitto
 
 from aggregator.addresses import ports
 from aggregator.mqtt import broker, connection
-from aggregator.mqtt.broker import BrokerUrl, open_broker
+from aggregator.mqtt.broker import BrokerUrl
 from aggregator.mqtt.connection import UNREAD, Connection, Link, PacketTooLarge, Received, Sent
 from aggregator.storage.tables import Outgoing
 from protocol.wire.envelope import Envelope, open_envelope
@@ -67,7 +68,7 @@ class LinkContract:
     @pytest.fixture
     def url(self, tmp_path: Path) -> Iterator[BrokerUrl]:
         port = ports.free_port(HOST)
-        with open_broker(self.kind, host=HOST, port=port, folder=tmp_path, report=print) as url:
+        with own_broker(self.kind, tmp_path, port) as url:
             yield url
 
     @pytest.fixture
@@ -298,12 +299,12 @@ class TestOverTheEmbeddedBroker(LinkContract):
 def test_an_absent_broker_is_reported_once_and_waited_for(tmp_path: Path) -> None:
     port = ports.free_port(HOST)
     inbox: Queue[Any] = Queue()
-    link = make(BrokerUrl(HOST, port), inbox)
+    link = make(BrokerUrl(HOST, port).for_user(logins_in(tmp_path).aggregator), inbox)
     link.start()
     assert next_of(inbox, Connection) == Connection(False, f"broker {HOST}:{port}: Connection refused")
     assert not link.connected
     link.publish(row(1, RX, Need("t", b"")))  # stays in the outbox
-    with open_broker("embedded", host=HOST, port=port, folder=tmp_path, report=print):
+    with own_broker("embedded", tmp_path, port):
         assert next_of(inbox, Connection).up
         link.stop()
     assert not any(isinstance(event, Connection) for event in inbox.queue)

@@ -20,7 +20,8 @@ from camera_support import picture
 from cameras.network_camera import rtsp_camera
 from cameras.scenes import jpeg
 from source_support import be_impatient, needs_rtsp, reading, says, sees
-from support.commands.edge_support import broker, reply, serving
+from support.commands.edge_support import reply, serving
+from support.servers.brokers import home_broker
 from support.servers.mqtt_client import MqttClient
 from support.servers.programs import needs
 
@@ -212,7 +213,7 @@ def test_a_cameras_own_certificate_is_trusted_by_its_fingerprint(pem: Path) -> N
 @pytest.mark.processes
 def test_a_brokers_own_certificate_too(pem: Path, tmp_path: Path) -> None:
     needs("mosquitto")
-    with broker("mosquitto", tmp_path) as url, MqttClient(url, "frigate") as frigate:
+    with home_broker(tmp_path) as url, MqttClient(url, "frigate") as frigate:
         frigate.publish("door/cat", jpeg(picture("red")), retain=True)
         with in_front_of(f"mqtt://{url.host}:{url.port}", pem) as host:
             with reading(f"mqtts://{host}/door/#") as running:

@@ -14,13 +14,13 @@ from pathlib import Path
 import jinja2
 import pytest
 from bitfleet.machine import installed
-from support.commands.edge_support import HOST, broker, reply, serving
+from support.commands.edge_support import HOST, reply, serving
+from support.servers.brokers import home_broker
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs, needs_mosquitto
 
 from aggregator.addresses import ports
 from aggregator.monitoring.home_assistant import unique
-from aggregator.mqtt.broker import open_broker
 from edge.camera.names import FleetClasses, Names
 from edge.camera.outputs import actions, home_assistant
 from edge.camera.outputs.actions import Action, why_never
@@ -50,7 +50,7 @@ def component(client: MqttClient, platform: str) -> dict:
 @pytest.fixture
 def url(tmp_path: Path) -> Iterator[str]:
     needs("mosquitto")
-    with broker("mosquitto", tmp_path) as address:
+    with home_broker(tmp_path) as address:
         yield f"mqtt://{address.host}:{address.port}"
 
 
@@ -84,8 +84,7 @@ def test_the_state_is_right_after_a_restart_of_any_side(tmp_path: Path) -> None:
     expected = {"Gate seen": "cat", "Gate cat": "ON", f"Gate {MARKUP}": "OFF"}
 
     def started(name: str):
-        (tmp_path / name).mkdir()
-        return open_broker("mosquitto", host=HOST, port=port, folder=tmp_path / name, report=lambda _: None)
+        return home_broker(tmp_path / name, port)
 
     with closing(HomeAssistant(url, DOOR)) as camera:
         eventually(lambda: camera.problem.endswith("connection refused"), "the first failure")

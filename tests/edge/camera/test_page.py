@@ -19,8 +19,8 @@ from cameras.home import PHONE, Home
 from cameras.network_camera import NetworkCamera
 from playwright.sync_api import Browser, Page, expect
 from support.commands.edge_command import edge
-from support.commands.edge_support import broker
 from support.inputs.photographs import park
+from support.servers.brokers import home_broker
 from support.servers.chromium import chromium
 from support.servers.mqtt_client import MqttClient
 from support.servers.programs import needs
@@ -173,7 +173,7 @@ def test_an_owner_labels_by_keyboard_and_mouse_while_another_window_is_open(tmp_
 def test_regions_and_broker_from_the_page_survive_a_kill(tmp_path: Path, browser: Browser) -> None:
     needs("mosquitto")
     fill(Library(tmp_path / "pictures" / "door", 10**9), labelled=True, red=8, blue=8)
-    with broker("mosquitto", tmp_path) as url, MqttClient(url, "ha") as client, home_in(tmp_path) as (home, camera):
+    with home_broker(tmp_path) as url, MqttClient(url, "ha") as client, home_in(tmp_path) as (home, camera):
         client.subscribe("bitfleet-camera/door/#")
         with opened(browser, home) as page:
             expect(page.locator(".seen")).to_have_text("red")

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from bitfleet.local.processes import command_of
 from camera_support import fill, learner_in, picture
-from support.commands.edge_support import broker
+from support.servers.brokers import home_broker
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs
 
@@ -46,7 +46,7 @@ def test_a_wake_answers_everywhere_and_exits(tmp_path: Path) -> None:
     fill(learner_in(tmp_path).library, labelled=True, red=4, blue=4)
     picture("blue", 9).save(tmp_path / "frame.jpg")
     rule = {"seen": "blue", "run": ["sh", "-c", f"sleep 0.2; touch {tmp_path}/ran"]}
-    with broker("mosquitto", tmp_path / "broker") as url, MqttClient(url, "ha") as assistant:
+    with home_broker(tmp_path / "broker") as url, MqttClient(url, "ha") as assistant:
         assistant.subscribe("#")
         ran = wake(tmp_path, source=str(tmp_path / "frame.jpg"), when=[rule], mqtt=f"mqtt://{url.host}:{url.port}")
         assert (ran.returncode, ran.stdout.split()[1:2]) == (0, ["blue"]), ran.stderr

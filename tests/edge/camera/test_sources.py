@@ -24,8 +24,9 @@ from cameras.network_camera import NetworkCamera, rtsp_camera
 from cameras.scenes import jpeg
 from PIL import Image
 from source_support import be_impatient, colour_of, endless, needs_rtsp, reading, says, sees
-from support.commands.edge_support import broker, reply, serving
+from support.commands.edge_support import reply, serving
 from support.inputs.photographs import park
+from support.servers.brokers import home_broker
 from support.servers.mqtt_client import MqttClient
 from support.servers.programs import needs
 
@@ -415,7 +416,7 @@ def test_a_share_that_is_mounted_late_and_has_a_slow_clock(tmp_path: Path) -> No
 @pytest.mark.processes
 def test_a_retained_picture_is_old_and_comes_once(tmp_path: Path) -> None:
     needs("mosquitto")
-    with broker("mosquitto", tmp_path) as url, MqttClient(url, "frigate") as frigate:
+    with home_broker(tmp_path) as url, MqttClient(url, "frigate") as frigate:
         source = choose.source_of(CameraConfig(f"mqtt://{url.host}:{url.port}/cat"))
         frigate.publish("cat", jpeg(picture("red")), retain=True)
         with closing(source.frames()) as first:
@@ -432,7 +433,7 @@ def test_pictures_arrive_over_mqtt(tmp_path: Path) -> None:
     needs("mosquitto")
     with reading("mqtt://user:secret@127.0.0.1:1/cat") as running:
         assert "secret" not in says(running, "connection refused")
-    with broker("mosquitto", tmp_path) as url, MqttClient(url, "frigate") as frigate:
+    with home_broker(tmp_path) as url, MqttClient(url, "frigate") as frigate:
         frigate.publish("frigate/door/cat/snapshot", jpeg(picture("red")), retain=True)
         with reading(f"mqtt://{url.host}:{url.port}/frigate/+/cat/#") as running:
             sees(running, "red")

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 from pi5 import install
 from support.commands.edge_support import HOST, broker, export, reply, serving, slot_of, write_digits
+from support.servers.brokers import home_broker
 from support.servers.programs import needs_mosquitto
 
 from aggregator.addresses import ports
-from aggregator.mqtt import broker as brokers
 from edge.commands import doctor
 from edge.commands.doctor import Finding, Verdict, check_runtime, examine
 from edge.config import Config
@@ -56,7 +56,7 @@ def member(tmp_path: Path) -> Config:
 @pytest.mark.parametrize(("kind", "version"), [("auto", ""), ("embedded", "MQTT 3.1.1")])
 def test_a_healthy_device_passes_every_check(member: Config, tmp_path: Path, kind: str, version: str) -> None:
     with broker(kind, tmp_path / "broker") as url, serving(healthy) as aggregator:
-        save_membership(tmp_path, Membership("pi-1", "test", SERVER, str(url)))
+        save_membership(tmp_path, Membership("pi-1", "test", SERVER, url.with_password()))
         findings = found(replace(member, aggregator=aggregator))
     assert {finding.verdict for finding in findings.values() if finding.check != "gpu"} == {Verdict.PASS}
     assert version in findings["broker"].detail
@@ -80,10 +80,8 @@ def test_a_healthy_device_passes_every_check(member: Config, tmp_path: Path, kin
 def test_a_limit_that_the_broker_does_not_announce_is_a_failure(
     member: Config, monkeypatch: pytest.MonkeyPatch, limit: str, version: int, verdict: Verdict, detail: str
 ) -> None:
-    usual = brokers.mosquitto_configuration
-    monkeypatch.setattr(brokers, "mosquitto_configuration", lambda *arguments: f"{usual(*arguments)}{limit}\n")
     monkeypatch.setattr(_size_probe, "V5", version)
-    with broker("mosquitto", member.state_dir / "broker") as url:
+    with home_broker(member.state_dir / "broker", setting=limit) as url:
         save_membership(member.state_dir, Membership("pi-1", "test", SERVER, str(url)))
         finding = doctor.check_broker(member)
     assert (finding.verdict, detail in finding.detail) == (verdict, True), finding

@@ -12,11 +12,12 @@ from queue import Empty, SimpleQueue
 
 import pytest
 from support.commands.edge_support import DEVICE, HOST, TOPICS, LowJitter, broker
+from support.servers.brokers import logins_in, own_broker
 from support.servers.mqtt_client import WAIT_S, MqttClient, eventually
 from support.servers.programs import needs, needs_mosquitto
 
 from aggregator.addresses import ports
-from aggregator.mqtt.broker import BrokerUrl, open_broker
+from aggregator.mqtt.broker import BrokerUrl
 from edge.connection.link import LONG_PAUSE_S, Link
 from edge.connection.mqtt import (
     V5,
@@ -54,7 +55,7 @@ class Line:
 
     def open(self) -> Link:
         return Link(
-            Address.parse(str(self.url)),
+            Address.parse(self.url.with_password()),
             DEVICE,
             TOPICS,
             DEVICE_KEY,
@@ -249,14 +250,15 @@ class LinkContract:
 
     def test_it_reconnects_after_a_broker_outage(self, tmp_path: Path) -> None:
         port = ports.free_port(HOST)
-        line = Line(Journal.open(tmp_path / "journal")[0], BrokerUrl.parse(f"mqtt://{HOST}:{port}"))
+        url = BrokerUrl(HOST, port).for_user(logins_in(tmp_path / "again").aggregator)
+        line = Line(Journal.open(tmp_path / "journal")[0], url)
         with line.open() as link:
             with pytest.raises(Empty):
                 line.ups.get(timeout=0.3)
             with pytest.raises(Unreachable, match="not connected"):
                 link.send("x", b"")
             for _ in range(2):
-                with open_broker(self.kind, host=HOST, port=port, folder=tmp_path / "again", report=lambda _: None):
+                with own_broker(self.kind, tmp_path / "again", port):
                     line.ups.get(timeout=60)
                 eventually(lambda: not link.connected, "the loss to be noticed")
 
@@ -378,12 +380,12 @@ class TestWithTheEmbeddedBroker(LinkContract):
     kind, version = "embedded", "3.1.1"
 
     def test_mqtt_5_is_rejected_there(self, url: BrokerUrl) -> None:
-        connection = Connection(Address.parse(str(url)), "x", V5)
+        connection = Connection(Address.parse(url.with_password()), "x", V5)
         with pytest.raises(VersionRefused, match="does not speak MQTT 5"):
             connection.open()
 
     def test_an_unacknowledged_publish_is_an_error(self, url: BrokerUrl) -> None:
-        connection = Connection(Address.parse(str(url)), "x", V311)
+        connection = Connection(Address.parse(url.with_password()), "x", V311)
         connection.open()
         ticket = connection.send("t", b"")
         connection.confirm(ticket, 5)

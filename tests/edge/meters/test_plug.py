@@ -11,10 +11,11 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from support.commands.edge_support import HOST, broker
 from support.contracts.meter_contract import MeterContract, Rig
+from support.servers.brokers import logins_in, own_broker
 from support.servers.mqtt_client import MqttClient
 
 from aggregator.addresses import ports
-from aggregator.mqtt.broker import BrokerUrl, open_broker
+from aggregator.mqtt.broker import BrokerUrl
 from edge.meters import plug as module
 from edge.meters.base import Accuracy, MeterError
 from edge.meters.plug import plug
@@ -99,7 +100,7 @@ def device(url: BrokerUrl, kind: str, quick: None) -> Iterator[Plug]:
 
 @pytest.fixture
 def make(url: BrokerUrl, kind: str) -> Callable[[], Any]:
-    return lambda: plug(KINDS[kind][0], f"mqtt://{url.host}:{url.port}/{ID}")
+    return lambda: plug(KINDS[kind][0], f"{url.with_password()}/{ID}")
 
 
 @pytest.mark.processes
@@ -168,7 +169,7 @@ def test_retained_readings_are_ignored_as_stale(url: BrokerUrl, quick: None):
         mqtt.publish(topic, b"99.0", retain=True)
         try:
             with pytest.raises(MeterError, match="no response"):
-                plug("shelly", f"mqtt://{url.host}:{url.port}/{ID}").read()
+                plug("shelly", f"{url.with_password()}/{ID}").read()
         finally:
             mqtt.publish(topic, b"", retain=True)
 
@@ -185,13 +186,13 @@ def test_it_reconnects_to_a_restarted_broker(tmp_path: Path, quick: None):
     @contextmanager
     def at_home() -> Iterator[None]:
         with (
-            open_broker("auto", host=HOST, port=port, folder=tmp_path, report=lambda _: None) as url,
+            own_broker("auto", tmp_path, port) as url,
             MqttClient(url, "plug") as mqtt,
         ):
             Plug(mqtt, f"cmnd/{ID}/STATUS", tasmota)
             yield
 
-    meter = plug("tasmota", f"mqtt://{HOST}:{port}/{ID}")
+    meter = plug("tasmota", f"{BrokerUrl(HOST, port).for_user(logins_in(tmp_path).guest).with_password()}/{ID}")
     try:
         with at_home():
             meter.read()

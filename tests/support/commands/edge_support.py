@@ -4,7 +4,7 @@ import json
 import random
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from hashlib import sha256
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -14,10 +14,10 @@ from typing import Any
 import numpy as np
 from bitfleet.samples import load_digits
 from PIL import Image
+from support.servers.brokers import own_broker
 from support.servers.mqtt_client import MqttClient, eventually
 
-from aggregator.addresses import ports
-from aggregator.mqtt.broker import BrokerUrl, open_broker
+from aggregator.mqtt.broker import BrokerUrl
 from edge.inference.runtime import ModelSlot
 from export.check import export_model
 from protocol import networks
@@ -103,11 +103,9 @@ def write_digits(path: Path, count: int = 60) -> None:
     np.savez(path, pictures=np.stack(pictures)[:, None], labels=digits.target[:count])
 
 
-@contextmanager
-def broker(kind: str, folder: Path) -> Iterator[BrokerUrl]:
-    """A real broker on a free port."""
-    with open_broker(kind, host=HOST, port=ports.quiet_port(HOST), folder=folder, report=lambda _: None) as url:
-        yield url
+def broker(kind: str, folder: Path) -> AbstractContextManager[BrokerUrl]:
+    """A real broker on a free port. The URL has a login for every topic."""
+    return own_broker(kind, folder, report=lambda _: None)
 
 
 @dataclass
@@ -133,7 +131,7 @@ class ScriptedAggregator:
         with MqttClient(url, AGGREGATOR) as mqtt:
             mqtt.subscribe(*TOPICS.subscriptions_of_aggregator("s0"))
             aggregator = cls(mqtt)
-            with serving(lambda request: aggregator.answer(request, str(url))) as aggregator.url:
+            with serving(lambda request: aggregator.answer(request, url.with_password())) as aggregator.url:
                 yield aggregator
 
     def answer(self, request: BaseHTTPRequestHandler, broker_url: str) -> None:

@@ -56,6 +56,8 @@ class MqttClient:
         self.client.on_message = lambda _c, _u, message: self.received.append(message)
         self.client.on_subscribe = lambda *_: self._subscribed.set()
         self.client.reconnect_delay_set(1, 1)
+        if url.username:
+            self.client.username_pw_set(url.username, url.password)
         if context is not None:
             self.client.tls_set_context(context)
         if will:

@@ -10,6 +10,7 @@
 #include "linux.h"
 
 enum { KEEP_ALIVE_S = 60, LOOK_EVERY_MS = 100, MOST_UNDER_WAY = 8, LONGEST_WAIT_S = 60, GOODBYE_S = 5 };
+enum { NOT_AUTHORIZED = 5 };
 
 static struct mosquitto *mqtt;
 static int under_way;
@@ -32,6 +33,7 @@ static void on_connect(struct mosquitto *client, void *device, int refusal) {
     connected = !refusal;
     if (refusal) {
         board_log("the broker refuses the device: %s", mosquitto_connack_string(refusal));
+        if (refusal == NOT_AUTHORIZED) board_log("to get its login, join again with an empty token");
         return;
     }
     for (int i = 0; device_filter(device, i, filter); i++) mosquitto_subscribe(client, NULL, filter, 1);
