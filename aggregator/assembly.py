@@ -11,7 +11,7 @@ from typing import Any
 from aggregator import classes
 from aggregator.config import Config, ConfigError, SecondaryJob
 from aggregator.context import Clock, FleetContext, HoldOut, JobContext, ignore
-from aggregator.ladder import _inherited
+from aggregator.ladder import _inherited, forgetting
 from aggregator.ladder.sums import collected_sums
 from aggregator.leaves.client import RootClient
 from aggregator.leaves.exchange import Exchange
@@ -138,6 +138,7 @@ def _prepare(context: JobContext, *, inherits_classes: bool) -> None:
     _inherited.begin(context, with_classes=inherits_classes)
     classes.adopt_setting(context)
     collected_sums.count_labels(context)
+    forgetting.adopt_earlier_forgetting(context)
     ratings.record_settings(context)
     with context.store.reading() as session:
         for key in kinds.unread(context.job, defaults.noted(session, context.name)):

@@ -21,7 +21,7 @@ from aggregator.api.client import API
 from aggregator.api.context import ApiContext
 from aggregator.api.problems import documented
 from aggregator.api.routing import MISSING
-from aggregator.models import weight_patches
+from aggregator.models import forgotten, weight_patches
 from aggregator.models._timing_store import find_timing_file
 from aggregator.security.roles import ANONYMOUS
 from aggregator.storage.blobs import PATCH_SHARE, BlobError, BlobReader
@@ -89,6 +89,7 @@ def blob(api: ApiDep, request: Request, digest: str, if_none_match: Annotated[st
         path = api.fleet.blobs.file(digest)
     except BlobError as error:
         raise HTTPException(HTTPStatus.NOT_FOUND, str(error)) from error
+    _reject_withheld(api, digest)
     if not path.is_file():
         path = find_timing_file(api.fleet, digest) or path
     if not path.is_file() or _is_private(path):
@@ -111,6 +112,7 @@ def blob(api: ApiDep, request: Request, digest: str, if_none_match: Annotated[st
 @blobs.get(f"{API}/blobs/{{digest}}/onnx", response_class=Response, responses={200: _CONTENT, **MISSING})
 def blob_as_onnx(api: ApiDep, request: Request, digest: str) -> Response:
     """Download an ONNX file for other programs. That of an earlier release is mended, and so has another SHA-256."""
+    _reject_withheld(api, digest, from_devices=False)
     data = None
     with suppress(BlobError), _ASSEMBLING:
         if digest in api.fleet.blobs:  # a deleted file may still be in the cache
@@ -124,6 +126,8 @@ def blob_as_onnx(api: ApiDep, request: Request, digest: str) -> Response:
 def blob_patch(api: ApiDep, digest: str, base: str) -> Response:
     """Download the patch from `base` to another ONNX file, or to other classifiers. Not found if too large."""
     files = api.fleet.blobs
+    _reject_withheld(api, digest)
+    base = "" if _is_withheld(api, base) else base  # a patch reveals its base
     try:
         with _ASSEMBLING:
             if _has_classifiers(files, digest):
@@ -145,12 +149,23 @@ def blob_patch(api: ApiDep, digest: str, base: str) -> Response:
 )
 def blob_weight_patch(api: ApiDep, request: Request, digest: str, have: _Sources) -> Response:
     """Download an ONNX file or a base for fine-tuning, as its difference from weights that the device has."""
+    _reject_withheld(api, digest)
     try:
         found = weight_patches.find(api.fleet.store, api.fleet.blobs, digest, have)
     except BlobError as error:
         raise HTTPException(HTTPStatus.NOT_FOUND, _NO_PATCH) from error
     headers = {"ETag": f'"{found.digest}"'}
     return _from_memory(request, memoryview(found.data), headers, _recording(api, request, digest))
+
+
+def _is_withheld(api: ApiContext, digest: str, *, from_devices: bool = True) -> bool:
+    with api.fleet.store.reading() as session:
+        return forgotten.is_file_withheld(session, digest, from_devices=from_devices)
+
+
+def _reject_withheld(api: ApiContext, digest: str, *, from_devices: bool = True) -> None:
+    if _is_withheld(api, digest, from_devices=from_devices):
+        raise HTTPException(HTTPStatus.NOT_FOUND, f"model file {digest} has learned from a device that was forgotten")
 
 
 @lru_cache(maxsize=64)

@@ -181,6 +181,9 @@ class ForgottenView(BaseModel):
     trained_rounds: int = Field(description="rounds in which it trained a model from scratch, which keeps that")
     before: int | None = Field(description="the newest version from before those rounds; null if there is none")
     rungs: list[str] = Field(default=[], description="those that it helped to fine-tune, which start again")
+    first_version: int | None = Field(
+        default=None, description="the versions from this one to the newest are withheld; null if it has taught none"
+    )
 
 
 class BudgetRequest(BaseModel):

@@ -15,7 +15,7 @@ from aggregator.ladder import activity, freshness, requests, status, work
 from aggregator.ladder.activity import RungActivity
 from aggregator.ladder.sums import wanted_sums
 from aggregator.ladder.training import paused_training
-from aggregator.models import card_facts, handout, quantizing, versions
+from aggregator.models import card_facts, forgotten, handout, quantizing, versions
 from aggregator.models.export_order import BoardCost, Order
 from aggregator.policy.freshness import Freshness
 from aggregator.policy.reasons import LEAF, Wait, Why, some_of
@@ -135,7 +135,11 @@ def _of_ladder(session: JobSession, job: Job, order: Order, view: FleetView | No
 
 
 def _is_usable(session: JobSession, row: Model) -> bool:
-    return bool(row.held_out) and ladder.is_in_use(session, row) and not ladder.is_withdrawn(session, row)
+    return can_export(session, row) and ladder.is_in_use(session, row)
+
+
+def can_export(session: JobSession, row: Model) -> bool:
+    return bool(row.held_out) and not ladder.is_withdrawn(session, row) and not forgotten.is_withheld(session, row)
 
 
 def _awaited_work(view: FleetView, rung: str, row: Model | None, after: int | None) -> RungActivity | None:

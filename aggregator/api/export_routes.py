@@ -8,7 +8,6 @@ from typing import Annotated, Final
 from fastapi import APIRouter, Depends, Query, Response
 from fastapi.responses import PlainTextResponse
 
-from aggregator import ladder
 from aggregator.api import export_plan
 from aggregator.api.auth import JobApiDep, signed_in
 from aggregator.api.blob_routes import BINARY
@@ -69,7 +68,7 @@ def _newest(context: JobContext, rung: str, planned: int | None) -> tuple[str, i
         # Without the context, a label that has just arrived does not hold up a download.
         found = export_plan.plan(session, context.job, Order(rung))
         row = versions.released(session).get(found.rung) if found.version is None else None
-        if row is not None and row.version == planned and row.held_out and not ladder.is_withdrawn(session, row):
+        if row is not None and row.version == planned and export_plan.can_export(session, row):
             found = replace(found, version=planned)
         if found.version is None:
             raise CommandRefused(Fault.CONFLICT, f"{found.rung} is not ready: export it again")

@@ -21,7 +21,7 @@ from aggregator.errors import CommandRefused, Fault
 from aggregator.health import Kind, incidents
 from aggregator.health.incidents import Incident
 from aggregator.ladder.sums import _label_check
-from aggregator.models import evaluation, ratings
+from aggregator.models import evaluation, forgotten, ratings
 from aggregator.models.evaluation import Evaluation
 from aggregator.policy.accuracy import ModelAccuracy
 from aggregator.policy.reasons import Ending
@@ -112,6 +112,7 @@ class ModelView(BaseModel):
     accuracy_record: ModelAccuracy | None = Field(
         default=None, description="null if not measured, or trained from scratch"
     )
+    is_withheld: bool = Field(default=False, description="a forgotten device taught it, so you cannot download it")
 
 
 class UndoAnswer(BaseModel):
@@ -249,6 +250,7 @@ def _model(session: JobSession, context: JobContext, row: Model, evaluated: Eval
         ModelView,
         row,
         rung=row.lower_rung,
+        is_withheld=forgotten.is_withheld(session, row),
         exports=files if row.held_out or not row.backbone else [],
         evaluation=evaluation_view(evaluated),
         accuracy_record=evaluation.accuracy_of(session, context, row),

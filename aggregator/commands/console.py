@@ -36,6 +36,7 @@ JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON for scripts
 VerboseOption = Annotated[bool, typer.Option("--verbose", "-v", help="Show all details.")]
 UrlOption = Annotated[str | None, typer.Option("--url", help="URL of an aggregator on another machine.")]
 DeviceArgument = Annotated[str, typer.Argument(help="Id of the device, or its name.")]
+YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 DevicesArgument = Annotated[list[str] | None, typer.Argument(help="Ids or names of devices.", show_default=False)]
 
 
@@ -79,6 +80,21 @@ def fleet_rung_namer(server: Client, job: str) -> Callable[[str], str]:
 def device_path(server: Client, device: str) -> str:
     """The path of a device in the HTTP API."""
     return f"/devices/{quote(id_of(server, device), '')}"
+
+
+def confirm_irreversible(question: str, *, yes: bool) -> None:
+    """Exit unless the user agrees. Scripts and background jobs cannot answer, and so are not asked."""
+    if not yes and _has_user():
+        typer.confirm(f"This cannot be undone. {question}", abort=True, err=True)
+
+
+def _has_user() -> bool:
+    if sys.stdin is None or not sys.stdin.isatty():
+        return False
+    try:
+        return os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
+    except OSError:  # it is not the controlling terminal, so reading cannot stop this process
+        return True
 
 
 def table_of(rows: Iterable[Json], columns: Columns) -> Table:

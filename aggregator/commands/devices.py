@@ -37,6 +37,8 @@ from aggregator.commands.console import (
     JsonOption,
     Server,
     VerboseOption,
+    YesOption,
+    confirm_irreversible,
     device_path,
     id_of,
     query,
@@ -300,15 +302,18 @@ def revoke(devices: DevicesArgument = None, *, bulk: Bulk) -> None:
     bulk.send(devices, "/bulk/revoke", {}, *done)
 
 
-def forget(device: DeviceArgument, server: Server, as_json: JsonOption = False) -> None:
+def forget(device: DeviceArgument, server: Server, as_json: JsonOption = False, yes: YesOption = False) -> None:
     """Remove a device and what the fleet learned from its pictures.
 
     The classifier is fitted again without the device. Layers that it helped to fine-tune return to the pretrained
-    network, and are fine-tuned again. A model that was trained from scratch keeps what it learned.
+    network, and are fine-tuned again. The versions that it taught can no longer be exported or restored. A model that
+    was trained from scratch keeps what it learned.
 
     [bold]bitfleet device forget pi-kitchen[/bold]
     """
-    show(server.post(f"{device_path(server, device)}/forget"), partial(_forgotten, device), as_json=as_json)
+    path = device_path(server, device)
+    confirm_irreversible(f"Remove {device}, and delete the model versions that it has taught?", yes=yes)
+    show(server.post(f"{path}/forget"), partial(_forgotten, device), as_json=as_json)
 
 
 def _forgotten(device: str, answer: Json) -> str:
@@ -317,6 +322,10 @@ def _forgotten(device: str, answer: Json) -> str:
         said.append(f"The next version is made without its {plural(answer['pictures'], 'picture')}.")
     if rungs := answer.get("rungs"):
         said.append(f"It helped to fine-tune {', '.join(rungs)}: those layers return to the pretrained network.")
+    if first := answer.get("first_version"):
+        when = " once they are replaced" if answer["trained_rounds"] else ""
+        said.append(f"The versions that it taught, from {first} on, cannot be exported or restored{when}.")
+        said.append("Copies remain in earlier backups, in exported files and on devices.")
     if answer["trained_rounds"]:
         said.append(f"Layers that it helped to train in {plural(answer['trained_rounds'], 'round')} stay as they are.")
         if answer["before"] is not None:

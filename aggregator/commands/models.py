@@ -16,7 +16,9 @@ from aggregator.commands.console import (
     JobOption,
     JsonOption,
     Server,
+    YesOption,
     bar,
+    confirm_irreversible,
     fleet_rung_namer,
     id_of,
     query,
@@ -49,13 +51,23 @@ def models(
     found = server.every(query("/models", job=job))
     if download and found:
         newest = {model.get("rung"): model for model in reversed(found) if model["exports"]}
-        for model in newest.values() or found[:1]:
+        for model in _downloadable(list(newest.values()) or found[:1]):
             download_newest(server, model, download)
     may_have_ladder = not as_json and found and "rung" in found[0]
     ladder = server.get(query("/ladder", job=job)) if may_have_ladder else {}
     show(found, partial(_model_table, heading=rung_heading(ladder.get("rungs"))), as_json=as_json)
     if ladder.get("rungs"):
         show(ladder, _ladder_table, as_json=False)
+
+
+def _downloadable(newest: list[Json]) -> list[Json]:
+    """Leave out the withheld versions of lower rungs, which are not replaced while nobody needs them."""
+    for model in (model for model in newest if model.get("is_withheld")):
+        cause = f"version {model['version']} has learned from a device that was forgotten"
+        if not model["rung"]:
+            raise ClientError(f"model {cause}: wait until the fleet has made the next version")
+        say(f"{model['rung']} is left out: {cause}", label="warning", style="yellow", stderr=True)
+    return [model for model in newest if not model.get("is_withheld")]
 
 
 def _ladder_table(ladder: Json) -> RenderableType:
@@ -94,7 +106,7 @@ def _model_table(answer: list[Json], heading: str) -> RenderableType:
         "size": lambda row: size(row["model_bytes"]),
         "accuracy": _accuracy,
         "pictures checked": "pictures",
-        "digest": lambda row: row["digest"][:16],
+        "digest": lambda row: "withheld" if row.get("is_withheld") else row["digest"][:16],
     }
     table = table_of((model | export for model in answer for export in model["exports"]), columns)
     evaluated = [model["evaluation"] for model in answer if model.get("evaluation")]
@@ -159,6 +171,7 @@ def reset(
     server: Server,
     job: JobOption = "main",
     rung: Annotated[str | None, typer.Option(metavar="NAME", help="Only this rung, and those made from it.")] = None,
+    yes: YesOption = False,
 ) -> None:
     """Return all rungs, or one, to the pretrained network.
 
@@ -167,6 +180,7 @@ def reset(
 
     [bold]bitfleet model reset[/bold]
     """
+    confirm_irreversible(f"Discard the fine-tuning of {rung or 'all rungs'}?", yes=yes)
     path = "/models/reset" if rung is None else f"/ladder/{quote(rung, safe='')}/reset"
     if rungs := server.post(query(path, job=job))["rungs"]:
         names = ", ".join(map(fleet_rung_namer(server, job), rungs))

@@ -53,6 +53,7 @@ from aggregator.dashboard.words import NOTHING
 from aggregator.health import Kind
 from aggregator.health.wordings import WORDINGS
 from aggregator.members.rollout import RolloutState
+from aggregator.models import forgotten
 from aggregator.rounds.eligibility import ENERGY, Exclusion
 from aggregator.storage.history import DAY_S
 from aggregator.storage.records import Alternative, DeviceChoice, DeviceInfo, DeviceReport
@@ -130,7 +131,7 @@ def read(session: JobSession, context: PageContext) -> View:
     newest = queries.newest_version(session)
     accuracies = select(Export.precision, Export.accuracy).where(Export.version == newest, Export.accuracy.is_not(None))
     file = session.get(Export, (device.model_version, device.model_precision or device.precision))
-    is_kept = file is not None and file.digest in context.api.fleet.blobs
+    is_kept = file is not None and forgotten.can_download(session, context.api.fleet.blobs, file.digest)
     found: dict[str, float] = dict(session.execute(accuracies).all())  # type: ignore[arg-type]  # rows are pairs
     pace = context.cached(device.last_update_at, partial(pace_of, session, name))
     groups = summaries.groups(session)

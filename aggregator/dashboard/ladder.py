@@ -11,6 +11,7 @@ from aggregator.api.words import is_unused, unused_rungs
 from aggregator.context import JobContext
 from aggregator.dashboard import charts, words
 from aggregator.dashboard.parts import Column, box, card, choice, disclosure, download, link, say, small, table
+from aggregator.models import forgotten
 from aggregator.models.deployed import Deployed
 from aggregator.models.versions import released
 from aggregator.policy.accuracy import ModelAccuracy
@@ -51,7 +52,7 @@ def rows_of(
             rows.append(Row(rung, None, devices[name]))
             continue
         file = session.get(Export, (model.version, name))
-        is_kept = file is not None and file.digest in context.fleet.blobs
+        is_kept = file is not None and forgotten.can_download(session, context.fleet.blobs, file.digest)
         rows.append(Row(rung, file if is_kept else None, devices[name]))
     return rows
 

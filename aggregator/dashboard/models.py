@@ -82,6 +82,8 @@ class View:
         models = [*self.rows, *([chosen] if chosen else [])]
         files = {model.digest for model in models} | {export.digest for model in models for export in model.exports}
         self.gone = {digest for digest in files if digest not in job.fleet.blobs}
+        for model in (model for model in models if model.is_withheld):
+            self.gone |= {model.digest, *(export.digest for export in model.exports)}
         self.changes = timeline.View(session, context)
         self.trainings = recent(session, job)
 

@@ -10,7 +10,7 @@ from aggregator import classes, devices
 from aggregator.budgets.training_budget import DAY_S
 from aggregator.context import JobContext
 from aggregator.health.problem import Kind
-from aggregator.models import ratings, versions
+from aggregator.models import forgotten, ratings, versions
 from aggregator.models.falls import Drop
 from aggregator.rounds import gate
 from aggregator.storage import audit, columns
@@ -96,6 +96,7 @@ def _explained(
         names = _outliers(session, good.version, fall.after.version if kind is Kind.HELD_BACK else number)
         target = session.get_one(Model, versions.exported(session)) if kind is Kind.HELD_BACK else good
         helps = target.digest != versions.current(session).digest and target.digest in context.fleet.blobs
+        helps = helps and not forgotten.is_withheld(session, target)
         return Incident(kind, fall, number, since, names, tuple(changes), target.version if helps else None, repeats)
     # No rollback: solving again without the suspects removes their contribution exactly, and an older version might
     # still contain a forgotten device.

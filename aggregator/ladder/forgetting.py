@@ -2,15 +2,16 @@
 
 Feature sums are deleted, and the next classifier is solved without them. Training cannot be subtracted, so its rounds
 are marked as withdrawn. The policy then replaces every rung that descends from one with the pretrained network.
+The versions that it has taught until then are withheld (`aggregator.models.forgotten`).
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from aggregator import ladder
 from aggregator.context import FleetContext, JobContext
 from aggregator.ladder import _kept_backbones, candidates, few_bits, next_network, stages
-from aggregator.models import scores, stored_accuracy, versions
+from aggregator.models import forgotten, scores, stored_accuracy, versions
 from aggregator.storage import entries
 from aggregator.storage.job_state import (
     stored_devices,
@@ -22,11 +23,13 @@ from aggregator.storage.job_state import (
 )
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import (
+    FINISHED,
     MAIN,
     TOP_RUNG,
     Device,
     RoundCode,
 )
+from aggregator.tasks import newest_round
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,12 +41,14 @@ class Forgotten:
         trained_rounds: how many rounds trained a model from scratch with its updates; their effect remains.
         before: the newest version from before those rounds; None if there is none, or no such round.
         rungs: those that were trained with its updates, and return to the pretrained network.
+        first_version: the oldest version that it may have taught; None if there is none.
     """
 
     pictures: int
     trained_rounds: int
     before: int | None
     rungs: tuple[str, ...] = ()
+    first_version: int | None = None
 
 
 def delete_sums(session: JobSession, context: JobContext, member: Device) -> int:
@@ -57,14 +62,18 @@ def delete_sums(session: JobSession, context: JobContext, member: Device) -> int
         unused = used_before - stored_digests.of_sums(session)
         context.fleet.blobs.remove(digest for digest in unused if digest in context.fleet.blobs)
         if context.fleet.root is None:
-            jobs = {row.job for row in rows}
-            stored_rounds.withdraw_solving(session, jobs)
-            for name in jobs:
-                entries.SUMS_DELETED_AT.put(session, context.fleet.clock(), name)
+            _solve_again(session, context.fleet, {row.job for row in rows})
     session.enter(job)
     if context.job.solves:
         _leave_out(session, member.id)
     return rows[0].pictures if rows else 0
+
+
+def _solve_again(session: JobSession, fleet: FleetContext, jobs: Collection[str]) -> None:
+    """Outdate all classifiers of these jobs, including any that is being solved."""
+    stored_rounds.withdraw_solving(session, jobs)
+    for name in jobs:
+        entries.SUMS_DELETED_AT.put(session, fleet.clock(), name)
 
 
 def _leave_out(session: JobSession, device: str) -> None:
@@ -82,20 +91,64 @@ def forget(session: JobSession, context: JobContext, member: Device) -> Forgotte
     session.enter(None)
     jobs = stored_tasks.jobs_with_updates(session, member.id)
     rungs = list[str]()
-    for job in jobs:
+    first_versions = dict[str, int | None]()
+    for job in sorted(jobs):
         session.enter(job)
         if versions.current(session).backbone:
             rungs += _withdraw_updates(session, context.fleet, member.id)
+        first_versions[job] = _withhold_taught(session, context.fleet, member.id)
+    entries.DEVICE_FORGOTTEN_AT.put(session, context.fleet.clock(), member.id)
     session.enter(context.name)
     trained = stored_tasks.rounds_that_merged(session, member.id, RoundCode.TRAIN, RoundCode.CALIBRATE, RoundCode.VOTE)
     before = stored_models.released_before(session, TOP_RUNG, trained[0]) if trained else None
-    return Forgotten(pictures, len(trained), before, tuple(dict.fromkeys(rungs)))
+    return Forgotten(pictures, len(trained), before, tuple(dict.fromkeys(rungs)), first_versions.get(context.name))
+
+
+def _withhold_taught(session: JobSession, fleet: FleetContext, device: str) -> int | None:
+    """Withhold the job's versions that a device has taught since it was last forgotten, and return the first."""
+    first = stored_tasks.first_taught(session, device, entries.DEVICE_FORGOTTEN_AT.get(session, device) or 0.0)
+    if first is None or first > forgotten.newest_version(session):
+        return None
+    _withhold_from(session, fleet, first)
+    return max(first, 1)
+
+
+def _withhold_from(session: JobSession, fleet: FleetContext, first: int) -> None:
+    """Withhold all versions from `first` on. The newest needs a successor even if the sums are as before."""
+    job = session.job or MAIN
+    forgotten.add_spans(session, {forgotten.newest_version(session): first})
+    if fleet.root is None and versions.current(session).backbone:
+        _solve_again(session, fleet, [job])
+    if context := fleet.jobs.get(job):
+        context.tidied_after = -1
+
+
+def adopt_earlier_forgetting(context: JobContext) -> None:
+    """At startup, store the spans of the devices that an earlier release has forgotten."""
+    with context.store.transaction() as session:
+        if entries.FORGOTTEN_VERSIONS.get(session) is not None:
+            return
+        found = forgotten.own_spans(session)
+        entries.FORGOTTEN_VERSIONS.put(session, found)
+        top = versions.current(session)
+        if top.backbone and forgotten.covers(found, top.version) and context.fleet.root is None:
+            _solve_again(session, context.fleet, [context.name])
 
 
 def _withdraw_updates(session: JobSession, fleet: FleetContext, device: str) -> list[str]:
     stored_tasks.reject_unmerged(session, device, "its device was forgotten")
     _leave_out(session, device)
+    _withdraw_masked_round(session, device)
     return withdraw(session, fleet, stored_tasks.rounds_that_merged(session, device, RoundCode.TUNE))
+
+
+def _withdraw_masked_round(session: JobSession, device: str) -> None:
+    """Masked sums are not stored, so only their open round has them."""
+    current = newest_round(session)
+    if current is None or not current.masks or current.state in FINISHED:
+        return
+    if device in stored_tasks.accepted_digests(session, current.number):
+        current.is_withdrawn = True
 
 
 def reset(session: JobSession, fleet: FleetContext, rung: str | None = None) -> list[str]:
@@ -129,7 +182,40 @@ def withdraw(session: JobSession, fleet: FleetContext, numbers: Collection[int])
 
 
 def follow_leaves(context: JobContext) -> None:
-    """On a root, withdraw the rounds that have merged, or would merge, what a leaf has withdrawn."""
+    """On a root, forget what the leaves have forgotten."""
+    _withdraw_like_leaves(context)
+    _withhold_like_leaves(context)
+
+
+def _withhold_like_leaves(context: JobContext) -> None:
+    """Only an online leaf counts, since the next version must get its new total."""
+    reported = {name: dict(each.forgotten) for name, each in context.leaf_ladders().items() if each.forgotten}
+    if not reported:
+        return
+    with context.store.reading() as session:
+        known = entries.FORGOTTEN_AT_LEAVES.get(session) or {}
+    new = [first for name, own in reported.items() for _, first in own.items() - known.get(name, {}).items()]
+    if new:
+        with context.store.transaction() as session:
+            _withhold_from(session, context.fleet, min(new))
+            entries.FORGOTTEN_AT_LEAVES.put(session, known | reported)
+
+
+def follow_root(context: JobContext, reported: Sequence[tuple[int, int]]) -> None:
+    """On a leaf, withhold the versions that its root withholds."""
+    if not reported:
+        return
+    with context.store.reading() as session:
+        known = entries.FORGOTTEN_AT_ROOT.get(session) or {}
+    found = forgotten.united(known, dict(reported))
+    if found != known:
+        with context.store.transaction() as session:
+            entries.FORGOTTEN_AT_ROOT.put(session, found)
+        context.tidied_after = -1
+
+
+def _withdraw_like_leaves(context: JobContext) -> None:
+    """Withdraw the rounds that have merged, or would merge, what a leaf has withdrawn."""
     ladders = context.leaf_ladders(online=False)
     numbers = set[int]()
     with context.store.reading() as session:

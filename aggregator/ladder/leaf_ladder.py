@@ -11,7 +11,7 @@ from aggregator.ladder.sums import wanted_sums
 from aggregator.ladder.sums.wanted_sums import changed_devices
 from aggregator.ladder.training import paused_training, training_team
 from aggregator.leaves.messages import JobState, LeafBackbone, LeafLadder, TrainingProgress, Version
-from aggregator.models import exports, scores, versions
+from aggregator.models import exports, forgotten, scores, versions
 from aggregator.policy.reasons import Ending
 from aggregator.storage.job_state import stored_devices, stored_rounds, stored_sums
 from aggregator.storage.store import JobSession
@@ -129,6 +129,7 @@ def report(view: FleetView, changed_at_top: int) -> LeafLadder:
         committed_j=training_limit.committed_j(session, view.context) if has_limit else 0.0,
         training=paused_training.progress(session, view.context, training) if training else TrainingProgress(),
         withdrawn=sorted(stored_rounds.withdrawn_tuning(session)),
+        forgotten=list(forgotten.own_spans(session).items()),
     )
 
 

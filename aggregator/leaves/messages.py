@@ -161,6 +161,7 @@ class JobState:
         rungs, trials: the released versions of lower rungs, and the candidates.
         training: the `first_round` of the training round that is open or paused; 0 for none.
         stops_training: whether the unfinished tasks of that round are cancelled.
+        forgotten: the last and first version of each span that is withheld (`aggregator.models.forgotten`).
         patches: the files that come as patches, each with the digests of its base and its patch.
     """
 
@@ -175,6 +176,7 @@ class JobState:
     trials: list[Version] = field(default_factory=list)
     training: int = 0
     stops_training: bool = False
+    forgotten: list[tuple[int, int]] = field(default_factory=list)
 
     @property
     def exchanged(self) -> set[str]:
@@ -236,6 +238,7 @@ class LeafLadder:
         wanted: the rungs that its devices run or wait for.
         trainers: how many devices could train each rung now.
         withdrawn: the training rounds that used devices which it has forgotten since.
+        forgotten: as in `JobState`, for those devices.
         last_resort: the rungs whose `trainers` should only train if no others can.
         supporting_centres: the rungs whose `trainers` all support `+centres`.
         constrained: the rungs whose `trainers` include one with a budget or a metered link.
@@ -252,6 +255,7 @@ class LeafLadder:
     committed_j: float = 0.0
     supporting_centres: list[str] = field(default_factory=list)
     constrained: list[str] = field(default_factory=list)
+    forgotten: list[tuple[int, int]] = field(default_factory=list)
 
 
 @dataclass(frozen=True, slots=True)

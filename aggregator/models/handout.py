@@ -15,7 +15,7 @@ from aggregator import classes, devices
 from aggregator.context import HoldOut, noise
 from aggregator.errors import AggregatorError
 from aggregator.merge.global_model import GlobalModel
-from aggregator.models import _test_pictures, backbone, card_facts, exports, versions
+from aggregator.models import _test_pictures, backbone, card_facts, exports, forgotten, versions
 from aggregator.pretrained import credit
 from aggregator.storage.blobs import BlobError, BlobReader
 from aggregator.storage.store import JobSession, StoreReader
@@ -181,7 +181,7 @@ def hand_out(
         progress: called after each new export.
 
     Raises:
-        HandoutError: a device, group or round is unknown, or the fleet's name is missing.
+        HandoutError: a device, group or round is unknown, the version is withheld, or the fleet's name is missing.
         BlobError, ModelError: the model is missing or damaged.
     """
     with store.reading() as session:
@@ -231,6 +231,8 @@ def _of_version(
             f"version {version} knows no classes yet: expected a version learned from the devices' pictures"
         )
     with store.reading() as session:
+        if forgotten.is_withheld(session, model):
+            raise HandoutError(forgotten.why_withheld(session, model))
         kept = _kept(session, blobs, version, wanted)
         quantized = backbone.quantized(session, model.backbone) if model.backbone else {}
         is_trained = bool(model.backbone) and backbone.is_trained(session, model)

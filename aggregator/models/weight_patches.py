@@ -10,6 +10,7 @@ from typing import Final
 
 from sqlalchemy import select
 
+from aggregator.models import forgotten
 from aggregator.models.weight_prediction import Source
 from aggregator.storage.blobs import BlobError, BlobReader
 from aggregator.storage.store import JobSession, Store
@@ -53,7 +54,8 @@ def _file_of(session: JobSession, blobs: BlobReader, source: str) -> str:
     rows = select(Export.precision, Export.digest).where(Model.backbone == backbone, Model.backbone != "")
     rows = rows.join(Model, (Model.job == Export.job) & (Model.version == Export.version))
     for rung, digest in session.execute(rows.order_by(Export.version.desc())).all():
-        if str(precision_of(parse_rung(rung))) == precision and digest in blobs and digest not in blobs.damaged:
+        is_usable = str(precision_of(parse_rung(rung))) == precision and digest in blobs and digest not in blobs.damaged
+        if is_usable and not forgotten.is_file_withheld(session, digest, from_devices=True):  # a patch reveals it
             return str(digest)
     return ""
 

@@ -21,7 +21,7 @@ from aggregator.context import JobContext
 from aggregator.leaves.messages import ModelFile
 from aggregator.merge.global_model import GlobalModel
 from aggregator.merge.outliers import find_outliers
-from aggregator.models import ratings, release
+from aggregator.models import forgotten, ratings, release
 from aggregator.models.falls import Drop, Rating
 from aggregator.settings.job import DEVICES, HOLD_OUT
 from aggregator.storage.store import JobSession
@@ -135,7 +135,7 @@ def voted_down(context: JobContext, current: Round) -> Regression | None:
         made_by = session.get(Round, current.base_version)
         if made_by is not None and made_by.calibrates:  # no device trained in that round
             made_by = session.get(Round, made_by.base_version)
-        if made_by is None:
+        if made_by is None or forgotten.is_withheld(session, session.get_one(Model, made_by.base_version)):
             return None
         before = _reported_accuracy(session, made_by.base_version)
         now = _reported_accuracy(session, current.base_version)

@@ -15,7 +15,7 @@ from typing import Any, Final
 from aggregator import classes
 from aggregator.context import JobContext, NotYet
 from aggregator.errors import AggregatorError
-from aggregator.ladder import leaf_ladder
+from aggregator.ladder import forgetting, leaf_ladder
 from aggregator.leaves.client import RootClient
 from aggregator.leaves.messages import JobState, RootRound, SumNote, Version
 from aggregator.models import exports, versions
@@ -41,6 +41,7 @@ def plan(context: JobContext, last: Round | None) -> bool:
     if state is None:
         return False
     _adopt_settings(context, state)
+    forgetting.follow_root(context, state.forgotten)
     if _catch_up(context, root, state, is_new=last is None):
         return True
     with context.store.reading() as session:

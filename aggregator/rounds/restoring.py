@@ -16,7 +16,7 @@ from aggregator.ladder import _inherited, _kept_backbones, assignment, candidate
 from aggregator.ladder.candidates import _export_backbone
 from aggregator.leaves.messages import ModelFile
 from aggregator.merge.global_model import ModelError
-from aggregator.models import backbone, exports, ratings, release, scores, versions
+from aggregator.models import backbone, exports, forgotten, ratings, release, scores, versions
 from aggregator.policy.reasons import Ending
 from aggregator.pretrained import credit
 from aggregator.pretrained.layout import has_layout
@@ -43,7 +43,7 @@ def roll_back(context: JobContext, version: int, why: str, ending: Ending = Endi
     Raises:
         KeyError: there is no such version.
         BlobError: its files were removed as old.
-        CommandRefused: its training was withdrawn, or the fleet has moved since.
+        CommandRefused: its training was withdrawn, a forgotten device has taught it, or the fleet has moved since.
         ExportError: it was never exported, and cannot be.
         IllegalMove: a new version is being announced.
     """
@@ -54,6 +54,8 @@ def roll_back(context: JobContext, version: int, why: str, ending: Ending = Endi
         if ladder.is_withdrawn(session, old):
             cause = "with a device that was forgotten, or before a reset"
             raise CommandRefused(Fault.CONFLICT, f"model version {version} was fine-tuned {cause}")
+        if forgotten.is_taught(session, old) and not forgotten.is_in_service(session, old):
+            raise CommandRefused(Fault.CONFLICT, forgotten.why_withheld(session, old))
         if version < credit.last_move(session) and version != backbone.origin(session).version:
             cause = "the fleet has moved to another network or other features"
             raise CommandRefused(Fault.CONFLICT, f"model version {version} cannot be restored: {cause}")
@@ -152,6 +154,7 @@ def _release_again(context: JobContext, asked: Model, old: Model, why: str, endi
         made.missing = old.missing
         for name, value in old.solved.items():
             setattr(made, name, value)
+        forgotten.note_restored(session, old, made.version)
         session.add(made)
         session.flush()
         exports.register(session, context, made.version, kept)

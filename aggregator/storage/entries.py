@@ -150,6 +150,8 @@ SIGN_IN: Final = Entry[JsonObject]("session ")
 """By the digest of its cookie."""
 TRAINING_BUDGET_J: Final = Entry[float]("training-budget/", float, repr)
 """By device: the daily limit that an operator has set."""
+DEVICE_FORGOTTEN_AT: Final = Entry[float]("device-forgotten/")
+"""By device: when it was last forgotten."""
 PENDING_CHANGE: Final = _validated("pending-change", TypeAdapter(PendingChange))
 
 # --- of a job ---
@@ -182,6 +184,10 @@ UNLISTED_RUNGS: Final = Entry[dict[str, str]]("unlisted-rungs:")
 FLIP_DECISIONS: Final = _validated("turns:", TypeAdapter(list[Decision]))
 SUMS_DELETED_AT: Final = Entry[float]("sums-deleted:")
 """When all sums of one of its devices were last deleted."""
+FORGOTTEN_VERSIONS: Final = _validated("forgotten:", TypeAdapter(dict[int, int]))
+FORGOTTEN_AT_ROOT: Final = _validated("forgotten-at-root:", TypeAdapter(dict[int, int]))
+FORGOTTEN_AT_LEAVES: Final = _validated("forgotten-at-leaves:", TypeAdapter(dict[str, dict[int, int]]))
+"""The spans of `aggregator.models.forgotten`: its own, a copy of its root's, and those that each leaf has reported."""
 _WITHDRAWALS: Final = _validated("withdrawals:", TypeAdapter(list[_Withdrawal]))
 REFERENCE_SCORES: Final = Entry[dict[str, JsonObject]]("reference-scores:")
 """By rung: the scores of its last pretrained version that all devices have measured."""

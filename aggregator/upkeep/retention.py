@@ -8,13 +8,15 @@
     the past   `keep_rounds` released models with their exports, and as many rejected candidates, newest first, within
                `keep_mb` together with the files in use
 
+A version that a forgotten device has taught is neither, once it is replaced (`aggregator.models.forgotten`).
+
 All other files are removed. The folder itself is the list, so there is no state to lose, and files that a crash left
 without a row are removed too. Old rows are deleted afterwards (`pruning`). Nothing is removed while most files in use
 are missing (`_missing_files`).
 """
 
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -22,7 +24,7 @@ from aggregator import rounds
 from aggregator.context import FleetContext, JobContext
 from aggregator.ladder import _kept_backbones
 from aggregator.ladder.training import paused_training
-from aggregator.models import backbone, base_models, ratings, versions
+from aggregator.models import backbone, base_models, forgotten, ratings, versions
 from aggregator.rounds.paths import leaves
 from aggregator.rounds.paths.direct import may_wait
 from aggregator.storage.blobs import BlobReader
@@ -33,8 +35,9 @@ from aggregator.storage.tables import (
     FINISHED,
     Model,
     Round,
+    Task,
 )
-from aggregator.tasks import newest_round
+from aggregator.tasks import mark_missed, newest_round
 from aggregator.tasks.planning import terms_of
 from aggregator.upkeep import _missing_files, pruning
 
@@ -76,12 +79,33 @@ def tidy(context: JobContext) -> None:
     if context.tidied_after == over or (last is not None and last.state not in FINISHED):
         return
     context.tidied_after = over  # set first, so that a file that cannot be removed does not block rounds
+    _remove_withheld(context)
     if context.fleet.keep.rounds:
         remove_old(context.fleet)
     if context.job.solves:
         pruning.end_overdue_tasks(context)
         if context.fleet.keep.rounds and not context.fleet.blobs.awaited:
             pruning.prune(context, over)
+
+
+def _remove_withheld(context: JobContext) -> None:
+    """Delete the replaced versions of forgotten devices, even if all others are kept. A backup only delays this."""
+    fleet = context.fleet
+    with context.store.reading() as session:
+        if not forgotten.spans(session):
+            return
+        taught = [row for row in stored_models.newest_versions(session, None) if forgotten.is_taught(session, row)]
+        files = {digest for _, of_version in _with_exports(session, taught) for digest in of_version}
+    old = {digest for digest in files if fleet.blobs.file(digest).exists()}
+    if old:
+        old.intersection_update(stored_files(fleet).old)
+    if not old or fleet.blobs.awaited:
+        return
+    with context.store.transaction() as session:
+        mark_missed(session, Task.base.in_(old))  # their devices are asked again, with the next version's file
+    removed_files, _ = remove_old(fleet)
+    if not removed_files:
+        context.tidied_after = -1
 
 
 def remove_old(fleet: FleetContext) -> tuple[int, int]:
@@ -104,7 +128,7 @@ def stored_files(fleet: FleetContext) -> StoredFiles:
     count = fleet.keep.rounds or None
     past = list[tuple[float, Files]]()
     with fleet.store.of(None).reading() as session:
-        staying = dict.fromkeys(stored_digests.of_running_models(session), Kind.EXPORT)
+        staying = dict.fromkeys(_without_withheld(session, stored_digests.of_running_models(session)), Kind.EXPORT)
         staying |= dict.fromkeys(stored_digests.of_agents(session), Kind.AGENT)
         for job in _each_job(session):
             recent = stored_models.newest_versions(session, count, only_released=True)
@@ -162,6 +186,7 @@ def in_use(session: JobSession, context: JobContext | None, *, keeps_all_version
     found |= dict.fromkeys(stored_digests.of_quantized(session), Kind.MODEL)
     released = stored_models.newest_versions(session, 2, only_released=True)  # newer ones may all be candidates
     models = [*released, *stored_models.newest_versions(session, 2), *stored_models.newest_with_files(session, 2)]
+    models = [model for model in models if not forgotten.is_withheld(session, model)]
     if any(model.backbone for model in released):
         models = [model for model in models if not _kept_backbones.is_erased(session, model)]
         found |= {row.digest: Kind.MODEL for row in _kept_backbones.kept(session)}
@@ -178,7 +203,8 @@ def in_use(session: JobSession, context: JobContext | None, *, keeps_all_version
         and (late_scores or not keeps_all_versions)
         and (fall := ratings.released_fall(session, context))
     ):
-        models.append(session.get_one(Model, fall.before.version))
+        good = session.get_one(Model, fall.before.version)
+        models += [] if forgotten.is_withheld(session, good) else [good]
     for _, files in _with_exports(session, models):
         found |= files
     if context is not None and context.fleet.root is not None and (state := context.fleet.root.state(context.name)):
@@ -194,11 +220,16 @@ def in_use(session: JobSession, context: JobContext | None, *, keeps_all_version
         found |= {current.candidate: Kind.MODEL, current.memory: Kind.MEMORY, current.device_set: Kind.UPDATE}
         found[terms_of(current).start] = Kind.MODEL
         found |= dict.fromkeys(stored_digests.of_masks(session, current), Kind.UPDATE)
-        found |= dict.fromkeys(stored_digests.of_bases(session, current.number), Kind.BASE)
+        bases = stored_digests.of_bases(session, current.number)
+        found |= dict.fromkeys(_without_withheld(session, bases), Kind.BASE)
         waiting = may_wait(context.job, current) if context else None
         found |= dict.fromkeys(stored_digests.of_merge(session, current.number, waiting), Kind.UPDATE)
         found |= dict.fromkeys(leaves.awaiting_merge(session, current.number), Kind.UPDATE)
     return found
+
+
+def _without_withheld(session: JobSession, digests: Iterable[str]) -> list[str]:
+    return [digest for digest in digests if not forgotten.is_file_withheld(session, digest, from_devices=True)]
 
 
 def _with_exports(session: JobSession, models: Sequence[Model]) -> Iterator[tuple[float, Files]]:
@@ -210,6 +241,7 @@ def _with_exports(session: JobSession, models: Sequence[Model]) -> Iterator[tupl
 
 def _past(session: JobSession, recent: Sequence[Model], count: int | None) -> Iterator[tuple[float, Files]]:
     """Yield the time and files of each recent version and rejected candidate."""
-    yield from _with_exports(session, recent)
+    yield from _with_exports(session, [row for row in recent if not forgotten.is_withheld(session, row)])
     for row in stored_rounds.rolled_back(session, count):
-        yield row.opened_at, {row.candidate: Kind.MODEL}
+        if not forgotten.covers(forgotten.spans(session), row.number):
+            yield row.opened_at, {row.candidate: Kind.MODEL}

@@ -94,6 +94,8 @@ class Fleet:
             if not row["model_version"]:
                 raise Error(f"device {device} runs no model yet")
             version = self._server.get(query(f"/models/{row['model_version']}", job=row["job"]))
+            if version.get("is_withheld"):
+                raise Error(f"device {device} runs version {row['model_version']}, which a forgotten device has taught")
             files = version["exports"]
             if not files:
                 raise Error(f"device {device} runs version {row['model_version']}, whose files are no longer kept")

@@ -16,7 +16,7 @@ from aggregator.ladder.training import paused_training
 from aggregator.leaves.exchange import ExchangeError
 from aggregator.leaves.messages import JobState, ModelFile, RootRound, RoundTerms, SumNote, Version
 from aggregator.leaves.registry import SumRejected
-from aggregator.models import backbone, scores, versions
+from aggregator.models import backbone, forgotten, scores, versions
 from aggregator.models.exports import kept_of
 from aggregator.rounds import kinds
 from aggregator.rounds.kinds.base import RoundKind
@@ -178,6 +178,7 @@ def state(context: JobContext) -> JobState:
         candidates = [_candidate(session, row) for row in versions.candidates(session)]
         training = paused_training.under_way(session)
         stops_training = training is not None and paused_training.must_stop(session, context, training)
+        spans = forgotten.spans_for_leaves(session)
     return JobState(
         fleet=context.fleet.topics.fleet,
         settings=shared_job.to_plain(context.job),
@@ -189,6 +190,7 @@ def state(context: JobContext) -> JobState:
         trials=candidates,
         training=terms_of(training).first_round if training else 0,
         stops_training=stops_training,
+        forgotten=list(spans.items()),
     )
 
 

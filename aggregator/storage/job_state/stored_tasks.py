@@ -10,7 +10,7 @@ from aggregator.storage.job_state.stored_devices import IS_MEMBER, has_capabilit
 from aggregator.storage.job_state.stored_rounds import IS_TUNING
 from aggregator.storage.queries import as_dict, as_list, as_rows, as_set, once_per_reading
 from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, LeafSum, Round, RoundCode, Task, TaskState, Update
+from aggregator.storage.tables import Device, LeafSum, PrunedUpdates, Round, RoundCode, Task, TaskState, Update
 from protocol.errors import Refusal
 from protocol.wire.messages import EnergySource
 from protocol.wire.tasks import BACKGROUND, ENDS_EARLY, SAVING_ENERGY, VALIDATION_ACCURACY
@@ -144,9 +144,20 @@ def best_energy_sample(session: JobSession, device: str) -> Row[Update, Task] | 
     return session.execute(trained.order_by(by_meter.desc(), Update.received_at.desc()).limit(1)).first()
 
 
-@as_list
-def jobs_with_updates(device: str) -> Select[str]:
-    return select(Update.job).where(Update.device == device).distinct()
+def jobs_with_updates(session: JobSession, device: str) -> set[str]:
+    """Name the jobs that a device has worked for, in a session of the whole fleet."""
+    queries = (select(table.job).where(table.device == device).distinct() for table in (Update, PrunedUpdates))
+    return {job for query in queries for job in session.scalars(query)}
+
+
+def first_taught(session: JobSession, device: str, after: float) -> int | None:
+    """Return the round of a device's first sums or training after a time. 0 if that round may have been deleted."""
+    pruned = select(PrunedUpdates).filter_by(device=device, refusal="").where(PrunedUpdates.last_at > after)
+    if session.scalar(pruned) is not None:
+        return 0
+    rounds = select(Update.round).join(Round, _IS_ITS_ROUND).where(Round.kind != RoundCode.SCORE)
+    rounds = rounds.where(Update.device == device, Update.accepted, Update.received_at > after)
+    return session.scalar(rounds.order_by(Update.round).limit(1))
 
 
 @as_list

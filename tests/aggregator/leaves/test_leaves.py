@@ -34,7 +34,7 @@ from aggregator.leaves.registry import SumRejected
 from aggregator.members import joining
 from aggregator.merge import PartialSum
 from aggregator.merge.serialization import to_bytes
-from aggregator.models import deployed, scores
+from aggregator.models import deployed, forgotten, scores
 from aggregator.monitoring import leaf_report
 from aggregator.mqtt.presence import GRACE_S
 from aggregator.policy.reasons import Ending, Why
@@ -647,3 +647,26 @@ def test_files_are_read_in_pieces(server, monkeypatch):
         exchange.put(data, sha256(data).hexdigest())
         assert exchange.get(sha256(data).hexdigest()) == data
     exchange.close()
+
+
+@pytest.mark.parametrize("home", [ROOT, "east"])
+def test_all_aggregators_delete_the_versions_of_a_forgotten_device(tree, home):
+    grown = tree("north", "east", rounds=0, job=replace(solved_fleet.SOLVED, training_share=0.0))
+    fleets = grown.fleets.values()
+
+    def have(*names: str) -> bool:
+        for fleet in fleets:
+            fleet.clock.pass_(4)
+        return all(fleet.version() and set(fleet.rows(Model)[-1].coverage) == set(names) for fleet in fleets)
+
+    solved_fleet.joined(grown.fleets["north"], "a", ant=range(20), bee=range(20))
+    solved_fleet.joined(grown.fleets[home], "c", cat=range(20))
+    grown.until(lambda: have("ant", "bee", "cat"))
+    taught = {row.digest for row in grown.fleets[ROOT].rows(Model) if "cat" in row.coverage}
+    fleet_commands.forget(grown.fleets[home].shared, "c")
+    grown.until(lambda: have("ant", "bee") and not any(taught & fleet.shared.blobs.digests() for fleet in fleets))
+    for fleet in fleets:
+        with fleet.context.store.reading() as session:
+            assert all(
+                forgotten.is_file_withheld(session, row.digest) for row in fleet.rows(Model) if "cat" in row.coverage
+            )

@@ -136,7 +136,7 @@ def test_the_next_version_is_made_without_a_forgotten_device(fleet: Fleet, open_
 
 
 @pytest.mark.scenario
-def test_a_device_removed_during_summing_stays_for_one_more_version(fleet: Fleet) -> None:
+def test_a_device_forgotten_during_summing_enters_no_version(fleet: Fleet) -> None:
     round_of(fleet)
     fleet_commands.forget(fleet.shared, "d")
     del fleet.devices["d"]
@@ -144,7 +144,7 @@ def test_a_device_removed_during_summing_stays_for_one_more_version(fleet: Fleet
     fleet.run()
     masked_round(fleet)
     assert {row.device for row in fleet.rows(DeviceSums)} == {"a", "b", "c"}
-    assert fleet.version() == 2
+    assert [row.version for row in fleet.rows(Model)] == [0, 2]
 
 
 @pytest.mark.scenario

@@ -114,7 +114,7 @@ def test_a_removed_device_leaves_no_trace_in_the_model(fleet: Fleet, open_fleet:
     fleet.run()
     assert fleet.version() == 1, "what a removed device taught stays"
     (row,) = [row for row in fleet.rows(DeviceSums) if row.device == "b"]
-    assert fleet_commands.forget(fleet.shared, "b") == Forgotten(pictures=50, trained_rounds=0, before=None)
+    assert fleet_commands.forget(fleet.shared, "b") == Forgotten(50, trained_rounds=0, before=None, first_version=1)
     assert row.digest not in fleet.shared.blobs
     round_of(fleet)
     other = ready(open_fleet(SOLVED))
