@@ -37,7 +37,7 @@ from protocol.cli.spelling import spell
 from protocol.cli.terminal import progress_bar, say, say_note
 from protocol.errors import ExpectedError
 from protocol.files.formats import MARKDOWN
-from protocol.operators._mending import mended
+from protocol.operators._mending import made_valid
 from protocol.wire.signing import VerifyKey
 
 app = typer.Typer(
@@ -89,7 +89,7 @@ def check(
     tensors = tensors_for(loaded, precision, calibration_pictures(calibration, loaded.architecture))
     with progress_bar("checking pictures") as progress:
         report = check_model(data, architecture, precision, tensors, shown.pictures_NCHW, progress)
-    if mended(data) != data:
+    if made_valid(data) != data:
         say_note(
             f"an earlier release wrote this file, and other programs may reject it: '{spell('export FILE')}' mends it"
         )

@@ -18,7 +18,6 @@ from export.usage import read_class_names
 from export.writer import LOGITS, attach_metadata, check_valid, parse
 from protocol.classifier import _unknown
 from protocol.classifier._regions import Region
-from protocol.classifier.confidence import Centres
 from protocol.cli.progress import Progress, ignore
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Float32, Precision
@@ -75,7 +74,7 @@ def files_for(
     """
     network, precision, facts = identify(parse(model))
     try:
-        check_valid(made := rewritten(model, form_for(target, precision)))
+        check_valid(made := rewritten(_unknown.file_without_centres(model), form_for(target, precision)))
     except Inexpressible as error:
         raise ExportError(str(error)) from error
     exact = ExactFile(model)
@@ -145,15 +144,11 @@ def _classifier(exact: ExactFile, facts: Mapping[str, str], features_id: str) ->
     weight_KI, bias_K = exact.classifier()
     names_K = np.array(read_class_names(facts) or [str(label) for label in range(len(bias_K))])
     used = np.flatnonzero(names_K)
-    centres = Centres.parse(facts) or Centres(np.zeros((1, 0), np.uint8), np.inf)
     np.savez_compressed(
         buffer := BytesIO(),
         weight=weight_KI[used],
         bias=bias_K[used],
         names=names_K[used],
-        centres=centres.codes_KI,
-        unknown_above=centres.limit,
-        class_limits=centres.limits_K,
         features_id=features_id,
         **_region_arrays(_unknown.regions_in(facts)),
     )

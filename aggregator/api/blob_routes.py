@@ -111,7 +111,7 @@ def blob(api: ApiDep, request: Request, digest: str, if_none_match: Annotated[st
 
 @blobs.get(f"{API}/blobs/{{digest}}/onnx", response_class=Response, responses={200: _CONTENT, **MISSING})
 def blob_as_onnx(api: ApiDep, request: Request, digest: str) -> Response:
-    """Download an ONNX file for other programs. That of an earlier release is mended, and so has another SHA-256."""
+    """Download an ONNX file for other programs. It is mended and loses its centres, so its SHA-256 may differ."""
     _reject_withheld(api, digest, from_devices=False)
     data = None
     with suppress(BlobError), _ASSEMBLING:

@@ -24,6 +24,7 @@ from export.batch import export_all
 from export.cache import Cache
 from export.errors import ExportError
 from export.writer import parse, read_metadata
+from protocol.classifier import _unknown
 from protocol.cli.progress import Progress, ignore
 from protocol.model.precision import FP32
 from protocol.operators._mending import mended
@@ -266,7 +267,7 @@ def _of_version(
     shown = (hold_out or noise(master.network)).in_fleet(class_names, labels)
     for name in missing:
         facts = exports.metadata(fleet, version, name, model.backbone, trained=is_trained)
-        facts |= exports.confidence_facts(blobs, model, name) | of_job
+        facts |= _unknown.without_centres(exports.confidence_facts(blobs, model, name)) | of_job
         integers = GlobalModel.from_bytes(blobs.get(quantized[name])) if model.backbone else None
         jobs.append(exports.job_of(master, integers, name, shown, class_names, facts))
     made = dict(zip(missing, export_all(jobs, cache=cache, progress=progress), strict=True))

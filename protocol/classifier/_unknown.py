@@ -1,6 +1,7 @@
 """The rule for `unknown` in a model file's metadata: a picture is unknown if it lies in none of its regions (BF-161).
 
-Files of earlier releases have only `Centres`. Newer files have them too, for earlier agents.
+Files of earlier releases have only `Centres`. Newer files have them too while their fleet has earlier agents, but
+never once they are exported: the centre of a class with few pictures reveals those pictures.
 """
 
 from collections.abc import Mapping
@@ -11,12 +12,15 @@ import numpy as np
 import numpy.typing as npt
 
 from protocol.classifier import _regions
+from protocol.classifier._metadata import PREFIX, facts_in
 from protocol.classifier._regions import Region
 from protocol.classifier.confidence import CENTRES, CLASS_LIMITS, LIMIT, Centres
 from protocol.classifier.feature_sums import FeatureSums
 from protocol.model.precision import UInt8
+from protocol.operators.onnx_file import without_metadata
 
-KEYS: Final = (_regions.KEY, CENTRES, LIMIT, CLASS_LIMITS)
+_KEYS_OF_CENTRES: Final = (CENTRES, LIMIT, CLASS_LIMITS)
+KEYS: Final = (_regions.KEY, *_KEYS_OF_CENTRES)
 NEAR_LIMIT: Final = 0.8
 """If a site's pictures come this close to the limit, later ones may exceed it."""
 STRAY_SHARE: Final = 0.02
@@ -50,6 +54,17 @@ def parse(facts: Mapping[str, str]) -> Rule | None:
 def entries(facts: Mapping[str, str]) -> dict[str, str]:
     """Return the part of a file's metadata that holds the rule."""
     return {key: facts[key] for key in KEYS if key in facts}
+
+
+def without_centres(facts: Mapping[str, str]) -> dict[str, str]:
+    """Leave out the centres, unless they are the only rule."""
+    dropped = _KEYS_OF_CENTRES if _regions.KEY in facts else ()
+    return {key: value for key, value in facts.items() if key not in dropped}
+
+
+def file_without_centres(model: bytes) -> bytes:
+    facts = facts_in(model)
+    return without_metadata(model, {PREFIX + key for key in facts.keys() - without_centres(facts).keys()})
 
 
 def regions_in(facts: Mapping[str, str]) -> tuple[Region, ...]:

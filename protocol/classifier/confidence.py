@@ -6,7 +6,7 @@ holds back, and the fleet uses their mean.
 
 **Unknown** pictures often get a high softmax, so they are recognized by their features (`_regions`).
 
-**Centres** are the weaker test of earlier releases, whose agents and programs still read them from new files: unknown
+**Centres** are the weaker test of earlier releases, whose agents still get them with new files: unknown
 pictures are further from every class's mean than labelled pictures are from their own. Fine-tuning pulls the classes
 apart, and new pictures then lie between them, so their middle is a centre too. And noise may end up closer to a class
 than new pictures are, so each centre is moved away from the features of noise, and its limit ends before them.

@@ -2,6 +2,7 @@
 
 They appended metadata keys that a file had already, and gave `QLinearConv` one zero point beside a scale for each
 channel. Stored files are named by their digests, so they stay as they are, and are mended on their way out.
+They then also lose the centres that only earlier agents need (`protocol.classifier._unknown`).
 """
 
 from collections.abc import Iterator
@@ -9,6 +10,7 @@ from typing import Final
 
 import numpy as np
 
+from protocol.classifier._unknown import file_without_centres
 from protocol.operators.onnx_file import (
     _GRAPH,
     _INITIALIZER,
@@ -42,6 +44,14 @@ def weight_zeros(channels: int) -> str:
 
 
 def mended(model: bytes) -> bytes:
+    """Return a file of ours as it may leave bitfleet. An unreadable one is returned unchanged."""
+    try:
+        return file_without_centres(made_valid(model))
+    except (ValueError, LookupError):
+        return model
+
+
+def made_valid(model: bytes) -> bytes:
     """Return a file of ours as the specification demands. A valid or unreadable one is returned unchanged."""
     try:
         return _with_unique_keys(_with_mended_functions(_with_zeros_by_channel(model)))

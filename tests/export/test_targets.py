@@ -90,7 +90,7 @@ def test_a_new_classifier_fits_the_old_file(make_tensors, pictures):
     _, features = targets.answers(old.path.read_bytes(), "features", pictures)
     with np.load(new.classifier) as head:
         assert (head["features_id"], list(head["names"])) == (old.features_id, ["ant", "bee"])
-        assert (head["centres"].shape, head["unknown_above"]) == ((2, 64), 99)
+        assert ("centres" in head, head["region_centres"].shape) == (False, (2, 64))
         assert (head["region_directions"].shape, list(head["region_limits"])) == ((2, 0, 64), [99, 99])
         logits = features @ head["weight"].T + head["bias"]
     assert logits == pytest.approx(targets.exact_answers(model, pictures)[0][:, [0, 2]], abs=0.01)

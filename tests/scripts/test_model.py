@@ -58,11 +58,13 @@ def model(home: Path) -> bitfleet.Model:
 
 
 @pytest.mark.scenario
-def test_a_learned_file_has_a_centre_between_its_classes(home: Path, tmp_path: Path) -> None:
+def test_a_learned_file_has_regions_but_no_centres(home: Path, tmp_path: Path) -> None:
     link(tmp_path / "set", {name: photographs(name)[:10] for name in KINDS})
     learned = bitfleet.learn(tmp_path / "set", start=home / "small", board="pi4")
     facts = onnx_file.metadata(learned.export(tmp_path / "model.onnx").read_bytes())
-    assert len(facts["bitfleet.class_centres"].split()) == len(KINDS) + 1
+    assert "bitfleet.known_regions" in facts
+    assert "bitfleet.class_centres" not in facts
+    assert (tmp_path / "model.onnx").read_bytes() == learned._onnx
 
 
 def test_the_figures_are_those_of_scikit_learn() -> None:

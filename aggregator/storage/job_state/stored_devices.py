@@ -60,6 +60,12 @@ def capable_members(capability: str) -> Select[str]:
     return select(Device.id).where(IS_MEMBER, has_capability(capability))
 
 
+@as_first
+def member_without(capability: str) -> Select[str]:
+    """Name any member that has reported its capabilities, and lacks this one."""
+    return select(Device.id).where(IS_MEMBER, ~has_capability(capability)).limit(1)
+
+
 @as_set
 def without_precision() -> Select[str]:
     return select(Device.id).where(IS_MEMBER, Device.precision == "")
