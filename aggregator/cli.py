@@ -11,7 +11,19 @@ from aggregator.commands.agents import agents
 from aggregator.commands.audit import audit
 from aggregator.commands.backup import backup, restore_backup, storage
 from aggregator.commands.broker import broker_config
-from aggregator.commands.devices import devices, explain, forget, group, logs, quarantine, release, rename, revoke, rung
+from aggregator.commands.devices import (
+    cancel_change,
+    devices,
+    explain,
+    forget,
+    group,
+    logs,
+    quarantine,
+    release,
+    rename,
+    revoke,
+    rung,
+)
 from aggregator.commands.energy import budget, energy, training_budget
 from aggregator.commands.export import export
 from aggregator.commands.fleet import leaves, open_page, status
@@ -62,6 +74,7 @@ PANELS: Final[Mapping[str | None, Sequence[Callable[..., None]]]] = {
         release,
         revoke,
         forget,
+        cancel_change,
     ),
     "Models": (models, request, classes, restore, reset, undo, accept, mixed),
     "Rounds": (rounds, pause, resume, abort, privacy),

@@ -21,6 +21,7 @@ ACTIONS: Final = {
     "apply": "asked to join",
     "approve": "approved",
     "backup": "made a backup",
+    "cancel_change": "cancelled a change to many devices",
     "cancel_rung_request": "cancelled the request for rung",
     "certificate": "received a certificate",
     "change_class": "changed the class",

@@ -12,6 +12,7 @@ from sqlalchemy import select
 from aggregator.api import _large_changes, device_changes
 from aggregator.api.auth import ApiDep
 from aggregator.api.bulk_schemas import (
+    CancelAnswer,
     Change,
     ChangeAnswer,
     ChangeRequest,
@@ -93,6 +94,12 @@ def change_devices(api: ApiDep, request: Request, body: ChangeRequest) -> Change
 def revoke_devices(api: ApiDep, request: Request, body: RevokeRequest) -> ChangeAnswer:
     """Remove several devices from the fleet, or preview the effect."""
     return _run_everywhere(api, request, body, Revoke(action="forget" if body.forget else "revoke"))
+
+
+@writing.post("/bulk/cancel")
+def cancel_change(api: ApiDep) -> CancelAnswer:
+    """Give up the changes to many devices that are running or have stopped. Devices keep what has reached them."""
+    return CancelAnswer(unchanged=_large_changes.cancel(api))
 
 
 def _run_everywhere(api: ApiContext, request: Request, selection: Selection, change: Change) -> ChangeAnswer:

@@ -81,6 +81,12 @@ class RevokeRequest(Selection):
     forget: bool = Field(default=False, description="also remove what the linear classifier learned from them")
 
 
+class CancelAnswer(BaseModel):
+    """The result of cancelling."""
+
+    unchanged: list[str] = Field(description="the devices that the cancelled changes had not reached")
+
+
 class Choice(BaseModel):
     """A precision for one device."""
 

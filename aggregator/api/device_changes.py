@@ -1,6 +1,7 @@
 """Applies or previews a change of budget, rung, group, quarantine or membership for devices, in one transaction."""
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from math import isfinite
 from typing import Final
 
@@ -39,6 +40,7 @@ from aggregator.storage.records import Alternative, DeviceChoice
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export, Model, Task
 from aggregator.tasks import mark_missed, quarantine
+from protocol.cli.spelling import spell
 from protocol.cli.text import plural
 from protocol.costs._day import Day
 from protocol.costs.budget import J_PER_WH, MAINS_J_PER_DAY, Budget
@@ -111,7 +113,22 @@ def apply_to(session: JobSession, fleet: FleetContext, rows: Sequence[Device], c
             with session.no_autoflush:
                 for row in _in_batches(session, rows):
                     _change_one(session, placing.enter(session, fleet, row), row, change)
+    _settle_stopped_changes(session, {row.id for row in rows}, change)
     return _effects(session, fleet, rows, before)
+
+
+def _settle_stopped_changes(session: JobSession, ids: set[str], change: Change) -> None:
+    """A change that has stopped no longer misses devices that have got another of its kind, or were removed."""
+    stopped = entries.STOPPED_CHANGES.get(session, entries.FLEET)
+    if not stopped:
+        return
+    remaining = []
+    for earlier in stopped:
+        action = earlier.change["action"]
+        is_settled = action == change.action or (isinstance(change, Revoke) and action != "forget")
+        if left := [name for name in earlier.devices if not (is_settled and name in ids)]:
+            remaining.append(replace(earlier, devices=left))
+    entries.STOPPED_CHANGES.put(session, remaining, entries.FLEET)
 
 
 def check(fleet: FleetContext, ids: Sequence[str], change: Change) -> tuple[list[str], list[str]]:
@@ -132,7 +149,8 @@ def check(fleet: FleetContext, ids: Sequence[str], change: Change) -> tuple[list
 
 def still_changing(pending: entries.PendingChange) -> CommandRefused:
     left = plural(len(pending.devices), "device")
-    return CommandRefused(Fault.CONFLICT, f"an earlier change has yet to reach {left}; try again in a few seconds")
+    advice = f"try again in a few seconds, or run '{spell('cancel-change')}'"
+    return CommandRefused(Fault.CONFLICT, f"an earlier change has yet to reach {left}; {advice}")
 
 
 def _in_batches(session: JobSession, rows: Sequence[Device]) -> Iterator[Device]:

@@ -139,7 +139,7 @@ class AuditView(BaseModel):
     action: str
     object: str = Field(description="the action's target; empty for the fleet")
     detail: dict[str, Any]
-    outcome: str = Field(description="done, or why it was rejected")
+    outcome: str = Field(description="done, incomplete with the reason, or why it was rejected")
 
 
 class AgentView(BaseModel):

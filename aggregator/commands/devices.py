@@ -28,6 +28,7 @@ from aggregator.api.words import (
     running,
     short_accuracies,
     size,
+    some_of,
 )
 from aggregator.commands._day_tables import day_table, detailed_table, rung_table
 from aggregator.commands.console import (
@@ -331,6 +332,19 @@ def _forgotten(device: str, answer: Json) -> str:
         if answer["before"] is not None:
             said.append(f"To undo that too, roll back: {spell('restore')} {answer['before']}")
     return "\n".join(said)
+
+
+def cancel_change(server: Server, as_json: JsonOption = False) -> None:
+    """Give up a change to many devices that is still running, or could not be completed.
+
+    The devices that it has reached keep it.
+    """
+    show(server.post("/bulk/cancel"), _cancelled, as_json=as_json)
+
+
+def _cancelled(answer: Json) -> str:
+    names = answer["unchanged"]
+    return f"The change is cancelled. It has not reached {plural(len(names), 'device')}: {some_of(names)}"
 
 
 def quarantine(

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 from aggregator import classes
 from aggregator.addresses.ports import LOOPBACK
-from aggregator.api import bulk, device_routes, fleet_commands, routes, users
+from aggregator.api import _large_changes, bulk, device_routes, fleet_commands, routes, users
 from aggregator.api.agent_routes import roll_out
 from aggregator.api.bulk_schemas import (
     Change,
@@ -63,6 +63,16 @@ def resume() -> Question:
         "Resume",
         lambda api, _: api.job_command(fleet_commands.resume),
         lambda _: "Rounds resumed",
+    )
+
+
+def cancel_change() -> Question:
+    return Question(
+        "Cancel the incomplete change?",
+        "The devices that it has reached keep it. The others stay as they are.",
+        "Cancel change",
+        lambda api, _: _large_changes.cancel(api),
+        lambda names: f"Cancelled for {plural(len(names), 'device')}",
     )
 
 

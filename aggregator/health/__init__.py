@@ -17,6 +17,7 @@ from aggregator.health import (
     _unknown,
     accuracy,
     breakdowns,
+    changes,
     differences,
     overspending,
 )
@@ -64,7 +65,7 @@ def current(session: JobSession, fleet: FleetContext) -> list[Problem]:
         own += _unknown.problems(session, context)
         found += (of_job(each, name, len(fleet.jobs)) for each in own)
     session.enter(before)
-    found += of_budgets  # only now, because they do not explain a difference
+    found += [*of_budgets, *changes.problems(session)]  # only now, because they do not explain a difference
     is_well = not any(problem.needs_attention for problem in found)
     fleet.well_since = (fleet.well_since or fleet.clock()) if is_well else 0.0
     found.sort(key=urgency)

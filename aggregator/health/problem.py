@@ -30,6 +30,7 @@ class Kind(StrEnum):
     DAMAGED = "damaged-file"
     FAILING = "rounds-failing"
     BUSY = "aggregator-busy"
+    INCOMPLETE_CHANGE = "incomplete-change"
     TEST_PICTURES = "test-pictures"
     RIVAL = "second-aggregator"
     BROKER = "broker"

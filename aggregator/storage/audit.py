@@ -16,7 +16,7 @@ from math import isfinite
 from pathlib import Path
 from typing import Any, Final
 
-from sqlalchemy import delete
+from sqlalchemy import delete, update
 from sqlalchemy.orm import Session
 
 from aggregator.security.roles import Actor, Role
@@ -27,6 +27,8 @@ KEPT: Final = 100_000
 """Number of rows to keep: about 20 MB, enough for years of commands."""
 TRIMMED_EVERY: Final = 256
 DONE: Final = "done"
+INCOMPLETE: Final = "incomplete"
+"""Begins the outcome of a change that has reached only some of its devices."""
 SECRETS: Final = frozenset({"token", "proof", "request"})
 TEXT_AT_MOST: Final = 500
 AGGREGATOR: Final = Actor("the aggregator", Role.OPERATOR)
@@ -53,8 +55,8 @@ class AuditedCommand:
         return cls(actor, act.__name__, about, detail)
 
 
-def record(session: Session, command: AuditedCommand, now: float, outcome: str = DONE) -> None:
-    """Write an entry, and occasionally delete the oldest ones."""
+def record(session: Session, command: AuditedCommand, now: float, outcome: str = DONE) -> int:
+    """Write an entry and return its id. Occasionally delete the oldest ones."""
     row = Audit(
         at=now,
         who=command.actor.name,
@@ -68,6 +70,12 @@ def record(session: Session, command: AuditedCommand, now: float, outcome: str =
     session.flush()
     if row.id % TRIMMED_EVERY == 0:
         session.execute(delete(Audit).where(Audit.id <= row.id - KEPT))
+    return row.id
+
+
+def set_outcome(session: Session, entry_id: int, outcome: str) -> None:
+    """Say how a command has ended that took several transactions."""
+    session.execute(update(Audit).where(Audit.id == entry_id).values(outcome=outcome[:TEXT_AT_MOST]))
 
 
 def by_device(session: Session, device: str, action: str, now: float, **detail: str) -> None:

@@ -134,10 +134,19 @@ class _StartTraining:
 
 @dataclass(frozen=True, slots=True)
 class PendingChange:
-    """A change to many devices (`aggregator.api._large_changes`), and the devices that it has yet to reach."""
+    """A change to many devices (`aggregator.api._large_changes`), and the devices that it has yet to reach.
+
+    Attributes:
+        audit_id: its entry in the audit log; 0 if an earlier release has stored it.
+        error, failed_at, failures: why its last turn has failed, since when, and how often in a row.
+    """
 
     change: JsonObject
     devices: list[str]
+    audit_id: int = 0
+    error: str = ""
+    failed_at: float = 0.0
+    failures: int = 0
 
 
 # --- of the fleet ---
@@ -153,6 +162,8 @@ TRAINING_BUDGET_J: Final = Entry[float]("training-budget/", float, repr)
 DEVICE_FORGOTTEN_AT: Final = Entry[float]("device-forgotten/")
 """By device: when it was last forgotten."""
 PENDING_CHANGE: Final = _validated("pending-change", TypeAdapter(PendingChange))
+STOPPED_CHANGES: Final = _validated("stopped-changes", TypeAdapter(list[PendingChange]))
+"""Those that could not be completed. Each is a problem until it is cancelled or repeated."""
 
 # --- of a job ---
 

@@ -218,7 +218,7 @@ class Store(StoreReader):
         self._before_writing = before_writing
         self._shared = list[JobSession]()
         """The active session of `together`, if any. All views share this list and the next two collections."""
-        self._extra_writes = list[Callable[[JobSession], None]]()
+        self._extra_writes = list[Callable[[JobSession], object]]()
         """Extra writes for the next transaction."""
         self._jobs = set[str]()
         """The names of all jobs in the database."""
@@ -315,7 +315,7 @@ class Store(StoreReader):
             history.write(session)
 
     @contextmanager
-    def accompanied(self, write: Callable[[JobSession], None]) -> Iterator[None]:
+    def accompanied(self, write: Callable[[JobSession], object]) -> Iterator[None]:
         """Run `write` in the block's next transaction, or in a separate one if the block has none."""
         self._extra_writes.append(write)
         try:

@@ -11,8 +11,8 @@ NETWORKS: Final = "resnet18, mobilenetv2 (the smallest) or dinov2 (the largest)"
 _VERBS: Final = {
     "": "demo learn classify evaluate measure compare simulate serve run camera flash token open status explain doctor"
     " budget export pick",
-    "device": "list explain rung logs rename group quarantine release revoke forget energy training-budget applicants"
-    " approve reject tokens agents",
+    "device": "list explain rung logs rename group quarantine release revoke forget cancel-change energy"
+    " training-budget applicants approve reject tokens agents",
     "model": "list request classes restore reset undo accept inspect diff card check build slice nested adopt"
     " calibrate mixed",
     "job": "list add remove rounds pause resume abort privacy",
