@@ -143,6 +143,8 @@ def _offer_help(context: PageContext, view: View, problem: Problem) -> None:
                 offer(context, "name_classes", "Name the classes", questions.name_classes(view.classes.names))
         case "undo_fall" | "accept_fall" if view.incident:
             _offer_answers(context, view.incident)
+        case "cancel_change":
+            offer(context, "cancel_change", "Cancel change", questions.cancel_change())
         case "prune":
             offer(context, "prune", "Remove old files", questions.prune())
     if len(problem.devices) == 1:

@@ -31,7 +31,7 @@ from aggregator.dashboard.parts import (
     tabs,
     when,
 )
-from aggregator.storage.audit import DONE
+from aggregator.storage.audit import DONE, INCOMPLETE
 from aggregator.storage.store import JobSession
 
 STEP: Final = 50
@@ -100,7 +100,9 @@ def _entries(context: PageContext, view: paging.Page[AuditView]) -> None:
 def _what(row: AuditView) -> None:
     with box("named", "span"):
         say(actions.sentence(row.model_dump()))
-        if row.outcome != DONE:
+        if row.outcome.startswith(INCOMPLETE):
+            badge("refused", INCOMPLETE)
+        elif row.outcome != DONE:
             badge("refused", "rejected")
 
 

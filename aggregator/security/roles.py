@@ -98,6 +98,7 @@ LEAST: Final[Mapping[str, Role]] = {
     "audit_log": Role.OPERATOR,
     "audit_csv": Role.OPERATOR,
     "change_devices": Role.OPERATOR,
+    "cancel_change": Role.OPERATOR,
     "stop_agent": Role.OPERATOR,
     "resume_agent": Role.OPERATOR,
     "add_job": Role.OPERATOR,

@@ -40,7 +40,9 @@ def _of(module: str, names: str, **renamed: str) -> dict[str, str]:
 
 _A: Final = "aggregator.commands"
 _DEVICE: Final = (
-    _of(f"{_A}.devices", "explain rung logs rename group quarantine release revoke forget", list="devices")
+    _of(
+        f"{_A}.devices", "explain rung logs rename group quarantine release revoke forget cancel_change", list="devices"
+    )
     | _of(f"{_A}.energy", "energy training_budget")
     | _of(f"{_A}.users", "applicants approve reject tokens")
     | _of(f"{_A}.agents", "agents")

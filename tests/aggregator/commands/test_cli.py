@@ -312,11 +312,19 @@ def test_control_commands_change_what_is_shown(state: Path, fleet: Fleet) -> Non
 def test_forgetting_says_what_the_layers_retain(state: Path) -> None:
     assert said(state, "forget", "pi-1").splitlines() == [
         "pi-1 is removed from the fleet.",
+        "The versions that it taught, from 1 on, cannot be exported or restored once they are replaced.",
+        "Copies remain in earlier backups, in exported files and on devices.",
         "Layers that it helped to train in 1 round stay as they are.",
         "To undo that too, roll back: bitfleet model restore 0",
     ]
     assert "pi-1" not in said(state, "devices")
-    assert told(state, "forget", "pi-1") == {"pictures": 0, "trained_rounds": 1, "before": 0, "rungs": []}
+    assert told(state, "forget", "pi-1") == {
+        "pictures": 0,
+        "trained_rounds": 1,
+        "before": 0,
+        "rungs": [],
+        "first_version": None,
+    }
 
 
 def test_a_battery_is_answered_with_its_effect(state: Path) -> None:
