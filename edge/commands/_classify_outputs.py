@@ -55,7 +55,7 @@ class Wanted:
                 raise DataError(f"{option} {output}: would be learned from with {self.sort}: choose a place outside it")
         if self.sort and (archive := next((each for each in sources if each.suffix == ".npz"), None)):
             raise DataError(f"--sort: {archive} is an archive: expected picture files, or use --csv")
-        check_output("--csv", self.csv, CSV)
+        check_output("--csv", self.csv, CSV, made=self.heat_maps or self.sort)
         check_output_folder("--sort", self.sort)
         check_output_folder("--heat-maps", self.heat_maps)
 

@@ -37,6 +37,7 @@ from edge.storage._copies import copy_atomic, is_cut_short
 from protocol.classifier._unsorted import is_camera_folder, is_unsorted
 from protocol.classifier.class_names import listed, quoted, simplified
 from protocol.cli.text import plural
+from protocol.files.outputs import make_output_folder
 
 MAX_STEM_BYTES: Final = 200
 """A name may have 255 bytes. The rest is for a tag and a suffix."""
@@ -300,7 +301,7 @@ def open_sorter(
     folder: Path, min_confidence: float, sources: Sequence[Path], *, link: bool, learned_pictures: int = 0
 ) -> Iterator[Sorter]:
     """`learned_pictures` is the number that the model has learned from. End the block with `Sorter.finish`."""
-    folder.mkdir(parents=True, exist_ok=True)
+    make_output_folder(folder)
     examples, _ = examples_below(folder)
     base = folder / read_layout(folder, examples).place
     if (base / RECORD_FILE).exists() and not (folder / RECORD_FILE).exists():  # a sorted folder has become a split

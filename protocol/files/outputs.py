@@ -94,11 +94,16 @@ def write_table(path: Path, text: str, notify: Notify, *, excel: bool = False) -
         notify(excel_note(path))
 
 
-def check_output(option: str, path: Path | None, form: Format | None = None) -> None:
-    """Raise OutputError now for an option's file, if it would be rejected after the work."""
+def check_output(option: str, path: Path | None, form: Format | None = None, *, made: Path | None = None) -> None:
+    """Raise OutputError now for an option's file, if it would be rejected after the work.
+
+    `made` is a folder that the command creates before it writes the file.
+    """
     if path is None or _is_stream(path):
         return
-    if path.is_dir() or not os.access(_followed(path).parent, os.W_OK):
+    folder = _followed(path).absolute().parent
+    is_made = made is not None and not folder.exists() and made.absolute().is_relative_to(folder)
+    if path.is_dir() or not (is_made or os.access(folder, os.W_OK)):
         raise OutputError(f"{option} {_with_target(path)}: expected a file in a folder that exists and can be written")
     with _about(option):
         _target_of(path, form)

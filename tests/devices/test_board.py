@@ -55,7 +55,7 @@ ACCESS_POINT = f"""network={{
 def image() -> Path:
     needs("qemu-system-aarch64")
     if not IMAGE.exists():
-        subprocess.run([ROOT / "scripts" / "flash", "image", IMAGE, "--no-trains"], check=True)
+        subprocess.run([ROOT / "scripts" / "flash", "image", IMAGE, "--no-trains", "--cache", IMAGE.parent], check=True)
     return IMAGE
 
 

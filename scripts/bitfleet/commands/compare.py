@@ -119,7 +119,7 @@ def compare(
     """
     if excel and not csv_file:
         raise SimulationError(EXCEL_WITHOUT_TABLE)
-    check_outputs(plot, json_file, csv_file)
+    check_outputs(plot, json_file, csv_file, folder)
     methods = {"recipe": recipe, "merge": merge, "rates": rates}
     settings = methods | {"precision": precision, "downlink": downlink, "optimizer": optimizer}
     own = {key: value for key, value in settings.items() if value}

@@ -98,7 +98,7 @@ def demo(
     began_s = time.monotonic()
     with _answering(), ExitStack() as stack:
         folder = _working_folder(keep, stack)
-        check_output("--json", json_file, JSON)  # it may be in that folder
+        check_output("--json", json_file, JSON, made=keep or OUTPUT)
         is_pretrained = data in PACKAGED or _holds_photographs(data)
         if is_pretrained and not any(_is_given(context, name) for name in FROM_SCRATCH) and _has_network():
             pictures = deal_pictures(data, folder, devices or 3, alpha if _is_given(context, "alpha") else None, seed)

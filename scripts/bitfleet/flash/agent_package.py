@@ -1,7 +1,6 @@
 """Obtains the agent's Debian package for boards: from a release's files, or by building it."""
 
 import json
-import os
 from collections.abc import Callable, Iterator, Sequence
 from hashlib import file_digest
 from importlib.metadata import distribution
@@ -19,10 +18,6 @@ from protocol.wire.signing import VerifyKey
 
 TARGET: Final = TARGETS["arm64"]
 CHECKSUMS: Final = "SHA256SUMS"
-
-
-def cache() -> Path:
-    return Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "bitfleet"
 
 
 def _cache() -> Path:

@@ -16,6 +16,7 @@ from bitfleet.model import StrPath, path_of
 from bitfleet.simulation.partition import forget_pictures
 from bitfleet.simulation.setup import SimulationError
 from edge.storage.temporary import temporary_folder
+from protocol.files.formats import OutputError
 from protocol.files.outputs import make_output_folder, write_output
 
 Arrays: TypeAlias = tuple[npt.ArrayLike, npt.ArrayLike]
@@ -61,6 +62,8 @@ def create_folder(folder: Path) -> Path:
         make_output_folder(folder)
     except OSError as error:
         raise SimulationError(f"folder {folder}: cannot be created: {error.strerror}") from error
+    except OutputError as error:
+        raise SimulationError(f"folder {error}") from error
     return folder
 
 

@@ -205,7 +205,7 @@ def simulate(
     """
     if excel and not csv_file:
         raise SimulationError(EXCEL_WITHOUT_TABLE)
-    check_outputs(plot_file, json_file, csv_file)
+    check_outputs(plot_file, json_file, csv_file, folder)
     given = {name: value for name, value in vars(changes).items() if value not in {None, ""}}
     try:
         with warnings_shown():
@@ -246,12 +246,12 @@ def seeds_of(seeds: str) -> list[int]:
     return list(map(int, seeds.split(",")))
 
 
-def check_outputs(plot_file: Path | None, json_file: Path | None, csv_file: Path | None) -> None:
+def check_outputs(plot_file: Path | None, json_file: Path | None, csv_file: Path | None, folder: Path) -> None:
     if plot_file:
         check_ending(plot_file, CHART)  # even a pipe's name chooses the format
-    check_output("--plot", plot_file)
-    check_output("--json", json_file, JSON)
-    check_output("--csv", csv_file, CSV)
+    check_output("--plot", plot_file, made=folder)
+    check_output("--json", json_file, JSON, made=folder)
+    check_output("--csv", csv_file, CSV, made=folder)
 
 
 def write_file(path: Path, data: bytes, form: Format) -> None:

@@ -27,6 +27,7 @@ from edge.inference.session import PersonalClassifier
 from edge.training.process import FeaturesRequest
 from edge.training.task import read_result
 from export.card import card
+from export.writer import attach_metadata
 from protocol.classifier import _site
 from protocol.classifier._metadata import facts_in
 from protocol.operators import onnx_file
@@ -146,6 +147,17 @@ def test_a_device_and_its_exported_file_give_the_same_classes(site: Site) -> Non
     common, _ = site.export()
     assert common.name == "W8A8.onnx"
     assert (plain_logits(common).argmax(axis=1) != running_NC.argmax(axis=1)).any()
+
+
+def test_a_plain_export_keeps_a_learned_model_of_the_same_name(site: Site) -> None:
+    file, _ = site.export()
+    learned = attach_metadata(file.read_bytes(), {"learned_accuracy": "{}"})
+    file.write_bytes(learned)
+    for _ in range(2):
+        words = ["export", "--state", str(site.fleet.folder), "--out", str(file.parent)]
+        CliRunner().invoke(cli.app, words, catch_exceptions=False)
+    assert [copy.read_bytes() for copy in file.parent.glob("*.earlier*")] == [learned]
+    assert file.read_bytes() != learned
 
 
 @pytest.mark.parametrize("folder", ["unlabelled", "."])

@@ -1,0 +1,94 @@
+"""Whatever a user names is written by `protocol.files.outputs`, so that all outputs behave alike."""
+
+import ast
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+FACING_USERS = (
+    "*/cli.py",
+    "*/commands/*.py",
+    "aggregator/storage/backup.py",
+    "edge/measure/*.py",
+    "export/**/*.py",
+    "scripts/bitfleet/*.py",
+    "scripts/bitfleet/commands/*.py",
+    "scripts/bitfleet/demo/*.py",
+    "scripts/bitfleet/flash/*.py",
+    "scripts/bitfleet/report/*.py",
+    "scripts/bitfleet/simulation/*.py",
+)
+"""The code that gets paths from users. The rest writes only into state folders, caches and temporary folders."""
+WRITERS = re.compile(
+    r"write_(text|bytes|atomic|public|whole|together|arrays)|copy(_atomic|file|2|tree)|move|savefig|save(z\w*|txt)?"
+)
+OPENERS = re.compile(r"open|fdopen|ZipFile")
+NO_OUTPUTS = {
+    "aggregator/storage/backup.py:_write": "an archive inside an output",
+    "edge/commands/infer.py:_ignore_broken_pipe": "/dev/null",
+    "edge/measure/history.py:_overwrite": "the state folder",
+    "export/cache_folder.py:write_entry": "a cache",
+    "scripts/bitfleet/_comparing.py:_samples": "a simulation's input",
+    "scripts/bitfleet/camera_network.py:main": "the state folder",
+    "scripts/bitfleet/commands/_pick.py:_default_network": "a temporary folder",
+    "scripts/bitfleet/commands/service.py:install": "a unit of systemd",
+    "scripts/bitfleet/demo/ladder_fleet.py:resized_network": "the demo's input",
+    "scripts/bitfleet/flash/boot_partition.py:write": "a card",
+    "scripts/bitfleet/flash/cli.py:_rehearse_mounted": "a temporary folder",
+    "scripts/bitfleet/flash/pictures.py:packed": "a temporary folder",
+    "scripts/bitfleet/flash/write.py:claimed": "a card",
+    "scripts/bitfleet/flash/write.py:copy_start": "a temporary folder",
+    "scripts/bitfleet/flash/write.py:created": "a new file that stands in for a card",
+    "scripts/bitfleet/installed.py:_save": "the state folder",
+    "scripts/bitfleet/samples.py:write": "the demo's input",
+    "scripts/bitfleet/samples.py:write_folders": "the demo's input",
+    "scripts/bitfleet/simulation/checkpoint.py:keep": "a simulated device's state",
+    "scripts/bitfleet/simulation/default_fleet.py:_answer": "a simulated device's state",
+    "scripts/bitfleet/simulation/default_fleet.py:_own_accuracy": "a simulated device's state",
+    "scripts/bitfleet/simulation/default_fleet.py:_restore_device": "a simulated device's state",
+    "scripts/bitfleet/simulation/default_fleet.py:download": "a simulated device's state",
+}
+"""Functions that write other files, and what those are."""
+
+
+def writes_directly(call: ast.Call, buffers: set[str]) -> bool:
+    name = getattr(call.func, "attr", None) or getattr(call.func, "id", "")
+    arguments = [*call.args, *(keyword.value for keyword in call.keywords)]
+    if any(ast.unparse(getattr(argument, "target", argument)) in buffers for argument in arguments[:1]):
+        return False
+    if OPENERS.fullmatch(name):
+        words = (ast.unparse(argument) for argument in arguments)
+        return any(re.search(r"^'([wax]|r\+)[b+]*([:|]\w*)?'$|O_WRONLY|O_RDWR", word) for word in words)
+    return bool(WRITERS.fullmatch(name)) and ast.unparse(call.func) != "save"  # the exporter's `save` uses outputs
+
+
+def buffers_in(function: ast.AST) -> set[str]:
+    """Return the names of in-memory files, and of outputs."""
+    source = ast.unparse(function)
+    assigned = re.findall(r"(\w+) :?= (?:io\.)?(?:Bytes|String)IO\(", source)
+    return {*assigned, *re.findall(r"open_output\(.*\) as (\w+)", source)}
+
+
+def direct_writers(source: str) -> Iterator[str]:
+    for function in ast.walk(ast.parse(source)):
+        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
+            calls = [node for node in ast.walk(function) if isinstance(node, ast.Call)]
+            buffers = buffers_in(function)
+            if any(writes_directly(call, buffers) for call in calls):
+                yield function.name
+
+
+def test_no_command_has_a_writer_of_its_own() -> None:
+    files = {file for pattern in FACING_USERS for file in ROOT.glob(pattern)}
+    found = {f"{file.relative_to(ROOT)}:{name}" for file in files for name in direct_writers(file.read_text())}
+    assert found == NO_OUTPUTS.keys(), "write outputs with protocol.files.outputs, and list other files in NO_OUTPUTS"
+
+
+@pytest.mark.parametrize(
+    "line", ["out.write_text('')", "out.open('wb')", "open(out, mode='a')", "image.save(out)", "write_atomic(out, b'')"]
+)
+def test_a_writer_is_noticed(line: str) -> None:
+    assert list(direct_writers(f"def command(out): {line}")) == ["command"]
