@@ -218,8 +218,8 @@ def test_a_fleet_with_two_trained_rungs_learns_a_new_class_on_both(tmp_path: Pat
         for digest in expected["patched files"]:
             assert sha256(http.get(f"/api/v1/blobs/{digest}").content).hexdigest() == digest
 
-        # With so small a network, no rung saves a noticeable part of a day, so no budget keeps a device on one.
-        http.put("/api/v1/devices/kitchen/rung", json={"rung": rungs["kitchen"]}).raise_for_status()
+        if archive in WITH_FLIPS:  # its budget also fits the top rung; in the others, it fits none
+            http.put("/api/v1/devices/kitchen/rung", json={"rung": rungs["kitchen"]}).raise_for_status()
         owl = label_owls(tmp_path)
         for name in rungs:
             agents.enter_context(stored_agent(tmp_path, name, service.endpoint.http))
