@@ -123,6 +123,7 @@ class GuardedBroker(FleetBroker):
         if connect.proto_level == PROTOCOL_LEVEL:  # amqtt rejects the others
             await self._admit(connect, writer)
         handler, session = await super()._initialize_client_session(BufferReader(packet), writer, *address)
+        session.will_flag = connect.will_flag and self._may(connect, Act.PUBLISH, connect.will_topic)
         deliver = handler.mqtt_publish
 
         async def deliver_if_allowed(topic: str, *arguments: Any, **named: Any) -> None:
@@ -143,13 +144,9 @@ class GuardedBroker(FleetBroker):
             _disconnect(handler)
             await self._delete_session(connect.client_id)
 
-    async def _broadcast_message(self, session: Any, topic: str, *arguments: Any) -> None:
-        if self._may(session, Act.PUBLISH, topic):
-            await super()._broadcast_message(session, topic, *arguments)
-
-    async def retain_message(self, session: Any, topic: str, *arguments: Any) -> None:
-        if self._may(session, Act.PUBLISH, topic):
-            await super().retain_message(session, topic, *arguments)
+    async def _topic_filtering(self, session: Any, topic: str, action: Any) -> bool:
+        """As in Mosquitto, any subscription is granted, and each message is checked when it is delivered."""
+        return action.name != Act.PUBLISH.name or self._may(session, Act.PUBLISH, topic)
 
 
 async def _read_packet(reader: Any) -> bytes:

@@ -1,6 +1,5 @@
 """Secure aggregation in a real fleet whose processes are killed: individual votes never leave their device."""
 
-import json
 import shutil
 import sqlite3
 from collections.abc import Iterator

@@ -78,6 +78,8 @@ def test_a_device_publishes_only_on_its_own_topics(broker: Broker) -> None:
     own = TOPICS.device("b", "state")
     with MqttClient(broker.url, "aggregator") as aggregator:
         aggregator.subscribe("#")
+        with broker.device("c", will=(SENT_BY_A[0], b"forged")) as c:
+            c.crash()
         with broker.device("b", will=(own, b"offline")) as b:
             for topic in (*SENT_BY_A, OFFER_TO_A, LAST, "homeassistant/device/b/config"):
                 b.publish(topic, b"forged", retain=True)
