@@ -8,12 +8,11 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from pathlib import Path
 from shlex import quote
-from unicodedata import normalize
 
 from edge.data._set_aside import is_sorted
 from edge.data.class_folders import SUBFOLDERS, KnownClasses, Layout, is_unlabelled, is_visible, layout_of, split_column
 from protocol.classifier._unsorted import CARD_FOLDER, is_unsorted
-from protocol.classifier.class_names import listed
+from protocol.classifier.class_names import composed, listed
 
 
 def read_layout(source: Path, pictures: Sequence[str], *, held_out: bool = False, known: KnownClasses = ()) -> Layout:
@@ -61,5 +60,5 @@ def _with_inner_classes(layout: Layout) -> Layout:
         if is_unlabelled(above[depth]):
             unlabelled["/".join(above[: depth + 1])] = None
         else:
-            classes.setdefault(normalize("NFC", above[depth]), []).append(name)
+            classes.setdefault(composed(above[depth]), []).append(name)
     return Layout(dict(sorted(classes.items())), layout.place, layout.unused, tuple(unlabelled))

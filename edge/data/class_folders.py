@@ -7,7 +7,6 @@ in another part. If a split holds classes but nothing explains its neighbours, t
 
 import os
 import re
-import unicodedata
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -17,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from protocol.classifier._unsorted import CARD_FOLDER, is_camera_folder, is_unsorted
-from protocol.classifier.class_names import same_names, simplified
+from protocol.classifier.class_names import composed, same_names, simplified
 from protocol.classifier.questions import SEPARATOR
 
 SYSTEM: Final = frozenset(
@@ -240,8 +239,7 @@ def layout_of(names: Iterable[str], *, held_out: bool = False, depth: int = 0, k
     for name in names:
         above = name.split("/")[:-1]
         if len(above) > depth:
-            # macOS may store accented letters in decomposed form.
-            files.setdefault(unicodedata.normalize("NFC", above[depth]), []).append(name)
+            files.setdefault(composed(above[depth]), []).append(name)
     folders = [_Folder(name, files[name], depth) for name in sorted(files)]
     holders = _holders(folders, depth)
     repeats = [] if holders else _repeats(folders)
@@ -353,7 +351,7 @@ def by_file_name(names: Sequence[str]) -> Mapping[str, list[str]]:
     for pattern in _NAMED_AFTER_CLASS:
         classes: dict[str, list[str]] = {}
         for name in pictures:
-            found = pattern.fullmatch(unicodedata.normalize("NFC", name.rpartition("/")[2]))
+            found = pattern.fullmatch(composed(name.rpartition("/")[2]))
             if found is None:
                 break
             classes.setdefault(found[1], []).append(name)

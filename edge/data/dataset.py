@@ -1,12 +1,12 @@
 """Labelled pictures in memory, their training and held-out split, and their indices among the fleet's classes."""
 
-import unicodedata
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 import numpy as np
 import numpy.typing as npt
 
+from protocol.classifier.class_names import composed
 from protocol.errors import ExpectedError
 
 Pictures = npt.NDArray[np.uint8]
@@ -112,11 +112,11 @@ def index_names(found: Sequence[str], classes: Classes, source: str) -> tuple[tu
     """
     names = sorted(found)
     if isinstance(classes, tuple):
-        spelled = [unicodedata.normalize("NFC", name) for name in classes]
-        unknown = [name for name in names if name not in spelled]
+        spelled = list(map(composed, classes))
+        unknown = [name for name in names if composed(name) not in spelled]
         if unknown:
             raise DataError(f"{source}: class {unknown[0]!r} is not one of the fleet's: {', '.join(classes)}")
-        return classes, {name: spelled.index(name) for name in names}
+        return classes, {name: spelled.index(composed(name)) for name in names}
     if classes is None or (len(names) == classes and not _are_numbers(names, classes)):
         return tuple(names), {name: index for index, name in enumerate(names)}
     if _are_numbers(names, classes):

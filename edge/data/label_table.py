@@ -1,7 +1,6 @@
 """Tables that name pictures and their classes, such as `labels.csv`."""
 
 import re
-import unicodedata
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -39,7 +38,7 @@ from edge.data.label_formats import (
 from edge.data.picture_names import SEVERAL, Mention, PictureIndex
 from edge.data.sheet import Sheet
 from edge.data.tool_exports import is_bookkeeping, is_of_label_studio, labels_in, uploaded_name
-from protocol.classifier.class_names import quoted, simplified
+from protocol.classifier.class_names import class_key, composed, quoted
 from protocol.cli.text import plural
 
 _SAMPLE_NAMES: Final = 20
@@ -290,7 +289,7 @@ def _rows_of_others(splits: Sequence[str | None], *, held_out: bool) -> set[int]
 
 def _class_name(label: str) -> str:
     """Remove what programs add to integers, as in `7.0` and `7.0e+00`. Error values, like `#N/A`, are no class."""
-    label = re.sub(r"[\0\t\n\r]+", " ", unicodedata.normalize("NFC", label)).strip()
+    label = re.sub(r"[\0\t\n\r]+", " ", composed(label)).strip()
     if re.fullmatch(r"#(N/A|NV|[A-ZÄÖÜ0-9/¡¿]+[!?])|Err:\d+|NaN|NULL|<NA>|\\N", label) or is_unlabelled(label):
         return ""
     if re.fullmatch(r"\d(\.\d+)?[eE]\+0\d", label) and float(label).is_integer():
@@ -311,7 +310,7 @@ def _matched(
             missing.append(cell)
         elif picture == SEVERAL:
             unclear.append(cell)
-        elif any(simplified(classes.setdefault(picture, name)) != simplified(name) for name in names):
+        elif any(class_key(classes.setdefault(picture, name)) != class_key(name) for name in names):
             contradicted[picture] = None
     for picture in contradicted:
         del classes[picture]

@@ -9,7 +9,6 @@ from functools import partial
 from itertools import accumulate, islice
 from pathlib import Path
 from typing import Final
-from unicodedata import normalize
 
 from edge.data._source_layout import doubts_about, read_layout
 from edge.data._splits import Splits
@@ -37,7 +36,7 @@ from edge.data.label_columns import is_one_to_one
 from edge.data.label_table import LabelTable, counted, read_label_table
 from edge.data.picture_names import PictureIndex
 from edge.data.table_choice import EXAMPLE, MAX_TABLES, _splits_beside, choose_table, unlabelled_note  # noqa: F401 (released names)
-from protocol.classifier.class_names import listed, quoted, simplified
+from protocol.classifier.class_names import class_key, composed, listed, quoted
 
 MAX_FILES: Final = 2_000_000
 """Twice as many as ImageNet has; their names take half a gigabyte."""
@@ -133,7 +132,7 @@ def _from_table(
     folder: Path, table: LabelTable, splits: Splits, notes: list[str], remarks: list[str], *, held_out: bool
 ) -> LabelledFiles:
     """Skip the pictures in the folders of other splits. A class folder, like `valid`, is not one."""
-    places = {(name.rpartition("/")[0], simplified(label)) for name, label in table.labels.items()}
+    places = {(name.rpartition("/")[0], class_key(label)) for name, label in table.labels.items()}
     names = sorted(table.labels)
     if not is_one_to_one(places):
         wanted = set(outside(TRAINING if held_out else HELD_OUT, names))
@@ -148,19 +147,18 @@ def _from_table(
 
 def _is_filed_under(name: str, label: str) -> bool:
     """Whether the first folder that is named like a split is the picture's class."""
-    return simplified(next(filter(part_of, name.split("/")[:-1]), "")) == simplified(label)
+    return class_key(next(filter(part_of, name.split("/")[:-1]), "")) == class_key(label)
 
 
 def _merged(
     folder: Path, labels: Mapping[str, str], class_names: Sequence[str], notes: list[str], remarks: list[str]
 ) -> LabelledFiles:
-    """Give equivalent spellings of a class the most common one. Single letters differ, as in a set of handwriting."""
+    """Give equivalent spellings of a class the most common one."""
     counts = Counter(labels.values())
     first: dict[str, str] = {}
     spelled: dict[str, str] = {}
     for name in sorted(class_names, key=lambda name: -counts[name]):
-        key = name if len(name) == 1 and name.isalpha() else simplified(normalize("NFKC", name)).removesuffix(".")
-        spelled[name] = first.setdefault(key, name)
+        spelled[name] = first.setdefault(class_key(name), name)
         if spelled[name] != name:
             remarks.append(f"{folder}: {quoted(name)} is taken as another spelling of {quoted(spelled[name])}")
     paths = [folder / name for name in labels]
@@ -202,7 +200,7 @@ def _remarks(folder: Path, layout: Layout) -> Iterator[str]:
         yield f"{folder / layout.rival} is taken as one class. If its folders are the classes, give it as the source"
     used = {*layout.classes, *(place.rpartition("/")[2] for place in (*layout.unused, *layout.unlabelled))}
     _, subfolders, _ = next(os.walk(folder / layout.place), ("", [], []))
-    empty = [name for name in sorted(filter(is_visible, subfolders)) if normalize("NFC", name) not in used]
+    empty = [name for name in sorted(filter(is_visible, subfolders)) if composed(name) not in used]
     if layout.classes and empty:
         yield f"{folder / layout.place}: {counted(empty, 'folder', 'without pictures of its own')}"
 

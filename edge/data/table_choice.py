@@ -34,7 +34,7 @@ from edge.data.label_table import LabelTable, _reject_without_parsing, _table_of
 from edge.data.picture_names import Mention, PictureIndex
 from edge.data.sheet import Sheet
 from edge.data.tool_exports import is_export
-from protocol.classifier.class_names import simplified
+from protocol.classifier.class_names import class_key
 
 MAX_TABLES: Final = 1000
 """Enough for a table in the folder of each class."""
@@ -260,7 +260,7 @@ def _weigh(
     if layout.has_classes and not is_of_sites and all(map(is_one_to_one, pairs)):
         if not any(pairs) and part_of(name) and set(tables[name].class_names) <= set(layout.classes):
             choice.table = _joined(folder, tables)  # only the other split has class folders
-        elif not all(pairs) or any(simplified(one) != simplified(other) for each in pairs for one, other in each):
+        elif not all(pairs) or any(class_key(one) != class_key(other) for each in pairs for one, other in each):
             labelled = {picture for each in of_all_splits for picture in each.mentioned}
             messages = choice.remarks if labelled.issuperset(class_of) else choice.notes  # a few may agree by chance
             messages.append(

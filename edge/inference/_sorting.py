@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from enum import Enum, auto
-from itertools import count, islice, takewhile
+from itertools import chain, count, islice, takewhile
 from pathlib import Path
 from string import ascii_lowercase
 from typing import Final
@@ -35,7 +35,7 @@ from edge.inference.answers import Answer
 from edge.inference.sources import Item, Source, examples_below, stored
 from edge.storage._copies import copy_atomic, is_cut_short
 from protocol.classifier._unsorted import is_camera_folder, is_unsorted
-from protocol.classifier.class_names import listed, quoted, simplified
+from protocol.classifier.class_names import class_key, is_text, listed, quoted, simplified, spelled_as
 from protocol.cli.text import plural
 from protocol.files.outputs import make_output_folder
 
@@ -144,11 +144,12 @@ class Sorter:
     @property
     def notes(self) -> Iterator[str]:
         for label, name in self._class_folders.items():
-            if name != label:
+            if class_key(name) != class_key(label):
                 yield f"the class {quoted(label)} cannot be a folder's name here, so its folder is {quoted(name)}"
         of_model = set(self._class_folders.values())
+        keys = set(map(class_key, of_model))
         added = sorted(of_model - self._folders_before)
-        others = sorted(self._folders_before - of_model)
+        others = sorted(name for name in self._folders_before if class_key(name) not in keys)
         if added and others:
             yield (
                 f"the model does not know {listed(others)}, and {listed(added)} had no folder yet."
@@ -255,15 +256,27 @@ class Sorter:
     def _make_class_folders(self, classes: Sequence[str]) -> None:
         """Make the empty ones too, for the owner's corrections. Classes that can keep their names come first."""
         wanted = {label: self._folder_name(label) for label in classes if label not in self._class_folders}
-        taken = set(map(folded, self._class_folders.values()))
-        for label in sorted(wanted, key=lambda each: wanted[each] != each):
-            name = wanted[label]
-            while folded(name) in taken:
-                name += "_"
+        folders = (path.name for path in self._base.iterdir() if path.is_dir())
+        present = sorted(name for name in folders if is_text(name) and not is_unlabelled(name))
+        for label in sorted(wanted, key=lambda each: (wanted[each] != each, each not in present)):
+            name = self._free_folder(wanted[label], present)
             (self._base / name).mkdir(exist_ok=True)
-            taken.add(folded(name))
             self._class_folders[label] = name
             self._not_stations |= {simplified(label), simplified(name)}
+
+    def _free_folder(self, wanted: str, present: Sequence[str]) -> str:
+        """Return the folder that `learn` reads as this class, or a new one. No two classes may be read as one."""
+        taken = list(self._class_folders.values())
+
+        def is_free(name: str) -> bool:
+            if spelled_as(name, taken):
+                return False
+            would_collide = folded(name) in map(folded, taken) or os.path.lexists(self._base / name)
+            return bool(spelled_as(name, present)) or not would_collide
+
+        numbered = (f"{wanted}_{number}" for number in count(2))
+        name = next(filter(is_free, chain([wanted, f"{wanted}_"], numbered)))
+        return spelled_as(name, present) or name
 
     def _folder_name(self, label: str) -> str:
         name = safe_name(label, is_fat=self._is_fat)

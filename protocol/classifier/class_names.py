@@ -1,7 +1,8 @@
-"""Match a device's class names against the fleet's class list (SPEC.md, BF-106).
+"""Which class names are the same: within one source (`class_key`), and between a device and its fleet (`match`).
 
 People type folder names by hand, on different systems. Names that differ only in case, accent encoding, spaces or
-leading zeros match automatically. A person must resolve all others, because a wrong label would corrupt the weights.
+leading zeros match automatically (SPEC.md, BF-106). A person must resolve all others, because a wrong label would
+corrupt the weights.
 """
 
 import re
@@ -23,6 +24,10 @@ _MAX_DIGITS: Final = 18
 """Longer digit strings are treated as codes, not numbers. Python rejects integers with thousands of digits."""
 _NOT_SHOWN: Final = frozenset({"Cc", "Cf"})
 """Control and format characters."""
+_LETTER_FORMS: Final = re.compile(r"[\xb5\ufb00-\uffef]+")
+"""The micro sign, ligatures, and wide or narrow letters. NFKC would also turn 10² into 102."""
+_UNDECODED: Final = re.compile(r"[\ud800-\udfff]")
+"""How Python represents the bytes of a file name that are not UTF-8."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,15 +65,15 @@ def _matched(index: dict[str, int], found: Sequence[str], fleet: Sequence[str]) 
 @lru_cache(maxsize=256)
 def same_names(found: tuple[str, ...], fleet: tuple[str, ...]) -> dict[str, int]:
     """Map each name to its position in `fleet`, if it matches exactly or is the only similar name."""
-    exact = {_composed(name): at for at, name in enumerate(fleet)}
+    exact = {_as_sent(name): at for at, name in enumerate(fleet)}
     listed = Counter(map(simplified, fleet))
     here = Counter(map(simplified, found))
     similar = {simplified(name): at for at, name in enumerate(fleet)}
     index = {}
     for name in found:
         plain = simplified(name)
-        if _composed(name) in exact:
-            index[name] = exact[_composed(name)]
+        if _as_sent(name) in exact:
+            index[name] = exact[_as_sent(name)]
         elif listed[plain] == here[plain] == 1:
             index[name] = similar[plain]
     return index
@@ -80,13 +85,42 @@ def simplified(name: str) -> str:
 
     The first character and any trailing sign are kept, so that −5 differs from 5 and A- from A.
     """
-    text = _composed(name)
+    text = _as_sent(name)
     if not text.isprintable():
         text = "".join(one for one in text if one.isspace() or category(one) not in _NOT_SHOWN)
     text = normalize("NFC", text.strip().lower())
     if is_number(text):
         return text.lstrip("0") or "0"
     return text[:1] + re.sub(r"[\s_-]+", " ", text[1:])
+
+
+@lru_cache(maxsize=1 << 14)
+def class_key(name: str) -> str:
+    """Return what all spellings of a class have in common, in the folders and tables of one source.
+
+    Unlike `simplified`, it ignores a final full stop and the width of letters, and keeps the case of a single letter,
+    which matters in a set of handwriting. The name must be `is_text`.
+    """
+    text = _LETTER_FORMS.sub(lambda found: normalize("NFKC", found[0]), name)
+    text = composed(text).strip().removesuffix(".")
+    return text if len(text) == 1 and text.isalpha() else simplified(text)
+
+
+def spelled_as(name: str, spellings: Sequence[str]) -> str | None:
+    """Return the one of `spellings` that is the same class as `name`, preferably with the same characters."""
+    key = class_key(name)
+    same = [other for other in spellings if class_key(other) == key]
+    return min(same, key=lambda other: (other != name, composed(other) != composed(name)), default=None)
+
+
+def composed(name: str) -> str:
+    """Return the name that a folder or a cell stands for. macOS may store an accent as a character of its own."""
+    return normalize("NFC", name)
+
+
+def is_text(name: str) -> bool:
+    """False for the name of a folder that is not UTF-8. Different ones would be sent as the same question marks."""
+    return _UNDECODED.search(name) is None
 
 
 def is_number(name: str) -> bool:
@@ -103,9 +137,9 @@ def vacant(position: int) -> str:
     return f"(removed {position})"
 
 
-def _composed(name: str) -> str:
+def _as_sent(name: str) -> str:
     """Normalise to NFC. As on the wire, bytes of a file name that are not UTF-8 become question marks."""
-    return normalize("NFC", name.encode(errors="replace").decode())
+    return composed(name.encode(errors="replace").decode())
 
 
 def sendable(names: Iterable[str]) -> tuple[str, ...]:
@@ -139,7 +173,7 @@ def class_list_error(names: Sequence[str], classes: int, *, spare: bool = False)
     for name in names:
         if not name.strip() or len(name) > MAX_CLASS_NAME or printable(name) != name:
             return f"{quoted(name)}: expected a name of 1 to {MAX_CLASS_NAME} visible characters"
-    if twice := [name for name, count in Counter(map(_composed, names)).items() if count > 1]:
+    if twice := [name for name, count in Counter(map(_as_sent, names)).items() if count > 1]:
         return f"{quoted(twice[0])} appears twice: expected different names"
     if len(sendable(names)) < len(names):
         return f"names of more than {MAX_BYTES:,} bytes in total: expected shorter ones, for example numbers"

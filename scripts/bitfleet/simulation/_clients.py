@@ -21,7 +21,7 @@ from edge.data import DataError, Dataset
 from edge.data.class_folders import HELD_OUT, is_unlabelled, is_visible, part_of, pictures_of
 from edge.data.dataset import Numbers
 from protocol.classifier._unsorted import is_unsorted
-from protocol.classifier.class_names import simplified
+from protocol.classifier.class_names import class_key
 from protocol.model.architecture import Shape
 
 FOLDERS: Final = "folders"
@@ -118,7 +118,7 @@ def hint_at_clients(source: str) -> str:
     """Point to the option if the folders of a data set have subfolders in common. Otherwise empty."""
     folders = [] if source in _pictures.PACKAGED_SIDES else _subfolders(Path(source))
     folders = [folder for folder in folders if not part_of(folder.name)]
-    inside = Counter(simplified(each.name) for folder in folders for each in _subfolders(folder))
+    inside = Counter(class_key(each.name) for folder in folders for each in _subfolders(folder))
     if max(inside.values(), default=0) < 2:
         return ""
     return (
@@ -147,7 +147,7 @@ def _from_folders(folders: Sequence[str], input_shape: Shape) -> DataSplit:
     sets = {folder: _pictures.read_training(folder, input_shape) for folder in folders}
     if empty := [folder for folder, data in sets.items() if not len(data)]:
         raise DataError(f"client {empty[0]} has no labelled pictures: add some, or remove its folder")
-    spellings = {simplified(name): name for data in reversed(sets.values()) for name in data.class_names}
+    spellings = {class_key(name): name for data in reversed(sets.values()) for name in data.class_names}
     names = _pictures.in_order(spellings.values())
     splits = {}
     for folder, data in sets.items():

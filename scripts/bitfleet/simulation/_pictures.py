@@ -17,7 +17,7 @@ from edge.data.idx import has_idx, read_idx
 from edge.data.load import open_source
 from edge.data.source import StoredArray, StoredFiles, in_fleet
 from protocol.classifier._unsorted import is_unsorted
-from protocol.classifier.class_names import simplified
+from protocol.classifier.class_names import spelled_as
 from protocol.cli.text import plural
 from protocol.model.architecture import Shape
 
@@ -59,8 +59,8 @@ def with_classes(data: Dataset, names: tuple[str, ...]) -> Dataset:
     """Label the pictures with these classes, which may be spelled differently. Others are left out."""
     if names == data.class_names:
         return data
-    index = {simplified(name): at for at, name in enumerate(names)} | {name: at for at, name in enumerate(names)}
-    labels_K = np.array([index.get(name, index.get(simplified(name), -1)) for name in data.class_names], np.int64)
+    spellings = (spelled_as(name, names) for name in data.class_names)
+    labels_K = np.array([-1 if name is None else names.index(name) for name in spellings], np.int64)
     labels_N = labels_K[data.labels_N]
     return replace(data, labels_N=labels_N, class_names=names).take(np.flatnonzero(labels_N >= 0))
 

@@ -46,7 +46,7 @@ from protocol.classifier import feature_sums
 from protocol.classifier._linear import LinearClassifier
 from protocol.classifier._test_labels import NO_CLASS
 from protocol.classifier._unsorted import is_ambiguous, is_unsorted
-from protocol.classifier.class_names import simplified
+from protocol.classifier.class_names import same_names
 from protocol.costs.budget import MAINS_J_PER_DAY
 from protocol.costs.training_memory import ENGINE
 from protocol.model import _trained_weights, rungs
@@ -324,8 +324,8 @@ def _correct_answers(model: bytes, setup: Setup, own: PersonalClassifier | None 
     if own is not None:
         classifier = classifier.with_outputs(own.labels_K, own.layer_KJ, own.facts)
     test = gather(setup).test
-    outputs = {simplified(name): at for at, name in enumerate(classifier.names)}
-    labels_N = np.array([outputs.get(simplified(name), NO_CLASS) for name in test.class_names])[test.labels_N]
+    outputs = same_names(test.class_names, tuple(classifier.names))
+    labels_N = np.array([outputs.get(name, NO_CLASS) for name in test.class_names])[test.labels_N]
     stored_NI = _test_features(model, setup)
     return np.equal(classifier.decide(classifier.logits(stored_NI), stored_NI, labels_N).answers_N, labels_N)
 

@@ -131,6 +131,29 @@ def test_every_class_gets_a_visible_folder_of_its_own(tmp_path) -> None:
     assert "the class 'a/b' cannot be a folder's name here, so its folder is 'a_b_'" in sorter.notes
 
 
+@pytest.mark.parametrize(
+    ("folders", "classes", "expected"),
+    [
+        (("Gla\u0308ser", "Dosen"), ("Gläser", "Dosen"), ("Gla\u0308ser", "Dosen")),
+        (("Big_cat", "007", "fox."), ("big cat", "7", "fox"), ("Big_cat", "007", "fox.")),
+        (("Big_cat", "big cat", "fox"), ("big cat", "owl", "fox"), ("big cat", "owl", "fox")),
+        pytest.param(("A", "a"), ("a", "A"), ("a", "A"), marks=pytest.mark.linux),
+        (("big_cat",), ("big cat", "big_cat", "big-cat"), ("big cat_", "big_cat", "big-cat_2")),
+        (("unlabelled",), ("unlabelled.", "cat"), ("unlabelled.", "cat")),
+    ],
+)
+def test_a_class_is_sorted_into_the_folder_that_is_read_as_it(tmp_path, folders, classes, expected) -> None:
+    for name in folders:
+        (tmp_path / "out" / name).mkdir(parents=True)
+    originals = {name: paint(tmp_path / f"{at}.png", (at, 0, 0)) for at, name in enumerate(classes)}
+    with open_sorter(tmp_path / "out", 0.5, [tmp_path], link=False) as sorter:
+        files = [sorter.add(answer_for(original, classes, name)) for name, original in originals.items()]
+    assert tuple(file.parent.name for file in files) == expected
+    assert {path.name for path in (tmp_path / "out").glob("[!.]*")} == {*folders, *expected}
+    assert len(labelled_files(tmp_path / "out").class_names) == len(classes)
+    assert not [note for note in sorter.notes if "does not know" in note]
+
+
 def test_a_class_folder_that_was_renamed_gets_a_note(tmp_path) -> None:
     (tmp_path / "out/red fox").mkdir(parents=True)
     with open_sorter(tmp_path / "out", 0.5, [tmp_path], link=False) as sorter:

@@ -122,6 +122,16 @@ READINGS: dict[str, tuple[Files, Files]] = {
     "a class of mixed things": by_top_folder("cat/1.jpg", "dog/1.jpg", "toy/cat/2.jpg", "toy/dog/2.jpg"),
     "one class with dotted names": by_top_folder("cat/tabby.1.jpg", "cat/tabby.2.jpg", "cat/manx.1.jpg"),
     "letters": by_top_folder("a/1.jpg", "A/1.jpg"),
+    "a letter with a full stop": by_top_folder("a/1.jpg", "A./1.jpg"),
+    "powers and circles": by_top_folder("10²/1.jpg", "102/1.jpg", "①/1.jpg", "1/1.jpg"),
+    "narrow letters": (
+        empty("ｶﾞﾗｽ/1.jpg", "ガラス/1.jpg", "ガラス/2.jpg"),
+        dict.fromkeys(("ｶﾞﾗｽ/1.jpg", "ガラス/1.jpg", "ガラス/2.jpg"), "ガラス"),
+    ),
+    "two letters for one picture": (
+        beside("l.csv", "image,label\n1.jpg,cat\n2.jpg,dog\n3.jpg,a\n3.jpg,A\n") | empty("3.jpg"),
+        NUMBERED,
+    ),
     "markup": by_top_folder("[red]<b>/1.jpg", "=1+1/$(x).jpg"),
     "spellings of a folder": (
         empty("Big_cat/1.jpg", "big cat/1.jpg", "big cat/2.jpg"),
