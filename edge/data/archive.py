@@ -8,7 +8,7 @@ import shutil
 import stat
 import time
 import zlib
-from collections.abc import Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
@@ -16,6 +16,7 @@ from typing import Final
 from zipfile import BadZipFile, ZipFile, ZipInfo, is_zipfile
 
 from edge.data.dataset import DataError
+from edge.data.zip_names import UNSTATED_FILE, note_unstated, read_names
 from protocol.files.cache import UNPACKED, delete_expired, hold_entry, working_folder
 
 MAX_BYTES: Final = 20_000_000_000
@@ -27,8 +28,7 @@ MAX_DEPTH: Final = 100
 _BLOCK_BYTES: Final = 4096
 """What the smallest file or folder takes on a disk."""
 _ENCRYPTED: Final = 1
-_UTF_8: Final = 1 << 11
-"""Flags of a member."""
+"""A flag of a member."""
 _DAMAGED: Final = (BadZipFile, EOFError, NotImplementedError, ValueError, lzma.LZMAError, zlib.error)
 
 
@@ -54,7 +54,7 @@ def unpacked(archive: Path) -> Path:
         found = archive.stat()
         place = hold_entry(working_folder(UNPACKED) / sha256(os.fsencode(archive.resolve())).hexdigest()[:12])
         folder = place / f"{found.st_size:x}-{found.st_mtime_ns:x}" / archive.name
-        if not folder.is_dir():
+        if not _is_unpacked(folder):
             delete_expired(UNPACKED)  # the space may be needed
             _unpack_once(archive, folder)
     except _DAMAGED as error:
@@ -64,12 +64,17 @@ def unpacked(archive: Path) -> Path:
     return folder
 
 
+def _is_unpacked(folder: Path) -> bool:
+    """A copy without this file is from an earlier version, and may have merged folders."""
+    return (folder / UNSTATED_FILE).exists()
+
+
 def _unpack_once(archive: Path, folder: Path) -> None:
     """Replace what was unpacked from this path before. The folder appears only when it is complete."""
     place = folder.parent.parent
     with (place / "lock").open("ab") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if folder.is_dir():
+        if _is_unpacked(folder):
             return
         for old in filter(Path.is_dir, place.iterdir()):
             shutil.rmtree(old)
@@ -85,23 +90,23 @@ def _unpack_once(archive: Path, folder: Path) -> None:
 def _unpack(archive: Path, folder: Path) -> None:
     """Write plain files only. `ZipFile` never reads more of a member than its declared size."""
     with ZipFile(archive) as opened:
-        members = [member for member in opened.infolist() if not member.filename.endswith(("/", "\\"))]
-        names = [_checked_name(archive, member) for member in members]
-        _check_size(archive, members, names, shutil.disk_usage(folder).free)
-        for member, name in zip(members, names, strict=True):
+        members = opened.infolist()
+        names = read_names(members)
+        files = {member: name for member, name in zip(members, names.paths, strict=True) if not name.endswith("/")}
+        for member, name in files.items():
+            _check_member(archive, member, name)
+        _check_size(archive, files, shutil.disk_usage(folder).free)
+        for member, name in files.items():
             path = folder / name
             path.parent.mkdir(parents=True, exist_ok=True)
             with opened.open(member) as source, path.open("xb") as file:
                 shutil.copyfileobj(source, file)
             written_s = time.mktime((*member.date_time, 0, 0, -1))  # it may be the only sign of the picture's day
             os.utime(path, (written_s, written_s))
+    note_unstated(folder, names.unstated)
 
 
-def _checked_name(archive: Path, member: ZipInfo) -> str:
-    name = member.filename.replace("\\", "/")
-    if not member.flag_bits & _UTF_8:
-        with suppress(UnicodeError):
-            name = name.encode("cp437").decode()  # macOS and Linux write UTF-8 without saying so
+def _check_member(archive: Path, member: ZipInfo, name: str) -> None:
     if re.match(r"/|[A-Za-z]:/", name) or ".." in name.split("/"):
         raise DataError(f"{archive}: the path {name[:200]!r} leaves the archive; nothing was unpacked")
     if (depth := name.count("/")) > MAX_DEPTH:
@@ -110,14 +115,13 @@ def _checked_name(archive: Path, member: ZipInfo) -> str:
         raise DataError(f"{archive}: {name[:200]!r} is a link, expected only files; nothing was unpacked")
     if member.flag_bits & _ENCRYPTED:
         raise DataError(f"{archive}: it has a password; unpack it yourself")
-    return name
 
 
-def _check_size(archive: Path, members: Sequence[ZipInfo], names: Sequence[str], free_bytes: int) -> None:
-    if len(members) > MAX_FILES:
-        raise DataError(f"{archive}: {len(members):,} files, expected at most {MAX_FILES:,}; unpack it yourself")
-    folders = sum(folder.count("/") + 1 for folder in {name.rpartition("/")[0] for name in names})
-    size_bytes = sum(max(member.file_size, _BLOCK_BYTES) for member in members) + folders * _BLOCK_BYTES
+def _check_size(archive: Path, files: Mapping[ZipInfo, str], free_bytes: int) -> None:
+    if len(files) > MAX_FILES:
+        raise DataError(f"{archive}: {len(files):,} files, expected at most {MAX_FILES:,}; unpack it yourself")
+    folders = sum(folder.count("/") + 1 for folder in {name.rpartition("/")[0] for name in files.values()})
+    size_bytes = sum(max(member.file_size, _BLOCK_BYTES) for member in files) + folders * _BLOCK_BYTES
     limit_bytes = min(MAX_BYTES, free_bytes // 2)
     if size_bytes > limit_bytes:
         raise DataError(

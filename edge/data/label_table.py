@@ -38,7 +38,7 @@ from edge.data.label_formats import (
 from edge.data.picture_names import SEVERAL, Mention, PictureIndex
 from edge.data.sheet import Sheet
 from edge.data.tool_exports import is_bookkeeping, is_of_label_studio, labels_in, uploaded_name
-from protocol.classifier.class_names import class_key, composed, quoted
+from protocol.classifier.class_names import class_key, composed, is_text, quoted
 from protocol.cli.text import plural
 
 _SAMPLE_NAMES: Final = 20
@@ -290,6 +290,8 @@ def _rows_of_others(splits: Sequence[str | None], *, held_out: bool) -> set[int]
 def _class_name(label: str) -> str:
     """Remove what programs add to integers, as in `7.0` and `7.0e+00`. Error values, like `#N/A`, are no class."""
     label = re.sub(r"[\0\t\n\r]+", " ", composed(label)).strip()
+    if not is_text(label):  # JSON can escape half of a character
+        return ""
     if re.fullmatch(r"#(N/A|NV|[A-ZÄÖÜ0-9/¡¿]+[!?])|Err:\d+|NaN|NULL|<NA>|\\N", label) or is_unlabelled(label):
         return ""
     if re.fullmatch(r"\d(\.\d+)?[eE]\+0\d", label) and float(label).is_integer():

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import accumulate, islice
+from itertools import accumulate, chain, islice
 from pathlib import Path
 from typing import Final
 
@@ -31,17 +31,20 @@ from edge.data.class_folders import (
     pictures_of,
     split_column,
 )
-from edge.data.dataset import DataError
+from edge.data.dataset import AbsentPictures, DataError
 from edge.data.label_columns import is_one_to_one
 from edge.data.label_table import LabelTable, counted, read_label_table
 from edge.data.picture_names import PictureIndex
 from edge.data.table_choice import EXAMPLE, MAX_TABLES, _splits_beside, choose_table, unlabelled_note  # noqa: F401 (released names)
-from protocol.classifier.class_names import class_key, composed, listed, quoted
+from edge.data.zip_names import unstated_names
+from protocol.classifier.class_names import class_key, composed, is_text, listed, quoted
+from protocol.cli.text import plural, printable
 
 MAX_FILES: Final = 2_000_000
 """Twice as many as ImageNet has; their names take half a gigabyte."""
 _UNREACHABLE: Final = frozenset({errno.EHOSTDOWN, errno.EIO, errno.ENOTCONN, errno.ESTALE, errno.ETIMEDOUT})
 """How network file systems report that their server is away."""
+_ZIP_REMEDY: Final = "Unpack it on the computer that made it, and give the folder, or zip it again with names in UTF-8"
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +97,10 @@ def labelled_files(source: Path, *, held_out: bool = False, known: KnownClasses 
         notes += unlabelled_note(path, pictures, [given])
         return _from_table(folder, given, _splits_beside(path, folder, files, index), notes, [], held_out=held_out)
     layout = read_layout(source, pictures, held_out=held_out, known=known)
-    choice = choose_table(folder, files, pictures, layout, held_out=held_out)
+    try:
+        choice = choose_table(folder, files, pictures, layout, held_out=held_out)
+    except AbsentPictures as error:
+        raise AbsentPictures("; ".join([str(error), *_misread_names(folder)])) from error
     notes += choice.notes
     remarks = choice.remarks
     _report_videos(folder, files, pictures, notes, remarks)
@@ -108,11 +114,36 @@ def labelled_files(source: Path, *, held_out: bool = False, known: KnownClasses 
         _reject_splits(folder, layout.classes, files)
         classes = layout.classes
         remarks += () if column else _remarks(folder, layout)
+    in_classes = set(chain.from_iterable(classes.values()))
+    notes += _outside_classes(folder, layout, [name for name in pictures if name not in in_classes])
+    classes = _with_readable_names(folder, classes, known, notes)
     labels = {name: label for label, names in classes.items() for name in names}
-    notes += _outside_classes(folder, layout, [name for name in pictures if name not in labels])
     found = _merged(folder, choice.splits.select(labels, remarks, held_out=held_out), list(classes), notes, remarks)
     follows_folders = not (by_name or choice.splits.files) and len(found.class_names) == len(classes)
     return replace(found, follows_folders=follows_folders, doubts=list(doubts_about(folder, layout)))
+
+
+def _with_readable_names(
+    folder: Path, classes: Mapping[str, list[str]], known: KnownClasses, notes: list[str]
+) -> dict[str, list[str]]:
+    """Leave out the classes whose names are in an unknown encoding. A `known` class confirms a zip file's reading."""
+    unstated = unstated_names(folder)
+    readable = {}
+    for label, names in classes.items():
+        is_unstated = not label.isascii() and any(label in part for part in unstated.intersection(names[0].split("/")))
+        if not is_text(label):
+            shown = os.fsencode(label).decode(errors="backslashreplace")
+            cause = f"the name of the class {quoted(shown)} is not encoded in UTF-8"
+            remedy = "Rename it, or mount its disk with the option utf8"
+        elif is_unstated and label not in (known or ()):
+            cause = f"the zip file does not state the encoding of the class name that reads as {quoted(label)}"
+            remedy = _ZIP_REMEDY
+        else:
+            readable[label] = names
+            continue
+        example = printable(os.fsencode(names[0]).decode(errors="backslashreplace"))
+        notes.insert(0, f"{folder}: {cause}; {plural(len(names), 'picture')} left out, such as {example}. {remedy}")
+    return readable
 
 
 def _report_videos(
@@ -142,7 +173,15 @@ def _from_table(
     if others := sorted(table.labels.keys() - labels.keys()):
         remarks.append(f"{folder}: {counted(others, 'picture', 'of another split')}")
     selected = splits.select(labels, remarks, held_out=held_out)
-    return _merged(folder, selected, table.class_names, [*table.notes, *notes], remarks)
+    causes = _misread_names(folder) if table.notes else ()
+    return _merged(folder, selected, table.class_names, [*table.notes, *notes, *causes], remarks)
+
+
+def _misread_names(folder: Path) -> Iterator[str]:
+    """Say why a table may not find its pictures."""
+    if names := sorted(unstated_names(folder)):
+        counted_names = counted(names, "name", "in it")
+        yield f"{folder}: the zip file does not state the encoding of {counted_names}. {_ZIP_REMEDY}"
 
 
 def _is_filed_under(name: str, label: str) -> bool:

@@ -15,6 +15,7 @@ from bitfleet.flash.needed_files import needed_files
 from edge.data.archive import is_archive, unpacked
 from edge.data.class_folders import files_below
 from edge.data.load import open_source
+from edge.data.zip_names import UNSTATED_FILE, unstated_names
 from edge.first_boot.boot_file import BootFile
 from edge.storage.temporary import temporary_folder
 
@@ -60,6 +61,8 @@ def packed(data: Path | None, file: BootFile) -> Iterator[Packed]:
         with ZipFile(archive := folder / FILE, "w", compression, strict_timestamps=False) as opened:
             for name in needed:
                 opened.write(source / name, name)
+            if unstated_names(source):
+                opened.write(source / UNSTATED_FILE, UNSTATED_FILE)
         yield Packed(archive, sorted(set(names) - set(needed)))
 
 

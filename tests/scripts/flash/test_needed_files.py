@@ -73,3 +73,12 @@ def test_only_the_needed_files_are_packed(tmp_path: Path, needed: Files, unneede
         }
         assert found.left_out == sorted([*unneeded, *PRIVATE])
         assert learned_labels(found.archive) == learned_labels(data)
+
+
+def test_a_card_does_not_vouch_for_a_class_name_without_an_encoding(tmp_path: Path) -> None:
+    write(tmp_path / "set", FOLDERS | {"GlXser/e.png": None})
+    archive = Path(make_archive(str(tmp_path / "set"), "zip", tmp_path / "set"))
+    archive.write_bytes(archive.read_bytes().replace(b"GlXser", "Gläser".encode("cp850")))
+    with packed(archive, BOOT_FILE) as card:
+        assert learned_labels(card.archive) == ["cat", "cat", "dog", "dog"]
+        assert "does not state the encoding" in open_source(card.archive).left_out[0]
