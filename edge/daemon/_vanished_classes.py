@@ -1,11 +1,9 @@
 """Tell a class that the owner has deleted from one that is lost because its folder is read in another way now."""
 
-import os
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
-from edge.data.class_folders import PICTURES, TRAINING, files_below, is_visible, part_of, split_column
+from edge.data.class_folders import PICTURES, TRAINING, files_below, part_of, split_column, visible_subfolders
 from edge.data.source import LabelledPictures, StoredFiles
 from edge.storage.journal import Record
 from protocol.classifier.class_names import same_names
@@ -34,16 +32,10 @@ def vanished_classes(source: LabelledPictures, record: Record) -> tuple[str, ...
 
 def _class_folders(top: Path) -> Iterator[Path]:
     """Yield the folders that could be classes: those at the top, and those in a training split."""
-    for folder in _subfolders(top):
+    for folder in visible_subfolders(top):
         yield folder
         if part_of(folder.name) in TRAINING:
-            yield from _subfolders(folder)
-
-
-def _subfolders(folder: Path) -> list[Path]:
-    with suppress(OSError), os.scandir(folder) as entries:
-        return [Path(entry) for entry in entries if is_visible(entry.name) and entry.is_dir()]
-    return []
+            yield from visible_subfolders(folder)
 
 
 def _has_pictures(folder: Path) -> bool:

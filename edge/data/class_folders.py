@@ -123,32 +123,102 @@ def is_picture(name: str) -> bool:
     return not name.lower().endswith(_OTHERS)
 
 
-def files_below(folder: Path, on_error: Callable[[OSError], object] | None = None) -> Iterator[str]:
+def files_below(
+    folder: Path,
+    on_error: Callable[[OSError], object] | None = None,
+    on_skipped_link: Callable[[Path], object] | None = None,
+) -> Iterator[str]:
     """Yield names such as `cat/2026/1.png`, folder by folder in sorted order, without hidden and system files.
 
-    Our own heat maps are left out too.
-    A symlink to a folder is followed only if its target is not read anyway, which avoids duplicates and loops.
+    Our own heat maps are left out too. No folder is read twice, even if symlinks give it several names.
     """
-    here = Path(os.path.realpath(folder))
-    read = {here}
-    above = set(here.parents)
+    links = _Links(Path(os.path.realpath(folder)))
 
-    def is_new(path: Path) -> bool:
+    def is_read(path: Path) -> bool:
         if not path.is_symlink():
-            return True
-        target = Path(os.path.realpath(path))
-        around = next((place for place in (target, *target.parents) if place in read), None)
-        if target in above or (around and all(map(is_visible, target.relative_to(around).parts))):
-            return False
-        read.add(target)
-        above.update(target.parents)
-        return True
+            return not links.is_renamed(path)
+        is_followed = links.follow(path)
+        if on_skipped_link and not is_followed:
+            on_skipped_link(path)
+        return is_followed
 
     for place, folders, files in os.walk(folder, onerror=on_error, followlinks=True):
-        folders[:] = [name for name in sorted(folders) if is_visible(name) and is_new(Path(place, name))]
+        folders[:] = [name for name in sorted(folders) if is_visible(name) and is_read(Path(place, name))]
         below = Path(place).relative_to(folder).as_posix()
         wanted = (name for name in sorted(files) if is_visible(name) and not _is_heat_map(place, name))
         yield from (name if below == "." else f"{below}/{name}" for name in wanted)
+
+
+class _Links:
+    """Chooses the symlinks that one walk follows. `top` is the real path of its folder.
+
+    A link that names a class is read as if its target had been moved there. Any other link is followed only if its
+    target is not read anyway, which avoids duplicates and loops.
+    """
+
+    def __init__(self, top: Path) -> None:
+        self._class_links: dict[Path, Path] = {}
+        """By their targets."""
+        for link in _links_among_classes(top):
+            target = Path(os.path.realpath(link))
+            if _names_class(link, target, top):
+                self._class_links.setdefault(target, link)
+        self._read = {top, *self._class_links}
+        self._above = {above for place in self._read for above in place.parents}
+
+    def is_renamed(self, folder: Path) -> bool:
+        """Whether a folder is read under the name of a link instead."""
+        return bool(self._class_links) and Path(os.path.realpath(folder)) in self._class_links
+
+    def follow(self, link: Path) -> bool:
+        """Return whether to follow a link. If so, its target counts as read from now on."""
+        target = Path(os.path.realpath(link))
+        if target in self._class_links:
+            return self._class_links[target] == Path(os.path.realpath(link.parent), link.name)
+        around = next((place for place in (target, *target.parents) if place in self._read), None)
+        if target in self._above or (around and all(map(is_visible, target.relative_to(around).parts))):
+            return False
+        self._read.add(target)
+        self._above.update(target.parents)
+        return True
+
+
+def _links_among_classes(top: Path) -> Iterator[Path]:
+    """Yield the links at the top, and in folders such as `set/train` that may hold classes. Training comes first."""
+    places = [top]
+    while places:
+        folders = sorted(visible_subfolders(places.pop(0)), key=lambda each: part_order(each.name, held_out=False))
+        for folder in folders:
+            if folder.is_symlink():
+                yield folder
+            elif len(folders) == 1 or part_of(folder.name) or folder.name.lower() in COLLECTIONS:
+                places.append(folder)
+
+
+def _names_class(link: Path, target: Path, top: Path) -> bool:
+    """False for a loop, and for a link that would take pictures away from another class or split."""
+    if link.is_relative_to(target):
+        return False
+    if not target.is_relative_to(top):
+        return True
+    shared = Path(os.path.commonpath([link, target]))
+    to_target = target.relative_to(shared).parts
+    if any(map(part_of, to_target)):
+        return False
+    if any(part_of(name) in TRAINING for name in link.relative_to(shared).parts):
+        return True
+    return len(to_target) > 1 and not _has_own_pictures(shared / to_target[0])
+
+
+def visible_subfolders(folder: Path) -> list[Path]:
+    """Sorted by name, and empty if the folder cannot be read."""
+    _, names, _ = next(os.walk(folder), ("", [], []))
+    return [folder / name for name in sorted(names) if is_visible(name)]
+
+
+def _has_own_pictures(folder: Path) -> bool:
+    _, _, files = next(os.walk(folder), ("", [], []))
+    return any(is_visible(name) and name.lower().endswith(PICTURES) for name in files)
 
 
 def _is_heat_map(place: str, name: str) -> bool:

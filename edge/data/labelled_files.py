@@ -24,12 +24,12 @@ from edge.data.class_folders import (
     by_file_name,
     files_below,
     is_picture,
-    is_visible,
     outside,
     part_of,
     part_order,
     pictures_of,
     split_column,
+    visible_subfolders,
 )
 from edge.data.dataset import AbsentPictures, DataError
 from edge.data.label_columns import is_one_to_one
@@ -86,23 +86,25 @@ def labelled_files(source: Path, *, held_out: bool = False, known: KnownClasses 
     notes: list[str] = []
     path, column = split_column(source)
     folder = path if path.is_dir() else _folder_of_pictures(path)
-    below = files_below(folder, partial(_note_unreadable, notes))
+    links: list[Path] = []
+    below = files_below(folder, partial(_note_unreadable, notes), links.append)
     files = list(islice(below, MAX_FILES + 1))
     if len(files) > MAX_FILES:
         raise DataError(f"{folder}: more than {MAX_FILES:,} files, expected a folder with only pictures")
     pictures = list(filter(is_picture, files))
+    remarks = list(_skipped_links(folder, links))
     if path != folder:
         index = PictureIndex(pictures)
         given = read_label_table(path, index, held_out=held_out, column=column)
         notes += unlabelled_note(path, pictures, [given])
-        return _from_table(folder, given, _splits_beside(path, folder, files, index), notes, [], held_out=held_out)
+        return _from_table(folder, given, _splits_beside(path, folder, files, index), notes, remarks, held_out=held_out)
     layout = read_layout(source, pictures, held_out=held_out, known=known)
     try:
         choice = choose_table(folder, files, pictures, layout, held_out=held_out)
     except AbsentPictures as error:
         raise AbsentPictures("; ".join([str(error), *_misread_names(folder)])) from error
     notes += choice.notes
-    remarks = choice.remarks
+    remarks += choice.remarks
     _report_videos(folder, files, pictures, notes, remarks)
     if choice.table:
         return _from_table(folder, choice.table, choice.splits, notes, remarks, held_out=held_out)
@@ -113,7 +115,7 @@ def labelled_files(source: Path, *, held_out: bool = False, known: KnownClasses 
         _reject_ambiguous(folder, layout)
         _reject_splits(folder, layout.classes, files)
         classes = layout.classes
-        remarks += () if column else _remarks(folder, layout)
+        remarks += () if column else _remarks(folder, layout, links)
     in_classes = set(chain.from_iterable(classes.values()))
     notes += _outside_classes(folder, layout, [name for name in pictures if name not in in_classes])
     classes = _with_readable_names(folder, classes, known, notes)
@@ -144,6 +146,12 @@ def _with_readable_names(
         example = printable(os.fsencode(names[0]).decode(errors="backslashreplace"))
         notes.insert(0, f"{folder}: {cause}; {plural(len(names), 'picture')} left out, such as {example}. {remedy}")
     return readable
+
+
+def _skipped_links(folder: Path, links: Sequence[Path]) -> Iterator[str]:
+    if links:
+        names = [f"{link.relative_to(folder)} -> {link.readlink()}" for link in links]
+        yield f"{folder}: {counted(names, 'link', 'not followed, so that no folder is read twice')}"
 
 
 def _report_videos(
@@ -231,15 +239,15 @@ def _outside_classes(folder: Path, layout: Layout, names: Sequence[str]) -> Iter
             yield f"{path}: an archive inside the folder; unpack it to use its pictures"
 
 
-def _remarks(folder: Path, layout: Layout) -> Iterator[str]:
+def _remarks(folder: Path, layout: Layout, skipped_links: Sequence[Path]) -> Iterator[str]:
     if layout.unused:
         place = layout.place or "the other folders"
         yield f"{folder}: the classes are in {place}; not learned from: {', '.join(layout.unused)}"
     if layout.rival:
         yield f"{folder / layout.rival} is taken as one class. If its folders are the classes, give it as the source"
     used = {*layout.classes, *(place.rpartition("/")[2] for place in (*layout.unused, *layout.unlabelled))}
-    _, subfolders, _ = next(os.walk(folder / layout.place), ("", [], []))
-    empty = [name for name in sorted(filter(is_visible, subfolders)) if composed(name) not in used]
+    unused = (path for path in visible_subfolders(folder / layout.place) if composed(path.name) not in used)
+    empty = [path.name for path in unused if path not in skipped_links]
     if layout.classes and empty:
         yield f"{folder / layout.place}: {counted(empty, 'folder', 'without pictures of its own')}"
 

@@ -231,6 +231,9 @@ def test_links_are_followed_once_and_broken_ones_are_reported(tmp_path: Path) ->
     (folder / "empty").mkdir()
     expected = {"cat/1.png": "cat", "cat/more/2.png": "cat", "dog/1.png": "dog", "dog/2.png": "dog"}
     assert classes_in(folder) == expected
+    links, empty = labelled_files(folder).remarks
+    assert f"4 links not followed, so that no folder is read twice: all -> {folder}, hound -> dog, " in links
+    assert empty.endswith("1 folder without pictures of its own: empty")
     assert load(folder, input_shape=NETWORK.input_shape).class_names == ("cat", "dog")
     (folder / "dog" / "gone.png").symlink_to("nowhere")
     (folder / "dog" / "self.png").symlink_to("self.png")
@@ -238,6 +241,62 @@ def test_links_are_followed_once_and_broken_ones_are_reported(tmp_path: Path) ->
     dataset = load(folder, input_shape=NETWORK.input_shape)
     assert len(dataset) == 4
     assert [Path(sentence.split(": ")[0]).name for sentence in dataset.skipped] == ["gone.png", "pipe", "self.png"]
+
+
+DELIVERIES = ("raw/0/1.png", "raw/1/1.png")
+TESTED = ("test/cat/2.png", "test/dog/2.png")
+
+
+@pytest.mark.parametrize(
+    ("files", "links", "place"),
+    [
+        (DELIVERIES, {"cat": "raw/0", "dog": "raw/1"}, ""),
+        (("raw/0/1.png", "dog/1.png"), {"cat": "raw/0"}, ""),
+        (DELIVERIES, {"train/cat": "raw/0", "train/dog": "raw/1"}, "train/"),
+        ((*DELIVERIES, *TESTED, "raw/2/1.png"), {"train/cat": "raw/0", "train/dog": "raw/1"}, "train/"),
+        (("0/1.png", "1/1.png"), {"train/cat": "0", "train/dog": "1"}, "train/"),
+        (("set/0/1.png", "set/train/dog/1.png"), {"set/train/cat": "set/0"}, "set/train/"),
+        (("all/cat/1.png", "all/dog/1.png", *TESTED), {"train": "all"}, "train/"),
+    ],
+)
+def test_a_link_that_names_a_class_is_followed(
+    tmp_path: Path, files: tuple[str, ...], links: dict[str, str], place: str
+) -> None:
+    linked(write(tmp_path, folders(*files)), links)
+    assert classes_in(tmp_path) == {f"{place}{name}": label for name, label in BY_FOLDER.items()}
+    assert len(list(stored([tmp_path]).items)) == len(files)
+
+
+@pytest.mark.parametrize(
+    ("files", "links"),
+    [
+        (("cat/1.png", "cat/best/1.png", "dog/1.png"), {"favourites": "cat/best"}),
+        (("cat/may/1.png", "dog/may/1.png"), {"cat/more": "dog/may"}),
+        (PAIR, {"test/cat": "cat"}),
+        (("train/cat/1.png", "train/dog/1.png"), {"test/cat": "train/cat"}),
+        (("train/cat/1.png", "train/dog/1.png"), {"train/hound": "train/dog"}),
+        (("train/cat/1.png", "train/dog/1.png", *TESTED), {"train/owl": "test/cat"}),
+    ],
+)
+def test_a_link_takes_no_pictures_from_a_class_or_split(
+    tmp_path: Path, files: tuple[str, ...], links: dict[str, str]
+) -> None:
+    before = classes_in(write(tmp_path, folders(*files)))
+    assert classes_in(linked(tmp_path, links)) == before
+    assert f"1 link not followed, so that no folder is read twice: {min(links)}" in labelled_files(tmp_path).remarks[0]
+
+
+def test_a_folder_that_two_splits_link_to_is_learned(tmp_path: Path) -> None:
+    write(tmp_path, folders(*DELIVERIES))
+    linked(tmp_path, {"set/test/cat": "raw/0", "set/train/cat": "raw/0", "set/train/dog": "raw/1"})
+    assert classes_in(tmp_path / "set") == {"train/cat/1.png": "cat", "train/dog/1.png": "dog"}
+
+
+def linked(folder: Path, links: dict[str, str]) -> Path:
+    for name, target in links.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).symlink_to(folder / target)
+    return folder
 
 
 def test_a_link_shows_a_folder_that_is_hidden_otherwise(tmp_path: Path) -> None:
