@@ -36,6 +36,7 @@ from protocol.classifier.class_names import (
     listed,
     match,
     positions,
+    question,
     quoted,
     same_names,
     simplified,
@@ -399,10 +400,10 @@ def _write(session: JobSession, found: ClassList) -> None:
 
 
 def _message(found: ClassList, own: tuple[str, ...], fold_order: int) -> Classes:
-    """Build the message for a device with these names. With a fixed list, the device finds ambiguities itself."""
+    """Build the message for a device with these names. Only here is it known whether the list can grow."""
     if isinstance(found, GrowingList):
         return Classes(found.summed(own), found.asked(own)[:400], fold_order)
-    return Classes(found.names)
+    return Classes(found.names, question(own, found.names)[:400])
 
 
 def _tell(session: JobSession, context: JobContext, device: str, message: Classes) -> None:

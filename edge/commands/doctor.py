@@ -28,7 +28,7 @@ from edge.config import AUTO, ENGINE, TORCH_DEVICES, Config, ConfigError
 from edge.connection.connection_errors import JOIN
 from edge.connection.trust import Trust
 from edge.daemon.backends import fault_of
-from edge.daemon.classes import open_question
+from edge.daemon.classes import awaited, open_question
 from edge.daemon.pictures import awaits_labels
 from edge.data import DataError
 from edge.data.dataset import NoLabels
@@ -59,7 +59,7 @@ from edge.training.process import can_train, has_engine
 from edge.updating.slots import Launch, Slots
 from edge.updating.updater import agent_info
 from protocol import networks
-from protocol.classifier.class_names import listed
+from protocol.classifier.class_names import listed, match
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import progress_bar
 from protocol.cli.text import plural
@@ -76,6 +76,7 @@ MIN_CLASSIFIER_MEMORY_BYTES: Final = 192 * MEGABYTE
 MIN_DISK_BYTES: Final = 256 * MEGABYTE
 _SYSTEMD_FOLDER: Final = Path("/run/systemd/system")
 """Exists if systemd has started this machine."""
+_CLASSES_ADVICE: Final = "start the agent and the aggregator, which accepts a new class or asks about it"
 METER_ADVICE: Final = (
     f"check its wiring or address, its power and permissions (groups i2c, video); {spell('meters')} lists the"
     ' available meters; meter = "auto" uses the built-in one'
@@ -224,7 +225,10 @@ def check_data(config: Config) -> Finding:
     shape = networks.parse(record.architecture).input_shape if record.architecture else None
     try:
         found = open_source(config.data, known=known_classes(record) or fleet)
-        own = tuple(found.class_names)
+        present = replace(record, own_classes=tuple(found.class_names))
+        waits_for = awaited(present, config.classes)
+        if waits_for and not match(tuple(found.class_names), fleet).index:
+            return warning(f"waits for {waits_for}", _CLASSES_ADVICE)
         with progress_bar("reading pictures") as progress:
             labelled = in_fleet(found, config.classes, fleet)
             pictures = labelled.counted(fleet or None, progress=progress, input_shape=shape)
@@ -239,12 +243,14 @@ def check_data(config: Config) -> Finding:
         detail += f"; trains on {', '.join(pictures.notes)}"
     if lacking := [name for name, n in counts.items() if not n]:
         detail += f"; none of {listed(lacking)}"
-    asked = open_question(replace(record, own_classes=own, classes=fleet))
+    asked = open_question(replace(present, classes=fleet), config.classes)
     if vanished := vanished_classes(found, record):
         detail += f"; no longer learned: {listed(vanished)}"
         asked = "; ".join([*found.left_out[:1], *found.remarks[:1], f"put {listed(vanished)} beside the other classes"])
     if asked:
         return warning(detail, asked)
+    if waits_for:
+        return warning(f"{detail}; waits for {waits_for}", _CLASSES_ADVICE)
     if pictures.skipped:
         more = f" ({len(pictures.skipped) - 1} more)" if len(pictures.skipped) > 1 else ""
         detail += f"; left out: {pictures.skipped[0]}{more}"

@@ -41,8 +41,12 @@ def learn(device: Device, names: tuple[str, ...], asked: str = "", order: int = 
         log.info("device %s: has pictures of %d of the fleet's %d classes%s", device.name, has, len(learned), none_of)
 
 
-def open_question(record: Record) -> str:
-    """Return what the user has to decide about the device's classes, or an empty string."""
+def open_question(record: Record, configured: tuple[str, ...] | None = None) -> str:
+    """Return what the user has to decide about the device's classes, or an empty string.
+
+    The aggregator asks about the names that it is sent, since it may also accept them. It is not sent a name that is
+    too long, or missing from the `configured` classes.
+    """
     own = record.own_classes or ()
     if not record.classes:
         return record.question
@@ -53,7 +57,17 @@ def open_question(record: Record) -> str:
         return f"not learned: {listed(unsent)}, because {limit}. Merge or remove some picture folders."
     if record.question or _without_removed(record.classes) != record.classes:
         return record.question  # the aggregator knows more of the cause, and which classes it has removed
-    return question(own, record.classes)
+    is_sent = not match(own, sendable(configured or own)).unknown
+    return "" if is_sent else question(own, record.classes)
+
+
+def awaited(record: Record, configured: tuple[str, ...] | None = None) -> str:
+    """Say which classes the aggregator has neither accepted nor asked about. Empty if there are none."""
+    has_removed = _without_removed(record.classes) != record.classes  # an offer hides their names
+    if not record.classes or has_removed or open_question(record, configured):
+        return ""
+    unknown = match(record.own_classes or (), record.classes).unknown
+    return f"the aggregator to accept {listed(unknown)}" if unknown else ""
 
 
 def _without_removed(names: tuple[str, ...]) -> tuple[str, ...]:

@@ -25,7 +25,7 @@ from edge.daemon.agent_update import AgentUpdate
 from edge.daemon.assembly import AgentParts
 from edge.daemon.background_training import BackgroundTraining
 from edge.daemon.birth import describe
-from edge.daemon.classes import learn, open_question
+from edge.daemon.classes import awaited, learn, open_question
 from edge.daemon.context import AgentContext, Finished
 from edge.daemon.evaluation import Evaluator
 from edge.daemon.gates import first_closed
@@ -78,7 +78,7 @@ GATES_EVERY_S: Final = 5.0
 AWAY_S: Final = 10.0
 """How long the broker or aggregator may be down before the agent reports it. Both restart occasionally."""
 ANSWER_S: Final = 3.0
-"""The delay before asking the user about classes, because the fleet may still add them."""
+"""The delay before reporting unknown classes, because the fleet may still add them."""
 JOIN_EVERY_S: Final = 60.0
 """The interval between attempts to join an aggregator that has replaced the original one."""
 RETRY_S: Final = 10.0
@@ -191,7 +191,7 @@ class Agent:
         self._join_due_s = monotonic() + JOIN_EVERY_S
         self._resume_due_s = self._gates_due_s = self._last_contact_s = self._asked_at_s = monotonic()
         self._ask_due_s = monotonic()
-        self._question = ""
+        self._about_classes = ""
 
     def run(self) -> bool:
         """Run until `stop` is called or the agent leaves. Returns whether a newer agent should replace this one.
@@ -451,13 +451,19 @@ class Agent:
             missing = "the aggregator, which is not connected to its broker"
         if not missing:
             self._last_contact_s = self._monotonic()
-            question = open_question(self._journal.record)
-            if question != self._question:
-                self._question, self._asked_at_s = question, self._monotonic()
-            is_open = question and self._monotonic() - self._asked_at_s >= ANSWER_S
-            self._health.waiting.report(for_operator(question) if is_open else "")
+            self._report_classes()
         elif self._monotonic() - self._last_contact_s > AWAY_S:
             self._health.waiting.report(missing)
+
+    def _report_classes(self) -> None:
+        record = self._journal.record
+        configured = self._device.config.classes
+        question = open_question(record, configured)
+        line = for_operator(question) if question else awaited(record, configured)
+        if line != self._about_classes:
+            self._about_classes = line
+            self._asked_at_s = self._monotonic()
+        self._health.waiting.report(line if self._monotonic() - self._asked_at_s >= ANSWER_S else "")
 
     def _resume(self) -> None:
         """Continue from the journal, after a start or a full disk."""

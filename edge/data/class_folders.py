@@ -82,7 +82,7 @@ COLLECTIONS: Final = frozenset({"data", "dataset", "images", "img", "imgs", "pho
 UNLABELLED: Final = frozenset({"no label", "nolabel", "unlabeled", "unlabelled"})
 """What labelling tools call pictures without a class. It is never a class."""
 _BESIDE_SPLITS: Final = frozenset(
-    {"annotations", "inference", "labels", "masks", "pred", "predict", "prediction", "predictions", "unsorted"}
+    {"annotations", "inference", "labels", "masks", "pred", "predict", "prediction", "predictions", "raw", "unsorted"}
 )
 """Words for other parts of a data set. Among classes, they are classes."""
 _NEGATIONS: Final = frozenset({"no", "non", "not", "without"})

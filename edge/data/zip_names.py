@@ -1,7 +1,7 @@
 """Reads the names in a zip file, and remembers those whose encoding it does not state.
 
 Windows writes names in its local code page, and does not say which. They are read as code page 437, as the format
-prescribes (PKWARE's APPNOTE.TXT, appendix D). That keeps different names apart, which is enough for a file, but not for a class.
+prescribes. That keeps different names apart, which is enough for a file, but not for a class.
 """
 
 import re

@@ -103,7 +103,9 @@ def test_the_list_survives_a_restart_and_unclear_devices_wait_for_an_operator(op
     with_folders(fleet, {"a": (A, B, C)})
     fleet.restart()
     with_folders(fleet, {"typing-error": ("aple", B), "nothing-known": ("misc",), "other-numbers": ("1", "2")})
-    assert told(fleet.devices["typing-error"]).names == (A, B, C)
+    message = told(fleet.devices["typing-error"])
+    assert message.names == (A, B, C)
+    assert message.question.startswith("is class 'aple' the fleet's 'apple'?")
     assert excluded(fleet).keys() == {"nothing-known", "other-numbers"}
     assert "which class of the fleet is 'misc'" in excluded(fleet)["nothing-known"]
     with fleet.context.store.reading() as session:

@@ -14,7 +14,7 @@ from PIL import Image
 
 from edge.config import Config
 from edge.daemon._scan_pace import LOOK_EVERY_S, pause_s
-from edge.daemon.classes import open_question
+from edge.daemon.classes import awaited, open_question
 from edge.daemon.pictures import FolderWatch, OwnPictures, Scan
 from edge.storage.journal import Journal, Record, read_record
 from protocol.wire.messages import NO_PICTURES
@@ -231,5 +231,18 @@ def test_a_class_that_is_lost_while_its_pictures_are_there_is_a_fault(data: Path
 
 def test_a_class_that_the_fleet_has_removed_is_no_question() -> None:
     record = Record(own_classes=("cat", "fox", "owl"), classes=("cat", "(removed 1)", "owl"))
-    assert open_question(record) == ""
-    assert "'fox'" in open_question(replace(record, classes=("cat", "dog", "owl")))
+    assert open_question(record) == awaited(record) == ""
+
+
+def test_a_new_class_is_no_question_until_the_aggregator_asks() -> None:
+    record = Record(own_classes=("cat", "fox"), classes=("cat", "dog"))
+    assert open_question(record) == open_question(record, ("cat", "fox")) == ""
+    assert awaited(record) == "the aggregator to accept 'fox'"
+    asked = replace(record, question="is 'fox' a class?")
+    assert (open_question(asked), awaited(asked)) == (asked.question, "")
+
+
+def test_the_device_asks_about_a_folder_that_its_settings_keep_from_the_aggregator() -> None:
+    record = Record(own_classes=("cat", "fox"), classes=("cat", "dog"))
+    assert "which class of the fleet is 'fox'" in open_question(record, ("cat", "dog"))
+    assert awaited(record, ("cat", "dog")) == ""

@@ -254,8 +254,9 @@ TESTED = ("test/cat/2.png", "test/dog/2.png")
         (("raw/0/1.png", "dog/1.png"), {"cat": "raw/0"}, ""),
         (DELIVERIES, {"train/cat": "raw/0", "train/dog": "raw/1"}, "train/"),
         ((*DELIVERIES, *TESTED, "raw/2/1.png"), {"train/cat": "raw/0", "train/dog": "raw/1"}, "train/"),
+        ((*DELIVERIES, "raw/2/1.png"), {"train/cat": "raw/0", "train/dog": "raw/1"}, "train/"),
         (("0/1.png", "1/1.png"), {"train/cat": "0", "train/dog": "1"}, "train/"),
-        (("set/0/1.png", "set/train/dog/1.png"), {"set/train/cat": "set/0"}, "set/train/"),
+        (("set/0/1.png", "set/train/dog/1.png", "set/test/dog/2.png"), {"set/train/cat": "set/0"}, "set/train/"),
         (("all/cat/1.png", "all/dog/1.png", *TESTED), {"train": "all"}, "train/"),
     ],
 )

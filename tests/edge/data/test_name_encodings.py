@@ -24,7 +24,7 @@ JAPANESE = ("表向き/1.jpg", "表裏逆/2.jpg", "裏向き/3.jpg")
 class Member(ZipInfo):
     """Has a name in any encoding, without the UTF-8 flag."""
 
-    def _encodeFilenameFlags(self) -> tuple[bytes, int]:  # noqa: N802
+    def _encodeFilenameFlags(self) -> tuple[bytes, int]:
         return self.filename.encode("cp437"), self.flag_bits
 
 
@@ -64,7 +64,12 @@ def _own_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_zip_file_from_macos_has_its_names(tmp_path: Path) -> None:
-    names = ["Mu\u0308ll/", "Mu\u0308ll/Gla\u0308ser/1.jpg", "Mu\u0308ll/纸板/2.jpg", "__MACOSX/Mu\u0308ll/纸板/._2.jpg"]
+    names = [
+        "Mu\u0308ll/",
+        "Mu\u0308ll/Gla\u0308ser/1.jpg",
+        "Mu\u0308ll/纸板/2.jpg",
+        "__MACOSX/Mu\u0308ll/纸板/._2.jpg",
+    ]
     path = zipped(tmp_path, encoded(names, "utf-8", UNIX))
     assert labels_in(path) == ["Gläser", "纸板"]
     assert not open_source(path).left_out
@@ -117,7 +122,7 @@ def test_a_class_that_the_fleet_has_confirms_the_reading(tmp_path: Path) -> None
     [
         ("cp850", ["Müll/cat/Bär.jpg", "Müll/cat/Bör.jpg", "Müll/dog/Süd/1.jpg"]),
         ("cp850", ["Maß\\cat\\Bär.jpg", "Maß\\cat\\Bör.jpg", "Maß\\dog\\Süd\\1.jpg"]),
-        ("cp932", ["写真表/", "写真表/cat/表.jpg", "写真表/cat/能.jpg", "写真表/dog/表"]),
+        ("cp932", ["写真表/", "写真表/cat/表.jpg", "写真表/cat/能.jpg", "写真表/dog/表.jpg"]),
     ],
 )
 def test_other_names_in_a_code_page_do_no_harm(tmp_path: Path, encoding: str, names: list[str]) -> None:
