@@ -44,7 +44,9 @@ _SIGNALS: Final = signal.SIGTERM, signal.SIGINT
 
 
 def main() -> None:
-    start(json.loads(os.environ.pop(SETTINGS)))
+    with suppress(KeyboardInterrupt):  # before `start` has its own handler
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
+        start(json.loads(os.environ.pop(SETTINGS)))
 
 
 def start(given: Mapping[str, Any]) -> bool:

@@ -1,16 +1,18 @@
 """The owner's changes to classes and questions. They reach the pictures, the history and the fleet's classes alike.
 
 Call these in the camera's thread (`Camera.do`), so that no picture is kept for a question that is gone. All raise
-ValueError with a message for the owner, or OSError.
+ValueError with a message for the owner, or OSError. They raise `Unconfirmed` before they change anything.
 """
 
 from dataclasses import asdict, replace
 
 from edge.camera.camera import Camera
-from edge.camera.library import Picture, class_name
+from edge.camera.confirmation import Confirmation
+from edge.camera.library import Picture, class_name, same_class
 from edge.camera.visits import Visit
-from edge.settings.camera import ALL, Region
+from edge.settings.camera import Region
 from protocol.classifier.class_names import quoted, simplified
+from protocol.cli.text import plural
 
 
 def pictures_of(camera: Camera, question: str) -> dict[str, list[Picture]]:
@@ -22,16 +24,22 @@ def pictures_of(camera: Camera, question: str) -> dict[str, list[Picture]]:
     return {name: [] for name in known.names.outputs if name} | found
 
 
-def rename_class(camera: Camera, question: str, old: str, new: str) -> str:
+def rename_class(camera: Camera, question: str, old: str, new: str, confirmation: Confirmation) -> str:
     """Rename a class, merge it into the class `new`, or delete it if that is empty. Returns the name as it is used."""
     learner = camera.learner
     classes = pictures_of(camera, question)
     key = simplified(question)
     if old not in classes:
         raise ValueError(f"There is no class {quoted(old)} any more.")
-    others = (name for name in classes if name != old and simplified(name) == simplified(new))
-    new = new and (next(others, "") or class_name(new))
     names = [each.name for each in classes[old]]
+    described = f"{quoted(old)} and its {plural(len(names), 'picture')}"
+    if not new:
+        confirmation.require(f"Delete {described}? This cannot be undone.")
+    elif existing := same_class(new, [name for name in classes if name != old]):
+        confirmation.require(f"Merge {described} into {quoted(existing)}? This cannot be undone.")
+        new = existing
+    else:
+        new = class_name(new)
     if old in learner.of(question).names.outputs:
         learner.corrections.add(key, old, new)
     if new:
@@ -50,7 +58,7 @@ def rename_class(camera: Camera, question: str, old: str, new: str) -> str:
     return new
 
 
-def save_region(camera: Camera, old: str | None, name: str, region: Region) -> None:
+def save_region(camera: Camera, old: str | None, name: str, region: Region, confirmation: Confirmation) -> None:
     """Add a region, or replace the one named `old`.
 
     If only that one asked its question, the pictures follow it to a new question, but never to an existing one.
@@ -58,6 +66,8 @@ def save_region(camera: Camera, old: str | None, name: str, region: Region) -> N
     """
     regions = camera.choices.config.regions
     library = camera.learner.library
+    if regions.get(name) == region and (old is None or old not in regions):
+        return  # a repeated request
     if old is not None and old not in regions:
         raise ValueError(f"There is no region {quoted(old)} any more.")
     if region.camera not in camera.choices.config.cameras:
@@ -69,24 +79,46 @@ def save_region(camera: Camera, old: str | None, name: str, region: Region) -> N
     changed = dict((name, region) if key == old else (key, each) for key, each in regions.items()) | {name: region}
     is_asked = simplified(region.question) in {simplified(each.question) for each in regions.values()}
     is_existing = is_asked or bool(library.labelled(region.question))
+    before = "" if old is None else regions[old].question
+    after = replace(camera.choices.config, region=changed).regions
+    is_still_asked = simplified(before) in {simplified(each.question) for each in after.values()}
+    is_renamed = old is not None and not is_still_asked and (is_first or not is_existing)
+    shows_another_area = old is not None and replace(regions[old], question=region.question) != region
+    unfit = library.waiting(before) if is_first and is_renamed and shows_another_area else []
+    labelled = library.labelled(before) if is_renamed or simplified(before) == simplified(region.question) else []
+    if unfit:
+        confirmation.require(
+            f"Delete the {plural(len(unfit), 'unlabelled picture')} of the whole view? This question needs new ones.",
+            token="delete the unlabelled pictures",
+        )
+    elif labelled and shows_another_area:
+        confirmation.require(
+            f"This question has {plural(len(labelled), 'labelled picture')} of the area as it was. Predictions may be"
+            " wrong until you label new ones. Change the area?"
+        )
     choose_regions(camera, changed)
-    if is_existing and not is_first:
-        return
-    if old is None or simplified(before := regions[old].question) in map(simplified, camera.learner.asked):
-        return
-    if is_first and (region.box != ALL or region.zoom):
-        library.delete(each.name for each in library.waiting(before))
+    if is_renamed:
+        library.delete(each.name for each in unfit)
+        _rename_question(camera, before, region.question)
+
+
+def _rename_question(camera: Camera, before: str, question: str) -> None:
+    library = camera.learner.library
     for answer in {each.answer for each in library.all(before)}:
-        library.label([each.name for each in library.all(before) if each.answer == answer], answer, region.question)
-    camera.visits.change(lambda each: replace(each, question=region.question) if each.question == before else each)
+        library.label([each.name for each in library.all(before) if each.answer == answer], answer, question)
+    camera.visits.change(lambda each: replace(each, question=question) if each.question == before else each)
     camera.learner.refresh()
 
 
-def delete_question(camera: Camera, question: str) -> int:
+def delete_question(camera: Camera, question: str, confirmation: Confirmation) -> int:
     """Delete a question's regions, pictures and history. Returns how many pictures it had."""
     key = simplified(question)
     regions = camera.choices.config.regions
     library = camera.learner.library
+    confirmation.require(
+        f"Delete {quoted(question) if question else 'the unnamed question'} with its regions, its history, its"
+        f" {plural(len(library.labelled(question)), 'labelled picture')} and all unlabelled ones? This cannot be undone."
+    )
     choose_regions(camera, {name: each for name, each in regions.items() if simplified(each.question) != key})
     camera.visits.delete([each for each in camera.visits.newest_first() if simplified(each.question) == key])
     deleted = library.delete(each.name for each in library.all(question))

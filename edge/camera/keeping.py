@@ -25,6 +25,12 @@ QUALITY: Final = 90
 _NEVER_S: Final = float("-inf")
 
 
+def jpeg_of(picture: Image.Image, quality: int = 75) -> bytes:
+    data = BytesIO()
+    picture.save(data, "JPEG", quality=quality)
+    return data.getvalue()
+
+
 class Keeper:
     """Keeps the pictures of one region."""
 
@@ -65,11 +71,12 @@ class Keeper:
         return kept
 
     def store(self, picture: Image.Image, now_s: float) -> Picture:
-        """Store a picture. The learner computes any features that are missing. Raises NoSpace."""
-        jpeg = BytesIO()
-        picture.save(jpeg, "JPEG", quality=QUALITY)
+        """Store a picture, unless it is there. The learner computes any features that are missing. Raises NoSpace."""
+        library = self._learner.library
+        jpeg = jpeg_of(picture, QUALITY)
         self._due_s = now_s + RETRY_S
-        kept = self._learner.library.add(jpeg.getvalue(), self._learner.least_useful, self._question)
+        copies = library.with_content(jpeg, self._question)
+        kept = copies[0] if copies else library.add(jpeg, self._learner.least_useful, self._question)
         self._kept_at_s = now_s
         self._due_s = now_s + HOUR_S
         return kept

@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import sys
 from collections.abc import Mapping
 from typing import Any, Final, NoReturn
@@ -15,4 +16,5 @@ SMALL: Final = {"MALLOC_ARENA_MAX": "1", "MALLOC_MMAP_THRESHOLD_": "262144", "OP
 def replace_process(settings: Mapping[str, Any]) -> NoReturn:
     sys.stdout.flush()
     environment = SMALL | os.environ | {SETTINGS: json.dumps(settings, default=str)}
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})  # until it has imported its modules
     os.execve(sys.executable, [sys.executable, "-P", "-m", "edge.camera"], environment)  # noqa: S606 (no shell)

@@ -8,20 +8,22 @@ board's clock may be wrong.
 import os
 import shutil
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from hashlib import sha256
 from pathlib import Path
 from typing import Final
+from unicodedata import normalize
 
 from edge.data import DataError
 from edge.data.captures import FROM_CAMERA
 from edge.data.class_folders import SYSTEM, by_class, files_below, is_picture, is_unlabelled
 from edge.settings.camera import SYSTEM_PREFIXES
 from edge.storage.files import NEW_PICTURES, sync_folder, write_atomic
-from protocol.classifier.class_names import quoted, simplified
+from protocol.classifier.class_names import quoted, same_names, simplified
 from protocol.classifier.confidence import UNKNOWN
 from protocol.classifier.questions import SEPARATOR, qualified, split
 from protocol.cli.text import printable
@@ -53,6 +55,7 @@ class Picture:
         question: what it was kept for.
         stamp: identifies its content, and stays the same when it is labelled.
         number: its counter; 0 if the camera did not take it.
+        taken_at: its file's time.
     """
 
     name: str
@@ -61,11 +64,22 @@ class Picture:
     size: int
     stamp: str
     number: int
+    taken_at: float = field(default=0.0, compare=False)
 
     @property
     def answer(self) -> str:
         """Its label, without the question."""
         return split(self.label)[1]
+
+    @property
+    def content(self) -> str:
+        """The same for all copies of a picture that the camera took."""
+        return f"{self.size}-{self.stamp.partition('-')[2]}" if self.number else self.stamp
+
+    @property
+    def place(self) -> str:
+        """The folder of its label as that is spelled on disk, or the one in which it waits."""
+        return self.name.partition("/")[0] if self.label else self.name.rpartition("/")[0]
 
 
 class Library:
@@ -89,7 +103,7 @@ class Library:
             for partial in (folder / NEW_PICTURES).rglob(".*.partial"):
                 partial.unlink()
         self.scan()
-        if nested := next((each for each in self.labelled() if not each.name.startswith(f"{each.label}/")), None):
+        if nested := next((each for each in self.labelled() if _is_nested(each)), None):
             raise DataError(f"{folder}: a camera needs class folders directly in it, but it has {nested.name}")
 
     def scan(self) -> None:
@@ -119,10 +133,19 @@ class Library:
         question = split(label)[0] if label else place.partition("/")[2]
         counted = FROM_CAMERA.fullmatch(file)
         stamp = file if counted else sha256(os.fsencode(f"{name} {found.st_size} {found.st_mtime_ns}")).hexdigest()
-        return Picture(name, label, question, found.st_size, stamp, int(counted[1]) if counted else 0)
+        return Picture(name, label, question, found.st_size, stamp, int(counted[1]) if counted else 0, found.st_mtime)
 
     def get(self, name: str) -> Picture | None:
         return self._pictures.get(name)
+
+    def follow(self, names: Sequence[str]) -> list[Picture]:
+        """Return the pictures that have these names, or had them before they were labelled."""
+        with self._lock:
+            moved = {name.rpartition("/")[2] for name in names if name not in self._pictures}
+            found = list(filter(None, map(self.get, dict.fromkeys(names))))
+            if moved:
+                found += [each for each in self.all() if each.stamp in moved]
+            return found
 
     def all(self, question: str | None = None) -> list[Picture]:
         """Return all pictures, or those of one question, oldest first."""
@@ -156,9 +179,10 @@ class Library:
     def labelled(self, question: str | None = None) -> list[Picture]:
         return [each for each in self.all(question) if each.label]
 
-    def find(self, jpeg: bytes, question: str) -> Picture | None:
-        """Return a picture that was added before."""
-        return next((each for each in self.all(question) if each.stamp.endswith(_ending(jpeg))), None)
+    def with_content(self, jpeg: bytes, question: str) -> list[Picture]:
+        """Return the pictures of a question that were added with these bytes."""
+        content = f"{len(jpeg)}{_ending(jpeg)}"
+        return [each for each in self.all(question) if each.size == len(jpeg) and each.content == content]
 
     def add(
         self,
@@ -170,7 +194,8 @@ class Library:
         """Store a picture. At a limit, waiting pictures are deleted in the order of `least_useful`. Raises NoSpace."""
         with self._lock:
             file = f"{self._last_number + 1:08}{_ending(jpeg)}"
-            name = f"{_place_of(question, '')}/{file}"
+            question = self._spelling_of(question)
+            name = f"{self._place_of(question, '')}/{file}"
             try:
                 self.folder.mkdir(parents=True, exist_ok=True)
                 self._free_up(len(jpeg), least_useful)
@@ -181,7 +206,8 @@ class Library:
             except OSError as error:
                 raise NoSpace(f"{self.folder}: {error.strerror}") from error
             self._last_number += 1
-            self._changed(name, Picture(name, "", question, len(jpeg), file, self._last_number))
+            taken_at = time.time() if taken_at is None else taken_at
+            self._changed(name, Picture(name, "", question, len(jpeg), file, self._last_number, taken_at))
             return self._pictures[name]
 
     def has_space(self, size: int) -> bool:
@@ -215,12 +241,12 @@ class Library:
             moved = dict[str, str]()
             for asked in {each.question for each in pictures} or {""}:
                 some = [each for each in pictures if each.question == asked]
-                asked = asked if question is None else question  # noqa: PLW2901
-                moved |= self._move_all(some, asked, answer and self._folder_name(asked, answer))
+                asked = self._spelling_of(asked if question is None else question)  # noqa: PLW2901
+                moved |= self._move_all(some, asked, answer and self.label_for(asked, answer))
             return moved
 
     def _move_all(self, pictures: Sequence[Picture], question: str, label: str) -> dict[str, str]:
-        place = self.folder / _place_of(question, label)
+        place = self.folder / self._place_of(question, label)
         moved = {}
         place.mkdir(parents=True, exist_ok=True)
         try:
@@ -262,16 +288,32 @@ class Library:
             with suppress(OSError):
                 place.rmdir()
 
-    def _folder_name(self, question: str, answer: str) -> str:
-        """Return the folder of an existing class that is spelled almost the same, or else a new one."""
-        label = qualified(question, " ".join(answer.split()))
-        same = (each.label for each in self._pictures.values() if simplified(each.label) == simplified(label))
-        return next(same, "") or qualified(question, class_name(answer))
+    def label_for(self, question: str, answer: str) -> str:
+        """Return the label of the existing class with this name, or else a new one. Raises ValueError."""
+        labels = {each.answer: each.label for each in self.labelled(question)}
+        existing = same_class(answer, list(labels))
+        return labels[existing] if existing else qualified(self._spelling_of(question), class_name(answer))
+
+    def _spelling_of(self, question: str) -> str:
+        """Spell a question as its pictures do."""
+        pictures = self.all(question)
+        return normalize("NFC", pictures[0].question if pictures else question)
+
+    def _place_of(self, question: str, label: str) -> str:
+        """Return the folder for a label, or for waiting pictures. One that exists may encode accents differently."""
+        existing = (each.place for each in self.all(question) if each.label == label)
+        return next(existing, "") or label or f"{NEW_PICTURES}/{question}".removesuffix("/")
+
+
+def same_class(typed: str, classes: Sequence[str]) -> str:
+    """Return the class that a name stands for, by the fleet's rule, or an empty string."""
+    position = same_names((typed,), tuple(classes)).get(typed)
+    return "" if position is None else classes[position]
 
 
 def class_name(typed: str) -> str:
     """Check the name of a new class. Raises ValueError."""
-    name = " ".join(typed.split())
+    name = normalize("NFC", " ".join(typed.split()))
     if not 0 < len(name) <= MAX_NAME or printable(name) != name:
         raise ValueError(f"A name must have 1 to {MAX_NAME} visible characters.")
     if "/" in name or "\\" in name or name.startswith("."):
@@ -281,6 +323,10 @@ def class_name(typed: str) -> str:
     if name.lower() in RESERVED | SYSTEM or is_unlabelled(name):
         raise ValueError(f"The name {quoted(name)} is reserved. Choose another one.")
     return name
+
+
+def _is_nested(picture: Picture) -> bool:
+    return simplified(picture.place) != simplified(picture.label)
 
 
 def _waiting_files(folder: Path) -> Iterator[str]:
@@ -294,7 +340,3 @@ def _waiting_files(folder: Path) -> Iterator[str]:
 
 def _ending(jpeg: bytes) -> str:
     return f"-{sha256(jpeg).hexdigest()[:8]}.jpg"
-
-
-def _place_of(question: str, label: str) -> str:
-    return label or f"{NEW_PICTURES}/{question}".removesuffix("/")

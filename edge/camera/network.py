@@ -57,7 +57,10 @@ class Fetcher:
             return NO_EXTRA
         command = *COMMAND, self._folder, self._network
         try:
-            self._child = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
+            # In its own session it does not get the terminal's Ctrl-C, which would interrupt it twice with `stop`.
+            self._child = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, start_new_session=True
+            )
         except OSError as error:
             return f"cannot fetch the network: {error.strerror}"
         return ""

@@ -124,7 +124,7 @@ class View:
         else:
             self._take(within_s)
         if feed.problem and self.frame is not None:
-            self.frame = None
+            self.frame = self.watcher.last_seen = None
             self.watcher.forget()
         return was_open or self._is_open or self._pace.has_new_looks
 

@@ -1,8 +1,9 @@
 """Follows the regions of a camera frame by frame: classifies them, and keeps pictures that are worth labelling."""
 
 from collections.abc import Mapping
+from itertools import count
 from math import ceil
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 from PIL import Image
@@ -14,7 +15,7 @@ from edge.camera.classifier import Classifier
 from edge.camera.demand import Demand
 from edge.camera.keeping import Keeper
 from edge.camera.learning import Learner
-from edge.camera.library import NoSpace, Picture
+from edge.camera.library import NoSpace
 from edge.camera.model import Model, Outputs
 from edge.camera.smoothing import WINDOW, Answer, Smoother
 from edge.camera.sources.frames import IS_OLD
@@ -32,6 +33,7 @@ SIDE: Final = 256
 """Regions are stretched to squares of this size. The network would otherwise cut off their longer side."""
 REFRESH_S: Final = 60.0
 """An unchanged scene goes through the network only this often, which saves nearly all processor time."""
+_FRAME_NUMBERS: Final = count()
 
 
 def cut(frame: Image.Image, box: Box, size: Size = (SIDE, SIDE)) -> Image.Image:
@@ -126,7 +128,9 @@ class Watched:
         self._was_unsure = self._is_unsure
         is_old = bool(frame.info.get(IS_OLD))
         wanted = self.keeper.wants(outputs.features_I, now_s, has_changed=is_new, is_unsure=is_unsure, is_old=is_old)
-        return wanted and self.keep(now_s) is not None
+        if wanted:
+            self.keeper.keep(cut(frame, self._box), outputs.features_I, model, now_s)
+        return wanted
 
     def _keep_unseen(self, frame: Image.Image, now_s: float) -> bool:
         """Keep what has changed, although there is no network yet."""
@@ -150,13 +154,6 @@ class Watched:
             return
         if self.answer is None or self.is_outdated:
             self._classify(model, self._outputs, is_alone=True)
-
-    def keep(self, now_s: float) -> Picture | None:
-        """Keep the latest picture. Returns None if there is no picture or no model yet. Raises NoSpace."""
-        model = self._learner.model
-        if self._frame is None or model is None:
-            return None
-        return self.keeper.keep(cut(self._frame, self._box), self._run(model).features_I, model, now_s)
 
     def forget(self) -> None:
         self._smoother.clear()
@@ -204,12 +201,22 @@ def _name_of(model: Model) -> str:
     return f"{model.path.name} {model.has_logits}"
 
 
+class SeenFrame(NamedTuple):
+    """A frame that all regions have handled, with the part of each that was classified."""
+
+    frame: Image.Image
+    focus: Mapping[Region, Box]
+    is_blank: bool
+    number: int
+
+
 class Watcher:
     """All regions of a camera.
 
     Attributes:
         problem: why pictures are not being kept, or an empty string.
         is_blank: whether the last frame showed nothing.
+        last_seen: the last frame. It is replaced as a whole, for other threads.
     """
 
     def __init__(
@@ -226,6 +233,7 @@ class Watcher:
         self.regions: dict[str, Watched] = {}
         self.problem = ""
         self.is_blank = False
+        self.last_seen: SeenFrame | None = None
         self.set_regions(regions)
 
     def set_regions(self, regions: Mapping[str, Region]) -> None:
@@ -247,7 +255,12 @@ class Watcher:
         self.is_blank = is_blank(frame)
         if self.is_blank:
             self.forget()
-            return
+        else:
+            self._see_regions(frame, now_s, stands_for, is_alone=is_alone)
+        focus = {each.region: each.focus for each in self.regions.values()}
+        self.last_seen = SeenFrame(frame, focus, self.is_blank, next(_FRAME_NUMBERS))
+
+    def _see_regions(self, frame: Image.Image, now_s: float, stands_for: float, *, is_alone: bool) -> None:
         for region in self.regions.values():
             try:
                 if region.see(frame, now_s, stands_for, is_alone=is_alone):

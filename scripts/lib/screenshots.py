@@ -89,7 +89,7 @@ def camera_page(page: Page, digits: Path, folder: Path) -> None:
         page.goto(home.link)
         page.get_by_label("Question", exact=True).fill("display")
         page.get_by_role("button", name="Ask this question").click()
-        page.get_by_role("button", name="Change display").wait_for()
+        page.get_by_text("display: no prediction").last.wait_for()
         home.until(lambda: not home.now()["problems"], "the camera has its network", PATIENCE_S)
         for digit in "012":
             shutil.copytree(digits / "train" / digit, uploads / digit, copy_function=shutil.copy)

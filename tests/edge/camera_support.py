@@ -1,16 +1,19 @@
 """Small parts for the camera's tests: a fast model, and photographs on a plain background."""
 
 import os
+from collections.abc import Callable
 from functools import cache
 from hashlib import sha256
 from itertools import count
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from cameras.scenes import jpeg
 from PIL import Image
 from support.inputs.photographs import photographs
 
+from edge.camera.confirmation import Confirmation, Unconfirmed
 from edge.camera.learning import RELOAD_S, Learner
 from edge.camera.library import Library
 from edge.inference.runtime import ModelSlot, Runtime
@@ -73,3 +76,11 @@ def caught_up(learner: Learner) -> Learner:
     while learner.step(now_s):
         pass
     return learner
+
+
+def confirmed(edit: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a function of `editing`, and answer its question with yes."""
+    try:
+        return edit(*arguments, Confirmation())
+    except Unconfirmed as question:
+        return edit(*arguments, Confirmation(question.token))

@@ -1,7 +1,7 @@
 // A gallery for each class, in which pictures are moved or deleted, and the class is renamed, merged or deleted.
 
 import { addNaming, makeSelectable } from "./rows.js";
-import { $, all, button, change, changed, get, guarded, make, page, plural } from "./shared.js";
+import { $, all, button, change, changed, get, guarded, make, page, plural, settle } from "./shared.js";
 
 export async function showClasses() {
   const { labelled, classes: names, review } = page.now;
@@ -13,7 +13,10 @@ export async function showClasses() {
   if (question !== page.question) return;
   const before = new Map(all("#classes > details").map((each) => [each.dataset.name, each]));
   const parts = classes.map((each) => updated(before.get(each.name) ?? classOf(each.name), each));
-  if (parts.length !== before.size || parts.some((part) => !part.isConnected)) $("#classes").replaceChildren(...parts);
+  if (parts.length !== before.size || parts.some((part) => !part.isConnected)) {
+    $("#classes").replaceChildren(...parts);
+    settle();
+  }
 }
 
 function updated(part, { name, pictures, removed }) {
@@ -32,16 +35,8 @@ function classOf(name) {
   addNaming($(".gallery", part));
   part.ontoggle = guarded(async () => part.open && load(part, 0));
   $(".more", part).onclick = guarded(() => load(part, all("[data-id]", part).length));
-  $(".rename", part).onsubmit = guarded(async ({ target }) => {
-    const typed = target.elements.name.value.trim();
-    const into = page.now.classes.find((each) => each !== name && each.toLowerCase() === typed.toLowerCase());
-    if (into && !confirm(`Merge ${name} into ${into}? This cannot be undone.`)) return;
-    await change("rename-class", { question, name, new: typed });
-  });
-  $(".rename", part).append(button("Delete class", async () => {
-    const pictures = plural(Number(part.dataset.pictures), "picture");
-    if (confirm(`Delete ${name} and its ${pictures}? This cannot be undone.`)) await change("delete-class", { question, name });
-  }, { className: "delete" }));
+  $(".rename", part).onsubmit = guarded(({ target }) => change("rename-class", { question, name, new: target.elements.name.value }));
+  $(".rename", part).append(button("Delete class", () => change("delete-class", { question, name }), { className: "delete" }));
   return part;
 }
 
@@ -58,8 +53,4 @@ async function load(part, skip) {
   $(".more", part).hidden = !more;
 }
 
-$("#delete-question").onclick = guarded(async () => {
-  const { question, labelled } = page.now;
-  const text = `Delete ${question || "the unnamed question"} with its regions, history and ${plural(labelled, "labelled picture")}?`;
-  if (confirm(`${text} This cannot be undone.`)) await change("delete-question", { question });
-});
+$("#delete-question").onclick = guarded(() => change("delete-question", { question: page.now.question }));

@@ -1,9 +1,8 @@
 // The history of visits, in which one tap corrects a wrong answer.
 
-import { $, button, change, changed, get, guarded, make, page, percent } from "./shared.js";
+import { $, button, change, changed, get, guarded, make, page, percent, settle } from "./shared.js";
 
 const AT_ONCE = 20;
-const MAX_BUTTONS = 8;
 const TOUCHED_MS = 3000;
 const WHEN = new Intl.DateTimeFormat(undefined, { weekday: "short", day: "numeric", month: "short", hour: "numeric", minute: "2-digit", second: "2-digit" });
 let [count, touchedAt] = [AT_ONCE, -Infinity];
@@ -20,21 +19,29 @@ export async function showHistory() {
   const { visits, more } = await get("history", { count, seen: filter.value });
   $("#visits").replaceChildren(...(visits.length ? visits.map(visitOf) : [make("li", { className: "soft" }, "Nothing yet.")]));
   $("#earlier").hidden = !more;
+  settle($("#visits"));
 }
 
 function visitOf({ visit, at, region, seen, confidence, label, picture }) {
   const answer = (seen ?? "no prediction") + percent({ seen, confidence });
-  const names = picture ? page.now.classes.slice(0, MAX_BUTTONS).filter((name) => name !== (label || seen)) : [];
+  const names = picture ? page.now.classes.filter((name) => name !== (label || seen)) : [];
   const correct = (name) => () => change("correct", { visit, name }, { done: () => (touchedAt = -Infinity) });
+  const correctByTyping = async () => {
+    const name = prompt("What was it?");
+    if (name) await correct(name)();
+  };
+  const buttons = names.map((name) => button(`It was ${name}`, correct(name)));
+  if (picture) buttons.push(button("Other…", correctByTyping, { className: "plain" }));
+  const correction = label === seen ? `${label}, confirmed` : `${label}, corrected from ${seen}`;
   return make("li", { className: "visit" },
     picture ? make("img", { src: picture, alt: `Picture of ${label || seen}`, loading: "lazy" }) : make("div"),
     make("div", {},
       make("time", { dateTime: new Date(1000 * at).toISOString(), className: "soft" }, WHEN.format(1000 * at)),
-      make("p", {}, (region ? `${region}: ` : "") + (label ? `${label}, corrected from ${seen}` : answer)),
-      make("div", { className: "buttons names" }, ...names.map((name) => button(`It was ${name}`, correct(name))))));
+      make("p", {}, (region ? `${region}: ` : "") + (label ? correction : answer)),
+      make("div", { className: "buttons names" }, ...buttons)));
 }
 
 $("#visits").onpointerdown = () => (touchedAt = performance.now());
 $("#history").ontoggle = $("#only").onchange = guarded(() => ((touchedAt = -Infinity), showHistory()));
 $("#earlier").onclick = guarded(() => ((count += AT_ONCE), (touchedAt = -Infinity), showHistory()));
-$("#clear").onclick = guarded(async () => confirm("Delete the history of all questions?") && change("clear-history", {}));
+$("#clear").onclick = guarded(() => change("clear-history", {}));

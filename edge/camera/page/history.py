@@ -6,9 +6,10 @@ from typing import Final
 
 from PIL import Image
 
-from edge.camera.keeping import QUALITY
-from edge.camera.page.labelling import labelled
-from edge.camera.page.request import VISITS, Json, Request, jpeg_of
+from edge.camera.camera import Camera
+from edge.camera.keeping import QUALITY, jpeg_of
+from edge.camera.page.labelling import labelled, stored
+from edge.camera.page.request import VISITS, Json, Request
 from edge.camera.visits import Visit
 from edge.camera.watching import cut
 from protocol.classifier.class_names import simplified
@@ -42,21 +43,25 @@ def history(request: Request) -> Json:
 
 
 def correct(request: Request) -> Json:
-    """Label a visit's picture. An empty `name` takes the label back."""
+    """Label a visit's picture."""
     camera = request.camera
     name = request.text("name")
-    learner = camera.learner
-    library = camera.learner.library
     if (visit := camera.visits.get(request.number("visit"))) is None or not visit.size:
         raise ValueError("This picture is gone.")
     with Image.open(BytesIO(camera.visits.picture(visit))) as picture:
         jpeg = jpeg_of(cut(picture, visit.focus), QUALITY)
-    kept = library.find(jpeg, visit.question) or library.add(jpeg, learner.least_useful, visit.question, visit.at)
-    answer = labelled(request, [kept.name], name)
-    camera.visits.change(lambda each: replace(each, label=name.strip()) if each.number == visit.number else each)
-    return answer | {"undo": [{"visit": str(visit.number), "name": visit.label}]}
+    answer = labelled(request, [stored(request, jpeg, visit.question, visit.at)], name)
+    set_label(camera, visit.number, answer["name"])
+    if answer["undo"]:
+        answer["undo"] |= {"visit": str(visit.number), "label": visit.label}
+    return answer
+
+
+def set_label(camera: Camera, number: int, label: str) -> None:
+    camera.visits.change(lambda each: replace(each, label=label) if each.number == number else each)
 
 
 def clear(request: Request) -> Json:
+    request.confirmation.require("Delete the history of all questions? This cannot be undone.")
     request.camera.visits.delete(request.camera.visits.newest_first())
     return {"message": "History cleared."}

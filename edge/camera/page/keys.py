@@ -2,6 +2,7 @@
 
 import json
 import secrets
+from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 from typing import Final
@@ -11,6 +12,7 @@ from edge.storage.files import write_atomic
 KEY_BYTES: Final = 16
 MAX_KEYS: Final = 50
 """Beyond this, the oldest key stops working."""
+SECRET_BYTES: Final = 32
 
 
 def new_key() -> str:
@@ -49,6 +51,17 @@ class Keys:
         """Store the configured digest, so that a command that was not given the settings can revoke it too."""
         if self._configured and self._noted() != [self._configured]:
             write_atomic(self._file.with_name("configured-key"), self._configured.encode())
+
+    def signing_secret(self) -> bytes:
+        """Return what signs the URLs of pictures. It is stored, so that those of an open page outlast a restart."""
+        file = self._file.with_name("signing-secret")
+        with suppress(OSError):
+            if len(stored := file.read_bytes()) == SECRET_BYTES:
+                return stored
+        secret = secrets.token_bytes(SECRET_BYTES)
+        with suppress(OSError):  # the page also works on a full disk
+            write_atomic(file, secret)
+        return secret
 
     def _noted(self) -> list[str]:
         try:

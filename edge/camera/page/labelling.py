@@ -3,14 +3,17 @@
 import time
 from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 from edge.camera import editing
 from edge.camera.library import Picture, class_name
 from edge.camera.page import views
 from edge.camera.page.request import Json, Request, path_of
-from edge.camera.page.rows import Row, rows_of
-from protocol.classifier.class_names import quoted
+from edge.camera.page.rows import rows_of
+from edge.camera.same_picture import find_same, in_several_classes, with_copies
+from protocol.classifier.class_names import listed, quoted
+from protocol.classifier.questions import split
 from protocol.cli.text import plural
 
 GALLERY: Final = 48
@@ -27,7 +30,8 @@ def accuracy(request: Request) -> Json:
     review = learner.of(question).review
     before = learner.history(question).last_week(time.time())
     recent = learner.recent_answers(question)
-    return {"html": views.accuracy(review, before, +_counts(request), request.url_of, recent)}
+    contradictions = views.contradictions(in_several_classes(learner.library, question), request.url_of)
+    return {"html": contradictions + views.accuracy(review, before, +_counts(request), request.url_of, recent)}
 
 
 def _counts(request: Request) -> Counter[str]:
@@ -49,47 +53,69 @@ def gallery(request: Request) -> Json:
 
 
 def label(request: Request) -> Json:
-    return labelled(request, request.pictures(), request.text("name"))
+    names = request.pictures()
+    pictures = request.camera.learner.library.follow(names)
+    if not pictures:
+        return {"message": "Nothing was labelled: the pictures had been moved or deleted elsewhere."}
+    answer = labelled(request, pictures, request.text("name"))
+    return answer | {"message": answer["message"] + _skipped(len(set(names)) - len(pictures))}
 
 
-def labelled(request: Request, names: Sequence[str], name: str) -> Json:
-    """Label pictures, and return the requests that undo it."""
-    library = request.camera.learner.library
-    before = {each.name: each.answer for each in filter(None, map(library.get, names))}
-    moved = library.label(names, name)
-    undo: dict[str, list[str]] = {}
-    for old, new in moved.items():
-        undo.setdefault(before.get(old, ""), []).append(path_of(new))
-    done = f"Labelled {plural(len(moved), 'picture')} as {name.strip()}." if name else "Undone."
-    message = done + _gone(len(names) - len(moved))
-    return {"message": message, "undo": [{"name": old, "pictures": urls} for old, urls in undo.items()]}
+def labelled(request: Request, pictures: Sequence[Picture], typed: str) -> Json:
+    """Give pictures of one question this label instead of any other. `undo` is the request that takes it back."""
+    learner = request.camera.learner
+    library = learner.library
+    question = pictures[0].question
+    title = learner.of(question).names.title
+    name = split(library.label_for(question, typed))[1]
+    differing = [each for each in with_copies(library, pictures) if each.answer != name]
+    before = {each.name: each.answer for each in differing}
+    moved = library.label(before, name)
+    former = sorted({title(before[old]) or before[old] for old in moved if before[old]})
+    if not differing:
+        message = f"Already labelled as {quoted(name)}."
+    elif former:
+        message = f"Labelled {plural(len(moved), 'picture')} as {quoted(name)} instead of {listed(former)}."
+    else:
+        message = f"Labelled {plural(len(moved), 'picture')} as {quoted(name)}."
+    undo = {"labels": {path_of(new): before[old] for old, new in moved.items()}} if moved else None
+    return {"message": message + _skipped(len(differing) - len(moved)), "name": name, "undo": undo}
+
+
+def stored(request: Request, jpeg: bytes, question: str, taken_at: float) -> Picture:
+    """Return the library's picture of a frame, which is added if there is none."""
+    learner = request.camera.learner
+    same = find_same(learner.library, jpeg, question, taken_at)
+    return same or learner.library.add(jpeg, learner.least_useful, question, taken_at)
 
 
 def delete(request: Request) -> Json:
-    names = request.pictures()
-    deleted = request.camera.learner.library.delete(names)
-    return {"message": f"Deleted {plural(deleted, 'picture')}.{_gone(len(names) - deleted)}"}
+    """Delete pictures, except those that have been given another label since the page showed them."""
+    library = request.camera.learner.library
+    names = set(request.pictures())
+    if count := sum(library.get(name) is not None for name in names):
+        request.confirmation.require(f"Delete {plural(count, 'picture')}? This cannot be undone.")
+    deleted = library.delete(names)
+    return {"message": f"Deleted {plural(deleted, 'picture')}.{_skipped(len(names) - deleted)}"}
 
 
-def _gone(count: int) -> str:
-    return f" Skipped {plural(count, 'picture')} that had been labelled or deleted elsewhere." if count else ""
+def _skipped(count: int) -> str:
+    return f" Skipped {plural(count, 'picture')} that had been moved or deleted elsewhere." if count else ""
 
 
 def keep(request: Request) -> Json:
-    """Keep what `region` shows, or what all regions show. With `name`, label it too."""
-    camera = request.camera
-    wanted = request.body.get("region")
+    """Keep what `region` showed in the live picture `frame`. With `name`, label it too."""
     name = request.text("name", "")
-
-    def work() -> list[Picture]:
-        regions = [each for view in camera.views.values() for each in view.watcher.regions.items()]
-        return [kept for key, each in regions if wanted in (None, key) and (kept := each.keep(time.monotonic()))]
-
-    if not (kept := camera.do(work)):
-        raise ValueError("There is no picture to keep yet.")
+    region = request.camera.choices.config.regions.get(request.text("region"))
+    shown = request.frames.get(region.camera, request.text("frame")) if region else None
+    if shown is not None and not shown.jpegs:
+        raise ValueError("The picture is blank, so it was not kept.")
+    if region is None or shown is None or region not in shown.jpegs:
+        raise ValueError("Nothing was labelled: the camera no longer has that picture. Try again.")
+    picture = stored(request, shown.jpegs[region], region.question, shown.at)
     if name:
-        return labelled(request, [each.name for each in kept], name)
-    return {"html": views.waiting_rows([Row([picture]) for picture in kept], request.url_of)}
+        return labelled(request, [picture], name) | {"picture": request.url_of(picture)}
+    return {"html": views.single_row(picture, request.url_of)}
 
 
 def rename_class(request: Request) -> Json:
@@ -99,14 +125,13 @@ def rename_class(request: Request) -> Json:
     typed = request.text("new")
     before = editing.pictures_of(camera, question)
     typed = typed.strip() or class_name(typed)
-    new = camera.do(lambda: editing.rename_class(camera, question, old, typed))
+    new = camera.do(partial(editing.rename_class, camera, question, old, typed, request.confirmation))
     is_merged = new in before and new != old
     return {"message": f"Merged {quoted(old)} into {quoted(new)}." if is_merged else f"Renamed to {quoted(new)}."}
 
 
 def delete_class(request: Request) -> Json:
     camera = request.camera
-    question = request.question
     name = request.text("name")
-    camera.do(lambda: editing.rename_class(camera, question, name, ""))
+    camera.do(partial(editing.rename_class, camera, request.question, name, "", request.confirmation))
     return {"message": f"Deleted the class {quoted(name)}."}

@@ -5,7 +5,7 @@ import { showHistory } from "./history.js";
 import { showLive } from "./live.js";
 import { showRows } from "./rows.js";
 import { showSetup } from "./setup.js";
-import { $, button, changed, get, make, page } from "./shared.js";
+import { $, all, button, changed, get, make, page, settle } from "./shared.js";
 
 let requests = 0;
 
@@ -24,6 +24,7 @@ page.refresh = async () => {
       page.question = now.questions[0].question; // it was deleted or renamed
       return await page.refresh();
     }
+    if (now.run !== page.now.run) redrawAll();
     [page.now, page.question] = [now, now.question];
     $("h1").textContent = document.title = `bitfleet camera on ${now.device}`;
     showProblems(now.problems);
@@ -32,16 +33,25 @@ page.refresh = async () => {
     showSetup();
     await Promise.all([showRows(), showClasses(), showHistory()]);
   } catch (error) {
+    if (number !== requests) return;
     page.now.cameras.forEach((each) => (each.live = ""));
     page.now.regions.forEach((each) => (each.seen = null));
-    page.drawn = { rows: page.drawn.rows };
+    $("#connection").textContent = "";
+    page.now.run = undefined;
     showProblems($("#locked").hidden ? [error.message] : []);
     showLive();
   }
 };
 
+// After a restart or an outage. The rows and the form for questions stay as they are, since the owner may be at work.
+function redrawAll() {
+  page.drawn = { rows: page.drawn.rows, "is-new": page.drawn["is-new"], "camera-list": page.drawn["camera-list"] };
+  all(".missing").forEach((picture) => delete picture.dataset.attempts);
+}
+
 function showProblems(problems) {
   if (!changed("problems", problems)) return;
+  if ($("#problems").children.length !== problems.length) settle();
   $("#problems").replaceChildren(...problems.map((text) => make("p", { className: "problem" }, text)));
 }
 

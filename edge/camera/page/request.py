@@ -2,25 +2,23 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from io import BytesIO
-from math import ceil
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
 from PIL import Image
 
-from edge.camera._full_size import at_full_size
 from edge.camera.camera import Camera
+from edge.camera.confirmation import Confirmation
+from edge.camera.keeping import jpeg_of
 from edge.camera.library import Picture
+from edge.camera.page.live import LIVE, LiveFrames, live_path
 from edge.camera.watching import SIDE
 from edge.data.picture_file import read_picture
 
 Json = dict[str, Any]
 
-LIVE: Final = "live"
 PICTURES: Final = "pictures/"
 VISITS: Final = "visits/"
-LIVE_SIDE: Final = 800
 
 
 @dataclass(frozen=True)
@@ -28,6 +26,7 @@ class Request:
     """An authorized request. `signed` turns a path into a URL that works for as long as the request's key does."""
 
     camera: Camera
+    frames: LiveFrames
     body: Json
     signed: Callable[[str], str]
 
@@ -50,50 +49,41 @@ class Request:
         (first, _), *_ = self.camera.choices.regions.values()
         return self.text("question", first.question)
 
+    @property
+    def confirmation(self) -> Confirmation:
+        return Confirmation(self.text("confirmed", ""))
+
     def pictures(self) -> list[str]:
         """Return the names of the pictures that the body lists by their URLs."""
         urls = self.body.get("pictures")
-        if not isinstance(urls, list) or not all(isinstance(url, str) for url in urls):
+        if not isinstance(urls, list) or not urls or not all(isinstance(url, str) for url in urls):
             raise ValueError("pictures: expected a list of URLs")
-        return [_name_in(url.partition("?")[0]) for url in urls]
+        return list(map(name_in, urls))
 
 
 def path_of(name: str) -> str:
     return PICTURES + quote(name, errors="surrogateescape")
 
 
-def live_path(camera: str) -> str:
-    return f"{LIVE}/{quote(camera, safe='')}.jpg" if camera else LIVE
-
-
-def _name_in(path: str) -> str:
-    return unquote(path.removeprefix(PICTURES), errors="surrogateescape")
+def name_in(url: str) -> str:
+    return unquote(url.partition("?")[0].removeprefix(PICTURES), errors="surrogateescape")
 
 
 def is_picture(path: str) -> bool:
     return path == LIVE or path.startswith((f"{LIVE}/", PICTURES, VISITS))
 
 
-def jpeg_at(camera: Camera, path: str) -> bytes | None:
+def jpeg_at(camera: Camera, frames: LiveFrames, path: str, frame_id: str) -> bytes | None:
     """Return the picture at a path that was signed; None if it is gone. Raises OSError or DataError."""
     if path.startswith(LIVE):
-        frame = next((view.frame for name, view in camera.views.items() if live_path(name) == path), None)
-        if frame is None:
-            return None
-        frame = at_full_size(frame)
-        return jpeg_of(frame.reduce(ceil(max(frame.size) / LIVE_SIDE)))
+        view = next((view for name, view in camera.views.items() if live_path(name) == path), None)
+        return frames.show(view, frame_id) if view else None
     if path.startswith(VISITS):
         visit = camera.visits.get(int(path.removeprefix(VISITS)))
         return camera.visits.picture(visit) if visit else None
     library = camera.learner.library
-    if (picture := library.get(_name_in(path))) is None:
+    if (picture := next(iter(library.follow([name_in(path)])), None)) is None:
         return None
     if picture.number:
         return (library.folder / picture.name).read_bytes()
     return jpeg_of(Image.fromarray(read_picture(library.folder / picture.name, (3, SIDE, SIDE)).transpose(1, 2, 0)))
-
-
-def jpeg_of(picture: Image.Image, quality: int = 75) -> bytes:
-    data = BytesIO()
-    picture.save(data, "JPEG", quality=quality)
-    return data.getvalue()

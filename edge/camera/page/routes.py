@@ -1,12 +1,14 @@
 """What the page can ask for. Each route takes the request's values, and returns JSON or raises ValueError."""
 
+import secrets
 import time
 from collections.abc import Callable, Mapping
 from typing import Final
 
 from edge.camera.editing import pictures_of
-from edge.camera.page import budget, history, labelling, setup
-from edge.camera.page.request import Json, Request, live_path
+from edge.camera.page import budget, history, labelling, setup, undo
+from edge.camera.page.live import live_path
+from edge.camera.page.request import Json, Request
 from edge.camera.view import View
 from protocol.classifier.class_names import simplified
 from protocol.cli.text import printable
@@ -14,6 +16,8 @@ from protocol.cli.urls import without_login
 
 MAX_CLASSES_SHOWN: Final = 40
 """The fleet may know hundreds of classes. The others can be typed."""
+RUN: Final = secrets.token_hex(8)
+"""Tells an open page that the camera has restarted, and so have its counters."""
 
 
 def now(request: Request) -> Json:
@@ -26,6 +30,7 @@ def now(request: Request) -> Json:
     names = {simplified(name): name for name in reversed(asked)}
     cameras = [_of_camera(request, view) for view in camera.views.values()]
     return _of_question(request, request.question) | {
+        "run": RUN,
         "device": camera.device,
         "live": cameras[0]["live"],
         "cameras": cameras,
@@ -48,12 +53,12 @@ def now(request: Request) -> Json:
 
 def _of_camera(request: Request, view: View) -> Json:
     """`frame` changes with the picture, so that the page loads each only once."""
-    if view.frame is None:
+    if (seen := view.watcher.last_seen) is None:
         return {"camera": view.name, "live": ""}
     return {
         "camera": view.name,
         "live": request.signed(live_path(view.name)),
-        "frame": round(1000 * view.seen_at_s),
+        "frame": seen.number,
         "age_s": round(time.monotonic() - view.seen_at_s),
     }
 
@@ -78,6 +83,7 @@ ROUTES: Final[Mapping[tuple[str, str], Callable[[Request], Json]]] = {
     ("GET", "classes"): labelling.classes,
     ("GET", "gallery"): labelling.gallery,
     ("POST", "label"): labelling.label,
+    ("POST", "undo"): undo.undo,
     ("POST", "delete"): labelling.delete,
     ("POST", "keep"): labelling.keep,
     ("POST", "rename-class"): labelling.rename_class,
@@ -85,7 +91,6 @@ ROUTES: Final[Mapping[tuple[str, str], Callable[[Request], Json]]] = {
     ("GET", "history"): history.history,
     ("POST", "correct"): history.correct,
     ("POST", "clear-history"): history.clear,
-    ("POST", "regions"): setup.set_regions,
     ("POST", "region"): setup.save_region,
     ("POST", "remove-region"): setup.remove_region,
     ("POST", "delete-question"): setup.delete_question,

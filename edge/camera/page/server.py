@@ -7,7 +7,6 @@ Browsers cannot add headers when they load pictures, so each picture's URL is si
 import hmac
 import json
 import logging
-import secrets
 import select
 import socket
 import ssl
@@ -22,12 +21,14 @@ from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from socketserver import ThreadingTCPServer
 from typing import Any, Final
-from urllib.parse import parse_qs, parse_qsl
+from urllib.parse import parse_qsl
 
 from edge.camera.camera import Camera
+from edge.camera.confirmation import Unconfirmed
 from edge.camera.library import NoSpace
 from edge.camera.page.address import CERTIFICATE_FILE, address_of, host_name, is_own
 from edge.camera.page.keys import Keys, digest_of
+from edge.camera.page.live import LiveFrames
 from edge.camera.page.request import Request, is_picture, jpeg_at
 from edge.camera.page.routes import ROUTES
 from edge.data import DataError
@@ -57,8 +58,9 @@ WRONG_KEY_S: Final = 0.25
 
 
 class _Rejected(Exception):
-    def __init__(self, status: HTTPStatus, message: str) -> None:
+    def __init__(self, status: HTTPStatus, message: str, **details: str) -> None:
         super().__init__(message)
+        self.answer = {"message": message, **details}
         self.status = status
 
 
@@ -72,8 +74,9 @@ class _Server(ThreadingTCPServer):
         self.address_family = socket.AF_INET6 if ":" in config.page_host else socket.AF_INET
         self.camera = camera
         self.keys = keys
+        self.frames = LiveFrames()
         self._tls = tls
-        self._secret = secrets.token_bytes(32)
+        self._secret = keys.signing_secret()
         self._free = threading.BoundedSemaphore(MAX_CONNECTIONS)
         self.working = threading.Lock()
         """Requests are handled one at a time, which bounds memory."""
@@ -141,7 +144,7 @@ class _Handler(BaseHTTPRequestHandler):
             else:
                 self._send(HTTPStatus.OK, json.dumps(self._route(path, query, body)).encode())
         except _Rejected as error:
-            self._send(error.status, json.dumps({"message": str(error)}).encode())
+            self._send(error.status, json.dumps(error.answer).encode())
 
     do_HEAD = do_POST = do_GET
 
@@ -169,9 +172,10 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _picture(self, path: str, query: str) -> bytes:
         signatures = {digest: self.server.signature(digest, path) for digest in self.server.keys.digests()}
-        self._authorized(parse_qs(query).get("signature", [""])[0], signatures)
+        values = dict(parse_qsl(query))
+        self._authorized(values.get("signature", ""), signatures)
         with suppress(OSError, DataError), self.server.working:
-            if jpeg := jpeg_at(self.server.camera, path):
+            if jpeg := jpeg_at(self.server.camera, self.server.frames, path, values.get("frame", "")):
                 return jpeg
         raise _Rejected(HTTPStatus.NOT_FOUND, "This picture is gone.")
 
@@ -186,7 +190,10 @@ class _Handler(BaseHTTPRequestHandler):
             if not isinstance(values, dict):
                 raise _Rejected(HTTPStatus.BAD_REQUEST, "Expected a JSON object.")
             with self.server.working:
-                return route(Request(self.server.camera, values, partial(self.server.signed, digest)))
+                signed = partial(self.server.signed, digest)
+                return route(Request(self.server.camera, self.server.frames, values, signed))
+        except Unconfirmed as error:
+            raise _Rejected(HTTPStatus.CONFLICT, str(error), confirm=error.token) from error
         except (ValueError, RecursionError) as error:
             raise _Rejected(HTTPStatus.BAD_REQUEST, str(error)) from error
         except (OSError, NoSpace) as error:

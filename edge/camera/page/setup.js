@@ -27,6 +27,7 @@ export function showSetup() {
     $("#region-list").replaceChildren(...regions.map((each) => button(`Change ${each.region || "the region"}`, async () => edit(each))));
   }
   $("#connection").textContent = mqtt ? `${connected ? "Connected" : "Not connected"} to ${mqtt}` : "";
+  $("#remove-broker").hidden = !mqtt;
   if (changed("send-pictures", hasPictures)) $("#send-pictures").checked = hasPictures;
 }
 
@@ -44,9 +45,10 @@ function edit(region) {
   $("#save-region").textContent = region ? "Save changes" : "Ask this question";
   if (region) {
     for (const key of ["region", "question", "camera"]) form.elements[key].value = region[key];
+    if (region.region === region.question) form.elements.region.value = ""; // it stays named after its question
     form.elements.zoom.checked = region.zoom;
     enterBox(region.box);
-    form.elements.region.focus();
+    form.elements.question.focus();
   }
   showSetup();
   showLive();
@@ -56,9 +58,12 @@ form.onsubmit = guarded(async () => {
   const { region, question, camera, zoom, adopt } = form.elements;
   const values = { question: question.value, camera: camera.value, zoom: zoom.checked, box: enteredBox() };
   const adopted = adopt.checked && !adopt.parentElement.hidden ? unnamedRegion()?.region : undefined;
-  page.question = (await change("region", { old: edited ?? adopted ?? null, name: region.value, ...values })).question;
-  edit(null);
-  await page.refresh();
+  const done = (answer) => {
+    page.question = answer.question;
+    $("#regions").open = false;
+    edit(null);
+  };
+  await change("region", { old: edited ?? adopted ?? null, name: region.value, ...values }, { done });
 });
 $("#remove-region").onclick = guarded(() => change("remove-region", { name: edited }).then(() => edit(null)));
 $("#cancel").onclick = () => edit(null);
@@ -71,4 +76,5 @@ $("#broker").onsubmit = guarded(async ({ target }) => {
   await change("broker", { url: target.elements.url.value });
   target.reset();
 });
+$("#remove-broker").onclick = guarded(() => change("broker", { url: "" }));
 $("#send-pictures").onchange = guarded(({ target }) => change("send-pictures", { on: target.checked }));

@@ -6,44 +6,46 @@ from typing import Any
 
 from edge.camera import editing
 from edge.camera.page.request import Json, Request
-from edge.settings.camera import NAMED, regions
+from edge.settings.camera import NAMED, broker, regions
 from edge.settings.checks import ConfigError
 from protocol.classifier.class_names import quoted
 from protocol.cli.text import plural
+from protocol.cli.urls import without_login
 
 
 def _choose(request: Request, key: str, value: Any) -> None:
     request.camera.do(partial(request.camera.choose, key, value))
 
 
-def set_regions(request: Request) -> Json:
-    _choose(request, "region", request.body.get("regions"))
-    return {"message": "Regions saved."}
-
-
 def save_region(request: Request) -> Json:
     """Add a region, or change the one named `old`. It is named after its question unless it has a `name`."""
     old = None if request.body.get("old") is None else request.text("old")
-    name = request.text("name", "").strip() or request.text("question").strip()
+    question = request.text("question")
+    if not question.strip() and (question or old is None):
+        raise ValueError("A question needs a name, such as gate.")
+    name = request.text("name", "").strip() or question.strip()
     try:
         table = {key: request.body[key] for key in ("box", "question", "camera", "zoom") if key in request.body}
         (region,) = regions({name: table}).values()
     except ConfigError as error:
         raise ValueError(str(error).rpartition(": ")[2].capitalize()) from None
-    request.camera.do(partial(editing.save_region, request.camera, old, name, region))
+    request.camera.do(partial(editing.save_region, request.camera, old, name, region, request.confirmation))
     return {"message": "Saved.", "question": region.question}
 
 
 def remove_region(request: Request) -> Json:
     name = request.text("name")
     regions = request.camera.choices.config.regions
+    if name not in regions:
+        raise ValueError(f"There is no region {quoted(name)} any more.")
+    request.confirmation.require(f"Remove the region {quoted(name)} and its box? Its pictures are kept.")
     _choose(request, "region", {key: asdict(each) for key, each in regions.items() if key != name})
     return {"message": "Region removed. Its labelled pictures are kept."}
 
 
 def delete_question(request: Request) -> Json:
     question = request.text("question")
-    deleted = request.camera.do(partial(editing.delete_question, request.camera, question))
+    deleted = request.camera.do(partial(editing.delete_question, request.camera, question, request.confirmation))
     return {"message": f"Deleted the question and {plural(deleted, 'picture')}."}
 
 
@@ -57,16 +59,28 @@ def set_camera(request: Request) -> Json:
         raise ValueError("Expected a device such as /dev/video0.")
     more = dict(request.camera.choices.config.more)
     if source:
+        if name in more and more[name].get("source") != source:
+            request.confirmation.require(f"There is already a camera {quoted(name)}. Replace its address?")
         more[name] = {key: each for key, each in more.get(name, {}).items() if key != "command"} | {"source": source}
-    elif more.pop(name, None) is None:
+    elif name in more:
+        request.confirmation.require(f"Remove the camera {quoted(name)} and its address? Its pictures are kept.")
+        del more[name]
+    else:
         raise ValueError(f"There is no camera {quoted(name)} that can be removed.")
     _choose(request, "more", more)
     return {"message": "Camera saved." if source else "Camera removed. Its labelled pictures are kept."}
 
 
 def set_broker(request: Request) -> Json:
-    url = request.text("url").strip()
-    _choose(request, "mqtt", url if "://" in url or not url else f"mqtt://{url}")
+    """Set the broker, or remove it if `url` is empty."""
+    typed = request.text("url").strip()
+    url = broker(typed if "://" in typed or not typed else f"mqtt://{typed}")
+    current = request.camera.choices.config.mqtt
+    if current and url != current:
+        verb = "Replace" if url else "Remove"
+        entities = "" if url else " Home Assistant loses the camera's entities."
+        request.confirmation.require(f"{verb} the broker {without_login(current)}?{entities}")
+    _choose(request, "mqtt", url)
     return {"message": "Broker saved." if url else "Broker removed."}
 
 

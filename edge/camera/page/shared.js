@@ -20,7 +20,10 @@ export const page = {
 const undos = [];
 const MESSAGE_MS = 6000; // a message stays this long, plus the time to read it, or for as long as it can be undone
 const MS_PER_LETTER = 50;
+const SETTLE_MS = 500; // longer than a double tap
+const settling = new Map();
 let hiding;
+let lastChange = Promise.resolve();
 
 export const classesOf = (question) => page.now.questions.find((each) => each.question === question)?.classes ?? [];
 
@@ -30,7 +33,14 @@ export function changed(part, value) {
   return before !== page.drawn[part];
 }
 
-export async function request(path, body) {
+// Call this when buttons move or appear. For a moment they ignore taps, which were aimed at what was there before.
+export function settle(part = document.body) {
+  part.classList.add("settling");
+  clearTimeout(settling.get(part));
+  settling.set(part, setTimeout(() => part.classList.remove("settling"), SETTLE_MS));
+}
+
+async function request(path, body) {
   const response = await fetch(path, {
     method: body ? "POST" : "GET",
     body: body && JSON.stringify(body),
@@ -41,10 +51,20 @@ export async function request(path, body) {
   $("#locked").hidden = !isLocked;
   $("#content").hidden = isLocked;
   const answer = await response.json();
-  if (!response.ok) throw new Error(answer.message);
-  if (answer.message) say(answer.message);
+  // The device decides which changes need a confirmation, and words the question.
+  if (answer.confirm && confirm(answer.message)) return request(path, { ...body, confirmed: answer.confirm });
+  if (!response.ok) throw new Error(answer.confirm ? "Nothing was changed." : answer.message);
   return answer;
 }
+
+// Changes are sent one at a time, so that a correction cannot overtake the mistake on a slow network.
+function inTurn(work) {
+  const result = lastChange.then(work);
+  lastChange = result.catch(() => {});
+  return result;
+}
+
+export const post = (path, body) => inTurn(() => request(path, body));
 
 // Asks for something about the question that is shown.
 export const get = (path, values) =>
@@ -52,38 +72,47 @@ export const get = (path, values) =>
 
 // Sends a change, and shows its result. `done` updates the page, and `restore` reverts that after an undo.
 export async function change(path, body, { done, restore } = {}) {
-  const answer = await request(path, body);
-  done?.();
-  if (answer.undo) undos.push({ path: path === "correct" ? path : "label", requests: answer.undo, restore });
-  else undos.length = 0; // their pictures may have moved
-  say(answer.message);
-  await page.refresh();
+  const answer = await post(path, body);
+  settle();
+  done?.(answer);
+  if (answer.undo) undos.push({ body: answer.undo, restore });
+  else if (!("undo" in answer)) undos.length = 0; // Undo would seem to be about this change
+  say(answer.message, answer.picture);
+  page.refresh();
   return answer;
 }
 
-export function say(message) {
+export function say(message, picture) {
   $("footer").hidden = false;
-  $("#message").textContent = message;
+  $("#message").replaceChildren(...(picture ? [make("img", { src: picture, alt: "" })] : []), message);
   $("#undo").hidden = !undos.length;
   clearTimeout(hiding);
   if (!undos.length) hiding = setTimeout(() => ($("footer").hidden = true), MESSAGE_MS + MS_PER_LETTER * message.length);
 }
 
-// Wraps an event handler, so that its errors are shown.
-export const guarded = (handler) => (event) => {
-  event.preventDefault();
-  handler(event).catch((error) => say(error.message));
-};
+// Wraps an event handler, so that its errors are shown, and a button or form is not sent again before its answer.
+export function guarded(handler) {
+  let isBusy = false;
+  return (event) => {
+    event.preventDefault();
+    if (isBusy) return;
+    isBusy = event.type === "click" || event.type === "submit";
+    handler(event).catch((error) => say(error.message)).finally(() => (isBusy = false));
+  };
+}
 
 export const button = (text, handler, properties) =>
   make("button", { type: "button", textContent: text, onclick: guarded(handler), ...properties });
 
 $("#undo").onclick = guarded(async () => {
-  const last = undos.at(-1);
-  if (!last) return;
-  for (const values of last.requests) await request(last.path, values);
-  undos.pop();
-  say("Undone.");
-  last.restore?.();
-  await page.refresh();
+  await inTurn(async () => {
+    const last = undos.at(-1);
+    if (!last) return;
+    const answer = await request("undo", last.body);
+    undos.pop();
+    settle();
+    say(answer.message);
+    if (answer.is_complete) last.restore?.();
+  });
+  page.refresh();
 });

@@ -26,6 +26,18 @@ def waiting_rows(rows: Sequence[Row], url_of: UrlOf) -> str:
     return "".join(_row(_title(row), row.pictures, url_of, row.suggestion) for row in rows)
 
 
+def single_row(picture: Picture, url_of: UrlOf) -> str:
+    return _row(f"1 picture, labelled {quoted(picture.answer)}" if picture.label else "1 picture", [picture], url_of)
+
+
+def contradictions(groups: Sequence[Sequence[Picture]], url_of: UrlOf) -> str:
+    """Draw a row for each picture that has copies in several classes."""
+    return "".join(
+        _row(f"One picture has several labels: {listed(sorted({each.answer for each in copies}))}", copies[:1], url_of)
+        for copies in groups[:CONFUSED_SHOWN]
+    )
+
+
 def _title(row: Row) -> str:
     count = plural(len(row.pictures), "picture")
     if row.is_uncertain:

@@ -20,7 +20,7 @@ from cameras.network_camera import NetworkCamera
 from cameras.scenes import Scene, jpeg
 from edge.camera import status
 from edge.camera.changes import SETTLE_S
-from edge.camera.page.request import jpeg_of
+from edge.camera.keeping import jpeg_of
 from edge.first_boot.boot_file import to_toml
 from edge.storage.files import NEW_PICTURES
 from protocol.model.precision import Float32
@@ -63,6 +63,10 @@ class Home:
     def now(self) -> dict[str, Any]:
         """Return what the page shows."""
         return self.ask("now")
+
+    def finish_frame(self) -> None:
+        """Return once the latest frame has been answered. Settings are changed between two frames."""
+        self.ask("send-pictures", on=self.now()["mqtt_pictures"])
 
     def seen(self, region: int = 0) -> str | None:
         return str(seen) if (seen := self.now()["regions"][region].get("seen")) else None

@@ -41,8 +41,9 @@ def play(fleet: Journey, page: Page, early: Sequence[Frame], later: Sequence[Fra
     for question in ("visitor", "light"):
         page.get_by_label("Question", exact=True).fill(question)
         page.get_by_role("button", name="Ask this question").click()
+        expect(page.get_by_label("Question", exact=True)).to_be_hidden()
+        page.get_by_text("Questions", exact=True).click()
         expect(page.get_by_role("button", name=f"Change {question}")).to_be_visible()
-        expect(page.get_by_label("Question", exact=True)).to_be_empty()  # a refresh may show the button sooner
     door.until(lambda: not door.now()["problems"], "the network is there", 600)
     for frame in early:
         door.remember((f"{frame.visitor} {frame.light}", frame.picture))
@@ -92,7 +93,7 @@ def _upload(home: Home, frames: Sequence[Frame]) -> None:
 
 
 def _label(home: Home, page: Page, question: str, part: int, mistyped: str = "") -> int:
-    home.ask("keep", region="none")  # returns once the last frame has been handled
+    home.finish_frame()
     page.reload()  # so that all pictures are in the rows
     page.locator("#questions").get_by_role("button", name=question).click()
     waiting = home.ask(f"now?question={question}")["waiting"]
@@ -104,6 +105,6 @@ def _right(home: Home, frames: Sequence[Frame]) -> float:
     right = 0
     for frame in frames:
         _upload(home, [frame])
-        home.ask("keep", region="none")  # returns once the frame has been answered
+        home.finish_frame()
         right += home.seen() == frame.visitor
     return right / len(frames)

@@ -7,17 +7,17 @@ import shutil
 import ssl
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import httpx
 import pytest
 from axe_playwright_python.sync_playwright import Axe
 from bitfleet.local.processes import Children
+from camera_page import home_in, labels, opened
 from camera_support import fill, install, picture
 from cameras.home import PHONE, Home
 from cameras.network_camera import NetworkCamera
-from playwright.sync_api import Browser, Page, expect
+from playwright.sync_api import Browser, expect
 from support.commands.edge_command import edge
 from support.inputs.photographs import park
 from support.servers.brokers import home_broker
@@ -37,33 +37,6 @@ MARKUP = "<img src=x onerror=alert(1)>&\"'"
 def browser() -> Iterator[Browser]:
     with chromium() as found:
         yield found
-
-
-@contextmanager
-def home_in(folder: Path, **settings: object) -> Iterator[tuple[Home, NetworkCamera]]:
-    install(folder / "door")
-    with Children(folder) as children, NetworkCamera(picture("red")) as camera:
-        home = Home(children, folder, "door", {"source": camera.snapshot, "every_s": 0.1, **settings})
-        yield home, camera
-        assert "Traceback" not in home.process.log.read_text()
-
-
-@contextmanager
-def opened(browser: Browser, home: Home) -> Iterator[Page]:
-    errors = []
-    with browser.new_context(viewport=PHONE, ignore_https_errors=True) as context:
-        page = context.new_page()
-        page.on("pageerror", errors.append)
-        page.on(
-            "request", lambda request: request.url.startswith(home.link.partition("#")[0]) or errors.append(request)
-        )
-        page.goto(home.link)
-        yield page
-    assert errors == []
-
-
-def labels(home: Home) -> dict[str, int]:
-    return {place.name: len(list(place.iterdir())) for place in home.pictures.glob("[!.]*")}
 
 
 def test_only_a_valid_key_on_the_devices_own_name_shows_a_picture(tmp_path: Path) -> None:
@@ -118,7 +91,7 @@ def test_an_owner_labels_by_keyboard_and_mouse_while_another_window_is_open(tmp_
                 page.keyboard.press(key)
             expect(rows.first.get_by_label("New name")).to_be_focused()
             page.keyboard.type(f"{MARKUP}\n")
-            expect(page.get_by_role("status")).to_contain_text(f"Labelled {size - 1} pictures as {MARKUP}")
+            expect(page.get_by_role("status")).to_contain_text(f"Labelled {size - 1} pictures as '{MARKUP}'")
             expect(rows.first.get_by_role("button", name=MARKUP)).to_be_visible()
             for scheme in ("light", "dark"):
                 page.emulate_media(color_scheme=scheme)
@@ -132,13 +105,15 @@ def test_an_owner_labels_by_keyboard_and_mouse_while_another_window_is_open(tmp_
 
             other.locator("#rows .row").first.get_by_label("New name").fill("late")
             other.keyboard.press("Enter")
-            expect(other.get_by_role("status")).to_contain_text("that had been labelled or deleted elsewhere")
-            assert labels(home)[MARKUP] == size - 1
+            expect(other.get_by_role("status")).to_contain_text("as 'late' instead of '<img")
+            assert labels(home) == {"late": size}
 
         for name in labels(home):
             shutil.rmtree(home.pictures / name)
         page.get_by_role("button", name="Undo").click()
-        expect(page.get_by_role("status")).to_have_text("Undone.")
+        expect(page.get_by_role("status")).to_contain_text("Nothing was undone.")
+        home.until(lambda: not home.now()["labelled"], "the camera has noticed")
+        page.get_by_role("button", name="Group again").click()
         expect(rows).to_have_count(12)
         while home.waiting():
             row = rows.first.element_handle()
@@ -151,6 +126,7 @@ def test_an_owner_labels_by_keyboard_and_mouse_while_another_window_is_open(tmp_
             camera.show(picture(colour, 5))
             expect(page.locator(".seen")).to_have_text(colour)
 
+        expect(page.locator(".live")).to_have_attribute("data-frame", re.compile("."))
         page.get_by_role("button", name="Label this picture").click()
         page.on("dialog", lambda dialog: dialog.accept())
         expect(rows.first).to_be_focused()
@@ -176,6 +152,7 @@ def test_regions_and_broker_from_the_page_survive_a_kill(tmp_path: Path, browser
     with home_broker(tmp_path) as url, MqttClient(url, "ha") as client, home_in(tmp_path) as (home, camera):
         client.subscribe("bitfleet-camera/door/#")
         with opened(browser, home) as page:
+            page.on("dialog", lambda dialog: dialog.accept())
             expect(page.locator(".seen")).to_have_text("red")
             page.get_by_text("Questions", exact=True).click()
             page.get_by_role("button", name="Change the region").click()
@@ -202,6 +179,7 @@ def test_regions_and_broker_from_the_page_survive_a_kill(tmp_path: Path, browser
             home.process.kill()
             expect(page.locator("#problems")).to_have_text("The device does not respond.")
             expect(page.locator(".seen")).to_have_text("Gate: no prediction")
+            expect(page.locator("#connection")).to_be_empty()
         camera.show(picture("blue"))
         assert state()[0] == b"offline"
         home.process.start()

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from camera_support import caught_up, fill, install, learner_in, picture
+from camera_support import caught_up, confirmed, fill, install, learner_in, picture
 from cameras.scenes import jpeg
 from support.servers.mqtt_client import eventually
 
@@ -85,13 +85,13 @@ def test_the_fleet_evaluates_a_picture_among_the_classes_of_its_question(camera:
 
 
 def test_a_class_is_renamed_merged_and_deleted(camera: Camera) -> None:
-    assert editing.rename_class(camera, "colour", "red", "Red") == "Red"
-    assert editing.rename_class(camera, "colour", "green", "BLUE") == "blue"
+    assert confirmed(editing.rename_class, camera, "colour", "red", "Red") == "Red"
+    assert confirmed(editing.rename_class, camera, "colour", "green", "BLUE") == "blue"
     assert (answer(camera.learner, "colour", "red"), answer(camera.learner, "colour", "green")) == ("Red", "blue")
     for old, new, message in (("green", "x", "no class 'green' any more"), ("Red", "a = b", "cannot contain")):
         with pytest.raises(ValueError, match=message):
-            editing.rename_class(camera, "colour", old, new)
-    editing.rename_class(camera, "warm", "no", "")
+            confirmed(editing.rename_class, camera, "colour", old, new)
+    confirmed(editing.rename_class, camera, "warm", "no", "")
     assert folders(camera) == {"colour = Red": 4, "colour = blue": 8, "warm = yes": 4}
     assert caught_up(camera.learner).of("warm").classifier is None
 
@@ -99,8 +99,8 @@ def test_a_class_is_renamed_merged_and_deleted(camera: Camera) -> None:
 def test_the_owners_change_holds_although_the_fleets_model_still_has_the_class(camera: Camera, tmp_path: Path) -> None:
     install(tmp_path, "colour = red", "colour = green", "warm = mild", "apple")
     assert caught_up(camera.learner).of("warm").classes == ("mild", "no", "yes")
-    editing.rename_class(camera, "colour", "green", "blue")
-    editing.rename_class(camera, "warm", "mild", "")
+    confirmed(editing.rename_class, camera, "colour", "green", "blue")
+    confirmed(editing.rename_class, camera, "warm", "mild", "")
     again = caught_up(Learner(Library(tmp_path / "pictures", 10**9), tmp_path))
     assert [again.of(name).classes for name in ("colour", "warm")] == [("blue", "red"), ("no", "yes")]
     fill(again.library, labelled=True, question="colour", green=1)
@@ -110,11 +110,11 @@ def test_the_owners_change_holds_although_the_fleets_model_still_has_the_class(c
 def test_labels_follow_a_renamed_question_and_go_with_a_deleted_one(camera: Camera) -> None:
     library = camera.learner.library
     waiting = library.add(jpeg(picture("red")), list, "colour")
-    editing.save_region(camera, "warm", "Oven", Region(question="hot"))
+    confirmed(editing.save_region, camera, "warm", "Oven", Region(question="hot"))
     assert (camera.choices.regions["Oven"][1], answer(camera.learner, "hot", "red")) == ("warm", "yes")
     with pytest.raises(ValueError, match="already a region"):
-        editing.save_region(camera, None, "oven", Region(question="other"))
-    assert editing.delete_question(camera, "colour") == 13
+        confirmed(editing.save_region, camera, None, "oven", Region(question="other"))
+    assert confirmed(editing.delete_question, camera, "colour") == 13
     assert library.label([waiting.name], "late") == {}
     assert (folders(camera), list(camera.choices.regions)) == ({"hot = no": 4, "hot = yes": 4}, ["Oven"])
 
@@ -122,10 +122,12 @@ def test_labels_follow_a_renamed_question_and_go_with_a_deleted_one(camera: Came
 def test_labels_never_move_into_another_question(camera: Camera) -> None:
     before = folders(camera)
     for question in ("colour", "warm"):
-        editing.save_region(camera, "warm", "warm", Region(question=question))
+        confirmed(editing.save_region, camera, "warm", "warm", Region(question=question))
         assert folders(camera) == before
     editing.choose_regions(camera, {"warm": Region(question="warm")})
-    editing.save_region(camera, "warm", "warm", Region(question="Colour"))  # no region asks it, but it has labels
+    confirmed(
+        editing.save_region, camera, "warm", "warm", Region(question="Colour")
+    )  # no region asks it, but it has labels
     assert folders(camera) == before
 
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from camera_support import caught_up, fill, learner_in, picture
+from camera_support import caught_up, confirmed, fill, learner_in, picture
 from cameras.scenes import jpeg
 from support.servers.mqtt_client import eventually
 
@@ -85,7 +85,7 @@ def test_only_a_new_picture_after_a_pause_is_a_new_visit(tmp_path: Path, monkeyp
             eventually(lambda: states[-1].seen is None, "the outage")
             (tmp_path / "away").rename(share)
             eventually(lambda: states[-1].seen, "the return")
-            camera.do(lambda: editing.rename_class(camera, "", "red", "rot"))
+            camera.do(lambda: confirmed(editing.rename_class, camera, "", "red", "rot"))
             eventually(lambda: states[-1].seen == "rot", "the new name")
         finally:
             stopping.set()
