@@ -44,9 +44,11 @@ _SIGNALS: Final = signal.SIGTERM, signal.SIGINT
 
 
 def main() -> None:
-    with suppress(KeyboardInterrupt):  # before `start` has its own handler
+    try:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
         start(json.loads(os.environ.pop(SETTINGS)))
+    except KeyboardInterrupt:  # before `start` has its own handler
+        sys.exit(128 + signal.SIGINT)
 
 
 def start(given: Mapping[str, Any]) -> bool:

@@ -4,21 +4,21 @@ from dataclasses import dataclass
 
 
 class Unconfirmed(ValueError):
-    """Nothing was changed. The message is a question, and the request is repeated with `token` to answer yes."""
+    """Nothing was changed. The message is a question, and the request is repeated with `subject` to answer yes."""
 
-    def __init__(self, question: str, token: str) -> None:
+    def __init__(self, question: str, subject: str) -> None:
         super().__init__(question)
-        self.token = token
+        self.subject = subject
 
 
 @dataclass(frozen=True, slots=True)
 class Confirmation:
     """What the owner has confirmed. If another browser changes the consequences meanwhile, the owner is asked again."""
 
-    token: str = ""
+    subject: str = ""
 
-    def require(self, question: str, token: str = "") -> None:
-        """Raise Unconfirmed unless this was confirmed. Give a `token` if the wording changes from frame to frame."""
-        token = token or question
-        if token != self.token:
-            raise Unconfirmed(question, token)
+    def require(self, question: str, subject: str = "") -> None:
+        """Raise Unconfirmed unless this was confirmed. Give a `subject` if the wording changes from frame to frame."""
+        subject = subject or question
+        if subject != self.subject:
+            raise Unconfirmed(question, subject)

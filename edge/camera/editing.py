@@ -8,10 +8,10 @@ from dataclasses import asdict, replace
 
 from edge.camera.camera import Camera
 from edge.camera.confirmation import Confirmation
-from edge.camera.library import Picture, class_name, same_class
+from edge.camera.library import Picture, class_name
 from edge.camera.visits import Visit
 from edge.settings.camera import Region
-from protocol.classifier.class_names import quoted, simplified
+from protocol.classifier.class_names import quoted, simplified, spelled_as
 from protocol.cli.text import plural
 
 
@@ -35,7 +35,7 @@ def rename_class(camera: Camera, question: str, old: str, new: str, confirmation
     described = f"{quoted(old)} and its {plural(len(names), 'picture')}"
     if not new:
         confirmation.require(f"Delete {described}? This cannot be undone.")
-    elif existing := same_class(new, [name for name in classes if name != old]):
+    elif existing := spelled_as(new, [name for name in classes if name != old]):
         confirmation.require(f"Merge {described} into {quoted(existing)}? This cannot be undone.")
         new = existing
     else:
@@ -43,7 +43,7 @@ def rename_class(camera: Camera, question: str, old: str, new: str, confirmation
     if old in learner.of(question).names.outputs:
         learner.corrections.add(key, old, new)
     if new:
-        waiting = learner.library.label(names, "") if simplified(old) == simplified(new) else None  # a new spelling
+        waiting = learner.library.label(names, "") if spelled_as(new, [old]) else None  # a new spelling
         learner.library.label(waiting.values() if waiting else names, new)
     else:
         learner.library.delete(names)
@@ -89,7 +89,7 @@ def save_region(camera: Camera, old: str | None, name: str, region: Region, conf
     if unfit:
         confirmation.require(
             f"Delete the {plural(len(unfit), 'unlabelled picture')} of the whole view? This question needs new ones.",
-            token="delete the unlabelled pictures",
+            subject="delete the unlabelled pictures",
         )
     elif labelled and shows_another_area:
         confirmation.require(
@@ -115,9 +115,10 @@ def delete_question(camera: Camera, question: str, confirmation: Confirmation) -
     key = simplified(question)
     regions = camera.choices.config.regions
     library = camera.learner.library
+    labelled = plural(len(library.labelled(question)), "labelled picture")
     confirmation.require(
         f"Delete {quoted(question) if question else 'the unnamed question'} with its regions, its history, its"
-        f" {plural(len(library.labelled(question)), 'labelled picture')} and all unlabelled ones? This cannot be undone."
+        f" {labelled} and all unlabelled ones? This cannot be undone."
     )
     choose_regions(camera, {name: each for name, each in regions.items() if simplified(each.question) != key})
     camera.visits.delete([each for each in camera.visits.newest_first() if simplified(each.question) == key])

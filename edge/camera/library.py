@@ -16,14 +16,13 @@ from functools import cached_property
 from hashlib import sha256
 from pathlib import Path
 from typing import Final
-from unicodedata import normalize
 
 from edge.data import DataError
 from edge.data.captures import FROM_CAMERA
 from edge.data.class_folders import SYSTEM, by_class, files_below, is_picture, is_unlabelled
 from edge.settings.camera import SYSTEM_PREFIXES
 from edge.storage.files import NEW_PICTURES, sync_folder, write_atomic
-from protocol.classifier.class_names import quoted, same_names, simplified
+from protocol.classifier.class_names import composed, quoted, simplified, spelled_as
 from protocol.classifier.confidence import UNKNOWN
 from protocol.classifier.questions import SEPARATOR, qualified, split
 from protocol.cli.text import printable
@@ -291,13 +290,13 @@ class Library:
     def label_for(self, question: str, answer: str) -> str:
         """Return the label of the existing class with this name, or else a new one. Raises ValueError."""
         labels = {each.answer: each.label for each in self.labelled(question)}
-        existing = same_class(answer, list(labels))
+        existing = spelled_as(answer, list(labels))
         return labels[existing] if existing else qualified(self._spelling_of(question), class_name(answer))
 
     def _spelling_of(self, question: str) -> str:
         """Spell a question as its pictures do."""
         pictures = self.all(question)
-        return normalize("NFC", pictures[0].question if pictures else question)
+        return composed(pictures[0].question if pictures else question)
 
     def _place_of(self, question: str, label: str) -> str:
         """Return the folder for a label, or for waiting pictures. One that exists may encode accents differently."""
@@ -305,15 +304,9 @@ class Library:
         return next(existing, "") or label or f"{NEW_PICTURES}/{question}".removesuffix("/")
 
 
-def same_class(typed: str, classes: Sequence[str]) -> str:
-    """Return the class that a name stands for, by the fleet's rule, or an empty string."""
-    position = same_names((typed,), tuple(classes)).get(typed)
-    return "" if position is None else classes[position]
-
-
 def class_name(typed: str) -> str:
     """Check the name of a new class. Raises ValueError."""
-    name = normalize("NFC", " ".join(typed.split()))
+    name = composed(" ".join(typed.split()))
     if not 0 < len(name) <= MAX_NAME or printable(name) != name:
         raise ValueError(f"A name must have 1 to {MAX_NAME} visible characters.")
     if "/" in name or "\\" in name or name.startswith("."):
@@ -326,7 +319,7 @@ def class_name(typed: str) -> str:
 
 
 def _is_nested(picture: Picture) -> bool:
-    return simplified(picture.place) != simplified(picture.label)
+    return composed(picture.place) != picture.label
 
 
 def _waiting_files(folder: Path) -> Iterator[str]:

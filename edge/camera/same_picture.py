@@ -17,7 +17,7 @@ COMPARED: Final = 16
 WITHIN_S: Final = 3600.0
 """A frame is compared with this many pictures that were taken closest to it, at most this long before or after."""
 NOISE: Final = LEVELS[0]
-"""Two frames are the same picture if no pixel of their thumbnails differs by more. Unlike in `changes`, light counts."""
+"""Frames are the same picture if no pixel of their thumbnails differs by more. Unlike in `changes`, light counts."""
 
 
 def find_same(library: Library, jpeg: bytes, question: str, taken_at: float) -> Picture | None:

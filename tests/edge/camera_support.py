@@ -83,4 +83,4 @@ def confirmed(edit: Callable[..., Any], *arguments: Any) -> Any:
     try:
         return edit(*arguments, Confirmation())
     except Unconfirmed as question:
-        return edit(*arguments, Confirmation(question.token))
+        return edit(*arguments, Confirmation(question.subject))

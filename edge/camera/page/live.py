@@ -1,4 +1,4 @@
-"""The live pictures. Their regions are remembered for a while, so that a tap labels the frame that was on the screen."""
+"""The live pictures. They are remembered for a while, so that a tap labels the frame that was on the screen."""
 
 import time
 from collections import defaultdict

@@ -193,7 +193,7 @@ class _Handler(BaseHTTPRequestHandler):
                 signed = partial(self.server.signed, digest)
                 return route(Request(self.server.camera, self.server.frames, values, signed))
         except Unconfirmed as error:
-            raise _Rejected(HTTPStatus.CONFLICT, str(error), confirm=error.token) from error
+            raise _Rejected(HTTPStatus.CONFLICT, str(error), confirm=error.subject) from error
         except (ValueError, RecursionError) as error:
             raise _Rejected(HTTPStatus.BAD_REQUEST, str(error)) from error
         except (OSError, NoSpace) as error:

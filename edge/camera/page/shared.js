@@ -23,6 +23,7 @@ const MS_PER_LETTER = 50;
 const SETTLE_MS = 500; // longer than a double tap
 const settling = new Map();
 let hiding;
+let unanswered; // the handler of the last tap, until it has finished
 let lastChange = Promise.resolve();
 
 export const classesOf = (question) => page.now.questions.find((each) => each.question === question)?.classes ?? [];
@@ -90,16 +91,16 @@ export function say(message, picture) {
   if (!undos.length) hiding = setTimeout(() => ($("footer").hidden = true), MESSAGE_MS + MS_PER_LETTER * message.length);
 }
 
-// Wraps an event handler, so that its errors are shown, and a button or form is not sent again before its answer.
-export function guarded(handler) {
-  let isBusy = false;
-  return (event) => {
-    event.preventDefault();
-    if (isBusy) return;
-    isBusy = event.type === "click" || event.type === "submit";
-    handler(event).catch((error) => say(error.message)).finally(() => (isBusy = false));
-  };
-}
+// Wraps an event handler, so that its errors are shown, and a double tap does not send a button or form twice.
+export const guarded = (handler) => async (event) => {
+  event.preventDefault();
+  if (event.type === "click" || event.type === "submit") {
+    if (unanswered === handler) return;
+    unanswered = handler;
+  }
+  await handler(event).catch((error) => say(error.message));
+  if (unanswered === handler) unanswered = undefined;
+};
 
 export const button = (text, handler, properties) =>
   make("button", { type: "button", textContent: text, onclick: guarded(handler), ...properties });

@@ -2,12 +2,15 @@
 
 from pathlib import Path
 
+import numpy as np
 import pytest
 from camera_support import caught_up, fill, learner_in, picture
 from cameras.scenes import jpeg
+from PIL import Image
 
 from edge.camera import library as module
 from edge.camera.library import Library, NoSpace
+from edge.camera.same_picture import find_same
 from edge.data import DataError
 from edge.data.source import open_folder
 
@@ -87,3 +90,43 @@ def test_duplicates_are_deleted_before_rare_pictures(tmp_path: Path, monkeypatch
         caught_up(learner).library.add(jpeg(picture("red", number)), learner.least_useful)
     assert len(learner.library.waiting()) == 6
     assert rare in learner.library.waiting()
+
+
+@pytest.mark.parametrize("question", ["", "gate"])
+@pytest.mark.parametrize(
+    ("names", "classes"),
+    [(("caf\u00e9", "cafe\u0301"), 1), (("0", "00"), 1), (("cat", "Cat."), 1), (("5", "-5"), 2), (("A", "A-"), 2)],
+)
+def test_names_are_the_same_class_by_the_rule_for_all_folders(
+    tmp_path: Path, question: str, names: tuple[str, str], classes: int
+) -> None:
+    library = Library(tmp_path, 10**9)
+    for name in names:
+        library.label([library.add(name.encode(), list, question).name], name)
+    assert len(list(tmp_path.glob("[!.]*"))) == classes
+
+
+def test_folders_with_decomposed_accents_open_and_get_no_second_folder(tmp_path: Path) -> None:
+    places = ["tu\u0308r = gru\u0308n", ".new/tu\u0308r"]
+    for place in places:
+        (tmp_path / place).mkdir(parents=True)
+        (tmp_path / place / "1.jpg").write_text(place)
+    library = Library(tmp_path, 10**9)
+    first, _ = (library.add(data, list, "T\u00fcr") for data in (b"1", b"2"))
+    library.label([first.name], "gr\u00fcn")
+    assert sorted(file.parent for file in tmp_path.rglob("*.jpg")) == sorted(2 * [tmp_path / each for each in places])
+
+
+def test_a_frame_is_a_stored_picture_unless_more_than_noise_differs(tmp_path: Path) -> None:
+    library = Library(tmp_path, 10**9)
+    scene = picture("red").resize((256, 256))
+    kept = library.add(jpeg(scene), list, "lamp", taken_at=1.7e9)
+    noise_HWC = np.random.default_rng(0).normal(0, 4, (256, 256, 3))
+    noisy = Image.fromarray((np.asarray(scene) + noise_HWC).clip(0, 255).astype(np.uint8))
+    with_lamp = scene.copy()
+    with_lamp.paste("white", (200, 200, 204, 204))
+    darker = scene.point(lambda level: 0.9 * level)
+    found = [find_same(library, jpeg(frame), "lamp", 1.7e9 + 60) for frame in (noisy, with_lamp, darker)]
+    assert found == [kept, None, None]
+    assert find_same(library, jpeg(scene), "gate", 1.7e9) is None
+    assert [find_same(library, jpeg(frame), "lamp", 1.8e9) for frame in (scene, noisy)] == [kept, None]

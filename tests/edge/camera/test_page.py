@@ -4,12 +4,14 @@ import json
 import os
 import re
 import shutil
+import signal
 import ssl
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import httpx
+import psutil
 import pytest
 from axe_playwright_python.sync_playwright import Axe
 from bitfleet.local.processes import Children
@@ -22,7 +24,7 @@ from support.commands.edge_command import edge
 from support.inputs.photographs import park
 from support.servers.brokers import home_broker
 from support.servers.chromium import chromium
-from support.servers.mqtt_client import MqttClient
+from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs
 
 from edge.camera import status
@@ -239,6 +241,26 @@ def test_two_browsers_correct_one_question_of_two_cameras(tmp_path: Path, browse
         other.locator("#rows .row").first.get_by_role("button", name="red").click()
         expect(other.get_by_role("status")).to_contain_text("deleted elsewhere")
         assert (labels(home), list(home.state.glob("camera/history/*"))) == ({}, [])
+
+
+def test_ctrl_c_is_quiet_while_the_network_is_prepared(tmp_path: Path) -> None:
+    (tmp_path / "uploads").mkdir()
+    with Children(tmp_path) as children:
+        options = "--state", str(tmp_path / "state"), "--port", "0"
+        arguments = "camera", str(tmp_path / "uploads"), *options
+        camera = children.start("camera", "bitfleet-edge", *arguments, environment={"HF_HUB_OFFLINE": "1"})
+
+        def preparing() -> list[psutil.Process]:
+            found = psutil.Process(camera.pid).children(recursive=True)
+            return [each for each in found if "bitfleet.camera_network" in each.cmdline()]
+
+        camera.until(preparing, "the network is being prepared", 120, every_s=0.01)
+        (child,) = preparing()
+        assert os.getpgid(child.pid) != camera.pid
+        os.killpg(camera.pid, signal.SIGINT)
+        eventually(lambda: camera.exit_code is not None, "the camera's end")
+        assert (camera.exit_code, child.is_running()) == (0, False)
+        assert "Traceback" not in camera.log.read_text()
 
 
 def test_answers_continue_while_the_disk_is_full(tmp_path: Path) -> None:
