@@ -3,10 +3,9 @@
 import csv
 import json
 import re
-import unicodedata
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import compress, count, islice
+from itertools import compress, count
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,18 +17,15 @@ from edge.data.csv_text import numbered_rows
 from edge.data.dataset import DataError, OtherContent, UnusableLabels
 from edge.data.label_columns import IN_NAMES, LABEL_WORDS, PICTURE_WORDS, has_label_word, words_of
 from edge.data.memory_limit import usable_memory_bytes
-from edge.data.picture_names import PictureIndex
+from edge.data.picture_names import Mention, PictureIndex
 from edge.data.sheet import GUESSES, Sheet, check_padding, sheet_of
 from edge.data.tool_exports import annotated_rows, is_export, is_of_label_studio, rows_of_export
-from protocol.cli.text_files import NotText, text_of
+from protocol.cli.text_files import IN_EXCEL, NotText, text_of
 
 MAX_BYTES: Final = 1 << 28
 """Enough for a few million rows."""
 _MEMORY_SHARE: Final = 16
 """A file takes many times its size once it is parsed."""
-_CODE_PAGES: Final = ("cp1252", "cp1250", "cp1251", "cp1253", "cp1254", "cp1257", "cp932", "cp936", "cp949", "cp950")
-"""The Windows code pages of Europe and East Asia."""
-_SAMPLE_NAMES: Final = 20
 _NUMBERED_COLUMNS: Final = 16
 """Empty columns among the first ones stay, so that messages give the others their true numbers."""
 _VALUE: Final = re.compile(r"\S")
@@ -174,27 +170,11 @@ def _read_text(path: Path, pictures: PictureIndex) -> str:
     try:
         if (size_bytes := path.stat().st_size) > limit_bytes:
             raise DataError(f"{path}: {size_bytes:,} bytes, expected at most {limit_bytes:,} on this machine")
-        return _text(path.read_bytes(), pictures)
+        return text_of(path.read_bytes())
     except NotText as error:
-        raise DataError(f"{path}: {error}") from error
+        # The encoding may hide that the file names these pictures, and it must not be skipped as unrelated.
+        may_name_them = not all(map(str.isascii, pictures.names)) and pictures.mention_in(path) is not Mention.NONE
+        kind = UnusableLabels if may_name_them else DataError
+        raise kind(f"{path}: {error} {IN_EXCEL}" if path.suffix.lower() == ".csv" else f"{path}: {error}") from error
     except OSError as error:
         raise UnusableLabels(f"{path}: {error.strerror}") from error
-
-
-def _text(data: bytes, pictures: PictureIndex) -> str:
-    """Decode like `text_of`, falling back to a legacy code page if the picture names identify it.
-
-    Raises:
-        NotText: the encoding is ambiguous.
-    """
-    try:
-        return text_of(data)
-    except NotText:
-        stems = (unicodedata.normalize("NFC", Path(name).stem) for name in pictures.names if not name.isascii())
-        names = list(islice(stems, _SAMPLE_NAMES))
-        found = {page: sum(name.encode(page, "backslashreplace") in data for name in names) for page in _CODE_PAGES}
-        most = max(found.values())
-        texts = {data.decode(page, "replace") for page, count in found.items() if count and count == most}
-        if len(texts) != 1:
-            raise
-        return texts.pop()

@@ -1,46 +1,44 @@
-"""Decode text files in UTF-8 or UTF-16, with or without a byte-order mark, and with any line endings.
+"""Decode text files in UTF-8, or in UTF-16 with a byte-order mark, and parse settings files.
 
-Standards: Unicode 16, section 23.8 "Byte Order Mark"; RFC 3629 for UTF-8.
+Standard: WHATWG Encoding, "decode" (https://encoding.spec.whatwg.org/#decode).
 """
 
-import codecs
 import re
 import tomllib
 import unicodedata
 from typing import Any, Final
 
+import webencodings
+
 from protocol.errors import ProtocolError
 
-_MARKS: Final = (
-    (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),  # must come first: it starts with the UTF-16 mark
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
+IN_EXCEL: Final = '(in Excel, choose "CSV UTF-8")'
+"""Follows the message of `NotText` if the file is a table."""
 
 
 class NotText(ProtocolError):
-    """A file's encoding is unknown, or it is not TOML. The message gives the line and the fix."""
+    """A file is in another encoding, or is not a settings file. The message gives the cause and the fix."""
 
 
 def text_of(data: bytes) -> str:
     """Decode a file and convert its line endings to line feeds.
 
-    A legacy code page such as Windows-1252 is rejected, because it cannot be detected reliably.
+    A legacy code page such as Windows-1252 is rejected: in a short file, detectors often take one for another, which
+    would silently change names.
 
     Raises:
-        NotText: the data is not UTF-8 and has no byte-order mark for another encoding.
+        NotText: the data is neither UTF-8, nor UTF-16 with a byte-order mark.
     """
-    mark, encoding = next(((mark, name) for mark, name in _MARKS if data.startswith(mark)), (b"", "utf-8"))
     try:
-        text = data[len(mark) :].decode(encoding)
+        text: str = webencodings.decode(data, "utf-8", errors="strict")[0]
     except UnicodeDecodeError as error:
-        before = error.object[: error.start]
-        line = before.decode(encoding, "replace").count("\n") + 1
+        line = error.object[: error.start].decode(error.encoding).count("\n") + 1
         found = error.object[error.start : error.start + 1].hex()
         raise NotText(
-            f"line {line} has the byte {found}, which is not {encoding.upper()}: save the file as UTF-8"
+            f"line {line} has the byte {found}, which is not {error.encoding.upper()}: save the file as UTF-8"
         ) from error
+    if "\0" in text[:2]:  # elsewhere, zeros may be padding
+        raise NotText("it begins with zero bytes, as UTF-32 and binary files do: save the file as UTF-8")
     return text.replace("\r\n", "\n").replace("\r", "\n")
 
 

@@ -21,7 +21,7 @@ from bitfleet.flash.fleet import Fleet
 from edge.data.csv_text import DELIMITERS, numbered_rows
 from edge.first_boot.boot_file import NAME, BootFile
 from protocol.cli.spelling import spell
-from protocol.cli.text_files import NotText, text_of
+from protocol.cli.text_files import IN_EXCEL, NotText, text_of
 from protocol.errors import LocalProtocolError
 from protocol.files.outputs import make_output_folder, write_outputs
 from protocol.files.writing import OWNER_ONLY
@@ -54,7 +54,9 @@ def read_cards(table: Path) -> list[Card]:
             cards[row["device"]] = Card(row["device"], group)
     except (LocalProtocolError, CommandRefused) as error:
         raise FlashError(f"{table}, line {number}: {error}") from error
-    except (NotText, csv.Error) as error:
+    except NotText as error:
+        raise FlashError(f"{table}: {error} {IN_EXCEL}") from error
+    except csv.Error as error:
         raise FlashError(f"{table}: {error}") from error
     if not cards:
         raise FlashError(f"{table} has only a header: expected a row for each card")
@@ -63,13 +65,7 @@ def read_cards(table: Path) -> list[Card]:
 
 def _rows(table: Path) -> Iterator[tuple[int, dict[str, str]]]:
     """Yield the line number of each row below the header, and its cells by column name."""
-    data = table.read_bytes()
-    legacy = False
-    try:
-        text = text_of(data)
-    except NotText:
-        text = text_of(data.decode("latin-1").encode())
-        legacy = True
+    text = text_of(table.read_bytes())
     for delimiter in DELIMITERS:
         rows = numbered_rows(text, delimiter)
         headers = ([cell.lower() for cell in cells] for _, cells in rows)
@@ -79,18 +75,8 @@ def _rows(table: Path) -> Iterator[tuple[int, dict[str, str]]]:
         raise FlashError(f"{table}: {'no header' if text.strip() else 'the file is empty'}: expected device,group")
     for number, cells in rows:
         row = dict.fromkeys(names, "") | dict(zip(names, cells, strict=False))
-        if legacy and not _is_unambiguous(row["group"]):
-            raise FlashError(f"{table}, line {number}: the group's letters are ambiguous: save the file as UTF-8")
         if [cell.lower() for cell in cells] != names:  # tables that were joined repeat their header
             yield number, row
-
-
-def _is_unambiguous(latin1: str) -> bool:
-    """Whether text is mostly ASCII, with other letters on which the Latin code pages of Windows agree."""
-    data = latin1.encode("latin-1")
-    others = [letter for letter in latin1 if not letter.isascii()]
-    is_latin = len(others) <= len(latin1) / 2 and all(map(str.isalpha, others))
-    return is_latin and all(data.decode(page, "replace") == latin1 for page in ("cp1250", "cp1252", "cp1254"))
 
 
 def identities(

@@ -17,7 +17,6 @@ SAVED: dict[str, Callable[[str], bytes]] = {
     "byte-order mark": lambda text: text.encode("utf-8-sig"),
     "utf-16": lambda text: text.encode("utf-16"),
     "utf-16, big-endian": lambda text: b"\xfe\xff" + text.encode("utf-16-be"),
-    "utf-32": lambda text: text.encode("utf-32"),
     "windows": lambda text: text.replace("\n", "\r\n").encode(),
     "old mac": lambda text: text.replace("\n", "\r").encode(),
 }
@@ -46,6 +45,17 @@ def test_a_legacy_code_page_is_reported_with_its_line_and_the_remedy(tmp_path: P
     file.write_bytes(saved)
     with pytest.raises(ConfigError, match=r"^config file .*edge.toml: line 2 has the byte fc"):
         read_config(file)
+
+
+@pytest.mark.parametrize("encoding", ["utf-32", "utf-16-le", "utf-16-be"])
+def test_utf_32_and_unmarked_utf_16_are_not_misread(encoding: str) -> None:
+    with pytest.raises(NotText, match=r"zero bytes.*save the file as UTF-8"):
+        text_of("image,label\n".encode(encoding))
+
+
+def test_truncated_utf_16_is_reported_with_its_line() -> None:
+    with pytest.raises(NotText, match="line 2 has the byte 0a, which is not UTF-16"):
+        text_of(KITCHEN.encode("utf-16")[:-1])
 
 
 @pytest.mark.parametrize(

@@ -201,7 +201,7 @@ def test_a_batch_has_a_token_for_each_card_and_resumes(tmp_path: Path) -> None:
     [
         "device,group\r\npi-1,kitchen\r\n,\r\npi-2,\r\n".encode("utf-8-sig"),
         b"sep=,\nCards, spring\n\nboard,place\ndevice,group\npi-1,kitchen\ndevice,group\npi-2,",
-        "device;group;note\npi-1;kitchen;кухня\npi-2".encode("cp1251"),
+        "device;group;note\npi-1;kitchen;кухня\npi-2".encode(),
         b"Device;Group\npi-1;kitchen\npi-2;\n",
         "Room\tGroup\tDevice\n1\tkitchen\tpi-1\n\n2\t\tpi-2".encode("utf-16"),
         b'"device", "group"\n"pi-1", " kitchen "\npi-2',
@@ -227,14 +227,12 @@ def test_a_wrong_table_is_reported_before_any_token_is_made(tmp_path: Path, rows
     assert said in flash("batch", tmp_path / "cards.csv", *AGGREGATOR, expect=1)
 
 
-def test_a_code_page_is_read_only_where_its_letters_are_certain(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("group", "code_page"), [("Küche", "cp1252"), ("дз", "cp1251"), ("kuchyň", "cp1250")])
+def test_a_code_page_is_never_guessed(tmp_path: Path, group: str, code_page: str) -> None:
     table = tmp_path / "cards.csv"
-    table.write_text("device,group\npi,Küche", "cp1252")
-    assert read_cards(table) == [Card("pi", "Küche")]
-    for group, page in (("дз", "cp1251"), ("kuchyň", "cp1250")):
-        table.write_text(f"device,group\npi,{group}", page)
-        with pytest.raises(FlashError, match=r"line 2: .* UTF-8"):
-            read_cards(table)
+    table.write_text(f"device,group\npi,{group}", code_page)
+    with pytest.raises(FlashError, match=r'cards.csv: line 2 has the byte .* choose "CSV UTF-8"'):
+        read_cards(table)
 
 
 def test_no_card_is_told_to_join_itself() -> None:
