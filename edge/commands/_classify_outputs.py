@@ -13,7 +13,7 @@ from typing import BinaryIO, Final
 
 from edge.data import DataError
 from edge.data._set_aside import is_sorted
-from edge.data.captures import _time_taken
+from edge.data.captures import time_for_table
 from edge.data.class_folders import HEAT_MAP_COMMENT, is_unlabelled
 from edge.inference._heat_maps import HeatMapper, draw, read_for_drawing
 from edge.inference._sorting import Sorter, has_fat_names, open_sorter, safe_name, tag_of
@@ -191,7 +191,7 @@ def _columns(wanted: Wanted) -> list[str]:
 def _row_of(answer: Answer) -> dict[str, str]:
     row = {"picture": answer.picture}
     if file := answer.item and answer.item.file:
-        row |= {"folder": str(file.parent), "time": _time_taken(file)}
+        row |= {"folder": str(file.parent), "time": time_for_table(file)}
     guesses = [answer.best] if answer.is_unknown else answer.guesses
     for rank, guess in enumerate(guesses, 1):
         suffix = f"_{rank}" if rank > 1 else ""

@@ -4,7 +4,8 @@ from hashlib import file_digest, sha256
 from pathlib import Path
 from typing import Final
 
-from edge.data.captures import _exif_time
+from edge.data.captures import local_seconds
+from edge.data.picture_times import time_in_exif
 
 _JPEG_START: Final = b"\xff\xd8"
 _JPEG_END: Final = b"\xff\xd9"
@@ -18,7 +19,7 @@ def identity_of(path: Path) -> bytes:
             file.seek(0)
             return file_digest(file, "sha256").digest()
         data = file.read()
-    return sha256(_without_metadata(data) + str(_exif_time(path)).encode()).digest()
+    return sha256(_without_metadata(data) + str(local_seconds(time_in_exif(path))).encode()).digest()
 
 
 def _without_metadata(segments: bytes) -> bytes:

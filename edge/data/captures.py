@@ -13,11 +13,11 @@ from typing import Any, Final
 
 import numpy as np
 import numpy.typing as npt
-from PIL import ExifTags, Image
 
 from edge.data.dataset import DataError
 from edge.data.parallel import decoded
-from edge.data.picture_file import quietly, read_picture
+from edge.data.picture_file import read_picture
+from edge.data.picture_times import Taken, time_in_exif, time_in_name, time_of_file
 from edge.storage.files import write_atomic
 
 DAY_S: Final = 86_400
@@ -29,12 +29,6 @@ FILE: Final = "captures"
 """The cache of `Looks`, in the agent's work folder."""
 FROM_CAMERA: Final = re.compile(r"(\d{8,18})-[0-9a-f]{8}\.jpg")
 """The name that the camera gives a picture. Its file's time is when it was taken."""
-_DATE: Final = re.compile(
-    r"(?<!\d)((?:19|20)\d\d)[-_.:/]?(0[1-9]|1[0-2])[-_.:/]?(0[1-9]|[12]\d|3[01])"
-    r"(?:[-_. T]?([01]\d|2[0-3])[-_.:]?([0-5]\d)(?:[-_.:]?([0-5]\d))?|(?!\d))"
-)
-_UNIX_TIME: Final = re.compile(r"(?<![0-9a-z])(1[5-9]\d{8})(?:\d{3})?(?![0-9a-z])")
-_DAY_NUMBER: Final = re.compile(r"(?<![a-z])day[-_ ]?(\d{1,5})(?!\d)")
 _PREFIX: Final = re.compile(r"([^\W\d_][^\W_]*)[-_ ]")
 TAG_LETTERS: Final = 8
 """Sorting adds an underscore and this many letters to a name that is taken."""
@@ -43,21 +37,6 @@ _SERIAL_NAME: Final = re.compile(r"[A-Z][A-Z\d]{3}\d{4}(?![^\W_])(?!.*\d{3})")
 """How cameras number each card's pictures (DCF), as in `IMAG0001 (2).JPG`. Another number would count an object's."""
 _SIDE: Final = 8
 _RECORD: Final = np.dtype([("key", "V16"), ("taken_s", "<f8"), ("look", "u1", _SIDE * _SIDE), ("check", "V4")])
-
-
-def time_in(name: str) -> float:
-    """Return the local time in a name, in seconds since 1970, or NaN. A day without a time gives its midnight."""
-    if found := _DATE.search(name):
-        with suppress(ValueError):
-            year, month, day, hour, minute, second = (int(part or 0) for part in found.groups())
-            return datetime(year, month, day, hour, minute, second, tzinfo=UTC).timestamp()
-    if found := _UNIX_TIME.search(name.lower()):
-        return float(found[1])
-    return float(int(found[1]) * DAY_S) if (found := _DAY_NUMBER.search(name.lower())) else nan
-
-
-def has_day_number(name: str) -> bool:
-    return _DAY_NUMBER.search(name.lower()) is not None
 
 
 def are_possible(times_N: npt.NDArray[np.float64]) -> npt.NDArray[np.bool_]:
@@ -70,7 +49,7 @@ def are_possible(times_N: npt.NDArray[np.float64]) -> npt.NDArray[np.bool_]:
 def prefix_of(name: str) -> str:
     """Return the first word of a name like `gate2_0815.jpg`, unless it is a date or a picture's own number."""
     found = _PREFIX.match(_TAG.sub("", name))
-    if found is None or _SERIAL_NAME.match(name) or not np.isnan(time_in(found[1])):
+    if found is None or _SERIAL_NAME.match(name) or time_in_name(found[1]):
         return ""
     return found[1].lower()
 
@@ -130,25 +109,19 @@ def _record(path: Path | None, key: bytes) -> npt.NDArray[Any]:
     if path is not None:
         with suppress(DataError):
             record["look"] = read_picture(path, (1, _SIDE, _SIDE)).ravel()
-            record["taken_s"] = _exif_time(path)
+            record["taken_s"] = local_seconds(time_in_exif(path))
     record["check"] = _check(record)
     return record
 
 
-def _time_taken(path: Path) -> str:
-    """Return the local time for a table: that of the EXIF data, or in the name, or else that of the file."""
-    times_N = np.array([_exif_time(path), time_in(path.name)])
-    for taken_s in times_N[are_possible(times_N)].tolist():
-        return f"{datetime.fromtimestamp(taken_s, UTC):%Y-%m-%d %H:%M:%S}"
-    with suppress(OSError, OverflowError):
-        return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(path.stat().st_mtime))
-    return ""
+def local_seconds(taken: Taken | None) -> float:
+    return taken.local_s if taken else nan
 
 
-def _exif_time(path: Path) -> float:
-    try:
-        with quietly(), Image.open(path) as picture:
-            exif = picture.getexif() if "exif" in picture.info or picture.format == "TIFF" else Image.Exif()
-            return time_in(str(exif.get_ifd(ExifTags.IFD.Exif).get(ExifTags.Base.DateTimeOriginal, "")))
-    except Exception:  # noqa: BLE001 (damaged tags raise all kinds, and the picture is usable without them)
-        return nan
+def time_for_table(path: Path) -> str:
+    """Return the local time of the EXIF data, the name or the file, or only the day if none has a time on it."""
+    named = None if FROM_CAMERA.fullmatch(path.name) else time_in_name(path.name)
+    stated = [taken for taken in (time_in_exif(path), named) if taken and are_possible(np.array(taken.local_s))]
+    if not stated:
+        return str(time_of_file(path) or "")
+    return str(stated[0].completed_by(stated[-1]).completed_by(time_of_file(path)))

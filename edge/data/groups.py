@@ -32,8 +32,9 @@ import numpy as np
 import numpy.typing as npt
 
 from edge.data import _trained_folds
-from edge.data.captures import DAY_S, FROM_CAMERA, Looks, are_possible, has_day_number, prefix_of, time_in
+from edge.data.captures import DAY_S, FROM_CAMERA, Looks, are_possible, local_seconds, prefix_of
 from edge.data.dataset import Labels, Numbers
+from edge.data.picture_times import Taken, from_local_seconds, from_unix_time, has_day_number, time_in_name
 from edge.storage import fold_order
 from protocol.classifier.confidence import spans_folds
 from protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
@@ -55,6 +56,8 @@ LEAST_SIZE: Final = 0.2
 COMPARED: Final = 500
 _BLOCK: Final = 4096
 """`COMPARED` thumbnails are compared with this many at a time, which takes 8 MB."""
+_LATEST_FILE_S: Final = 1e11
+"""A damaged file system may give a time beyond the year 9999, which has no datetime."""
 _YEAR_AND_MONTH: Final = re.compile(r"/20\d\d(/[01]\d)?$")
 _GOLDEN: Final = (5**0.5 - 1) / 2
 """Its multiples spread days evenly over the folds, whatever their weekly pattern."""
@@ -125,8 +128,9 @@ class _Files:
             days = (dates_N // DAY_S).astype(np.int64).tolist()
             yield self._grouped(days, dates_N, HeldBack.DAYS, lambda day: int(day * _GOLDEN % 1 * FOLDS))
         yield from objects
-        if not np.isnan(self._taken_N).any():
-            yield self._joined(self._visits(self._taken_N))
+        moments_N = np.array(list(map(self._moment_s, range(len(self._paths)))))
+        if not np.isnan(moments_N).any():
+            yield self._joined(self._visits(moments_N))
         yield self._joined(self._bursts())
 
     def singles(self) -> Groups:
@@ -144,11 +148,23 @@ class _Files:
 
     def _dates(self) -> Times:
         """Pictures from a clock that was not set join the oldest day."""
-        dates_N = np.where(np.isnan(self._taken_N), self._written_N, self._taken_N)
+        dates_N = np.array(list(map(local_seconds, self._named)))
+        if np.isnan(dates_N).any():
+            dates_N = np.where(np.isnan(dates_N), self._looks[0], dates_N)
+            dates_N = np.where(np.isnan(dates_N), self._written_N, dates_N)
         is_dated_N = are_possible(dates_N)
         for at in np.flatnonzero(~is_dated_N).tolist():
             is_dated_N[at] = has_day_number(self._name(at))
         return np.where(is_dated_N, dates_N, min(dates_N[is_dated_N], default=0.0))
+
+    def _moment_s(self, at: int) -> float:
+        """The Unix time at which a picture was taken; NaN if only its file has one, which a copy changes."""
+        taken = self._named[at]
+        if (taken is None or not taken.has_clock) and not np.isnan(exif_s := self._looks[0][at]):
+            taken = from_local_seconds(exif_s)
+        if taken is not None:
+            taken = taken.completed_by(from_unix_time(self._modified_N[at]))
+        return taken.local.timestamp() if taken and taken.has_clock else nan
 
     def _name(self, at: int) -> str:
         return f"{self._paths[at].name} {self._subfolders[at]}"
@@ -164,16 +180,22 @@ class _Files:
         return [folder[shared[label] :].strip("/") for label, folder in zip(labels, folders, strict=True)]
 
     @cached_property
-    def _written_N(self) -> Times:
-        return np.array(list(map(_modified_s, self._paths))) + time.localtime(0).tm_gmtoff
+    def _modified_N(self) -> Times:
+        """The files' Unix times, which do not jump when the clocks change."""
+        return np.array(list(map(_modified_s, self._paths))).clip(0, _LATEST_FILE_S)
 
     @cached_property
-    def _taken_N(self) -> Times:
-        """When each picture was taken; NaN if only its file's time is known, which a copy changes."""
-        taken_N = np.where(self._is_cameras_N, self._written_N, nan)
-        for at in np.flatnonzero(~self._is_cameras_N).tolist():
-            taken_N[at] = time_in(self._name(at))
-        return np.where(np.isnan(taken_N), self._looks[0], taken_N) if np.isnan(taken_N).any() else taken_N
+    def _written_N(self) -> Times:
+        """The files' local times."""
+        return np.array([from_unix_time(unix_s).local_s for unix_s in self._modified_N.tolist()])
+
+    @cached_property
+    def _named(self) -> list[Taken | None]:
+        """The time in each picture's name or folder. A camera's picture has that of its file."""
+        return [
+            from_unix_time(self._modified_N[at]) if is_cameras else time_in_name(self._name(at))
+            for at, is_cameras in enumerate(self._is_cameras_N.tolist())
+        ]
 
     @cached_property
     def _looks(self) -> tuple[Times, npt.NDArray[np.uint8]]:
@@ -194,7 +216,7 @@ class _Files:
 
     def _by_folder(self) -> Groups | None:
         names = [folder.partition("/")[0] for folder in self._subfolders]
-        are_dates = all(not np.isnan(time_in(folder)) for folder in set(self._subfolders) - {""})
+        are_dates = all(time_in_name(folder) for folder in set(self._subfolders) - {""})
         return None if are_dates else self._objects(names)
 
     def _by_prefix(self) -> Groups | None:
@@ -228,9 +250,9 @@ class _Files:
 
     def _joined(self, first_N: Numbers) -> Groups:
         """Make groups of runs. A camera's visits always stay whole, and take the folds in turn."""
-        visits_N = self._visits(np.where(self._is_cameras_N, self._written_N, nan))
+        visits_N = self._visits(np.where(self._is_cameras_N, self._modified_N, nan))
         first_N, folds_N = np.where(self._is_cameras_N, visits_N, first_N), np.zeros(len(first_N), np.int64)
-        visits = sorted(set(visits_N[self._is_cameras_N].tolist()), key=self._written_N.__getitem__)
+        visits = sorted(set(visits_N[self._is_cameras_N].tolist()), key=self._modified_N.__getitem__)
         folds_N[visits] = np.arange(len(visits)) * 3 % FOLDS
         for at in set(first_N.tolist()).difference(visits):
             folds_N[at] = _hashed(self._looks[1][at].tobytes())  # so that copies of a picture share a fold

@@ -9,8 +9,9 @@ import pytest
 from PIL import ExifTags, Image
 
 from edge.data import captures
-from edge.data.captures import DAY_S, time_in
+from edge.data.captures import DAY_S
 from edge.data.groups import groups_of
+from edge.data.picture_times import time_in_name
 from edge.inference._sorting import tag_of
 from edge.storage import fold_order
 from protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
@@ -145,7 +146,7 @@ def test_a_damaged_cache_changes_nothing(grouped, tmp_path, kept_bytes):
 
 @pytest.mark.parametrize("name", ["IMG_0815.jpg", "20261340.jpg", "2026-02-30.jpg", "monday7.jpg", "a1780000000b.jpg"])
 def test_other_numbers_are_no_dates(name):
-    assert np.isnan(time_in(name))
+    assert time_in_name(name) is None
 
 
 @pytest.mark.parametrize("year", [1970, 1980, 2000, 2099])
@@ -153,7 +154,7 @@ def test_an_impossible_date_is_no_date(grouped, year):
     def date(at: int) -> str:
         return f"{year}:01:01 00:00:{at:02}" if at < 24 else f"2026:05:01 12:00:{at:02}"
 
-    assert grouped("{}.jpg".format, time_of=lambda at: time_in(date(at))).held_back == ""
+    assert grouped("{}.jpg".format, time_of=lambda at: time_in_name(date(at)).local_s).held_back == ""
     assert grouped("{}.jpg".format, exif_of=date).held_back == ""
     assert grouped(lambda at: f"{date(at)}.jpg").held_back == ""
 
