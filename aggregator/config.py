@@ -51,6 +51,7 @@ from protocol.cli.text_files import NotText, toml_of
 from protocol.cli.urls import without_secrets
 from protocol.errors import ProtocolError
 from protocol.files.remembered import Values, flatten, nest
+from protocol.files.settings_files import read_settings_bytes
 from protocol.model._rung_names import stored_name
 from protocol.model.precision import OF_AGENTS
 from protocol.model.rungs import precision_of
@@ -434,7 +435,7 @@ def _given(options: Mapping[str, Any]) -> dict[str, Any]:
 
 def read_file(path: Path) -> dict[str, Any]:
     try:
-        return toml_of(path.read_bytes())
+        return toml_of(read_settings_bytes(path))
     except OSError as error:
         raise ConfigError(f"configuration file {path}: {error.strerror}") from error
     except NotText as error:

@@ -24,6 +24,7 @@ from protocol.cli.text_files import NotText, toml_of
 from protocol.costs.backends import PROVIDERS
 from protocol.costs.budget import MAINS_J_PER_DAY, USUAL_INFERENCES, Budget
 from protocol.errors import LocalProtocolError
+from protocol.files.settings_files import read_settings_bytes
 from protocol.wire.identity import Identity
 from protocol.wire.topics import check_name
 
@@ -198,7 +199,7 @@ def default_device(hostname: str | None = None) -> str:
 def read_toml(path: Path) -> dict[str, Any]:
     """Read a settings file without validating it. Raises ConfigError if it is unreadable or not TOML."""
     try:
-        return toml_of(path.read_bytes())
+        return toml_of(read_settings_bytes(path))
     except OSError as error:
         raise ConfigError(f"config file {path}: {error.strerror}") from error
     except NotText as error:

@@ -40,7 +40,7 @@ def list_files(state: Path, own: set[Path]) -> dict[str, Path]:
 def read_without_secrets(path: Path) -> bytes:
     """Return a file of remembered settings as a backup holds it."""
     try:
-        return Memory.from_bytes(path.read_bytes()).withhold_secrets().to_bytes()
+        return Memory.read(path).withhold_secrets().to_bytes()
     except (ValueError, TypeError):
         return b""  # it stays damaged, so that a restored fleet asks for its settings
 
@@ -53,7 +53,7 @@ def reject_broken_link(path: Path) -> None:
 def _picture_sources(state: Path) -> set[Path]:
     """The owner may keep pictures in the state folder, which is a container's only volume."""
     with suppress(OSError, ValueError, TypeError):
-        used = Memory.from_bytes((state / MEMORY_FILE).read_bytes()).used
+        used = Memory.read(state / MEMORY_FILE).used
         return {Path(value).resolve() for key, value in used.items() if key == "data" or key.endswith("holdout")}
     return set()
 

@@ -22,6 +22,7 @@ from edge.machine.waiting import Waiting, for_operator, waiting_file
 from edge.storage.files import owner_ids, remove, write_atomic
 from protocol.cli.spelling import spell
 from protocol.errors import ExpectedError
+from protocol.files.settings_files import read_settings_bytes
 
 BOOT_FOLDERS: Final = (Path("/boot/firmware"), Path("/boot"))
 """Mount points of the boot partition: first in current Raspberry Pi OS and Debian, then in older systems."""
@@ -62,7 +63,7 @@ def take_over(file: Path, settings: Path = SETTINGS) -> str:
 
 
 def _take_over(file: Path, settings: Path) -> str:
-    data = file.read_bytes()
+    data = read_settings_bytes(file)
     boot = BootFile.parse(data)
     values = (read_toml(settings) if settings.exists() else {}) | boot.values
     config = read_config(overrides=values)

@@ -14,6 +14,16 @@ from protocol.errors import ProtocolError
 
 IN_EXCEL: Final = '(in Excel, choose "CSV UTF-8")'
 """Follows the message of `NotText` if the file is a table."""
+MAX_SETTINGS_BYTES: Final = 1 << 18
+"""Several times the size of a file that lists a thousand classes."""
+_MAX_DEPTH: Final = 16
+"""No setting needs half as many levels of lists and tables."""
+_MAX_DIGITS: Final = 20
+"""Enough for the 64 bits that TOML gives an integer."""
+_TOO_DEEP: Final = f"lists or tables are nested too deeply: expected at most {_MAX_DEPTH} levels"
+_TOO_LONG: Final = f"a number is too long: expected at most {_MAX_DIGITS} digits"
+_ENDLESS_KEY: Final = re.compile(r"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){64}""")
+"""A key such as `a.a.a…`, for which tomllib needs quadratic time and memory."""
 
 
 class NotText(ProtocolError):
@@ -44,13 +54,39 @@ def text_of(data: bytes) -> str:
 
 def toml_of(data: bytes) -> dict[str, Any]:
     """Parse a settings file. Raises NotText, with the cure if a word processor or a keyboard is the likely cause."""
+    if len(data) > MAX_SETTINGS_BYTES:
+        raise NotText(f"too large for a settings file: expected at most {MAX_SETTINGS_BYTES:,} bytes")
     text = text_of(data)
+    if _ENDLESS_KEY.search(text):
+        raise NotText(_TOO_DEEP)
     try:
-        return tomllib.loads(text)
+        table = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         place = re.search(r"at line (\d+), column (\d+)", str(error))
         found = text.split("\n")[int(place[1]) - 1][int(place[2]) - 1 :][:1] if place else ""
         raise NotText(f"not TOML: {error}{_cure(found)}") from None
+    except RecursionError:
+        raise NotText(_TOO_DEEP) from None
+    except ValueError:  # from int(), beyond Python's limit on digits
+        raise NotText(_TOO_LONG) from None
+    if problem := find_excess(table):
+        raise NotText(problem)
+    return table
+
+
+def find_excess(settings: dict[str, Any]) -> str:
+    """Describe a value that is too deeply nested or too long for any setting. Empty if there is none."""
+    pending = [(key, value, 1) for key, value in settings.items()]
+    while pending:
+        key, value, depth = pending.pop()
+        if isinstance(value, int) and abs(value) >= 10**_MAX_DIGITS:
+            return f"{key}: {_TOO_LONG}"
+        if isinstance(value, dict | list):
+            if depth > _MAX_DEPTH:
+                return f"{key}: {_TOO_DEEP}"
+            inner = value.items() if isinstance(value, dict) else ((key, item) for item in value)
+            pending += [(name, item, depth + 1) for name, item in inner]
+    return ""
 
 
 def _cure(found: str) -> str:

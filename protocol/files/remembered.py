@@ -14,10 +14,14 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from protocol._stored import from_stored
+from protocol.cli.text_files import MAX_SETTINGS_BYTES, find_excess
 from protocol.cli.urls import without_secrets
 from protocol.errors import NeedsPerson
+from protocol.files.settings_files import read_settings_bytes
 
 MEMORY_FILE: Final = "started.json"
+_MAX_MEMORY_BYTES: Final = 16 * MAX_SETTINGS_BYTES
+"""The memory has each value twice, with indentation and escapes."""
 WITHHELD: Final = "(withheld from the backup)"
 _STREAMS: Final = ("/dev/stdin", "/dev/fd/", "/proc/")
 _SECRET_KEYS: Final = ("notify", "*command", "camera.source", "camera.more", "camera.mqtt", "camera.when")
@@ -74,10 +78,20 @@ class Memory:
     used: Values = field(default_factory=dict)
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> Self:
-        """Raises ValueError or TypeError if the data is damaged."""
-        found = from_stored(cls, json.loads(data))
-        return replace(found, from_file={**found.from_file}, options={**found.options}, used={**found.used})
+    def read(cls, path: Path) -> Self:
+        """Raises OSError, and ValueError or TypeError if the file is damaged."""
+        data = read_settings_bytes(path, _MAX_MEMORY_BYTES)
+        if len(data) > _MAX_MEMORY_BYTES:
+            raise ValueError(f"{path}: expected at most {_MAX_MEMORY_BYTES:,} bytes")
+        try:
+            stored = json.loads(data)
+        except RecursionError as error:
+            raise ValueError(f"{path}: nested too deeply") from error
+        found = from_stored(cls, stored)
+        found = replace(found, from_file={**found.from_file}, options={**found.options}, used={**found.used})
+        if problem := find_excess(found.from_file) or find_excess(found.options) or find_excess(found.used):
+            raise ValueError(f"{path}: {problem}")
+        return found
 
     def to_bytes(self) -> bytes:
         return json.dumps(asdict(self), indent=1).encode()
@@ -152,7 +166,7 @@ def read_memory(folder: Path, given: Given) -> Memory | None:
     if not os.access(path, os.F_OK):
         return None
     try:
-        return Memory.from_bytes(path.read_bytes())
+        return Memory.read(path)
     except (OSError, ValueError, TypeError) as error:
         if given.file or given.defaults:
             return None

@@ -6,11 +6,13 @@ from pathlib import Path
 
 import pytest
 
+from aggregator import config as aggregator_config
 from aggregator.config import load
 from aggregator.security.secret_files import admin_token
 from edge.config import ConfigError, read_config
 from edge.first_boot.boot_file import BootFile
-from protocol.cli.text_files import NotText, text_of
+from protocol.cli.text_files import MAX_SETTINGS_BYTES, NotText, text_of, toml_of
+from protocol.files.remembered import MEMORY_FILE, Given, SettingsError, read_memory
 
 ROOT = Path(__file__).parents[3]
 SAVED: dict[str, Callable[[str], bytes]] = {
@@ -70,6 +72,52 @@ def test_what_word_processors_and_keyboards_do_to_toml_is_explained(tmp_path: Pa
     (tmp_path / "edge.toml").write_text(line, encoding="utf-8")
     with pytest.raises(ConfigError, match=f"line 1.*{cure}"):
         read_config(tmp_path / "edge.toml")
+
+
+EXCESSIVE = {
+    "lists": ("classes = " + "[" * 2000 + "]" * 2000, "nested too deeply"),
+    "few lists": ("classes = " + "[" * 17 + "]" * 17, "classes: .* at most 16 levels"),
+    "tables": ("job = " + "{a = " * 2000 + "1" + "}" * 2000, "nested too deeply"),
+    "dotted key": ("a . 'b'.\"c\"." * 20_000 + "d = 1", "nested too deeply"),
+    "number": ("threads = " + "9" * 5000, "at most 20 digits"),
+    "hexadecimal": ("[job]\nepochs = 0x" + "f" * 5000, "epochs: .* at most 20 digits"),
+    "beyond floats": ("sleep_s = -" + "9" * 400, "sleep_s: .* at most 20 digits"),
+    "size": ("#" * (MAX_SETTINGS_BYTES + 1), "too large .* 262,144 bytes"),
+}
+
+
+@pytest.mark.parametrize(("text", "cause"), EXCESSIVE.values(), ids=EXCESSIVE)
+def test_excessive_settings_are_rejected_with_their_file(tmp_path: Path, text: str, cause: str) -> None:
+    file = tmp_path / "odd.toml"
+    file.write_text(text)
+    with pytest.raises(ConfigError, match=f"odd.toml: .*{cause}"):
+        read_config(file)
+    with pytest.raises(aggregator_config.ConfigError, match=f"odd.toml: .*{cause}"):
+        load(file, environment={})
+
+
+def test_settings_at_the_limits_are_read() -> None:
+    text = f"seed = {10**20 - 1}\nlists = {'[' * 16}{']' * 16}\n"
+    assert toml_of(text.ljust(MAX_SETTINGS_BYTES).encode())["seed"] == 10**20 - 1
+
+
+def test_an_endless_file_is_rejected(tmp_path: Path) -> None:
+    endless = tmp_path / MEMORY_FILE
+    endless.symlink_to("/dev/zero")
+    with pytest.raises(ConfigError, match="too large"):
+        read_config(endless)
+    with pytest.raises(SettingsError, match="damaged"):
+        read_memory(tmp_path, Given())
+
+
+@pytest.mark.parametrize(
+    "value", ["[" * 50 + "]" * 50, "[" * 200_000, "9" * 400, "9" * 5000], ids=["deep", "deeper", "long", "longer"]
+)
+def test_excessive_remembered_settings_are_rejected_with_the_way_out(tmp_path: Path, value: str) -> None:
+    (tmp_path / MEMORY_FILE).write_text(f'{{"options": {{"sleep_s": {value}}}}}')
+    with pytest.raises(SettingsError, match=r"started.json .*damaged.* give --config or --defaults"):
+        read_memory(tmp_path, Given())
+    assert read_memory(tmp_path, Given(defaults=True)) is None
 
 
 @pytest.mark.scenario
