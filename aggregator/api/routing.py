@@ -6,10 +6,11 @@ key. Blobs need no token: they are named by their SHA-256, which cannot be guess
 API responses. A network's table needs no token either, since anyone who knows its digest knows the network.
 """
 
+import json
 from http import HTTPStatus
 from typing import Annotated, TypeVar
 
-from fastapi import APIRouter, Depends, HTTPException, Path, Query, params
+from fastapi import APIRouter, Depends, HTTPException, Path, Query, Request, params
 
 from aggregator.api import device_schemas
 from aggregator.api.auth import authorized
@@ -18,6 +19,7 @@ from aggregator.api.problems import documented
 from aggregator.devices import suggestion
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
+from protocol.cli.encoding import NOT_UTF_8
 
 T = TypeVar("T")
 ROUND_LIMIT = (1 << 31) - 1
@@ -53,4 +55,19 @@ def reading_router() -> APIRouter:
 def writing_router(*further: params.Depends) -> APIRouter:
     """Create a router for commands. The `further` dependencies run after authorization."""
     responses = documented(*REFUSED, *COMMAND_PROBLEMS)
-    return APIRouter(prefix=API, dependencies=[Depends(authorized), *further], responses=responses)
+    dependencies = [Depends(authorized), Depends(_require_unicode), *further]
+    return APIRouter(prefix=API, dependencies=dependencies, responses=responses)
+
+
+async def _require_unicode(request: Request) -> None:
+    """Reject lone surrogates, which no database stores. Python makes them of arguments that are not UTF-8."""
+    if request.scope["route"].body_field is None:  # it may be an upload
+        return
+    try:
+        json.dumps(await request.json(), ensure_ascii=False).encode()
+    except UnicodeEncodeError as error:
+        start = error.object.rfind('"', 0, error.start) + 1
+        text = error.object[start:].partition('"')[0].encode(errors="replace").decode()
+        raise HTTPException(HTTPStatus.UNPROCESSABLE_ENTITY, f"{text!r} {NOT_UTF_8}") from None
+    except ValueError:
+        return  # the route's own validation rejects a body that is not JSON

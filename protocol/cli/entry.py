@@ -10,7 +10,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Final
 
-from protocol.cli.encoding import replace_unprintable
+from protocol.cli.encoding import NOT_UTF_8, is_undecodable, replace_unprintable
 
 PACKAGES: Final = frozenset({"aggregator", "edge", "export", "protocol"})
 EXTRAS: Final = {"torch": "edge-train", "psycopg": "postgres"}
@@ -38,13 +38,18 @@ def importing() -> Iterator[None]:
 
 @contextmanager
 def starting(command: str, extra: str) -> Iterator[None]:
-    """Prepare the terminal, and exit without a traceback if an extra is missing, or on Ctrl-C."""
+    """Prepare the terminal, and exit without a traceback for a missing extra, an argument in Latin-1, or Ctrl-C."""
     replace_unprintable()
     os.environ.pop("MPLBACKEND", None)  # plots go into files, and a notebook's backend may not be installed here
     try:
         yield
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)
+    except UnicodeEncodeError:  # arguments are not rejected beforehand, since a path may have any bytes
+        for position, argument in enumerate(sys.argv[1:], 1):
+            if is_undecodable(argument):
+                sys.exit(f"error: argument {position} {NOT_UTF_8}")  # not quoted, as it may be a password
+        raise
     except ModuleNotFoundError as error:
         if not (sentence := lacking(error, command, extra)):
             raise

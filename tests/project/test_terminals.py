@@ -18,6 +18,12 @@ with starting("bitfleet", "all"):
     print("≤ Bär")
     say("— 猫")
 """
+ENCODING = """
+import sys
+from protocol.cli.entry import starting
+with starting("bitfleet", "all"):
+    sys.argv[2].encode()
+"""
 WORKING = """
 import signal, sys
 from bitfleet.cli import reporting
@@ -35,6 +41,13 @@ reporting(work)
 def test_what_a_terminal_cannot_show_is_replaced() -> None:
     shown = subprocess.check_output([sys.executable, "-c", PRINTING], env=os.environ | {"PYTHONIOENCODING": "latin-1"})
     assert shown.decode("latin-1") == "<= Bär\n- \\u732b\n"
+
+
+def test_an_argument_in_latin_1_is_reported_without_a_traceback() -> None:
+    command = [sys.executable, "-X", "utf8", "-c", ENCODING, "--group", os.fsdecode("Küche".encode("latin-1"))]
+    ran = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert ran.returncode == 1
+    assert ran.stderr.startswith("error: argument 2 is not valid UTF-8")
 
 
 @pytest.mark.parametrize(

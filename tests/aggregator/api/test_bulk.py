@@ -1,5 +1,6 @@
 """Several devices are changed at once, over the API and by command, and a preview predicts the effect."""
 
+import json
 import os
 import pty
 import subprocess
@@ -195,3 +196,21 @@ def test_a_mistyped_device_gets_a_suggestion(fleet: Fleet) -> None:
         is_problem(http.get("/api/v1/devices/celar"), 404, "did you mean cellar?")
     with pytest.raises(CommandRefused, match="did you mean cellar"):
         fleet_commands.set_budget(fleet.shared, "celar", 30)
+
+
+LATIN_1 = "Küche".encode("latin-1").decode(errors="surrogateescape")
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body"),
+    [
+        ("PUT", "/devices/a/name", {"name": LATIN_1}),
+        ("POST", "/tokens", {"group": LATIN_1}),
+        ("POST", "/jobs", {"name": "day", "groups": ["hall", LATIN_1]}),
+    ],
+)
+def test_text_from_a_terminal_in_latin_1_is_rejected(http: httpx.Client, method: str, path: str, body: object) -> None:
+    headers = {"Content-Type": "application/json"}
+    answer = http.request(method, f"/api/v1{path}", content=json.dumps(body), headers=headers)
+    assert is_problem(answer, 422)
+    assert answer.json()["detail"].startswith("'K?che' is not valid UTF-8")
