@@ -1,5 +1,6 @@
 """Recognizes a picture file after it has been renamed, moved, copied or tagged."""
 
+from datetime import UTC
 from hashlib import file_digest, sha256
 from pathlib import Path
 from typing import Final
@@ -19,7 +20,8 @@ def identity_of(path: Path) -> bytes:
             file.seek(0)
             return file_digest(file, "sha256").digest()
         data = file.read()
-    return sha256(_without_metadata(data) + str(local_seconds(time_in_exif(path))).encode()).digest()
+    taken_s = local_seconds(time_in_exif(path, UTC))  # the same in every zone
+    return sha256(_without_metadata(data) + str(taken_s).encode()).digest()
 
 
 def _without_metadata(segments: bytes) -> bytes:

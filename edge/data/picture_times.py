@@ -121,7 +121,8 @@ def _zone_after(clock: re.Match[str]) -> timezone | None:
     return timezone(-offset if zone["sign"] == "-" else offset)
 
 
-def time_in_exif(path: Path) -> Taken | None:
+def time_in_exif(path: Path, zone: timezone | None = None) -> Taken | None:
+    """Some phones write a Unix time there, which is converted to `zone`, or else to local time."""
     with suppress(Exception):  # damaged tags raise all kinds, and the picture is usable without them
         with quietly(), Image.open(path) as picture:
             exif = picture.getexif() if "exif" in picture.info or picture.format == "TIFF" else Image.Exif()
@@ -129,6 +130,8 @@ def time_in_exif(path: Path) -> Taken | None:
         if found := _EXIF_TIME.search(text):
             year, month, day, hour, minute, second = (int(part or 0) for part in found.groups())
             return Taken(datetime(year, month, day, hour, minute, second), has_clock=bool(found[4]))  # noqa: DTZ001
+        if found := _UNIX_TIME.search(text):
+            return Taken(datetime.fromtimestamp(int(found[1]), zone).replace(tzinfo=None))
     return None
 
 
