@@ -18,10 +18,10 @@ MAX_SETTINGS_BYTES: Final = 1 << 18
 """Several times the size of a file that lists a thousand classes."""
 _MAX_DEPTH: Final = 16
 """No setting needs half as many levels of lists and tables."""
-_MAX_DIGITS: Final = 20
-"""Enough for the 64 bits that TOML gives an integer."""
+_INTEGERS: Final = range(-(1 << 63), 1 << 63)
+"""Those of TOML, and of the databases."""
 _TOO_DEEP: Final = f"lists or tables are nested too deeply: expected at most {_MAX_DEPTH} levels"
-_TOO_LONG: Final = f"a number is too long: expected at most {_MAX_DIGITS} digits"
+_TOO_LONG: Final = "a number is too long: expected at most 64 bits"
 _ENDLESS_KEY: Final = re.compile(r"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){64}""")
 """A key such as `a.a.a…`, for which tomllib needs quadratic time and memory."""
 
@@ -79,7 +79,7 @@ def find_excess(settings: dict[str, Any]) -> str:
     pending = [(key, value, 1) for key, value in settings.items()]
     while pending:
         key, value, depth = pending.pop()
-        if isinstance(value, int) and abs(value) >= 10**_MAX_DIGITS:
+        if isinstance(value, int) and value not in _INTEGERS:
             return f"{key}: {_TOO_LONG}"
         if isinstance(value, dict | list):
             if depth > _MAX_DEPTH:

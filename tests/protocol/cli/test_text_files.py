@@ -79,9 +79,9 @@ EXCESSIVE = {
     "few lists": ("classes = " + "[" * 17 + "]" * 17, "classes: .* at most 16 levels"),
     "tables": ("job = " + "{a = " * 2000 + "1" + "}" * 2000, "nested too deeply"),
     "dotted key": ("a . 'b'.\"c\"." * 20_000 + "d = 1", "nested too deeply"),
-    "number": ("threads = " + "9" * 5000, "at most 20 digits"),
-    "hexadecimal": ("[job]\nepochs = 0x" + "f" * 5000, "epochs: .* at most 20 digits"),
-    "beyond floats": ("sleep_s = -" + "9" * 400, "sleep_s: .* at most 20 digits"),
+    "number": ("threads = " + "9" * 5000, "at most 64 bits"),
+    "hexadecimal": ("[job]\nepochs = 0x" + "f" * 5000, "epochs: .* at most 64 bits"),
+    "beyond floats": ("sleep_s = -" + "9" * 400, "sleep_s: .* at most 64 bits"),
     "size": ("#" * (MAX_SETTINGS_BYTES + 1), "too large .* 262,144 bytes"),
 }
 
@@ -97,8 +97,8 @@ def test_excessive_settings_are_rejected_with_their_file(tmp_path: Path, text: s
 
 
 def test_settings_at_the_limits_are_read() -> None:
-    text = f"seed = {10**20 - 1}\nlists = {'[' * 16}{']' * 16}\n"
-    assert toml_of(text.ljust(MAX_SETTINGS_BYTES).encode())["seed"] == 10**20 - 1
+    text = f"seed = {2**63 - 1}\nlists = {'[' * 16}{']' * 16}\n"
+    assert toml_of(text.ljust(MAX_SETTINGS_BYTES).encode())["seed"] == 2**63 - 1
 
 
 def test_an_endless_file_is_rejected(tmp_path: Path) -> None:
