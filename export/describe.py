@@ -12,7 +12,7 @@ from protocol.costs.energy import bops, layer_bops
 from protocol.errors import RemoteProtocolError
 from protocol.model.architecture import Architecture, Layer, Shape
 from protocol.model.precision import Precision
-from protocol.operators._provenance import has_changed_graph, keeps_weights
+from protocol.operators._provenance import CHANGED_GRAPH, has_changed_graph, keeps_weights
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,10 +58,7 @@ def describe(model: bytes, *, may_be_changed: bool = False) -> Description:
     architecture, precision, metadata = identify(proto)
     table = architecture.at(precision)
     if has_changed_graph(model) and not (may_be_changed and keeps_weights(model, table.layers, precision)):
-        raise ExportError(
-            "another program has changed this model's graph, so its metadata no longer describes it:"
-            " expected the file as bitfleet wrote it"
-        )
+        raise ExportError(CHANGED_GRAPH)
     rows = tuple(_row(table, layer, precision, proto) for layer in table.layers)
     return Description(rows, len(model), table.multiply_adds, bops(architecture, precision), metadata)
 

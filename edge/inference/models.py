@@ -10,6 +10,7 @@ from edge.inference.runtime import ModelSlot, NoModel, Runtime, Serving
 from edge.inference.session import ModelRefused, Opener, identify, metadata, session_of, verified_session, with_features
 from protocol.errors import ProtocolError
 from protocol.model.nested import MAGIC, Nested
+from protocol.operators._provenance import CHANGED_GRAPH, has_changed_graph
 
 Models = Callable[[], Serving]
 """Called before every batch for the model to use."""
@@ -74,7 +75,7 @@ def from_file(
     The version is 0 if the model did not come from a round.
 
     Raises:
-        ModelRefused: the model is unreadable, does not run on this device, or has a different precision.
+        ModelRefused: the model is unreadable or changed, does not run on this device, or has a different precision.
     """
     try:
         return _serving(path, precision, batch, threads, opener)
@@ -104,4 +105,7 @@ def from_bytes(
         raise ModelRefused(f"has precision {found}: expected {precision}")
     version = int(values["round"]) if values.get("round", "").isdecimal() else 0
     slot = ModelSlot(sha256(data).hexdigest(), version, network.spec, str(found))
-    return Serving(slot, verified_session(session, network, batch))
+    verified = verified_session(session, network, batch)  # first, since it says more about a file for a target
+    if has_changed_graph(data):
+        raise ModelRefused(CHANGED_GRAPH)
+    return Serving(slot, verified)

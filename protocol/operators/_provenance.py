@@ -15,6 +15,12 @@ from protocol.operators import DOMAIN, onnx_file
 
 FOREIGN: Final = "foreign:"
 """How a measurement begins the architecture of another program's model. Its file name stands in for the precision."""
+CHANGED_GRAPH: Final = (
+    "another program has changed this model's graph, so its metadata no longer describes it:"
+    " expected the file as bitfleet wrote it"
+)
+_PROBABILITIES: Final = frozenset({"Softmax", "LogSoftmax", "Sigmoid"})
+"""No file of ours ends with one of these. Their input often has a name like ours, such as `logits_raw`."""
 
 
 def has_changed_graph(model: bytes) -> bool:
@@ -28,6 +34,8 @@ def has_changed_graph(model: bytes) -> bool:
     except (LookupError, ValueError, ProtocolError):
         return False
     if producer != "bitfleet" or not domains <= {"", DOMAIN}:
+        return True
+    if any(node.operator in _PROBABILITIES and set(node.outputs) & set(graph.outputs) for node in graph.nodes):
         return True
     owners = (INPUT, "pictures", "logits", *(layer.name for layer in layers))  # we name each value after its layer
     has_foreign_node = any(not name.startswith(owners) for node in graph.nodes for name in node.outputs)

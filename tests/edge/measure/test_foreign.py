@@ -132,6 +132,14 @@ def append_softmax(source: Path, target: Path) -> None:
     onnx.save(model, target)
 
 
+def insert_softmax(source: Path, target: Path) -> None:
+    """The output keeps its name, and the new value has a name like ours."""
+    model = onnx.load(source)
+    model.graph.node[-1].output[0] = "logits_raw"
+    model.graph.node.append(helper.make_node("Softmax", ["logits_raw"], ["logits"]))
+    onnx.save(model, target)
+
+
 def unpack_a_weight(source: Path, target: Path) -> None:
     model = onnx.load(source)
     cast = model.graph.node.pop(0)
@@ -143,7 +151,13 @@ def unpack_a_weight(source: Path, target: Path) -> None:
 @pytest.mark.scenario
 @pytest.mark.parametrize(
     ("precision", "change"),
-    [("W8A8", optimize), ("fp32", quantize_dynamic), ("W8A8", append_softmax), ("W4A8", unpack_a_weight)],
+    [
+        ("W8A8", optimize),
+        ("fp32", quantize_dynamic),
+        ("W8A8", append_softmax),
+        ("W8A8", insert_softmax),
+        ("W4A8", unpack_a_weight),
+    ],
 )
 def test_a_graph_that_another_program_has_changed_is_no_longer_ours(tmp_path: Path, precision: str, change) -> None:
     ours = tmp_path / "ours.onnx"
@@ -155,6 +169,8 @@ def test_a_graph_that_another_program_has_changed_is_no_longer_ours(tmp_path: Pa
     for read in (describe, card):
         with pytest.raises(ExportError, match="another program has changed"):
             read(changed.read_bytes())
+    with pytest.raises(bitfleet.Error, match=r"another program has changed|the model gives scores"):
+        bitfleet.load(changed)
     if change in {quantize_dynamic, unpack_a_weight}:
         with pytest.raises(ExportError, match="another program has changed"):
             describe(changed.read_bytes(), may_be_changed=True)
