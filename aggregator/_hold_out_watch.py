@@ -1,4 +1,4 @@
-"""Read a job's test pictures again when their files change."""
+"""Read a job's test pictures again when their files change, or its scale of brightness."""
 
 import logging
 import os
@@ -16,6 +16,8 @@ from aggregator.assembly import Submit
 from aggregator.config import ConfigError
 from aggregator.context import FleetContext, HoldOut, JobContext
 from aggregator.models import ratings
+from protocol.model.architecture import Architecture
+from protocol.networks import parse, with_levels
 
 LOOK_EVERY_S: Final = 5.0
 LOOKING_SHARE: Final = 0.005
@@ -25,13 +27,17 @@ log = logging.getLogger("bitfleet.aggregator")
 
 
 class HoldOutFiles:
-    """The files of a job's test pictures. `load` reads them, and raises ConfigError."""
+    """The files of a job's test pictures. `read` reads them for a network, and raises ConfigError."""
 
-    def __init__(self, path: Path, load: Callable[[], HoldOut]) -> None:
+    def __init__(self, path: Path, read: Callable[[Architecture], HoldOut], network: Architecture) -> None:
         self._path = path
-        self.load = load
+        self._read = read
+        self._network = network
         self.looking_s = 0.0
         self._seen = self._used = _stamp(path)
+
+    def load(self) -> HoldOut:
+        return self._read(self._network)
 
     def follow(self, context: JobContext, submit: Submit) -> None:
         """Give the job the new pictures, once the files have changed and then stayed the same between two calls."""
@@ -39,10 +45,11 @@ class HoldOutFiles:
         began_s = time.thread_time()
         self._seen = _stamp(self._path)
         self.looking_s = time.thread_time() - began_s
-        if self._seen != before or self._seen == self._used:
+        network = parse(with_levels(self._network.spec, context.job.network.levels))
+        if self._seen != before or (self._seen == self._used and network.spec == self._network.spec):
             return
         try:
-            hold_out = self.load()
+            hold_out = self._read(network)
         except ConfigError as error:
             context.hold_out_error = str(error).removeprefix("holdout ")
         else:
@@ -50,6 +57,7 @@ class HoldOutFiles:
             submit(partial(_replace, context, hold_out))
             context.hold_out_error = ""
         self._used = self._seen
+        self._network = network
 
 
 def _replace(context: JobContext, hold_out: HoldOut) -> None:

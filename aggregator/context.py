@@ -257,6 +257,8 @@ class JobContext:
         start: what its first version came from, if the settings name it.
         move: set while it moves to another network. Its `job` has the old network and rungs until then.
         has_new_scores: whether rungs must be chosen again, for scores from outside a round, or for new settings.
+        has_new_levels: whether the devices' pictures may need another scale of brightness than the job's.
+        levels_warning: why it keeps its own, so that only changes are logged.
         models: tensors of its versions.
         uploads: updates that are arriving.
         deadlines: time left for the current round.
@@ -291,6 +293,8 @@ class JobContext:
         self.hold_out_error = ""
         self.move: Move | None = None
         self.has_new_scores = False
+        self.has_new_levels = True
+        self.levels_warning = ""
         self.uploads = Uploads()
         self.deadlines = Deadlines(self.fleet.clock, self.fleet.monotonic)
         self.newest_round: Round | None = None

@@ -128,7 +128,7 @@ def open_service(  # noqa: PLR0915
     """
     hold_out_files = {
         name: HoldOutFiles(
-            each.holdout, partial(load_hold_out, each.holdout, each.job.network, by_name=classes.can_grow(each.job))
+            each.holdout, partial(load_hold_out, each.holdout, by_name=classes.can_grow(each.job)), each.job.network
         )
         for name, each in configured_jobs(config).items()
         if each.holdout

@@ -46,12 +46,14 @@ def picture_facts(architecture: Architecture) -> dict[str, str]:
     """Describe the expected input as metadata entries."""
     channels, height, width = architecture.input_shape
     crop = {"picture_crop": str(architecture.crop)} if architecture.crop else {}
+    levels = {"picture_levels": str(architecture.levels)} if architecture.levels else {}
     return {
         "picture_channels": _CHANNELS.get(channels, f"{channels} channels"),
         "picture_size": f"{width}x{height}",
         "picture_values": _VALUES,
         "picture_resizing": (_CROPPED.format(crop=architecture.crop) if crop else _SQUEEZED) + _NEARLY,
         **crop,
+        **levels,
     }
 
 
@@ -93,6 +95,15 @@ def runtimes(precision: Precision) -> str:
     return f"{text}; not in {', '.join(others)}, which loads fp32 models." if others else f"{text}."
 
 
+def _brightness(architecture: Architecture) -> Iterator[str]:
+    if architecture.levels:
+        black, white = architecture.levels
+        yield (
+            f"If a picture has more than 8 bits, first turn each value v into floor(256 * (v - {black:g}) /"
+            f" {white - black:g}), limited to 0 to 255."
+        )
+
+
 def _confidence(architecture: Architecture, precision: Precision, facts: Mapping[str, str]) -> Iterator[str]:
     if SCALE in facts:
         yield "The softmax of the logits is the confidence, fitted on validation pictures."
@@ -126,6 +137,7 @@ def instructions(
     return [
         _FOR_ONNX_RUNTIME if architecture.is_frozen else runtimes(precision),
         f"Input {PICTURES}: uint8[N, {shape}], {pixels}. Resize pictures to this size ({facts['picture_resizing']}).",
+        *_brightness(architecture),
         f"Output {LOGITS}: float32[N, {architecture.classes}]{spare}. The index of the largest value is the class.",
         *_confidence(architecture, precision, metadata),
     ]

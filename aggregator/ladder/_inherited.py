@@ -63,7 +63,8 @@ def _read_start_file(context: JobContext, *, with_classes: bool) -> None:
     if not context.job.solves:
         return
     if networks.variant(start.network, classes=context.job.network.classes) != context.job.network:
-        log.warning("the classifier of %s is not used, because this job has other features", start.path)
+        if takes_classes:
+            log.warning("the classifier of %s is not used, because this job has other features", start.path)
         return
     model = model_of(start.read().weights)
     _store_backbone(context, start, model)

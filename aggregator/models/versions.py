@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
 from typing import Final
@@ -23,6 +24,7 @@ from aggregator.storage.queries import once_per_reading
 from aggregator.storage.store import JobSession, per_job
 from aggregator.storage.tables import MASKED, TOP_RUNG, DeviceSums, Export, Model
 from protocol.model.precision import MAX_PROFILES, Precision
+from protocol.networks import with_levels
 
 
 class JobMismatch(AggregatorError):
@@ -143,6 +145,8 @@ def _first(job: Job, start: Path | None, trained: Sequence[Precision]) -> Global
     model = starting_model(start, job.architecture, solves=job.solves)
     if job.solves and (model.network.classes < job.network.classes or OwnModel.at(start)):
         model = backbone.without_classes(model, job.network.classes)
+    if job.network.levels:
+        model = replace(model, architecture=with_levels(model.architecture, job.network.levels))
     if model.architecture != job.architecture:
         raise JobMismatch(
             f"job architecture {job.architecture!r}: {start} holds {model.architecture!r}; leave the"

@@ -43,8 +43,9 @@ def layout_spec(spec: str) -> str:
 
 
 def converts(source: str, target: str) -> bool:
-    """Whether `with_layout` turns the first network into the second."""
-    return source != target == layout_spec(source)
+    """Whether `with_layout` turns the first network into the second, whatever their levels."""
+    source = networks.with_levels(source, None)
+    return source != networks.with_levels(target, None) == layout_spec(source)
 
 
 def with_layout(weights: Weights) -> Weights:

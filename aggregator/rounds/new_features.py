@@ -1,4 +1,4 @@
-"""Move a job with a solved classifier to new features: those of another pretrained network, or of a layout.
+"""Move a job with a solved classifier to new features: those of another pretrained network, a layout, or other levels.
 
 Classes, names and labels do not depend on the features, so they stay. The new network becomes a candidate
 (`aggregator.ladder.next_network`). Until it has the same pictures, the job goes on with its old network and rungs. The
@@ -36,7 +36,7 @@ from export.card_facts import PRETRAINED
 from export.weights import Weights
 from protocol.model.precision import FP32
 from protocol.model.rungs import parse_rung
-from protocol.networks import parse, pretrained_of
+from protocol.networks import parse, pretrained_of, with_levels
 
 NOTE = "the fleet moves to new features"
 
@@ -57,16 +57,29 @@ def move_if_asked(context: JobContext) -> None:
     _convert_earlier_move(context)
     with context.store.reading() as session:
         move = entries.NEXT_NETWORK.get(session)
-    wanted = context.job.architecture
     stored = move.architecture if move else _stored_architecture(context, current)
+    _take_stored_levels(context, stored, move.old_architecture if move else stored)
+    wanted = context.job.architecture
     if move and wanted == move.old_architecture:
-        _give_up(context)
+        _give_up(context, move)
     elif context.start and is_other_network(stored, wanted):
         _to_network(context)
     elif layout.converts(stored, wanted):
         _to_layout(context)
     elif move and wanted == stored:
         _keep_old_settings(context, move)
+
+
+def _take_stored_levels(context: JobContext, *stored: str) -> None:
+    """The devices' pictures decide on the levels (`new_levels`), so the settings need not name them."""
+    for spec in stored:
+        if _differ_only_in_levels(spec, context.job.architecture):
+            context.job = replace(context.job, architecture=spec)
+            return
+
+
+def _differ_only_in_levels(one: str, other: str) -> bool:
+    return with_levels(one, None) == with_levels(other, None)
 
 
 def _stored_architecture(context: JobContext, current: Model) -> str:
@@ -114,15 +127,16 @@ def begin_move(context: JobContext, model: GlobalModel, note: str, origin: str =
         _move_at_once(context, move, note)
         return
     with context.store.transaction() as session:
-        _note_network(session, context)
+        _note_network(session, context, move)
         entries.NEXT_NETWORK.put(session, move)
     _keep_old_settings(context, move)
     log.info("job %s: %s; its present model goes on learning until then", context.name, note)
 
 
-def _note_network(session: JobSession, context: JobContext) -> None:
+def _note_network(session: JobSession, context: JobContext, move: NextNetwork) -> None:
     stages.retire(session, rung=TOP_RUNG)
-    defaults.note(session, context.name, defaults.of_new(solves=True, starts=True, network=context.job.network))
+    if not _differ_only_in_levels(move.architecture, move.old_architecture):
+        defaults.note(session, context.name, defaults.of_new(solves=True, starts=True, network=context.job.network))
 
 
 def _keep_old_settings(context: JobContext, move: NextNetwork) -> None:
@@ -132,9 +146,9 @@ def _keep_old_settings(context: JobContext, move: NextNetwork) -> None:
     context.job = replace(context.job, architecture=move.old_architecture, **settings)
 
 
-def _give_up(context: JobContext) -> None:
+def _give_up(context: JobContext, move: NextNetwork) -> None:
     with context.store.transaction() as session:
-        _note_network(session, context)
+        _note_network(session, context, move)
         entries.NEXT_NETWORK.delete(session)
         candidates.forget_others(session)
     log.info("job %s: its move to another network is given up, and it keeps its model", context.name)
@@ -150,7 +164,7 @@ def _move_at_once(context: JobContext, move: NextNetwork, note: str) -> None:
         row.base_version = versions.current(session).version
         session.add_all([row, origin])
         mark_missed(session, Task.round < number)
-        _note_network(session, context)
+        _note_network(session, context, move)
         entries.NEXT_NETWORK.put(session, move)
         next_network.complete(session, context, number)
         assignment.assign(session, context.job, *devices.members(session))

@@ -12,7 +12,7 @@ from aggregator.ladder.training import training_team
 from aggregator.leaves.messages import RootRound, RoundTerms
 from aggregator.models import versions
 from aggregator.rates.base import BudgetError
-from aggregator.rounds import eligibility, kinds
+from aggregator.rounds import eligibility, kinds, new_levels
 from aggregator.rounds.moves import ACCEPTING, move
 from aggregator.rounds.paths import leaves, masked
 from aggregator.rounds.paths.masked import Masking
@@ -55,6 +55,8 @@ def plan(context: JobContext, last: Round | None, given: RootRound | None = None
             context.waits = ()
             return False
         is_large = context.job.solves and stored_devices.count_members(session) > devices.PORTION
+    if new_levels.follow_devices(context):
+        return True
     classes.settle(context)
     if work.has_ladder(context):
         work.settle(context)

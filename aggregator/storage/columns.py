@@ -45,6 +45,7 @@ HAS_ONE_CLASS: Final[Condition] = Device.birth["classes", 0].as_string().is_not(
     "classes", 1
 ].as_string().is_(None)
 CLASS_SOURCE: Final = _text(Device.birth["class_source"])
+LEVELS: Final = _text(Device.birth["levels"])
 HAS_CAMERA: Final[Condition] = _text(Device.birth["camera"]) != ""
 MODEL_DIGEST: Final[ColumnElement[str | None]] = Device.birth["model_digest"].as_string()
 MOST_PER_DAY: Final = _count(Device.birth["most_per_day"])

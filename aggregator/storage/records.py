@@ -118,6 +118,7 @@ _IRRELEVANT_TO_CHOICE: Final = frozenset(
         "sends_log",
         "faults",
         "source",
+        "levels",
         "rated",
         "answers",
         "held_back",
@@ -185,6 +186,7 @@ class DeviceInfo(Record):
     stages: Sequence[StageResult] = _list_of(read_stage)
     score: str = ""
     validation_accuracy: float = 0.0
+    levels: str = ""
 
     @classmethod
     def of(cls, birth: Birth) -> Self:

@@ -230,6 +230,8 @@ def _on_birth(session: JobSession, context: JobContext, device: Device, birth: B
     if not devices.on_birth(device, birth, context.fleet.clock()):
         return
     _end_energy_pauses(device, before)
+    if birth.levels or before.levels:
+        context.has_new_levels = True
     has_changed = returned or device.info.source != before.source
     if has_changed and has_no_labels(session, device) and forgetting.delete_sums(session, context, device):
         log.info("device %s has no usable label left, so its sums are deleted", device.id)

@@ -2,7 +2,7 @@
 
 import os
 from bisect import bisect_left
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
 from pathlib import Path
@@ -84,6 +84,11 @@ class Listing:
         """Return what `LabelledPictures.state` would."""
         stamps = b"".join(folder.stamps for folder in self._folders.values())
         return _state_of(self._class_names, stamps, self._labels(), are_files=True)
+
+    def files(self) -> Iterator[tuple[str, int]]:
+        """Yield each picture's path and class."""
+        for place, folder in self._folders.items():
+            yield from ((f"{place}/{name}", folder.label) for name in folder.names)
 
     def overview(self) -> tuple[str, ...]:
         """Return what `LabelledPictures.overview` would, and the doubts."""

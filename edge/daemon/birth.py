@@ -28,7 +28,7 @@ from protocol.classifier import _site, _sums_patch, feature_sums, model_labelled
 from protocol.codec.recipe import STAGES
 from protocol.costs._picture_price import BOOKED
 from protocol.costs.training_memory import ENGINE, TORCH_MEMORY_BYTES
-from protocol.model import _trained_weights, rungs, weight_patch
+from protocol.model import _trained_weights, levels, rungs, weight_patch
 from protocol.model.method import STORED, TUNE
 from protocol.operators import kernels
 from protocol.privacy import masked_sums, votes
@@ -76,6 +76,7 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
         class_source=class_source,
         sends_log=True,
         source=bytes.fromhex(record.source),
+        levels=record.levels or "",
         faults=tuple(Fault(part, reason[: REASON.limit]) for part, reason in faults.items() if reason),
         camera=parts.pictures.camera_page,
         most_per_day=status.read_pace(config.state_dir),
@@ -159,7 +160,7 @@ def abilities() -> dict[str, Any]:
     elif can_train() and usable_memory_bytes() >= TORCH_MEMORY_BYTES:
         training = TUNE, BACKGROUND, SHARED, _trained_weights.CAPABILITY
     tasks = votes.CAPABILITY, feature_sums.CAPABILITY, masked_sums.CAPABILITY, rungs.CAPABILITY, STORED
-    known = *STAGES, *codec_stages(), *rungs.LISTED_FAMILIES
+    known = *STAGES, *codec_stages(), *rungs.LISTED_FAMILIES, levels.CAPABILITY
     return {
         "version": installed_version("bitfleet"),
         "processor": processor()[:128],

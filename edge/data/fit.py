@@ -2,12 +2,8 @@
 
 Width and height are scaled independently, unless the network specifies a crop, as pretrained networks do. Then only the
 centre is used: a crop of 95 keeps 95 % of the shorter side. This is timm's `crop_pct` with `crop_mode` center.
-
-Values with more than eight bits are scaled by the range they use, because Pillow would clip them at 255. Cameras and
-scanners store 8, 10, 12 or 14 bits in 16-bit files, so the depth is inferred from the largest value.
 """
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -16,9 +12,10 @@ import numpy.typing as npt
 from PIL import Image, ImageCms
 
 from edge.data._crop import crop_box
+from edge.data.brightness import to_eight_bits
 from edge.data.dataset import DataError, Pictures
 from protocol.cli.text import plural
-from protocol.model.architecture import Shape
+from protocol.model.architecture import Shape, levels_of
 from protocol.model.precision import Float32, UInt8
 
 MAX_PADDING: Final = 4
@@ -33,15 +30,6 @@ _SAMPLED: Final = (32, 32)
 """The size of the thumbnail used to check whether a picture has colour."""
 _TINT: Final = 12
 """In a grey photograph saved as a colour JPEG, the channels differ by less than this, out of 255."""
-Values = npt.NDArray[np.float64]
-
-_DEPTHS: Final = (8, 10, 12, 14, 16)
-"""Bit depths commonly stored in wider files."""
-_SIXTEEN_BITS: Final = 0xFFFF
-_REPEATED: Final = 0x101
-"""Programs widen 8 bits to 16 by repeating the byte, which makes every value a multiple of this."""
-_ROWS: Final = 128
-"""Rows converted at a time, because the intermediate values need eight times the memory of the result."""
 
 
 @dataclass
@@ -84,7 +72,7 @@ def fit_picture(picture: Image.Image, input_shape: Shape, colours: Colours | Non
 
     Resizing is bicubic. Pillow widens the filter when shrinking, which prevents aliasing.
     """
-    picture = _from_lab(picture) if picture.mode == "LAB" else to_eight_bits(picture)
+    picture = _from_lab(picture) if picture.mode == "LAB" else to_eight_bits(picture, levels_of(input_shape))
     if colours is not None:
         colours.count(picture, input_shape)
     if picture.has_transparency_data:
@@ -168,56 +156,6 @@ def _from_lab(picture: Image.Image) -> Image.Image:
     converted = ImageCms.profileToProfile(picture, lab, srgb, outputMode="RGB")
     assert converted is not None
     return converted
-
-
-def to_eight_bits(picture: Image.Image) -> Image.Image:
-    """Scale an integer or floating-point greyscale picture to 8 bits. Other pictures are returned unchanged."""
-    if not picture.mode.startswith(("I", "F")):
-        return picture
-    low = 0.0
-    high = 0.0
-    repeated = True
-    for values in _strips(picture):
-        low = min(low, values.min())
-        high = max(high, values.max())
-        repeated = repeated and not (values % _REPEATED).any()
-    levels = _Levels(low, high, repeated=repeated, to_one=picture.mode == "F" and high <= 1)
-    return Image.fromarray(np.concatenate([levels.eight_bits(values) for values in _strips(picture)]))
-
-
-def colours_to_eight_bits(values_HWC: npt.NDArray[np.uint16]) -> npt.NDArray[np.uint8]:
-    """Scale 16-bit colour values to 8 bits, using one range for all channels."""
-    levels = _Levels(0, float(values_HWC.max()), repeated=not (values_HWC % _REPEATED).any(), to_one=False)
-    return np.concatenate([levels.eight_bits(row[None].astype(np.float64)) for row in values_HWC])
-
-
-class _Levels:
-    """The range of a picture's values, and whether they are repeated bytes or fractions from 0 to 1."""
-
-    def __init__(self, low: float, high: float, *, repeated: bool, to_one: bool) -> None:
-        self._low = low
-        self._high = high
-        self._repeated = repeated
-        self._to_one = to_one
-
-    def eight_bits(self, values: Values) -> npt.NDArray[np.uint8]:
-        if self._low < 0:  # heights and temperatures: the lowest is black
-            scaled = np.rint((values - self._low) * (255 / (self._high - self._low)))
-        elif self._to_one:
-            scaled = np.rint(values * 255)
-        elif self._high <= _SIXTEEN_BITS and self._repeated:
-            scaled = values // _REPEATED
-        else:
-            white = next((2.0**bits for bits in _DEPTHS if self._high < 2**bits), self._high + 1)
-            scaled = values * 256 // white
-        return scaled.astype(np.uint8)
-
-
-def _strips(picture: Image.Image) -> Iterator[Values]:
-    """Yield a few rows at a time, with non-finite values set to black."""
-    for top in range(0, picture.height, _ROWS):
-        strip = picture.crop((0, top, picture.width, min(top + _ROWS, picture.height)))
-        yield np.nan_to_num(np.asarray(strip).astype(np.float64), posinf=0, neginf=0)
 
 
 def is_grey(picture_HWC: Float32 | UInt8) -> bool:

@@ -19,14 +19,20 @@ from PIL.JpegImagePlugin import JpegImageFile
 from edge.data._fast_fit import fit_fast, least_size_for
 from edge.data._jpeg import UnsupportedJpeg, draft, load_pixels
 from edge.data._orientation import pop_orientation
+from edge.data.brightness import eight_bit_pixels, is_deep, levels_for
 from edge.data.dataset import DataError
-from edge.data.fit import Colours, colours_to_eight_bits, fit_picture
+from edge.data.fit import Colours, fit_picture
 from edge.data.memory_limit import usable_memory_bytes
 from protocol.cli.text import plural
-from protocol.model.architecture import Shape
+from protocol.model.architecture import Shape, levels_of
+from protocol.model.levels import Levels
 
 MAX_PIXELS: Final = 64_000_000
 """256 MB when decoded: more than such a device's camera produces, but not enough to exhaust its memory."""
+MAX_ASPECT: Final = 1000
+"""Resizing takes about a kilobyte for each row, however short. Panoramas and line scans stay far below this ratio."""
+ANY_SHAPE_PIXELS: Final = 16_384
+"""Up to this length, a picture may be as thin as one line of a line-scan camera."""
 DECODED_BYTES: Final = 8
 """The most memory per pixel: four bytes, and four more for a copy on an opaque background."""
 LARGE_PIXELS: Final = 2_000_000
@@ -44,6 +50,7 @@ _HEIC: Final = (b"heic", b"heix", b"heim", b"heis", b"hevc", b"hevx", b"mif1", b
 _SWAPPED: Final = {"B": "L", "L": "B", "N": "B" if sys.byteorder == "little" else "L"}
 _DARK: Final = 64
 """If all high bytes of a 16-bit picture are below this, it uses at most 14 bits."""
+_ALL_SIXTEEN_BITS: Final = Levels(0, 1 << 16)
 _IGNORED: Final[Any] = ("ignore", None, Warning, re.compile(r"PIL\.|pillow_heif|edge\.data\."), 0)
 
 
@@ -93,6 +100,7 @@ def read_picture(
 
 def read_image(picture: Image.Image, input_shape: Shape) -> npt.NDArray[np.uint8]:
     """Like a fast `read_picture`, for a caller's image, which is left as it is."""
+    require_usable_shape("the image", *picture.size)
     try:
         with quietly():
             picture = load_pixels(picture)
@@ -102,6 +110,20 @@ def read_image(picture: Image.Image, input_shape: Shape) -> npt.NDArray[np.uint8
         raise DataError(f"the image is {error}") from None
     except Exception as error:  # decoders raise all kinds
         raise DataError(f"the image is damaged, empty or closed: {error}") from error
+
+
+def read_levels(file: Path) -> Levels | None:
+    """Return the levels that a picture needs. None if it is unreadable, or has eight bits and so is not decoded."""
+    if not file.is_file():
+        return None
+    with suppress(Exception), quietly(), Image.open(file) as picture:  # `read_picture` reports the cause
+        tiles = _deep_colour_tiles(picture)
+        if tiles or is_deep(picture):
+            _require_memory(file, *picture.size)
+            if picture.format == "TIFF":  # as in `_load`
+                pop_orientation(picture)
+            return levels_for(_deep_colours(picture, file, tiles) if tiles else picture)
+    return None
 
 
 @contextmanager
@@ -163,50 +185,74 @@ def _decoded(
     else:
         reduce_jpeg(picture, input_shape)
     # A progressive JPEG is held at full size until its last pass.
-    _require_memory(file, *(full_size if picture.info.get("progressive") else picture.size))
-    picture, turn = _load(picture, file)
+    width, height = full_size if picture.info.get("progressive") else picture.size
+    _require_memory(file, width, height, input_shape[-1])
+    picture, turn = _load(picture, file, levels_of(input_shape))
     if fast:
         return fit_fast(picture, input_shape, colours, turn=turn, extent=extent)
     return fit_picture(picture if turn is None else picture.transpose(turn), input_shape, colours)
 
 
-def _require_memory(file: Path | _Contents, width: int, height: int) -> None:
+def require_usable_shape(name: object, width: int, height: int) -> None:
+    """Raise DataError for a picture so thin that resizing it would take many times the memory of its pixels."""
+    if max(width, height) > max(ANY_SHAPE_PIXELS, MAX_ASPECT * min(width, height)):
+        raise DataError(
+            f"{name}: {width}×{height} pixels, expected a side above {ANY_SHAPE_PIXELS:,} pixels to be at most"
+            f" {MAX_ASPECT:,} times the other"
+        )
+
+
+def _require_memory(file: Path | _Contents, width: int, height: int, resized_width: int = 0) -> None:
+    """Pillow resizes the width first, so a narrow picture grows before it shrinks."""
     if width * height > MAX_PIXELS:
         raise DataError(f"{file}: {width}×{height} pixels, expected at most {MAX_PIXELS}")
-    if width * height * DECODED_BYTES > memory_limit_bytes() / 2:
+    require_usable_shape(file, width, height)
+    if max(width, resized_width) * height * DECODED_BYTES > memory_limit_bytes() / 2:
         raise DataError(f"{file}: {width}×{height} pixels, which take more than half of the memory")
 
 
-def _load(picture: Image.Image, file: Path | _Contents) -> tuple[Image.Image, Image.Transpose | None]:
+def _load(
+    picture: Image.Image, file: Path | _Contents, levels: Levels | None
+) -> tuple[Image.Image, Image.Transpose | None]:
     """Return the decoded picture, and the turn that makes it upright, if the EXIF orientation is readable.
 
     `ImageOps.exif_transpose` would rewrite all EXIF data, and fails on tags of an unexpected type.
     """
-    tiles = getattr(picture, "tile", [])
+    tiles = _deep_colour_tiles(picture)
     # Pillow calls `exif_transpose` on a TIFF unless the tag is removed first. A PNG may store it after the pixels.
     turn = pop_orientation(picture) if picture.format == "TIFF" else None
     picture = load_pixels(picture)
-    if picture.mode in {"RGB", "RGBA"} and any(";16" in _raw_mode(tile) for tile in tiles):
-        _add_low_bytes(picture, file, tiles)
+    if tiles and not _has_right_bytes(picture, levels):
+        scaled = Image.fromarray(eight_bit_pixels(_deep_colours(picture, file, tiles), levels))
+        if picture.mode == "RGBA":
+            scaled.putalpha(picture.getchannel("A"))
+        picture.paste(scaled)
     return picture, turn or pop_orientation(picture)
 
 
-def _add_low_bytes(picture: Image.Image, file: Path | _Contents, tiles: list[Any]) -> None:
-    """Brighten 16-bit colours that use fewer bits. Pillow keeps only the high bytes, which may all be 0.
+def _deep_colour_tiles(picture: Image.Image) -> list[Any]:
+    """Return the tiles of a picture that is not decoded yet, if it has 16-bit colours."""
+    tiles = getattr(picture, "tile", [])
+    has_low_bytes = any(_raw_mode(tile).endswith((";16B", ";16L", ";16N")) for tile in tiles)
+    return tiles if picture.mode in {"RGB", "RGBA"} and has_low_bytes else []
 
-    Reading the file again with the opposite byte order yields the low bytes.
-    """
-    if np.asarray(picture.getextrema())[:3].max() >= _DARK:
-        return
+
+def _has_right_bytes(picture: Image.Image, levels: Levels | None) -> bool:
+    """Pillow keeps only the high bytes of 16-bit colours. That is right if all 16 bits are in use."""
+    if levels:
+        return levels == _ALL_SIXTEEN_BITS
+    return bool(np.asarray(picture.getextrema())[:3].max() >= _DARK)
+
+
+def _deep_colours(picture: Image.Image, file: Path | _Contents, tiles: list[Any]) -> npt.NDArray[np.uint16]:
+    """Return uint16[H, W, 3]. Reading the file again with the opposite byte order yields the low bytes."""
+    values_HWC = np.asarray(picture.convert("RGB")).astype(np.uint16)
+    values_HWC <<= 8
     with Image.open(file) as other:
         other.tile = [_swapped(tile) for tile in tiles]
         pop_orientation(other)
-        low = np.asarray(other.convert("RGB"))
-    values = np.asarray(picture.convert("RGB")).astype(np.uint16) << 8 | low
-    brightened = Image.fromarray(colours_to_eight_bits(values))
-    if picture.mode == "RGBA":
-        brightened.putalpha(picture.getchannel("A"))
-    picture.paste(brightened)
+        values_HWC |= np.asarray(other.convert("RGB"))
+    return values_HWC
 
 
 def _raw_mode(tile: Any) -> str:

@@ -17,7 +17,7 @@ from edge.data.fit import Colours
 from edge.data.source import LabelledPictures, Reasons, StoredFiles
 from edge.machine.binaries import installed_version
 from protocol.cli.progress import Progress
-from protocol.model.architecture import Shape, crop_of
+from protocol.model.architecture import Shape, crop_of, levels_of
 
 WORTH_S: Final = 5.0
 """Pictures are only cached if decoding them takes longer than this."""
@@ -59,7 +59,8 @@ class RememberedFiles(StoredFiles):
         return pictures_NCHW, reasons
 
     def _key(self, numbers_N: Numbers, input_shape: Shape) -> str:
-        whole = sha256(f"{installed_version('bitfleet')} {input_shape} {crop_of(input_shape)}".encode())
+        fitting = f"{input_shape} {crop_of(input_shape)} {levels_of(input_shape)}"
+        whole = sha256(f"{installed_version('bitfleet')} {fitting}".encode())
         whole.update(b"".join(self.chosen(numbers_N).stamps()))
         return whole.hexdigest()
 

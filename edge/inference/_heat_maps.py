@@ -34,7 +34,7 @@ from edge.inference.session import (
 from edge.inference.sources import Read
 from protocol.classifier._linear import LinearClassifier
 from protocol.model._transformer import Transformer
-from protocol.model.architecture import InputShape, Kind, Layer, Shape, crop_of
+from protocol.model.architecture import InputShape, Kind, Layer, Shape, crop_of, levels_of
 from protocol.model.pooling import cell_weights, cells
 from protocol.model.precision import UInt8
 from protocol.model.rungs import parse_rung, precision_of
@@ -174,7 +174,8 @@ def _overlaps(old: int, new: int) -> Values:
 def read_for_drawing(read: Read, input_shape: Shape, pixels: int = DRAWN_PIXELS) -> Image.Image:
     """Read the part of a picture that the network sees, in grey and this many pixels wide."""
     colours, height, width = input_shape
-    shape = InputShape((colours, round(pixels * height / width), pixels), crop_of(input_shape))
+    size = colours, round(pixels * height / width), pixels
+    shape = InputShape(size, crop_of(input_shape), levels_of(input_shape))
     return Image.fromarray(read(shape).mean(axis=0).astype(np.uint8))
 
 

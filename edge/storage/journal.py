@@ -86,6 +86,7 @@ class Record:
         sent_bytes: the total since the device joined, like `received_bytes`.
         samples: the number of training pictures at the last count.
         source: their state at that time, in hex (`edge.data.source.LabelledPictures.state`); empty if there are none.
+        levels: their scale of brightness, as in `Birth`; None until it has been measured.
         folder: identifies the folder in which pictures were last found, to tell an emptied one from a missing share.
         shares: the same for each of its folders that is a link or a mount point, by name.
         own_classes: the local class names; empty if the labels are only numbers, None before the first count.
@@ -148,6 +149,7 @@ class Record:
     readings: tuple[FrameCost, ...] = ()
     read_source: str = ""
     booked_price: BookedPrice = field(default_factory=BookedPrice)
+    levels: str | None = None
 
     def home(self, aggregator: str) -> str:
         """Return the URL that the device actually uses if its settings name this aggregator."""

@@ -21,6 +21,7 @@ from hashlib import sha256
 from math import gcd, inf, log, prod
 from typing import Final, Self
 
+from protocol.model.levels import Levels
 from protocol.model.precision import Float32, Precision
 
 Shape = tuple[int, ...]
@@ -216,22 +217,29 @@ class Layer:
 
 
 class InputShape(tuple[int, ...]):  # noqa: SLOT001 (tuples do not support slots)
-    """A (C, H, W) tuple that also carries `Architecture.crop`.
+    """A (C, H, W) tuple that also carries `Architecture.crop` and `Architecture.levels`.
 
-    It compares equal to the plain tuple, so any code that passes the shape along also passes the crop.
+    It compares equal to the plain tuple, so any code that passes the shape along also passes those.
     """
 
     crop: int
+    levels: Levels | None
 
-    def __new__(cls, shape: Shape, crop: int = 0) -> Self:
+    def __new__(cls, shape: Shape, crop: int = 0, levels: Levels | None = None) -> Self:
         made = super().__new__(cls, shape)
         made.crop = crop
+        made.levels = levels
         return made
 
 
 def crop_of(shape: Shape) -> int:
     """Return the crop of an input shape, or 0 for a plain tuple."""
     return shape.crop if isinstance(shape, InputShape) else 0
+
+
+def levels_of(shape: Shape) -> Levels | None:
+    """Return the levels of an input shape, or None for a plain tuple."""
+    return shape.levels if isinstance(shape, InputShape) else None
 
 
 @dataclass(frozen=True)
@@ -250,6 +258,7 @@ class Architecture:
             level. It is black unless the network was pretrained on normalised pictures.
         crop: the size of the centre crop, as 1 to 100 percent of a photograph's shorter side. With 0, the whole
             photograph is resized, ignoring its aspect ratio.
+        levels: the scale of brightness of pictures with more than eight bits. With None, each has its own.
     """
 
     spec: str
@@ -260,9 +269,10 @@ class Architecture:
     nested: bool = False
     zero: int = 0
     crop: int = 0
+    levels: Levels | None = None
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "input_shape", InputShape(self.input_shape, self.crop))
+        object.__setattr__(self, "input_shape", InputShape(self.input_shape, self.crop, self.levels))
 
     @lru_cache(maxsize=64)  # noqa: B019 (architectures are few and cached themselves)
     def at(self, precision: Precision) -> "Architecture":

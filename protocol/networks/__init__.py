@@ -9,7 +9,7 @@ from protocol.networks.catalogue import DEFAULT_NETWORK, PRETRAINED, pretrained_
 from protocol.networks.mobilenet import mobilenetv2_layout
 from protocol.networks.resnet import binary18, resnet18, resnet18_8, resnet18_layout
 from protocol.networks.sequential import cnn4, fedzip_cnn, mobile, mobile8, vgg_small
-from protocol.networks.spec import FAMILIES, parse, variant
+from protocol.networks.spec import FAMILIES, parse, variant, with_levels
 
 __all__ = [
     "DEFAULT_NETWORK",
@@ -29,4 +29,5 @@ __all__ = [
     "resnet18_layout",
     "variant",
     "vgg_small",
+    "with_levels",
 ]

@@ -9,6 +9,7 @@ from typing import Final
 
 from protocol.errors import Malformed, Unsupported
 from protocol.model.architecture import Architecture, Kind, Layer, Norm, Shape
+from protocol.model.levels import PATTERN, Levels
 from protocol.networks.builder import Builder
 
 MIN_WIDTH: Final = 0.01
@@ -146,13 +147,13 @@ _SPEC: Final = re.compile(
     r"(?P<family>[a-z0-9-]{1,32}):width=(?P<width>\d(?:\.\d{1,6})?)(?:,stem=(?P<stem>\dx\d(?:s\d)?))?"
     r",input=(?P<c>\d{1,3})x(?P<h>\d{1,5})x(?P<w>\d{1,5}),classes=(?P<classes>\d{1,6})"
     r"(?:,zero=(?P<zero>\d{1,3}))?(?:,crop=(?P<crop>\d{1,3}))?(?P<group>,norm=group)?(?P<nested>,codes=nested)?"
-    rf"(?P<centres>{_CENTRES_OPTION})?",
+    rf"(?:,levels=(?P<levels>{PATTERN}))?(?P<centres>{_CENTRES_OPTION})?",
     re.ASCII,
 )
 
 
 _REQUIRED: Final = ("width", "input", "classes")
-_OPTIONS: Final = ("width", "stem", "input", "classes", "zero", "crop", "norm", "codes", "filters")
+_OPTIONS: Final = ("width", "stem", "input", "classes", "zero", "crop", "norm", "codes", "levels", "filters")
 """The options in the order that a spec must list them."""
 
 
@@ -179,6 +180,9 @@ def parse(spec: str) -> Architecture:
         zero=int(match["zero"] or 0),
         crop=int(match["crop"] or 0),
     )
+    if match["levels"]:
+        levels = Levels.parse(match["levels"])
+        network = replace(network, spec=with_levels(network.spec, levels), levels=levels)
     if match["centres"]:
         network = replace(network, spec=network.spec + _CENTRES_OPTION, layers=tuple(map(_centre_only, network.layers)))
     if network.spec != spec:
@@ -196,6 +200,12 @@ def variant(network: Architecture, *, input_shape: Shape | None = None, classes:
     """Return the same network for other pictures, or with another number of classes."""
     shape = "x".join(map(str, input_shape or network.input_shape))
     return parse(re.sub(r"input=\w+,classes=\d+", f"input={shape},classes={classes or network.classes}", network.spec))
+
+
+def with_levels(spec: str, levels: Levels | None) -> str:
+    """Return the spec of the same network with another scale of brightness, or with none."""
+    start, centres, _ = re.sub(rf",levels={PATTERN}", "", spec).partition(_CENTRES_OPTION)
+    return f"{start},levels={levels}{centres}" if levels else start + centres
 
 
 def _explain(spec: str) -> str:

@@ -102,6 +102,7 @@ class ExactFile:
     def features_id(self) -> str:
         """Return a short digest of everything that the features depend on."""
         digest = sha256(f"{self.network.input_shape} {self.network.crop}".encode())
+        digest.update(str(self.network.levels or "").encode())
         classifier = self.network.layers[-1]
         stored = {name: each.raw for name, each in self._constants.items() if not name.startswith(WEIGHT_ZERO)}
         if len(stored) < len(self._constants):

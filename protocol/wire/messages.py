@@ -249,6 +249,7 @@ class Birth:
         stages: its results alone, with the fleet and fine-tuned.
         score, validation_accuracy: its answer to a task of scoring the `rated` classifiers on its present pictures.
         idle_w: the idle power that its owner has stated; 0 for none.
+        levels: the scale of brightness of its pictures, such as `0..4096`; empty if none has more than eight bits.
     """
 
     session: int = key(1, COUNT)
@@ -304,6 +305,7 @@ class Birth:
     validation_accuracy: float = key(51, Real(0, 1), default=0.0)
     idle_w: float = key(52, Real(0, 1000), default=0.0)
     frame_costs: tuple[FrameCost, ...] = key(53, Sequence(Record(FrameCost), MAX_RUNGS), default=())
+    levels: str = key(54, Text(32), default="")
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,6 +34,7 @@ from edge.daemon.pictures import TRY_S
 from edge.data.dataset import DataError
 from edge.data.load import open_source
 from edge.data.source import LabelledPictures, StoredFiles
+from edge.data.source_levels import LevelsFinder, files_of
 from edge.training.process import NO_TRAINER, can_train
 from export.blas import one_thread
 from protocol.classifier._unsorted import is_ambiguous, is_left_unlabelled
@@ -230,7 +231,8 @@ def _birth_of(source: LabelledPictures, known: tuple[str, ...] = ()) -> Birth:
         raise Error(f"{data}: it has readable pictures only of {listed(sorted(given))}: expected at least two classes")
     birth = replace(BIRTH, trains=can_train(), samples=len(labels_N), source=source.state(None), **abilities())
     birth = replace(birth, codecs=(*birth.codecs, REMEMBERS_FOLDS))
-    return replace(birth, classes=sendable(names), class_source=ClassSource.FOLDERS)
+    levels = LevelsFinder().find(files_of(source))
+    return replace(birth, classes=sendable(names), class_source=ClassSource.FOLDERS, levels=str(levels or ""))
 
 
 def _test_split(data: Path, classes: tuple[str, ...]) -> Splits | None:

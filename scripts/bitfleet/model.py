@@ -22,8 +22,9 @@ from bitfleet.errors import Error, as_error, hiding_file
 from bitfleet.evaluation import Evaluation, Prediction
 from bitfleet.selection import Splits, evaluate_split, open_splits
 from edge.data._fast_fit import fit_pixels_fast
+from edge.data.brightness import eight_bit_pixels
 from edge.data.dataset import DataError
-from edge.data.picture_file import read_image, read_picture
+from edge.data.picture_file import read_image, read_picture, require_usable_shape
 from edge.inference import answers
 from edge.inference._heat_maps import HeatMapper, draw, read_for_drawing
 from edge.inference.answers import Classifier, Skipped
@@ -41,6 +42,7 @@ from protocol.costs._ranges import as_range
 from protocol.files.formats import HTML, ONNX, check_ending
 from protocol.files.outputs import open_output, write_output, write_outputs
 from protocol.model._rung_names import network_name
+from protocol.model.architecture import Shape, levels_of
 from protocol.model.rungs import parse_rung, precision_of
 from protocol.networks import PRETRAINED
 from protocol.operators._mending import mended
@@ -283,6 +285,7 @@ class Model:
         """Classify a file or its bytes, a PIL image, or an array uint8[H, W] or [H, W, C] in RGB order, of any size.
 
         A list or tuple of these gives a list of answers. For an array [N, H, W, C], pass `list(array)`.
+        A model that has learned from pictures with more than eight bits also takes arrays of their values.
         """
         if isinstance(picture, list | tuple):
             return [self._classify_one(each) for each in picture]
@@ -419,8 +422,9 @@ def evaluate(model: Model, splits: Splits, progress: OnProgress) -> Evaluation:
             raise DataError(answer.reason)
         return Prediction(item.name, item.label, str(answer.best.label), answer.best.confidence)
 
-    found = evaluate_split(splits, model.classes, predict, progress)
-    facts = metadata(model._serving.session.native)  # noqa: SLF001
+    session = model._serving.session  # noqa: SLF001
+    found = evaluate_split(splits, model.classes, predict, progress, session.network.levels)
+    facts = metadata(session.native)
     return replace(found, learned=count_learned(facts, splits.test, (each.picture for each in found.predictions)))
 
 
@@ -490,9 +494,22 @@ def _reader(picture: object) -> Read:
     except (TypeError, ValueError, RuntimeError) as error:  # uneven lists, or a tensor on a GPU
         raise Error(f"picture {type(picture).__name__}: expected a path, a PIL image, or an array: {error}") from error
     pixels = pixels[:, :, 0] if pixels.ndim == 3 and pixels.shape[2] == 1 else pixels
-    if pixels.dtype != np.uint8 or pixels.ndim < 2 or pixels.shape[2:] not in {(), (3,), (4,)} or not pixels.size:
-        found = f"{pixels.dtype}{list(pixels.shape)}"
-        raise Error(
-            f"picture {found}: expected a path, a PIL image, or uint8[H, W] or [H, W, C] with 1, 3 or 4 channels"
-        )
-    return partial(fit_pixels_fast, pixels)
+    if pixels.ndim < 2 or pixels.shape[2:] not in {(), (3,), (4,)} or not pixels.size:
+        raise Error(_unusable_array(pixels))
+    return partial(_read_array, pixels)
+
+
+def _read_array(pixels: npt.NDArray[Any], input_shape: Shape) -> npt.NDArray[np.uint8]:
+    """Raises DataError."""
+    require_usable_shape("the array", pixels.shape[1], pixels.shape[0])
+    if pixels.dtype != np.uint8:
+        levels = levels_of(input_shape)
+        if levels is None or pixels.dtype.kind not in "uif" or pixels.shape[2:] == (4,):
+            raise DataError(_unusable_array(pixels))
+        pixels = eight_bit_pixels(pixels, levels)
+    return fit_pixels_fast(pixels, input_shape)
+
+
+def _unusable_array(pixels: npt.NDArray[Any]) -> str:
+    found = f"{pixels.dtype}{list(pixels.shape)}"
+    return f"picture {found}: expected a path, a PIL image, or uint8[H, W] or [H, W, C] with 1, 3 or 4 channels"

@@ -19,7 +19,8 @@ from edge.inference.sources import Item
 from protocol.classifier.class_names import listed, match, positions, quoted
 from protocol.cli.progress import ignore
 from protocol.cli.text import plural
-from protocol.model.architecture import Shape
+from protocol.model.architecture import InputShape, Shape
+from protocol.model.levels import Levels
 
 THUMBNAIL: Final = (3, 24, 24)
 COPY_RMS: Final = 1.0
@@ -77,10 +78,11 @@ def evaluate_split(
     classes: tuple[str, ...],
     predict: Callable[[Item], Prediction],
     progress: Callable[[str, float | None], object],
+    levels: Levels | None,
 ) -> Evaluation:
     """Collect the predictions for the selected pictures. `predict` raises DataError for an unreadable one."""
     progress("choosing the test pictures", None)
-    selection = select(splits, classes)
+    selection = select(splits, classes, levels)
     predictions = list[Prediction]()
     notes = list(selection.notes)
     for done, item in enumerate(selection.items(), 1):
@@ -97,12 +99,13 @@ def evaluate_split(
     return Evaluation(classes, tuple(predictions), tuple(notes))
 
 
-def select(splits: Splits, classes: tuple[str, ...]) -> Selection:
+def select(splits: Splits, classes: tuple[str, ...], levels: Levels | None) -> Selection:
     """Leave out other classes than the model's, and copies of training pictures. Raises DataError if nothing stays."""
     found = _of_classes(splits.test, classes)
     if splits.training is None:
         return found
-    copies = _copies(found.stored, list(found.labels), splits.training.pictures.opened())
+    shape = InputShape(THUMBNAIL, levels=levels)
+    copies = _copies(found.stored, list(found.labels), splits.training.pictures.opened(), shape)
     if len(copies) == len(found.labels):
         raise DataError(f"{splits.test.source}: all test pictures are copies of training pictures: expected new ones")
     if not copies:
@@ -133,11 +136,11 @@ def _of_classes(test: LabelledPictures, classes: tuple[str, ...]) -> Selection:
     return Selection(test.pictures.opened(), labels, (*test.left_out, *notes))
 
 
-def _copies(test: Stored, numbers: Sequence[int], training: Stored) -> set[int]:
+def _copies(test: Stored, numbers: Sequence[int], training: Stored, shape: Shape) -> set[int]:
     """Find the test pictures that look the same as a training picture, also after it was saved again."""
-    tested = list(_thumbnails(test, numbers))
+    tested = list(_thumbnails(test, numbers, shape))
     found = set[int]()
-    for _, learned_ML in _thumbnails(training, range(len(training))):
+    for _, learned_ML in _thumbnails(training, range(len(training)), shape):
         for numbers_N, tested_NL in tested:
             found.update(numbers_N[_have_copies(tested_NL, learned_ML)].tolist())
     return found
@@ -150,11 +153,11 @@ def _have_copies(tested_NL: Thumbnails, learned_ML: Thumbnails) -> npt.NDArray[n
     return np.asarray(is_close_N & (differences_NL.max(axis=1) <= COPY_LARGEST))
 
 
-def _thumbnails(stored: Stored, numbers: Sequence[int]) -> Iterator[tuple[Numbers, Thumbnails]]:
+def _thumbnails(stored: Stored, numbers: Sequence[int], shape: Shape) -> Iterator[tuple[Numbers, Thumbnails]]:
     """Yield the numbers and thumbnails of the readable pictures, a block at a time."""
     for start in range(0, len(numbers), BLOCK):
         block_N = np.array(numbers[start : start + BLOCK])
-        pictures_NCHW, reasons = stored.read(block_N, THUMBNAIL, Colours(), ignore)
+        pictures_NCHW, reasons = stored.read(block_N, shape, Colours(), ignore)
         if len(pictures_NCHW):
             centred_NL = pictures_NCHW.reshape(len(pictures_NCHW), -1).astype(np.float32) - 128
             yield block_N[~np.isin(block_N, list(reasons))], centred_NL

@@ -9,6 +9,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -452,6 +453,19 @@ def test_changed_test_pictures_are_noticed(tmp_path: Path, monkeypatch: pytest.M
         add_picture(0, "second.png")
         eventually(lambda: len(context.hold_out.labels_N) == SHALLOW.classes + 1, "the new picture")
         eventually(lambda: "test-pictures" not in problem_kinds(http), "the problem to end")
+
+
+@pytest.mark.processes
+def test_test_pictures_are_read_again_with_new_levels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("aggregator._hold_out_watch.LOOK_EVERY_S", 0.01)
+    for label in range(SHALLOW.classes):
+        (tmp_path / "test" / str(label)).mkdir(parents=True)
+        Image.new("I;16", (8, 8), 800).save(tmp_path / "test" / str(label) / "dark.png")
+    with running(config_of(tmp_path, holdout=tmp_path / "test")) as (service, _):
+        context = service.api.context
+        assert (context.hold_out.pictures_NCHW == 200).all()
+        context.job = replace(context.job, architecture=f"{context.job.architecture},levels=0..4096")
+        eventually(lambda: context.hold_out.pictures_NCHW.max() == 50, "the darker pictures")
 
 
 def test_a_hold_out_has_pictures_and_optional_labels(tmp_path: Path) -> None:

@@ -672,9 +672,11 @@ def of_type(values: dict[Any, Any], key: int, kind: type[T]) -> T:
 
 MOMENTS = {"mean", "variance"}
 EDGES = r"[1-9]\d{0,2}x[1-9]\d{0,4}x[1-9]\d{0,4}"
+LEVEL = r"-?\d+(?:\.\d+)?(?:e[+-]\d\d)?"
 ARCHITECTURE = re.compile(
     rf"[a-z0-9-]+:width=(?:[1-9]|\d\.\d{{0,5}}[1-9])(?:,stem=\dx\d)?,input={EDGES},classes=[1-9]\d{{0,5}}"
-    r"(?:,zero=[1-9]\d{0,2})?(?:,crop=[1-9]\d{0,2})?(?:,norm=group)?(?:,codes=nested)?(?:,filters=centres)?",
+    r"(?:,zero=[1-9]\d{0,2})?(?:,crop=[1-9]\d{0,2})?(?:,norm=group)?(?:,codes=nested)?"
+    rf"(?:,levels={LEVEL}\.\.{LEVEL})?(?:,filters=centres)?",
     re.ASCII,
 )
 PRECISION = re.compile(r"fp32|W(\d{1,2})A(\d{1,2})", re.ASCII)

@@ -67,6 +67,12 @@ def member_without(capability: str) -> Select[str]:
 
 
 @as_set
+def reported_levels() -> Select[str]:
+    """Return the scales of brightness of the members that the fleet learns from."""
+    return select(columns.LEVELS).where(IS_MEMBER, columns.HAS_SAMPLES, Device.quarantined == "").distinct()
+
+
+@as_set
 def without_precision() -> Select[str]:
     return select(Device.id).where(IS_MEMBER, Device.precision == "")
 

@@ -17,7 +17,8 @@ from bitfleet.local.in_process import Aggregator
 from bitfleet.local.steps import Steps
 from edge.storage.temporary import temporary_folder
 from protocol.classifier._unsorted import is_unsorted
-from protocol.networks import variant
+from protocol.model.levels import Levels
+from protocol.networks import variant, with_levels
 
 FULL_BYTES: Final = 1 << 20
 """A disk with less free space than this is the likely cause of an error."""
@@ -45,6 +46,9 @@ class LocalFleets:
         if settings.job.network.classes < len(self.request.birth.classes) <= SPARE:  # a weights file's old classes
             widened = variant(settings.job.network, classes=len(self.request.birth.classes))
             settings = replace(settings, job=replace(settings.job, architecture=widened.spec))
+        if levels := self.request.birth.levels:  # otherwise the fleet would first quantize without them, and then move
+            architecture = with_levels(settings.job.architecture, Levels.parse(levels))
+            settings = replace(settings, job=replace(settings.job, architecture=architecture))
         fleet = self.stack.enter_context(closing(Aggregator(settings, inherits_classes=False)))
         if any(map(is_unsorted, self.classes)):
             name_classes(fleet.context, self.classes)

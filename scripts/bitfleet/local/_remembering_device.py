@@ -94,7 +94,8 @@ class RememberingDevice(LoneDevice):
 
         with self._features_kept(model, folder, f"test {splits.test.source}"):
             cache = cache_in(folder, model)
-            evaluation = evaluate_split(splits, tuple(filter(None, classifier.names)), predict, progress)
+            classes = tuple(filter(None, classifier.names))
+            evaluation = evaluate_split(splits, classes, predict, progress, model.network.levels)
             cache.forget_all_but(stamps)
         return evaluation
 

@@ -53,8 +53,9 @@ def render(model: Model, evaluation: Evaluation | None, template: str = "report/
 
 def _thumbnail(model: Model, picture: str) -> str:
     """Return a data URL of the part that the network sees. Empty if the picture is in an archive, or is gone."""
+    network = model._serving.slot.network  # noqa: SLF001
     try:
-        pixels_CHW = read_picture(Path(picture), InputShape(THUMBNAIL, model._serving.slot.network.crop))  # noqa: SLF001
+        pixels_CHW = read_picture(Path(picture), InputShape(THUMBNAIL, network.crop, network.levels))
     except DataError:
         return ""
     return _data_url(Image.fromarray(pixels_CHW.transpose(1, 2, 0)))

@@ -114,6 +114,7 @@ static const struct field BIRTH_FIELDS[] = {
     [BIRTH_VALIDATION_ACCURACY] = {NUMBER_TO(1), LATER},
     [BIRTH_IDLE_W] = {NUMBER_TO(1000), LATER},
     [BIRTH_FRAME_COSTS] = {LIST_TO(16, &FRAME_COST), LATER},
+    [BIRTH_LEVELS] = {TEXT_TO(32), LATER},
     {0},
 };
 static const struct field SPENDING_FIELDS[] = {

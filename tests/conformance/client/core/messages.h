@@ -1,8 +1,8 @@
-/* The message definitions: tests/conformance/v1/tables/messages-30.json as data (BF-015). */
+/* The message definitions: tests/conformance/v1/tables/messages-31.json as data (BF-015). */
 #pragma once
 #include "msgpack.h"
 
-enum { KEYS = 54 }; /* one more than the largest key */
+enum { KEYS = 55 }; /* one more than the largest key */
 
 /* A field's value. A list holds its packed items, with their number in `integer`. An enumeration holds its word, with
  * that word's index in `integer`. */
@@ -98,7 +98,8 @@ enum {
     BIRTH_SCORE,
     BIRTH_VALIDATION_ACCURACY,
     BIRTH_IDLE_W,
-    BIRTH_FRAME_COSTS
+    BIRTH_FRAME_COSTS,
+    BIRTH_LEVELS
 };
 enum { SERVER_STATE_ONLINE = 1, SERVER_STATE_FLEET, SERVER_STATE_TELEMETRY_S };
 enum {
