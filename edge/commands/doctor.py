@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+from collections.abc import Sequence
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
@@ -247,14 +248,18 @@ def check_data(config: Config) -> Finding:
     if vanished := vanished_classes(found, record):
         detail += f"; no longer learned: {listed(vanished)}"
         asked = "; ".join([*found.left_out[:1], *found.remarks[:1], f"put {listed(vanished)} beside the other classes"])
+    return _data_finding(detail, asked, waits_for, pictures.skipped)
+
+
+def _data_finding(detail: str, asked: str, waits_for: str, skipped: Sequence[str]) -> Finding:
+    """Warn about what is most urgent."""
     if asked:
         return warning(detail, asked)
     if waits_for:
         return warning(f"{detail}; waits for {waits_for}", _CLASSES_ADVICE)
-    if pictures.skipped:
-        more = f" ({len(pictures.skipped) - 1} more)" if len(pictures.skipped) > 1 else ""
-        detail += f"; left out: {pictures.skipped[0]}{more}"
-        return warning(detail, "repair or remove these files")
+    if skipped:
+        more = f" ({len(skipped) - 1} more)" if len(skipped) > 1 else ""
+        return warning(f"{detail}; left out: {skipped[0]}{more}", "repair or remove these files")
     return passed(detail)
 
 

@@ -294,7 +294,8 @@ def test_a_picture_that_an_earlier_release_stored_in_two_classes_gets_one_label(
         expect(page.get_by_role("button", name=re.compile(r"It is \d"))).to_have_count(10)
         wait_until_shown(page, home, "red")
         covers = """() => {
-          const [box, caption] = [".box", ".caption"].map((name) => document.querySelector(name).getBoundingClientRect());
+          const box = document.querySelector(".box").getBoundingClientRect();
+          const caption = document.querySelector(".caption").getBoundingClientRect();
           return caption.bottom > box.top + 1 || caption.height > 30;
         }"""
         assert not page.evaluate(covers)
