@@ -21,6 +21,7 @@ from edge.camera.outputs.brokers import Brokers
 from edge.camera.outputs.states import State, Subject, advanced
 from edge.camera.pace import Pace
 from edge.camera.sources.frames import FIRST_FRAME_S
+from edge.camera.sources.scale import Scale
 from edge.camera.view import View
 from edge.camera.visits import Visits
 from edge.machine.processor_time import Timesheet
@@ -216,7 +217,10 @@ class Camera:
         """A camera that answers once needs the newest picture of a folder, not all that it has missed."""
         key = crc32(os.fsencode(f"{name}\0{config.source}"))
         memory = None if self._is_once else self._folder / f"seen-{key:08x}.jsonl"
-        return View(name, config, self.learner, self.pace, once=self._is_once, wake=self._woken.set, memory=memory)
+        scale = Scale(self._folder / f"levels-{key:08x}")
+        return View(
+            name, config, self.learner, self.pace, once=self._is_once, wake=self._woken.set, memory=memory, scale=scale
+        )
 
     def _apply_choices(self) -> None:
         """Start and stop cameras, and give them their regions."""

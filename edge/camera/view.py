@@ -17,6 +17,7 @@ from edge.camera.smoothing import Answer
 from edge.camera.sources.choose import source_of
 from edge.camera.sources.feed import Feed
 from edge.camera.sources.frames import IS_OLD
+from edge.camera.sources.scale import Scale
 from edge.camera.watching import Watcher, cut
 from edge.settings.camera import CameraConfig
 
@@ -56,11 +57,12 @@ class View:
         once: bool = False,
         wake: Callable[[], object] = bool,
         memory: Path | None = None,
+        scale: Scale | None = None,
     ) -> None:
         self.name = name
         self.config = config
         self._learner = learner
-        self._feed = Feed(source_of(config, memory), config.every_s, wake, pace.polling_pause_s)
+        self._feed = Feed(source_of(config, memory), config.every_s, wake, pace.polling_pause_s, scale)
         if self._feed.is_continuous and not once:
             self._feed.rest()
         self._pace = pace

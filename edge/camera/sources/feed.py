@@ -15,6 +15,7 @@ from PIL import Image
 from edge.camera._full_size import FULL_SIZE, at_full_size
 from edge.camera.reasons import CameraError, LoginRejected
 from edge.camera.sources.frames import FIRST_FRAME_S, KEY_FRAMES, DamagedFrame, Frame, Patience, Source
+from edge.camera.sources.scale import Scale
 from edge.data._crop import Size
 from edge.data._orientation import turned_size
 from protocol._threads import running_thread
@@ -93,7 +94,9 @@ class Feed:
         every_s: float,
         wake: Callable[[], object] = bool,
         polling_pause_s: Callable[[float], float] = lambda _: 0.0,
+        scale: Scale | None = None,
     ) -> None:
+        self._scale = scale or Scale()
         self._wake = wake
         self._polling_pause_s = polling_pause_s
         self._polled_cpu_s = 0.0
@@ -189,7 +192,7 @@ class Feed:
     def _upright(self, frame: Frame, least_size: Size | None) -> Image.Image:
         turns = self._source.turns
         picture = frame(reduce(turned_size, turns, least_size)) if least_size else frame()
-        return reduce(Image.Image.transpose, turns, picture)
+        return reduce(Image.Image.transpose, turns, self._scale.to_rgb(picture))
 
     def _in_full(self, frame: Frame) -> Image.Image | None:
         try:

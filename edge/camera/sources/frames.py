@@ -14,7 +14,7 @@ from edge.data._crop import Size
 from edge.data._fast_fit import shrink
 from edge.data._jpeg import draft, load_pixels
 from edge.data._orientation import pop_orientation, turned_size
-from edge.data.fit import to_eight_bits
+from edge.data.brightness import is_deep
 
 STALL_S: Final = 5.0
 """How long a fast source may be silent before it is closed and opened again."""
@@ -37,7 +37,7 @@ class Frame(Protocol):
     """A frame that is not decoded yet. Most frames of a stream are never needed."""
 
     def __call__(self, least_size: Size | None = None, /) -> Image.Image:
-        """Decode it to RGB, reduced as far as it keeps `least_size`. Raises DamagedFrame."""
+        """Decode it as `decode` does, reduced as far as it keeps `least_size`. Raises DamagedFrame."""
         ...
 
 
@@ -107,7 +107,7 @@ class Patience:
 
 
 def decode(data: bytes, least_size: Size | None = None, *, is_old: bool = False) -> Image.Image:
-    """Decode a picture file to RGB. Raises DamagedFrame."""
+    """Decode a picture file to RGB. Grey values with more than eight bits are left to `Scale`. Raises DamagedFrame."""
     try:
         with Image.open(BytesIO(open_ended(data))) as picture:
             if least_size and isinstance(picture, JpegImageFile):
@@ -115,14 +115,14 @@ def decode(data: bytes, least_size: Size | None = None, *, is_old: bool = False)
             else:
                 draft(picture, (MAX_SIDE, MAX_SIDE))
                 _require_few_pixels(picture)
-                upright = to_eight_bits(ImageOps.exif_transpose(load_pixels(picture, data)))
-            rgb = upright.convert("RGB")
+                upright = ImageOps.exif_transpose(load_pixels(picture, data))
+            frame = upright if is_deep(upright) else upright.convert("RGB")
     except UnidentifiedImageError:
         raise DamagedFrame("not a picture") from None
     except Exception as error:  # decoders raise all kinds
         raise DamagedFrame(str(error)) from error
-    rgb.info = {IS_OLD: True} if is_old else {}
-    return rgb
+    frame.info = {IS_OLD: True} if is_old else {}
+    return frame
 
 
 def _reduced_jpeg(picture: Image.Image, data: bytes, least_size: Size) -> Image.Image:
