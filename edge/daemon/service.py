@@ -17,6 +17,7 @@ from edge.config import Config
 from edge.connection.trust import DOWNLOADS
 from edge.daemon.assembly import assembled, open_journal
 from edge.daemon.loop import RETRY_S, Agent, TokenAvailable
+from edge.daemon.pictures import withdraw
 from edge.daemon.power import LOOK_EVERY_S
 from edge.daemon.stay import PATIENCE_S
 from edge.joining._sharing import share_with_users
@@ -40,7 +41,6 @@ from protocol.cli.heap import keep_small
 from protocol.cli.os_errors import describe
 from protocol.cli.text import OneLine
 from protocol.cli.urls import without_login
-from protocol.wire.messages import NO_PICTURES
 
 log = logging.getLogger(__name__)
 
@@ -140,7 +140,7 @@ def withdraw_pictures(start: AgentStart) -> None:
     """Forget the picture folder, and have the fleet forget its pictures at the next start. Raises AlreadyRunning."""
     with exclusive_lock(start.settings.state_dir / "lock"):
         start.store()
-        open_journal(start.settings).change(source=NO_PICTURES.hex(), samples=0, folder="", shares={})
+        withdraw(open_journal(start.settings))
 
 
 @contextmanager

@@ -16,7 +16,7 @@ from histories.shortcuts import Memo
 
 from edge.config import Config
 from edge.daemon.classes import announced
-from edge.daemon.pictures import OwnPictures
+from edge.daemon.pictures import OwnPictures, withdraw
 from edge.daemon.tasks import STEPS, Site
 from edge.data._stamps import STAMP_BYTES
 from edge.storage.journal import Journal, Record
@@ -24,8 +24,8 @@ from edge.training.task import read_result
 from protocol.wire.messages import REASON, Fault, Offer
 from protocol.wire.tasks import TaskKind, kind_of
 
-WITH_SETTING = "with-setting"
-"""The `data` setting was removed together with the pictures."""
+BY_COMMAND = "by-command"
+"""The owner has run `bitfleet agent withdraw`."""
 
 
 class Disk(NamedTuple):
@@ -76,8 +76,10 @@ class AgentCode:
     @_STEADY_STAMPS
     def _scan(self, record: Record, disk: Disk) -> Scanned:
         data = self._pictures.show(disk.pictures)
-        config = Config(self._work, self._name, data=None if disk.deletion == WITH_SETTING else data)
+        config = Config(self._work, self._name, data=None if disk.deletion == BY_COMMAND else data)
         journal = Journal(self._work / "journal", record)
+        if disk.deletion == BY_COMMAND:
+            withdraw(journal)
         faults = dict[str, str]()
         with ExitStack() as stack:
             if disk.deletion in LEFTOVER_FILES:

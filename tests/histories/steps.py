@@ -9,7 +9,7 @@ from itertools import combinations, permutations, product
 
 from bitfleet.local.stand_in import key_of
 from histories import currency, settling
-from histories.agent_code import WITH_SETTING
+from histories.agent_code import BY_COMMAND
 from histories.aggregators import ENERGY_MJ, JOB, LEAVES, NETWORK, OTHER_NETWORK, ROOT
 from histories.device import Device
 from histories.pictures import KINDS, LEFTOVER_FILES, Picture
@@ -181,7 +181,7 @@ def _deletions(world: World) -> Iterable[tuple[str, ...]]:
         kinds = sorted({picture.kind for picture in device.readable})
         yield from product([device.name], kinds, ("one", "all"))
         if kinds:
-            yield from product([device.name], ["everything"], ("all", *LEFTOVER_FILES, WITH_SETTING))
+            yield from product([device.name], ["everything"], ("all", *LEFTOVER_FILES, BY_COMMAND))
 
 
 @step(3, _deletions)

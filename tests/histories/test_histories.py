@@ -30,7 +30,7 @@ from edge.policy.work import Course
 
 REGRESSIONS = {
     "unlabelled pictures keep no sums": "start trained; delete fir everything but-unlabelled; settle together",
-    "no data setting keeps no sums": "start trained; delete fir everything with-setting; settle together",
+    "withdrawn pictures keep no sums": "start trained; delete fir everything by-command; settle together",
     "damaged sums of a lower rung are reported": (
         "start trained; budget oak 10; wait 70; label oak elk 8; sleep oak; label fir ant 1; damage fir sums; wake oak;"
         " label fir elk 1; settle in-turns"

@@ -127,7 +127,7 @@ def test_a_git_url_is_enough(clone: Path, built: Path, tmp_path: Path) -> None:
     }
     user.makes_a_model(r"(?s)fp32@224 .*W8A8@224 [^\n]* in use[^\n]* model\.onnx.*W1A4@96")
     user.runs_a_fleet()
-    agent = built / "bitfleet" / f"bitfleet-edge_{VERSION}_arm64.deb"
+    agent = built / "bitfleet" / "flash-packages" / f"agent-{VERSION}" / f"bitfleet-edge_{VERSION}_arm64.deb"
     assert find(tmp_path / "card").read(agent.name) == agent.read_bytes()
     contents = user.types(f"dpkg-deb --contents {agent}")
     assert [
