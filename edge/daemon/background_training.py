@@ -20,7 +20,7 @@ from edge.daemon.context import AgentContext, BackgroundLane, Health, Models, Wo
 from edge.daemon.gates import first_closed
 from edge.daemon.local_update import Trained, make_update
 from edge.daemon.memory_plan import paused_trainer_limit_bytes
-from edge.daemon.offers import check_offer, decline, decline_for_energy, is_expired, reason_for
+from edge.daemon.offers import can_resume, check_offer, decline, decline_for_energy, reason_for
 from edge.daemon.tasks import TaskDeclined
 from edge.daemon.uploader import Uploader
 from edge.joining.locator import Locator
@@ -83,7 +83,7 @@ class BackgroundTraining:
         self._course = Course.GO_ON
         self._due_s = 0.0
         task = self._journal.record.training
-        if task is not None and is_expired(task, clock()):
+        if task is not None and not can_resume(context.device, task, clock()):
             self._journal.note(training=None)
         elif task is not None:
             self._begin_run(task)

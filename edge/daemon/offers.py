@@ -96,9 +96,9 @@ def has_valid_names(offer: Offer) -> bool:
     return True
 
 
-def is_expired(task: Task, now: float) -> bool:
-    """Whether a task from before a restart is too old to resume."""
-    return task.left_s(now) < -task.offer.deadline_s - OVERDUE_S
+def can_resume(device: Device, task: Task, now: float) -> bool:
+    """Whether a task from before a restart is recent enough, and the device still has a picture folder."""
+    return device.config.data is not None and task.left_s(now) >= -task.offer.deadline_s - OVERDUE_S
 
 
 def reason_for(device: str, offer: Offer, error: BaseException) -> DeclineReason:

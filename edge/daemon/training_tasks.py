@@ -15,7 +15,7 @@ from edge.daemon.classes import learn
 from edge.daemon.context import AgentContext, Health, Models, Work
 from edge.daemon.gates import first_closed
 from edge.daemon.local_update import Trained, installed, make_update
-from edge.daemon.offers import RETRY_AFTER_S, check_offer, decline, decline_for_energy, is_expired, reason_for
+from edge.daemon.offers import RETRY_AFTER_S, can_resume, check_offer, decline, decline_for_energy, reason_for
 from edge.daemon.tasks import TaskDeclined
 from edge.daemon.uploader import Uploader
 from edge.policy import payment
@@ -84,7 +84,7 @@ class TrainingTasks:
         task = self._journal.record.task
         if task is None:
             return
-        if is_expired(task, self._clock()) or self._uploader.holds(task.offer.task):
+        if not can_resume(self._context.device, task, self._clock()) or self._uploader.holds(task.offer.task):
             self._journal.change(task=None)
             self._waiting = None
         elif outlasts_round(task.offer):

@@ -224,6 +224,21 @@ def test_a_training_is_resumed_replaced_and_cancelled(scene: Scene, caplog: pyte
     assert "declined" not in caplog.text
 
 
+def test_no_task_is_resumed_without_a_picture_folder(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
+    with scene.holding(PICTURE), scene.device.running(scene.config):
+        scene.aggregator.wait_for(Birth)
+        scene.ask_sums("interrupted")
+        scene.waiter(PICTURE)
+    assert read_record(scene.device.folder / "journal").task is not None
+    with scene.device.running(replace(scene.config, data=None)):
+        scene.aggregator.wait_for(Birth, lambda birth: not birth.trains)
+        scene.ask_sums("new")
+        decline = scene.aggregator.wait_for(Decline)
+    assert (decline.task, decline.reason) == ("new", DeclineReason.NO_DATA)
+    assert read_record(scene.device.folder / "journal").task is None
+    assert "Traceback" not in caplog.text
+
+
 def test_offers_wait_for_their_turn(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
     """BF-192. The training also survives that all of its pictures are renamed while it reads them."""
     with scene.device.running(scene.config):
