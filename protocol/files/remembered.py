@@ -140,13 +140,16 @@ class Start:
         return nest(self.memory.used)
 
     def describe_changes(self) -> list[str]:
-        """Return a line for the log about what was recalled, and one for each value that differs from last time."""
+        """Return lines for the log: what was recalled or is left out of the file, and each value that has changed."""
         before = self.last.used if self.last else self.memory.used
         now = self.memory.used
         lines = [f"as at the last start: {', '.join(self.recalled)}"] if self.recalled else []
+        if unset := [key for key, value in self.memory.options.items() if value is None and self._is_in_file(key)]:
+            lines.append(f"left out of {self.memory.file} since --unset, until you give --config: {', '.join(unset)}")
         for key in sorted(before.keys() | now.keys()):
             old, new = before.get(key), now.get(key)
-            if old != new and WITHHELD not in (old, new) and not _matches(key, (*self.rules.once, *self.rules.passing)):
+            has_changed = new is None if old == WITHHELD else old != new
+            if has_changed and not _matches(key, (*self.rules.once, *self.rules.passing)):
                 why = ", since this must be given at every start" if new is None and self.rules.opens(key, old) else ""
                 lines.append(f"{key} changes from {_quote(key, old)} to {_quote(key, new)}{why}")
         return lines
@@ -156,8 +159,13 @@ class Start:
         words = set(str(error).replace(":", " ").split())
         for key in self.recalled:
             if words & {key, key.rpartition(".")[2]}:
-                return f"{error} ({key} is remembered from the last start: give another, or --unset {key})"
+                is_from_file = self._is_in_file(key) and key not in self.memory.options
+                source = f"comes from {self.memory.file}" if is_from_file else "is remembered from the last start"
+                return f"{error} ({key} {source}: give another, or --unset {key})"
         return str(error)
+
+    def _is_in_file(self, key: str) -> bool:
+        return bool(self.memory.file) and key in self.memory.from_file
 
 
 def read_memory(folder: Path, given: Given) -> Memory | None:

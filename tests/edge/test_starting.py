@@ -43,6 +43,16 @@ def test_a_start_without_options_goes_on_as_before(tmp_path, monkeypatch):
     assert Path(MEMORY_FILE).stat().st_ino == written
 
 
+def test_the_log_and_errors_name_the_remembered_file(tmp_path):
+    start("threads = 3\nsleep_s = 60")
+    start(unset=["threads"])
+    again = start_of(None, tmp_path / "state", {}).start
+    assert (
+        f"left out of {tmp_path}/edge.toml since --unset, until you give --config: threads" in again.describe_changes()
+    )
+    assert f"sleep_s comes from {tmp_path}/edge.toml" in again.explain(ValueError("sleep_s: too short"))
+
+
 def test_the_latest_budget_applies_under_either_key():
     assert start("budget_j_per_day = 5", {"budget": "7"}).own_budget.joules == start().own_budget.joules == 7
     assert start("budget_j_per_day = 6").own_budget.joules == start().own_budget.joules == 6
