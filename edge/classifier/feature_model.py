@@ -31,6 +31,7 @@ from protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Float32, Precision, UInt8
 from protocol.operators import onnx_file
+from protocol.operators._provenance import CHANGED_GRAPH, has_changed_graph
 
 BATCH: Final = 8
 """Pictures per inference. Their activations need less memory than a training step, even at 224×224."""
@@ -92,7 +93,7 @@ class Scale:
 
 
 class FeatureModel:
-    """Only the file's metadata is read until features are needed. Raises OSError or ModelRefused.
+    """The file's weights are not read until features are needed. Raises OSError or ModelRefused.
 
     Attributes:
         facts: the file's metadata.
@@ -112,6 +113,9 @@ class FeatureModel:
         except (ValueError, LookupError) as error:
             raise ModelRefused("expected an ONNX file that bitfleet wrote") from error
         self.network, self.precision = identify(self.facts)
+        if has_changed_graph(self._data):
+            raise ModelRefused(CHANGED_GRAPH)
+        cast("mmap", self._data).madvise(MADV_DONTNEED)
         self._classifier = self.network.at(self.precision).layers[-1]
         self.features = self._classifier.inputs[0]
         self.scale = Scale.parse(self.facts, self.features)

@@ -11,8 +11,10 @@ from onnx import TensorProto, helper, numpy_helper
 from onnxruntime.quantization import quantize_dynamic
 from support.commands.edge_support import export
 
+from edge.classifier.feature_model import FeatureModel
 from edge.commands.measuring import subjects_of
 from edge.config import read_config
+from edge.inference.session import ModelRefused
 from edge.measure.document import Plan
 from edge.measure.foreign import ForeignFile, is_foreign
 from edge.measure.history import entries_of
@@ -171,6 +173,8 @@ def test_a_graph_that_another_program_has_changed_is_no_longer_ours(tmp_path: Pa
             read(changed.read_bytes())
     with pytest.raises(bitfleet.Error, match=r"another program has changed|the model gives scores"):
         bitfleet.load(changed)
+    with pytest.raises(ModelRefused, match="another program has changed"):
+        FeatureModel(changed)  # as the camera and `pick` open it
     if change in {quantize_dynamic, unpack_a_weight}:
         with pytest.raises(ExportError, match="another program has changed"):
             describe(changed.read_bytes(), may_be_changed=True)
