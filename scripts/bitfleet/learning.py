@@ -222,13 +222,15 @@ def birth_of(data: Path) -> Birth:
 
 def _birth_of(source: LabelledPictures, known: tuple[str, ...] = ()) -> Birth:
     data = source.source
-    labels_N = source.counted(None, TRY_S).labels_N
+    counted = source.counted(None, TRY_S)
+    labels_N = counted.labels_N
     names = tuple(source.class_names)
     if not names:
         raise Error(f"{data}: its classes are only numbers: expected a folder or a name for each class")
     given = {names[label] for label in labels_N.tolist()}
     if len([name for name in given if not is_left_unlabelled(name, known)]) < 2:
-        raise Error(f"{data}: it has readable pictures only of {listed(sorted(given))}: expected at least two classes")
+        problem = f"{data}: it has readable pictures only of {listed(sorted(given))}: expected at least two classes"
+        raise Error(". ".join([problem, *(source.left_out or counted.skipped)[:1]]))
     birth = replace(BIRTH, trains=can_train(), samples=len(labels_N), source=source.state(None), **abilities())
     birth = replace(birth, codecs=(*birth.codecs, REMEMBERS_FOLDS))
     levels = LevelsFinder().find(files_of(source))

@@ -7,7 +7,9 @@ from collections.abc import Iterable
 from pathlib import Path
 from zipfile import ZipFile, ZipInfo
 
+import bitfleet
 import pytest
+from support.inputs.photographs import photographs
 
 from edge.data import DataError
 from edge.data.load import open_source
@@ -110,6 +112,15 @@ def test_a_class_in_a_code_page_is_reported_and_the_others_are_learned(
 def test_a_zip_file_without_any_other_class_is_rejected_for_its_encoding(tmp_path: Path, names: list[str]) -> None:
     with pytest.raises(DataError, match="does not state the encoding"):
         open_source(zipped(tmp_path, encoded(names, "cp932")))
+
+
+def test_learning_names_the_encoding_if_only_one_class_is_left(tmp_path: Path) -> None:
+    path = tmp_path / "set.zip"
+    with ZipFile(path, "w") as file:
+        for each in encoded(["Gläser/1.png", "Dosen/1.png"], "cp850"):
+            file.writestr(each, photographs("flower")[0].read_bytes())
+    with pytest.raises(bitfleet.Error, match=r"only of 'Dosen'.* does not state the encoding"):
+        bitfleet.learn(path)
 
 
 def test_a_class_that_the_fleet_has_confirms_the_reading(tmp_path: Path) -> None:
