@@ -16,8 +16,10 @@ from protocol.model.precision import Float32
 COMPARED: Final = 16
 WITHIN_S: Final = 3600.0
 """A frame is compared with this many pictures that were taken closest to it, at most this long before or after."""
-NOISE: Final = LEVELS[0]
-"""Frames are the same picture if no pixel of their thumbnails differs by more. Unlike in `changes`, light counts."""
+BLOCK: Final = 4
+BLOCK_NOISE, PIXEL_NOISE = LEVELS
+"""Frames are the same picture if no pixel of their thumbnails, and no block of pixels, differs by more. Unlike in
+`changes`, light counts. The history compresses a frame once more, which changes single pixels by up to 20 levels."""
 
 
 def find_same(library: Library, jpeg: bytes, question: str, taken_at: float) -> Picture | None:
@@ -28,10 +30,14 @@ def find_same(library: Library, jpeg: bytes, question: str, taken_at: float) -> 
     wanted_HWC = _thumbnail(jpeg)
     for picture in closest:
         with suppress(OSError):
-            found_HWC = _thumbnail((library.folder / picture.name).read_bytes())
-            if np.abs(found_HWC - wanted_HWC).max() <= NOISE:
+            if _is_noise(_thumbnail((library.folder / picture.name).read_bytes()) - wanted_HWC):
                 same.append(picture)
     return min(same, key=lambda each: not each.label, default=None)
+
+
+def _is_noise(difference_HWC: Float32) -> bool:
+    blocks_HWC = difference_HWC.reshape(SIDE // BLOCK, BLOCK, SIDE // BLOCK, BLOCK, -1).mean(axis=(1, 3))
+    return bool(np.abs(difference_HWC).max() <= PIXEL_NOISE and np.abs(blocks_HWC).max() <= BLOCK_NOISE)
 
 
 def _thumbnail(jpeg: bytes) -> Float32:

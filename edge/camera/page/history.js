@@ -25,12 +25,12 @@ export async function showHistory() {
 function visitOf({ visit, at, region, seen, confidence, label, picture }) {
   const answer = (seen ?? "no prediction") + percent({ seen, confidence });
   const names = picture ? page.now.classes.filter((name) => name !== (label || seen)) : [];
-  const correct = (name) => () => change("correct", { visit, name }, { done: () => (touchedAt = -Infinity) });
+  const correct = (name, existing) => () => change("correct", { visit, name, existing }, { done: () => (touchedAt = -Infinity) });
   const correctByTyping = async () => {
     const name = prompt("What was it?");
     if (name) await correct(name)();
   };
-  const buttons = names.map((name) => button(`It was ${name}`, correct(name)));
+  const buttons = names.map((name) => button(`It was ${name}`, correct(name, true)));
   if (picture) buttons.push(button("Other…", correctByTyping, { className: "plain" }));
   const correction = label === seen ? `${label}, confirmed` : `${label}, corrected from ${seen}`;
   return make("li", { className: "visit" },

@@ -8,7 +8,7 @@ from PIL import Image
 
 from edge.camera.camera import Camera
 from edge.camera.keeping import QUALITY, jpeg_of
-from edge.camera.page.labelling import labelled, stored
+from edge.camera.page.labelling import chosen_name, labelled, stored
 from edge.camera.page.request import VISITS, Json, Request
 from edge.camera.visits import Visit
 from edge.camera.watching import cut
@@ -45,9 +45,9 @@ def history(request: Request) -> Json:
 def correct(request: Request) -> Json:
     """Label a visit's picture."""
     camera = request.camera
-    name = request.text("name")
     if (visit := camera.visits.get(request.number("visit"))) is None or not visit.size:
         raise ValueError("This picture is gone.")
+    name = chosen_name(request, visit.question)
     with Image.open(BytesIO(camera.visits.picture(visit))) as picture:
         jpeg = jpeg_of(cut(picture, visit.focus), QUALITY)
     answer = labelled(request, [stored(request, jpeg, visit.question, visit.at)], name)

@@ -14,7 +14,7 @@ from edge.camera.page.rows import rows_of
 from edge.camera.same_picture import find_same, in_several_classes, with_copies
 from protocol.classifier.class_names import listed, quoted
 from protocol.classifier.questions import split
-from protocol.cli.text import plural
+from protocol.cli.text import plural, printable
 
 GALLERY: Final = 48
 """How many pictures of a class are loaded at a time."""
@@ -57,8 +57,16 @@ def label(request: Request) -> Json:
     pictures = request.camera.learner.library.follow(names)
     if not pictures:
         return {"message": "Nothing was labelled: the pictures had been moved or deleted elsewhere."}
-    answer = labelled(request, pictures, request.text("name"))
+    answer = labelled(request, pictures, chosen_name(request, pictures[0].question))
     return answer | {"message": answer["message"] + _skipped(len(set(names)) - len(pictures))}
+
+
+def chosen_name(request: Request, question: str) -> str:
+    """Return the `name` to label with. A button marks it as `existing`, and must not bring back a lost class."""
+    name = request.text("name")
+    if request.body.get("existing") and name not in map(printable, editing.pictures_of(request.camera, question)):
+        raise ValueError(f"Nothing was labelled: {quoted(name)} has been renamed or deleted.")
+    return name
 
 
 def labelled(request: Request, pictures: Sequence[Picture], typed: str) -> Json:
@@ -105,13 +113,13 @@ def _skipped(count: int) -> str:
 
 def keep(request: Request) -> Json:
     """Keep what `region` showed in the live picture `frame`. With `name`, label it too."""
-    name = request.text("name", "")
     region = request.camera.choices.config.regions.get(request.text("region"))
     shown = request.frames.get(region.camera, request.text("frame")) if region else None
     if shown is not None and not shown.jpegs:
         raise ValueError("The picture is blank, so it was not kept.")
     if region is None or shown is None or region not in shown.jpegs:
         raise ValueError("Nothing was labelled: the camera no longer has that picture. Try again.")
+    name = request.text("name", "") and chosen_name(request, region.question)
     picture = stored(request, shown.jpegs[region], region.question, shown.at)
     if name:
         return labelled(request, [picture], name) | {"picture": request.url_of(picture)}

@@ -121,7 +121,7 @@ function answerOf({ region, question, camera }) {
     await page.refresh();
     prependRows(html);
   };
-  const names = classesOf(question).map((name) => button(`It is ${name}`, withFrame((values) => change("keep", { ...values, name }))));
+  const names = classesOf(question).map((name) => button(`It is ${name}`, withFrame((values) => change("keep", { ...values, name, existing: true }))));
   return make("div", { className: "answer" },
     make("p", { className: "seen", ariaLive: "polite" }),
     make("div", { className: "buttons names" }, ...names, button("Label this picture", withFrame(keep), { className: "plain" })));

@@ -80,7 +80,7 @@ function showNames(row) {
   const names = page.now.classes.filter((name) => name !== row.dataset.class);
   $(".names", row).replaceChildren(...names.map((name, at) => {
     const className = name === row.dataset.suggestion ? "suggested" : "";
-    const each = button(name, () => submit(row, "label", { name }), { value: name, className });
+    const each = button(name, () => submit(row, "label", { name, existing: true }), { value: name, className });
     if (!hasNumbers() && at < 9) each.dataset.key = at + 1;
     return each;
   }));

@@ -5,10 +5,12 @@ import os
 import re
 import shutil
 import signal
+import socket
 import ssl
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
+from select import select
 
 import httpx
 import psutil
@@ -230,11 +232,13 @@ def test_two_browsers_correct_one_question_of_two_cameras(tmp_path: Path, browse
         expect(gallery.locator("[data-id]")).to_have_count(2)
 
         other.route("**/now?*", lambda route: route.abort())  # so it does not hear of the changes
-        for each, name in ((page, "Blue"), (other, "lime")):
+        for each, name, message in (
+            (page, "Blue", "Merged 'green' into 'blue'."),
+            (other, "lime", "There is no class 'green' any more."),
+        ):
             each.locator("#classes > [open]").get_by_label("Other name of the class").fill(name)
             each.keyboard.press("Enter")
-            expect(each.get_by_role("status")).to_contain_text("'green'")
-        expect(other.get_by_role("status")).to_have_text("There is no class 'green' any more.")
+            expect(each.get_by_role("status")).to_have_text(message)
         assert labels(home) == {f"{question} = red": 5, f"{question} = blue": 6}
         page.get_by_role("button", name="Delete this question").click()
         expect(page.get_by_role("status")).to_contain_text("Deleted the question")
@@ -243,19 +247,19 @@ def test_two_browsers_correct_one_question_of_two_cameras(tmp_path: Path, browse
         assert (labels(home), list(home.state.glob("camera/history/*"))) == ({}, [])
 
 
-def test_ctrl_c_is_quiet_while_the_network_is_prepared(tmp_path: Path) -> None:
+@pytest.mark.fresh_interpreter
+def test_ctrl_c_is_quiet_while_the_network_is_fetched(tmp_path: Path) -> None:
     (tmp_path / "uploads").mkdir()
-    with Children(tmp_path) as children:
-        options = "--state", str(tmp_path / "state"), "--port", "0"
-        arguments = "camera", str(tmp_path / "uploads"), *options
-        camera = children.start("camera", "bitfleet-edge", *arguments, environment={"HF_HUB_OFFLINE": "1"})
-
-        def preparing() -> list[psutil.Process]:
-            found = psutil.Process(camera.pid).children(recursive=True)
-            return [each for each in found if "bitfleet.camera_network" in each.cmdline()]
-
-        camera.until(preparing, "the network is being prepared", 120, every_s=0.01)
-        (child,) = preparing()
+    with Children(tmp_path) as children, socket.create_server(("127.0.0.1", 0)) as silent_hub:
+        environment = {
+            "HF_ENDPOINT": f"http://127.0.0.1:{silent_hub.getsockname()[1]}",
+            "HF_HOME": str(tmp_path / "hub"),
+            "BITFLEET_CACHE": str(tmp_path / "cache"),
+        }
+        arguments = "camera", str(tmp_path / "uploads"), "--state", str(tmp_path / "state"), "--port", "0"
+        camera = children.start("camera", "bitfleet-edge", *arguments, environment=environment)
+        camera.until(lambda: select([silent_hub], [], [], 0)[0], "the network is being fetched", 120)
+        (child,) = psutil.Process(camera.pid).children()
         assert os.getpgid(child.pid) != camera.pid
         os.killpg(camera.pid, signal.SIGINT)
         eventually(lambda: camera.exit_code is not None, "the camera's end")

@@ -151,7 +151,7 @@ def test_a_tap_labels_the_frame_on_the_screen_while_the_scene_changes_and_the_ne
         page.route("**/live?*", lambda route: route.abort())
         for colour in ("blue", "green"):
             camera.show(picture(colour))
-            home.until(lambda colour=colour: home.seen() == colour, "the scene has changed")
+            home.until(lambda colour=colour: home.shows(picture(colour)), "the scene has changed")
         button(page, "It is blue").tap()
         page.unroute("**/live?*")
         button(page, "It is red").tap()
@@ -201,6 +201,13 @@ def test_a_double_tap_labels_one_row_and_undo_says_what_it_did(
             expect(message(page)).to_contain_text("Nothing was undone.")
             expect(rows.locator("[data-id]")).to_have_count(6 - size)
             assert labels(home) == {"two": 1 + size}
+
+            expect(button(rows.first, "two")).to_be_visible()
+            page.route("**/now*", lambda route: route.abort())
+            assert home.ask("rename-class", name="two", new="zwei")["message"] == "Renamed to 'zwei'."
+            button(rows.first, "two").tap()
+            expect(message(page)).to_have_text("Nothing was labelled: 'two' has been renamed or deleted.")
+            assert labels(home) == {"zwei": 1 + size}
 
 
 def test_nothing_is_deleted_or_merged_without_asking(tmp_path: Path, browser: Browser, library: Library) -> None:
