@@ -48,7 +48,7 @@ def test_a_device_changes_fleets_is_revoked_replaced_and_leaves(tmp_path: Path) 
         assert "is a member of fleet two" in join(two, token_of(other), reflashed)
 
     assert "has left fleet two" in edge("leave", "--state", reflashed).stdout
-    assert {path.name for path in reflashed.iterdir()} == {"device.key", "journal", "lock"}
+    assert {path.name for path in reflashed.iterdir()} == {"device.key", "journal", "lock", "started.json"}
     assert "not a member" in edge("leave", "--state", reflashed).stdout
 
 

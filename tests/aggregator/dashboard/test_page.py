@@ -597,6 +597,7 @@ def test_every_problem_is_on_the_overview_with_its_remedy(window: Window, fleet:
         Kind.NO_EXCHANGE,
         Kind.LEAF_AWAY,
         Kind.REFUSED_SUM,
+        Kind.INCOMPLETE_CHANGE,
         *(Kind.PLUGIN, Kind.BUSY, Kind.TEST_PICTURES, Kind.AWAITS_RUNG),
         *(Kind.ACCURACY_FELL, Kind.HELD_BACK, Kind.HARMFUL, Kind.OUTLIER, Kind.LOW_ACCURACY),
         *(Kind.RIVAL, Kind.BROKER, Kind.RECONNECTING, Kind.DAMAGED, Kind.FAILING, Kind.UNKNOWN_NETWORK),
