@@ -2,8 +2,6 @@
 
 import pickle
 import shutil
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,8 +9,16 @@ from pathlib import Path
 import bitfleet
 import httpx
 import pytest
-from support.commands.edge_command import ENVIRONMENT
-from support.fleets.stored_archives import current_slot, pictures_by_class, serve, stored_agent, unpack
+from support.fleets.stored_archives import (
+    assert_answers_as_stored,
+    current_slot,
+    pictures_by_class,
+    read_api,
+    run_command,
+    serve,
+    stored_agent,
+    unpack,
+)
 from support.servers.mqtt_client import eventually
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -28,25 +34,16 @@ def expected(tmp_path):
     return unpack("95ba9fc4/runs.tar.xz", tmp_path)
 
 
-def run(folder: Path, line: str) -> None:
-    command = [sys.executable, "-P", "-m", "bitfleet", *line.split()]
-    subprocess.run(command, cwd=folder, env=ENVIRONMENT, check=True)
-
-
-def read(http: httpx.Client, path: str):
-    return http.get(f"/api/v1/{path}").raise_for_status().json()
-
-
 def rungs(http: httpx.Client) -> dict[str, list]:
-    return {rung["precision"]: [rung["version"], rung["trained"]] for rung in read(http, "ladder")["rungs"]}
+    return {rung["precision"]: [rung["version"], rung["trained"]] for rung in read_api(http, "ladder")["rungs"]}
 
 
 def new_rounds(http: httpx.Client, kind: str) -> list[dict]:
-    return [row for row in read(http, "rounds?limit=500") if row["number"] > LAST_ROUND and row["kind"] == kind]
+    return [row for row in read_api(http, "rounds?limit=500") if row["number"] > LAST_ROUND and row["kind"] == kind]
 
 
 def new_runs_of_teacher(http: httpx.Client) -> list[dict]:
-    runs = [row for row in read(http, "trainings") if row["rounds"][0] > LAST_ROUND and row["rungs"] == [TEACHER]]
+    runs = [row for row in read_api(http, "trainings") if row["rounds"][0] > LAST_ROUND and row["rungs"] == [TEACHER]]
     return sorted(runs, key=lambda row: row["rounds"][0])
 
 
@@ -67,22 +64,16 @@ def running_agents(folder: Path, url: str) -> Iterator[None]:
     assert [name for name in DEVICES if "damaged" in (folder / name / "agent.log").read_text()] == []
 
 
-def assert_answers_as_stored(model: bitfleet.Model, folder: Path, expected, name: str) -> None:
-    given = model(sorted((folder / "probe").iterdir()))
-    assert [answer.label for answer in given] == expected[f"answers of {name}"]
-    assert [answer.confidence for answer in given] == pytest.approx(expected[f"confidences of {name}"], abs=0.002)
-
-
 def assert_is_the_stored_fleet(folder: Path, http: httpx.Client, expected) -> None:
     assert (folder / "fleet" / "fleet-id").read_text().strip() == expected["id"]
     assert rungs(http) == expected["rungs: version, fine-tuned"]
-    records = {str(row["version"]): row["accuracy_record"] for row in read(http, "models?limit=100")}
+    records = {str(row["version"]): row["accuracy_record"] for row in read_api(http, "models?limit=100")}
     for version, stored in expected["accuracy records"].items():
         keys = ("value", "basis", "fleet_pictures", "fleet_devices", "unrecorded_devices")
         assert [records[version][key] for key in keys] == pytest.approx(stored, abs=1e-4)
-    runs = sorted([row["rungs"][0], row["is_second_run"]] for row in read(http, "trainings"))
+    runs = sorted([row["rungs"][0], row["is_second_run"]] for row in read_api(http, "trainings"))
     assert runs == expected["runs: rung, second"]
-    pond = read(http, "devices/pond")
+    pond = read_api(http, "devices/pond")
     birth = pond["birth"]
     shown = [pond["budget"], birth["idle_w"], round(birth["frame_mj"], 3), "booked-price" in birth["codecs"]]
     assert shown == expected["pond: budget, idle power, price of reading, booked"]
@@ -93,9 +84,9 @@ def test_files_and_devices_answer_as_they_did(tmp_path, expected) -> None:
     for name in DEVICES:
         with bitfleet.device(tmp_path / name) as model:
             assert_answers_as_stored(model, tmp_path, expected, name)
-    run(tmp_path, "measure --compare measurement.json measurement.json")
-    run(tmp_path, "model inspect model.onnx --measured measurement.json")
-    run(tmp_path, "agent codecs --state pond --json")
+    run_command(tmp_path, "measure --compare measurement.json measurement.json")
+    run_command(tmp_path, "model inspect model.onnx --measured measurement.json")
+    run_command(tmp_path, "agent codecs --state pond --json")
 
 
 def test_a_pickled_model_keeps_its_answer_and_accuracy(tmp_path, expected) -> None:
@@ -108,7 +99,7 @@ def test_a_pickled_model_keeps_its_answer_and_accuracy(tmp_path, expected) -> No
 def test_sorting_keeps_each_layout_and_brings_back_no_deleted_picture(tmp_path, expected) -> None:
     for name, options in {"sorted": "--csv results.csv --excel", "flat": ""}.items():
         stored = set((tmp_path / name).rglob("*.png"))
-        run(tmp_path, f"classify cards --sort {name} --min-confidence 0 --model model.onnx {options}")
+        run_command(tmp_path, f"classify cards --sort {name} --min-confidence 0 --model model.onnx {options}")
         changed = stored ^ set((tmp_path / name).rglob("*.png"))
         assert changed == {tmp_path / place for place in expected[f"pictures that come or go in {name}"]}
     tables = [file.name for file in tmp_path.glob("results*.csv")]
@@ -132,7 +123,7 @@ def test_the_fleet_learns_labels_and_goes_on_with_its_second_runs(tmp_path, expe
         assert_is_the_stored_fleet(tmp_path, http, expected)
         with running_agents(tmp_path, url):
             eventually(has_learned_the_foxes, "a new version of each rung", within_s=300)
-        codecs = {name: read(http, f"devices/{name}")["birth"]["codecs"] for name in DEVICES}
+        codecs = {name: read_api(http, f"devices/{name}")["birth"]["codecs"] for name in DEVICES}
     remembering = [name for name in DEVICES if "remembers-folds" in codecs[name]]
     assert remembering == expected["devices that remember their folds"]
 
@@ -140,9 +131,9 @@ def test_the_fleet_learns_labels_and_goes_on_with_its_second_runs(tmp_path, expe
         eventually(has_refitted_one_bit, "the one-bit rung is refitted", within_s=400)
         eventually(lambda: any(row["results"] for row in new_runs_of_teacher(http)), "another run", within_s=400)
         assert new_runs_of_teacher(http)[0]["is_second_run"]
-        sent = [row for row in read(http, "updates?limit=500") if row["round"] > LAST_ROUND]
+        sent = [row for row in read_api(http, "updates?limit=500") if row["round"] > LAST_ROUND]
         tuning = {row["number"] for row in new_rounds(http, "tune")}
-        pond = read(http, "devices/pond")
+        pond = read_api(http, "devices/pond")
     assert all(row["accepted"] for row in sent)
     assert {row["device"] for row in sent if row["round"] in tuning and row["merged"]} == set(DEVICES)
     assert [pond["budget"], pond["birth"]["idle_w"]] == expected["pond afterwards: budget, idle power"]

@@ -2,6 +2,7 @@
 
 import json
 import subprocess
+import sys
 from collections.abc import Collection
 from contextlib import AbstractContextManager
 from functools import cache
@@ -9,6 +10,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+import bitfleet
 import httpx
 import pytest
 from PIL import Image
@@ -47,10 +49,10 @@ def assert_records(service: Service, http: httpx.Client, expected: dict[str, Any
     assert_contains(stored, expected["recorded inputs"])
 
 
-def unpack(name: str, folder: Path) -> dict[str, Any]:
+def unpack(name: str, folder: Path, *, keeps_modes: bool = False) -> dict[str, Any]:
     """Unpack a stored pretrained fleet, and return what must be found in it."""
     with tarfile.open(COMPATIBILITY / name) as archive:
-        archive.extractall(folder, filter="data")
+        archive.extractall(folder, filter="tar" if keeps_modes else "data")
     use_free_ports(folder, "fleet")
     return json.loads((folder / "expected.json").read_text())
 
@@ -59,6 +61,21 @@ def serve(folder: Path) -> AbstractContextManager[tuple[Service, httpx.Client]]:
     """Run the stored fleet of a folder with its `fleet.toml`."""
     overrides = {"state_dir": folder / "fleet", "http_port": 0, "broker_port": 0}
     return running(load(folder / "fleet.toml", environment={}, overrides=overrides))
+
+
+def run_command(folder: Path, line: str) -> None:
+    command = [sys.executable, "-P", "-m", "bitfleet", *line.split()]
+    subprocess.run(command, cwd=folder, env=ENVIRONMENT, check=True)
+
+
+def read_api(http: httpx.Client, path: str) -> Any:
+    return http.get(f"/api/v1/{path}").raise_for_status().json()
+
+
+def assert_answers_as_stored(model: bitfleet.Model, folder: Path, expected, name: str) -> None:
+    given = model(sorted((folder / "probe").iterdir()))
+    assert [answer.label for answer in given] == expected[f"answers of {name}"]
+    assert [answer.confidence for answer in given] == pytest.approx(expected[f"confidences of {name}"], abs=0.002)
 
 
 def stored_agent(folder: Path, name: str, aggregator: str, *options: str | Path) -> AbstractContextManager[object]:
@@ -123,7 +140,7 @@ def use_free_ports(folder: Path, state: str = "aggregator") -> None:
     http_port = ports.quiet_port("127.0.0.1")
     broker_port = ports.quiet_port("127.0.0.1", other_than=http_port)
     moves = {urlsplit(known["http"]).port: http_port, urlsplit(known["broker"]).port: broker_port}
-    for file in (endpoint, *folder.glob("*/membership.json")):
+    for file in (endpoint, *folder.glob("*/membership.json"), *folder.glob("*/public/*.json")):
         text = file.read_text()
         for old, new in moves.items():
             text = text.replace(f":{old}", f":{new}")
