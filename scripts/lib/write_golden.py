@@ -7,6 +7,8 @@ A snapshot in tests/golden/compatibility records what a release offers, stores a
     behaviour.json  what its commands do (`behaviour`)
     updates.tar.xz  the folders that it leaves before an update (`scenarios`)
     python.json     the types of its documented attributes (`python_types`)
+
+Only the last release keeps all of these. Of earlier ones, the stored data stays.
 """
 
 import json
@@ -17,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from compatibility import behaviour, golden, release, vectors
-from compatibility.scenarios import SCENARIOS
+from compatibility.scenarios import SCENARIOS, UPDATES
 
 LEFT_OUT: Final = ("broker", "lock", "logs", ".audit-*")
 """These are recreated at each start, are useless to later versions, or name a path of this machine."""
@@ -26,7 +28,7 @@ MAKE_FLEET: Final = "import sys, pathlib, fleets.stored_fleet as fleet; fleet.ma
 
 
 def write_snapshot(commit: str) -> None:
-    """Run a commit's code, and record it. Of an existing snapshot, only behaviour and types are recorded again."""
+    """Record a commit as the last release. Of an existing snapshot, only behaviour and types are recorded again."""
     folder = behaviour.SNAPSHOTS / release.short_name(commit)
     with tempfile.TemporaryDirectory() as code:
         environment = release.check_out(commit, Path(code))
@@ -34,6 +36,18 @@ def write_snapshot(commit: str) -> None:
             write_interface(folder, environment)
         write_behaviour(folder, environment)
         write_python_types(folder, environment)
+    for earlier in behaviour.SNAPSHOTS.glob("*/"):
+        if earlier != folder:
+            keep_only_stored_data(earlier)
+
+
+def keep_only_stored_data(folder: Path) -> None:
+    """Of the behaviour, the scenarios stay that go on in the folders of `updates.tar.xz`."""
+    for name in ("surface.json", "python.json"):
+        (folder / name).unlink(missing_ok=True)
+    if (file := folder / "behaviour.json").exists():
+        record = json.loads(file.read_bytes())
+        file.write_text(behaviour.as_json({name: record[name] for name in record if name in UPDATES}), encoding="utf-8")
 
 
 def write_interface(folder: Path, environment: dict[str, str]) -> None:

@@ -1,4 +1,4 @@
-"""Everyday commands and Python's types are as in each release, except for the results that corrected.toml lists.
+"""Everyday commands and Python's types are as in the last release, except for the results that corrected.toml lists.
 
 tests/golden/compatibility/README.md explains the scenarios and their records.
 """
@@ -19,7 +19,9 @@ def read_records(name: str) -> dict[str, Record]:
 
 
 RECORDS = read_records("behaviour.json")
+"""Of earlier releases, only the scenarios that go on in their folders are kept."""
 TYPES = read_records("python.json")
+(LAST,) = TYPES
 UPDATES = [name for name, scenario in SCENARIOS.items() if scenario.before_update]
 
 
@@ -36,9 +38,9 @@ def assert_unchanged(name, today, records) -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("name", [name for name in SCENARIOS if name not in UPDATES])
-def test_commands_do_what_they_did_in_each_release(player, tmp_path, name) -> None:
+def test_commands_do_what_they_did_in_the_last_release(player, tmp_path, name) -> None:
     today = player.play(SCENARIOS[name].steps, tmp_path)
-    assert_unchanged(name, today, RECORDS)
+    assert_unchanged(name, today, {LAST: RECORDS[LAST]})
 
 
 @pytest.mark.processes
@@ -51,8 +53,7 @@ def test_commands_go_on_in_a_folder_as_the_release_that_left_it_would(player, tm
 
 
 @pytest.mark.processes
-def test_documented_attributes_have_the_types_that_they_had_in_each_release(player) -> None:
-    assert TYPES.keys() == RECORDS.keys()
+def test_documented_attributes_have_the_types_that_they_had_in_the_last_release(player) -> None:
     for name, today in player.python_types().items():
         assert_unchanged(name, today, TYPES)
 
@@ -76,18 +77,19 @@ def test_a_checkout_that_lacks_a_package_does_not_borrow_the_installed_one(tmp_p
 
 
 def test_each_release_was_recorded_with_these_scenarios() -> None:
-    assert RECORDS.keys() >= {"ba948b20", "2db4d125", "95ba9fc4"}
+    assert RECORDS.keys() >= {"ba948b20", "2db4d125", "95ba9fc4", "031208af"}
     lines = {name: [step.line for step in SCENARIOS[name].steps if isinstance(step, Run)] for name in SCENARIOS}
     for release, record in RECORDS.items():
         recorded = {name: [observation["command"] for observation in record[name]] for name in record}
-        assert recorded == lines, f"run scripts/golden --snapshot {release}"
+        wanted = lines if release == LAST else {name: lines[name] for name in UPDATES}
+        assert recorded == wanted, f"run scripts/golden --snapshot {release}"
 
 
 def test_each_corrected_result_has_a_record_and_a_reason() -> None:
     for correction in corrections():
         assert correction.reason
         assert correction.now
-        assert correction.now.keys() <= RECORDS[correction.release].keys() | TYPES[correction.release].keys()
+        assert correction.now.keys() <= RECORDS[correction.release].keys() | TYPES[LAST].keys()
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ import httpx
 import pytest
 from compatibility import release
 from compatibility.behaviour import SNAPSHOTS, json_keys
-from support.fleets.stored_archives import current_slot, pictures_by_class, unpack
+from support.fleets.stored_archives import current_slot, pictures_by_class, read_api, unpack
 from support.servers.mqtt_client import eventually
 from support.servers.programs import needs, skip_outside_ci
 
@@ -72,8 +72,8 @@ class Version:
 
 
 def last_release() -> str:
-    names = [file.parent.name for file in SNAPSHOTS.glob("*/behaviour.json")]
-    command = [needs("git"), "rev-list", "--no-walk", *names, "--"]
+    (record,) = SNAPSHOTS.glob("*/surface.json")
+    command = [needs("git"), "rev-list", "--no-walk", record.parent.name, "--"]
     listed = subprocess.run(command, cwd=release.ROOT, capture_output=True, text=True, check=False)
     if listed.returncode:
         skip_outside_ci("needs the full git history")
@@ -82,10 +82,6 @@ def last_release() -> str:
 
 def serve(state: str) -> str:
     return f"serve --config fleet.toml --state {state} --port 0 --broker-port 0"
-
-
-def read(http: httpx.Client, route: str) -> Any:
-    return http.get(f"/api/v1/{route}").raise_for_status().json()
 
 
 @contextmanager
@@ -109,13 +105,13 @@ def agent(version: Version, http: httpx.Client) -> Iterator[dict[str, Any]]:
     """Run the device `gate`, and yield what the fleet shows once it has reported."""
 
     def observe_with_costs() -> dict[str, Any] | None:
-        if read(http, "devices/gate")["birth"]["session"] == session:
+        if read_api(http, "devices/gate")["birth"]["session"] == session:
             return None
         observation = observe(http)
         return observation if observation["costs"].keys() == observation["rungs"].keys() else None
 
     claim_measurements(version)
-    session = read(http, "devices/gate")["birth"]["session"]
+    session = read_api(http, "devices/gate")["birth"]["session"]
     url = str(http.base_url).rstrip("/")
     with version.running(f"run --aggregator {url} --config gate.toml --device gate --state gate --data gate-pictures"):
         yield eventually(observe_with_costs, "the agent reports a cost for each rung", within_s=300)
@@ -130,21 +126,21 @@ def claim_measurements(version: Version) -> None:
 
 
 def observe(http: httpx.Client) -> dict[str, Any]:
-    gate = read(http, "devices/gate")
-    pond = read(http, "devices/pond")
-    rungs = read(http, "ladder")["rungs"]
+    gate = read_api(http, "devices/gate")
+    pond = read_api(http, "devices/pond")
+    rungs = read_api(http, "ladder")["rungs"]
     return {
         "classes": pictures_by_class(http),
         "rungs": {rung["precision"]: rung["trained"] for rung in rungs},
         "rungs of devices": [gate["precision"], pond["precision"]],
         "costs": {cost["precision"]: cost["source"] for cost in gate["birth"]["costs"]},
         "budget and costs of the absent device": [pond["budget"], pond["birth"]["costs"]],
-        "problems": {problem["kind"] for problem in read(http, "problems")["problems"]} - VARYING_PROBLEMS,
+        "problems": {problem["kind"] for problem in read_api(http, "problems")["problems"]} - VARYING_PROBLEMS,
     }
 
 
 def api_keys(http: httpx.Client) -> set[tuple[str, str]]:
-    return {(route, key) for route in ROUTES for key in json_keys(read(http, route))}
+    return {(route, key) for route in ROUTES for key in json_keys(read_api(http, route))}
 
 
 def contents(folder: Path) -> dict[Path, bytes]:

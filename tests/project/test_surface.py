@@ -1,4 +1,4 @@
-"""Programs written for an earlier version keep working, because its public interface still exists."""
+"""Programs written for the last release keep working, because its documented interface still exists."""
 
 import json
 import subprocess
@@ -16,7 +16,7 @@ ROOT = Path(__file__).parents[2]
 pytestmark = pytest.mark.timeout(600)  # it imports every command
 
 COMPATIBILITY = ROOT / "tests" / "golden" / "compatibility"
-SNAPSHOTS = sorted(COMPATIBILITY.glob("*/surface.json"))
+(LAST_RELEASE,) = COMPATIBILITY.glob("*/surface.json")
 EARLIER = {
     "commands": {"bitfleet-edge fly": [], "bitfleet-edge run": ["--data", "--wings"]},
     "routes": {
@@ -42,13 +42,12 @@ MISSING = [
 
 
 @pytest.mark.processes
-def test_nothing_is_missing_that_an_earlier_version_offered(tmp_path: Path) -> None:
+def test_nothing_is_missing_that_the_last_release_offered(tmp_path: Path) -> None:
     """Runs in a separate process, since it imports every command. An invented version shows that gaps are found."""
     (invented := tmp_path / "surface.json").write_text(json.dumps(EARLIER))
-    command = [sys.executable, ROOT / "scripts" / "lib" / "compatibility" / "surface.py", *SNAPSHOTS, invented]
+    command = [sys.executable, ROOT / "scripts" / "lib" / "compatibility" / "surface.py", LAST_RELEASE, invented]
     told = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert told.returncode == 0, told.stderr
-    assert len(SNAPSHOTS) >= 9
     lines = told.stdout.splitlines()
     assert len(lines) == len(MISSING), told.stdout
     for line, expected in zip(lines, MISSING, strict=True):

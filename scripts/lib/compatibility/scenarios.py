@@ -1,4 +1,4 @@
-"""Everyday commands on awkward but ordinary input. After a change here, record each release again.
+"""Everyday commands on awkward but ordinary input. After a change here, record the last release again.
 
 In the tests, `learn` takes two processor seconds, and most other commands a fifth of a second.
 """

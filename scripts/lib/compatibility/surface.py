@@ -46,7 +46,7 @@ def missing(earlier: Surface) -> Iterator[str]:
     yield from _missing_commands(earlier["commands"])
     yield from _missing_routes(earlier["routes"])
     yield from _missing_settings(earlier["settings"])
-    yield from _missing_names(earlier["python"].get("bitfleet", {}))
+    yield from _missing_names(earlier["python"]["bitfleet"])
 
 
 def as_json(surface: Surface) -> str:
