@@ -488,7 +488,7 @@ class TrainerChild:
         with self._process.stdout as answers, suppress(json.JSONDecodeError):
             for line in answers:
                 answer = json.loads(line)
-                if answer["event"] == "swapped":
+                if answer.get("event") == "swapped":
                     self._confirmed_swap = answer["number"]
                 else:
                     self._answers.put(answer)
