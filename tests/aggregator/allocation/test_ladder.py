@@ -1,6 +1,7 @@
 """Devices run the most accurate rung that fits their budget, and never one whose accuracy is unknown or mere chance."""
 
 from dataclasses import replace
+from hashlib import sha256
 from io import StringIO
 
 import pytest
@@ -25,6 +26,7 @@ from aggregator.models.handout import Selection, hand_out
 from aggregator.rounds import closing
 from aggregator.storage.tables import Model
 from protocol.classifier import feature_sums
+from protocol.classifier._unknown import file_without_centres
 from protocol.cli.progress import ignore
 from protocol.wire.messages import Answers, Backend, Cost, EnergySource, Offer, Telemetry
 
@@ -299,7 +301,8 @@ def test_export_writes_the_rung_of_each_device(ladder: Ladder) -> None:
     found = hand_out(ladder.fleet.context.store, ladder.fleet.shared.blobs, Selection(everyone=True), progress=ignore)
     assert found.precisions == {"a": "W4A4", "b": "W8A8"}
     for name, rung in found.precisions.items():
-        assert found.files[rung].digest == ladder.models[name][-1].digest.hex()
+        offered = ladder.fleet.shared.blobs.get(ladder.models[name][-1].digest.hex())
+        assert found.files[rung].digest == sha256(file_without_centres(offered)).hexdigest()
 
 
 @pytest.mark.scenario

@@ -4,7 +4,6 @@ import json
 import re
 from collections.abc import Iterator
 from dataclasses import replace
-from hashlib import sha256
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -30,6 +29,7 @@ from aggregator.storage.records import DeviceInfo
 from aggregator.storage.tables import Device, KeyValue, Model
 from export import cli as export_cli
 from protocol import networks
+from protocol.classifier._unknown import file_without_centres
 from protocol.errors import ExpectedError
 from protocol.model.precision import FP32
 
@@ -216,7 +216,8 @@ def test_a_devices_file_keeps_its_bytes_and_has_a_full_card(ladder: Ladder, http
         session.merge(KeyValue(name="start:main", value=network.DEFAULT.name.encode()))
     from_server(http, "--rung", "W4A4")
     from_folder()
-    assert sha256(Path("models/W8A8.onnx").read_bytes()).digest() == ladder.models["a"][-1].digest
+    offered = ladder.fleet.shared.blobs.get(ladder.models["a"][-1].digest.hex())  # with centres, for scripted agents
+    assert Path("models/W8A8.onnx").read_bytes() == file_without_centres(offered)
     for rung, accuracy in {"W8A8": "90% on", "W4A4": "88% on"}.items():
         text = CliRunner().invoke(export_cli.app, ["card", f"models/{rung}.onnx"]).stdout
         for expected in (accuracy, "timm/resnet18.tv_in1k", "bsd-3-clause", "on synthetic pictures"):
