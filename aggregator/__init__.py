@@ -1,5 +1,1 @@
 """The aggregator: merges updates, picks a precision for every device, exports models, and survives being killed."""
-
-from protocol.old_names import install
-
-install()

@@ -1,5 +1,1 @@
 """The agent on a device: its connection to the fleet, training, and inference."""
-
-from protocol.old_names import install
-
-install()

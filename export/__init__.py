@@ -3,7 +3,3 @@
 `graph` computes the constants, `passes` writes the model, `check` compares it with `reference`, and `bundle` signs it.
 Models use standard `ai.onnx` operators and are built with `onnx.helper`, without PyTorch.
 """
-
-from protocol.old_names import install
-
-install()

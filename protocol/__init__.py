@@ -2,7 +2,3 @@
 
 This package opens no sockets or files, reads no clock and does not import PyTorch.
 """
-
-from protocol.old_names import install
-
-install()

@@ -3,14 +3,11 @@
 import json
 import subprocess
 import sys
-from importlib import import_module
 from pathlib import Path
 
 import bitfleet
 import pytest
 from compatibility import surface
-
-from protocol.old_names import RENAMED
 
 ROOT = Path(__file__).parents[2]
 pytestmark = pytest.mark.timeout(600)  # it imports every command
@@ -66,12 +63,3 @@ def test_the_methods_of_a_researcher_run_unchanged(tmp_path: Path) -> None:
     ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stderr
     assert "the codec, the merge rule and the bit policy work" in ran.stdout
-
-
-def test_an_old_name_gives_the_renamed_object_and_a_warning() -> None:
-    for name, pairs in RENAMED.items():
-        module = import_module(name)
-        assert not hasattr(module, "never_defined")
-        for old, new in pairs.items():
-            with pytest.warns(DeprecationWarning, match=f"{old} is now {new}"):
-                assert getattr(module, old) is getattr(module, new)
