@@ -25,25 +25,6 @@ from protocol.cli.progress import Progress, ignore
 from protocol.model.architecture import Architecture, Shape
 
 SYNTHETIC_COUNT: Final = 64
-SUFFIXES: Final = frozenset(
-    {
-        ".png",
-        ".jpg",
-        ".jpeg",
-        ".jfif",
-        ".bmp",
-        ".webp",
-        ".gif",
-        ".tif",
-        ".tiff",
-        ".avif",
-        ".jp2",
-        ".pbm",
-        ".pgm",
-        ".ppm",
-    }
-)
-"""Kept for external callers. bitfleet itself recognizes pictures by their content."""
 MAX_PICTURES: Final = 100_000
 """More pictures would not make a check more reliable."""
 MAX_BYTES: Final = 1 << 29

@@ -48,11 +48,6 @@ def budget_in_force(operators: str, own: str, own_j: float) -> Budget:
     return stated if stated.j_per_day else NO_LIMIT
 
 
-def budget_from(operators: str, operators_j: float | None, own: str, own_j: float) -> Budget:
-    """`budget_in_force`, for programs from when an operator's budget was also stored in joules."""
-    return budget_in_force("" if operators_j is None else operators or str(operators_j), own, own_j)
-
-
 def keeps_budget(device: Device) -> bool:
     return KEEPS_BUDGET in device.info_or_blank.codecs
 
@@ -147,14 +142,6 @@ def answers_per_day(device: Device) -> int:
     return min(choice.inferences_per_day, choice.most_per_day or choice.inferences_per_day)
 
 
-# --- only for programs of earlier releases ---
-
-
-def waiting_j(device: Device) -> float:
-    """Return what the whole board spends in a day without any work."""
-    return idle_j(device) + expected_waiting_j(device)
-
-
 def for_model_j(device: Device) -> float | None:
     """Return what waiting, and reading the pictures or frames, leave for the network."""
     limit_j = for_answers_j(device)
@@ -163,38 +150,3 @@ def for_model_j(device: Device) -> float | None:
 
 def frames_j(device: Device) -> float:
     return daily_j(device.info_or_blank.frame_mj, pictures_per_day(device))
-
-
-def needed_j(device: Device) -> float | None:
-    """Return `advice.smallest_budget` as of the device's last choice, in joules above idle. None if there is none."""
-    return device.choice.smallest_j_per_day
-
-
-def answers_j(device: Device) -> float:
-    """Return the daily energy of the answers that were planned for a device."""
-    choice = device.choice
-    need = choice.alternative(device.precision)
-    if need is None:
-        return 0.0
-    return daily_j(need.energy_mj + device.info_or_blank.frame_mj, answers_per_day(device))
-
-
-def left_j(device: Device) -> float | None:
-    """Return what a day's budget leaves for labels and training, or None if there is no limit."""
-    budget = budget_of(device)
-    if budget.is_mains:
-        return None
-    overhead_j = expected_waiting_j(device) if keeps_budget(device) else device.report.overhead_j_per_day
-    fixed_j = waiting_j(device) if budget.includes_idle else overhead_j
-    return max(0.0, device.info_or_blank.budget_share * budget.j_per_day - fixed_j - answers_j(device))
-
-
-def overdrawn_j(device: Device) -> float:
-    """Return what would be missing in a day even if the network took nothing.
-
-    Of waiting, at most one more budget counts. Otherwise no saving would ever matter to a very small budget.
-    """
-    limit_j = above_idle_j(device) or 0.0
-    if paces_itself(device):
-        return max(0.0, frames_j(device) - (for_answers_j(device) or 0.0))
-    return min(max(0.0, expected_waiting_j(device) - limit_j), limit_j)

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from aggregator.allocation.explain import figure
+from aggregator.allocation._wording import figure
 from aggregator.storage.records import DeviceInfo
 from protocol.cli.text import plural
 from protocol.costs.backends import CPU, Choice, choose

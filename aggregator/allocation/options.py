@@ -109,7 +109,6 @@ class Member:
         backends: the provider and threads that these figures are for, by precision.
         has_upkeep: whether its budget pays for more than its options, such as the idle agent.
         download_bytes: on a metered link, the monthly downloads and feature sums that keep each rung up to date.
-        overdrawn_j, rest_j: only for programs of earlier releases.
         outgrown: the precisions that it has left because their cost rose above its present budget.
         idle: the parts of its day that no precision changes. Its energy limit is for the whole day.
         reading_mj: what a picture takes besides the network, by precision.
@@ -138,9 +137,7 @@ class Member:
     backends: Mapping[str, str] = field(default_factory=dict)
     has_upkeep: bool = False
     download_bytes: Mapping[str, int] = field(default_factory=dict)
-    overdrawn_j: float = 0.0
     outgrown: Sequence[str] = ()
-    rest_j: float = 0.0
     idle: Day = field(default_factory=Day)
     reading_mj: Mapping[str, float] = field(default_factory=dict)
     paces_itself: bool = False

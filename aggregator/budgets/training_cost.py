@@ -9,8 +9,8 @@ from typing import Final, NamedTuple
 from sqlalchemy import func, select
 
 from aggregator import _draft
+from aggregator.allocation._wording import at_least, figure
 from aggregator.allocation.backends import reported
-from aggregator.allocation.explain import at_least, figure
 from aggregator.budgets import _centres, round_bits, training_budget
 from aggregator.budgets.downloads import traffic_of
 from aggregator.budgets.round_bits import Bits, RoundCost

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 
-from aggregator.allocation.explain import figure
+from aggregator.allocation._wording import figure
 from aggregator.api.words import Json, day_joules, rung_heading, size
 from aggregator.commands.console import bar
 from aggregator.storage.records import Alternative, DeviceChoice

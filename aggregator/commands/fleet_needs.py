@@ -8,7 +8,7 @@ from typing import Final, Self
 from rich.console import Group, RenderableType
 from rich.table import Table
 
-from aggregator.allocation.explain import figure
+from aggregator.allocation._wording import figure
 from aggregator.allocation.options import Common
 from aggregator.allocation.ways import trial
 from aggregator.api.words import size
@@ -59,8 +59,6 @@ DEVICE: Final = Cost("additional memory per device", 53.3, "kB", "service.rss_pe
 COSTS: Final = (MEMBER, INGEST, MERGE, TELEMETRY, AGGREGATOR, DEVICE)
 VERSION: Final = Cost("CPU time to make and offer a version", 6.95, "s", "default.10000.version", SOLVED_SOURCE)
 DELIVERY: Final = Cost("for each device that installs it", 14.2, "ms", "default.10000.delivery", SOLVED_SOURCE)
-PATCH: Final = Cost("fetched by a device, with ten classes", 181.0, "kB", "default.10000.down", SOLVED_SOURCE)
-"""Not used here. Programs that were written for earlier releases may import it."""
 PEAK: Final = Cost("memory of an aggregator with 10,000 devices", 798.0, "MB", "default.10000.rss", SOLVED_SOURCE)
 SOLVED_COSTS: Final = (VERSION, DELIVERY, PEAK, TELEMETRY)
 SUMS_MS: Final = 120.0

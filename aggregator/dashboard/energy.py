@@ -9,7 +9,7 @@ from typing import Final
 from sqlalchemy import func, select
 
 from aggregator import devices
-from aggregator.allocation.explain import figure
+from aggregator.allocation._wording import figure
 from aggregator.api import timeline
 from aggregator.api.accounts import AccountView, account_views
 from aggregator.api.history import HistoryDevice, HistoryFigures, HistoryPoint, HistoryView, Step, begin, history_view

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from aggregator.allocation.explain import figure
+from aggregator.allocation._wording import figure
 from aggregator.api.words import PURPOSES, size
 from aggregator.dashboard.parts import NOTHING
 from protocol.model.rungs import Resized, parse_rung

@@ -28,8 +28,6 @@ from protocol.wire.messages import TELEMETRY_S, Birth, Cost, State, Status, Tele
 
 MODEL_MEMORY: Final = 0.5
 """The fraction of a device's memory that a model may use. The agent, trainer and pictures need the rest."""
-SYSTEM_BYTES: Final = AGENT_BYTES
-"""The former name of `AGENT_BYTES`."""
 PICTURE_SHARE: Final = 4
 """A device loads pictures into at most a quarter of its memory."""
 SUGGESTED_FROM: Final = 1000

@@ -10,7 +10,7 @@ from sqlalchemy import select
 from aggregator import devices
 from aggregator.allocation import advice, allowance
 from aggregator.allocation._reasons import PREPARING
-from aggregator.allocation.explain import figure
+from aggregator.allocation._wording import figure
 from aggregator.budgets import balance, energy_ledger
 from aggregator.budgets.balance import Reading
 from aggregator.context import JobContext

@@ -41,11 +41,6 @@ def unmet_limit(device: DeviceFacts, known: FleetFacts) -> Kind | None:
     return Kind.AWAITS_RUNG if is_prepared else Kind.BUDGET
 
 
-def has_unmet_limit(device: DeviceFacts, known: FleetFacts) -> bool:
-    """Whether a device exceeds a limit, and no rung is being made for it."""
-    return unmet_limit(device, known) is Kind.BUDGET
-
-
 def _prepares(job: JobFacts, rung: str) -> bool:
     if not rung or job.paused or job.has_ended:
         return False

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from aggregator import devices
 from aggregator.allocation import advice, allowance
-from aggregator.allocation.explain import figure
+from aggregator.allocation._wording import figure
 from aggregator.allocation.limits import DOWNLOADS, ENERGY, LATENCY, MEMORY, Limits
 from aggregator.allocation.options import memory_bytes
 from aggregator.context import JobContext

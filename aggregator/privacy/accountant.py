@@ -13,7 +13,7 @@ from typing import Any, Final, Self
 
 from sqlalchemy import select
 
-from aggregator.allocation.explain import figure
+from aggregator.allocation._wording import figure
 from aggregator.merge import MAX_UPDATES
 from aggregator.merge.fixed_point import Float64
 from aggregator.privacy.loss import NOTHING, epsilon, loss, step_for

@@ -16,7 +16,7 @@ from sqlalchemy import func, select
 
 from aggregator import classes, devices
 from aggregator.allocation import allowance
-from aggregator.allocation.explain import figure
+from aggregator.allocation._wording import figure
 from aggregator.budgets import training_budget
 from aggregator.budgets.training_budget import Account
 from aggregator.context import FleetContext, JobContext

@@ -95,7 +95,6 @@ FEASIBLE: Final[ColumnElement[bool | None]] = Device.decision["feasible"].as_boo
 HAS_LARGE_LOSS: Final[ColumnElement[bool | None]] = Device.decision["has_large_loss"].as_boolean()
 WHY: Final[Lists] = Device.decision["why"].as_json()
 NEEDS: Final[Lists] = Device.decision["needs"].as_json()
-BARRED: Final[Lists] = Device.decision["barred"].as_json()
 WANTS: Final[Text] = Device.wants.expression
 CHOSEN_MOST_PER_DAY: Final = _count(Device.decision["most_per_day"])
 CHOSEN_BACKEND: Final = _text(Device.decision["backend"])

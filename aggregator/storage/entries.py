@@ -15,7 +15,7 @@ from aggregator.policy._objections import Acceptances, Objection
 from aggregator.policy.turns import Decision
 from aggregator.storage.queries import as_dict, once_per_reading
 from aggregator.storage.store import ONLY_READS, JobSession
-from aggregator.storage.tables import BOOT, KeyValue
+from aggregator.storage.tables import KeyValue
 
 T = TypeVar("T")
 JsonObject = dict[str, Any]
@@ -153,7 +153,6 @@ class PendingChange:
 
 FLEET: Final = ""
 """The owner of the entries that exist only once."""
-BOOT_COUNT: Final = Entry[int](BOOT)
 WRITE_CHECKED_AT: Final = Entry[float]("checked_at")
 SIGN_IN: Final = Entry[JsonObject]("session ")
 """By the digest of its cookie."""

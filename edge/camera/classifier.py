@@ -29,8 +29,6 @@ from protocol.model.precision import Float32
 
 Mask = npt.NDArray[np.bool_]
 
-CLEARLY: Final = 3
-"""Not used here. Programs that were written for earlier releases may import it."""
 NEIGHBOURS: Final = 3
 FAMILIAR_PERCENT: Final = 97
 """A picture is unknown if it looks less like its nearest labelled pictures than this share of the labelled ones look

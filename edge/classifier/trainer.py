@@ -39,15 +39,12 @@ from edge.training.task import (
 from protocol import networks
 from protocol.codec.layout import layout_of_head
 from protocol.model.precision import Float32, Precision
-from protocol.operators.onnx_file import with_output
 
 MOMENTUM: Final = 0.9
 WEIGHT_DECAY: Final = 5e-4
 """A test checks that both match `edge.training.reference.optimizer`."""
 
 Labels = npt.NDArray[np.int64]
-opened = with_output
-"""The name used by earlier versions."""
 
 
 def train(

@@ -37,8 +37,6 @@ FEATURES_SUFFIX: Final = ".features.onnx"
 """The suffix of a model file used only for features. The name starts with the backbone's and the file's digests."""
 FEATURES_FILES: Final = DEFAULT_RUNG_COUNT
 """How many such files are kept: one for each other rung of the default ladder, and for a backbone on trial."""
-TEACHER_FILE: Final = "teacher"
-"""Not used here. Programs that were written for earlier releases may import it."""
 TEACHER_PRECISION: Final = "W8A8"
 
 log = logging.getLogger(__name__)

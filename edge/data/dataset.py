@@ -141,15 +141,5 @@ def check_labels(labels_N: Labels, classes: Classes, source: str) -> tuple[str, 
     return classes if isinstance(classes, tuple) else tuple(map(str, range(count)))
 
 
-def check_several(labels_N: Labels, classes: Classes, source: str) -> None:
-    """Require two or more classes, for programs that learn from one device only. A fleet member may have just one.
-
-    Raises:
-        DataError: there is one class and the fleet's classes are not known.
-    """
-    if classes is None and len(np.unique(labels_N)) < 2:
-        raise DataError(f"{source}: every picture is of one class; expected two or more")
-
-
 def _are_numbers(names: Sequence[str], classes: int) -> bool:
     return all(name.isascii() and name.isdigit() and int(name) < classes for name in names)

@@ -16,9 +16,8 @@ from typing import BinaryIO, Final, cast
 import numpy as np
 import numpy.typing as npt
 
-from edge.data.dataset import Classes, DataError, Dataset, Pictures
+from edge.data.dataset import DataError, Pictures
 from edge.data.source import LabelledPictures, StoredArray
-from protocol.model.architecture import Shape
 
 MAX_BYTES: Final = 1 << 31
 """Forty times MNIST; a header that asks for more is damaged or hostile."""
@@ -53,11 +52,6 @@ def open_idx(folder: Path, *, held_out: bool = False) -> LabelledPictures:
     files = pictures_path, labels_path
     pictures = StoredArray(count, pictures_path.stat().st_size, lambda: read_idx(pictures_path, 3)[:, None], files)
     return LabelledPictures(labels_path, pictures, labels_N)
-
-
-def load_idx(folder: Path, *, input_shape: Shape, classes: Classes) -> Dataset:
-    """Load a folder of IDX files. Raises DataError like `open_idx`, and for labels out of range."""
-    return open_idx(folder).dataset(input_shape, classes)
 
 
 def load_idx_pictures(folder: Path) -> Pictures:

@@ -13,9 +13,8 @@ import numpy.typing as npt
 from numpy.lib.format import read_array_header_1_0, read_array_header_2_0, read_magic
 
 from edge.data.class_folders import HELD_OUT, TRAINING, part_order
-from edge.data.dataset import Classes, DataError, Dataset, Pictures
+from edge.data.dataset import DataError, Pictures
 from edge.data.source import LabelledPictures, StoredArray
-from protocol.model.architecture import Shape
 
 PICTURE_NAMES: Final = ("pictures", "x", "images", "image", "imgs", "data", "features", "inputs", "arr_0")
 LABEL_NAMES: Final = ("labels", "y", "label", "targets", "target", "classes", "class", "arr_1")
@@ -49,11 +48,6 @@ def open_npz(path: Path, *, held_out: bool = False) -> LabelledPictures:
         return LabelledPictures(path, stored, labels)
     names, labels_N = np.unique(labels, return_inverse=True)
     return LabelledPictures(path, stored, labels_N, names.tolist())
-
-
-def load_npz(path: Path, *, input_shape: Shape, classes: Classes) -> Dataset:
-    """Load an archive. Raises DataError like `open_npz`, and for labels that the fleet does not have."""
-    return open_npz(path).dataset(input_shape, classes)
 
 
 def load_npz_pictures(path: Path) -> Pictures:

@@ -4,9 +4,8 @@ Net energy is what the work added to the idle draw, by the rule of `edge.meters.
 from the supply.
 """
 
-import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import hypot
 from statistics import fmean
@@ -17,8 +16,8 @@ import numpy as np
 from edge.machine.board import processor, work_mj
 from edge.machine.stopwatch import MS_PER_S, NS_PER_MS, Calls
 from edge.measure.subject import ADDED_LATER, Subject
-from edge.meters.base import Accuracy, Description, Meter
-from edge.meters.power import Power, idle_power, load_of, power_of, seconds_for
+from edge.meters.base import Accuracy, Description
+from edge.meters.power import Power, load_of, power_of, seconds_for
 from protocol.costs.boards import idle_watts
 from protocol.wire.messages import EnergySource
 
@@ -149,11 +148,6 @@ class CallEnergy:
     def planned_mj(self) -> float | None:
         """What a budget pays for a call."""
         return self.board_mj or self.net_mj
-
-
-def idle_power_mw(meter: Meter, for_s: float, sleep: Callable[[float], None] = time.sleep) -> float | None:
-    power = idle_power(meter, for_s, sleep=sleep)
-    return None if power is None else power.mw
 
 
 def baseline_of(before_mw: float | None, after_mw: float | None, error_mw: float = 0.0) -> Baseline:

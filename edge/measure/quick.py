@@ -7,20 +7,16 @@ from functools import partial
 from itertools import cycle
 from typing import Final
 
-import numpy as np
-
-from edge.inference.runtime import Runtime
 from edge.inference.session import Pictures
 from edge.machine.board import processor, work_mj
-from edge.machine.stopwatch import MS_PER_S, NS_PER_MS, Calls, repeat
+from edge.machine.stopwatch import MS_PER_S, Calls, repeat
 from edge.measure._disturbance import disturbance
 from edge.measure._pauses import time_after_pause
-from edge.measure.pictures import batches_of, pictures_for
+from edge.measure.pictures import batches_of
 from edge.meters.above_idle import AboveIdle
 from edge.meters.base import Accuracy, Meter
 from edge.meters.power import load_of, power_of, seconds_for, watch
 from protocol.costs.boards import idle_watts
-from protocol.model.architecture import Shape
 from protocol.model.precision import Float32
 from protocol.wire.messages import Cost, EnergySource
 
@@ -36,17 +32,6 @@ LONGEST_S: Final = 12.0
 """The most, because a device pays for it from its budget. A smart plug gives seven readings in this time."""
 
 log = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True, slots=True)
-class Latency:
-    """Percentiles over `runs` inferences of one picture, in milliseconds, and their median processor time."""
-
-    p50_ms: float
-    p90_ms: float
-    p99_ms: float
-    runs: int
-    processor_ms: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,29 +52,10 @@ class PictureCost:
         return Cost(precision, self.latency_ms, self.energy_mj, self.source)
 
 
-def measure_latency(infer: Callable[[Pictures], Float32], input_shape: Shape) -> Latency:
-    """Time `infer`, which takes uint8[1, C, H, W], on a random picture."""
-    calls = _calls(partial(infer, pictures_for(input_shape)))
-    p50, p90, p99 = np.percentile(calls.wall_ns / NS_PER_MS, (50, 90, 99)).tolist()
-    return Latency(p50, p90, p99, len(calls), calls.cpu_p50_ms)
-
-
 def _calls(call: Callable[[], object]) -> Calls:
     for _ in range(WARM_UP_RUNS):
         call()
     return repeat(call, PATIENCE_S, MIN_RUNS, threads=0, at_most=RUNS)
-
-
-def measure_cost(runtime: Runtime, meter: Meter) -> Cost:
-    """Latency and energy of one inference with the current model. Raises NoModel if none is installed."""
-    slot = runtime.require_current()
-    return cost_of(runtime.infer, slot.network.input_shape, slot.precision, meter)
-
-
-def cost_of(infer: Callable[[Pictures], Float32], input_shape: Shape, precision: str, meter: Meter) -> Cost:
-    cost = measure_pictures(infer, pictures_for(input_shape), meter)
-    _log_remarks(precision, cost)
-    return cost.of(precision)
 
 
 def _log_remarks(what: str, cost: PictureCost) -> None:

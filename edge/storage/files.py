@@ -42,8 +42,6 @@ BACKGROUND_FOLDER: Final = f"{WORK_FOLDER}/background"
 """The downloads and the outbox of training in the background."""
 HELD_OUT_FILE: Final = "held_out"
 """In the work folder: the held-out classifiers of the installed model (`_held_out_files`)."""
-SCORED_FILE: Final = "scored"
-"""Not used here. Programs that were written for earlier releases may import it."""
 FLEET_FOLDERS: Final = ("arriving", "downloads", MODELS_FOLDER, "outbox", PUBLIC_FOLDER, "residuals", WORK_FOLDER)
 """Removed when the device leaves the fleet."""
 

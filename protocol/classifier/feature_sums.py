@@ -55,8 +55,6 @@ MAX_SCALE: Final = 20
 CAPABILITY: Final = "feature-sums"
 """A device that can compute feature sums lists this among its codecs."""
 _START: Final = "<BI"
-START_BYTES: Final = len(MAGIC) + struct.calcsize(_START)
-"""The bytes before the header, which end with its length."""
 _ZLIB_HEADER: Final = b"\x78\x01"
 _LAST_BLOCK: Final = b"\x03\x00"
 """An empty block that ends a stream (RFC 1951)."""

@@ -35,7 +35,7 @@ from typing import Any, Final, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from protocol.classifier.feature_sums import COARSENESS_BITS, FOLDS, HELD_OUT_FOLDS, FeatureSums
+from protocol.classifier.feature_sums import COARSENESS_BITS, FOLDS, FeatureSums
 from protocol.classifier.held_out import HeldOut
 
 RIDGE: Final = 0.1
@@ -55,8 +55,6 @@ AGREEMENT: Final = 0.1
 """Correct labels from another site agree with the fleet by 0.25 or more, shuffled ones by 0, and swapped ones less."""
 HARM: Final = 0.05
 """On photographs, shuffled labels lower the lead of the others' classes by 0.05 to 0.25; correct ones raise it."""
-WEIGHED: Final = 10
-"""Not used here. Programs that were written for earlier releases may import it."""
 
 Float64 = npt.NDArray[np.float64]
 Part = TypeVar("Part", bound=Hashable)
@@ -145,22 +143,6 @@ def _weighted(x_NJ: Float64, roots: int) -> Float64:
     mean_I = x_NJ[:, :-1].mean(axis=0)
     v_NI = (x_NI - mean_I) / layout_ridge(x_NI.var(axis=0), roots)
     return np.column_stack([v_NI, 10 - 1 / LAYOUT_RIDGE - v_NI @ mean_I])
-
-
-def held_back_error(sums: FeatureSums) -> float:
-    """Return the squared error on the pictures excluded from training, using a classifier without their labels.
-
-    Scores are scaled optimally, so the result is between 0 and 1; it is 1 if no pictures are excluded. The pictures are
-    a random sample, so their Σ (w·x)² is estimated as a proportional share of the total.
-    """
-    held_back = sum(count for (_, fold), count in sums.pictures.items() if fold < HELD_OUT_FOLDS)
-    if not held_back:
-        return 1.0
-    folds_FJK = np.stack([_fold_targets(sums, sums.labels, fold) for fold in range(FOLDS)])
-    w_JK = np.linalg.solve(products(sums), folds_FJK[HELD_OUT_FOLDS:].sum(axis=0))
-    hit = float((w_JK * folds_FJK[:HELD_OUT_FOLDS].sum(axis=0)).sum())
-    scored = float((w_JK * (augmented(sums) @ w_JK)).sum()) * held_back / sums.count
-    return 1 - max(hit, 0.0) ** 2 / (scored * held_back) if scored else 1.0
 
 
 def contradicting(

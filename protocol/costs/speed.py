@@ -10,18 +10,15 @@ from protocol.model.architecture import Architecture
 from protocol.model.precision import Precision
 from protocol.model.rungs import Resized, network_of, precision_of
 from protocol.networks import DEFAULT_NETWORK, pretrained_of
-from protocol.networks.pretrained import InferenceCost, Times
+from protocol.networks.pretrained import InferenceCost
 from protocol.operators import speeds_up
-from protocol.operators.library import DOT_PRODUCTS, NARROWEST, NEON, narrowest
+from protocol.operators.library import NARROWEST, narrowest
 
 _T = TypeVar("_T")
 
 _USUAL: Final = DEFAULT_NETWORK.inference_cost
-"""Networks that are not pretrained are assumed to resemble the default one. The next four are its figures."""
+"""Networks that are not pretrained are assumed to resemble the default one."""
 FLOAT: Final = _USUAL.floats[""]
-FLOAT_ON_ARM: Final = {kernels: _USUAL.floats[kernels] for kernels in (NEON, DOT_PRODUCTS)}
-TIMES: Final = _USUAL.times
-X86: Final[Times] = TIMES["avx2"]
 ENGINE_STEP: Final = 0.4
 """The engine's training step relative to PyTorch's, as measured by `scripts/bench/training` on x86."""
 

@@ -20,8 +20,6 @@ QUANTIZED: Final = "protocol.operators._quantized"
 
 _OURS: Final = b"\x12\x08bitfleet"
 """The producer's name, near the start of a file that `export.writer` wrote."""
-NEON: Final = "neon"
-DOT_PRODUCTS: Final = "neon-dot"
 NARROWEST: Final = 32
 """ResNet18's speed tables apply only to networks whose convolutions all have at least this many channels."""
 FEWEST_OUTPUTS: Final = 20

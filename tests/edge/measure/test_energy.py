@@ -10,10 +10,11 @@ from support.inputs.measure_support import FACTS, IDLE_MW, SENSOR, WORK_MW, Boar
 from edge.commands.measuring import for_meter, plan_of
 from edge.machine.board import processor
 from edge.measure.document import Plan
-from edge.measure.per_call import MIN_READINGS, Baseline, WindowEnergy, baseline_of, energy_of, idle_power_mw
+from edge.measure.per_call import MIN_READINGS, Baseline, WindowEnergy, baseline_of, energy_of
 from edge.measure.run import measure, steps_of
 from edge.measure.subject import ModelFile
 from edge.meters.base import DESCRIPTION, Accuracy, Description
+from edge.meters.power import idle_power
 from protocol.costs.boards import idle_watts
 from protocol.wire.messages import EnergySource
 
@@ -106,4 +107,4 @@ def test_a_modelled_total_adds_the_idle_power_of_such_a_board() -> None:
 
 
 def test_a_broken_meter_has_no_idle_power() -> None:
-    assert idle_power_mw(BoardMeter(is_broken=True), 0.6) is None
+    assert idle_power(BoardMeter(is_broken=True), 0.6) is None

@@ -11,7 +11,8 @@ from support.inputs.measure_support import IDLE_MW, WORK_MW, BoardMeter
 from edge.inference.runtime import Runtime
 from edge.inference.session import Pictures
 from edge.machine.board import work_mj
-from edge.measure.quick import MIN_RUNS, measure_cost, measure_latency, measure_pictures, with_energy
+from edge.measure.pictures import pictures_for
+from edge.measure.quick import MIN_RUNS, measure_pictures, with_energy
 from edge.meters.above_idle import DELAYS, AboveIdle
 from edge.meters.base import Accuracy, Energy, ModelledMeter, Span
 from protocol.model.precision import Float32
@@ -22,7 +23,7 @@ def test_cost_is_a_measured_latency_and_a_modelled_energy(tmp_path: Path) -> Non
     runtime, meter = Runtime(tmp_path), ModelledMeter()
     data = export()
     runtime.install(data, slot_of(data))
-    cost = measure_cost(runtime, meter)
+    cost = measure_pictures(runtime.infer, pictures_for(slot_of(data).network.input_shape), meter).of("W8A8")
     assert cost.precision == "W8A8"
     assert 0 < cost.latency_ms < 1000
     assert cost.source is EnergySource.MODELLED
@@ -31,21 +32,20 @@ def test_cost_is_a_measured_latency_and_a_modelled_energy(tmp_path: Path) -> Non
 
 
 def test_time_spent_waiting_takes_no_energy() -> None:
-    latency = measure_latency(lambda _: time.sleep(0.01), (1, 8, 8))
-    assert latency.processor_ms < latency.p50_ms / 2
+    cost = measure_pictures(lambda _: time.sleep(0.01), pictures_for((1, 8, 8)), ModelledMeter())
+    assert cost.energy_mj < work_mj(0.01) / 2
 
 
-def test_percentiles_are_in_order_and_of_single_pictures() -> None:
+def test_single_pictures_are_timed_several_times() -> None:
     shapes = []
 
     def infer(pictures_NCHW: Pictures) -> Float32:
         shapes.append(pictures_NCHW.shape)
         return np.zeros((1, 10), np.float32)
 
-    latency = measure_latency(infer, (1, 8, 8))
+    measure_pictures(infer, pictures_for((1, 8, 8)), ModelledMeter())
     assert set(shapes) == {(1, 1, 8, 8)}
-    assert latency.p50_ms <= latency.p90_ms <= latency.p99_ms
-    assert latency.runs >= MIN_RUNS
+    assert len(shapes) >= MIN_RUNS
 
 
 def test_the_given_pictures_take_turns() -> None:
