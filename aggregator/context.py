@@ -18,7 +18,6 @@ import numpy as np
 import numpy.typing as npt
 
 from aggregator import _background, _draft
-from aggregator._background import NotYet as NotYet  # noqa: PLC0414 (its public name)
 from aggregator.leaves.client import RootClient
 from aggregator.leaves.messages import LeafBackbone, LeafLadder
 from aggregator.leaves.registry import Leaves

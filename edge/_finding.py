@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from edge import starting
-from edge.config import Config, ConfigError, default_state_dir, given_options, parse_config, read_toml
+from edge.config import Config, default_state_dir, given_options, parse_config, read_toml
+from edge.settings.checks import ConfigError
 from edge.storage import _public
 from edge.storage._permissions import Access, access_to
 from edge.storage.files import INSTALLED_STATE, MEMBERSHIP_FILE

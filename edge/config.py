@@ -15,9 +15,7 @@ from typing import Any, Final, Self
 from urllib.parse import urlsplit
 
 from edge.settings.camera import CameraConfig
-from edge.settings.checks import Checks, checked, flag, integer, real, words
-from edge.settings.checks import ConfigError as ConfigError  # noqa: PLC0414 (callers import it from here)
-from edge.settings.checks import unknown as unknown  # noqa: PLC0414
+from edge.settings.checks import Checks, ConfigError, checked, flag, integer, real, words
 from edge.storage.files import CAMERA_PICTURES, FORMAT, state_format
 from protocol.cli.spelling import spell
 from protocol.cli.text_files import NotText, toml_of

@@ -6,7 +6,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from edge.config import Config, ConfigError, read_toml, usable_config
+from edge.config import Config, read_toml, usable_config
+from edge.settings.checks import ConfigError
 from edge.storage.files import write_atomic
 from protocol.cli.os_errors import describe
 from protocol.files.remembered import MEMORY_FILE, Given, Memory, Rules, Start, combine, read_memory

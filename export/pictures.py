@@ -13,11 +13,11 @@ import numpy as np
 import numpy.typing as npt
 
 from edge.data.class_folders import ANY_CLASS, KnownClasses, pictures_of
-from edge.data.dataset import DataError, Labels, OtherContent
+from edge.data.dataset import DataError, Labels, NoLabels, OtherContent
 from edge.data.fit import fit_array
 from edge.data.idx import has_idx
 from edge.data.load import open_source
-from edge.data.source import LabelledPictures, NoLabels, StoredFiles, class_names
+from edge.data.source import LabelledPictures, StoredFiles, class_names
 from export.arithmetic import UInt8
 from export.errors import ExportError
 from protocol.classifier.class_names import match

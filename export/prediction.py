@@ -12,8 +12,7 @@ from typing import Any, Final
 from export.errors import ExportError
 from protocol import networks
 from protocol.cli.spelling import spell
-from protocol.costs._inference import CostModel
-from protocol.costs._inference import Source as Source  # noqa: PLC0414 (its old place)
+from protocol.costs._inference import CostModel, Source
 from protocol.costs.boards import OTHER
 from protocol.costs.energy import inference_energy
 from protocol.costs.speed import at_any_size, predicted_ms

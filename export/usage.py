@@ -6,9 +6,9 @@ from types import MappingProxyType
 from typing import Final
 
 from export.errors import ExportError
-from export.writer import LOGITS, OPSET, PICTURES, PREFIX, RUNTIME, RUNTIME_FOR_BITS
+from export.writer import LOGITS, OPSET, PICTURES, RUNTIME, RUNTIME_FOR_BITS
 from protocol.classifier import _regions
-from protocol.classifier._metadata import parse_class_names
+from protocol.classifier._metadata import PREFIX, parse_class_names
 from protocol.classifier.confidence import CENTRES, CLASS_LIMITS, SCALE, UNKNOWN, Centres
 from protocol.cli.text import printable
 from protocol.model.architecture import Architecture

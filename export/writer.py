@@ -25,8 +25,7 @@ from onnx import FunctionProto, ModelProto, NodeProto, TensorProto, ValueInfoPro
 from export._shapes import shape_faults
 from export.errors import ExportError
 from protocol import operators
-from protocol.classifier._metadata import PREFIX as PREFIX  # noqa: PLC0414 (its old place)
-from protocol.classifier._metadata import without_prefix
+from protocol.classifier._metadata import PREFIX, without_prefix
 from protocol.cli.spelling import spell
 from protocol.codec.layout import MAGIC as WEIGHTS
 from protocol.model.architecture import INPUT, Architecture

@@ -6,11 +6,12 @@ from typing import Any
 
 from aggregator.allocation._reasons import Code, Reason
 from aggregator.allocation._wording import MEASURES_LOWER, describe
-from aggregator.allocation.limits import ENERGY, LATENCY, contradiction
+from aggregator.allocation.limits import contradiction
 from aggregator.allocation.options import Member, Option
 from aggregator.allocation.over_budget import passed_over
 from aggregator.storage.records import DeviceChoice
 from protocol.costs._inference import Source
+from protocol.costs._limits import ENERGY, LATENCY
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,9 +6,9 @@ from typing import Final
 
 from aggregator.allocation._decisions import Decision, against, with_reason
 from aggregator.allocation._reasons import Code, Reason
-from aggregator.allocation.limits import ENERGY
 from aggregator.allocation.objections import BEHIND, UNMEASURED, WITHDRAWN, Objection
 from aggregator.allocation.options import Member
+from protocol.costs._limits import ENERGY
 from protocol.costs.budget import BURST_S
 from protocol.model.precision import Precision
 

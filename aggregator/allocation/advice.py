@@ -12,11 +12,10 @@ from aggregator.allocation import _days, _wording, allowance
 from aggregator.allocation._reasons import PREPARING, Code
 from aggregator.allocation._wording import at_least
 from aggregator.allocation.allowance import expected_waiting_j
-from aggregator.allocation.limits import ENERGY
 from aggregator.storage.records import Alternative, DeviceChoice
 from aggregator.storage.tables import Device
-from export.prediction import Source
-from protocol.costs._inference import daily_j
+from protocol.costs._inference import Source, daily_j
+from protocol.costs._limits import ENERGY
 from protocol.costs.budget import J_PER_WH, LEAST_LOOKS, smallest_budget_j
 from protocol.model._rung_names import RungNamer
 

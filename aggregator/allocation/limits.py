@@ -4,11 +4,7 @@ from collections.abc import Mapping, Sequence
 from itertools import combinations
 from typing import Final
 
-from protocol.costs._limits import DOWNLOADS as DOWNLOADS  # noqa: PLC0414 (the allocator imports these from here)
-from protocol.costs._limits import ENERGY as ENERGY  # noqa: PLC0414
-from protocol.costs._limits import LATENCY as LATENCY  # noqa: PLC0414
-from protocol.costs._limits import MEMORY as MEMORY  # noqa: PLC0414
-from protocol.costs._limits import Limits as Limits  # noqa: PLC0414
+from protocol.costs._limits import Limits
 
 EQUAL: Final = 0.05
 """Values within this fraction count as equal, because repeated measurements differ by that much."""

@@ -12,11 +12,11 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from aggregator.allocation.accuracy import Expected
-from aggregator.allocation.limits import DOWNLOADS, ENERGY, EQUAL, LATENCY, MEMORY, Limits
+from aggregator.allocation.limits import EQUAL
 from aggregator.allocation.ways import TrainingOption, learning
 from protocol.costs._day import Day, Part
-from protocol.costs._inference import CostModel, Source, daily_j
-from protocol.costs._inference import Inference as Inference  # noqa: PLC0414 (its old place)
+from protocol.costs._inference import CostModel, Inference, Source, daily_j
+from protocol.costs._limits import DOWNLOADS, ENERGY, LATENCY, MEMORY, Limits
 from protocol.costs.boards import board_of
 from protocol.costs.energy import MJ_PER_J, backbone_bytes, inference_energy, model_bytes
 from protocol.costs.speed import ENGINE_STEP, relative_size, relative_time, speed_up, work

@@ -10,13 +10,11 @@ from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 from typing import Any, Final, Protocol
 
-from aggregator.allocation._decisions import Decision as Decision  # noqa: PLC0414
-from aggregator.allocation._decisions import against, best, nothing_fits, with_reason
+from aggregator.allocation._decisions import Decision, against, best, nothing_fits, with_reason
 from aggregator.allocation._reasons import Code, Reason
-from aggregator.allocation._wording import FLEET_ENERGY as FLEET_ENERGY  # noqa: PLC0414
-from aggregator.allocation._wording import FLEET_UPLINK as FLEET_UPLINK  # noqa: PLC0414
+from aggregator.allocation._wording import FLEET_ENERGY, FLEET_UPLINK
 from aggregator.allocation.accuracy import UNIT
-from aggregator.allocation.limits import ENERGY, nearest
+from aggregator.allocation.limits import nearest
 from aggregator.allocation.options import (
     Common,
     Member,
@@ -31,6 +29,7 @@ from aggregator.allocation.options import (
 from aggregator.allocation.over_budget import cheapest_sensible, nearly_fitting
 from aggregator.allocation.program import Choice, Infeasible, solve
 from aggregator.storage.records import Alternative, DeviceChoice, TrainingPlan
+from protocol.costs._limits import ENERGY
 
 
 class Policy(Protocol):

@@ -5,11 +5,11 @@ from dataclasses import replace
 from math import inf
 from typing import Final
 
-from aggregator.allocation._decisions import against, with_choice, with_reason
+from aggregator.allocation._decisions import Decision, against, with_choice, with_reason
 from aggregator.allocation._reasons import PREPARING, Code, Reason
 from aggregator.allocation._wording import IS_BEING_PREPARED
 from aggregator.allocation.accuracy import PRIOR_FP32, Expected
-from aggregator.allocation.limits import DOWNLOADS, ENERGY, EQUAL, MEMORY, nearest
+from aggregator.allocation.limits import EQUAL, nearest
 from aggregator.allocation.objections import (
     BEHIND,
     GUESSING,
@@ -22,10 +22,11 @@ from aggregator.allocation.objections import (
 )
 from aggregator.allocation.options import STAY, Common, Member, Option, has_room, options_of
 from aggregator.allocation.over_budget import cheapest_sensible, nearly_fitting, saves_little
-from aggregator.allocation.rules import Decision, alternative_of
+from aggregator.allocation.rules import alternative_of
 from aggregator.allocation.savings import savings
 from aggregator.storage.records import Alternative, DeviceChoice
-from export.prediction import Source
+from protocol.costs._inference import Source
+from protocol.costs._limits import DOWNLOADS, ENERGY, MEMORY
 from protocol.costs.budget import most_pictures
 from protocol.model.precision import Precision
 from protocol.model.rungs import needs_training

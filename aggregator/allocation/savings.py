@@ -7,7 +7,7 @@ from typing import Final
 from aggregator.allocation.limits import EQUAL
 from aggregator.allocation.options import Common, Member
 from aggregator.storage.records import DeviceChoice, Saving
-from export.prediction import Source
+from protocol.costs._inference import Source
 from protocol.model._rung_names import RungNamer
 from protocol.model.precision import Precision
 from protocol.model.rungs import precision_of

@@ -10,6 +10,7 @@ from fastapi import HTTPException, Request
 from sqlalchemy import select
 
 from aggregator.api import _large_changes, device_changes
+from aggregator.api._change_words import describe
 from aggregator.api.auth import ApiDep
 from aggregator.api.bulk_schemas import (
     CancelAnswer,
@@ -114,7 +115,7 @@ def _run_everywhere(api: ApiContext, request: Request, selection: Selection, cha
         raise CommandRefused(Fault.CONFLICT, "none of these devices is in quarantine")
     if not selection.dry_run:
         found = _apply([aggregators[name] for name, preview in previews.items() if preview.effects], selection)
-    return device_changes.describe(change, found, api.fleet).model_copy(update=unknown)
+    return describe(change, found, api.fleet).model_copy(update=unknown)
 
 
 def _ask(request: Request, leaf: Leaf, selection: Selection) -> ChangeAnswer:

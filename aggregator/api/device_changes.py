@@ -10,11 +10,7 @@ from sqlalchemy import func, select
 from aggregator import devices
 from aggregator.allocation import _days, advice, allowance
 from aggregator.allocation._reasons import PREPARING, Code
-from aggregator.allocation.limits import ENERGY
-from aggregator.api._change_words import LARGE_LOSS as LARGE_LOSS  # noqa: PLC0414 (their old place)
-from aggregator.api._change_words import PARTICIPATION as PARTICIPATION  # noqa: PLC0414
-from aggregator.api._change_words import describe as describe  # noqa: PLC0414
-from aggregator.api._change_words import rung_namer_of
+from aggregator.api._change_words import describe, rung_namer_of
 from aggregator.api.bulk_schemas import (
     Change,
     ChangeAnswer,
@@ -43,6 +39,7 @@ from aggregator.tasks import mark_missed, quarantine
 from protocol.cli.spelling import spell
 from protocol.cli.text import plural
 from protocol.costs._day import Day
+from protocol.costs._limits import ENERGY
 from protocol.costs.budget import J_PER_WH, MAINS_J_PER_DAY, Budget
 from protocol.model._rung_names import RungNamer
 from protocol.wire.tasks import KEEPS_BUDGET

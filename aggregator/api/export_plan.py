@@ -26,7 +26,8 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, Device, Model
 from aggregator.tasks import failed_in_a_row, newest_round
 from aggregator.tasks.view import FleetView
-from export.writer import PREFIX, attach_metadata
+from export.writer import attach_metadata
+from protocol.classifier._metadata import PREFIX
 from protocol.cli.spelling import spell
 from protocol.costs._inference import predict_reading
 from protocol.costs.boards import BOARDS, SHORT_NAMES, board_of

@@ -27,8 +27,8 @@ from aggregator.storage.blobs import BlobError
 from aggregator.storage.records import Alternative
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export, Model
-from export.prediction import Source
 from protocol.classifier import model_labelled
+from protocol.costs._inference import Source
 from protocol.costs.energy import MJ_PER_J
 from protocol.model._rung_names import network_title
 from protocol.model.rungs import network_of, parse_rung

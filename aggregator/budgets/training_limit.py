@@ -5,7 +5,7 @@ from math import inf
 from sqlalchemy import func, select
 
 from aggregator import devices
-from aggregator.allocation.rules import FLEET_ENERGY
+from aggregator.allocation._wording import FLEET_ENERGY
 from aggregator.budgets.energy_ledger import spent_by_job
 from aggregator.context import JobContext
 from aggregator.storage import columns

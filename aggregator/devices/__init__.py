@@ -10,7 +10,6 @@ from sqlalchemy import ColumnElement, func, select, true
 from sqlalchemy.orm import defer
 
 from aggregator.allocation import _days
-from aggregator.allocation.limits import Limits
 from aggregator.pretrained.layout import has_layout
 from aggregator.settings.job import Job
 from aggregator.storage import entries
@@ -19,6 +18,7 @@ from aggregator.storage.records import DeviceInfo, DeviceReport
 from aggregator.storage.store import JobSession, per_job
 from aggregator.storage.tables import Device
 from protocol import networks
+from protocol.costs._limits import Limits
 from protocol.costs.training_memory import AGENT_BYTES, ENGINE, TORCH_MEMORY_BYTES, peak_bytes
 from protocol.model import rungs
 from protocol.model.architecture import Architecture

@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from aggregator.allocation.limits import ENERGY
 from aggregator.budgets.training_budget import DAY_S
 from aggregator.classes.growing import COMMAND
 from aggregator.devices.failures import Shortage, decline_reason, shortage_in
@@ -27,6 +26,7 @@ from aggregator.rounds.moves import ACCEPTING
 from aggregator.storage.tables import MAIN, RoundState
 from protocol.cli.spelling import spell
 from protocol.cli.text import plural, span
+from protocol.costs._limits import ENERGY
 from protocol.wire.messages import NEEDS_OPERATOR, DeclineReason, Status
 from protocol.wire.release import release_of
 

@@ -2,10 +2,10 @@
 
 from typing import Final
 
-from aggregator.allocation.limits import ENERGY
 from aggregator.health.facts import DeviceFacts, FleetFacts, JobFacts
 from aggregator.health.problem import Kind
 from aggregator.policy.reasons import Why
+from protocol.costs._limits import ENERGY
 from protocol.model.rungs import needs_training, parse_rung
 
 _NOT_MADE: Final = frozenset(

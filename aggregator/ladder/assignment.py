@@ -12,13 +12,12 @@ from typing import Final
 
 from aggregator import devices
 from aggregator.allocation import _days, _pins, advice, allowance, backends, rungs
-from aggregator.allocation._decisions import with_choice, with_reason
+from aggregator.allocation._decisions import Decision, with_choice, with_reason
 from aggregator.allocation._reasons import PREPARING, Code, Reason
-from aggregator.allocation._wording import describe
+from aggregator.allocation._wording import FLEET_ENERGY, FLEET_UPLINK, describe
 from aggregator.allocation.accuracy import Expected, beaten, expected
-from aggregator.allocation.limits import ENERGY, Limits
 from aggregator.allocation.options import Common, Member, Previous, filter_measurements, latencies, modelled
-from aggregator.allocation.rules import FLEET_ENERGY, FLEET_UPLINK, POLICIES, BestThatFits, Decision
+from aggregator.allocation.rules import POLICIES, BestThatFits
 from aggregator.allocation.ways import TrainingOption, trial
 from aggregator.budgets import training_budget
 from aggregator.budgets.downloads import with_downloads
@@ -34,8 +33,9 @@ from aggregator.storage.records import DeviceChoice
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Model
 from aggregator.tasks import has_ended, newest_round, offer_of, trains_everything
-from export.prediction import Source
 from protocol.codec.recipe import Recipe
+from protocol.costs._inference import Source
+from protocol.costs._limits import ENERGY, Limits
 from protocol.costs.boards import board_of
 from protocol.costs.energy import MJ_PER_J, passes_of
 from protocol.costs.training_memory import ENGINE

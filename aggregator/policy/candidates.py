@@ -5,7 +5,6 @@ from typing import Final
 
 from aggregator.policy.coverage import TOLERANCE
 from aggregator.policy.snapshot import Comparison
-from protocol.classifier._difference import SCORE_SPREAD as SCORE_SPREAD  # noqa: PLC0414 (its old place)
 from protocol.classifier._difference import Difference
 
 ENOUGH_DEVICES: Final = 50

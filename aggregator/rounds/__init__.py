@@ -17,7 +17,8 @@ from types import MappingProxyType
 from typing import Final
 
 from aggregator import _background
-from aggregator.context import JobContext, NotYet
+from aggregator._background import NotYet
+from aggregator.context import JobContext
 from aggregator.ladder import assignment
 from aggregator.models import exports
 from aggregator.policy.reasons import Ending

@@ -2,7 +2,8 @@
 
 from dataclasses import asdict
 
-from aggregator.context import JobContext, NotYet
+from aggregator._background import NotYet
+from aggregator.context import JobContext
 from aggregator.merge import MergeError
 from aggregator.merge.global_model import ModelError
 from aggregator.rounds import kinds, paths

@@ -13,7 +13,8 @@ from hashlib import sha256
 from typing import Any, Final
 
 from aggregator import classes
-from aggregator.context import JobContext, NotYet
+from aggregator._background import NotYet
+from aggregator.context import JobContext
 from aggregator.errors import AggregatorError
 from aggregator.ladder import forgetting, leaf_ladder
 from aggregator.leaves.client import RootClient

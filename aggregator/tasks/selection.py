@@ -17,7 +17,7 @@ from typing import Final
 
 from sqlalchemy import func, select
 
-from aggregator.allocation.rules import FLEET_UPLINK
+from aggregator.allocation._wording import FLEET_UPLINK
 from aggregator.context import JobContext
 from aggregator.merge import MAX_UPDATES
 from aggregator.settings._plugin_settings import usable_recipe

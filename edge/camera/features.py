@@ -13,8 +13,8 @@ from edge.camera.model import Model
 from edge.camera.similarity import ALIKE, appearance
 from edge.classifier.feature_cache import FeatureCache
 from edge.data import DataError
+from edge.data._stamps import STAMP_BYTES
 from edge.data.picture_file import read_picture
-from edge.data.source import STAMP_BYTES
 from edge.storage.files import CAMERA_FOLDER, WORK_FOLDER
 from protocol.model.precision import Float32, UInt8
 

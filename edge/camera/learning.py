@@ -25,13 +25,13 @@ from edge.camera.smoothing import SURE
 from edge.data import captures
 from edge.data.groups import Groups, groups_of
 from edge.inference.session import ModelRefused
-from edge.machine.memory import release_memory
 from edge.machine.processor_time import Timesheet
 from edge.storage.files import CAMERA_FOLDER, WORK_FOLDER
 from protocol.classifier import _unknown
 from protocol.classifier._linear import UNKNOWN_ANSWER, LinearClassifier, Predictions
 from protocol.classifier._unsorted import is_left_unlabelled
 from protocol.classifier.class_names import positions, simplified
+from protocol.cli.heap import release_memory
 from protocol.model.precision import Float32, UInt8
 from protocol.wire.spending import Use
 

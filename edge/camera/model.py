@@ -16,7 +16,6 @@ from edge.classifier.feature_model import FeatureModel
 from edge.inference.backend import InUse
 from edge.inference.runtime import SLOTS_FILE, model_path, read_slots
 from edge.inference.session import ModelRefused, Opener, class_names_in, session_of
-from edge.machine.memory import release_memory
 from edge.storage import journal
 from edge.storage._held_out_files import read_if_intact
 from edge.storage.files import CAMERA_FOLDER, HELD_OUT_FILE, JOURNAL_FILE, MODELS_FOLDER, WORK_FOLDER, has_digest
@@ -24,6 +23,7 @@ from protocol.classifier import held_out
 from protocol.classifier.confidence import factor_of
 from protocol.classifier.held_out import HeldOut
 from protocol.classifier.questions import decode_same
+from protocol.cli.heap import release_memory
 from protocol.errors import ProtocolError
 from protocol.model.pooling import roots_of
 from protocol.model.precision import Float32, UInt8

@@ -13,7 +13,7 @@ from typing import Any, Final, Self, cast
 
 import numpy as np
 
-from edge.data.source import STAMP_BYTES
+from edge.data._stamps import STAMP_BYTES
 from edge.inference.session import (
     INPUT_NAME,
     OUTPUT_NAME,

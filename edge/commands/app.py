@@ -34,7 +34,7 @@ from edge.commands.options import (
 )
 from edge.commands.settings import own_unless_named, settings_of, start_of
 from edge.commands.wake import check_sleep, wake, warn_of_budget
-from edge.config import Config, ConfigError
+from edge.config import Config
 from edge.daemon import service
 from edge.data import DataError
 from edge.data.class_folders import split_column
@@ -45,6 +45,7 @@ from edge.inference.runtime import Runtime
 from edge.inference.session import UNTESTED
 from edge.joining.membership import device_key, load_membership
 from edge.meters.choose import Look, probe_meters
+from edge.settings.checks import ConfigError
 from edge.storage._permissions import Access, access_to, require_access
 from edge.storage.files import MEMBERSHIP_FILE, MODELS_FOLDER, WORK_FOLDER, act_as_owner, exclusive_lock
 from protocol._plugins import Kind, codec_stages

@@ -17,11 +17,12 @@ from edge.camera.page.keys import Keys
 from edge.commands.options import BudgetOption, ConfigFile, DeviceName, Sleep, StateDir
 from edge.commands.settings import own_unless_named, settings_of, start_of
 from edge.commands.wake import check_sleep, end_wake, synchronize, warn_of_budget
-from edge.config import Config, ConfigError
+from edge.config import Config
 from edge.joining.membership import load_membership
 from edge.power.battery import Battery
 from edge.power.policy import LONGEST_SLEEP_S
 from edge.settings.camera import CameraConfig
+from edge.settings.checks import ConfigError
 from edge.starting import AgentStart
 from edge.storage.files import CAMERA_FOLDER, CAMERA_PICTURES, AlreadyRunning, exclusive_lock
 from protocol.cli.entry import importing

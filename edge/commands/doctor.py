@@ -16,7 +16,6 @@ from edge.budget import budget_in_force
 from edge.camera import status
 from edge.commands._adding_pytorch import how_to_add_pytorch
 from edge.commands._findings import Finding, failure, passed, warning
-from edge.commands._findings import Verdict as Verdict  # noqa: PLC0414 (callers import it from here)
 from edge.commands._fleet_checks import (
     check_aggregator,
     check_broker,
@@ -25,7 +24,7 @@ from edge.commands._fleet_checks import (
     check_membership,
     check_published_membership,
 )
-from edge.config import AUTO, ENGINE, TORCH_DEVICES, Config, ConfigError
+from edge.config import AUTO, ENGINE, TORCH_DEVICES, Config
 from edge.connection.connection_errors import JOIN
 from edge.connection.trust import Trust
 from edge.daemon.backends import fault_of
@@ -52,6 +51,7 @@ from edge.meters.choose import open_meter, watts_now
 from edge.power import halt
 from edge.power.battery import off_watts
 from edge.power.shortfall import own_shortfall
+from edge.settings.checks import ConfigError
 from edge.storage._permissions import Access, access_to, how_to_get_access
 from edge.storage.files import JOURNAL_FILE, MEMBERSHIP_FILE, MODELS_FOLDER, NEW_PICTURES
 from edge.storage.journal import read_record

@@ -30,10 +30,10 @@ from edge.inference.models import Following, Models, from_file, read_models, req
 from edge.inference.runtime import NoModel, Runtime, Serving, model_path
 from edge.inference.session import UNTESTED
 from edge.inference.sources import STANDARD_INPUT, FrameFormat, Source, stored, streamed
-from edge.machine.account import ACCOUNT_FILE, Account
+from edge.machine.account import Account
 from edge.machine.process_account import ProcessAccount
 from edge.machine.processor_time import Timesheet
-from edge.storage._permissions import Access, access_to, require_access
+from edge.storage._permissions import ACCOUNT_FILE, Access, access_to, require_access
 from edge.storage.files import CAMERA_FOLDER, CAMERA_PICTURES, JOURNAL_FILE, MEMBERSHIP_FILE, MODELS_FOLDER
 from protocol.classifier.class_names import is_number, positions
 from protocol.classifier.confidence import UNKNOWN

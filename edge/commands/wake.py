@@ -2,11 +2,12 @@
 
 import sys
 
-from edge.config import Config, ConfigError
+from edge.config import Config
 from edge.machine.waiting import READY, notify
 from edge.power import wakes
 from edge.power.battery import Battery
 from edge.power.shortfall import own_shortfall
+from edge.settings.checks import ConfigError
 from edge.starting import AgentStart
 from edge.storage.files import MEMBERSHIP_FILE
 

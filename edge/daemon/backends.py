@@ -21,12 +21,11 @@ from edge.config import AUTO, Config
 from edge.cores import usable_cores, when_warm
 from edge.daemon._retiming import Retiming
 from edge.inference import providers
-from edge.inference.backend import ENGINES_FOLDER, InUse
+from edge.inference.backend import InUse
 from edge.inference.kernel_choice import chosen_session, describe_machine
 from edge.inference.providers import VERDICT_FILE, Engine, ProviderFailed, verdict_in
 from edge.inference.runtime import ModelSlot, Runtime, model_path
 from edge.inference.session import INPUT_NAME, ModelRefused, metadata
-from edge.machine.memory import release_memory
 from edge.machine.stopwatch import Calls, repeat
 from edge.measure._disturbance import disturbance, is_disturbed
 from edge.measure._pauses import time_after_pause
@@ -35,9 +34,10 @@ from edge.measure.on_provider import Trial
 from edge.measure.pictures import pictures_for
 from edge.measure.quick import _cost_of_calls, _log_remarks, read_idle_power
 from edge.meters.base import Meter
-from edge.storage._permissions import make_readable
+from edge.storage._permissions import ENGINES_FOLDER, make_readable
 from edge.storage.files import MODELS_FOLDER, write_public
 from edge.storage.journal import Journal
+from protocol.cli.heap import release_memory
 from protocol.costs._picture_price import BookedPrice, scale_timing
 from protocol.costs.backends import CPU, Choice, choose
 from protocol.wire.messages import MAX_BACKENDS, PROBLEM, Backend, Cost

@@ -41,13 +41,13 @@ from edge.daemon.training_tasks import TrainingTasks
 from edge.daemon.uploader import Revoked, Uploader
 from edge.joining.join import join_command
 from edge.joining.locator import Moved
-from edge.machine.memory import release_memory
 from edge.machine.waiting import Watchdog, for_operator
 from edge.policy.work import Demand, demand_of
 from edge.power.traffic import Allowance
 from edge.power.wakes import Outcome
 from edge.storage.lifecycle import GATED, Lifecycle
 from edge.training.task import Progress
+from protocol.cli.heap import release_memory
 from protocol.cli.progress import ProgressLog
 from protocol.errors import LocalProtocolError
 from protocol.wire.messages import (

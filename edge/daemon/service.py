@@ -24,7 +24,7 @@ from edge.joining._sharing import share_with_users
 from edge.joining.locator import Moved
 from edge.joining.membership import Membership, MembershipError, device_key, leave_fleet, save_membership
 from edge.joining.provisioning import Provisioner
-from edge.machine.memory import MEMORY_LIMIT_ADVICE, limits_memory, release_memory
+from edge.machine.memory import MEMORY_LIMIT_ADVICE, limits_memory
 from edge.machine.waiting import ALIVE, READY, notify
 from edge.power import traffic, wakes
 from edge.starting import AgentStart
@@ -37,7 +37,7 @@ from edge.storage.files import (
 )
 from edge.storage.journal import Journal
 from edge.updating.slots import Launch
-from protocol.cli.heap import keep_small
+from protocol.cli.heap import keep_small, release_memory
 from protocol.cli.os_errors import describe
 from protocol.cli.text import OneLine
 from protocol.cli.urls import without_login

@@ -10,8 +10,9 @@ import sys
 from pathlib import Path
 
 from edge._finding import installed_settings, installed_state
-from edge.config import Config, ConfigError, default_device, read_config
+from edge.config import Config, default_device, read_config
 from edge.joining._sharing import share_with_users
+from edge.settings.checks import ConfigError
 from edge.storage._permissions import SHARED_MODE, USERS_GROUP, close_private_files, list_outer_entries
 from edge.storage.files import act_as_owner, owner_ids
 from protocol.cli.os_errors import describe

@@ -15,7 +15,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Self
 
-from edge.config import ConfigError, parse_config, unknown
+from edge.config import parse_config
+from edge.settings.checks import ConfigError, unknown
 from protocol.cli.spelling import spell
 from protocol.cli.text_files import NotText, toml_of
 from protocol.wire.token_kinds import is_placeholder

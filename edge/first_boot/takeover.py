@@ -15,10 +15,11 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
-from edge.config import Config, ConfigError, default_device, read_config, read_toml
+from edge.config import Config, default_device, read_config, read_toml
 from edge.first_boot.boot_file import NAME, BootFile, to_toml
 from edge.joining.membership import forget_membership
 from edge.machine.waiting import Waiting, for_operator, waiting_file
+from edge.settings.checks import ConfigError
 from edge.storage.files import owner_ids, remove, write_atomic
 from protocol.cli.spelling import spell
 from protocol.errors import ExpectedError

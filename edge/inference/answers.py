@@ -18,7 +18,6 @@ from edge.inference.sources import Item
 from edge.machine.memory import MEGABYTE, memory
 from edge.machine.stopwatch import NS_PER_MS
 from protocol.classifier._linear import UNKNOWN_ANSWER, LinearClassifier
-from protocol.classifier._linear import softmax as softmax  # noqa: PLC0414 (its old place)
 from protocol.classifier._test_labels import NO_CLASS
 from protocol.classifier.accuracy import Accuracy
 from protocol.classifier.class_names import match, positions, same_names

@@ -9,8 +9,7 @@ from typing import Any, NamedTuple, Self
 from edge.cores import usable_cores
 from edge.inference.kernel_choice import chosen_session
 from edge.inference.session import runtime
-from edge.storage._permissions import ENGINES_FOLDER as ENGINES_FOLDER  # noqa: PLC0414 (callers import it from here)
-from edge.storage._permissions import IN_USE_FILE
+from edge.storage._permissions import ENGINES_FOLDER, IN_USE_FILE
 from edge.storage.files import write_public
 from protocol.costs.backends import CPU
 

@@ -19,11 +19,11 @@ import numpy as np
 
 from edge.inference.session import INPUT_NAME, ModelRefused, Pictures, runtime, runtime_errors, session_of
 from edge.machine.binaries import CPUINFO
-from edge.machine.memory import release_memory
 from edge.machine.stopwatch import repeat
 from edge.storage._permissions import CHOICES_FILE
 from edge.storage.files import write_public
 from protocol import networks, operators
+from protocol.cli.heap import release_memory
 from protocol.errors import ProtocolError
 from protocol.model.architecture import Architecture, Shape
 from protocol.model.precision import Precision

@@ -27,10 +27,10 @@ from edge.inference.session import (
     verified_session,
     with_features,
 )
-from edge.machine.memory import release_memory
 from edge.storage.files import has_digest, write_atomic, write_over, write_public
 from protocol import networks
 from protocol._stored import from_stored
+from protocol.cli.heap import release_memory
 from protocol.cli.spelling import spell
 from protocol.errors import ExpectedError, ProtocolError
 from protocol.model.architecture import Architecture

@@ -17,10 +17,11 @@ from typing import Any, Final
 
 import urllib3
 
-from edge.config import Config, ConfigError, default_device, default_state_dir
+from edge.config import Config, default_device, default_state_dir
 from edge.connection.connection_errors import UNKNOWN_AUTHORITY, explain
 from edge.connection.trust import Trust
 from edge.joining.membership import SYSTEM, Membership, MembershipError
+from edge.settings.checks import ConfigError
 from edge.storage.files import INSTALLED_STATE
 from protocol.cli.spelling import spell
 from protocol.errors import NeedsPerson

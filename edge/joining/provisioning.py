@@ -16,7 +16,7 @@ from typing import Final
 import urllib3
 
 from edge.backoff import delays_s
-from edge.config import Config, ConfigError, default_device
+from edge.config import Config, default_device
 from edge.connection.trust import AUTHORITY, Trust, TrustError
 from edge.joining.join import (
     JoinError,
@@ -41,6 +41,7 @@ from edge.joining.membership import (
 )
 from edge.machine.board import clock_is_unset, local_time
 from edge.machine.waiting import Waiting
+from edge.settings.checks import ConfigError
 from edge.storage.files import remove
 from edge.storage.journal import Journal
 from edge.storage.lifecycle import MEMBER, Lifecycle

@@ -27,7 +27,7 @@ from edge.machine._recent_answers import RecentAnswers
 from edge.machine.board import boot_id, clock_is_unset, processor
 from edge.policy.credit import Credit, Limit
 from edge.storage import _shared_file
-from edge.storage._permissions import ACCOUNT_FILE as ACCOUNT_FILE  # noqa: PLC0414 (callers import it from here)
+from edge.storage._permissions import ACCOUNT_FILE
 from edge.storage.files import PAGE_BYTES, sync_folder
 from protocol._stored import from_stored
 from protocol.costs.boards import idle_watts

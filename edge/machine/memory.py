@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from protocol.cli.heap import release_memory as release_memory  # noqa: PLC0414 (part of this module's interface)
+from protocol.cli.heap import release_memory
 
 MEGABYTE: Final = 1 << 20
 KILOBYTE: Final = 1 << 10

@@ -25,7 +25,7 @@ from edge.cores import _allowed_cores
 from edge.machine.binaries import installed_version
 from edge.machine.board import board_name, read_optional, read_temperature_c
 from edge.measure._disturbance import cpu_limit
-from edge.measure.subject import ADDED_LATER
+from edge.meters.base import ADDED_LATER
 from protocol.operators import kernels
 
 _PI_FLAGS: Final = ("under-voltage", "frequency capped", "throttled", "soft temperature limit")

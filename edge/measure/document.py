@@ -12,8 +12,8 @@ from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
 from edge.measure._disturbance import is_disturbed
 from edge.measure.conditions import Conditions
 from edge.measure.per_call import Baseline, CallEnergy, Latency, WarmUp
-from edge.measure.subject import ADDED_LATER, Facts
-from edge.meters.base import Description
+from edge.measure.subject import Facts
+from edge.meters.base import ADDED_LATER, Description
 from protocol.costs._day import Day
 from protocol.costs.backends import CPU
 from protocol.errors import ExpectedError

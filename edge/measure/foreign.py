@@ -16,9 +16,9 @@ import numpy.typing as npt
 from edge.inference.session import ModelRefused, Pictures, fixed_batch, session_at
 from edge.machine.stopwatch import NS_PER_MS
 from edge.measure.pictures import batches_of, pictures_or_noise
-from edge.measure.subject import FOREIGN, Facts, InProcess, Kind, MeasureError
+from edge.measure.subject import Facts, InProcess, Kind, MeasureError
 from protocol.model.architecture import Shape
-from protocol.operators._provenance import has_changed_graph
+from protocol.operators._provenance import FOREIGN, has_changed_graph
 
 USUAL_PIXELS: Final = 224
 """The width and height for a model that takes any."""

@@ -24,16 +24,17 @@ from edge.inference.kernel_choice import describe_machine
 from edge.measure._marks import as_judged, occasional_ms
 from edge.measure.document import Document, Measured, from_plain
 from edge.measure.per_call import Latency
-from edge.measure.subject import ADDED_LATER, FOREIGN, Kind
-from edge.meters.base import Coverage
+from edge.measure.subject import Kind
+from edge.meters.base import ADDED_LATER, Coverage
 from edge.storage import _shared_file
-from edge.storage._permissions import HISTORY_FILE as HISTORY_FILE  # noqa: PLC0414 (callers import it from here)
+from edge.storage._permissions import HISTORY_FILE
 from protocol.cli.os_errors import naming
 from protocol.costs._picture_price import scale_timing
 from protocol.costs.backends import CPU
 from protocol.costs.speed import at_any_size
 from protocol.errors import ProtocolError
 from protocol.model.precision import FP32
+from protocol.operators._provenance import FOREIGN
 from protocol.wire.messages import Cost, EnergySource
 from protocol.wire.schema import to_map
 

@@ -15,8 +15,8 @@ import numpy as np
 
 from edge.machine.board import processor, work_mj
 from edge.machine.stopwatch import MS_PER_S, NS_PER_MS, Calls
-from edge.measure.subject import ADDED_LATER, Subject
-from edge.meters.base import Accuracy, Description
+from edge.measure.subject import Subject
+from edge.meters.base import ADDED_LATER, Accuracy, Description
 from edge.meters.power import Power, load_of, power_of, seconds_for
 from protocol.costs.boards import idle_watts
 from protocol.wire.messages import EnergySource

@@ -26,7 +26,7 @@ from edge.inference.session import (
 )
 from edge.machine.stopwatch import NS_PER_MS, Calls, repeat
 from edge.measure.pictures import batches_of, pictures_or_noise
-from edge.meters.base import ADDED_LATER as ADDED_LATER  # noqa: PLC0414 (part of this module's interface)
+from edge.meters.base import ADDED_LATER
 from edge.training.process import TRAINABLE, TrainerChild
 from edge.training.task import TrainerError
 from protocol import networks
@@ -35,7 +35,7 @@ from protocol.costs.energy import inference_energy, training_energy_mj
 from protocol.errors import ExpectedError, ProtocolError
 from protocol.model.architecture import Architecture, Shape
 from protocol.model.precision import Precision
-from protocol.operators._provenance import FOREIGN as FOREIGN  # noqa: PLC0414
+from protocol.operators._provenance import FOREIGN
 
 PATIENCE_S: Final = 600.0
 """Allowed on top of the window length. Small boards run out of memory before a single step takes this long."""

@@ -15,13 +15,14 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from edge.config import Config, ConfigError, read_config
+from edge.config import Config, read_config
 from edge.machine.board import DEVICE_TREE, read_optional
 from edge.machine.waiting import READY, RUN_FOLDER, notify
 from edge.power import alarm, bootloader, halt, policy, stored
 from edge.power.battery import Battery
 from edge.power.bootloader import HALTED_W, SETTING, Bootloader, BootloaderError
 from edge.power.halt import Halt
+from edge.settings.checks import ConfigError
 from edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, VISITED_FILE, write_atomic
 
 log = logging.getLogger(__name__)

@@ -17,7 +17,8 @@ from weakref import WeakValueDictionary
 import numpy as np
 import numpy.typing as npt
 
-from edge.machine.memory import memory, release_memory
+from edge.machine.memory import memory
+from protocol.cli.heap import release_memory
 from protocol.model.precision import UInt8
 
 BLOCK_BYTES: Final = 4 << 20

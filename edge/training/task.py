@@ -24,11 +24,11 @@ import numpy as np
 
 from edge.data import DataError, Dataset
 from edge.data.load import open_source
-from edge.machine.memory import release_memory
 from edge.storage.arrays import Arrays, DamagedArrays, read_arrays, write_arrays
 from edge.training.stored_tensors import StoredTensors
 from edge.training.swap import SwapFile, allow_swapping
 from protocol import networks
+from protocol.cli.heap import release_memory
 from protocol.errors import ExpectedError, ProtocolError
 from protocol.model.architecture import Architecture, Tensors, TensorSpec
 from protocol.model.method import DEFAULT_METHOD, Method

@@ -13,13 +13,14 @@ from export.commands.console import JsonOption, ModelArgument, PicturesOption, a
 from export.compare import Comparison, compare, require_alike
 from export.describe import Description, describe, identify
 from export.errors import ExportError
-from export.prediction import Figure, Measurement, Prediction, Source, predict, read_measured
+from export.prediction import Figure, Measurement, Prediction, predict, read_measured
 from export.usage import read_class_names
 from export.writer import parse, read_metadata
 from protocol.classifier import _regions
 from protocol.classifier.confidence import CENTRES
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import Table, console, say, say_note
+from protocol.costs._inference import Source
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Precision
 from protocol.operators._provenance import has_changed_graph

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from edge.config import Config, ConfigError, QuietHours, default_device, read_config
+from edge.config import Config, QuietHours, default_device, read_config
+from edge.settings.checks import ConfigError
 from protocol.cli.urls import without_secrets
 from protocol.wire.topics import check_name
 

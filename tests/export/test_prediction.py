@@ -19,8 +19,9 @@ from edge.measure.document import Document, Measured
 from edge.measure.per_call import CallEnergy
 from export.check import export_model
 from export.errors import ExportError
-from export.prediction import Figure, Measurement, Source, predict, read_measured
+from export.prediction import Figure, Measurement, predict, read_measured
 from protocol import networks
+from protocol.costs._inference import Source
 from protocol.costs.energy import bops, inference_energy
 from protocol.costs.speed import relative_time
 from protocol.model.precision import FP32, Precision

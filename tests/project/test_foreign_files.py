@@ -24,9 +24,10 @@ from typer.testing import CliRunner
 from edge.commands.app import _report
 from edge.commands.app import app as edge
 from edge.commands.doctor import check_data
-from edge.config import ConfigError, read_config
+from edge.config import read_config
 from edge.daemon.pictures import OwnPictures
 from edge.first_boot.boot_file import BootFile
+from edge.settings.checks import ConfigError
 from edge.storage.journal import Journal
 from export.cli import app as export
 from export.passes import to_onnx

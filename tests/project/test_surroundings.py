@@ -26,13 +26,14 @@ from aggregator.api import problems
 from aggregator.api.time_zones import local_zone, zone_of
 from aggregator.errors import DISK_FULL, NO_DATABASE, storage_failure
 from aggregator.storage.store import Store
-from edge.config import ConfigError, read_config
+from edge.config import read_config
 from edge.data import DataError
 from edge.data.load import load
 from edge.data.memory_limit import usable_memory_bytes
 from edge.joining.join import join_command
 from edge.meters.base import Absent
 from edge.meters.hwmon import HwmonSensor
+from edge.settings.checks import ConfigError
 from export.errors import ExportError
 from export.files import write_together
 from export.foreign.torch_file import read_torch

@@ -24,8 +24,8 @@ from edge.data.load import open_source
 from edge.data.source import LabelledPictures
 from export._read_back import exported_facts
 from export.files import LEARNED
-from export.writer import PREFIX
 from protocol.classifier._learned import losses
+from protocol.classifier._metadata import PREFIX
 from protocol.cli.spelling import NETWORKS, spell
 from protocol.cli.terminal import Table, console, say
 from protocol.costs._inference import daily_j

@@ -18,9 +18,8 @@ from bitfleet.local.photo_fleet import PATIENCE_S, POLL_S, TRAINING_S, Json, Pho
 from bitfleet.local.processes import NOTHING, Child
 from edge.cores import usable_cores
 from edge.training.process import _NORMAL_PRIORITY
-from export.prediction import Source
 from protocol.cli.text import plural
-from protocol.costs._inference import daily_j
+from protocol.costs._inference import Source, daily_j
 from protocol.files.cache import is_cache_off
 
 JOB: Final = {

@@ -22,8 +22,9 @@ from edge.classifier._suspect_labels import find_suspects
 from edge.classifier.feature_cache import MAGIC, cache_in, features_of
 from edge.classifier.feature_model import FeatureModel
 from edge.daemon.tasks import STEPS, Encoded
+from edge.data._stamps import STAMP_BYTES
 from edge.data.load import open_source
-from edge.data.source import STAMP_BYTES, in_fleet
+from edge.data.source import in_fleet
 from edge.inference.sources import Item
 from edge.training.process import FeaturesRequest, TrainingRequest
 from edge.training.task import Report, TrainingResult, read_result

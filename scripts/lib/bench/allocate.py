@@ -27,11 +27,11 @@ from bitfleet.machine.evidence import Bound, Figure, at_least, measured, typical
 
 from aggregator.allocation import Program
 from aggregator.allocation.accuracy import UNIT, expected
-from aggregator.allocation.limits import Limits
 from aggregator.allocation.options import Common, Member, Option, options_of
 from aggregator.allocation.program import Choice, Groups, brute_force, solve, whole
 from aggregator.allocation.ways import TrainingOption
 from bench.harness import console, finish, in_new_process, options, peak_mb, progress, ratios, timed
+from protocol.costs._limits import Limits
 from protocol.model.precision import Precision
 from protocol.networks import parse
 

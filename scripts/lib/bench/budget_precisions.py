@@ -15,7 +15,6 @@ from bitfleet.machine.evidence import Figure, at_most, measured, typical
 
 from aggregator.allocation import Decision, Program
 from aggregator.allocation.accuracy import expected
-from aggregator.allocation.limits import Limits
 from aggregator.allocation.options import Common, Member, options_of
 from bench.harness import inference_ms, progress
 from edge.machine.binaries import installed_version
@@ -24,6 +23,7 @@ from export import ort
 from export.passes import to_onnx
 from export.pictures import synthetic
 from export.writer import LOGITS
+from protocol.costs._limits import Limits
 from protocol.costs.speed import relative_time
 from protocol.model.initial import initial_tensors
 from protocol.model.precision import Precision

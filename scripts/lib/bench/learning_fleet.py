@@ -26,7 +26,6 @@ from sqlalchemy.orm import Session
 
 from aggregator import config
 from aggregator.models import scores
-from aggregator.policy.candidates import SCORE_SPREAD
 from aggregator.pretrained import cache
 from aggregator.settings.job import TOP
 from aggregator.storage import tables
@@ -41,6 +40,7 @@ from export.blas import one_thread
 from export.files import write_together
 from protocol import networks
 from protocol.classifier import turns
+from protocol.classifier._difference import SCORE_SPREAD
 from protocol.wire.messages import Cost, EnergySource, Offer
 from protocol.wire.tasks import is_tuning, update_architecture
 

@@ -11,12 +11,13 @@ from hypothesis import strategies as st
 from support.inputs.strategies import SMALL
 
 from aggregator.allocation import BestThatFits, Decision, Policy, Program
+from aggregator.allocation._wording import FLEET_ENERGY
 from aggregator.allocation.accuracy import UNIT, beaten, expected
-from aggregator.allocation.limits import EQUAL, Limits
+from aggregator.allocation.limits import EQUAL
 from aggregator.allocation.options import Common, Member, Previous, options_of
-from aggregator.allocation.rules import FLEET_ENERGY
 from aggregator.allocation.ways import TrainingOption
 from protocol.costs._day import Day, Part
+from protocol.costs._limits import Limits
 from protocol.costs.boards import board_of
 from protocol.model.precision import Precision
 from protocol.networks import parse

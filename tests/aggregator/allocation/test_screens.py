@@ -14,7 +14,6 @@ from aggregator import health
 from aggregator.allocation import allowance
 from aggregator.allocation._reasons import Code, Reason
 from aggregator.allocation._wording import FLEET_ENERGY, FLEET_UPLINK, describe
-from aggregator.allocation.limits import DOWNLOADS, ENERGY, LATENCY, MEMORY
 from aggregator.allocation.objections import NEVER_TRAINED
 from aggregator.api import device_changes, queries
 from aggregator.api.bulk_schemas import SetBudget, SetRung
@@ -23,6 +22,7 @@ from aggregator.commands.devices import explanation
 from aggregator.dashboard._day import show_day
 from aggregator.dashboard.virtual_dom import drawn
 from aggregator.health import Kind
+from protocol.costs._limits import DOWNLOADS, ENERGY, LATENCY, MEMORY
 from protocol.costs.budget import DAY_S, MAINS_J_PER_DAY
 from protocol.wire.messages import FrameCost, Telemetry
 from protocol.wire.spending import BudgetUse, Spending

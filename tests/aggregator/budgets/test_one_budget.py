@@ -9,7 +9,6 @@ from support.fleets.month import BOARD, OWNERS, RIGHT, Month
 from support.fleets.shared_starts import built_once
 
 from aggregator.allocation import advice
-from aggregator.allocation.limits import Limits
 from aggregator.allocation.options import Common, Member, options_of
 from aggregator.allocation.rungs import expected
 from aggregator.api import device_changes, fleet_commands, queries
@@ -20,6 +19,7 @@ from aggregator.config import ConfigError, load
 from aggregator.errors import CommandRefused
 from aggregator.policy.reasons import Why
 from aggregator.storage.tables import Energy, Model, Round
+from protocol.costs._limits import Limits
 from protocol.model.rungs import parse_rung
 from protocol.networks import resnet18_layout
 

@@ -30,8 +30,8 @@ from edge.camera.http_client import post
 from edge.camera.page.address import CERTIFICATE_FILE, make_certificate
 from edge.camera.reasons import CameraError, LoginRejected
 from edge.camera.sources import feed
-from edge.config import ConfigError
 from edge.settings.camera import CameraConfig
+from edge.settings.checks import ConfigError
 
 PASSWORD, TYPED = 'p#ß:[5%] "@+', 'p%23ß:[5%25] "@+'
 MD5 = 'Digest realm="a, \\"cam\\"", nonce="n"'

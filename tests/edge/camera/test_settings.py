@@ -13,9 +13,10 @@ from edge.camera.choices import Choices
 from edge.camera.page.address import address_of, is_own
 from edge.camera.page.keys import Keys, digest_of
 from edge.commands.settings import settings_of
-from edge.config import ConfigError, read_config
+from edge.config import read_config
 from edge.first_boot.takeover import take_over
 from edge.settings.camera import CameraConfig
+from edge.settings.checks import ConfigError
 
 SETTINGS = """
 [camera]

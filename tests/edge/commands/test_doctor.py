@@ -15,7 +15,8 @@ from support.servers.programs import needs_mosquitto
 
 from aggregator.addresses import ports
 from edge.commands import doctor
-from edge.commands.doctor import Finding, Verdict, check_runtime, examine
+from edge.commands._findings import Verdict
+from edge.commands.doctor import Finding, check_runtime, examine
 from edge.config import Config
 from edge.connection import _size_probe
 from edge.connection.mqtt import V5, V311

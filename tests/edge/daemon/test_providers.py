@@ -32,11 +32,11 @@ from support.servers.programs import skip_outside_ci
 from edge.config import Config
 from edge.daemon.backends import Backends, merged
 from edge.inference import providers
-from edge.inference.backend import ENGINES_FOLDER
 from edge.inference.providers import ProviderFailed
 from edge.inference.runtime import Runtime
 from edge.measure.on_provider import Trial
 from edge.meters.base import ModelledMeter
+from edge.storage._permissions import ENGINES_FOLDER
 from edge.storage.files import JOURNAL_FILE, MODELS_FOLDER
 from edge.storage.journal import Journal
 from export.calibration import synthetic

@@ -7,7 +7,8 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from edge.commands.doctor import Verdict, check_boot_file, check_disk, check_waiting
+from edge.commands._findings import Verdict
+from edge.commands.doctor import check_boot_file, check_disk, check_waiting
 from edge.config import Config
 from edge.machine.waiting import Waiting
 

@@ -8,12 +8,13 @@ from support.commands.edge_support import PICTURES, SPEC, export, slot_of
 from edge.classifier.trainer import Extractor
 from edge.data import DataError
 from edge.data.fit import fit_picture
-from edge.inference.answers import Answer, Classifier, Skipped, Tally, softmax
+from edge.inference.answers import Answer, Classifier, Skipped, Tally
 from edge.inference.runtime import ModelSlot, Runtime, Serving
 from edge.inference.session import session_of, verified_session
 from edge.inference.sources import Item
 from export.check import export_model
 from protocol import networks
+from protocol.classifier._linear import softmax
 from protocol.classifier.confidence import Centres
 from protocol.model.initial import initial_tensors
 from protocol.model.precision import Precision

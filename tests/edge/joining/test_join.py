@@ -10,10 +10,11 @@ import urllib3
 from support.commands.edge_support import reply, serving
 
 from edge.commands.settings import settings_of
-from edge.config import Config, ConfigError
+from edge.config import Config
 from edge.joining.join import JoinError, NameTaken, OtherFleet, Pending, TokenRefused, Unavailable, join
 from edge.joining.membership import Membership, MembershipError, device_key, leave_fleet, load_membership
 from edge.joining.provisioning import Provisioner
+from edge.settings.checks import ConfigError
 from edge.storage.journal import Journal
 from edge.storage.lifecycle import Lifecycle
 from protocol.wire.enrolment import join_bytes

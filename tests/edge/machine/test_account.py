@@ -14,12 +14,13 @@ import pytest
 
 from edge.budget import limit_of
 from edge.daemon.agent_account import READ_EVERY_S, AgentAccount
-from edge.machine.account import ACCOUNT_FILE, DAY_S, HOUR_S, METER_LASTS_S, SAVE_EVERY_S, Account, Moment
+from edge.machine.account import DAY_S, HOUR_S, METER_LASTS_S, SAVE_EVERY_S, Account, Moment
 from edge.machine.board import work_mj
 from edge.machine.process_account import ProcessAccount
 from edge.machine.processor_time import Timesheet
 from edge.meters.base import Accuracy, Coverage, ModelledMeter
 from edge.policy.credit import Limit
+from edge.storage._permissions import ACCOUNT_FILE
 from edge.storage.files import PAGE_BYTES
 from protocol.costs.budget import Budget
 from protocol.wire.spending import Use

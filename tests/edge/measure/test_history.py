@@ -11,9 +11,10 @@ from support.inputs.measure_support import document, measured
 
 from edge.inference.kernel_choice import describe_machine
 from edge.measure.document import Plan
-from edge.measure.history import HISTORY_FILE, KEPT, Entry, costs_for_birth, entries_of, read_history, remember
+from edge.measure.history import KEPT, Entry, costs_for_birth, entries_of, read_history, remember
 from edge.measure.per_call import CallEnergy
 from edge.measure.subject import Kind
+from edge.storage._permissions import HISTORY_FILE
 from protocol.wire.messages import Cost, EnergySource
 
 MODELLED, MEASURED = EnergySource.MODELLED, EnergySource.MEASURED

@@ -15,11 +15,12 @@ from support.servers.mqtt_client import eventually
 from support.servers.programs import needs
 
 from aggregator.addresses import ports
-from edge.config import ConfigError, parse_config
+from edge.config import parse_config
 from edge.power import gauges
 from edge.power.battery import FILE, Battery
 from edge.power.gauges import GaugeError, Reading
 from edge.power.policy import CAUTIOUS_PERCENT, SURPLUS_PERCENT
+from edge.settings.checks import ConfigError
 
 LOW = {"type": "Battery", "capacity": "5", "status": "Discharging"}
 MOUSE = {"type": "Battery", "scope": "Device", "capacity": "80", "status": "Discharging"}

@@ -7,7 +7,8 @@ from support.commands.edge_command import edge
 
 from edge.budget import write_offered
 from edge.commands import camera
-from edge.commands.doctor import Verdict, examine
+from edge.commands._findings import Verdict
+from edge.commands.doctor import examine
 from edge.config import Config, parse_config
 from edge.daemon.power import Power
 from edge.power import halt, shortfall

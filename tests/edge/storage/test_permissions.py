@@ -15,10 +15,10 @@ from edge.config import read_config
 from edge.inference.backend import InUse
 from edge.inference.runtime import Runtime
 from edge.joining._sharing import share_with_users
-from edge.machine.account import ACCOUNT_FILE, Account
-from edge.measure.history import HISTORY_FILE, Entry, read_history, remember
+from edge.machine.account import Account
+from edge.measure.history import Entry, read_history, remember
 from edge.storage import _shared_file
-from edge.storage._permissions import close_private_files, keep_new_files_private
+from edge.storage._permissions import ACCOUNT_FILE, HISTORY_FILE, close_private_files, keep_new_files_private
 from protocol.wire.messages import EnergySource
 from protocol.wire.spending import Use
 

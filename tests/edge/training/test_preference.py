@@ -8,11 +8,13 @@ import numpy as np
 import pytest
 import torch
 
-from edge.commands.doctor import Verdict, check_trainer
-from edge.config import TORCH_DEVICES, ConfigError, parse_config
+from edge.commands._findings import Verdict
+from edge.commands.doctor import check_trainer
+from edge.config import TORCH_DEVICES, parse_config
 from edge.daemon import birth
 from edge.data import Dataset
 from edge.policy.snapshot import Energy
+from edge.settings.checks import ConfigError
 from edge.training import process
 from edge.training._preference import Outcome, Preference, PreferringTrainer, last_choice
 from edge.training.engine import trainer as in_engine

@@ -5,9 +5,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from edge.machine.memory import MEGABYTE, memory, release_memory
+from edge.machine.memory import MEGABYTE, memory
 from edge.training.engine.workspace import pages
 from edge.training.swap import SwapFile, allow_swapping
+from protocol.cli.heap import release_memory
 
 pytestmark = pytest.mark.linux
 

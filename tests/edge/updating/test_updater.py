@@ -9,7 +9,8 @@ import pytest
 from support.commands.edge_support import export, slot_of
 from support.inputs.device_folders import PYTHON, RELEASE_KEY, Board, bundle, write_slot
 
-from edge.commands.doctor import Finding, Verdict, check_agent
+from edge.commands._findings import Verdict
+from edge.commands.doctor import Finding, check_agent
 from edge.connection.downloads import DownloadError
 from edge.daemon.gates import Rescue
 from edge.inference.runtime import Runtime

@@ -9,8 +9,9 @@ import pytest
 from aggregator import config as aggregator_config
 from aggregator.config import load
 from aggregator.security.secret_files import admin_token
-from edge.config import ConfigError, read_config
+from edge.config import read_config
 from edge.first_boot.boot_file import BootFile
+from edge.settings.checks import ConfigError
 from protocol.cli.text_files import MAX_SETTINGS_BYTES, NotText, text_of, toml_of
 from protocol.files.remembered import MEMORY_FILE, Given, SettingsError, read_memory
 
