@@ -239,7 +239,7 @@ FILES: Final[Files] = {
     "3-payloads/payloads-7.json": payload_facts,
     **{f"3-payloads/{name}.bin": partial(data_of, name) for name in HEADERS},
     **{f"3-payloads/{name}.values.bin": partial(values_of, name) for name in HEADERS},
-    "4-messages/messages-19.json": partial(signed_messages, *OF_BACKENDS),
+    "4-messages/messages-20.json": partial(signed_messages, *OF_BACKENDS),
     "tables/messages-31.json": messages,
     "tables/headers-9.json": headers,
     "tables/refusals-2.json": refusals,
