@@ -30,14 +30,17 @@ def linear_model(
     weight: str = "MatMul",
     domain: str = "",
 ) -> bytes:
-    """A model of two zero matrices, with 4 kB per hidden unit. The arguments can make any part of it invalid."""
+    """A model of two zero matrices, with 4 kB per hidden unit. The arguments can make any part of it invalid.
+
+    Its values have names like ours, so that only its producer shows that it is not.
+    """
     matrices = [np.zeros((1024, hidden), np.float32), np.zeros((hidden, 10), np.float32)]
     graph = helper.make_graph(
         [
-            helper.make_node("Cast", [takes], ["values"], to=TensorProto.FLOAT),
-            helper.make_node("Flatten", ["values"], ["flat"]),
-            helper.make_node(weight, ["flat", "first"], ["between"], domain=domain),
-            helper.make_node("MatMul", ["between", "second"], [gives]),
+            helper.make_node("Cast", [takes], ["logits_values"], to=TensorProto.FLOAT),
+            helper.make_node("Flatten", ["logits_values"], ["logits_flat"]),
+            helper.make_node(weight, ["logits_flat", "first"], ["logits_between"], domain=domain),
+            helper.make_node("MatMul", ["logits_between", "second"], [gives]),
         ],
         "linear",
         [helper.make_tensor_value_info(takes, input_type, ["N", 1, 32, 32])],

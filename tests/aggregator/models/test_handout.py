@@ -24,6 +24,7 @@ from aggregator.storage.store import StoreReader
 from aggregator.storage.tables import MAIN, Device, Export, Model, Round, RoundState
 from export.batch import ExportJob
 from export.cache import Cache
+from protocol.classifier._unknown import file_without_centres
 from protocol.model.precision import Precision
 
 ROOT = Path(__file__).parents[3]
@@ -119,8 +120,9 @@ def test_a_solved_classifier_is_handed_out_behind_the_quantized_network(open_fle
         handed(fleet, "a")
     round_of(fleet)
     found = handed(fleet, "a").files["W8A8"]
-    assert found.kept
-    fleet.shared.blobs.file(found.digest).unlink()
+    stored = fleet.rows(Export)[-1].digest
+    assert found.model == file_without_centres(fleet.shared.blobs.get(stored))
+    fleet.shared.blobs.file(stored).unlink()
     again = handed(fleet, "a", fleet="test").files["W8A8"]
     assert (again.kept, again.model) == (False, found.model)
 

@@ -97,8 +97,8 @@ def save_npz(state, file):
 def test_the_content_tells_the_format_to_both_commands(save, name, tmp_path) -> None:
     save(resnet(), tmp_path / name)
     assert job_from(tmp_path / name).solves
-    adopt_checkpoint(tmp_path / name, out=tmp_path / "ours.pt", normalize="imagenet")
-    assert not is_checkpoint(tmp_path / "ours.pt")
+    adopt_checkpoint(tmp_path / name, out=tmp_path / "ours.bf", normalize="imagenet")
+    assert not is_checkpoint((tmp_path / "ours.bf").rename(tmp_path / "ours.pt"))
 
 
 @pytest.mark.parametrize("has_config", [False, True])

@@ -39,7 +39,8 @@ def test_changed_and_hourly_pictures_are_kept_but_no_repeats(tmp_path: Path) -> 
     learner = learner_in(tmp_path)
     watcher, kept = Watcher(learner, WHOLE), []
     for now_s, colour in ((0, "red"), (1, "red"), (2, "blue"), (3, "red"), (4, "blue"), (3601, "blue"), (3602, "blue")):
-        watcher.see(picture(colour), now_s)
+        noise = 2 if now_s > 3600 else 0  # a file with the same bytes is never kept twice
+        watcher.see(picture(colour).point(lambda level, noise=noise: level + noise), now_s)
         kept.append(len(learner.library.waiting()))
     assert kept == [1, 1, 2, 2, 2, 2, 3]
     assert (Use.ANSWERS, 5) in [(use, pictures) for use, _, pictures in learner.timesheet.take()]

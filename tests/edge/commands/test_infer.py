@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import onnx
 import pytest
 from foreign_models import linear_model
 from PIL import Image
@@ -349,7 +350,9 @@ def test_a_file_or_a_batch_too_large_for_memory_is_one_line(
     tmp_path: Path, digits: Pictures, batch: int, megabytes: int
 ) -> None:
     path = tmp_path / "large.onnx"
-    path.write_bytes(linear_model(16384))
+    model = onnx.load_from_string(linear_model(16384))
+    model.producer_name = "bitfleet"
+    onnx.save(model, path)
     np.savez(tmp_path / "digits.npz", pictures=digits[:1].repeat(batch, axis=0))
     arguments = ["infer", str(tmp_path / "digits.npz"), "--model", str(path), "--batch", str(batch)]
     command = [sys.executable, str(SHORT_OF_MEMORY), str(megabytes), *arguments]

@@ -7,6 +7,7 @@ import pytest
 from edge.config import read_config
 from edge.daemon.service import join
 from edge.joining.join import JoinError
+from edge.starting import AgentStart
 
 NOBODY = "http://127.0.0.1:9"
 
@@ -15,7 +16,7 @@ def joined(state: Path, data: Path | None = None) -> int:
     """Return the permissions of a state folder after a first attempt to join."""
     settings = read_config(overrides={"state_dir": state, "aggregator": NOBODY, "device": "pi-1", "data": data})
     with pytest.raises(JoinError):
-        join(settings, "a-token", patience_s=0)
+        join(AgentStart(settings), "a-token", patience_s=0)
     return state.stat().st_mode & 0o7777
 
 

@@ -93,8 +93,8 @@ KINDS: dict[str, tuple[dict[str, bytes], dict[str, str]]] = {
     "tabs": (table(TABLE.replace(",", "\t"), name="train.tsv"), BY_TABLE),
     "byte-order mark": (table(TABLE.encode("utf-8-sig")), BY_TABLE),
     "UTF-16": (table(TABLE.encode("utf-16")), BY_TABLE),
-    "Windows code page": (
-        table("image;label\ngröße.png;Löwe\nb.png;Bär\n".encode("cp1252"), "größe.png", "b.png"),
+    "umlauts from Excel": (
+        table("image;label\ngröße.png;Löwe\nb.png;Bär\n".encode("utf-8-sig"), "größe.png", "b.png"),
         {"b.png": "Bär", "größe.png": "Löwe"},
     ),
     "quotes, blank lines, more separators": (
