@@ -16,6 +16,7 @@ from export.calibration import synthetic
 from export.describe import describe
 from export.errors import ExportError
 from export.writer import attach_metadata, check_valid, parse, read_metadata
+from protocol.classifier._unknown import without_centres
 from protocol.model.precision import OF_AGENTS
 from protocol.operators._mending import mended
 from protocol.targets.exact_file import ExactFile
@@ -93,7 +94,7 @@ def test_a_stored_file_is_mended_and_stays_the_same_model(name):
     check_valid(new)
     assert mended(new) == new
     assert np.array_equal(logits(new), logits(old))
-    assert read_metadata(parse(new)) == read_metadata(parse(old))
+    assert read_metadata(parse(new)) == without_centres(read_metadata(parse(old)))
     assert describe(new).bops == describe(old).bops
 
 

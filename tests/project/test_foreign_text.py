@@ -222,6 +222,7 @@ def test_what_devices_and_operators_write_is_text_everywhere(place: Place, said:
     place.fill(said)
 
     others = {"logs", "forget", "export"}  # these contact the device itself, remove it, or write files
+    others.add("cancel-change")  # it needs a change that is incomplete
     for name in set(_commands(get_command(aggregator))) - others:
         command = "explain pi-0" if name == "explain" else name
         out = place.printed(command)
