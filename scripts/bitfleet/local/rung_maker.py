@@ -27,6 +27,7 @@ from edge.data.load import open_source
 from edge.data.source import in_fleet
 from export.writer import attach_metadata
 from protocol.classifier._learned import LEARNED_ACCURACY, LearnedFrom
+from protocol.classifier._unknown import file_without_centres
 from protocol.cli.text import span
 from protocol.wire.messages import Offer
 from protocol.wire.tasks import TaskKind, is_tuning, kind_of
@@ -210,6 +211,6 @@ def _finished(onnx: bytes, accuracy: Accuracy, tested: Evaluation | None, steps:
         for note in tested.notes:
             steps.warn(note)
         stated = asdict(with_test(accuracy, tested)) | {"by_class": list(map(asdict, tested.by_class))}
-    model = Model(attach_metadata(onnx, {LEARNED_ACCURACY: json.dumps(stated)}))
+    model = Model(attach_metadata(file_without_centres(onnx), {LEARNED_ACCURACY: json.dumps(stated)}))
     model.evaluation = tested
     return model
