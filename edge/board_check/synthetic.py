@@ -143,25 +143,27 @@ class _Writer:
         self._store(layer, "QuantizeLinear", [total, *self._coding(layer.name)])
 
     def _roots(self, pool: Layer) -> str:
+        name = f"{pool.name}/roots"
         source = pool.inputs[0]
         pixels = pool.in_shape[1] * pool.in_shape[2]
         roots = np.sqrt(np.arange(255 * pixels + 1) * self._outputs[source].step / pixels) / self._step(pool)
-        values = self._node("Cast", [source], "roots/float", to=FLOAT)
-        total = self._node("ReduceSum", [values, self._constant("axes", [2, 3])], "roots/sum", keepdims=0)
-        index = self._node("Cast", [total], "roots/index", to=INT32)
-        return self._node("Gather", [self._constant("roots/table", roots.astype(np.uint8)), index], "roots")
+        values = self._node("Cast", [source], f"{name}/float", to=FLOAT)
+        total = self._node("ReduceSum", [values, self._constant("axes", [2, 3])], f"{name}/sum", keepdims=0)
+        index = self._node("Cast", [total], f"{name}/index", to=INT32)
+        return self._node("Gather", [self._constant(f"{name}/table", roots.astype(np.uint8)), index], name)
 
     def _grid(self, pool: Layer) -> str:
+        name = f"{pool.name}/grid"
         source = pool.inputs[1]
         cells_PG = cells(self._network.by_name[source].out_shape)
         multiplier_G = self._outputs[source].step / (cells_PG.sum(axis=0) * self._step(pool))
         unit = self._constant("unit_step", np.float32(1))
-        x = self._node("DequantizeLinear", [source, unit, self._coding(source)[1]], "grid/centred")
-        x = self._node("Reshape", [x, self._constant("grid/shape", [0, 0, -1])], "grid/rows")
-        x = self._node("MatMul", [x, self._constant("grid/cells", cells_PG)], "grid/sums")
-        x = self._node("Mul", [x, self._constant(f"{pool.name}.multiplier", multiplier_G)], "grid/means")
-        x = self._node("Flatten", [x], "grid/levels")
-        return self._node("QuantizeLinear", [x, unit, self._constant("zero_point_0", np.uint8(0))], "grid")
+        x = self._node("DequantizeLinear", [source, unit, self._coding(source)[1]], f"{name}/centred")
+        x = self._node("Reshape", [x, self._constant(f"{name}/shape", [0, 0, -1])], f"{name}/rows")
+        x = self._node("MatMul", [x, self._constant(f"{name}/cells", cells_PG)], f"{name}/sums")
+        x = self._node("Mul", [x, self._constant(f"{pool.name}.multiplier", multiplier_G)], f"{name}/means")
+        x = self._node("Flatten", [x], f"{name}/levels")
+        return self._node("QuantizeLinear", [x, unit, self._constant("zero_point_0", np.uint8(0))], name)
 
     def _classifier(self, layer: Layer) -> None:
         name = layer.name
