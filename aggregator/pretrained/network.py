@@ -49,6 +49,8 @@ _CHECKPOINTS: Final = tuple(READERS)
 _SHA256: Final = re.compile("[0-9a-f]{64}")
 _NOT_PUBLIC: Final = frozenset({401, 403, 404})
 """These status codes are treated alike, because the hub does not distinguish private from missing repositories."""
+_LONGEST_TIMEOUT_S: Final = 7 * 86_400
+"""People write "never" as a huge timeout, but the client's sockets overflow above 24 days."""
 
 
 class Unreachable(StartError):
@@ -115,7 +117,7 @@ class Repository:
         """
         client = _client()
         url = client.hf_hub_url(self.name, file, revision=self.revision)
-        request = partial(client.get_hf_file_metadata, url, token=token)
+        request = partial(client.get_hf_file_metadata, url, token=token, timeout=client.constants.HF_HUB_ETAG_TIMEOUT)
         try:
             return with_retries(request) if waits else request(), token
         except Exception as error:  # from httpx or httpx2, depending on the client's version
@@ -156,6 +158,8 @@ def _client() -> Any:
     os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
     import huggingface_hub.constants  # noqa: PLC0415 (only a new fleet needs it)
 
+    for name in ("HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"):
+        setattr(huggingface_hub.constants, name, min(getattr(huggingface_hub.constants, name), _LONGEST_TIMEOUT_S))
     for name in ("huggingface_hub", "httpx", "httpx2"):
         logging.getLogger(name).setLevel(logging.ERROR)
     return huggingface_hub

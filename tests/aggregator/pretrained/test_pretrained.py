@@ -271,6 +271,16 @@ def test_a_failed_download_is_explained_in_one_sentence(
 
 
 @pytest.mark.processes
+def test_a_timeout_that_means_never_does_not_stop_the_download(hub: Hub, tmp_path: Path) -> None:
+    never = dict.fromkeys(["HF_HUB_ETAG_TIMEOUT", "HF_HUB_DOWNLOAD_TIMEOUT"], str(10**12))
+    child = Child("aggregator", serve(tmp_path, f'start = "{NAME}"'), tmp_path / "log", {**hub.variables, **never})
+    child.start()
+    assert AggregatorApi.awaited(tmp_path / "state", child).get("/api/v1/status")["model_version"] == 0
+    child.stop()
+    assert hub.heard.count("GET model.safetensors") == 1
+
+
+@pytest.mark.processes
 def test_behind_a_web_filter_one_file_can_be_copied_to_the_reported_place(hub: Hub, tmp_path: Path) -> None:
     (tmp_path / "timm").mkdir()
     (tmp_path / NAME).rename(tmp_path / USUAL)
