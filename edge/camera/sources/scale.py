@@ -22,7 +22,7 @@ class Scale:
         self._levels: Levels | None = None
         if memory is not None:
             with suppress(OSError, UnicodeError, Malformed):
-                self._levels = Levels.parse(memory.read_text())
+                self._levels = Levels.parse(memory.read_text(encoding="ascii"))
 
     def to_rgb(self, frame: Image.Image) -> Image.Image:
         if not is_deep(frame):
