@@ -1,14 +1,16 @@
-"""`bitfleet-edge`, the command on a device. Turns errors into messages and exit codes."""
+"""Runs the agent's commands, and turns their errors into messages and into the exit codes that systemd expects."""
 
 # ruff: noqa: PLC0415 (each command imports only what it needs)
 
 import os
+import runpy
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Final
 
-from protocol.cli.entry import importing
+from protocol.cli.entry import fail
 from protocol.cli.os_errors import describe
 from protocol.errors import ExpectedError, NeedsPerson
 
@@ -18,53 +20,41 @@ VARIABLES: Final = {"BITFLEET_AGGREGATOR", "BITFLEET_EDGE_STATE", "BITFLEET_JOIN
 """Environment variables that set options of `run`."""
 
 
-def main(run: Callable[[], object] = lambda: _run_command(sys.argv[1:])) -> None:
+def run_agent_command(command: Callable[[], object]) -> None:
     try:
-        run()
+        command()
     except NeedsPerson as error:
-        _fail(str(error), _show_problem(error) if sys.argv[1:2] == ["run"] else 1)
+        fail(str(error), _show_problem(error) if sys.argv[1:2] == ["run"] else 1)
     except ExpectedError as error:
-        _fail(str(error))
+        fail(str(error))
     except OSError as error:
-        _fail(describe(error))
+        fail(describe(error))
 
 
-def _run_command(arguments: list[str]) -> None:
-    """Run a command. The service avoids importing typer, which would use 6 MB for as long as it runs."""
+def service_command(arguments: list[str]) -> Callable[[], None] | None:
+    """Recognize the service's command line without typer, which would take 6 MB for as long as the agent runs."""
+    if not VARIABLES.isdisjoint(os.environ):
+        return None
     match arguments:
-        case ["run", "--config", file] if VARIABLES.isdisjoint(os.environ):
-            from edge.commands.settings import start_of
-            from edge.daemon.service import serve
-
-            serve(start_of(Path(file), None, {}))
-        case ["run", "--config", file, "--once"] if VARIABLES.isdisjoint(os.environ):
-            from edge.commands.settings import start_of
-            from edge.commands.wake import wake
-
-            wake(start_of(Path(file), None, {}))
-        case ["infer", *options]:
-            with importing():
-                from edge.commands.infer import infer
-
-            _run_alone(infer, options)
-        case ["camera", *options]:
-            with importing():
-                from edge.commands.camera import camera
-
-            _run_alone(camera, options)
-        case _:
-            from edge.commands.app import app
-
-            app(prog_name="bitfleet-edge")
+        case ["run", "--config", file]:
+            return partial(_serve, Path(file))
+        case ["run", "--config", file, "--once"]:
+            return partial(_wake, Path(file))
+    return None
 
 
-def _run_alone(command: Callable[..., None], options: list[str]) -> None:
-    """Run a command without importing the others."""
-    from typer import Typer
+def _serve(file: Path) -> None:
+    from edge.commands.settings import start_of
+    from edge.daemon.service import serve
 
-    alone = Typer(add_completion=False, pretty_exceptions_enable=False)
-    alone.command(context_settings={"help_option_names": ["-h", "--help"]})(command)
-    alone(options, prog_name=f"bitfleet-edge {command.__name__}")
+    serve(start_of(file, None, {}))
+
+
+def _wake(file: Path) -> None:
+    from edge.commands.settings import start_of
+    from edge.commands.wake import wake
+
+    wake(start_of(file, None, {}))
 
 
 def _show_problem(error: Exception) -> int:
@@ -79,12 +69,5 @@ def _show_problem(error: Exception) -> int:
     return 1 if on_trial else NEEDS_PERSON_CODE  # after a failed trial, the launcher starts the previous agent
 
 
-def _fail(message: str, code: int = 1) -> NoReturn:
-    from protocol.cli.terminal import say
-
-    say(message, label="error", style="red", stderr=True)
-    sys.exit(code)
-
-
-if __name__ == "__main__":
-    main()
+if __name__ == "__main__":  # as the launchers on boards start an agent
+    runpy.run_module("bitfleet", run_name="__main__")

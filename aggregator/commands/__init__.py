@@ -1,1 +1,1 @@
-"""The commands of `bitfleet-aggregator`, which `aggregator.cli` registers."""
+"""The commands that run, query and control an aggregator."""

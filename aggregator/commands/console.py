@@ -1,4 +1,4 @@
-"""Shared by the commands of `bitfleet-aggregator`: options, the client, output, and changing several devices."""
+"""Shared by the aggregator's commands: options, the client, output, and changing several devices."""
 
 import json
 import os

@@ -45,8 +45,8 @@ from protocol.cli.terminal import Table, say, shown
 from protocol.cli.text import plural, span
 from protocol.wire.messages import Status
 
-ON_A_DEVICE: Final = (spell("doctor"), spell("run"), "bitfleet-edge")
-"""The commands in problems that are typed on a device. A leaf of an earlier release advises the last."""
+ON_A_DEVICE: Final = (spell("doctor"), spell("run"))
+"""The commands in problems that are typed on a device."""
 EXPECTED: Final = frozenset({"revoked", "at-work"})
 """Routine reasons for excluding a device from rounds, which `status` does not list."""
 PROBLEMS: Final = frozenset({"offline", "never-connected", "quarantined", "declined", "throttled", "safe-mode"})

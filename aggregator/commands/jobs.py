@@ -10,7 +10,6 @@ from aggregator.api.columns import Columns
 from aggregator.api.round_words import round_state
 from aggregator.commands.console import JsonOption, Server, show
 from aggregator.commands.invitation import invitation
-from aggregator.commands.option_groups import with_groups
 from protocol.cli.spelling import NETWORKS
 from protocol.cli.terminal import say
 
@@ -61,8 +60,3 @@ def remove(name: JobArgument, server: Server) -> None:
     """Stop a job that was added, and move its devices to the main job. Adding it again resumes it."""
     server.delete(f"/jobs/{quote(name, '')}")
     say(f"job {name} is removed")
-
-
-job = typer.Typer(no_args_is_help=True, help="List the fleet's jobs, and add or remove one.")
-for command in (jobs, add, remove):
-    job.command("list" if command is jobs else None)(with_groups(command))

@@ -1,4 +1,4 @@
-"""Commands that run the service and test its notification settings."""
+"""Runs the service with the options of `bitfleet serve`, and tests its notification settings."""
 
 import logging
 import os
@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 import typer
 
@@ -17,7 +17,6 @@ from aggregator.settings.presets import PRESETS
 from export.version import installed_version
 from protocol.cli.entry import importing
 from protocol.cli.spelling import NETWORKS, spell
-from protocol.cli.start_options import DefaultsOption, UnsetOption
 from protocol.cli.terminal import say
 
 if TYPE_CHECKING:
@@ -25,8 +24,6 @@ if TYPE_CHECKING:
     from aggregator.service import Service
 
 ConfigOption = Annotated[Path | None, typer.Option(help="TOML file with settings; see docs/reference/settings.md.")]
-FIRST_STEPS: Final = f"'{spell('open')}' signs you in, and '{spell('token')}' adds a device"
-"""Takes the place of the invitation in a log, which must hold no secrets."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -206,28 +203,6 @@ class JobOptions:
     ] = None
 
 
-def serve(
-    *,
-    config: ConfigOption = None,
-    unset: UnsetOption = None,
-    defaults: DefaultsOption = False,
-    service: ServiceOptions,
-    job: JobOptions,
-) -> None:
-    """Run the aggregator until it is stopped.
-
-    Options override environment variables (BITFLEET_…), which override the settings file. The fleet remembers all
-    of them for the next start, except --lan, --host, --broker-host and --tls off.
-
-    [bold]bitfleet serve[/bold]
-
-    [bold]bitfleet serve --architecture resnet18:width=0.25,stem=3x3,input=1x32x32,classes=10[/bold]
-
-    [bold]bitfleet serve --config fleet.toml --lan[/bold]
-    """
-    run(config, overrides_of(service, job), unset=unset or (), defaults=defaults)
-
-
 def overrides_of(service: ServiceOptions, job: JobOptions) -> dict[str, Any]:
     precisions = job.precisions.split(",") if job.precisions else None
     given = {name: value for name, value in vars(service).items() if name != "lan" and value is not None}
@@ -235,16 +210,10 @@ def overrides_of(service: ServiceOptions, job: JobOptions) -> dict[str, Any]:
     return hosts | given | {"job": vars(job) | {"precisions": precisions}}
 
 
-def _with_hint(_service: "Service", _data: Path | None) -> AbstractContextManager[object]:
-    """This command often writes to a log, so it prints no secrets."""
-    logging.getLogger("bitfleet.aggregator").info(FIRST_STEPS)
-    return nullcontext()
-
-
 def run(
     file: Path | None,
     overrides: Mapping[str, Any],
-    alongside: Callable[["Service", Path | None], AbstractContextManager[object]] = _with_hint,
+    alongside: Callable[["Service", Path | None], AbstractContextManager[object]] = lambda *_: nullcontext(),
     card_maker: "CardMaker | None" = None,
     *,
     unset: Collection[str] = (),

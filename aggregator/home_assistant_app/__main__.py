@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Final
 
 from aggregator.api.app import build_app, serve_http
-from aggregator.cli import EXPECTED_ERRORS
 from aggregator.commands import serve
 from aggregator.errors import sentence
 from aggregator.home_assistant_app.entities import Entities
 from aggregator.home_assistant_app.options import Options
 from aggregator.home_assistant_app.supervisor import Supervisor, SupervisorError
 from aggregator.service import Service, add_page
+from protocol.errors import ExpectedError
 
 OPTIONS: Final = Path("/data/options.json")
 STATE: Final = Path("/data/fleet")
@@ -93,5 +93,5 @@ def _host(supervisor: Supervisor) -> str:
 if __name__ == "__main__":
     try:
         main()
-    except EXPECTED_ERRORS as error:
+    except (ExpectedError, OSError) as error:
         sys.exit(f"error: {sentence(error)}")

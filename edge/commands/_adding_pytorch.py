@@ -7,15 +7,14 @@ from pathlib import Path
 from shlex import quote
 from typing import Final
 
-from protocol.cli.entry import _installer
+from protocol.cli.entry import _installer, is_container_image
 
 TEGRA_RELEASE: Final = Path("/etc/nv_tegra_release")
-CONTAINER_START: Final = Path("/usr/lib/bitfleet/start")
 JETSON_PREFIX: Final = "/opt/bitfleet"
 
 
 def how_to_add_pytorch(requirement: str, *, for_cuda: bool) -> str:
-    if "BITFLEET_LAUNCHER" in os.environ or CONTAINER_START.exists():
+    if "BITFLEET_LAUNCHER" in os.environ or is_container_image():
         return "cards, the Debian package and containers cannot use PyTorch: remove the setting"
     if for_cuda and _is_jetpack_6():
         return "JetPack 6 has no PyTorch with CUDA for the agent's Python: build it from source, or remove the setting"

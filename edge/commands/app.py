@@ -1,4 +1,4 @@
-"""The agent's application and its smaller commands."""
+"""`bitfleet run`, `bitfleet doctor`, and the commands of `bitfleet agent`."""
 
 import json
 from dataclasses import asdict
@@ -13,12 +13,9 @@ from rich.text import Text
 
 from edge._finding import find_agent, find_settings, has_installed_agent, installed_state
 from edge.commands._findings import Finding, Verdict
-from edge.commands.camera import camera, open_page
 from edge.commands.codecs import SHOWN, last_update
 from edge.commands.codecs import measure as measure_codec
 from edge.commands.doctor import examine
-from edge.commands.infer import infer
-from edge.commands.measure import MeasureCommand, measure
 from edge.commands.options import (
     Aggregator,
     AsJson,
@@ -30,7 +27,6 @@ from edge.commands.options import (
     Sleep,
     StateDir,
     Token,
-    Version,
 )
 from edge.commands.settings import own_unless_named, settings_of, start_of
 from edge.commands.wake import check_sleep, wake, warn_of_budget
@@ -59,33 +55,6 @@ from protocol.model._rung_names import with_pixels
 from protocol.wire.identity import Identity
 
 COLOURS: Final = {Verdict.PASS: "green", Verdict.WARN: "yellow", Verdict.FAIL: "red"}
-FLEET: Final = "Fleet"
-CHECKS: Final = "Checks"
-app = typer.Typer(
-    help=f"""The bitfleet agent: joins a fleet, trains on this device's pictures, runs the model that fits it.
-
-    To start, on a Raspberry Pi with pictures in class folders below ~/pictures:
-
-        {spell("join")} --aggregator http://10.0.0.2:8700 --token TOKEN
-
-        {spell("doctor")} --aggregator http://10.0.0.2:8700 --data ~/pictures
-
-        {spell("run")} --aggregator http://10.0.0.2:8700 --data ~/pictures
-
-        {spell("classify")} ~/pictures
-
-        {spell("camera")} --data ~/pictures
-
-        {spell("measure")}
-
-        {spell("codecs")}
-
-    Keep permanent settings in a TOML file, named by --config or BITFLEET_EDGE_CONFIG.
-    """,
-    no_args_is_help=True,
-    context_settings={"help_option_names": ["-h", "--help"]},
-    pretty_exceptions_enable=False,
-)
 
 
 def meters(config: ConfigFile = None, meter: Meter = None, as_json: AsJson = False) -> None:
@@ -156,12 +125,6 @@ def first_boot(
     say(take_over(file, config) if file else f"no {BOOT_FILE} in {' or '.join(map(str, folders))}: nothing to do")
 
 
-@app.callback()
-def _program(version: Version = False) -> None:
-    pass
-
-
-@app.command()
 def run(
     config: ConfigFile = None,
     state: StateDir = None,
@@ -230,7 +193,6 @@ def run(
         service.serve(start, token)
 
 
-@app.command(rich_help_panel=FLEET)
 def join(
     config: ConfigFile = None,
     state: StateDir = None,
@@ -262,7 +224,6 @@ def join(
         say(f"device {membership.device} is a member of fleet {membership.fleet}")
 
 
-@app.command(rich_help_panel=FLEET)
 def leave(
     config: ConfigFile = None,
     state: StateDir = None,
@@ -290,7 +251,6 @@ def leave(
     )
 
 
-@app.command(rich_help_panel=FLEET)
 def withdraw(config: ConfigFile = None, state: StateDir = None) -> None:
     """Withdraw this device's pictures from the fleet, and from then on only run its model. No file is deleted.
 
@@ -311,7 +271,6 @@ def withdraw(config: ConfigFile = None, state: StateDir = None) -> None:
     say("the pictures are withdrawn; the fleet learns of that when the agent next starts")
 
 
-@app.command(rich_help_panel=FLEET)
 def rollback(config: ConfigFile = None, state: StateDir = None) -> None:
     """Roll back to the previous model. The device rejects the newer one, but installs the fleet's next model.
 
@@ -328,7 +287,6 @@ def rollback(config: ConfigFile = None, state: StateDir = None) -> None:
     say(f"runs model version {slot.version} at {with_pixels(slot.precision, slot.network)} again")
 
 
-@app.command(rich_help_panel=FLEET)
 def save_model(
     out: Annotated[Path, typer.Argument(help="The ONNX file to write.")],
     config: ConfigFile = None,
@@ -348,7 +306,6 @@ def save_model(
     say(f"wrote {out}: model version {slot.version} at {with_pixels(slot.precision, slot.network)}")
 
 
-@app.command(rich_help_panel=CHECKS)
 def codecs(
     recipes: Annotated[
         list[str] | None, typer.Argument(help="Recipes to measure; default: one or two of each kind.")
@@ -383,7 +340,6 @@ def codecs(
     console().print(table)
 
 
-@app.command(rich_help_panel=CHECKS)
 def doctor(
     config: ConfigFile = None,
     state: StateDir = None,
@@ -426,15 +382,6 @@ def doctor(
         console().print(_report(findings))
     if any(finding.verdict is Verdict.FAIL for finding in findings):
         raise typer.Exit(1)
-
-
-app.command()(infer)
-app.command(cls=MeasureCommand)(measure)
-app.command()(camera)
-app.command("open")(open_page)
-app.command(rich_help_panel=CHECKS)(meters)
-app.command(rich_help_panel=FLEET)(key)
-app.command(rich_help_panel=FLEET)(first_boot)
 
 
 def _check_board(settings: Config, path: Path) -> list[Finding]:

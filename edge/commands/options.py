@@ -1,4 +1,4 @@
-"""Options shared by the `bitfleet-edge` commands."""
+"""Options shared by the agent's commands."""
 
 import os
 import sys
@@ -12,21 +12,9 @@ from protocol.cli.spelling import spell
 from protocol.costs.backends import PROVIDERS
 from protocol.wire.token_kinds import is_placeholder, is_user_token
 
-
-def _show_version(context: typer.Context, wanted: bool) -> None:
-    if wanted:
-        from importlib.metadata import version  # noqa: PLC0415 (slow to import)
-
-        print(context.find_root().info_name, version("bitfleet"))
-        raise typer.Exit
-
-
 Sleep = Annotated[
     float | None,
     typer.Option("--sleep", help="With --once: the seconds until the next wake. A low battery makes it longer."),
-]
-Version = Annotated[
-    bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version and exit.")
 ]
 # A board's users may name the installed agent's settings and folder, although they can read neither.
 ConfigFile = Annotated[

@@ -30,15 +30,14 @@ STARTS = 5
 
 
 def main() -> None:
-    """Replace this process with the agent, passing on the arguments. The link `bitfleet` starts that command."""
+    """Replace this process with the agent, passing on the arguments. The command `bitfleet` is a link to this file."""
     slot, role = chosen(serves=sys.argv[1:2] == ["run"])
-    module = "bitfleet" if Path(sys.argv[0]).name == "bitfleet" else "edge.cli"
     if role == "trial":
         signal.alarm(TRIAL_S)  # survives exec, and kills the agent unless it cancels the alarm
     variables = {"LAUNCHER": str(Path(__file__).resolve()), "SLOTS": str(SLOTS), "SLOT": str(slot), "ROLE": role}
     environment = os.environ | {f"BITFLEET_{name}": value for name, value in variables.items()}
     environment |= {"PYTHONPATH": str(slot / "site"), "PYTHONSAFEPATH": "1", "PYTHONNOUSERSITE": "1"}
-    os.execve(sys.executable, [sys.executable, "-m", module, *sys.argv[1:]], environment)  # noqa: S606 (no shell)
+    os.execve(sys.executable, [sys.executable, "-m", "bitfleet", *sys.argv[1:]], environment)  # noqa: S606 (no shell)
 
 
 def chosen(*, serves: bool) -> tuple[Path, str]:

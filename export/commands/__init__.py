@@ -1,1 +1,1 @@
-"""The commands of `bitfleet-export`, which `export.cli` puts together."""
+"""The commands that make, check and inspect model files."""

@@ -1,4 +1,4 @@
-"""Options and output formatting that the `bitfleet-export` commands share."""
+"""Options and output formatting that the exporter's commands share."""
 
 import json
 from collections import Counter

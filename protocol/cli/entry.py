@@ -1,4 +1,4 @@
-"""Start one of the programs. Imports no library, so that it can report a missing one."""
+"""Starts and ends a command. Imports no library, so that it can report a missing one."""
 
 import gc
 import os
@@ -6,23 +6,27 @@ import signal
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from importlib import import_module
 from importlib.util import find_spec
-from typing import Final
+from typing import Final, NoReturn
 
 from protocol.cli.encoding import NOT_UTF_8, is_undecodable, replace_unprintable
 
 PACKAGES: Final = frozenset({"aggregator", "edge", "export", "protocol"})
 EXTRAS: Final = {"torch": "edge-train", "psycopg": "postgres"}
 """Libraries that are not in a command's usual extra."""
+CONTAINER_START: Final = "/usr/lib/bitfleet/start"
 
 
-def run(program: str) -> None:
-    """Run `bitfleet-<program>`."""
-    with starting(f"bitfleet-{program}", program):
-        with importing():
-            cli = import_module(f"{program}.cli")
-        cli.main()
+def fail(message: str, code: int = 1) -> NoReturn:
+    from protocol.cli.terminal import say  # noqa: PLC0415 (only for errors)
+
+    say(message, label="error", style="red", stderr=True)
+    sys.exit(code)
+
+
+def is_container_image() -> bool:
+    """Whether this is one of our container images, to which nothing can be added."""
+    return os.path.exists(CONTAINER_START)  # noqa: PTH110
 
 
 @contextmanager

@@ -4,6 +4,7 @@ import sys
 from importlib import import_module
 
 from bitfleet._own_packages import hiding_file
+from edge.cli import run_agent_command, service_command
 from protocol.cli.entry import starting
 
 
@@ -15,6 +16,10 @@ def main() -> None:
         )
     if problem := hiding_file("export"):
         sys.exit(f"error: {problem}")
+    if service := service_command(sys.argv[1:]):
+        with starting("bitfleet run", "edge"):
+            run_agent_command(service)
+        return
     with starting("bitfleet", "local-fleet"):
         import_module("bitfleet.cli").main(sys.argv[1:])
 

@@ -6,18 +6,18 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
-from typing import Any, Final, NoReturn
+from typing import Annotated, Any, Final
 
 import typer
 from typer.main import get_command
 
 from bitfleet._own_packages import is_agent_only
 from bitfleet.commands._research import set_research_apart
-from bitfleet.commands.table import COMMANDS, OF_THE_AGENT, Entry, expanded, spelling
+from bitfleet.commands.table import COMMANDS, OF_THE_AGENT, Entry, with_noun
 from bitfleet.errors import Error, as_error
-from edge import cli as edge_cli
+from edge.cli import run_agent_command
 from protocol.cli.encoding import replace_unprintable
-from protocol.cli.entry import importing, starting
+from protocol.cli.entry import fail, importing, starting
 from protocol.cli.spelling import PROGRAM, places, spell
 
 HELP: Final = "Federated learning for Raspberry Pis and Jetsons: one image classifier, as ONNX, within energy budgets."
@@ -31,29 +31,40 @@ USAGE_CODE: Final = 2
 
 
 def main(arguments: list[str]) -> None:
-    if arguments:
-        arguments = [*expanded(arguments[0]), *arguments[1:]]
+    arguments = with_noun(arguments)
+    if not arguments or arguments[0] not in COMMANDS:
+        find_command(arguments)()
+        return
+    word = arguments[0]
+    with starting(spell(word), _entry_for(arguments).extra):
+        with importing():
+            command = find_command(arguments)
+        if word in OF_THE_AGENT:
+            run_agent_command(command)
+        else:
+            reporting(command)
+
+
+def find_command(arguments: list[str]) -> Callable[[], object]:
+    """Import the command that was typed, and return it ready to run."""
+    arguments = with_noun(arguments)
     _redirect(arguments)
     if not arguments or arguments[0] not in COMMANDS:
-        _overview()(arguments, prog_name=PROGRAM)
-        return
+        return partial(_overview(), arguments, prog_name=PROGRAM)
     word, *rest = arguments
-    name = spell(word)
-    entry = COMMANDS[word].narrowed(rest[0] if rest else "")
-    with starting(name, entry.extra):
-        with importing():
-            run = partial(command_of(entry, word).main, rest, prog_name=name)
-        if word in OF_THE_AGENT:
-            edge_cli.main(run)  # it has exit codes for systemd
-        else:
-            reporting(run)
+    return partial(command_of(_entry_for(arguments), word).main, rest, prog_name=spell(word))
+
+
+def _entry_for(arguments: list[str]) -> Entry:
+    word, *rest = arguments
+    return COMMANDS[word].narrowed(rest[0] if rest else "")
 
 
 def _redirect(arguments: list[str]) -> None:
     """Exit with advice if the command is on another machine, or has another noun."""
     match arguments:
         case [word, *_] if word in COMMANDS and word not in _installed():
-            _fail(
+            fail(
                 f"'{spell(word)}' is not part of the agent's package; run it on a computer that has all of bitfleet,"
                 " such as the aggregator's"
             )
@@ -65,24 +76,13 @@ def _redirect(arguments: list[str]) -> None:
 
 def _suggest(typed: str, verb: str) -> None:
     """Exit with the commands that have this verb. If none does, Click looks for a typo."""
-    found = places(verb)
-    renamed = spelling("", verb)
-    if renamed and renamed not in found:
-        found.append(renamed)
-    if found:
+    if found := places(verb):
         right = " or ".join(f"'{spell(command)}'" for command in found)
-        _fail(f"there is no command '{PROGRAM} {typed}'; did you mean {right}?", USAGE_CODE)
+        fail(f"there is no command '{PROGRAM} {typed}'; did you mean {right}?", USAGE_CODE)
 
 
 def _installed() -> list[str]:
     return [name for name in COMMANDS if name in OF_THE_AGENT] if is_agent_only() else list(COMMANDS)
-
-
-def _fail(message: str, code: int = 1) -> NoReturn:
-    from protocol.cli.terminal import say
-
-    say(message, label="error", style="red", stderr=True)
-    sys.exit(code)
 
 
 def reporting(run: Callable[[], object]) -> None:
@@ -92,7 +92,7 @@ def reporting(run: Callable[[], object]) -> None:
         with _hangup_terminates(), as_error():
             run()
     except Error as error:
-        _fail(str(error))
+        fail(str(error))
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)
     finally:
@@ -151,14 +151,25 @@ def _with_groups(command: Callable[..., None]) -> Callable[..., None]:
     return with_groups(command)
 
 
+def _show_version(wanted: bool) -> None:
+    if wanted:
+        from importlib.metadata import version
+
+        print(PROGRAM, version("bitfleet"))
+        raise typer.Exit
+
+
+VersionOption = Annotated[
+    bool, typer.Option("--version", callback=_show_version, is_eager=True, help="Show the version and exit.")
+]
+
+
 def _overview() -> typer.Typer:
     """List the commands without importing any, which would take seconds and need every extra."""
-    from edge.commands.options import Version
-
     app = typer.Typer(help=HELP, no_args_is_help=True, **_SETTINGS)
 
     @app.callback()
-    def _program(version: Version = False) -> None:
+    def _program(version: VersionOption = False) -> None:
         pass
 
     for name in _installed():

@@ -31,6 +31,8 @@ def _message_of(error: Exception) -> str:
     """Return the message of an expected error, or an empty string."""
     if isinstance(error, ExpectedError):
         return str(error)
+    if isinstance(error, MemoryError):
+        return f"not enough memory: {error}"
     if is_agent_only():
         return describe(error) if isinstance(error, OSError) else ""
     from aggregator.errors import sentence, storage_failure  # noqa: PLC0415 (the agent's package lacks it)

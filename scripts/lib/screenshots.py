@@ -18,7 +18,7 @@ import bitfleet
 from bitfleet.demo.cli import deal_pictures
 from bitfleet.demo.ladder_fleet import INFERENCES_PER_DAY, Ladder, LadderFleet
 from bitfleet.local.photo_fleet import PATIENCE_S
-from bitfleet.local.processes import Child, Children, ProcessFleet, configure
+from bitfleet.local.processes import Children, ProcessFleet
 from bitfleet.machine import installed
 from bitfleet.package.source import ROOT
 from bitfleet.samples import TRAIN_PER_CLASS, write_samples
@@ -57,17 +57,12 @@ def fleet_pages(page: Page, data: Path, folder: Path) -> None:
         _save("device", _down_to(_card(page, "Why")))
 
 
-class _FleetWithCards(ProcessFleet):
+class _PatientFleet(ProcessFleet):
     start_within_s = PATIENCE_S
-
-    def start_aggregator(self) -> Child:
-        """Start `bitfleet serve`, since `bitfleet-aggregator` offers no cards."""
-        settings = configure(self.folder, self.settings, self.job)
-        return self.children.start("aggregator", "bitfleet", "serve", "--config", str(settings))
 
 
 def card_dialog(page: Page, _digits: Path, folder: Path) -> None:
-    with _FleetWithCards(folder) as fleet:
+    with _PatientFleet(folder) as fleet:
         _sign_in(page, fleet, "/devices")
         page.get_by_role("button", name="Add a Raspberry Pi").first.click()
         dialog = page.get_by_role("dialog")

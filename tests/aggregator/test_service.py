@@ -141,7 +141,7 @@ def process(config: Config) -> Iterator[tuple[subprocess.Popen[bytes], httpx.Cli
         f'[job]\narchitecture = "{job.architecture}"\nrounds = 1\nrecipe = "sign"\nmin_devices = 2\ndeadline_s = 60\n'
         "calibrate_every = 0\n"
     )
-    command = [Path(sys.executable).with_name("bitfleet-aggregator"), "serve"]
+    command = [Path(sys.executable).with_name("bitfleet"), "serve"]
     with (folder / "log").open("ab") as log:
         child = subprocess.Popen([*command, "--config", str(folder / "config.toml")], cwd=ROOT, stderr=log)
     try:

@@ -185,7 +185,7 @@ def test_serve_ends_quietly_while_it_waits_for_its_broker(tmp_path: Path) -> Non
     hanging.chmod(0o755)
     options = ["--state", str(tmp_path / "state"), "--port", "0", "--broker-port", "0", "--architecture", SMALL.spec]
     environment = os.environ | {"PATH": f"{tmp_path}{os.pathsep}{os.environ['PATH']}"}
-    command = [sys.executable, "-m", "aggregator", "serve", *options]
+    command = [sys.executable, "-m", "bitfleet", "serve", *options]
     with subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, text=True) as process:
         eventually(started.exists, "the broker", 90)
         process.terminate()

@@ -81,8 +81,6 @@ def restore(fleet: LocalFleet) -> None:
 
 
 def command(fleet: LocalFleet, name: str) -> None:
-    child = fleet.children.start(
-        name, "bitfleet-aggregator", name, str(fleet.folder / "fleet.tar.gz"), "--state", str(fleet.state)
-    )
+    child = fleet.children.start(name, name, str(fleet.folder / "fleet.tar.gz"), "--state", str(fleet.state))
     eventually(lambda: child.exit_code is not None, name, 60)
     assert child.exit_code == 0, child.last_lines()

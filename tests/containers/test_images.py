@@ -108,8 +108,8 @@ def test_images_are_small_and_have_kernels_but_no_compiler(aggregator: Image, ag
         assert [*image.root.glob("usr/bin/*gcc*"), *site.glob("torch*"), *site.glob("av"), *site.rglob("tests")] == []
         assert (image.config["User"], image.config["Volumes"]) == ("1000:1000", {"/state": {}})
         assert image.config["Healthcheck"]["Test"]
-    assert ended(Container(agent, ["--version"])) == (0, f"bitfleet-edge {OLDER}\n")
-    assert ended(Container(newer, ["--version"])) == (0, f"bitfleet-aggregator {NEWER}\n")
+    assert ended(Container(agent, ["--version"])) == (0, f"bitfleet {OLDER}\n")
+    assert ended(Container(newer, ["--version"])) == (0, f"bitfleet {NEWER}\n")
 
 
 def test_images_have_the_command_and_the_agents_has_no_aggregator(aggregator: Image, agent: Image):
@@ -234,7 +234,7 @@ def test_a_container_has_one_init(engines_init: list[str], agent: Image, tmp_pat
     with fleet.agent(image, tmp_path, "a" * 32).started() as running:
         until("the agent to wait", lambda: "waits for" in running.log, running)
         first = psutil.Process(running.pid)
-        assert [each.name() for each in (first, *first.children())] == ["tini", "bitfleet-edge"]
+        assert [each.name() for each in (first, *first.children())] == ["tini", "bitfleet"]
         assert running.stop() == 0
 
 

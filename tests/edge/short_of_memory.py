@@ -1,7 +1,7 @@
 """A real process at its memory limit. The limit is set after all imports and, for `install`, once a model runs.
 
 short_of_memory.py MEGABYTES install FOLDER SPEC    offers large.onnx while small.onnx runs
-short_of_memory.py MEGABYTES infer ...              runs bitfleet-edge infer with these arguments
+short_of_memory.py MEGABYTES classify ...           runs bitfleet classify with these arguments
 """
 
 import resource
@@ -11,11 +11,12 @@ from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 
+import bitfleet.cli
+import bitfleet.commands.with_model  # noqa: F401 (what `main` would import under the limit)
 import numpy as np
 import urllib3
+from bitfleet.__main__ import main
 
-import edge.commands.app  # noqa: F401 (what `main` would import under the limit)
-from edge.cli import main
 from edge.config import Config
 from edge.connection.downloads import Downloads
 from edge.daemon.backends import Backends
@@ -72,7 +73,11 @@ def install(megabytes: int, folder: Path, spec: str) -> None:
 if sys.argv[2] == "install":
     install(int(sys.argv[1]), Path(sys.argv[3]), sys.argv[4])
 else:
-    for module in ("edge.commands.app", "onnxruntime"):  # the limit is for the model and the pictures
+    for module in (
+        "aggregator.commands.option_groups",
+        "rich.progress",
+        "onnxruntime",
+    ):  # the limit is for the model and the pictures
         import_module(module)
     limit(int(sys.argv.pop(1)))
     main()

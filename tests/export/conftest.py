@@ -5,11 +5,11 @@ from collections.abc import Callable
 import numpy as np
 import numpy.typing as npt
 import pytest
+from bitfleet.__main__ import main
 from bitfleet.samples import load_digits
 
 from export.calibration import synthetic
 from export.check import export_model
-from export.cli import main
 from protocol import networks
 from protocol.model.architecture import INPUT, LOG_STEPS, Architecture, Kind, Layer, Role, Tensors
 from protocol.model.initial import initial_tensors
@@ -58,7 +58,7 @@ def run(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setenv("COLUMNS", "200")
 
     def call(*arguments: object) -> tuple[int, str, str]:
-        monkeypatch.setattr("sys.argv", ["bitfleet-export", *map(str, arguments)])
+        monkeypatch.setattr("sys.argv", ["bitfleet", *map(str, arguments)])
         with pytest.raises(SystemExit) as stopped:
             main()
         shown = capsys.readouterr()

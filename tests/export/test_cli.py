@@ -9,7 +9,6 @@ import numpy as np
 import numpy.typing as npt
 import onnx
 import pytest
-from bitfleet.commands.table import spelling
 from PIL import Image
 
 from export.batch import ExportJob
@@ -19,6 +18,7 @@ from export.errors import CheckFailed
 from export.passes import to_onnx
 from export.writer import attach_metadata, read_metadata
 from protocol.classifier.confidence import CENTRES
+from protocol.cli.spelling import spell
 from protocol.codec.payload import Content, Header, encode
 from protocol.model.architecture import Architecture, Tensors
 from protocol.model.precision import FP32, Precision
@@ -51,30 +51,30 @@ def npz(digits: Digits, tmp_path: Path) -> Path:
     return tmp_path / "digits.npz"
 
 
-def test_without_arguments_the_help_teaches(run: Run) -> None:
-    _, out, err = run()
-    assert "bitfleet model build --weights weights.bf" in " ".join((out + err).split())
+def test_without_arguments_the_help_lists_the_commands(run: Run) -> None:
+    _, out, err = run("model")
+    assert {"inspect", "diff", "build", "check"} <= set((out + err).split())
 
 
 @pytest.mark.smoke
 def test_a_file_is_named_as_it_was_typed(run: Run, weights: Write, tmp_path: Path) -> None:
     out = tmp_path / "out[bold]" / "m[red]x.onnx"
-    code, text, _ = run("model", "--weights", weights(), "--out", out)
+    code, text, _ = run("model", "build", "--weights", weights(), "--out", out)
     assert code == 0
     assert str(out) in text
 
 
-@pytest.mark.parametrize("command", ["model", "check", "inspect", "card", "nested", "slice"])
+@pytest.mark.parametrize("command", ["build", "check", "inspect", "card", "nested", "slice"])
 def test_every_command_shows_an_example(run: Run, command: str) -> None:
-    code, out, _ = run(command, "--help")
+    code, out, _ = run("model", command, "--help")
     assert code == 0
-    assert f"bitfleet {spelling('export', command)}" in out
+    assert spell(command) in out
 
 
 @pytest.mark.scenario
 def test_a_model_is_written_checked_and_inspected(run: Run, weights: Write, npz: Path, tmp_path: Path) -> None:
     out = tmp_path / "models" / "w8.onnx"
-    code, text, _ = run("model", "--weights", weights(), "--out", out, "--pictures", npz, "--json")
+    code, text, _ = run("model", "build", "--weights", weights(), "--out", out, "--pictures", npz, "--json")
     made = json.loads(text)
     assert code == 0
     assert (made["bytes"], made["bit_equal"], made["pictures_checked"]) == (out.stat().st_size, True, 30)
@@ -92,7 +92,7 @@ def test_a_model_is_written_checked_and_inspected(run: Run, weights: Write, npz:
 
 @pytest.mark.scenario
 def test_a_terminal_gets_tables(run: Run, weights: Write, tmp_path: Path) -> None:
-    code, text, _ = run("model", "--weights", weights(), "--out", tmp_path / "w8.onnx")
+    code, text, _ = run("model", "build", "--weights", weights(), "--out", tmp_path / "w8.onnx")
     assert code == 0
     assert "64 synthetic pictures" in text
     code, text, _ = run("inspect", tmp_path / "w8.onnx")
@@ -108,7 +108,7 @@ def test_a_terminal_gets_tables(run: Run, weights: Write, tmp_path: Path) -> Non
 @pytest.mark.parametrize("name", ["fp32", "W4A8", "W3A8", "W1A8"])
 def test_another_precision_is_quantized_after_training(run: Run, weights: Write, tmp_path: Path, name: str) -> None:
     out = tmp_path / "other.onnx"
-    code, text, _ = run("model", "--weights", weights(), "--precision", name, "--out", out, "--json")
+    code, text, _ = run("model", "build", "--weights", weights(), "--precision", name, "--out", out, "--json")
     assert code == 0
     assert (json.loads(text)["precision"], json.loads(text)["weights_trained_at"]) == (name, "W8A8")
     code, _, err = run("check", out, "--weights", weights())
@@ -119,7 +119,7 @@ def test_another_precision_is_quantized_after_training(run: Run, weights: Write,
 def test_a_bundle_is_signed_and_checked_with_its_key(run: Run, weights: Write, tmp_path: Path) -> None:
     key, folder = tmp_path / "key", tmp_path / "bundle"
     key.write_bytes(KEY.raw)
-    assert run("model", "--weights", weights(), "--out", folder, "--key", key)[0] == 0
+    assert run("model", "build", "--weights", weights(), "--out", folder, "--key", key)[0] == 0
     assert run("check", folder, "--weights", weights(), "--public-key", KEY.public.raw.hex())[0] == 0
     assert run("inspect", folder)[0] == 0
     code, _, err = run("check", folder, "--weights", weights(), "--public-key", bytes(32).hex())
@@ -134,29 +134,32 @@ def test_pictures_come_from_folders_of_classes(run: Run, weights: Write, digits:
     for number, (picture, label) in enumerate(zip(digits[0][:20, 0], digits[1], strict=False)):
         Image.fromarray(picture).save(tmp_path / "pictures" / str(label) / f"{number}.png")
     arguments = ("--weights", weights(), "--out", tmp_path / "a.onnx", "--pictures", tmp_path / "pictures", "--json")
-    code, text, _ = run("model", *arguments)
+    code, text, _ = run("model", "build", *arguments)
     assert code == 0
     assert json.loads(text)["pictures_checked"] == 20
     found = json.loads(text)
     right = sum(each["right"] for each in found["classes"])
     assert (right / 20, sum(each["pictures"] for each in found["classes"])) == (found["accuracy"], 20)
-    for command in (("model", *arguments[:-1]), ("check", tmp_path / "a.onnx", *arguments[:2], *arguments[4:-1])):
+    for command in (
+        ("model", "build", *arguments[:-1]),
+        ("check", tmp_path / "a.onnx", *arguments[:2], *arguments[4:-1]),
+    ):
         _, text, _ = run(*command)
         assert f"\n{right} of 20 pictures correct (" in text
         assert "most often mistaken for" in text
     assert json.loads(read_metadata(onnx.load(tmp_path / "a.onnx"))["class_names"]) == list("0123456789")
     (tmp_path / "names.txt").write_text("null\r\none\r\n\r\ntwo\n3\n4\n5\n6\n7\n8\nnine, the last\n", "utf-8-sig")
-    assert run("model", *arguments, "--class-names", tmp_path / "names.txt")[0] == 0
+    assert run("model", "build", *arguments, "--class-names", tmp_path / "names.txt")[0] == 0
     named = json.loads(read_metadata(onnx.load(tmp_path / "a.onnx"))["class_names"])
     assert (named[0], named[2], named[9]) == ("null", "two", "nine, the last")
-    code, _, err = run("model", *arguments, "--class-names", "cat, dog")
+    code, _, err = run("model", "build", *arguments, "--class-names", "cat, dog")
     assert (code, "2 class names, 2 of them different: expected one for each of 10 classes" in err) == (1, True)
 
 
 @pytest.mark.scenario
 def test_bad_input_is_one_clear_line(run: Run, weights: Write, npz: Path, tmp_path: Path) -> None:
     good, out = weights(), tmp_path / "out.onnx"
-    assert run("model", "--weights", good, "--out", tmp_path / "good.onnx")[0] == 0
+    assert run("model", "build", "--weights", good, "--out", tmp_path / "good.onnx")[0] == 0
     (tmp_path / "short.onnx").write_bytes((tmp_path / "good.onnx").read_bytes()[:5000])
     (tmp_path / "short.bf").write_bytes(good.read_bytes()[:5000])
     (tmp_path / "text").write_text("hello")
@@ -167,7 +170,7 @@ def test_bad_input_is_one_clear_line(run: Run, weights: Write, npz: Path, tmp_pa
     np.savez(tmp_path / "wrong.npz", pictures=np.zeros((3, 1, 28, 28), np.float32))
     np.savez(tmp_path / "other.npz", faces=np.zeros((3, 1, 32, 32), np.uint8))
     np.savez(tmp_path / "labels.npz", pictures=np.zeros((3, 1, 32, 32), np.uint8), labels=np.zeros(2, int))
-    model = ("model", "--weights", good, "--out", out)
+    model = ("model", "build", "--weights", good, "--out", out)
     cases: list[tuple[tuple[object, ...], str]] = [
         (("inspect", tmp_path / "no.onnx"), "no.onnx: No such file or directory"),
         (("inspect", tmp_path / "short.onnx"), "short.onnx: 5000 bytes are not an ONNX file"),
@@ -180,9 +183,12 @@ def test_bad_input_is_one_clear_line(run: Run, weights: Write, npz: Path, tmp_pa
         (("check", tmp_path / "good.onnx", "--weights", tmp_path / "text"), "text is not a weights file: magic 6865"),
         (("check", tmp_path / "empty", "--weights", good), "empty is a bundle: give --public-key"),
         (("check", tmp_path / "empty", "--weights", good, "--public-key", "xy"), "expected 64 hex digits"),
-        (("model", "--weights", tmp_path / "short.bf", "--out", out), "short.bf is not a weights file"),
-        (("model", "--weights", tmp_path / "no.bf", "--out", out), "no.bf: No such file or directory"),
-        (("model", "--weights", good, "--out", tmp_path / "folder"), "give --key, or a name that ends in .onnx"),
+        (("model", "build", "--weights", tmp_path / "short.bf", "--out", out), "short.bf is not a weights file"),
+        (("model", "build", "--weights", tmp_path / "no.bf", "--out", out), "no.bf: No such file or directory"),
+        (
+            ("model", "build", "--weights", good, "--out", tmp_path / "folder"),
+            "give --key, or a name that ends in .onnx",
+        ),
         (
             (*model, "--precision", "W4A4"),
             "hold no steps of 4-bit activations: expected a WxA4 file",
@@ -208,7 +214,7 @@ def test_bad_input_is_one_clear_line(run: Run, weights: Write, npz: Path, tmp_pa
     for arguments, expected in cases:
         code, text, err = run(*arguments)
         assert (code, text) == (1, ""), arguments
-        assert err.startswith("bitfleet-export: ")
+        assert err.startswith("error: ")
         assert err.count("\n") == 1
         assert expected in err
     assert not out.exists()
@@ -224,13 +230,15 @@ def test_a_model_from_elsewhere_is_rejected(
 
 
 def test_an_update_is_not_a_model(run: Run, weights: Write, tmp_path: Path) -> None:
-    code, _, err = run("model", "--weights", weights(content=Content.DELTA), "--out", tmp_path / "a.onnx")
+    code, _, err = run("model", "build", "--weights", weights(content=Content.DELTA), "--out", tmp_path / "a.onnx")
     assert code == 1
     assert "holds an update's differences: expected the weights of a whole model" in err
 
 
 def test_float_weights_cannot_lend_activation_steps(run: Run, weights: Write, tmp_path: Path) -> None:
-    code, _, err = run("model", "--weights", weights(FP32), "--precision", "W8A8", "--out", tmp_path / "a.onnx")
+    code, _, err = run(
+        "model", "build", "--weights", weights(FP32), "--precision", "W8A8", "--out", tmp_path / "a.onnx"
+    )
     assert code == 1
     assert "weights are fp32 and hold no steps of 8-bit activations" in err
 
@@ -240,7 +248,7 @@ def test_weights_that_are_not_finite_are_rejected(run: Run, weights: Write, tmp_
     data = bytearray(path.read_bytes())
     data[-4:] = np.float32(np.nan).tobytes()
     path.write_bytes(data)
-    code, _, err = run("model", "--weights", path, "--out", tmp_path / "a.onnx")
+    code, _, err = run("model", "build", "--weights", path, "--out", tmp_path / "a.onnx")
     assert code == 1
     assert err.count("\n") == 1
 
@@ -252,7 +260,7 @@ def test_a_model_of_another_network_is_rejected(
     other = resnet18(width=0.0625, input_shape=(1, 32, 32), classes=7)
     header = Header(other.spec, "fp32", "W8A8", Content.WEIGHTS, 100)
     (tmp_path / "other.bf").write_bytes(encode(header, make_tensors(other, W8A8), np.random.default_rng(0)))
-    assert run("model", "--weights", weights(), "--out", tmp_path / "a.onnx")[0] == 0
+    assert run("model", "build", "--weights", weights(), "--out", tmp_path / "a.onnx")[0] == 0
     code, _, err = run("check", tmp_path / "a.onnx", "--weights", tmp_path / "other.bf")
     assert code == 1
     assert "classes=7" in err
@@ -280,7 +288,9 @@ def test_one_nested_file_serves_every_precision_of_a_file_with_several(
     code, text, _ = run("check", sliced, "--weights", weights, "--pictures", npz, "--json")
     assert (code, json.loads(text)["bit_equal"]) == (0, True)
     direct = tmp_path / "direct.onnx"
-    assert run("model", "--weights", weights, "--precision", "W2A2", "--pictures", npz, "--out", direct)[0] == 0
+    assert (
+        run("model", "build", "--weights", weights, "--precision", "W2A2", "--pictures", npz, "--out", direct)[0] == 0
+    )
     assert sliced.read_bytes() == direct.read_bytes()
     code, text, _ = run("nested", "--weights", weights, "--out", out, "--precisions", "W8A8+W4A8")
     assert code == 0
@@ -303,17 +313,17 @@ def several(network: Architecture, make_tensors: MakeTensors) -> Tensors:
 def test_two_exports_are_compared_as_text_and_as_json(run: Run, weights: Write, npz: Path, tmp_path: Path) -> None:
     files = [tmp_path / f"{name}.onnx" for name in ("w8", "w4")]
     for file, precision in zip(files, ("W8A8", "W4A8"), strict=True):
-        assert run("model", "--weights", weights(), "--precision", precision, "--out", file)[0] == 0
-    code, text, _ = run("compare", *files, "--pictures", npz, "--json")
+        assert run("model", "build", "--weights", weights(), "--precision", precision, "--out", file)[0] == 0
+    code, text, _ = run("model", "diff", *files, "--pictures", npz, "--json")
     found = json.loads(text)
     assert code == 0
     assert found["pictures_shown"] == 30
     assert found["agreement"] == pytest.approx(1 - len(found["flips"]) / 30)
-    code, text, _ = run("compare", *files, "--pictures", npz)
+    code, text, _ = run("model", "diff", *files, "--pictures", npz)
     assert code == 0
     assert "agreement" in text
     assert "as fast" in text
-    code, _, err = run("compare", files[0], tmp_path / "none.onnx")
+    code, _, err = run("model", "diff", files[0], tmp_path / "none.onnx")
     assert code == 1
     assert err.count("\n") == 1
 
@@ -329,7 +339,7 @@ def _one_process(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_several_precisions_are_a_folder_of_files(run: Run, weights: Write, npz: Path, tmp_path: Path) -> None:
     out, cache = tmp_path / "models", tmp_path / "cache"
     arguments = ("--weights", weights(), "--precision", "W8A8,W4A8, W1A8,W8A8", "--pictures", npz, "--cache", cache)
-    code, text, err = run("model", *arguments, "--out", out, "--json")
+    code, text, err = run("model", "build", *arguments, "--out", out, "--json")
     made = json.loads(text)
     assert (code, err) == (0, "")
     assert [each["precision"] for each in made["models"]] == ["W8A8", "W4A8", "W1A8"]
@@ -339,9 +349,11 @@ def test_several_precisions_are_a_folder_of_files(run: Run, weights: Write, npz:
         assert (each["bytes"], each["sha256"], each["bit_equal"]) == (len(data), sha256(data).hexdigest(), True)
     assert len(list(cache.iterdir())) == 3
     single = tmp_path / "w4.onnx"
-    assert run("model", "--weights", weights(), "--precision", "W4A8", "--pictures", npz, "--out", single)[0] == 0
+    assert (
+        run("model", "build", "--weights", weights(), "--precision", "W4A8", "--pictures", npz, "--out", single)[0] == 0
+    )
     assert single.read_bytes() == (out / "W4A8.onnx").read_bytes()
-    code, text, _ = run("model", *arguments, "--out", out)
+    code, text, _ = run("model", "build", *arguments, "--out", out)
     assert code == 0
     assert f"{out / 'W1A8.onnx'}: " in text
     assert len(list(cache.iterdir())) == 3
@@ -353,7 +365,7 @@ def test_several_precisions_with_a_key_are_a_bundle_each(run: Run, weights: Writ
     key, out = tmp_path / "key", tmp_path / "bundles"
     key.write_bytes(KEY.raw)
     arguments = ("--weights", weights(), "--precision", "W8A8,W1A8", "--out", out, "--key", key, "--json")
-    code, text, _ = run("model", *arguments)
+    code, text, _ = run("model", "build", *arguments)
     assert code == 0
     for each, name in zip(json.loads(text)["models"], ("W8A8", "W1A8"), strict=True):
         assert each["file"] == str(out / name / "model.onnx")
@@ -362,9 +374,9 @@ def test_several_precisions_with_a_key_are_a_bundle_each(run: Run, weights: Writ
 
 def test_several_precisions_do_not_fit_in_one_file(run: Run, weights: Write, tmp_path: Path) -> None:
     out = tmp_path / "models.onnx"
-    code, _, err = run("model", "--weights", weights(), "--precision", "W8A8,W1A8", "--out", out)
+    code, _, err = run("model", "build", "--weights", weights(), "--precision", "W8A8,W1A8", "--out", out)
     assert code == 1
-    assert err == f"bitfleet-export: --out {out} is one file for W8A8+W1A8: expected a folder\n"
+    assert err == f"error: --out {out} is one file for W8A8+W1A8: expected a folder\n"
 
 
 @pytest.mark.usefixtures("_one_process")
@@ -379,8 +391,8 @@ def test_a_precision_that_fails_is_reported_and_the_others_are_written(
     make = ExportJob.make
     monkeypatch.setattr(ExportJob, "make", differ)
     out = tmp_path / "models"
-    code, text, err = run("model", "--weights", weights(), "--precision", "W8A8,W4A8", "--out", out, "--json")
-    assert (code, err) == (1, "bitfleet-export: W4A8: layer stem.conv differs\n")
+    code, text, err = run("model", "build", "--weights", weights(), "--precision", "W8A8,W4A8", "--out", out, "--json")
+    assert (code, err) == (1, "error: W4A8: layer stem.conv differs\n")
     assert json.loads(text)["failed"] == [{"precision": "W4A8", "error": "W4A8: layer stem.conv differs"}]
     assert [path.name for path in out.iterdir()] == ["W8A8.onnx"]
 
@@ -388,7 +400,7 @@ def test_a_precision_that_fails_is_reported_and_the_others_are_written(
 @pytest.mark.parametrize("precision", [W8A8, Precision(2, 8), FP32], ids=str)
 def test_a_changed_file_with_its_weights_in_place_is_inspected(run: Run, weights: Write, tmp_path: Path, precision):
     file = tmp_path / "model.onnx"
-    assert run("model", "--weights", weights(precision), "--out", file)[0] == 0
+    assert run("model", "build", "--weights", weights(precision), "--out", file)[0] == 0
     before = json.loads(run("inspect", file, "--json")[1])
     model = onnx.load(file)
     model.producer_name = "another program"

@@ -27,7 +27,7 @@ class Spy:
             print(os.environ.get("ORT_DISABLE_TELEMETRY"))
 os.environ.pop("ORT_DISABLE_TELEMETRY", None)
 sys.meta_path.insert(0, Spy())
-import export.cli
+import export.commands.check
 """
     root = Path(export.__file__).parents[1]
     ran = subprocess.run([sys.executable, "-c", spy], cwd=root, capture_output=True, text=True, check=True, timeout=120)

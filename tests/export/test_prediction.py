@@ -147,7 +147,7 @@ def test_a_document_with_nothing_comparable_is_one_line(run: Run, tmp_path: Path
     (tmp_path / "run.json").write_bytes(written(document(measured([1.0], architecture=cnn4().spec, precision="fp32"))))
     code, _, err = run("inspect", tmp_path / "w8.onnx", "--measured", tmp_path / "run.json")
     assert code == 1
-    assert err.startswith(f"bitfleet-export: {tmp_path / 'run.json'}: no measurement is comparable with {SMALL.spec}")
+    assert err.startswith(f"error: {tmp_path / 'run.json'}: no measurement is comparable with {SMALL.spec}")
     assert err.count("\n") == 1
 
 

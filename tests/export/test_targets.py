@@ -70,10 +70,10 @@ def test_the_float_target_has_the_graph_of_the_chips_that_take_floats(export):
 @pytest.mark.scenario
 def test_weights_are_written_for_a_target(run, make_tensors):
     Path("w.bf").write_bytes(weights_file(Weights(NETWORK, (W8A8,), make_tensors(NETWORK, W8A8))))
-    code, shown, _ = run("model", "--weights", "w.bf", "--target", "TensorRT", "--out", "jetson.onnx")
+    code, shown, _ = run("model", "build", "--weights", "w.bf", "--target", "TensorRT", "--out", "jetson.onnx")
     assert (code, "synthetic" in shown, "equal" in shown) == (0, True, False)
     assert "this file is for tensorrt" in run("card", "jetson.onnx")[2]
-    assert "one unsigned model" in run("model", "--weights", "w.bf", "--target", "rknn", "--out", "folder")[2]
+    assert "one unsigned model" in run("model", "build", "--weights", "w.bf", "--target", "rknn", "--out", "folder")[2]
 
 
 @pytest.mark.scenario

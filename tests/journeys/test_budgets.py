@@ -4,11 +4,10 @@ from pathlib import Path
 
 import pytest
 from support.commands.edge_support import write_digits
+from support.commands.in_process import app
 from support.fleets.real_fleet import agent, config_of, running, token_of
 from support.servers.mqtt_client import eventually
 from typer.testing import CliRunner
-
-from aggregator.cli import app
 
 pytestmark = pytest.mark.processes
 

@@ -41,5 +41,5 @@ def test_a_device_that_lacks_a_class_learns_the_others_under_their_names(tmp_pat
     (data,) = [finding for finding in json.loads(looked) if finding["check"] == "data"]
     assert (data["verdict"], asked in data["advice"]) == ("warn", True)
     assert data["detail"].startswith("4 pictures: 01 4; none of '02', '03'")
-    answer = edge("infer", folders["all"] / "01" / "0.png", "--state", tmp_path / "some", "--json", "--top", "3")
+    answer = edge("classify", folders["all"] / "01" / "0.png", "--state", tmp_path / "some", "--json", "--top", "3")
     assert {each["class"] for each in json.loads(answer.stdout.splitlines()[0])["top"]} == set(CLASSES)

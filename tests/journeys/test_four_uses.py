@@ -14,7 +14,7 @@ import bitfleet
 import numpy as np
 import pytest
 from bitfleet.local.photo_fleet import PhotoFleet
-from bitfleet.local.processes import command_of
+from bitfleet.local.processes import bitfleet_command
 from compatibility import vectors
 from support.commands.documents import blocks
 from support.inputs.cards import PI_OS, card, listing, package
@@ -80,7 +80,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PhotoFleet]:
 
 def run(fleet: PhotoFleet, *arguments: str | Path) -> str:
     environment = os.environ | {"BITFLEET_STATE": str(fleet.state)}
-    command = [*command_of("bitfleet"), *arguments]
+    command = [*bitfleet_command(), *arguments]
     done = subprocess.run(command, cwd=fleet.folder, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout

@@ -7,12 +7,12 @@ import pytest
 import urllib3
 from support.commands.edge_command import edge
 from support.commands.edge_support import write_digits
+from support.commands.in_process import app
 from support.fleets.real_fleet import agent, config_of, running, token_of
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 from typer.testing import CliRunner
 
-from aggregator.cli import app
 from aggregator.mqtt.broker import BrokerError, BrokerUrl
 from edge.connection.trust import Trust
 from edge.joining.join import join

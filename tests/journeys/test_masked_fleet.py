@@ -141,7 +141,7 @@ def solved_fleet(
 
 
 def identity(folder: Path) -> str:
-    """What `bitfleet-edge key` prints on a device that has just started."""
+    """What `bitfleet key` prints on a device that has just started."""
     eventually((folder / KEY_FILE).exists, f"the key of {folder.name}", within_s=60)
     return str(Identity(folder.name, device_key(folder).public.raw))
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from bitfleet.local.photo_fleet import PhotoFleet, infer
-from bitfleet.local.processes import command_of
+from bitfleet.local.processes import bitfleet_command
 from PIL import Image
 from support.inputs.photographs import photographs
 
@@ -49,7 +49,7 @@ def test_unknown_answers_reach_status_and_the_warning_ends_by_itself(tmp_path: P
         rows = infer(tmp_path / "noise", "--state", state)[:-1]
         assert sum(row["class"] == "unknown" for row in rows) == unknown > 15
         fleet.wait(is_reported, "the problem")
-        status = output_of(*command_of("bitfleet"), "status", BITFLEET_STATE=str(fleet.state), COLUMNS="200")
+        status = output_of(*bitfleet_command(), "status", BITFLEET_STATE=str(fleet.state), COLUMNS="200")
         assert f"door calls {unknown / len(noise):.0%} of its recent pictures 'unknown'" in status
 
         output_of(sys.executable, "-c", PROGRAM, state, *30 * LABELLED["flower"])

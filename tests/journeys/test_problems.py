@@ -9,6 +9,7 @@ import httpx
 import pytest
 from playwright.sync_api import expect
 from sqlalchemy import select
+from support.commands.in_process import app
 from support.fleets.real_fleet import NETWORK, agent, config_of, running, token_of
 from support.fleets.wire_device import WireDevice
 from support.servers.chromium import chromium
@@ -16,7 +17,6 @@ from support.servers.mqtt_client import eventually
 from support.servers.programs import needs_mosquitto
 from typer.testing import CliRunner
 
-from aggregator.cli import app
 from aggregator.security.secret_files import admin_token
 from aggregator.storage.history import DAY_S
 from aggregator.storage.state_dir import read_endpoint
@@ -70,7 +70,7 @@ def test_the_page_shows_the_log_of_an_agent(tmp_path: Path) -> None:
     (tmp_path / "broken.npz").write_bytes(b"no archive")
     state, device = tmp_path / "state", tmp_path / "device"
     device.mkdir()
-    program = str(Path(sys.executable).with_name("bitfleet-aggregator"))
+    program = str(Path(sys.executable).with_name("bitfleet"))
     options = ["--state", str(state), "--architecture", NETWORK, "--tls", "off", "--port", "0", "--broker-port", "0"]
     with (tmp_path / "log").open("ab") as log, subprocess.Popen([program, "serve", *options], stderr=log) as aggregator:
         try:

@@ -23,6 +23,7 @@ from cameras.network_camera import NetworkCamera
 from fleets.stored_fleet import DEVICES, NETWORK, make
 from PIL import Image
 from sqlalchemy import func, select
+from support.commands.in_process import app
 from support.fleets.real_fleet import agent, running
 from support.fleets.stored_archives import (
     COMPATIBILITY,
@@ -42,7 +43,6 @@ from support.servers.mqtt_client import eventually
 from typer.testing import CliRunner
 
 from aggregator.api.accounts import account_views
-from aggregator.cli import app as aggregator_commands
 from aggregator.config import load
 from aggregator.context import JobContext
 from aggregator.ladder import requests
@@ -58,7 +58,6 @@ from edge.inference.session import identify, metadata, session_of, verified_sess
 from edge.machine.account import Account, _newest
 from edge.power import traffic, wakes
 from edge.power.battery import Battery
-from export.cli import app as export_commands
 from protocol.classifier import turns
 from protocol.codec.payload import read
 from protocol.costs.budget import MAINS_J_PER_DAY
@@ -398,7 +397,7 @@ def stored_camera(folder: Path, frame: Path, seen: list[str]) -> Iterator[Callab
     own = ("--device", "door", "--state", folder / "door", "--data", folder / "door-pictures", "--port", "0")
     with Children(folder) as children, NetworkCamera(Image.open(frame)) as source:
         arguments = map(str, ("camera", source.snapshot, "--config", folder / "door.toml", *own))
-        camera = children.start("camera", "bitfleet-edge", *arguments)
+        camera = children.start("camera", *arguments)
         camera.until(lambda: "page is at" in camera.log.read_text(), "the page is up", 120)
         url = re.search(r"page is at (http://[\d.:]+)", camera.log.read_text())[1]
 
@@ -435,9 +434,7 @@ def offers_of(context: JobContext, number: int) -> dict[str, Offer]:
 
 def test_a_backup_restores(stored: Path, tmp_path: Path) -> None:
     restored = tmp_path / "restored"
-    done = CliRunner().invoke(
-        aggregator_commands, ["restore-backup", str(stored / "backup.tar"), "--state", str(restored)]
-    )
+    done = CliRunner().invoke(app, ["restore-backup", str(stored / "backup.tar"), "--state", str(restored)])
     assert done.exit_code == 0, done.output
     before, after = (stored_jobs(folder)[MAIN] for folder in (stored / "aggregator", restored))
     assert (after.version, after.digest, after.architecture) == (before.version, before.digest, NETWORK)
@@ -479,8 +476,8 @@ def weights_of(folder: Path) -> Path:
 
 
 def export(*arguments: str | Path) -> dict[str, Any]:
-    """Run a `bitfleet-export` command, and return its result."""
-    done = CliRunner().invoke(export_commands, [*map(str, arguments), "--json"])
+    """Run a command of `bitfleet model`, and return its result."""
+    done = CliRunner().invoke(app, ["model", *map(str, arguments), "--json"])
     assert done.exit_code == 0, done.output
     answer: dict[str, Any] = json.loads(done.stdout)
     return answer

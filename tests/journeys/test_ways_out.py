@@ -9,7 +9,7 @@ import numpy as np
 import onnx
 import pytest
 from bitfleet.local.photo_fleet import link
-from bitfleet.local.processes import command_of
+from bitfleet.local.processes import bitfleet_command
 from support.fleets.real_fleet import agent, running, token_of
 from support.fleets.stored_archives import serve, unpack
 from support.inputs.foreign_networks import write_all_networks
@@ -38,7 +38,7 @@ def _with_small_networks(tmp_path, monkeypatch):
 
 
 def typed(line: str) -> None:
-    command = [*command_of("bitfleet"), *line.split()]
+    command = [*bitfleet_command(), *line.split()]
     ran = subprocess.run(
         command, env=os.environ | {"OMP_NUM_THREADS": "1"}, capture_output=True, text=True, check=False
     )

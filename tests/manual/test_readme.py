@@ -9,7 +9,6 @@ from support.commands.advice import advised, objection, older_commands
 from support.commands.documents import PAGES, ROOT, anchors, commands, links
 
 INDEX = "docs/README.md"
-MOST_OLDER_PAGES = 3
 COMMANDS = sorted({command for page in PAGES for command in commands(page)})
 
 
@@ -27,10 +26,10 @@ def test_the_commands_that_a_page_names_exist_with_their_options(page: str) -> N
     assert wrong == []
 
 
-def test_few_pages_name_the_commands_of_the_older_programs() -> None:
+def test_only_the_guide_to_upgrading_names_the_commands_of_the_older_programs() -> None:
     files = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
     naming = [file.name for file in files if older_commands(file.read_text())]
-    assert len(naming) <= MOST_OLDER_PAGES, naming
+    assert naming == ["upgrade.md"]
 
 
 @pytest.mark.parametrize("command", [command for command in COMMANDS if command.startswith("scripts/")])

@@ -1,19 +1,17 @@
 """What the manual says about versions and the older programs is true of this source."""
 
 import re
-from importlib import import_module
-from typing import Any
+import subprocess
+from pathlib import Path
 
 import pytest
-from bitfleet.commands.table import expanded, spelling
-from support.commands.documents import PAGES, ROOT, rows, section
-from typer.main import get_command
+from support.commands.advice import advised, objection
+from support.commands.documents import PAGES, ROOT, commands, rows, section
 
 from export import source_version
 from protocol.wire.release import release_of
 
 PAGE = "docs/guides/upgrade.md"
-OLDER = {"aggregator": "aggregator.cli", "edge": "edge.commands.app", "export": "export.cli"}
 
 
 def test_the_page_names_the_version_that_a_build_prints(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -30,11 +28,20 @@ def test_examples_name_a_release_of_the_changelog() -> None:
     assert set(examples) <= set(releases)
 
 
-@pytest.mark.parametrize("program", OLDER)
-def test_an_older_command_works_after_bitfleet_unless_the_page_translates_it(program: str) -> None:
-    group: Any = get_command(import_module(OLDER[program]).app)
-    table = rows(section(PAGE, "Older programs"))
-    for name, command in group.commands.items():
-        current = spelling(program, name)
-        if not command.hidden and expanded(name) != current.split():
-            assert [f"`bitfleet-{program} {name}`", f"`bitfleet {current}`"] in table
+def test_the_page_translates_older_commands_into_real_ones() -> None:
+    current = [line for _, new in rows(section(PAGE, "Older programs"))[2:] for line in advised(new)]
+    assert len(current) == 7
+    assert [objection(line) for line in current] == [""] * 7
+
+
+@pytest.mark.processes
+def test_the_pages_command_mends_a_copied_unit(tmp_path: Path) -> None:
+    current = (ROOT / "scripts/deploy/bitfleet-aggregator@.service").read_text()
+    unit = tmp_path / "bitfleet-aggregator@.service"
+    unit.write_text(current.replace("bin/bitfleet serve", "bin/bitfleet-aggregator serve"))
+    assert unit.read_text() != current
+    (mending,) = (command for command in commands(PAGE) if command.startswith("sudo sed"))
+    subprocess.run(
+        ["sh", "-c", mending.removeprefix("sudo ").replace("/etc/systemd/system", str(tmp_path))], check=True
+    )
+    assert unit.read_text() == current

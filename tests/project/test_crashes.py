@@ -42,7 +42,7 @@ def test_a_wait_ends_with_the_log_of_a_crashed_process(tmp_path: Path) -> None:
 
 
 def test_a_wait_ends_with_the_piped_output_of_one_of_our_programs() -> None:
-    command = [sys.executable, "-P", "-m", "edge.cli", "--no-such-option"]
+    command = [sys.executable, "-P", "-m", "bitfleet", "--no-such-option"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True):
         assert "No such option" in wait_in_vain()
 

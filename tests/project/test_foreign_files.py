@@ -16,20 +16,19 @@ from hypothesis import strategies as st
 from markdown_it import MarkdownIt
 from PIL import Image
 from rich.console import Console
+from support.commands.in_process import app
 from support.inputs.foreign import TEXTS, is_harmless, is_shown, own_colours_removed
 from support.inputs.strategies import SMALL, random_tensors
 from typer import Typer
 from typer.testing import CliRunner
 
 from edge.commands.app import _report
-from edge.commands.app import app as edge
 from edge.commands.doctor import check_data
 from edge.config import read_config
 from edge.daemon.pictures import OwnPictures
 from edge.first_boot.boot_file import BootFile
 from edge.settings.checks import ConfigError
 from edge.storage.journal import Journal
-from export.cli import app as export
 from export.passes import to_onnx
 from export.writer import attach_metadata
 from protocol.cli.text import OneLine, markdown
@@ -71,12 +70,12 @@ def test_text_in_a_model_file_is_not_interpreted(
 ) -> None:
     model = tmp_path_factory.mktemp("model") / name
     model.write_bytes(attach_metadata(bare, {"architecture": SMALL.spec, "precision": "W8A8", **facts}))
-    out = printed(export, "inspect", model)
+    out = printed(app, "inspect", model)
     assert is_harmless(out)
     assert [fact for fact in facts.values() if not is_shown(fact, out)] == []
-    assert is_harmless(own_colours_removed(printed(export, "inspect", model, FORCE_COLOR="1", COLUMNS="60")))
+    assert is_harmless(own_colours_removed(printed(app, "inspect", model, FORCE_COLOR="1", COLUMNS="60")))
 
-    card = printed(export, "card", model)
+    card = printed(app, "card", model)
     assert is_harmless(card)
     assert markdown(facts["fleet"][:200]) in card
     inline = [part for token in MARKDOWN.parse(card) for part in token.children or []]
@@ -98,7 +97,7 @@ def test_names_of_pictures_and_classes_are_text(
         Image.new("L", (32, 32)).save(pictures / name / picture, "PNG")
     (pictures / classes[0] / broken).write_bytes(b"no picture")
 
-    out = printed(edge, "infer", pictures, "--model", model, "--top", "10", code=1)
+    out = printed(app, "classify", pictures, "--model", model, "--top", "10", code=1)
     assert is_harmless(out.replace("\t", "  "))
     assert [name for name in names if not is_shown(name, out)] == []
     assert sum("ms" in line for line in out.split("\n")) == 3, "two pictures and the summary"

@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 import urllib3
+from bitfleet.cli import command_of
+from bitfleet.commands.table import COMMANDS
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 from nicegui import ui
@@ -19,17 +21,16 @@ from nicegui.client import Client as Browser
 from prometheus_client.parser import text_string_to_metric_families
 from pydantic import BaseModel
 from starlette.requests import Request
+from support.commands.in_process import app
 from support.fleets.api_contexts import ADMIN, TOKEN, api_context_of
 from support.fleets.fleet import JOB, TOPICS, Fleet, ScriptedDevice
 from support.inputs.foreign import TEXTS, is_harmless, is_shown, own_colours_removed
-from typer.main import get_command
 from typer.testing import CliRunner
 
 from aggregator.api import device_schemas, members, models
 from aggregator.api.app import build_app, serve_http
 from aggregator.api.client import Client
 from aggregator.api.context import ApiContext
-from aggregator.cli import app as aggregator
 from aggregator.dashboard.install import PAGES
 from aggregator.dashboard.live import PageContext
 from aggregator.dashboard.sessions import Sessions
@@ -79,7 +80,7 @@ TABLES = {
     "agents list": (COMMIT, "Birth.failure"),
     "agents devices": ("Birth.version", "Birth.failure"),
 }
-"""Which text each `bitfleet-aggregator` command shows."""
+"""Which text each command shows."""
 ANSWERS = ("/status", "/devices/pi-0", "/rounds/1", "/tokens", "/audit?newest_first=true", "/agents", "/agents/devices")
 """API responses that together show everything."""
 
@@ -140,7 +141,7 @@ class Place:
         """What a command prints, by default into a pipe."""
         variables = {"COLUMNS": None, "BITFLEET_TOKEN": TOKEN, **environment}
         line = [*command.split(), "--url", self.url]
-        ran = CliRunner().invoke(aggregator, line, env=variables, catch_exceptions=False)
+        ran = CliRunner().invoke(app, line, env=variables, catch_exceptions=False)
         assert ran.exit_code == 0, ran.output
         return ran.output
 
@@ -172,6 +173,14 @@ def _commands(command: Any, name: str = "") -> Iterator[str]:
         yield from _commands(each, f"{name} {part}".strip())
     if {"url", "as_json"} <= {option.name for option in command.params}:
         yield name
+
+
+QUERIES = {
+    name if name.endswith(" list") and name.count(" ") == 1 else name.removeprefix(f"{word} ")
+    for word, entry in COMMANDS.items()
+    if entry.extra == "aggregator"
+    for name in _commands(command_of(entry), word)
+}
 
 
 def _texts(value: Any) -> Iterator[str]:
@@ -223,7 +232,7 @@ def test_what_devices_and_operators_write_is_text_everywhere(place: Place, said:
 
     others = {"logs", "forget", "export"}  # these contact the device itself, remove it, or write files
     others.add("cancel-change")  # it needs a change that is incomplete
-    for name in set(_commands(get_command(aggregator))) - others:
+    for name in QUERIES - others:
         command = "explain pi-0" if name == "explain" else name
         out = place.printed(command)
         assert is_harmless(out)

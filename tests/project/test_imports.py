@@ -60,7 +60,8 @@ def test_imports_that_point_up_are_caught(tmp_path: Path) -> None:
 
 def test_a_query_to_a_running_aggregator_loads_no_server_and_no_solver() -> None:
     """Otherwise every command, even `--help`, would take seconds."""
-    loads = "import sys, aggregator.cli; print(*sys.modules)"
+    nouns = ("status", "budget", "export", "device", "job")
+    loads = f"import sys, bitfleet.cli; [bitfleet.cli.find_command([noun]) for noun in {nouns}]; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", loads], cwd=ROOT, capture_output=True, text=True, check=True)
     assert {"fastapi", "onnx", "onnxruntime", "scipy", "sqlalchemy"}.isdisjoint(loaded.stdout.split())
 
@@ -73,7 +74,7 @@ def test_a_service_does_not_load_the_solver_until_it_is_needed() -> None:
 
 def test_an_agent_does_not_load_the_libraries_of_interactive_commands() -> None:
     """It needs none of these while it is idle, which is most of the time."""
-    loads = "import sys, edge.cli, edge.daemon.service; print(*sys.modules)"
+    loads = "import sys, bitfleet.__main__, edge.commands.settings, edge.daemon.service; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", loads], cwd=ROOT, capture_output=True, text=True, check=True)
     assert {"typer", "rich", "PIL", "cryptography.x509", "onnxruntime", "torch"}.isdisjoint(loaded.stdout.split())
 

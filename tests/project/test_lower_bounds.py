@@ -45,7 +45,7 @@ def install_oldest(folder: Path) -> Path:
 def test_the_oldest_libraries_learn_and_run_a_fleet_with_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     python = install_oldest(tmp_path / "venv")
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(map(str, (ROOT, ROOT / "scripts"))))
-    monkeypatch.setattr(processes, "command_of", lambda name: [str(python), "-m", name.removeprefix("bitfleet-")])
+    monkeypatch.setattr(processes, "bitfleet_command", lambda *words: [str(python), "-m", "bitfleet", *words])
 
     def run(*arguments: str | Path) -> str:
         return subprocess.check_output([python, *arguments], cwd=tmp_path, text=True)

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.timeout(600)  # it imports every command
 COMPATIBILITY = ROOT / "tests" / "golden" / "compatibility"
 (LAST_RELEASE,) = COMPATIBILITY.glob("*/surface.json")
 EARLIER = {
-    "commands": {"bitfleet-edge fly": [], "bitfleet-edge run": ["--data", "--wings"]},
+    "commands": {"bitfleet fly": [], "bitfleet run": ["--data", "--wings"]},
     "routes": {
         "GET /api/v1/wings": {"parameters": [], "answers": {}},
         "GET /api/v1/rounds": {"parameters": ["wings"], "answers": {"200": ["number", "feathers"]}},
@@ -25,8 +25,8 @@ EARLIER = {
 }
 """Some existing things, and one missing thing of each kind."""
 MISSING = [
-    "command bitfleet-edge fly",
-    "command bitfleet-edge run: --wings",
+    "command bitfleet fly",
+    "command bitfleet run: --wings",
     "route GET /api/v1/wings",
     "route GET /api/v1/rounds: parameters: wings",
     "route GET /api/v1/rounds: answer 200: feathers",

@@ -18,7 +18,6 @@ from fastapi import FastAPI
 from fastapi.testclient import TestClient
 from PIL import Image
 from sqlalchemy import create_engine
-from support.commands.edge_command import ROOT
 from support.inputs.strategies import SMALL
 from support.servers.programs import needs
 
@@ -139,19 +138,23 @@ def test_checkpoints_without_checksums_are_read_and_float8_is_reported(tmp_path:
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("program", ["aggregator", "edge", "export"])
-def test_a_missing_extra_is_one_line(program: str) -> None:
-    without_libraries = [sys.executable, "-S", "-m", program, "--version"]
-    done = subprocess.run(without_libraries, cwd=ROOT, capture_output=True, text=True, check=False)
+@pytest.mark.parametrize(
+    ("command", "extra"), [("status", "aggregator"), ("run --config edge.toml", "edge"), ("model inspect", "export")]
+)
+def test_a_missing_extra_is_one_line(command: str, extra: str) -> None:
+    hiding = "import sys; sys.modules.update(PIL=None, onnx=None, urllib3=None, paho=None)"
+    program = f"{hiding}; import bitfleet.__main__; bitfleet.__main__.main()"
+    without_libraries = [sys.executable, "-c", program, *command.split()]
+    done = subprocess.run(without_libraries, capture_output=True, text=True, check=False)
     (line,) = done.stderr.splitlines()
     assert done.returncode == 1
-    assert line.endswith(f"pip install '.[{program}]'")
+    assert line.endswith(f"pip install '.[{extra}]'")
 
 
 @pytest.mark.processes
 def test_ctrl_c_while_a_program_loads_is_quiet(tmp_path: Path) -> None:
     write(tmp_path, {"typer.py": "raise KeyboardInterrupt"})
-    done = subprocess.run([sys.executable, "-m", "export"], cwd=tmp_path, capture_output=True, check=False)
+    done = subprocess.run([sys.executable, "-m", "bitfleet"], cwd=tmp_path, capture_output=True, check=False)
     assert (done.returncode, done.stderr) == (130, b"")
 
 
@@ -173,12 +176,12 @@ def test_the_api_reports_an_unreachable_database(tmp_path: Path) -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("command", ["aggregator backup full/b.tar --state .", "edge key --state full"])
+@pytest.mark.parametrize("command", ["service backup full/b.tar --state .", "agent key --state full"])
 def test_commands_name_the_file_on_a_full_disk(command: str, tmp_path: Path) -> None:
     Store(tmp_path / "bitfleet.db").close()
     for name in ("full", "blobs"):
         (tmp_path / name).mkdir()
-    script = f'mount -t tmpfs -o size=4k tmpfs full && echo >full/x && echo mounted && exec "$0" -m {command}'
+    script = f'mount -t tmpfs -o size=4k tmpfs full && echo >full/x && echo mounted && exec "$0" -m bitfleet {command}'
     isolated = [needs("unshare"), "--map-root-user", "--mount", "sh", "-c", script, sys.executable]
     done = subprocess.run(isolated, cwd=tmp_path, capture_output=True, text=True, check=False)
     if "mounted" not in done.stdout:

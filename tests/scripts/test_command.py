@@ -7,20 +7,18 @@ import shutil
 import subprocess
 import sys
 import sysconfig
-from importlib import import_module
 from pathlib import Path
 
 import bitfleet
 import pytest
-from bitfleet.cli import command_of, main, reporting
-from bitfleet.commands.table import AGENT_FILES, COMMANDS, OF_THE_AGENT, spelling
+from bitfleet.cli import main, reporting
+from bitfleet.commands.table import AGENT_FILES, COMMANDS, OF_THE_AGENT
 from bitfleet.errors import as_error
 from support.commands.documents import ROOT
 from support.commands.helped import helped
-from typer.main import get_command
 
 from aggregator.errors import AggregatorError
-from edge.cli import main as edge_main
+from edge.cli import run_agent_command
 from edge.data import DataError
 from edge.joining.join import JoinError
 from export.errors import ExportError
@@ -29,30 +27,17 @@ from protocol.cli.spelling import places, spell
 from protocol.errors import Malformed
 
 BITFLEET = Path(sys.executable).with_name("bitfleet")
-PROGRAMS = {"aggregator": "aggregator.cli", "edge": "edge.commands.app", "export": "export.cli"}
 
 
 def python(*arguments: str, cwd: Path = ROOT) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, *arguments], cwd=cwd, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.scenario
-@pytest.mark.parametrize("program", PROGRAMS)
-def test_every_command_of_the_programs_is_there_with_its_options(program: str) -> None:
-    for name, old in get_command(import_module(PROGRAMS[program]).app).commands.items():
-        if not old.hidden:
-            noun, *below = spelling(program, name).split()
-            new = command_of(COMMANDS[noun])
-            new = new.commands[below[0]] if below else new
-            assert {each.name for each in old.params} <= {each.name for each in new.params}, name
-            assert getattr(old, "commands", {}).keys() <= getattr(new, "commands", {}).keys(), name
-
-
 def test_help_shows_examples_as_they_are_typed(monkeypatch, capsys) -> None:
-    shown = helped(monkeypatch, capsys, "bitfleet", "classify")
+    shown = helped(monkeypatch, capsys, "classify")
     assert "Usage: bitfleet classify" in shown
     assert "bitfleet classify cat.jpg" in shown
-    assert "bitfleet device rename" in helped(monkeypatch, capsys, "bitfleet", "device", "rename")
+    assert "bitfleet device rename" in helped(monkeypatch, capsys, "device", "rename")
 
 
 @pytest.mark.processes
@@ -151,8 +136,7 @@ def test_messages_spell_each_command_as_the_command_line_has_it() -> None:
     [
         ("device rounds", "'bitfleet job rounds'"),
         ("agent run --once", "'bitfleet run'"),
-        ("service devices", "'bitfleet device list'"),
-        ("model compare", "'bitfleet compare' or 'bitfleet model diff'"),
+        ("model compare", "'bitfleet compare'"),
         ("list", "'bitfleet device list' or 'bitfleet model list' or 'bitfleet job list'"),
     ],
 )
@@ -205,14 +189,14 @@ def test_an_expected_error_of_any_package_becomes_one_line(kind: type[Exception]
 
     with pytest.raises(bitfleet.Error, match="no luck"), as_error():
         fail()
-    for report in (reporting, edge_main):
+    for report in (reporting, run_agent_command):
         with pytest.raises(SystemExit) as ended:
             report(fail)
         assert (ended.value.code, capsys.readouterr().err) == (1, "error: no luck\n")
 
 
 def test_a_bug_keeps_its_type() -> None:
-    for report in (reporting, edge_main):
+    for report in (reporting, run_agent_command):
         with pytest.raises(ZeroDivisionError):
             report(lambda: 1 / 0)
 

@@ -20,7 +20,7 @@ DEPLOY = Path(__file__).parents[2] / "scripts" / "deploy"
 def test_systemd_knows_every_line_of_the_unit(tmp_path):
     unit = tmp_path / "bitfleet-aggregator@north.service"
     text = (DEPLOY / "bitfleet-aggregator@.service").read_text()
-    unit.write_text(text.replace("/opt/bitfleet/bin/bitfleet-aggregator", "/bin/true"))
+    unit.write_text(text.replace("/opt/bitfleet/bin/bitfleet", "/bin/true"))
     command = [needs("systemd-analyze"), "verify", "--man=no", unit]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert [line for line in done.stderr.splitlines() if unit.name in line] == []

@@ -15,16 +15,18 @@ import typer
 
 from aggregator.api.client import Client, ClientError, find
 from aggregator.commands.invitation import invitation, url_for_devices
-from aggregator.commands.serve import FIRST_STEPS, ConfigOption, JobOptions, ServiceOptions, overrides_of, run
+from aggregator.commands.serve import ConfigOption, JobOptions, ServiceOptions, overrides_of, run
 from aggregator.mqtt import exit_with_parent
 from aggregator.storage.state_dir import LOCAL_AGENT
 from bitfleet.errors import Error
 from protocol._threads import running_thread
+from protocol.cli.entry import is_container_image
 from protocol.cli.spelling import spell
 from protocol.cli.start_options import DefaultsOption, UnsetOption
 from protocol.cli.terminal import say
 
 if TYPE_CHECKING:
+    from aggregator.members.cards import CardMaker
     from aggregator.service import Service
 
 DataOption = Annotated[Path | None, typer.Option(help="Also run an agent here, on this folder of pictures.")]
@@ -34,6 +36,8 @@ PackageOption = Annotated[
         exists=True, help="The agent's .deb or a release's folder, for the web page's cards; default: found, or built."
     ),
 ]
+FIRST_STEPS: Final = f"'{spell('open')}' signs you in, and '{spell('token')}' adds a device"
+"""Takes the place of the invitation in a log, which must hold no secrets."""
 STOPS_WITHIN_S: Final = 10.0
 
 log = logging.getLogger("bitfleet.aggregator")
@@ -62,13 +66,18 @@ def serve(
 
         bitfleet serve --start model.onnx --data ~/pictures
     """
-    from bitfleet.flash.download import Downloads
-
     if data is not None:
         check_pictures(data)
     options = overrides_of(service, job) | {"data": data}
-    downloads = Downloads([package] if package else [])
-    run(config, options, _accompanied, downloads, unset=unset or (), defaults=defaults)
+    run(config, options, _accompanied, _card_maker(package), unset=unset or (), defaults=defaults)
+
+
+def _card_maker(package: Path | None) -> "CardMaker | None":
+    if is_container_image():
+        return None  # it cannot build the agent's package
+    from bitfleet.flash.download import Downloads
+
+    return Downloads([package] if package else [])
 
 
 def check_pictures(data: Path) -> None:
@@ -116,7 +125,7 @@ def _invite(server: Client, *, has_page: bool, url: str) -> None:
 def _run_agent(server: Client, data: Path, state: Path, stopping: Event) -> None:
     """Run an agent until the service stops. It gets a token at every start, in case TLS was turned on or off."""
     token = server.post("/tokens", {"ttl_s": 600, "note": "the agent of serve --data"})["token"]
-    agent = [sys.executable, "-P", "-m", "edge", "run", "--aggregator", server.url, "--token", "-"]
+    agent = [sys.executable, "-P", "-m", "bitfleet", "run", "--aggregator", server.url, "--token", "-"]
     agent += ["--state", str(state), "--data", str(data.absolute())]
     with subprocess.Popen(
         [sys.executable, "-I", exit_with_parent.__file__, str(os.getpid()), *agent],

@@ -50,7 +50,7 @@ _DEVICE: Final = (
 _MODEL: Final = (
     _of(f"{_A}.models", "request classes restore reset undo accept", list="models")
     | _of("export.commands.inspect", "", inspect="inspect_model", diff="compare_models")
-    | _of("export.cli", "check", card="write_card")
+    | _of("export.commands.check", "check", card="write_card")
     | _of("export.commands.model", "nested", build="export_models", slice="cut")
     | _of("export.commands.adopt", "", adopt="adopt_checkpoint")
     | _of("export.commands.calibrate", "calibrate")
@@ -131,30 +131,13 @@ AGENT_FILES: Final = (
 )
 """The files of this package that those commands and `bitfleet.device` need."""
 
-_RENAMED: Final = {
-    "infer": "classify",
-    "devices": "device list",
-    "models": "model list",
-    "model": "model build",
-    "compare": "model diff",
-}
-
-
-def spelling(program: str, command: str) -> str:
-    """Return what to type after `bitfleet` for a command of one of the three programs. Empty if there is none."""
-    if (program, command) == ("edge", "open"):
-        return "agent open"
-    if command in _RENAMED or command in COMMANDS:
-        return _RENAMED.get(command, command)
-    return next(iter(places(command)), "")
-
-
 _NEED_A_NOUN: Final = frozenset({"list", "add", "remove", "install", "uninstall", "build", "diff"})
-"""None of the three programs has these commands, and alone they would be ambiguous."""
+"""Alone, these verbs would be ambiguous."""
 
 
-def expanded(word: str) -> list[str]:
-    """Put the noun before a command of the three programs, so that the verb alone works too."""
-    if word in COMMANDS or word in _NEED_A_NOUN:
-        return [word]
-    return spelling("", word).split() or [word]
+def with_noun(arguments: list[str]) -> list[str]:
+    """Add the noun to a command line that begins with a verb."""
+    match arguments:
+        case [verb, *rest] if verb not in COMMANDS and verb not in _NEED_A_NOUN and places(verb):
+            return [*places(verb)[0].split(), *rest]
+    return arguments

@@ -153,7 +153,7 @@ leave_container() {
 join() {
     install -d -m 700 /run/bitfleet-join
     (umask 077 && printf '%s\n' "$BOOT_FILE" >/run/bitfleet-join/bitfleet.toml)
-    "$PREFIX/bin/bitfleet-edge" first-boot --config "$SETTINGS" --boot /run/bitfleet-join
+    "$PREFIX/bin/bitfleet" agent first-boot --config "$SETTINGS" --boot /run/bitfleet-join
 }
 
 # The group may run the model. Whoever has started this script with sudo joins it.
@@ -168,7 +168,7 @@ unit() {
     local name=bitfleet-$1
     {
         printf '[Unit]\nDescription=%s\nWants=network-online.target\nAfter=network-online.target\n\n[Service]\n' "$name"
-        printf '%s\n' User=bitfleet "ExecStart=$PREFIX/bin/bitfleet-edge $2 --config $SETTINGS" \
+        printf '%s\n' User=bitfleet "ExecStart=$PREFIX/bin/bitfleet $2 --config $SETTINGS" \
             Environment=ORT_DISABLE_TELEMETRY=1 RuntimeDirectory=bitfleet-edge RuntimeDirectoryPreserve=yes \
             Restart=always RestartSec=10 RestartPreventExitStatus=78 NoNewPrivileges=yes
         printf '\n[Install]\nWantedBy=multi-user.target\n'

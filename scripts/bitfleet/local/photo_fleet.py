@@ -13,7 +13,7 @@ from bitfleet.local.processes import (
     Child,
     ProcessFailed,
     ProcessFleet,
-    command_of,
+    bitfleet_command,
     configure,
     private_environment,
 )
@@ -187,7 +187,7 @@ def link(folder: Path, photographs: Photographs) -> None:
 
 def infer(pictures: Path, *options: str | Path) -> list[Json]:
     """Run `bitfleet classify`; return one row per picture, followed by the summary."""
-    command = [*command_of("bitfleet-edge"), "infer", pictures, *options, "--json"]
+    command = [*bitfleet_command("classify"), pictures, *options, "--json"]
     ran = subprocess.run(command, env=private_environment(), capture_output=True, text=True, check=False)
     if '{"summary"' not in ran.stdout:  # the exit status is also 1 if a damaged picture was skipped
         raise ProcessFailed(f"infer failed: {ran.stderr}")

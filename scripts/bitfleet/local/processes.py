@@ -40,10 +40,11 @@ def cpu_s(process: psutil.Process) -> float:
     return float(times.user + times.system)
 
 
-def command_of(program: str) -> list[str]:
-    """Return what starts one of our programs. Outside a virtual environment, it may not be next to Python."""
-    script = Path(sys.executable).with_name(program)
-    return [str(script)] if script.exists() else [sys.executable, "-P", "-m", program.removeprefix("bitfleet-")]
+def bitfleet_command(*arguments: str) -> list[str]:
+    """Return the command line of `bitfleet`. Outside a virtual environment, the script may not be next to Python."""
+    script = Path(sys.executable).with_name("bitfleet")
+    program = [str(script)] if script.exists() else [sys.executable, "-P", "-m", "bitfleet"]
+    return [*program, *arguments]
 
 
 def private_environment() -> dict[str, str]:
@@ -204,9 +205,9 @@ class Children(AbstractContextManager["Children"]):
         self._logs = logs
         self._children = list[Child]()
 
-    def start(self, name: str, program: str, *arguments: str, environment: Mapping[str, str] = NOTHING) -> Child:
-        """Start one of our programs."""
-        command = (*command_of(program), *arguments)
+    def start(self, name: str, *arguments: str, environment: Mapping[str, str] = NOTHING) -> Child:
+        """Start `bitfleet` with these arguments."""
+        command = bitfleet_command(*arguments)
         return self.add(Child(name, command, self._logs / f"{name}.log", {**self.environment, **environment}))
 
     def add(self, child: Child) -> Child:
@@ -218,7 +219,7 @@ class Children(AbstractContextManager["Children"]):
     def start_aggregator(self, folder: Path, settings: Mapping[str, Any], job: Mapping[str, Any]) -> Child:
         """Start an aggregator on free ports whose state is in `folder / "aggregator"`."""
         path = configure(folder, settings, job)
-        return self.start("aggregator", "bitfleet-aggregator", "serve", "--config", str(path))
+        return self.start("aggregator", "serve", "--config", str(path))
 
     def start_agent(
         self, api: AggregatorApi, name: str, folder: Path, environment: Mapping[str, str] = NOTHING, **settings: Any
@@ -232,7 +233,7 @@ class Children(AbstractContextManager["Children"]):
         environment = {"OMP_NUM_THREADS": "1", **environment}  # the agents share this machine
         path = folder / "edge.toml"
         path.write_text(_toml(place | settings), encoding="utf-8")
-        return self.start(name, "bitfleet-edge", "run", "--config", str(path), environment=environment)
+        return self.start(name, "run", "--config", str(path), environment=environment)
 
     @property
     def pids(self) -> list[int]:

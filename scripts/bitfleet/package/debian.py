@@ -31,8 +31,6 @@ PLACES: Final = {
 """Where files of edge/system are installed; units go to systemd's folder."""
 DOCUMENTS: Final = "usr/share/doc/bitfleet-edge"
 RELEASE_KEY: Final = "etc/bitfleet/release.pub"
-COMMANDS: Final = ("bitfleet", "bitfleet-edge")
-"""Links to the launcher, which tells them apart by their names."""
 CONTROL_START: Final = 132
 """In a package, the control archive follows the signature, two headers and the format's version (deb(5))."""
 XZ_PRESET: Final = 1
@@ -80,8 +78,7 @@ def _lay_out(tree: Path, slot: Path, release_key: VerifyKey | None) -> Path:
         (tree / RELEASE_KEY).write_text(f"{release_key.raw.hex()}\n")
     (tree / "usr/bin").mkdir()
     (tree / HOME / "launch").chmod(0o755)
-    for command in COMMANDS:
-        (tree / "usr/bin" / command).symlink_to("../lib/bitfleet-edge/launch")
+    (tree / "usr/bin/bitfleet").symlink_to("../lib/bitfleet-edge/launch")
     return tree
 
 

@@ -6,7 +6,7 @@
 
 The network is torchvision's ResNet18 with its 7×7 stem. A plain PyTorch loop trains it at full precision on normalised
 pictures of Fashion-MNIST (or scikit-learn's digits if that is missing). Its state dictionary then goes through
-`bitfleet-export adopt` and `model --calibrate` at each precision. The exported files are compared with PyTorch on all
+`bitfleet adopt` and `model --calibrate` at each precision. The exported files are compared with PyTorch on all
 test pictures.
 """
 
@@ -37,7 +37,6 @@ WIDTH: Final = 64
 QUICK_TRAINED_ON: Final = 1_000
 QUICK_TESTED_ON: Final = 200
 QUICK_WIDTH: Final = 8
-EXPORTER: Final = "import sys; from export.cli import main; sys.argv[0] = 'bitfleet-export'; main()"
 
 
 def main() -> None:
@@ -80,9 +79,9 @@ def _train(train: Dataset, test: Dataset, folder: Path, width: int) -> float:
 def _exported(folder: Path, precision: str) -> dict[str, Any]:
     options = ["--weights", f"{folder}/net.bf", "--precision", precision, "--pictures", f"{folder}/test.npz"]
     calibrate = [] if precision == "fp32" else ["--calibrate", f"{folder}/training.npz"]
-    return _export("model", *options, *calibrate, "--out", f"{folder}/{precision}.onnx")
+    return _export("build", *options, *calibrate, "--out", f"{folder}/{precision}.onnx")
 
 
 def _export(*arguments: str) -> dict[str, Any]:
-    command = [sys.executable, "-c", EXPORTER, *arguments, "--json"]
+    command = [sys.executable, "-m", "bitfleet", "model", *arguments, "--json"]
     return json.loads(subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout)

@@ -88,7 +88,7 @@ def _watch(fleet: PhotoFleet, files: list[Path]) -> None:
     account = Account(state)
     wanted = account.totals().pictures + FRAMES
     options = "--config", str(state / "edge.toml"), "--port", "0"
-    camera = fleet.children.start("camera", "bitfleet-edge", "camera", str(folder), *options)
+    camera = fleet.children.start("camera", "camera", str(folder), *options)
     frames = enumerate(cycle(files))
 
     def has_answered() -> bool:

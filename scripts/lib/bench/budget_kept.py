@@ -33,7 +33,7 @@ from typing import Any, Final
 
 import psutil
 from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in
-from bitfleet.local.processes import Child, command_of
+from bitfleet.local.processes import Child, bitfleet_command
 from bitfleet.machine.evidence import Figure, at_least, at_most, measured
 from cameras import supervisor
 from cameras.moving_scene import MovingCamera, write_film
@@ -204,7 +204,7 @@ def _start_camera(
 ) -> Child:
     config = fleet.folder / f"{name}-camera.toml"
     config.write_text(settings + "".join(f"camera.{key} = {json.dumps(value)}\n" for key, value in table.items()))
-    camera = *command_of("bitfleet-edge"), "camera", "--config", str(config), "--port", "0", *options
+    camera = *bitfleet_command(), "camera", "--config", str(config), "--port", "0", *options
     command = sys.executable, "-IS", supervisor.__file__, str(restart_s), *camera
     log = fleet.folder / "logs" / f"{name}-camera.log"
     return fleet.children.add(Child(f"{name}-camera", command, log, _without_children()))

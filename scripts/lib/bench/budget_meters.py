@@ -25,12 +25,12 @@ from typing import Final
 from unittest.mock import patch
 
 import numpy as np
+from bitfleet.__main__ import main
 from bitfleet.machine.evidence import Figure, at_most, measured
 from paho.mqtt.client import Client
 from paho.mqtt.enums import CallbackAPIVersion
 
 from bench.harness import progress, scratch
-from edge.__main__ import main
 from edge.measure.document import read_document
 from edge.meters.base import Accuracy, Coverage, Description
 from edge.meters.sampled import PowerMeter

@@ -19,7 +19,7 @@ from urllib.parse import urlsplit
 
 import numpy as np
 from bitfleet.local.photo_fleet import PhotoFleet
-from bitfleet.local.processes import Child, ProcessFailed, command_of
+from bitfleet.local.processes import Child, ProcessFailed, bitfleet_command
 from bitfleet.machine.evidence import Figure, at_least, at_most, measured, typical
 from cameras.journey import Tap
 from PIL import Image, ImageOps
@@ -71,7 +71,7 @@ class Sleepers(PhotoFleet):
         (folder / "edge.toml").write_text(to_toml(place | {"meter": "none"} | settings))
 
     def command(self, name: str, *words: str) -> list[str]:
-        return [*command_of("bitfleet"), *words, "--config", str(self.folder / name / "edge.toml")]
+        return [*bitfleet_command(), *words, "--config", str(self.folder / name / "edge.toml")]
 
     def run(self, name: str, *words: str) -> float:
         """Run a command on a device, and return the processor seconds of it and its children."""

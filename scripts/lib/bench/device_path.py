@@ -61,7 +61,7 @@ def start_up(arguments: Namespace) -> Iterator[Figure]:
     Runtime(state / MODELS_FOLDER).install(data, ModelSlot(sha256(data).hexdigest(), 1, NETWORK, "W8A8"))
     commands: dict[str, list[str | Path]] = {
         "bare": ["-c", BARE, model, photo],
-        "bitfleet-edge infer": ["-m", "edge", "infer", photo, "--state", state],
+        "bitfleet classify --state": ["-m", "bitfleet", "classify", photo, "--state", state],
         "bitfleet classify": ["-m", "bitfleet", "classify", photo, "--model", model],
     }
     turns = [list(map(_cpu_s, commands.values())) for _ in progress(range(3 if arguments.quick else 16), "starting")]

@@ -9,7 +9,7 @@ first page; no round runs. Memory is that of the aggregator, sampled each minute
 
 Then an aggregator has 5,000 devices, and 2,000 rounds in its database. While a browser shows a page, devices are
 renamed, and the page is redrawn each time. The cost of the same changes without a browser is subtracted. Finally
-`bitfleet-aggregator energy --json` prints all entries, of this fleet and of a smaller one.
+`bitfleet energy --json` prints all entries, of this fleet and of a smaller one.
 """
 
 import shutil
@@ -196,7 +196,7 @@ def _changes_s(process: psutil.Process, api: AggregatorApi) -> float:
 
 
 def _energy_entries(state: Path) -> int:
-    command = [str(Path(sys.executable).with_name("bitfleet-aggregator")), "energy", "--json", "--state", str(state)]
+    command = [str(Path(sys.executable).with_name("bitfleet")), "energy", "--json", "--state", str(state)]
     printed = subprocess.run(command, check=True, capture_output=True).stdout
     return printed.count(b'"purpose"')
 

@@ -1,7 +1,6 @@
 """A home: a camera process, and a browser in which its owner labels pictures."""
 
 import subprocess
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
@@ -12,7 +11,7 @@ from urllib.parse import unquote
 
 import numpy as np
 import urllib3
-from bitfleet.local.processes import Children
+from bitfleet.local.processes import Children, bitfleet_command
 from PIL import Image
 from playwright.sync_api import Page, ViewportSize
 
@@ -32,7 +31,7 @@ SKIPPED_S: Final = 1.5
 
 
 class Home:
-    """Runs `bitfleet-edge camera` with state in `folder / name`, pictures in `folder / "pictures" / name`."""
+    """Runs `bitfleet camera` with state in `folder / name`, pictures in `folder / "pictures" / name`."""
 
     def __init__(
         self, children: Children, folder: Path, name: str, camera: Mapping[str, Any], *options: str, **settings: str
@@ -42,16 +41,14 @@ class Home:
         self.config = folder / f"{name}-camera.toml"
         place = {"state_dir": self.state, "data": self.pictures, "device": name, **settings}
         self.config.write_text(to_toml(place | {"camera": {"page_port": 0, **camera}}), encoding="utf-8")
-        self.process = children.start(
-            f"{name}-camera", "bitfleet-edge", "camera", "--config", str(self.config), *options
-        )
+        self.process = children.start(f"{name}-camera", "camera", "--config", str(self.config), *options)
         self.process.until(lambda: status.read(self.state), "the camera runs", WITHIN_S)
         self.link = self.open()
         self._shown: list[tuple[str, Float32]] = []
 
     def open(self, *options: str) -> str:
-        """Run `bitfleet-edge open`, and return the link."""
-        command = [str(Path(sys.executable).with_name("bitfleet-edge")), "open", "--config", str(self.config), *options]
+        """Run `bitfleet agent open`, and return the link."""
+        command = bitfleet_command("agent", "open", "--config", str(self.config), *options)
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
 
     def ask(self, path: str, **body: Any) -> dict[str, Any]:

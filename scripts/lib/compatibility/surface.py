@@ -21,12 +21,6 @@ from typing import Any, Final
 import typer
 
 ROOT: Final = Path(__file__).parents[3]
-PROGRAMS: Final = {
-    "bitfleet-edge": "edge.commands.app",
-    "bitfleet-aggregator": "aggregator.cli",
-    "bitfleet-export": "export.cli",
-}
-"""The module with each program's typer application."""
 NETWORK: Final = "cnn4:width=0.25,input=1x28x28,classes=10"
 
 Surface = dict[str, dict[str, Any]]
@@ -72,8 +66,6 @@ def commands() -> dict[str, list[str]]:
         for below, subcommand in getattr(command, "commands", {}).items():
             visit(f"{name} {below}", subcommand)
 
-    for program, module in PROGRAMS.items():
-        visit(program, typer.main.get_command(import_module(module).app))
     visit("bitfleet", typer.main.get_command(cli._overview()))  # noqa: SLF001
     for name, entry in COMMANDS.items():  # the overview only lists them
         visit(f"bitfleet {name}", cli.command_of(entry))

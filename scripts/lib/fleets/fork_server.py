@@ -25,9 +25,19 @@ from fleets.launcher import Launcher, Request
 from protocol.cli.entry import importing
 
 PRELOADED: Final = (
-    *("aggregator.cli", "aggregator.service", "aggregator.dashboard", "aggregator.mqtt.embedded"),
-    *("edge.commands.app", "edge.daemon.service", "edge.classifier.feature_tasks", "edge.training.engine.trainer"),
-    *("export.cli", "bitfleet.cli", "bitfleet.learning"),
+    "bitfleet.cli",
+    "bitfleet.commands.serve",
+    "bitfleet.commands.with_model",
+    "bitfleet.flash.download",
+    "bitfleet.learning",
+    "aggregator.dashboard",
+    "aggregator.mqtt.embedded",
+    "aggregator.service",
+    "edge.classifier.feature_tasks",
+    "edge.commands.app",
+    "edge.daemon.service",
+    "edge.training.engine.trainer",
+    "export.commands.check",
     *("httpcore", "scipy.optimize", "sqlalchemy.dialects.sqlite", "typer.rich_utils"),
 )
 """None of them may start a thread, or keep a variable that is missing from `launcher.READ_AT_STARTUP`."""

@@ -2,17 +2,16 @@
 
 aggregator, pi-1, pi-2        state folders
 pi-1.npz, pi-2.npz, held-out  pictures
-models                        what `models --download` writes
-backup.tar, nested.bfn        what `backup` and `bitfleet-export nested` write
+models                        what `model list --download` writes
+backup.tar, nested.bfn        what `service backup` and `model nested` write
 """
 
 import subprocess
-import sys
 from pathlib import Path
 from typing import Final
 
 import numpy as np
-from bitfleet.local.processes import AggregatorApi, Children
+from bitfleet.local.processes import AggregatorApi, Children, bitfleet_command
 from bitfleet.samples import handwritten
 
 NETWORK: Final = "cnn4:width=0.25,input=1x8x8,classes=10,codes=nested"
@@ -31,28 +30,21 @@ def make(folder: Path) -> None:
     free_ports = ("--port", "0", "--broker-port", "0")
     with Children(folder / "logs") as children:
         command = ("serve", "--state", str(state), *free_ports, *job)
-        service = children.start("aggregator", "bitfleet-aggregator", *command)
+        service = children.start("aggregator", *command)
         api = AggregatorApi.awaited(state, service)
         api.post("/api/v1/rounds/pause", {})  # otherwise the faster device trains the first round alone
         for name, budget in DEVICES.items():
             token = api.post("/api/v1/tokens", {})["token"]
             joining = ("--aggregator", api.url, "--token", token, "--device", name)
             own = ("--state", str(folder / name), "--data", str(folder / f"{name}.npz"), "--meter", "none", *budget)
-            children.start(name, "bitfleet-edge", "run", *joining, *own)
+            children.start(name, "run", *joining, *own)
         service.until(lambda: all(map(api.is_online, DEVICES)), "both devices are online", WITHIN_S)
         api.post("/api/v1/rounds/resume", {})
         last = api.get("/api/v1/status")["rounds_planned"]  # with the calibration that follows training
         service.until(lambda: _versions(api) == [last, last], "both devices run the last model", WITHIN_S)
-        _run("bitfleet-aggregator", "backup", folder / "backup.tar", "--state", state)
-        _run("bitfleet-aggregator", "models", "--download", folder / "models", "--state", state)
-    _run(
-        "bitfleet-export",
-        "nested",
-        "--weights",
-        folder / "models" / f"weights-{last}.bf",
-        "--out",
-        folder / "nested.bfn",
-    )
+        _run("service", "backup", folder / "backup.tar", "--state", state)
+        _run("model", "list", "--download", folder / "models", "--state", state)
+    _run("model", "nested", "--weights", folder / "models" / f"weights-{last}.bf", "--out", folder / "nested.bfn")
 
 
 def _write_pictures(folder: Path) -> None:
@@ -62,8 +54,8 @@ def _write_pictures(folder: Path) -> None:
         np.savez_compressed(folder / name, pictures=digits.pictures_NCHW[part], labels=digits.labels_N[part])
 
 
-def _run(program: str, *arguments: str | Path) -> str:
-    command = (Path(sys.executable).with_name(program), *arguments)
+def _run(*arguments: str | Path) -> str:
+    command = bitfleet_command(*map(str, arguments))
     return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
 
 

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from bitfleet.local.processes import Child, command_of, configure
+from bitfleet.local.processes import Child, bitfleet_command, configure
 from fleets import postgres
 from fleets.digit_fleet import DEVICES, DigitFleet
 from fleets.launcher import ForkedChild
@@ -86,7 +86,7 @@ class CrashingFleet(LocalFleet):
 
     def start_aggregator(self) -> Child:
         config = configure(self.folder, self.settings, self.job)
-        command = [*command_of("bitfleet-aggregator"), "serve", "--config", str(config)]
+        command = [*bitfleet_command(), "serve", "--config", str(config)]
         return self.children.add(ForkedChild("aggregator", command, self.folder / "logs" / "aggregator.log"))
 
     def crash(self) -> str:

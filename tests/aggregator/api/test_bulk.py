@@ -137,11 +137,11 @@ def test_commands_name_the_budget_that_would_work(http: httpx.Client, fleet: Fle
 def test_commands_select_and_filter_by_group(http: httpx.Client) -> None:
     run_command(http, "group", "w1a8", "w2a8", "yard")
     run_command(http, "quarantine", "a", "--group", "yard", "--reason", "wet")
-    listed = run_command(http, "devices", "--status", "quarantined", "--group", "yard")
+    listed = run_command(http, "device", "list", "--status", "quarantined", "--group", "yard")
     assert [name in listed for name in ("w1a8", "w2a8", "w4a8", "Küche")] == [True, True, False, False]
     assert run_command(http, "release", "--group", "lab").startswith("a is out of quarantine")
     assert "w1a8, w2a8 are revoked" in run_command(http, "revoke", "--group", "yard")
-    assert run_command(http, "devices", "--group", "yard") == "No matching device.\n"
+    assert run_command(http, "device", "list", "--group", "yard") == "No matching device.\n"
     is_problem(http.get("/api/v1/devices?precision=foo"), 422, "precision")
     assert http.get("/api/v1/devices?precision=W99A8").json() == []
 
@@ -151,7 +151,7 @@ def test_commands_select_and_filter_by_group(http: httpx.Client) -> None:
 def test_a_terminal_shows_the_effect_and_asks(http: httpx.Client, fleet: Fleet, answer: bytes, precision: str) -> None:
     keyboard, terminal = pty.openpty()
     os.write(keyboard, answer)
-    command = [Path(sys.executable).with_name("bitfleet-aggregator"), "budget", "a", "b", "1"]
+    command = [Path(sys.executable).with_name("bitfleet"), "budget", "a", "b", "1"]
     environment = os.environ | {"BITFLEET_URL": str(http.base_url), "BITFLEET_TOKEN": TOKEN}
     done = subprocess.run(command, stdin=terminal, env=environment, capture_output=True, text=True, check=False)
     os.close(keyboard)
@@ -177,7 +177,7 @@ def test_an_empty_list_names_the_device_that_waits_for_approval(open_fleet: Open
     with fleet.shared.store.transaction() as session:
         session.add(Applicant(device="first", public_key=bytes(32), asked_at=1.0))
     with client_of(api_context_of(fleet)) as http:
-        assert "bitfleet device approve first" in run_command(http, "devices")
+        assert "bitfleet device approve first" in run_command(http, "device", "list")
 
 
 @pytest.mark.scenario

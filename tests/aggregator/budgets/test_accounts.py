@@ -4,6 +4,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from support.commands.in_process import app
 from support.fleets.api_contexts import api_context_of, served
 from support.fleets.fleet import TOPICS, Fleet, ScriptedDevice
 from typer.testing import CliRunner
@@ -11,7 +12,6 @@ from typer.testing import CliRunner
 from aggregator import health
 from aggregator.api import fleet_commands
 from aggregator.budgets.energy_ledger import RecentSpending, recent_spending
-from aggregator.cli import app
 from aggregator.monitoring.home_assistant import state_of
 from aggregator.monitoring.metrics import Metrics
 from aggregator.security.secret_files import admin_token

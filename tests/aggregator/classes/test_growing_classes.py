@@ -9,6 +9,7 @@ import httpx
 import numpy as np
 import pytest
 from sqlalchemy import event
+from support.commands.in_process import app
 from support.fleets.api_contexts import ADMIN, TOKEN, WITHOUT_TLS, api_context_of, served
 from support.fleets.fleet import JOB, SERVER_KEY, Fleet, Opener, ScriptedDevice
 from typer.testing import CliRunner
@@ -17,7 +18,6 @@ from aggregator import classes, health
 from aggregator.api import queries
 from aggregator.classes import Proposal, change_class, known, name_classes, settle
 from aggregator.classes.growing import GrowingList, begun
-from aggregator.cli import app
 from aggregator.dashboard import attention
 from aggregator.dashboard.dialogs import Question
 from aggregator.errors import CommandRefused

@@ -17,6 +17,7 @@ from typing import Any, cast
 
 import pytest
 from rich.console import Console
+from support.commands.in_process import app
 from support.fleets.api_contexts import served
 from support.fleets.fleet import Fleet
 from support.inputs.bundles import small_bundle
@@ -27,7 +28,6 @@ from aggregator.api.app import MAX_BODY_BYTES
 from aggregator.api.client import DEFAULT_URL, Client, ClientError, find
 from aggregator.api.context import ApiContext
 from aggregator.api.words import size
-from aggregator.cli import app
 from aggregator.commands.devices import device_table
 from aggregator.commands.fleet import _problems
 from aggregator.commands.models import download_newest
@@ -37,6 +37,7 @@ from aggregator.storage.tables import Bundle, Device
 from export.check import check
 from export.pictures import synthetic
 from export.weights import load_weights
+from protocol.cli.spelling import spell
 from protocol.errors import ProtocolError
 
 ROOT = Path(__file__).parents[3]
@@ -51,10 +52,10 @@ COMMANDS = [
     "user",
     "audit",
     "status",
-    "devices",
+    "device list",
     "rounds",
     "energy",
-    "models",
+    "model list",
     "storage",
     "export",
     "explain",
@@ -128,7 +129,7 @@ def told(state: Path, *arguments: str) -> Any:
 
 def failed(*arguments: str, **environment: str) -> str:
     """Run a command that fails, and return its one-line error."""
-    command = [Path(sys.executable).with_name("bitfleet-aggregator"), *arguments]
+    command = [Path(sys.executable).with_name("bitfleet"), *arguments]
     surroundings = {**os.environ, "BITFLEET_URL": "", "BITFLEET_TOKEN": "", **environment}
     result = subprocess.run(command, cwd=ROOT, env=surroundings, capture_output=True, text=True, check=False)
     assert result.returncode == 1, result.stderr
@@ -146,8 +147,8 @@ def test_status_names_round_devices_and_broker(state: Path) -> None:
 
 
 def test_devices_are_listed(state: Path) -> None:
-    assert "pi-2" in said(state, "devices")
-    assert [device["id"] for device in told(state, "devices")] == ["pi-1", "pi-2"]
+    assert "pi-2" in said(state, "device", "list")
+    assert [device["id"] for device in told(state, "device", "list")] == ["pi-1", "pi-2"]
 
 
 def test_rounds_are_listed_with_what_was_saved(state: Path) -> None:
@@ -179,7 +180,7 @@ def test_energy_is_shown_by_device_and_purpose(state: Path) -> None:
 
 def test_paths_are_shown_as_they_were_typed(state: Path, tmp_path: Path) -> None:
     folder = tmp_path / "[old]" / "dl[" / "red]"
-    said(state, "models", "--download", str(folder))
+    said(state, "model", "list", "--download", str(folder))
     assert {"model-1-W8A8.onnx", "weights-1.bf"} <= {path.name for path in folder.iterdir()}
 
 
@@ -191,8 +192,8 @@ def test_a_backup_is_named_as_it_was_typed(fleet: Fleet, tmp_path: Path) -> None
 
 def test_the_newest_models_can_be_fetched(state: Path, tmp_path: Path) -> None:
     folder = tmp_path / "models"
-    assert "W8A8" in said(state, "models", "--download", str(folder))
-    newest = told(state, "models")[0]
+    assert "W8A8" in said(state, "model", "list", "--download", str(folder))
+    newest = told(state, "model", "list")[0]
     files = {path.name: sha256(path.read_bytes()).hexdigest() for path in folder.glob("*.onnx")}
     assert files == {f"model-1-{export['precision']}.onnx": export["digest"] for export in newest["exports"]}
 
@@ -206,7 +207,7 @@ def test_files_are_named_only_after_precisions(tmp_path: Path) -> None:
 
 def test_the_weights_that_are_fetched_are_those_of_the_model(state: Path, tmp_path: Path) -> None:
     """What `bitfleet model check` needs to check the file again."""
-    said(state, "models", "--download", str(tmp_path))
+    said(state, "model", "list", "--download", str(tmp_path))
     weights = load_weights(tmp_path / "weights-1.bf")
     pictures = synthetic(weights.architecture).pictures_NCHW
     for precision in weights.precisions:
@@ -228,7 +229,7 @@ def test_a_budget_of_zero_is_shown_as_such_and_mains_removes_it(state: Path) -> 
     assert "over the budget" in text
     assert text.count("The smallest budget that works is ") == 1
     said(state, "budget", "pi-1", "mains")
-    assert "mains" in said(state, "devices")
+    assert "mains" in said(state, "device", "list")
     assert told(state, "explain", "pi-1")["feasible"] is True
     wrong = CliRunner().invoke(app, ["budget", "pi-1", "much", "--state", str(state)])
     assert wrong.exit_code == 2
@@ -285,8 +286,8 @@ def test_tokens_are_listed_without_their_secrets_and_can_be_revoked(state: Path)
 
 def test_a_device_is_moved_into_a_group(state: Path) -> None:
     said(state, "group", "pi-2", "garden")
-    assert {device["id"]: device["group"] for device in told(state, "devices")} == {"pi-1": "", "pi-2": "garden"}
-    assert "garden" in said(state, "devices")
+    assert {device["id"]: device["group"] for device in told(state, "device", "list")} == {"pi-1": "", "pi-2": "garden"}
+    assert "garden" in said(state, "device", "list")
 
 
 @pytest.mark.scenario
@@ -301,12 +302,12 @@ def test_control_commands_change_what_is_shown(state: Path, fleet: Fleet) -> Non
     said(state, "resume")
     assert told(state, "status")["paused"] is False
     said(state, "quarantine", "pi-1", "--reason", "lens is broken")
-    assert "quarantined" in said(state, "devices")
+    assert "quarantined" in said(state, "device", "list")
     assert "in quarantine: lens is broken" in said(state, "explain", "pi-1")
     said(state, "release", "pi-1")
     assert told(state, "explain", "pi-1")["quarantine"]["reason"] == ""
     said(state, "revoke", "pi-2")
-    assert "pi-2" not in said(state, "devices")
+    assert "pi-2" not in said(state, "device", "list")
 
 
 def test_forgetting_says_what_the_layers_retain(state: Path) -> None:
@@ -317,7 +318,7 @@ def test_forgetting_says_what_the_layers_retain(state: Path) -> None:
         "Layers that it helped to train in 1 round stay as they are.",
         "To undo that too, roll back: bitfleet model restore 0",
     ]
-    assert "pi-1" not in said(state, "devices")
+    assert "pi-1" not in said(state, "device", "list")
     assert told(state, "forget", "pi-1") == {
         "pictures": 0,
         "trained_rounds": 1,
@@ -395,13 +396,13 @@ def test_a_rejection_is_one_line(state: Path) -> None:
     assert failed("release", "pi-1", "--state", str(state)) == "error: device 'pi-1' is not in quarantine"
     assert failed("explain", "nobody", "--state", str(state)) == "error: device 'nobody' is not known"
     assert failed("explain", "../x", "--state", str(state)).startswith("error: ")
-    assert "admin-token" in failed("devices", BITFLEET_STATE=str(state), BITFLEET_TOKEN="wrong")
-    assert "BITFLEET_TOKEN: expected" in failed("devices", BITFLEET_STATE=str(state), BITFLEET_TOKEN="☃\n")
+    assert "admin-token" in failed("device", "list", BITFLEET_STATE=str(state), BITFLEET_TOKEN="wrong")
+    assert "BITFLEET_TOKEN: expected" in failed("device", "list", BITFLEET_STATE=str(state), BITFLEET_TOKEN="☃\n")
 
 
 @pytest.mark.processes
 def test_a_missing_aggregator_is_reported_with_how_to_start_one(tmp_path: Path) -> None:
-    line = failed("devices", "--url", "http://127.0.0.1:9", "--state", str(tmp_path))
+    line = failed("device", "list", "--url", "http://127.0.0.1:9", "--state", str(tmp_path))
     assert line == (
         "error: no aggregator responds at http://127.0.0.1:9: start one with 'bitfleet serve', or give --url"
     )
@@ -431,14 +432,14 @@ def test_storage_use_and_old_files_are_listed(state: Path) -> None:
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_every_command_explains_itself(command: str) -> None:
-    result = CliRunner().invoke(app, [command, "--help"], env={"COLUMNS": "120"})
+    result = CliRunner().invoke(app, [*command.split(), "--help"], env={"COLUMNS": "120"})
     assert result.exit_code == 0
     assert command in result.output
 
 
 def test_without_arguments_it_says_where_to_begin() -> None:
     result = CliRunner().invoke(app, [])
-    assert all(command in result.output for command in COMMANDS)
+    assert all(spell(command).split()[1] in result.output for command in COMMANDS)
 
 
 def test_the_address_comes_from_the_option_then_the_environment_then_the_folder(tmp_path: Path) -> None:
@@ -488,7 +489,6 @@ def test_open_says_where_the_page_is(state: Path, monkeypatch: pytest.MonkeyPatc
     [
         ("bitfleet explain pi", " --url http://root/leaves/north"),
         ("bitfleet doctor", ""),
-        ("bitfleet-edge doctor", ""),
         ("df -h", ""),
     ],
 )

@@ -9,12 +9,12 @@ from pathlib import Path
 from zoneinfo import ZoneInfo
 
 import pytest
+from support.commands.in_process import app
 from support.fleets.api_contexts import api_context_of, served
 from support.fleets.fleet import JOB, Fleet, Opener, ScriptedDevice
 from support.inputs.bundles import small_bundle
 from typer.testing import CliRunner
 
-from aggregator.cli import app
 from aggregator.members import joining
 from aggregator.security.secret_files import admin_token
 from aggregator.storage.state_dir import Endpoint, write_endpoint
@@ -58,7 +58,7 @@ def test_the_ten_tasks_of_a_day(fleet: Fleet, tmp_path: Path) -> None:
     new = ScriptedDevice("pi-3", fleet)
     joining.join(fleet.shared, device=new.name, public_key=new.key.public.raw, token=token)
     assert say("rename", "pi-3", "Küche") == "pi-3 is called Küche\n"
-    assert re.search("pi-3 +Küche .*厨房", say("devices"))
+    assert re.search("pi-3 +Küche .*厨房", say("device", "list"))
     assert "pi-3 (Küche)" in say("explain", "Küche")
     # what a round waits for
     assert "round 3, collecting" in say("status")
@@ -86,7 +86,7 @@ def test_the_ten_tasks_of_a_day(fleet: Fleet, tmp_path: Path) -> None:
     assert line.startswith(f"{datetime.fromtimestamp(fleet.clock.wall_s, ZoneInfo(ZONE)):%a %Y-%m-%d} ")
     # remove a device
     assert "pi-2 is revoked" in say("revoke", "pi-2")
-    assert "pi-2" not in say("devices") + say("status")
+    assert "pi-2" not in say("device", "list") + say("status")
     assert "pi-2" in say("energy"), "what it spent stays"
     # what was done
     assert re.search(r"admin-token +rolled back the model .*version 1", say("audit"))

@@ -10,16 +10,15 @@ import onnx
 import onnxruntime
 import pytest
 from PIL import Image
+from support.commands.in_process import app
 from support.fleets.fleet import Fleet, Opener, ScriptedDevice
 from support.fleets.solved_fleet import SOLVED, has, ready, round_of
 from typer.testing import CliRunner
 
-from aggregator import cli
 from aggregator.storage.tables import DeviceSums, Export, Model
 from edge.camera.learning import Learner
 from edge.camera.library import Library
 from edge.classifier.feature_tasks import answer
-from edge.commands.app import app as agent_app
 from edge.data.load import open_source
 from edge.inference._carrying_over import carry_over, keep_unchanged
 from edge.inference.runtime import ModelSlot, Runtime, model_path
@@ -117,7 +116,7 @@ class Site:
         out = self.state / "out"
         shutil.rmtree(out, ignore_errors=True)
         words = ["export", "--state", str(self.fleet.folder), "--out", str(out), *options]
-        result = CliRunner().invoke(cli.app, words, catch_exceptions=False)
+        result = CliRunner().invoke(app, words, catch_exceptions=False)
         listed = {row["device"]: row["file"] for row in json.loads((out / "devices.json").read_text())["devices"]}
         return out / listed["site-0"], " ".join(result.stderr.split())
 
@@ -155,7 +154,7 @@ def test_a_plain_export_keeps_a_learned_model_of_the_same_name(site: Site) -> No
     file.write_bytes(learned)
     for _ in range(2):
         words = ["export", "--state", str(site.fleet.folder), "--out", str(file.parent)]
-        CliRunner().invoke(cli.app, words, catch_exceptions=False)
+        CliRunner().invoke(app, words, catch_exceptions=False)
     assert [copy.read_bytes() for copy in file.parent.glob("*.earlier*")] == [learned]
     assert file.read_bytes() != learned
 
@@ -174,7 +173,7 @@ def test_a_device_with_guesses_writes_its_file_itself(site: Site, folder: str) -
     assert "unlabelled pictures" in warnings
     assert "bitfleet agent save-model" in warnings
     saved = site.state / "saved.onnx"
-    CliRunner().invoke(agent_app, ["save-model", str(saved), "--state", str(site.state)], catch_exceptions=False)
+    CliRunner().invoke(app, ["save-model", str(saved), "--state", str(site.state)], catch_exceptions=False)
     np.testing.assert_allclose(plain_logits(saved), runtime.infer(NEW_NCHW)[:, :3], atol=1e-3)
     assert onnx_file.metadata(saved.read_bytes())["bitfleet.device_learned_from"] == "guesses"
 

@@ -11,6 +11,7 @@ import bitfleet
 import httpx
 import pytest
 from bitfleet.local.stand_in import BIRTH
+from support.commands.in_process import app
 from support.fleets.api_contexts import ADMIN, api_context_of, client_of, is_problem, run_command
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import PICTURES, Ladder
@@ -18,7 +19,6 @@ from support.fleets.shared_starts import built_once
 from support.fleets.solved_fleet import has
 from typer.testing import CliRunner
 
-from aggregator import cli
 from aggregator.commands import export_rung
 from aggregator.ladder import requests
 from aggregator.merge.global_model import base_payload
@@ -27,7 +27,6 @@ from aggregator.policy.reasons import Why
 from aggregator.pretrained import credit, network
 from aggregator.storage.records import DeviceInfo
 from aggregator.storage.tables import Device, KeyValue, Model
-from export import cli as export_cli
 from protocol import networks
 from protocol.classifier._unknown import file_without_centres
 from protocol.errors import ExpectedError
@@ -65,7 +64,7 @@ def http(ladder: Ladder) -> Iterator[httpx.Client]:
 
 
 def from_folder(*options: str) -> dict:
-    return json.loads(CliRunner().invoke(cli.app, ["export", "--json", *options], catch_exceptions=False).stdout)
+    return json.loads(CliRunner().invoke(app, ["export", "--json", *options], catch_exceptions=False).stdout)
 
 
 def from_server(http: httpx.Client, *options: str) -> dict:
@@ -161,20 +160,20 @@ def test_an_unlisted_rung_is_exported_but_goes_to_no_device(ladder: Ladder, http
     assert from_folder("--precision", "W2A4")["sha256"] == exported["sha256"]
     ladder.rest()
     assert {offer.precision for offers in ladder.models.values() for offer in offers} == {"W8A8"}
-    assert "For export only" in run_command(http, "models")
+    assert "For export only" in run_command(http, "model", "list")
 
     for count in (20, 40):
         ladder.label("a", cat=range(count), dog=range(count))
         ladder.rest()
-    assert "For export only" not in run_command(http, "models")
+    assert "For export only" not in run_command(http, "model", "list")
     assert from_server(http, "--precision", "int2")["classes"] == 4
 
 
 @pytest.mark.scenario
 def test_commands_name_a_rung_with_its_pixels(ladder: Ladder, http: httpx.Client) -> None:
-    commands = "status -v", "devices", "explain a -v", "models", "rounds", "budget a 9000", "request W8A8"
+    commands = "status -v", "device list", "explain a -v", "model list", "rounds", "budget a 9000", "request W8A8"
     screens = [run_command(http, *command.split()) for command in (*commands, "export --precision int8")]
-    screens.append(CliRunner().invoke(cli.app, ["export"]).stdout)
+    screens.append(CliRunner().invoke(app, ["export"]).stdout)
     for screen in screens:
         assert "W8A8@8" in screen
         assert not re.search(r"W\dA\d(?!@|\.onnx|\.card)", screen), screen
@@ -219,7 +218,7 @@ def test_a_devices_file_keeps_its_bytes_and_has_a_full_card(ladder: Ladder, http
     offered = ladder.fleet.shared.blobs.get(ladder.models["a"][-1].digest.hex())  # with centres, for scripted agents
     assert Path("models/W8A8.onnx").read_bytes() == file_without_centres(offered)
     for rung, accuracy in {"W8A8": "90% on", "W4A4": "88% on"}.items():
-        text = CliRunner().invoke(export_cli.app, ["card", f"models/{rung}.onnx"]).stdout
+        text = CliRunner().invoke(app, ["card", f"models/{rung}.onnx"]).stdout
         for expected in (accuracy, "timm/resnet18.tv_in1k", "bsd-3-clause", "on synthetic pictures"):
             assert expected in text
 
@@ -236,7 +235,7 @@ def test_building_from_a_fleets_weights_points_to_export(ladder: Ladder) -> None
     model = ladder.fleet.context.models.read(ladder.released().digest).with_profile(FP32)
     weights = Path("weights.bf")
     weights.write_bytes(base_payload(model, [FP32], "fp32", seed=0))
-    built = CliRunner().invoke(export_cli.app, ["model", "--weights", str(weights), "--out", "built.onnx"])
+    built = CliRunner().invoke(app, ["model", "build", "--weights", str(weights), "--out", "built.onnx"])
     assert built.exit_code == 0
     assert "bitfleet export --rung" in " ".join(built.stderr.split())
 
@@ -265,7 +264,7 @@ def test_a_model_that_cannot_catch_up_says_so_but_its_card_names_no_device(ladde
     exported = from_server(http, "--rung", "W8A8")
     assert exported["warnings"] == ["W8A8@8 has not learned the latest changes to the pictures of b"]
     assert "latest changes to the pictures of some devices" in Path(exported["card"]).read_text()
-    assert "pictures of b" in " ".join(CliRunner().invoke(cli.app, ["export"]).stderr.split())
+    assert "pictures of b" in " ".join(CliRunner().invoke(app, ["export"]).stderr.split())
 
 
 @pytest.mark.scenario

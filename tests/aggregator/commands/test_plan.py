@@ -5,9 +5,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from support.commands.in_process import app
 from typer.testing import CliRunner
 
-from aggregator.cli import app
 from aggregator.commands.fleet_needs import (
     COSTS,
     INGEST,

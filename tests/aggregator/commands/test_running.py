@@ -10,10 +10,10 @@ from pathlib import Path
 from threading import Thread
 
 import pytest
+from support.commands.in_process import app
 from typer.testing import CliRunner
 
 from aggregator.api.client import DEFAULT_URL, Client, ClientError, find
-from aggregator.cli import app
 from aggregator.storage.state_dir import (
     Endpoint,
     StateDirError,

@@ -39,7 +39,7 @@ def test_an_operator_signs_in_once_and_acts_at_a_leaf(tmp_path: Path) -> None:
 
         def started(name: str, settings: dict[str, str], job: dict[str, object]) -> AggregatorApi:
             path = configure(tmp_path / name, {"broker": "embedded", **settings}, job)
-            child = children.start(name, "bitfleet-aggregator", "serve", "--config", str(path))
+            child = children.start(name, "serve", "--config", str(path))
             return AggregatorApi.awaited(tmp_path / name / "aggregator", child, WITHIN_S)
 
         (tmp_path / "north" / "aggregator").mkdir(parents=True)

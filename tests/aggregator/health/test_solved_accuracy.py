@@ -6,6 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from sqlalchemy import update
+from support.commands.in_process import app
 from support.fleets.api_contexts import TOKEN, api_context_of, served
 from support.fleets.fleet import Fleet, Opener
 from support.fleets.solved_fleet import SOLVED, has, joined, ready, round_of
@@ -14,7 +15,6 @@ from typer.testing import CliRunner
 from aggregator import health
 from aggregator.api import fleet_commands
 from aggregator.api.models import accept_fall
-from aggregator.cli import app
 from aggregator.context import HoldOut
 from aggregator.health import Kind
 from aggregator.storage.tables import Export, Model

@@ -119,7 +119,7 @@ def test_until_the_next_version_only_devices_get_the_current_one(fleet: Fleet, t
     with client_of(api_context_of(fleet)) as http:
         assert http.get("/api/v1/export/W8A8/model?version=3", headers=ADMIN).status_code == 409
         with pytest.raises(ClientError, match=FORGOTTEN):
-            run_command(http, "models", "--download", str(tmp_path / "files"))
+            run_command(http, "model", "list", "--download", str(tmp_path / "files"))
     assert not (tmp_path / "files").exists()
 
 
@@ -244,7 +244,7 @@ def test_a_model_from_scratch_stays_until_it_is_rolled_back(open_fleet: Opener) 
 def test_a_terminal_asks_first(fleet: Fleet, words: str, typed: bytes, is_done: bool) -> None:
     keyboard, terminal = pty.openpty()
     os.write(keyboard, typed)
-    command = [Path(sys.executable).with_name("bitfleet-aggregator"), *words.split()]
+    command = [Path(sys.executable).with_name("bitfleet"), *words.split()]
     with client_of(api_context_of(fleet)) as http:
         environment = os.environ | {"BITFLEET_URL": str(http.base_url), "BITFLEET_TOKEN": TOKEN}
         done = subprocess.run(command, stdin=terminal, env=environment, capture_output=True, text=True, check=False)

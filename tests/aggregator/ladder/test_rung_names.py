@@ -21,7 +21,7 @@ def test_devices_are_filtered_by_the_name_that_the_list_prints(open_fleet: Opene
         assert found("W8A8@8") == found("w8a8@8") == found("W8A8") == ["a"]
         assert found("W8A8@96") == found("W4A4@8") == []
         is_problem(http.get("/api/v1/devices?precision=W8A8@", headers=ADMIN), 422, "precision")
-        heading, row, *_ = run_command(http, "devices", "--precision", "w8a8@8").splitlines()
+        heading, row, *_ = run_command(http, "device", "list", "--precision", "w8a8@8").splitlines()
     assert "rung" in heading.split()
     assert "W8A8@8" in row.split()
 
@@ -32,8 +32,10 @@ def test_a_filter_without_a_size_suggests_the_smaller_rung(open_fleet: Opener) -
     with ladder.fleet.context.store.transaction() as session:
         session.get_one(Device, "a").precision = "W4A4@4"
     with client_of(api_context_of(ladder.fleet)) as http:
-        assert run_command(http, "devices", "--precision", "w4a4") == "No matching device. Did you mean W4A4@4?\n"
-        assert run_command(http, "devices", "--precision", "w4a4", "--group", "yard") == "No matching device.\n"
+        assert (
+            run_command(http, "device", "list", "--precision", "w4a4") == "No matching device. Did you mean W4A4@4?\n"
+        )
+        assert run_command(http, "device", "list", "--precision", "w4a4", "--group", "yard") == "No matching device.\n"
 
 
 def test_a_class_that_is_named_like_a_rung_keeps_its_name() -> None:

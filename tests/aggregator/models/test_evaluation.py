@@ -7,13 +7,13 @@ from pathlib import Path
 
 import httpx
 import pytest
+from support.commands.in_process import app
 from support.fleets.api_contexts import TOKEN, api_context_of, served
 from support.fleets.fleet import JOB, SERVER_KEY, TOPICS, Fleet, Opener, ScriptedDevice
 from typer.testing import CliRunner
 
 from aggregator.api import fleet_commands, gains
 from aggregator.classes import change_class, settle
-from aggregator.cli import app
 from aggregator.leaves.messages import LEAF_REPORT
 from aggregator.leaves.registry import Leaf, Leaves
 from aggregator.models import evaluation, ratings
@@ -111,7 +111,7 @@ def test_the_evaluations_of_devices_are_added_up(fleet: Fleet, tmp_path: Path) -
     told = typed(fleet, tmp_path, "status", "-v")
     assert f"Version 1: {found}." in told
     assert "12 of 30 'cup' are mistaken for 'bowl'" in told
-    table = [line.split() for line in typed(fleet, tmp_path, "models").splitlines()]
+    table = [line.split() for line in typed(fleet, tmp_path, "model", "list").splitlines()]
     assert ["cup", "30", "18", "bowl", "(12)"] in table
     assert ["bowl", "100", "99", "plate", "(1)"] in table
 

@@ -31,7 +31,7 @@ def test_no_exported_file_has_centres(open_fleet: Opener, tmp_path: Path, has_ea
     assert (CENTRES in offered) == has_early_agent
 
     with client_of(api_context_of(fleet)) as http:
-        run_command(http, "models", "--download", str(tmp_path))
+        run_command(http, "model", "list", "--download", str(tmp_path))
         from_page = http.get(f"/api/v1/blobs/{digest}/onnx", headers=ADMIN).content
         with_card = http.get("/api/v1/export/W8A8/model", headers=ADMIN).content
     everyone = handout.Selection(everyone=True)

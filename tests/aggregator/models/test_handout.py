@@ -76,9 +76,9 @@ def counted(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 def command(fleet: Fleet, *arguments: object, code: int = 0) -> subprocess.CompletedProcess[str]:
-    """Run `bitfleet-aggregator export` on a fleet's folder, as a separate process."""
+    """Run `bitfleet export` on a fleet's folder, as a separate process."""
     line = [
-        Path(sys.executable).with_name("bitfleet-aggregator"),
+        Path(sys.executable).with_name("bitfleet"),
         "export",
         "--state",
         fleet.folder,

@@ -123,7 +123,7 @@ def agreed(fleet: Fleet, http, name: str) -> dict:
     out = fleet.folder / "out"
     state = ("--state", str(fleet.folder / "state"))
     run_command(http, "export", "--out", str(out), *state)
-    screens = [run_command(http, *command) for command in (["status"], ["explain", name], ["models"])]
+    screens = [run_command(http, *command) for command in (["status"], ["explain", name], ["model", "list"])]
     assert all(f"ResNet18 {NAMES[rung]}" in screen for screen in screens[:2])
     screens += [fleet.page(module, name) for module in (overview, models_page, device_page)]
     screens.append(http.get(f"/api/v1/export/{NAMES[rung]}/card").text)

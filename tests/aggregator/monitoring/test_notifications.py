@@ -13,13 +13,13 @@ from typing import Any
 import pytest
 from sqlalchemy import delete, text
 from support.commands.edge_support import reply, serving
+from support.commands.in_process import app
 from support.fleets.fleet import Fleet
 from support.fleets.real_fleet import config_of, running
 from support.servers.mqtt_client import eventually
 from support.servers.programs import needs_mosquitto
 from typer.testing import CliRunner
 
-from aggregator.cli import app
 from aggregator.config import load_notify, read_file
 from aggregator.errors import AggregatorError
 from aggregator.monitoring import notifications

@@ -12,13 +12,13 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
+from support.commands.in_process import app
 from support.servers.certificates import pass_for
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs, needs_mosquitto
 from typer.testing import CliRunner
 
 from aggregator.addresses import ports
-from aggregator.cli import app
 from aggregator.config import ConfigError, load
 from aggregator.mqtt.broker import BrokerUrl, NoBroker, protocol_level
 from aggregator.mqtt.configurations import KINDS

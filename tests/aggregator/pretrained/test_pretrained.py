@@ -223,7 +223,7 @@ def hub(folder: Path, tmp_path: Path) -> Iterator[Hub]:
 def serve(tmp_path: Path, start: str) -> list[str]:
     ports = 'http_port = 0\nbroker = "embedded"\nbroker_port = 0\npage = false\n'
     (tmp_path / "fleet.toml").write_text(f'{ports}state_dir = "{tmp_path / "state"}"\n{start}')
-    program = str(Path(sys.executable).with_name("bitfleet-aggregator"))
+    program = str(Path(sys.executable).with_name("bitfleet"))
     return [program, "serve", "--config", str(tmp_path / "fleet.toml")]
 
 

@@ -3,13 +3,13 @@
 from dataclasses import replace
 
 import pytest
+from support.commands.in_process import app
 from support.fleets.api_contexts import api_context_of, client_of, run_command
 from support.fleets.fleet import JOB, Fleet
 from support.fleets.ladder_fleet import LADDER, Ladder
 from support.fleets.solved_fleet import SOLVED, has, joined, layer, problems, ready, right, round_of
 from typer.testing import CliRunner
 
-from aggregator.cli import app
 from aggregator.config import load
 from aggregator.errors import AggregatorError
 from aggregator.health import Kind, Severity

@@ -10,6 +10,7 @@ import numpy as np
 import onnx
 import pytest
 from support.commands.edge_support import HOST, export, slot_of
+from support.commands.in_process import app
 from typer.testing import CliRunner
 
 from aggregator.addresses import ports
@@ -21,7 +22,6 @@ from edge.board_check.parts import Failure
 from edge.board_check.synthetic import NETWORK, RUNGS, synthetic_model
 from edge.camera import status
 from edge.commands import board_report
-from edge.commands.app import app
 from edge.config import Config
 from edge.inference.runtime import Runtime
 from edge.storage.files import MODELS_FOLDER, exclusive_lock

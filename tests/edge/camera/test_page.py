@@ -69,7 +69,7 @@ def test_only_a_valid_key_on_the_devices_own_name_shows_a_picture(tmp_path: Path
             ]
             for body in (b"[]", b"{", b"[" * 99_999, b'{"pictures": [1]}', b'{"pictures": [], "name": "../x"}'):
                 rejected.append((http.post("label", content=body, headers={"Authorization": f"Bearer {key}"}), 400))
-            new = edge("open", "--state", home.state, "--new").stdout.strip().partition("#")[2]
+            new = edge("agent", "open", "--state", home.state, "--new").stdout.strip().partition("#")[2]
             rejected += [(get("now", old), 401) for old in (key, "card")] + [(get(stored), 401), (get(live), 401)]
             assert [answer.status_code for answer, _ in rejected] == [code for _, code in rejected]
             assert all(answer.json().keys() == {"message"} for answer, _ in rejected)
@@ -257,7 +257,7 @@ def test_ctrl_c_is_quiet_while_the_network_is_fetched(tmp_path: Path) -> None:
             "BITFLEET_CACHE": str(tmp_path / "cache"),
         }
         arguments = "camera", str(tmp_path / "uploads"), "--state", str(tmp_path / "state"), "--port", "0"
-        camera = children.start("camera", "bitfleet-edge", *arguments, environment=environment)
+        camera = children.start("camera", *arguments, environment=environment)
         camera.until(lambda: select([silent_hub], [], [], 0)[0], "the network is being fetched", 120)
         (child,) = psutil.Process(camera.pid).children()
         assert os.getpgid(child.pid) != camera.pid

@@ -134,8 +134,8 @@ def test_the_page_responds_to_addresses_and_its_own_names() -> None:
 @pytest.mark.processes
 def test_commands_say_what_is_missing(tmp_path: Path) -> None:
     state = "--state", tmp_path
-    assert "no camera is running" in edge("open", *state, expect=1).stderr
-    assert "use 'bitfleet camera SOURCE'" in edge("infer", "rtsp://10.0.0.5/cam", *state, expect=1).stderr
+    assert "no camera is running" in edge("agent", "open", *state, expect=1).stderr
+    assert "use 'bitfleet camera SOURCE'" in edge("classify", "rtsp://10.0.0.5/cam", *state, expect=1).stderr
     install(tmp_path)
     picture("red").save(tmp_path / "red.png")
-    assert "knows no classes yet" in edge("infer", tmp_path / "red.png", *state, expect=1).stderr
+    assert "knows no classes yet" in edge("classify", tmp_path / "red.png", *state, expect=1).stderr

@@ -8,7 +8,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from bitfleet.local.processes import command_of
+from bitfleet.local.processes import bitfleet_command
 from camera_support import fill, learner_in, picture
 from support.servers.brokers import home_broker
 from support.servers.mqtt_client import MqttClient, eventually
@@ -36,7 +36,7 @@ while True:
 def wake(folder: Path, **camera: object) -> subprocess.CompletedProcess[str]:
     settings = {"state_dir": folder, "data": folder / "pictures", "device": "door", "battery": "none", "camera": camera}
     (folder / "edge.toml").write_text(to_toml(settings))
-    command = *command_of("bitfleet-edge"), "camera", "--config", folder / "edge.toml", "--once", "--sleep", "600"
+    command = *bitfleet_command(), "camera", "--config", folder / "edge.toml", "--once", "--sleep", "600"
     environment = os.environ | {"BITFLEET_DONE": str(folder / "done")}
     return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
 
@@ -103,7 +103,7 @@ def test_only_the_first_start_of_a_camera_is_free(tmp_path: Path) -> None:
         """Return how much of a run's energy is charged to the budget."""
         spent_mj = account.totals().above_idle_mj
         used_j = account.credit().use.used_j if account.credit() else 0.0
-        with subprocess.Popen([*command_of("bitfleet-edge"), "camera", "--config", tmp_path / "edge.toml"]) as camera:
+        with subprocess.Popen([*bitfleet_command(), "camera", "--config", tmp_path / "edge.toml"]) as camera:
             eventually(lambda: status.read(tmp_path), "the camera runs", within_s=60)
             camera.terminate()
         return 1000 * (account.credit().use.used_j - used_j) / (account.totals().above_idle_mj - spent_mj)

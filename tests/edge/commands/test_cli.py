@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from bitfleet.commands.table import spelling
 from pi5 import install
 from support.commands.edge_command import COMMAND, ENVIRONMENT, ROOT, edge
 from support.commands.edge_support import DEVICE, NETWORK, ScriptedAggregator, broker, export, slot_of, write_digits
@@ -24,6 +23,7 @@ from edge.storage.journal import load
 from edge.storage.lifecycle import Lifecycle
 from edge.training.reference.trainer import train
 from edge.training.task import TrainingTask, write_result
+from protocol.cli.spelling import spell
 from protocol.model.initial import initial_tensors
 from protocol.model.precision import Precision
 from protocol.wire.identity import Identity
@@ -43,7 +43,7 @@ def aggregator(tmp_path: Path) -> Iterator[ScriptedAggregator]:
         "join",
         "leave",
         "withdraw",
-        "infer",
+        "classify",
         "rollback",
         "save-model",
         "measure",
@@ -57,8 +57,9 @@ def aggregator(tmp_path: Path) -> Iterator[ScriptedAggregator]:
 def test_help_teaches_with_an_example(
     command: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert f"bitfleet {spelling('edge', command)}" in helped(monkeypatch, capsys, "bitfleet-edge", command)
-    assert command in helped(monkeypatch, capsys, "bitfleet-edge")
+    assert spell(command) in helped(monkeypatch, capsys, command)
+    *noun, _ = spell(command).split()[1:]
+    assert command in helped(monkeypatch, capsys, *noun)
 
 
 @pytest.mark.processes
@@ -109,7 +110,7 @@ def test_rollback_restores_the_previous_model(tmp_path: Path) -> None:
 def test_expected_errors_are_one_line_and_an_exit_code_that_says_who_can_help(tmp_path: Path) -> None:
     (tmp_path / "edge.toml").write_text("device = 5.5")
     cases = {
-        ("infer", "x.png"): "no model",
+        ("classify", "x.png"): "no model",
         ("run",): "--aggregator",
         ("run", "--aggregator", "http://127.0.0.1:9"): "holds no token",
         ("run", "--config", str(tmp_path / "edge.toml")): "device = 5.5",
@@ -244,7 +245,7 @@ def test_the_state_of_a_newer_version_is_rejected_untouched(tmp_path: Path, comm
 
 
 def start(state: Path, aggregator: ScriptedAggregator, data: Path | None) -> subprocess.Popen[bytes]:
-    """`bitfleet-edge run` in the background."""
+    """`bitfleet run` in the background."""
     arguments = ["run", "--state", state, "--device", DEVICE, "--aggregator", aggregator.url, "--token", "secret"]
     arguments += ["--data", data] if data is not None else []
     return subprocess.Popen([*COMMAND, *map(str, arguments)], cwd=ROOT, env=ENVIRONMENT, stderr=subprocess.DEVNULL)

@@ -69,7 +69,7 @@ def lines(text: str) -> tuple[list[dict[str, Any]], dict[str, Any]]:
 
 def start(*arguments: str | Path) -> subprocess.Popen[bytes]:
     """Start the command in the background, with pipes for all streams."""
-    command = [*COMMAND, "infer", *map(str, arguments)]
+    command = [*COMMAND, "classify", *map(str, arguments)]
     pipe = subprocess.PIPE
     return subprocess.Popen(command, cwd=ROOT, env=ENVIRONMENT, stdin=pipe, stdout=pipe, stderr=pipe)
 
@@ -88,7 +88,7 @@ def test_a_folder_gives_a_line_for_each_picture_and_names_what_it_skipped(
     (tmp_path / "pictures" / "deep" / ".hidden.png").write_bytes(b"no picture")
     os.mkfifo(tmp_path / "pictures" / "deep" / "pipe")
     (tmp_path / "pictures" / "notes\n\x1b[31m.dat").write_bytes(b"no picture")
-    done = edge("infer", tmp_path / "pictures", tmp_path / "nothing.png", "--state", state, "--top", "3", expect=1)
+    done = edge("classify", tmp_path / "pictures", tmp_path / "nothing.png", "--state", state, "--top", "3", expect=1)
     shown = [line.split("\t") for line in done.stdout.splitlines()]
     order = [*range(0, 9, 3), *range(1, 9, 3), *range(2, 9, 3)]
     assert [Path(name).name for name, *_ in shown] == [f"{number:03}.png" for number in order]
@@ -115,11 +115,11 @@ def test_class_folders_tell_how_many_answers_are_right(tmp_path: Path, state: Pa
         path.parent.mkdir(parents=True, exist_ok=True)
         Image.fromarray(picture_CHW[0]).save(path)
     right = sum(answer == label for answer, label in zip(answers[1:], labels[1:], strict=True))
-    done = edge("infer", tmp_path / "pictures", "--state", state)
+    done = edge("classify", tmp_path / "pictures", "--state", state)
     assert f"\n{right} of 59 pictures correct (" in done.stderr
     rows = [line.split() for line in done.stderr.splitlines()[3:]]
     assert {row[0]: int(row[1]) for row in rows} == {str(label): count for label, count in Counter(labels[1:]).items()}
-    _, summary = lines(edge("infer", tmp_path / "pictures", "--state", state, "--json").stdout)
+    _, summary = lines(edge("classify", tmp_path / "pictures", "--state", state, "--json").stdout)
     found = summary["accuracy"]
     assert (found["pictures"], found["right"]) == (59, right)
     assert sum(each["right"] for each in found["classes"]) == right
@@ -129,7 +129,7 @@ def test_class_folders_tell_how_many_answers_are_right(tmp_path: Path, state: Pa
 def test_batches_answer_as_single_pictures_do_and_the_last_line_sums_up(
     tmp_path: Path, state: Path, digits: Pictures
 ) -> None:
-    done = edge("infer", tmp_path / "digits.npz", "--state", state, "--batch", "7", "--json")
+    done = edge("classify", tmp_path / "digits.npz", "--state", state, "--batch", "7", "--json")
     answers, summary = lines(done.stdout)
     assert [answer["picture"] for answer in answers] == [f"{tmp_path / 'digits.npz'}[{at}]" for at in range(60)]
     assert [answer["class"] for answer in answers] == best(state, digits)
@@ -145,7 +145,7 @@ def test_batches_answer_as_single_pictures_do_and_the_last_line_sums_up(
 def test_an_archive_needs_no_labels_and_a_damaged_one_is_skipped(tmp_path: Path, state: Path, digits: Pictures) -> None:
     np.savez(tmp_path / "bare.npz", pictures=digits[:2])
     (tmp_path / "bad.npz").write_bytes(b"no archive")
-    done = edge("infer", tmp_path / "bad.npz", tmp_path / "bare.npz", "--state", state, "--json", expect=1)
+    done = edge("classify", tmp_path / "bad.npz", tmp_path / "bare.npz", "--state", state, "--json", expect=1)
     answers, _ = lines(done.stdout)
     assert "not an .npz archive" in answers[0]["skipped"]
     assert [answer["class"] for answer in answers[1:]] == best(state, digits[:2])
@@ -164,7 +164,7 @@ def test_classes_have_the_names_of_the_settings_or_of_the_folders_trained_on(
     Image.fromarray(digits[0, 0]).save(tmp_path / "a.png")
     (index,) = best(state, digits[:1])
     for config, expected in (("one.toml", names[index]), ("two.toml", names[index]), ("other.toml", index)):
-        done = edge("infer", tmp_path / "a.png", "--state", state, "--config", tmp_path / config, "--json")
+        done = edge("classify", tmp_path / "a.png", "--state", state, "--config", tmp_path / config, "--json")
         assert lines(done.stdout)[0][0]["class"] == expected
 
 
@@ -221,7 +221,7 @@ def test_a_closed_pipe_is_not_an_error(tmp_path: Path, state: Path, form: list[s
 
 def test_a_terminal_gets_a_progress_bar_and_a_file_only_lines(tmp_path: Path, state: Path, digits: Pictures) -> None:
     ours, theirs = pty.openpty()
-    command = [*COMMAND, "infer", str(tmp_path / "digits.npz"), "--state", str(state)]
+    command = [*COMMAND, "classify", str(tmp_path / "digits.npz"), "--state", str(state)]
     terminal = ENVIRONMENT | {"TERM": "xterm"}
     done = subprocess.run(command, cwd=ROOT, env=terminal, stdout=subprocess.PIPE, stderr=theirs, text=True, check=True)
     os.close(theirs)
@@ -309,7 +309,7 @@ def install_through(aggregator: ScriptedAggregator, state: Path, model: bytes, v
 def test_a_file_answers_without_anything_installed(tmp_path: Path, models: list[bytes], digits: Pictures) -> None:
     (tmp_path / "w8.onnx").write_bytes(models[1])
     done = edge(
-        "infer", tmp_path / "digits.npz", "--model", tmp_path / "w8.onnx", "--state", tmp_path / "new", "--json"
+        "classify", tmp_path / "digits.npz", "--model", tmp_path / "w8.onnx", "--state", tmp_path / "new", "--json"
     )
     answers, summary = lines(done.stdout)
     Runtime(tmp_path / "alone" / "models").install(models[1], slot_of(models[1]))
@@ -337,7 +337,7 @@ def test_a_file_that_does_not_run_here_is_one_line(
     path = tmp_path / "m.onnx"
     if data is not None:
         path.write_bytes(data)
-    done = edge("infer", tmp_path / "digits.npz", "--model", path, expect=1)
+    done = edge("classify", tmp_path / "digits.npz", "--model", path, expect=1)
     assert done.stderr.startswith(f"error: model {path}: ")
     assert reason in done.stderr
     assert done.stderr.strip().count("\n") == 0
@@ -354,7 +354,7 @@ def test_a_file_or_a_batch_too_large_for_memory_is_one_line(
     model.producer_name = "bitfleet"
     onnx.save(model, path)
     np.savez(tmp_path / "digits.npz", pictures=digits[:1].repeat(batch, axis=0))
-    arguments = ["infer", str(tmp_path / "digits.npz"), "--model", str(path), "--batch", str(batch)]
+    arguments = ["classify", str(tmp_path / "digits.npz"), "--model", str(path), "--batch", str(batch)]
     command = [sys.executable, str(SHORT_OF_MEMORY), str(megabytes), *arguments]
     done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, check=False)
     assert done.returncode == 1
@@ -364,12 +364,12 @@ def test_a_file_or_a_batch_too_large_for_memory_is_one_line(
     assert len(summary) == (batch > 1)
 
 
-@pytest.mark.parametrize("program", ["edge infer", "bitfleet classify"])
-def test_one_picture_loads_neither_the_agent_nor_a_self_test(tmp_path: Path, digits: Pictures, program: str) -> None:
+def test_one_picture_loads_neither_the_agent_nor_a_self_test(tmp_path: Path, digits: Pictures) -> None:
     model = attach_metadata(export(0), {"class_names": json.dumps(list("abcdefghij"))})
     Runtime(tmp_path / "models").install(model, slot_of(model, 1))
     Image.fromarray(digits[0, 0]).save(tmp_path / "one.jpg")
-    command = [sys.executable, "-X", "importtime", "-m", *program.split(), tmp_path / "one.jpg", "--state", tmp_path]
+    command = [sys.executable, "-X", "importtime", "-m", "bitfleet", "classify", tmp_path / "one.jpg"]
+    command += ["--state", tmp_path]
     done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, check=True)
     loaded = set(re.findall(r"\| +(\S+)", done.stderr))
     assert "onnxruntime" in loaded
@@ -378,7 +378,7 @@ def test_one_picture_loads_neither_the_agent_nor_a_self_test(tmp_path: Path, dig
 
 def test_a_folder_without_pictures_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
-    done = edge("infer", tmp_path / "empty", "--state", tmp_path, expect=1)
+    done = edge("classify", tmp_path / "empty", "--state", tmp_path, expect=1)
     assert done.stderr == f"error: no pictures in {tmp_path / 'empty'}\n"
 
 
@@ -396,14 +396,14 @@ def test_a_folder_without_pictures_is_an_error(tmp_path: Path) -> None:
 def test_invalid_options_are_reported_before_anything_is_read(
     tmp_path: Path, arguments: tuple[str, ...], reason: str
 ) -> None:
-    done = edge("infer", *arguments, "--state", tmp_path, expect=1)
+    done = edge("classify", *arguments, "--state", tmp_path, expect=1)
     assert reason in done.stderr
     assert done.stderr.strip().count("\n") == 0
 
 
 def test_a_camera_without_a_fleet_says_how_to_get_a_model_file(tmp_path: Path) -> None:
     (tmp_path / "camera").mkdir()  # as the package makes it
-    assert "no model in" in edge("infer", "a.png", "--state", tmp_path, expect=1).stderr
+    assert "no model in" in edge("classify", "a.png", "--state", tmp_path, expect=1).stderr
     (tmp_path / "camera" / "lock").touch()
-    done = edge("infer", "a.png", "--state", tmp_path, expect=1)
+    done = edge("classify", "a.png", "--state", tmp_path, expect=1)
     assert f"'bitfleet learn {tmp_path}/camera/pictures'" in " ".join(done.stderr.split())

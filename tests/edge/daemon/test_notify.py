@@ -23,7 +23,7 @@ def systemd(socket_path: Path) -> Iterator[socket.socket]:
 
 @contextmanager
 def agent(aggregator: str, state: Path, systemd: socket.socket) -> Iterator[None]:
-    """`bitfleet-edge run` as systemd starts it."""
+    """`bitfleet run` as systemd starts it."""
     environment = ENVIRONMENT | {"NOTIFY_SOCKET": systemd.getsockname(), "WATCHDOG_USEC": "400000"}
     arguments = ["run", "--aggregator", aggregator, "--token", "secret", "--device", DEVICE, "--state", str(state)]
     with subprocess.Popen([*COMMAND, *arguments], cwd=ROOT, env=environment, stderr=subprocess.DEVNULL) as process:

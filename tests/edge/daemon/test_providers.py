@@ -93,7 +93,7 @@ def model(tmp_path: Path) -> Path:
 
 
 def answers(folder: Path, *options: str | Path) -> tuple[list[int], str]:
-    done = edge("infer", folder / "digits.npz", "--state", folder / "state", "--json", "--batch", "3", *options)
+    done = edge("classify", folder / "digits.npz", "--state", folder / "state", "--json", "--batch", "3", *options)
     return [json.loads(line)["class"] for line in done.stdout.splitlines()[:-1]], done.stderr
 
 

@@ -15,12 +15,12 @@ from pathlib import Path
 
 import pytest
 import urllib3
+from bitfleet.__main__ import main
 from support.commands.edge_command import COMMAND, ENVIRONMENT, ROOT
 from support.commands.edge_support import HOST, reply, serving
 from support.servers.mqtt_client import eventually
 
 from aggregator.security.authority import Authority, private_key
-from edge import cli
 from edge.config import Config
 from edge.first_boot.beacon import show
 from edge.joining.membership import MEMBERSHIP_FILE, device_key, load_membership
@@ -167,9 +167,9 @@ def test_if_only_the_user_can_help_the_line_stays_and_systemd_does_not_restart_i
 ) -> None:
     with serving(door((403, PROBLEM))) as url:
         arguments = ["run", "--state", str(tmp_path / "state"), "--aggregator", url, "--token", "used"]
-        monkeypatch.setattr(sys, "argv", ["bitfleet-edge", *arguments])
+        monkeypatch.setattr(sys, "argv", ["bitfleet", *arguments])
         with pytest.raises(SystemExit) as ended:
-            cli.main()
+            main()
     assert ended.value.code == 78
     said = (run / FILE).read_text()
     assert "waits for you: " in said

@@ -1,4 +1,4 @@
-"""`bitfleet-edge measure` as a user runs it: real processes, real models and one-line errors."""
+"""`bitfleet measure` as a user runs it: real processes, real models and one-line errors."""
 
 import json
 import os
@@ -11,12 +11,12 @@ from pathlib import Path
 
 import jsonschema
 import pytest
+from bitfleet.__main__ import main
 from support.commands import edge_command
 from support.commands.edge_command import COMMAND, ENVIRONMENT, ROOT, edge
 from support.commands.edge_support import SPEC, export, slot_of
 from support.inputs.measure_support import closed_schema, document, measured
 
-from edge.cli import main
 from edge.inference.runtime import Runtime
 from edge.measure.document import read_document, write_document
 from edge.measure.history import read_history
@@ -39,7 +39,7 @@ def models(tmp_path: Path) -> list[Path]:
 @pytest.fixture
 def undisturbed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the command keep its results although other tests take its core."""
-    code = "from edge import cli; from edge.measure import _disturbance; _disturbance.MUCH_WAITING = 1; cli.main()"
+    code = "import edge.measure._disturbance as d, bitfleet.__main__ as m; d.MUCH_WAITING = 1; m.main()"
     monkeypatch.setattr(edge_command, "COMMAND", [sys.executable, "-c", code])
 
 
@@ -196,7 +196,6 @@ def test_every_error_is_one_line(
     cases: list[tuple[tuple[str | Path, ...], str]] = [
         ((tmp_path / "none.onnx",), "No such file"),
         ((tmp_path / "not.onnx",), "rejected the model"),
-        ((), "name ONNX files to measure, or --train SPEC"),
         ((model, "--batch", "0"), "--batch 0: expected whole numbers of 1 to 4096"),
         ((model, "--batch", "1,x"), "--batch 1,x"),
         ((model, "--precision", "W9A9"), "precision W9A9"),
@@ -213,7 +212,7 @@ def test_every_error_is_one_line(
         (("--compare", tmp_path / "other.json", good), "schema 'bitfleet/measure/9', expected 'bitfleet/measure/1'"),
     ]
     for arguments, message in cases:
-        line = ["bitfleet-edge", "measure", *map(str, arguments), "--state", str(tmp_path / "s")]
+        line = ["bitfleet", "measure", *map(str, arguments), "--state", str(tmp_path / "s")]
         monkeypatch.setattr(sys, "argv", line)
         with pytest.raises(SystemExit) as ended:
             main()

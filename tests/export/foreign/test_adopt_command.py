@@ -67,7 +67,9 @@ def test_w8a8_loses_at_most_half_a_point(case: Case, adopted: Path, run: Run, tm
     out = tmp_path / "w8.onnx"
 
     def exported(*options: object) -> dict[str, Any]:
-        code, text, err = run("model", "--weights", adopted, "--pictures", case.test, "--out", out, "--json", *options)
+        code, text, err = run(
+            "model", "build", "--weights", adopted, "--pictures", case.test, "--out", out, "--json", *options
+        )
         assert code == 0, err
         facts: dict[str, Any] = json.loads(text)
         return facts
@@ -92,11 +94,11 @@ def test_a_calibrated_file_exports_the_same_model(case: Case, adopted: Path, run
     )
     assert code == 0, err
     assert json.loads(text)["pictures_seen"] == 256
-    run("model", "--weights", adopted, "--precision", "W4A8", "--calibrate", case.training, "--out", direct)
-    run("model", "--weights", kept, "--out", later)
+    run("model", "build", "--weights", adopted, "--precision", "W4A8", "--calibrate", case.training, "--out", direct)
+    run("model", "build", "--weights", kept, "--out", later)
     code, _, err = run("check", direct, "--weights", kept)
     assert code == 0, err
-    code, text, _ = run("compare", direct, later, "--json")
+    code, text, _ = run("model", "diff", direct, later, "--json")
     assert (code, json.loads(text)["largest_difference"]) == (0, 0)
 
 

@@ -39,7 +39,7 @@ CUDA = "libcudart.so.13 libcublas.so.13 libcublasLt.so.13 libnvrtc.so.13 libcura
 MAKES_FOLDER = 'for last; do :; done; mkdir -p "$last"'
 MAKES_ENVIRONMENT = f'{MAKES_FOLDER}; cp -r "$ROOT/bin" "$last"'
 STAND_INS = {
-    **dict.fromkeys(("apt-get", "groupadd", "usermod", "docker", "python", "bitfleet"), ""),
+    **dict.fromkeys(("apt-get", "groupadd", "usermod", "docker", "python"), ""),
     "id": "echo 0",
     "install": MAKES_FOLDER,
     "python3": MAKES_ENVIRONMENT,
@@ -47,7 +47,7 @@ STAND_INS = {
     "pip": PIP,
     "ldconfig": 'printf "%s (libc6,AArch64)\\n" $LIBRARIES',
     "systemctl": '[ "$2" != is-enabled ] || [ -e "$ROOT/etc/systemd/system/$3" ]',
-    "bitfleet-edge": f'exec {sys.executable} -m edge.cli "$@"',
+    "bitfleet": f'exec {sys.executable} -m bitfleet "$@"',
 }
 
 
@@ -153,7 +153,7 @@ def test_jetpack_7_prefers_its_own_cuda_then_a_download_then_the_cpu(root: Path)
 def test_whoever_installs_may_use_the_model(root: Path) -> None:
     log = install(root, 36, SUDO_USER="ada")
     steps = (
-        "bitfleet-edge first-boot",
+        "bitfleet agent first-boot",
         "--groups bitfleet-users ada",
         "edge.first_boot._share_state",
         "systemctl restart",
@@ -189,7 +189,7 @@ def test_jetpack_6_moves_out_of_its_container_with_its_state_and_camera(root: Pa
     assert log.index("bitfleet[camera]@") < log.index("systemctl stop") < log.index("docker image rm")
     assert "onnxruntime-gpu" not in log
     for command, unit in units.items():
-        assert f"ExecStart={root}/opt/bitfleet/bin/bitfleet-edge {command} --config {settings}" in unit.read_text()
+        assert f"ExecStart={root}/opt/bitfleet/bin/bitfleet {command} --config {settings}" in unit.read_text()
     assert (key.read_text(), read_config(settings).threads) == ("its own", 3)
     assert (root / "usr/local/bin/bitfleet").exists()
 

@@ -127,15 +127,15 @@ def test_the_packages_commands_run_with_its_kernels(tmp_path: Path):
         sysconfig.get_path("platlib")
     )
 
-    def says(command: str, *arguments: str) -> str:
-        line = [tmp_path / "python/bin/python", "-I", tmp_path / "root/usr/bin" / command, *arguments]
+    def says(*arguments: str) -> str:
+        line = [tmp_path / "python/bin/python", "-I", tmp_path / "root/usr/bin/bitfleet", *arguments]
         ran = subprocess.run(line, cwd=tmp_path, capture_output=True, text=True, check=False)
         return ran.stdout + ran.stderr
 
-    assert says("bitfleet-edge", "--version") == f"bitfleet-edge {source.version()}\n"
-    assert "bitfleet classify" in says("bitfleet", "classify", "--help")
-    assert len(says("bitfleet", "serve").splitlines()) == 1
-    report = " ".join(says("bitfleet", "doctor").split())
+    assert says("--version") == f"bitfleet {source.version()}\n"
+    assert "bitfleet classify" in says("classify", "--help")
+    assert len(says("serve").splitlines()) == 1
+    report = " ".join(says("doctor").split())
     assert "by our own kernels" in report
     if " avx2 " in Path("/proc/cpuinfo").read_text():
         assert f"the engine with {_kernels.use()} kernels" in report
@@ -148,7 +148,7 @@ def test_a_package_puts_everything_in_its_place(installed: Path):
     assert (home / "slot/slot.json").exists()
     assert os.access(home / "launch", os.X_OK)
     commands = {path.name: path.resolve() for path in (installed / "usr/bin").iterdir()}
-    assert commands == {"bitfleet": home / "launch", "bitfleet-edge": home / "launch"}
+    assert commands == {"bitfleet": home / "launch"}
     units = {path.name for path in (installed / "usr/lib/systemd/system").iterdir()}
     assert {"bitfleet-edge.service", "bitfleet-sensors.service", "bitfleet-sensors.socket"} <= units
     assert tomllib.loads((installed / "usr/share/bitfleet-edge/edge.toml").read_text())

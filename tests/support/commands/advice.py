@@ -6,7 +6,9 @@ from functools import cache
 from typing import Any
 
 from bitfleet import cli
-from bitfleet.commands.table import COMMANDS, spelling
+from bitfleet.commands.table import COMMANDS
+
+from protocol.cli.spelling import places
 
 VALUE = "VALUE"
 """Stands for a value that a message inserts."""
@@ -14,6 +16,7 @@ WORDS = r"(?P<words>[a-z][a-z-]*(?![\w/=-])(?: (?!bitfleet)[^\s'`\[,;()|<#]+)*)"
 _SPELLED = re.compile(rf"(?:['`\]>(]|: |\| |^ *|sudo |[Rr]un |with )bitfleet {WORDS}", re.MULTILINE)
 """Elsewhere, "bitfleet" is the subject of a sentence."""
 _OLDER = re.compile(r"(?<![\w/.=-])(?<!-u )(?<!-fu )bitfleet-(aggregator|edge|export) ([a-z][a-z-]*)(?![\w/=-])")
+_OLDER_VERBS = {"infer", "devices", "models", "model", "start"}
 
 
 @cache
@@ -28,15 +31,14 @@ def advised(text: str) -> Iterator[str]:
 
 def older_commands(text: str) -> list[str]:
     """List the commands of the three older programs in a text. Units and packages of the same names are none."""
-    return [found[0] for found in _OLDER.finditer(text) if spelling(found[1], found[2])]
+    return [found[0] for found in _OLDER.finditer(text) if found[2] in _OLDER_VERBS or places(found[2])]
 
 
 def objection(line: str) -> str:
     """Say what is wrong with the words after `bitfleet`. Arguments, and any prose after them, are not checked."""
     first, *rest = (word.rstrip(".:") for word in line.split())
     if first not in COMMANDS:
-        right = spelling("", first)
-        return f"write {right}" if right else f"no command {first}"
+        return f"write {places(first)[0]}" if places(first) else f"no command {first}"
     command = command_of(first)
     while hasattr(command, "commands") and rest and re.fullmatch("[a-z][a-z-]*", rest[0]):
         if rest[0] not in command.commands:

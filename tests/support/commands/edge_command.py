@@ -1,4 +1,4 @@
-"""Runs `bitfleet-edge` as a separate process."""
+"""Runs one of the agent's commands as a separate process."""
 
 import os
 import subprocess
@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
-COMMAND = [sys.executable, "-m", "edge.cli"]
+COMMAND = [sys.executable, "-m", "bitfleet"]
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("BITFLEET")} | {
     "BITFLEET_CACHE": os.environ["BITFLEET_CACHE"],
     "COLUMNS": "200",

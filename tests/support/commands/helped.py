@@ -5,11 +5,11 @@ from importlib.metadata import entry_points
 import pytest
 
 
-def helped(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], program: str, *words: str) -> str:
-    """The text of `program … --help`."""
-    (entry,) = entry_points(group="console_scripts", name=program)
+def helped(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], *words: str) -> str:
+    """The text of `bitfleet … --help`."""
+    (entry,) = entry_points(group="console_scripts", name="bitfleet")
     monkeypatch.setenv("COLUMNS", "200")
-    monkeypatch.setattr("sys.argv", [program, *words, "--help"])
+    monkeypatch.setattr("sys.argv", ["bitfleet", *words, "--help"])
     with pytest.raises(SystemExit) as ended:
         entry.load()()
     shown = capsys.readouterr()

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final, Self
 
 import numpy as np
-from bitfleet.local.processes import command_of
+from bitfleet.local.processes import bitfleet_command
 from PIL import Image
 from support.servers.programs import needs
 
@@ -146,7 +146,7 @@ class Reader:
             return [*self.prefix, "bash", "-c", prefix + command]
         expanding = ["bash", "-c", rf"printf '%s\0' {command}"]
         words = subprocess.check_output(expanding, cwd=self.home, env=self._environment, text=True).split("\0")
-        return [*self.prefix, *command_of("bitfleet"), *words[1:-1]]
+        return [*self.prefix, *bitfleet_command(), *words[1:-1]]
 
     def _start(self, kind: str, command: str) -> None:
         if kind == "mosquitto" or "--tls on" in command:  # the embedded broker has no TLS

@@ -8,10 +8,10 @@ from typing import Any
 
 import httpx
 from fastapi import FastAPI
+from support.commands.in_process import app
 from support.fleets.fleet import Fleet
 from typer.testing import CliRunner
 
-from aggregator import cli
 from aggregator.api.app import build_app, serve_http
 from aggregator.api.context import ApiContext
 from aggregator.coordinator import Busy
@@ -84,9 +84,9 @@ def client_of(api: ApiContext) -> Iterator[httpx.Client]:
 
 
 def run_command(http: httpx.Client, *arguments: str) -> str:
-    """What `bitfleet-aggregator` prints when an administrator runs it against the client's server."""
+    """What a command prints when an administrator runs it against the client's server."""
     environment = {"BITFLEET_URL": str(http.base_url), "BITFLEET_TOKEN": TOKEN, "COLUMNS": "200"}
-    result = CliRunner().invoke(cli.app, arguments, env=environment, catch_exceptions=False)
+    result = CliRunner().invoke(app, arguments, env=environment, catch_exceptions=False)
     assert result.exit_code == 0, result.output
     return result.stdout
 

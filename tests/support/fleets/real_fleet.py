@@ -70,7 +70,7 @@ def token_of(http: httpx.Client, **fields: Any) -> str:
 
 @contextmanager
 def agent(folder: Path, *arguments: str | Path, **environment: str) -> Iterator[subprocess.Popen[str]]:
-    """Run `bitfleet-edge run` as a process for the duration of the block."""
+    """Run `bitfleet run` as a process for the duration of the block."""
     log = folder / "agent.log"
     with log.open("w") as output:
         process = subprocess.Popen(

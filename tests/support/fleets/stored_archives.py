@@ -127,7 +127,7 @@ def knows(state: Path, name: str) -> bool:
 
 def answers(pictures: Path, *model: str | Path, ignored: Collection[str] = ()) -> list[str]:
     """Return each picture's class, or the second best if that is ignored."""
-    command = [*COMMAND, "infer", pictures, *model, "--json", "--top", "2"]
+    command = [*COMMAND, "classify", pictures, *model, "--json", "--top", "2"]
     ran = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, check=True)
     rows = [row for row in map(json.loads, ran.stdout.splitlines()) if "class" in row]
     return [row["top"][1]["class"] if row["class"] in ignored else row["class"] for row in rows]

@@ -1,6 +1,5 @@
-"""`bitfleet-export`: commands to export, check and inspect ONNX models and nested files."""
+"""`bitfleet model check` and `bitfleet model card`."""
 
-import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -10,8 +9,7 @@ from export.bundle import MODEL_FILE, read_bundle
 from export.card import card
 from export.card_facts import from_index
 from export.check import check as check_model
-from export.commands.adopt import adopt_checkpoint
-from export.commands.calibrate import calibrate, calibration_pictures, tensors_for
+from export.commands.calibrate import calibration_pictures, tensors_for
 from export.commands.console import (
     CalibrateOption,
     JsonOption,
@@ -24,40 +22,19 @@ from export.commands.console import (
     save,
     show,
 )
-from export.commands.inspect import compare_models, inspect_model
-from export.commands.model import check_facts, cut, export_models, nested
+from export.commands.model import check_facts
 from export.describe import identify
 from export.errors import ExportError
 from export.usage import read_class_names
-from export.version import VersionOption
 from export.weights import load_weights
 from export.writer import parse
-from protocol.cli.os_errors import describe
 from protocol.cli.spelling import spell
-from protocol.cli.terminal import progress_bar, say, say_note
-from protocol.errors import ExpectedError
+from protocol.cli.terminal import progress_bar, say_note
 from protocol.files.formats import MARKDOWN
 from protocol.operators._mending import made_valid
 from protocol.wire.signing import VerifyKey
 
-app = typer.Typer(
-    no_args_is_help=True,
-    context_settings={"help_option_names": ["-h", "--help"]},
-    rich_markup_mode="rich",
-    help="Export models at the bit-width each device can afford, and prove that they compute what was trained.",
-    epilog=f"Start with: {spell('build')} --weights weights.bf --precision W4A8 --out model.onnx",
-)
 
-
-@app.callback()
-def _program(version: VersionOption = False) -> None:
-    pass
-
-
-app.command("model")(export_models)
-
-
-@app.command()
 def check(
     path: ModelArgument,
     *,
@@ -98,10 +75,6 @@ def check(
     show(facts, as_json=as_json, rated=rate(report.predictions_N, shown.labels_N, names))
 
 
-app.command("inspect")(inspect_model)
-
-
-@app.command("card")
 def write_card(
     path: ModelArgument,
     *,
@@ -122,13 +95,6 @@ def write_card(
     save(out, text.encode(), MARKDOWN)
 
 
-app.command("compare")(compare_models)
-app.command(rich_help_panel="Nested files")(nested)
-app.command("slice", rich_help_panel="Nested files")(cut)
-app.command("adopt", rich_help_panel="Networks trained elsewhere")(adopt_checkpoint)
-app.command(rich_help_panel="Networks trained elsewhere")(calibrate)
-
-
 def _read_model(path: Path, public_key: str | None) -> bytes:
     if not path.is_dir():
         return path.read_bytes()
@@ -139,20 +105,3 @@ def _read_model(path: Path, public_key: str | None) -> bytes:
     except ValueError as error:
         raise ExportError(f"--public-key {public_key!r}: expected 64 hex digits") from error
     return read_bundle(path, VerifyKey(raw).verify).model
-
-
-def main() -> None:
-    """Run the command. Expected failures print one line on standard error and exit with code 1."""
-    try:
-        app()
-    except ExpectedError as error:
-        sys.exit(_complain(str(error)))
-    except MemoryError as error:
-        sys.exit(_complain(f"not enough memory: {error}"))
-    except OSError as error:
-        sys.exit(_complain(describe(error)))
-
-
-def _complain(message: str) -> int:
-    say(message, label="bitfleet-export", stderr=True)
-    return 1
