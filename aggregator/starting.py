@@ -9,11 +9,11 @@ from typing import Any, Final
 from aggregator import config
 from aggregator.addresses.ports import LOOPBACK
 from aggregator.config import Config, ConfigError
-from aggregator.security.secret_files import write_whole
 from aggregator.settings.presets import PRESETS
 from aggregator.unremembered import recover_settings
 from protocol.cli.os_errors import describe
 from protocol.files.remembered import MEMORY_FILE, Given, Memory, Rules, Start, combine, flatten, read_memory
+from protocol.files.writing import write_atomic
 
 DATA: Final = "data"
 """The key of `serve --data`, which no settings file has."""
@@ -71,7 +71,7 @@ class FleetStart:
 
     def _store(self) -> None:
         try:
-            write_whole(self._file, self.start.memory.to_bytes())
+            write_atomic(self._file, self.start.memory.to_bytes())
         except OSError as error:
             log.warning("the next start will not have these settings: %s", describe(error))
 

@@ -5,10 +5,11 @@ from typing import Final
 
 from edge.machine.board import processor, read_optional
 from edge.policy.credit import Limit
-from edge.storage.files import MEMBERSHIP_FILE, write_atomic
+from edge.storage.files import MEMBERSHIP_FILE
 from protocol.costs.boards import idle_watts
 from protocol.costs.budget import BURST_S, DAY_S, HOUR_S, Budget, idle_j_per_day
 from protocol.costs.energy import MJ_PER_J
+from protocol.files.writing import write_atomic
 from protocol.wire.spending import Spending
 
 BUDGET_FILE: Final = "budget"

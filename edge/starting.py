@@ -8,9 +8,9 @@ from typing import Any, Final
 
 from edge.config import Config, read_toml, usable_config
 from edge.settings.checks import ConfigError
-from edge.storage.files import write_atomic
 from protocol.cli.os_errors import describe
 from protocol.files.remembered import MEMORY_FILE, Given, Memory, Rules, Start, combine, read_memory
+from protocol.files.writing import write_atomic
 
 _REPLACED: Final = {
     "budget_j_per_day": ("budget",),

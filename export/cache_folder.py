@@ -9,7 +9,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Final
 
-from export.files import write_together
+from protocol.files.writing import write_atomic
 
 DIGEST_BYTES: Final = 32
 MAX_ENTRY_BYTES: Final = 1 << 31
@@ -32,7 +32,7 @@ def read_entry(folder: Path, key: str) -> bytes | None:
 
 def write_entry(folder: Path, key: str, body: bytes) -> None:
     """Store an entry atomically, replacing any with the same key. Raises OSError, and then leaves nothing behind."""
-    write_together({folder / key: _digest(key, body) + body})
+    write_atomic(folder / key, _digest(key, body) + body)
 
 
 def source_digest(*packages: ModuleType) -> str:

@@ -24,12 +24,12 @@ from aggregator.dashboard.virtual_dom import Node
 from aggregator.errors import CommandRefused, Fault
 from aggregator.members import joining, labels
 from aggregator.members.cards import Build, Cards, Order, Pictures
-from aggregator.security.secret_files import write_whole
 from aggregator.storage.state_dir import RELEASE_KEY_FILE
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Applicant, Device, Token
 from protocol.cli.urls import is_loopback
 from protocol.errors import ExpectedError, ProtocolError
+from protocol.files.writing import write_atomic
 from protocol.wire.topics import check_name
 
 TITLE: Final = "Add a Raspberry Pi"
@@ -327,7 +327,7 @@ def routes(api: ApiContext, sessions: Sessions, cards: Cards) -> APIRouter:
         if cards.build.has_release_key:
             order = order.model_copy(update={"release_key": ""})
         if order.release_key and not _key_file(api).exists():
-            write_whole(_key_file(api), f"{order.release_key}\n".encode())
+            write_atomic(_key_file(api), f"{order.release_key}\n".encode())
         token = acting.command(joining.create_token, 1, TOKEN_LIVES_S, _note(order.device), order.group)
         archive = cards.maker.archive(order, token, package)
         return Response(archive, media_type="application/zip", headers={"Cache-Control": "no-store"})

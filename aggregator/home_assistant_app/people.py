@@ -13,7 +13,7 @@ from aggregator.dashboard.ingress import User
 from aggregator.errors import AggregatorError
 from aggregator.home_assistant_app.options import Options
 from aggregator.security.roles import Role
-from aggregator.security.secret_files import write_whole
+from protocol.files.writing import write_atomic
 
 log = logging.getLogger("bitfleet.aggregator")
 
@@ -44,7 +44,7 @@ class People:
 
     def _make_owner(self, user: User) -> None:
         try:
-            write_whole(self._file, json.dumps(user._asdict()).encode())
+            write_atomic(self._file, json.dumps(user._asdict()).encode())
         except OSError as error:
             log.warning("%s cannot become the owner, because %s cannot be written: %s", user.name, self._file, error)
         else:

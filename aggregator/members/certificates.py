@@ -24,10 +24,10 @@ from aggregator.errors import CommandRefused, Fault
 from aggregator.mqtt.broker import BrokerUrl, NoBroker, take_over
 from aggregator.security.authority import Authority, RequestRefused, backdated, private_pem, requested_key
 from aggregator.security.keyring import CERTIFICATES, Keyring
-from aggregator.security.secret_files import write_whole
 from aggregator.storage import audit
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Certificate
+from protocol.files.writing import write_atomic
 
 DAY_S: Final = 86_400.0
 HELD_AT_MOST: Final = 8
@@ -187,7 +187,7 @@ def evict(keyring: Keyring, url: BrokerUrl, device: str, now: float) -> None:
 def _tls_context_of(authority: Authority, trusted: Path, device: str, folder: Path, now: float) -> ssl.SSLContext:
     key = ec.generate_private_key(ec.SECP256R1())
     both = folder / "both.pem"
-    write_whole(both, authority.client(key.public_key(), device, now, MINUTE_DAYS) + private_pem(key))
+    write_atomic(both, authority.client(key.public_key(), device, now, MINUTE_DAYS) + private_pem(key))
     context = ssl.create_default_context(cafile=str(trusted))
     context.load_cert_chain(both)
     return context

@@ -25,8 +25,8 @@ from aggregator.models._test_pictures import LabelledPictures
 from aggregator.storage.tables import Model
 from export._backbone import LabelledFeatures, compute_features
 from export.errors import ExportError
-from export.files import write_together
 from protocol.cli.text import plural
+from protocol.files.writing import write_atomic
 from protocol.model.precision import UInt8
 
 FOLDER: Final = "test-features"
@@ -141,6 +141,6 @@ def _save(path: Path, digests: list[bytes], features_NI: UInt8) -> None:
     with suppress(OSError):  # on a full disk, memory is enough
         for folder in (path.parent.parent, path.parent):
             folder.mkdir(exist_ok=True)
-        write_together({path: archive.getvalue()}, mode=0o600)
+        write_atomic(path, archive.getvalue())
         for oldest in sorted(path.parent.iterdir(), key=lambda file: file.stat().st_mtime_ns)[:-MOST_KEPT]:
             oldest.unlink()

@@ -31,12 +31,12 @@ from aggregator.budgets.balance import balances
 from aggregator.context import FleetContext
 from aggregator.health import Problem, Severity
 from aggregator.models import _device_accuracy, deployed, evaluation
-from aggregator.security.secret_files import write_whole
 from aggregator.storage.feed import Change
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Energy, Export, Model
 from protocol._threads import running_thread
 from protocol.costs.budget import J_PER_WH
+from protocol.files.writing import write_atomic
 from protocol.wire.envelope import AGGREGATOR
 from protocol.wire.messages import TELEMETRY_S
 
@@ -275,7 +275,7 @@ def earlier_prefixes(state_dir: Path, prefix: str) -> list[str]:
         known = file.read_text(encoding="utf-8", errors="replace").split()
     if prefix and prefix not in known:
         with suppress(OSError):  # a full disk must not stop the start
-            write_whole(file, "\n".join([*known, prefix]).encode())
+            write_atomic(file, "\n".join([*known, prefix]).encode())
     return [each for each in known if each != prefix]
 
 

@@ -20,10 +20,10 @@ from aggregator import health
 from aggregator.context import FleetContext
 from aggregator.health import Kind, Problem, Severity
 from aggregator.monitoring.recipients import TIMEOUT_S, Notification, NotificationError, Recipient, recipients_of
-from aggregator.security.secret_files import write_whole
 from aggregator.storage.databases import StoreError
 from protocol._threads import running_thread
 from protocol.cli.text import printable, span
+from protocol.files.writing import write_atomic
 
 FILE: Final = "notifications.json"
 CHECK_EVERY_S: Final = 15.0
@@ -134,7 +134,7 @@ class Notifier:
         text = self._state.model_dump_json()
         if text != self._saved:
             with suppress(OSError):  # the next check tries again
-                write_whole(self._file, text.encode())
+                write_atomic(self._file, text.encode())
                 self._saved = text
 
 

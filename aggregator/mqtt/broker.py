@@ -20,8 +20,8 @@ from aggregator.errors import AggregatorError
 from aggregator.mqtt.supervisor import Child, ChildError
 from aggregator.security.keyring import REVOKED, SERVER, Keyring
 from aggregator.security.logins import GUEST, Login, Logins, protocol_topics
-from aggregator.security.secret_files import write_whole
 from protocol.cli.urls import broker_parts
+from protocol.files.writing import write_atomic
 from protocol.wire.envelope import AGGREGATOR
 from protocol.wire.rights import DEVICE_RIGHTS, Act
 
@@ -179,8 +179,8 @@ def open_broker(
         probe = guard.keyring.client_context("probe")
     else:
         url = url.for_user(guard.aggregator)
-        write_whole(folder / AGGREGATOR_URL, f"{url.with_password()}\n".encode())
-        write_whole(folder / GUEST_URL, f"{url.for_user(guard.guest).with_password()}\n".encode())
+        write_atomic(folder / AGGREGATOR_URL, f"{url.with_password()}\n".encode())
+        write_atomic(folder / GUEST_URL, f"{url.for_user(guard.guest).with_password()}\n".encode())
     supervised = partial(
         Child,
         log=folder / "broker.log",
@@ -229,7 +229,7 @@ def mosquitto_command(host: str, port: int, folder: Path, guard: Guard | Logins)
     path = folder / "mosquitto.conf"
     path.write_text(mosquitto_configuration(host, port, folder, guard), encoding="utf-8")
     access = mosquitto_access(guard.root) if isinstance(guard, Guard) else _access_by_login(guard.root)
-    write_whole(folder / ACCESS, access.encode())
+    write_atomic(folder / ACCESS, access.encode())
     return [_mosquitto() or MOSQUITTO, "-c", str(path)]
 
 

@@ -23,7 +23,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from aggregator.security.secret_files import SecretError, read_or_create, write_whole
+from aggregator.security.secret_files import SecretError, read_or_create
+from protocol.files.writing import write_atomic
 from protocol.wire.enrolment import fingerprint
 
 AUTHORITY_KEY: Final = "ca.key"
@@ -76,7 +77,7 @@ class Authority:
         key = private_key(folder / AUTHORITY_KEY)
         path = folder / AUTHORITY
         if not path.exists():
-            write_whole(path, _pem(_own_certificate(key, fleet)))
+            write_atomic(path, _pem(_own_certificate(key, fleet)))
         try:
             certificate = x509.load_pem_x509_certificate(path.read_bytes())
         except ValueError as error:

@@ -17,7 +17,7 @@ from typing import Final
 from cryptography import x509
 
 from aggregator.security.authority import LOCAL_NAMES, SERVER_DAYS, Authority, backdated, general_name, private_key
-from aggregator.security.secret_files import write_whole
+from protocol.files.writing import write_atomic
 from protocol.wire.envelope import AGGREGATOR
 
 PROBE: Final = "_probe"
@@ -66,11 +66,11 @@ class Keyring:
         before = self._content()
         public = private_key(self.key(SERVER)).public_key()
         if not self._is_current(SERVER, (*self._names, *LOCAL_NAMES)):
-            write_whole(self.certificate(SERVER), self.authority.server(public, self._names, self._clock()))
+            write_atomic(self.certificate(SERVER), self.authority.server(public, self._names, self._clock()))
         for name, subject in ((AGGREGATOR, AGGREGATOR), ("probe", PROBE)):
             public = private_key(self.key(name)).public_key()
             if not self._is_current(name):
-                write_whole(self.certificate(name), self.authority.client(public, subject, self._clock()))
+                write_atomic(self.certificate(name), self.authority.client(public, subject, self._clock()))
         if before != self._content():
             self._notify()
         with self._listing:
@@ -89,7 +89,7 @@ class Keyring:
             now = self._clock()
             next_at = 0.0 if held is None else held.last_update_utc.timestamp() + 1.0
             listed_at = next_at if backdated(now) < next_at <= now else backdated(now)
-            write_whole(self.folder / REVOKED, self.authority.revoked(serials, listed_at))
+            write_atomic(self.folder / REVOKED, self.authority.revoked(serials, listed_at))
         self._notify()
 
     def _list(self) -> x509.CertificateRevocationList | None:

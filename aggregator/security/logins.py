@@ -17,7 +17,7 @@ from typing import Final
 
 from paho.mqtt.client import topic_matches_sub
 
-from aggregator.security.secret_files import write_whole
+from protocol.files.writing import write_atomic
 from protocol.wire.envelope import AGGREGATOR
 from protocol.wire.rights import DEVICE_RIGHTS, Act
 from protocol.wire.signing import SigningKey
@@ -114,7 +114,7 @@ class Logins:
             with self.file.open("a", encoding="ascii") as stream:
                 stream.write(added)
         else:
-            write_whole(self.file, "".join(self._lines.values()).encode())
+            write_atomic(self.file, "".join(self._lines.values()).encode())
         self._is_stored = True
         for changed in self._listeners:
             changed()

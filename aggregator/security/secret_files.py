@@ -2,20 +2,17 @@
 
 import logging
 import secrets
-import stat
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from aggregator.errors import AggregatorError
-from export.files import write_together
 from protocol.cli.text_files import NotText, text_of
+from protocol.files.writing import close_to_others, write_atomic
 from protocol.wire.signing import KEY_BYTES, SigningKey
 
 SERVER_KEY: Final = "server-key"
 ADMIN_TOKEN: Final = "admin-token"  # noqa: S105 (a file name)
-OWNER_ONLY: Final = 0o600
 SHORT: Final = 16
 """A user-supplied token shorter than this can be guessed."""
 
@@ -60,28 +57,16 @@ def admin_token(folder: Path) -> str:
 def read_or_create(path: Path, make: Callable[[], bytes]) -> bytes:
     """Read a secret file and restrict it to its owner. If it does not exist, create it with `make`."""
     if not path.exists():
-        write_whole(path, make())
-    close_to_others(path)
+        write_atomic(path, make())
+    make_private(path)
     return path.read_bytes()
 
 
-def close_to_others(path: Path) -> None:
-    """Restrict a file or folder to its owner.
-
-    Logs a warning if that is impossible: some file systems have no permissions, and a mount may belong to another user.
-    """
-    found = path.stat().st_mode
-    if not found & 0o077:
+def make_private(path: Path) -> None:
+    """Restrict a file or folder to its owner, and log a warning if it was open."""
+    if not path.stat().st_mode & 0o077:
         return
-    if not found & stat.S_ISVTX:  # leave shared folders such as /tmp alone
-        with suppress(OSError):
-            path.chmod(found & 0o700)
-    if path.stat().st_mode & 0o077:
-        log.warning("%s is open to other users of this machine, and its permissions cannot be changed", path)
-    else:
+    if close_to_others(path):
         log.warning("%s was open to other users of this machine, and is now private", path)
-
-
-def write_whole(path: Path, data: bytes) -> None:
-    """Atomically write a file that only its owner can read."""
-    write_together({path: data}, mode=OWNER_ONLY)
+    else:
+        log.warning("%s is open to other users of this machine, and its permissions cannot be changed", path)

@@ -13,12 +13,13 @@ from typing import Final
 
 from sqlalchemy import Connection, inspect, text
 
-from aggregator.security.secret_files import SERVER_KEY, write_whole
+from aggregator.security.secret_files import SERVER_KEY
 from aggregator.storage import state_dir
 from aggregator.storage.blobs import DIGEST_LENGTH, BlobReader
 from aggregator.storage.state_dir import StateDirError
 from aggregator.storage.store import Store
 from aggregator.storage.tables import KeyValue
+from protocol.files.writing import write_atomic
 
 FLEET_ID: Final = "fleet-id"
 """The name of the file in the folder, and of the entry in the database."""
@@ -89,7 +90,7 @@ def open_own_store(folder: Path, database: Path | str, *, jobs: int, needs_key: 
 def assign_id(folder: Path, store: Store, fleet_id: str = "") -> None:
     """Give both stores this id, or a new one. If that is interrupted, the next start completes it."""
     fleet_id = fleet_id or secrets.token_hex(16)
-    write_whole(folder / FLEET_ID, f"{fleet_id}\n".encode())
+    write_atomic(folder / FLEET_ID, f"{fleet_id}\n".encode())
     with store.transaction() as session:
         session.merge(KeyValue(name=FLEET_ID, value=fleet_id.encode()))
 

@@ -34,13 +34,12 @@ from aggregator.storage.blobs import DIGEST_LENGTH, BlobReader
 from aggregator.storage.databases import StoreError, is_disk_full
 from aggregator.storage.store import Store, StoreReader
 from aggregator.storage.tables import BOOT, Base, KeyValue, Pause, Round
-from export.files import sync_folder
 from protocol.cli.os_errors import REMEDIES
 from protocol.cli.progress import Progress
 from protocol.files.formats import TAR
 from protocol.files.outputs import open_output
 from protocol.files.remembered import MEMORY_FILE
-from protocol.files.writing import OWNER_ONLY
+from protocol.files.writing import OWNER_ONLY, sync_path
 from protocol.wire.signing import KEY_BYTES
 
 try:
@@ -292,7 +291,7 @@ def restore(
     except BaseException:
         shutil.rmtree(fresh, ignore_errors=True)
         raise
-    sync_folder(state.parent)
+    sync_path(state.parent)
     return files
 
 

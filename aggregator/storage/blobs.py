@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Final
 
 from aggregator.errors import AggregatorError
-from export.files import sync_folder, write_together
 from protocol.errors import RemoteProtocolError
+from protocol.files.writing import sync_path, write_atomic
 from protocol.model import patch
 from protocol.wire.messages import MAX_PAYLOAD_BYTES
 
@@ -153,7 +153,7 @@ class Blobs(BlobReader):
         if digest not in self or not self.is_intact(digest):
             self._make_folder_for(path)
             patched = None if path.exists() else self._patch_for(digest, data, like)
-            write_together({path.with_suffix(PATCH_SUFFIX): patched} if patched else {path: data})
+            write_atomic(path.with_suffix(PATCH_SUFFIX) if patched else path, patched or data)
             if before.suffix and not patched:
                 before.unlink()
         self.damaged.discard(digest)
@@ -166,13 +166,13 @@ class Blobs(BlobReader):
             self.put(patch.apply(self.get(base), patched, MAX_PAYLOAD_BYTES), digest, like=[base])
             return
         self._make_folder_for(self.path(digest))
-        write_together({self.path(digest).with_suffix(PATCH_SUFFIX): patched})
+        write_atomic(self.path(digest).with_suffix(PATCH_SUFFIX), patched)
         self.damaged.discard(digest)
 
     def _make_folder_for(self, path: Path) -> None:
         if not path.parent.exists():
             path.parent.mkdir(exist_ok=True)
-            sync_folder(self.folder)
+            sync_path(self.folder)
 
     def _patch_for(self, digest: str, data: bytes, like: Iterable[str]) -> bytes | None:
         """Return a small patch against the stored file that is closest in size, if there is one."""

@@ -23,9 +23,10 @@ from urllib.parse import urlsplit
 
 from aggregator.addresses import ports
 from aggregator.errors import AggregatorError, of_file
-from aggregator.security.secret_files import close_to_others, write_whole
+from aggregator.security.secret_files import make_private
 from protocol._stored import from_stored
 from protocol.cli.os_errors import naming, without_locks
+from protocol.files.writing import write_atomic
 
 DATABASE: Final = "bitfleet.db"
 DATABASE_URL: Final = "database-url"
@@ -73,7 +74,7 @@ def locked(folder: Path) -> Iterator[None]:
     """
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        close_to_others(folder)
+        make_private(folder)
         file = (folder / LOCK).open("a+")
     except OSError as error:
         raise unusable(folder, error) from error
@@ -132,7 +133,7 @@ def note_version(folder: Path, version: str) -> str:
     """Remember the running version. Return that of the last run, or an empty string if it is unknown."""
     last = _last_version(folder)
     if last != version:
-        write_whole(folder / VERSION, f"{version}\n".encode())
+        write_atomic(folder / VERSION, f"{version}\n".encode())
     return last
 
 
@@ -146,13 +147,11 @@ def _last_version(folder: Path) -> str:
 def note_database(folder: Path, where: Path | str) -> None:
     """Remember a URL, which may hold a password, for the next start and for commands."""
     if isinstance(where, str):
-        write_whole(folder / DATABASE_URL, where.encode())
+        write_atomic(folder / DATABASE_URL, where.encode())
 
 
 def write_endpoint(folder: Path, endpoint: Endpoint) -> None:
-    new = folder / f"{ENDPOINT}.new"
-    new.write_text(json.dumps(asdict(endpoint), indent=2) + "\n", encoding="utf-8")
-    new.replace(folder / ENDPOINT)
+    write_atomic(folder / ENDPOINT, f"{json.dumps(asdict(endpoint), indent=2)}\n".encode(), mode=0o644)
 
 
 def read_endpoint(folder: Path) -> Endpoint | None:

@@ -11,8 +11,8 @@ from typing import Any, Final
 
 from edge.settings.camera import CameraConfig, Region, broker, cameras, regions
 from edge.settings.checks import Checks, ConfigError, flag
-from edge.storage.files import write_atomic
 from protocol.classifier.class_names import simplified
+from protocol.files.writing import write_atomic
 
 CHECKS: Final[Checks] = {"region": regions, "more": cameras, "mqtt": broker, "mqtt_pictures": flag}
 _DAMAGED: Final = (OSError, ValueError, LookupError, TypeError, AttributeError, ConfigError)

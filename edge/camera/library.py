@@ -21,11 +21,12 @@ from edge.data import DataError
 from edge.data.captures import FROM_CAMERA
 from edge.data.class_folders import SYSTEM, by_class, files_below, is_picture, is_unlabelled
 from edge.settings.camera import SYSTEM_PREFIXES
-from edge.storage.files import NEW_PICTURES, sync_folder, write_atomic
+from edge.storage.files import NEW_PICTURES
 from protocol.classifier.class_names import composed, quoted, simplified, spelled_as
 from protocol.classifier.confidence import UNKNOWN
 from protocol.classifier.questions import SEPARATOR, qualified, split
 from protocol.cli.text import printable
+from protocol.files.writing import sync_path, write_atomic
 
 RESERVED: Final = frozenset({UNKNOWN, "unavailable"})
 """Home Assistant gives these states a meaning."""
@@ -253,7 +254,7 @@ class Library:
                 if (name := self._move(picture, place)) is not None:
                     self._changed(name, replace(picture, name=name, label=label, question=question))
                     moved[picture.name] = name
-            sync_folder(place)
+            sync_path(place)
         finally:
             self.label_changes += 1
             self._remove_if_empty(place)

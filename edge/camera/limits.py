@@ -11,8 +11,9 @@ from edge.budget import limit_of, read_offered
 from edge.machine.account import Account
 from edge.machine.board import read_optional
 from edge.policy.credit import Limit
-from edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, write_atomic
+from edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE
 from protocol.costs.budget import Budget
+from protocol.files.writing import write_atomic
 
 if TYPE_CHECKING:
     from edge.power.battery import Battery

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from threading import Lock
 
-from edge.storage.files import write_atomic
 from protocol.classifier.class_names import simplified
 from protocol.classifier.questions import REMOVED, qualified, question_of, split
+from protocol.files.writing import write_atomic
 
 
 @dataclass(frozen=True)

@@ -11,8 +11,8 @@ from typing import Final, NamedTuple, Self
 from edge.camera.classifier import Classifier
 from edge.camera.library import Picture
 from edge.data.groups import Groups
-from edge.storage.files import write_atomic
 from protocol.classifier.accuracy import Accuracy, Claim, are_most
+from protocol.files.writing import write_atomic
 
 MISLABELLED: Final = 0.8
 """If another class has this probability, the label is probably wrong."""

@@ -15,8 +15,8 @@ from typing import Final
 
 from edge.camera.outputs.states import State
 from edge.settings.camera import ALL, Box
-from edge.storage.files import write_atomic
 from protocol._stored import from_stored
+from protocol.files.writing import write_atomic
 
 MAX_VISITS: Final = 2000
 """Two weeks of a busy door, in about 50 MB."""

@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Final
 
 from edge.classifier.feature_cache import SENT_SUFFIX
-from edge.storage.files import write_atomic
 from protocol.classifier import _sums_patch, feature_sums
 from protocol.classifier._low_rank import MAX_RANK
 from protocol.classifier._sums_patch import Patch
 from protocol.classifier._sums_upload import SumsUpload, is_patch
 from protocol.classifier.feature_sums import FeatureSums, SumsHeader
 from protocol.errors import Malformed, RemoteProtocolError
+from protocol.files.writing import write_atomic
 from protocol.wire.messages import StoredSums
 
 MOST_FILES: Final = 64

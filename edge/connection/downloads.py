@@ -17,10 +17,10 @@ from urllib.parse import urlencode
 import urllib3
 
 from edge.backoff import delays_s
-from edge.storage.files import write_atomic
 from edge.storage.weight_sources import read_intact
 from protocol.classifier import _held_out_patch
 from protocol.errors import RemoteProtocolError
+from protocol.files.writing import write_atomic
 from protocol.model import patch, weight_patch
 from protocol.model.base_model import apply_step, cheapest, length, state_of
 from protocol.wire.chunks import MAX_BROADCAST_BYTES

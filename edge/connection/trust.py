@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Final
 
 import urllib3
 
-from edge.storage.files import write_atomic
 from protocol.errors import NeedsPerson
+from protocol.files.writing import write_atomic
 from protocol.wire.enrolment import fingerprint
 
 if TYPE_CHECKING:

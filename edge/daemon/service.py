@@ -29,18 +29,14 @@ from edge.machine.waiting import ALIVE, READY, notify
 from edge.power import traffic, wakes
 from edge.starting import AgentStart
 from edge.storage._permissions import close_private_files, is_shared
-from edge.storage.files import (
-    MEMBERSHIP_FILE,
-    close_to_others,
-    exclusive_lock,
-    write_atomic,
-)
+from edge.storage.files import MEMBERSHIP_FILE, exclusive_lock
 from edge.storage.journal import Journal
 from edge.updating.slots import Launch
 from protocol.cli.heap import keep_small, release_memory
 from protocol.cli.os_errors import describe
 from protocol.cli.text import OneLine
 from protocol.cli.urls import without_login
+from protocol.files.writing import close_to_others, write_atomic
 
 log = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from edge.data.dataset import DataError
 from edge.data.parallel import decoded
 from edge.data.picture_file import read_picture
 from edge.data.picture_times import Taken, time_in_exif, time_in_name, time_of_file
-from edge.storage.files import write_atomic
+from protocol.files.writing import write_atomic
 
 DAY_S: Final = 86_400
 EARLIEST_S: Final = datetime(2001, 1, 1, tzinfo=UTC).timestamp()

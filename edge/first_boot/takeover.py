@@ -20,10 +20,11 @@ from edge.first_boot.boot_file import NAME, BootFile, to_toml
 from edge.joining.membership import forget_membership
 from edge.machine.waiting import Waiting, for_operator, waiting_file
 from edge.settings.checks import ConfigError
-from edge.storage.files import owner_ids, remove, write_atomic
+from edge.storage.files import owner_ids, remove
 from protocol.cli.spelling import spell
 from protocol.errors import ExpectedError
 from protocol.files.settings_files import read_settings_bytes
+from protocol.files.writing import write_atomic
 
 BOOT_FOLDERS: Final = (Path("/boot/firmware"), Path("/boot"))
 """Mount points of the boot partition: first in current Raspberry Pi OS and Debian, then in older systems."""

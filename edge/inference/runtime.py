@@ -27,12 +27,13 @@ from edge.inference.session import (
     verified_session,
     with_features,
 )
-from edge.storage.files import has_digest, write_atomic, write_over, write_public
+from edge.storage.files import has_digest, write_over, write_public
 from protocol import networks
 from protocol._stored import from_stored
 from protocol.cli.heap import release_memory
 from protocol.cli.spelling import spell
 from protocol.errors import ExpectedError, ProtocolError
+from protocol.files.writing import write_atomic
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Float32
 from protocol.model.rungs import parse_rung

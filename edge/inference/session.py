@@ -16,12 +16,12 @@ import numpy as np
 import numpy.typing as npt
 
 from edge.storage.arrays import DamagedArrays, pack_arrays, read_arrays
-from edge.storage.files import write_atomic
 from protocol import networks, operators
 from protocol.classifier import _site_file, _unknown
 from protocol.classifier._metadata import facts_in, parse_class_names, without_prefix
 from protocol.cli.heap import release_memory
 from protocol.errors import ExpectedError, ProtocolError
+from protocol.files.writing import write_atomic
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Float32, Precision
 from protocol.operators import onnx_file

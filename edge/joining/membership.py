@@ -21,10 +21,11 @@ from typing import Final
 
 from edge.connection.mqtt import Address
 from edge.connection.trust import FILES, FLEET
-from edge.storage.files import FLEET_FOLDERS, MEMBERSHIP_FILE, remove, write_atomic
+from edge.storage.files import FLEET_FOLDERS, MEMBERSHIP_FILE, remove
 from edge.storage.journal import Journal
 from edge.storage.lifecycle import Lifecycle
 from protocol.errors import NeedsPerson, ProtocolError
+from protocol.files.writing import write_atomic
 from protocol.wire.signing import KEY_BYTES, SigningKey, VerifyKey
 from protocol.wire.topics import check_name
 

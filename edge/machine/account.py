@@ -28,11 +28,12 @@ from edge.machine.board import boot_id, clock_is_unset, processor
 from edge.policy.credit import Credit, Limit
 from edge.storage import _shared_file
 from edge.storage._permissions import ACCOUNT_FILE
-from edge.storage.files import PAGE_BYTES, sync_folder
+from edge.storage.files import PAGE_BYTES
 from protocol._stored import from_stored
 from protocol.costs.boards import idle_watts
 from protocol.costs.budget import Budget
 from protocol.costs.energy import MJ_PER_J
+from protocol.files.writing import sync_path
 from protocol.wire.spending import NOTHING, Spending, Use
 
 HOUR_S: Final = 3600
@@ -418,6 +419,6 @@ class Account:
         self._is_metered = False
         if saved is None:
             with suppress(PermissionError):  # then the agent has created the file
-                sync_folder(self._path.parent)
+                sync_path(self._path.parent)
         if syncs:
             getattr(os, "fdatasync", os.fsync)(file)

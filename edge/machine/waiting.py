@@ -14,8 +14,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Self
 
-from edge.storage.files import remove, write_atomic
+from edge.storage.files import remove
 from protocol.cli.text import printable
+from protocol.files.writing import write_atomic
 
 READY: Final = "READY=1"
 ALIVE: Final = "WATCHDOG=1"

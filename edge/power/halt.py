@@ -8,7 +8,7 @@ from typing import Final
 
 from edge.config import Config
 from edge.power.policy import OFF_W
-from edge.storage.files import write_atomic
+from protocol.files.writing import write_atomic
 
 FILE: Final = Path("/run/bitfleet-sleep/halt.json")
 WASTEFUL_W: Final = 1.0

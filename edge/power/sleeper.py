@@ -23,7 +23,8 @@ from edge.power.battery import Battery
 from edge.power.bootloader import HALTED_W, SETTING, Bootloader, BootloaderError
 from edge.power.halt import Halt
 from edge.settings.checks import ConfigError
-from edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, VISITED_FILE, write_atomic
+from edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, VISITED_FILE
+from protocol.files.writing import write_atomic
 
 log = logging.getLogger(__name__)
 

@@ -7,8 +7,8 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
-from edge.storage.files import write_atomic
 from protocol._stored import from_stored
+from protocol.files.writing import write_atomic
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance

@@ -10,9 +10,10 @@ from pathlib import Path
 from threading import Lock
 from typing import Final
 
-from edge.storage.files import HELD_OUT_FILE, write_atomic
+from edge.storage.files import HELD_OUT_FILE
 from protocol.classifier import _held_out_patch
 from protocol.errors import RemoteProtocolError
+from protocol.files.writing import write_atomic
 from protocol.model.rungs import DEFAULT_RUNG_COUNT
 
 SUFFIX: Final = ".classifiers"

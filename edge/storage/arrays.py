@@ -14,7 +14,7 @@ import msgpack
 import numpy as np
 import numpy.typing as npt
 
-from edge.storage.files import write_atomic
+from protocol.files.writing import write_atomic
 
 Arrays = dict[str, npt.NDArray[Any]]
 _BIN_32: Final = b"\xc6"

@@ -1,11 +1,10 @@
-"""Atomic writes that survive power cuts, and the layout and permissions of the state folder."""
+"""The layout of the state folder, its owner and its lock, and changes to it that survive a power cut."""
 
 import errno
 import fcntl
 import grp
 import os
 import pwd
-import stat
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from hashlib import file_digest
@@ -14,6 +13,7 @@ from typing import Final
 
 from protocol.cli.os_errors import naming, without_locks
 from protocol.errors import ExpectedError
+from protocol.files.writing import sync_path, write_atomic
 
 INSTALLED_STATE: Final = Path("/var/lib/bitfleet-edge")
 """The state folder of the service `bitfleet-edge`."""
@@ -57,36 +57,6 @@ def state_format(state_dir: Path) -> int:
         return 1
 
 
-def write_atomic(
-    path: Path, *pieces: bytes | memoryview, mode: int = 0o600, lasting: bool = True, ignores_umask: bool = False
-) -> None:
-    """Replace `path` with the concatenated `pieces`: write, fsync, rename, then fsync the folder.
-
-    Without `lasting` there is no fsync. The file is then complete or missing after a kill, but may be damaged by a
-    power cut. An OSError, such as a full disk, changes nothing and leaves nothing behind.
-    """
-    partial = path.with_name(f".{path.name}.partial")  # if a kill leaves this behind, the next write reuses it
-    try:
-        with naming(path), os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode), "wb") as file:
-            if ignores_umask:
-                with suppress(OSError):  # some file systems have no permissions
-                    os.fchmod(file.fileno(), mode)
-            for piece in pieces:
-                file.write(piece)
-            file.flush()
-            if lasting:
-                os.fsync(file.fileno())
-        if not lasting:
-            path.unlink(missing_ok=True)  # ext4 would flush immediately when renaming over an existing file
-        partial.replace(path)
-    except BaseException:
-        with suppress(OSError):
-            partial.unlink()
-        raise
-    if lasting:
-        sync_folder(path.parent)
-
-
 def write_public(path: Path, *pieces: bytes | memoryview) -> None:
     """Like `write_atomic`, for a file that the users of a shared state folder need (`_permissions`)."""
     write_atomic(path, *pieces, mode=0o644, ignores_umask=True)
@@ -115,7 +85,7 @@ def write_over(spare: Path, path: Path, data: bytes) -> bool:
         file.truncate(len(data))
         os.fsync(file.fileno())
         spare.replace(path)
-    sync_folder(path.parent)
+    sync_path(path.parent)
     return True
 
 
@@ -130,36 +100,15 @@ def has_digest(path: Path, digest: str) -> bool:
 def remove(path: Path) -> None:
     """Remove `path` durably, if it exists."""
     path.unlink(missing_ok=True)
-    sync_folder(path.parent)
+    sync_path(path.parent)
 
 
 def set_aside(path: Path) -> Path:
     """Rename a damaged file for inspection, and return its new path."""
     aside = path.with_name(f"{path.name}.damaged")
     path.replace(aside)
-    sync_folder(path.parent)
+    sync_path(path.parent)
     return aside
-
-
-def sync_folder(folder: Path) -> None:
-    """Make renames and removals in `folder` durable."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
-def close_to_others(folder: Path) -> bool:
-    """Restrict `folder` to its owner, like `aggregator.security.secret_files.close_to_others`.
-
-    Returns False if that is impossible, because the folder has another owner, is on FAT, or is /tmp.
-    """
-    found = folder.stat().st_mode
-    if found & 0o077 and not found & stat.S_ISVTX:
-        with suppress(OSError):
-            folder.chmod(found & 0o700)
-    return not folder.stat().st_mode & 0o077
 
 
 def owner_ids(folder: Path) -> tuple[int, int]:

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from edge.storage.files import write_atomic
+from protocol.files.writing import write_atomic
 from protocol.wire.messages import FOLD_ORDERS
 
 OFFERED_FILE: Final = "fold-order.offered"

@@ -17,11 +17,12 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, Self
 
-from edge.storage.files import set_aside, write_atomic
+from edge.storage.files import set_aside
 from edge.storage.lifecycle import MEMBER, Lifecycle, check_move
 from protocol._stored import from_stored
 from protocol.costs._picture_price import BookedPrice
 from protocol.errors import ProtocolError
+from protocol.files.writing import write_atomic
 from protocol.wire.envelope import Stamp
 from protocol.wire.messages import Backend, Cost, FrameCost, Offer, StageResult
 from protocol.wire.replay import Seen

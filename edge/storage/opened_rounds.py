@@ -13,8 +13,9 @@ import re
 from pathlib import Path
 from typing import Final, Self
 
-from edge.storage.files import remove, write_atomic
+from edge.storage.files import remove
 from protocol.errors import ProtocolError
+from protocol.files.writing import write_atomic
 from protocol.privacy.sealing import HelperKey
 
 KEY_FILE: Final = "key"

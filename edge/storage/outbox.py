@@ -18,9 +18,10 @@ import msgpack
 
 from edge.storage import _residual_bytes
 from edge.storage.arrays import DamagedArrays, read_arrays, write_arrays
-from edge.storage.files import remove, set_aside, sync_folder, write_atomic
+from edge.storage.files import remove, set_aside
 from protocol.codec.payload import aged
 from protocol.errors import ProtocolError
+from protocol.files.writing import sync_path, write_atomic
 from protocol.model.architecture import Tensors
 from protocol.wire.messages import Manifest
 from protocol.wire.schema import from_map, to_map
@@ -169,7 +170,7 @@ class Residuals:
         pending = self._pending(task)
         if pending.exists():
             pending.replace(self._committed)
-            sync_folder(self._folder)
+            sync_path(self._folder)
 
     def drop(self, task: str) -> None:
         remove(self._pending(task))

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from edge.config import TORCH_DEVICES, Config
-from edge.storage.files import write_atomic
 from edge.training.process import FeaturesRequest, Trainer, TrainingRequest
 from edge.training.task import Progress, TrainerError, TrainingTask
+from protocol.files.writing import write_atomic
 
 CHOICE_FILE: Final = "trainer.json"
 

@@ -21,9 +21,10 @@ try:
 except ModuleNotFoundError:
     import tarfile
 
-from edge.storage.files import remove, sync_folder, write_atomic
+from edge.storage.files import remove
 from protocol._stored import from_stored
 from protocol.errors import Malformed
+from protocol.files.writing import sync_path, write_atomic
 from protocol.wire.slot import SLOT_FILE, Contents
 
 BUNDLE_FILE: Final = "bundle.json"
@@ -166,7 +167,7 @@ class Slots:
         partial.unlink(missing_ok=True)
         partial.symlink_to(slot.name)
         partial.replace(self._folder / name)
-        sync_folder(self._folder)
+        sync_path(self._folder)
 
 
 def _read(path: Path) -> FailedBundle:

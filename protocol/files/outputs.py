@@ -11,10 +11,13 @@ from typing import BinaryIO, Final
 
 from protocol.cli._tables import excel_note
 from protocol.cli.os_errors import naming
+from protocol.cli.spelling import MODEL_FILE
 from protocol.files.earlier import Notify, keep_model, keeping_table
 from protocol.files.formats import CSV, ONNX, Format, OutputError, check_ending, check_folder_name
 from protocol.files.writing import ANYONE, buffered, in_place, replacing, require_idle, sync_descriptor
 
+LEARNED: Final = Path(MODEL_FILE)
+"""Where `bitfleet learn` writes by default."""
 _BY_ENDING: Final = {".onnx": ONNX, ".csv": CSV}
 """The formats whose files may hold somebody's work."""
 _MAX_LINKS: Final = 40

@@ -10,6 +10,7 @@ import io
 import os
 import shutil
 import stat
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -24,6 +25,9 @@ OWNER_ONLY: Final = 0o600
 """The most that a file's mode may allow."""
 _MAX_NAME_BYTES: Final = 240
 """File systems allow 255, and a partial file's name is longer than the output's."""
+_WAIT_S: Final = 60.0
+"""For another writer of the same file. A slow card takes half as long for the largest model."""
+_POLL_S: Final = 0.01
 _NO_SYNC: Final = frozenset({errno.EINVAL, errno.ENOTSUP, errno.EBADF})
 """How some shares say that they cannot sync a folder, or a file that is only open for reading. Pipes say so too."""
 
@@ -96,9 +100,31 @@ class Replacement:
 @contextmanager
 def replacing(path: Path, mode: int, *, lasting: bool = True) -> Iterator[Replacement]:
     """Unless the block commits it, the replacement is deleted. `path` must not be a link. Raises Busy."""
-    with _reserved(path, mode) as file:
+    with _reserved(path, _first_mode(path, mode)) as file:
+        if _is_locked(path):
+            raise Busy(path)
         _inherit_permissions(file, path, mode)
         yield Replacement(path, file, lasting=lasting)
+
+
+def write_atomic(
+    path: Path, *pieces: bytes | memoryview, mode: int = OWNER_ONLY, lasting: bool = True, ignores_umask: bool = False
+) -> None:
+    """Replace one of our own files with the concatenated `pieces`, after any other writer has finished.
+
+    Without `lasting` there is no fsync. The file is then complete or missing after a kill, but may be damaged by a
+    power cut. An OSError, such as a full disk, changes nothing and leaves nothing behind.
+    """
+    for _ in range(round(_WAIT_S / _POLL_S)):
+        with suppress(Busy), _reserved(path, mode) as file:
+            if ignores_umask:
+                with suppress(OSError):  # some file systems have no permissions
+                    os.fchmod(file.fileno(), mode)
+            file.writelines(pieces)
+            Replacement(path, file, lasting=lasting).commit()
+            return
+        time.sleep(_POLL_S)
+    raise OSError(errno.EBUSY, "another process is writing this file", str(path))
 
 
 @contextmanager
@@ -149,15 +175,13 @@ def _reserved(path: Path, mode: int) -> Iterator[BinaryIO]:
     _remove_abandoned(partial)
     try:
         with naming(path):
-            descriptor = os.open(partial, os.O_RDWR | os.O_CREAT | os.O_EXCL, _first_mode(path, mode))
+            descriptor = os.open(partial, os.O_RDWR | os.O_CREAT | os.O_EXCL, mode)
     except FileExistsError:
         raise Busy(path) from None
     with buffered(descriptor, path) as file:
         if not try_lock(descriptor, fcntl.LOCK_EX) or not is_open_as(descriptor, partial):  # taken for an abandoned one
             raise Busy(path)
         try:
-            if _is_locked(path):
-                raise Busy(path)
             yield file
         finally:
             if is_open_as(descriptor, partial):
@@ -218,3 +242,12 @@ def is_open_as(descriptor: int, path: Path) -> bool:
         return os.path.samestat(os.fstat(descriptor), path.lstat())
     except OSError:
         return False
+
+
+def close_to_others(path: Path) -> bool:
+    """Restrict a file or folder to its owner. Return False if it has another owner, is on FAT, or is /tmp."""
+    mode = path.stat().st_mode
+    if mode & 0o077 and not mode & stat.S_ISVTX:
+        with suppress(OSError):
+            path.chmod(mode & 0o700)
+    return not path.stat().st_mode & 0o077

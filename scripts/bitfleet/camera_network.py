@@ -7,8 +7,9 @@ from pathlib import Path
 
 from bitfleet.errors import Error, as_error
 from bitfleet.learning import new_network
-from edge.storage.files import remove, write_atomic
+from edge.storage.files import remove
 from export.writer import attach_metadata
+from protocol.files.writing import write_atomic
 
 
 def main(folder: Path, name: str = "") -> None:

@@ -33,8 +33,8 @@ from edge.meters.choose import AUTO
 from edge.meters.record import power_sensor, record
 from edge.meters.replay import Header, Sample, to_lines
 from edge.meters.sampled import Sensor
-from edge.storage.files import write_atomic
 from protocol.cli.terminal import say
+from protocol.files.writing import write_atomic
 
 
 def record_meter(

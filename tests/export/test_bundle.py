@@ -1,8 +1,6 @@
 """A bundle is rejected unless it is complete, signed and matches its description."""
 
 import json
-import subprocess
-import sys
 from collections.abc import Callable
 from hashlib import sha256
 from pathlib import Path
@@ -12,7 +10,6 @@ import numpy.typing as npt
 import onnx
 import pytest
 
-import export as package
 from export.bundle import (
     CARD_FILE,
     MANIFEST_FILE,
@@ -207,31 +204,3 @@ def test_a_newer_format_is_rejected_by_number(folder: Path) -> None:
     (folder / SIGNATURE_FILE).write_bytes(KEY.sign(manifest))
     with pytest.raises(BundleError, match="format 2, this side reads 1"):
         read_bundle(folder, KEY.public.verify)
-
-
-@pytest.mark.processes
-def test_a_full_disk_changes_nothing(tmp_path: Path) -> None:
-    """A file size limit makes writes fail after the first file, as on a full disk."""
-    (tmp_path / "a").write_bytes(b"old")
-    program = """
-import resource, signal, sys
-from pathlib import Path
-from export.files import write_together
-signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
-resource.setrlimit(resource.RLIMIT_FSIZE, (4096, 4096))
-folder = Path(sys.argv[1])
-try:
-    write_together({folder / "a": b"new", folder / "b": bytes(100_000)})
-except OSError as error:
-    print(error.strerror)
-"""
-    ran = subprocess.run(
-        [sys.executable, "-c", program, str(tmp_path)],
-        cwd=Path(package.__file__).parents[1],
-        capture_output=True,
-        text=True,
-        check=True,
-        timeout=60,
-    )
-    assert ran.stdout.strip() == "File too large"
-    assert [(path.name, path.read_bytes()) for path in tmp_path.iterdir()] == [("a", b"old")]

@@ -34,9 +34,9 @@ from edge.meters.base import Absent
 from edge.meters.hwmon import HwmonSensor
 from edge.settings.checks import ConfigError
 from export.errors import ExportError
-from export.files import write_together
 from export.foreign.torch_file import read_torch
 from export.pictures import load_pictures
+from protocol.files.writing import write_atomic
 
 BERLIN = Path("/usr/share/zoneinfo/Europe/Berlin")
 
@@ -82,8 +82,8 @@ def test_files_are_written_to_a_disk_without_permissions(tmp_path: Path, monkeyp
     def like_exfat(*_: object, **__: object) -> NoReturn:
         raise PermissionError(errno.EPERM, "Operation not permitted")
 
-    monkeypatch.setattr(os, "chmod", like_exfat)
-    write_together({tmp_path / "model.onnx": b"model"})
+    monkeypatch.setattr(os, "fchmod", like_exfat)
+    write_atomic(tmp_path / "model.onnx", b"model", ignores_umask=True)
     assert [path.read_bytes() for path in tmp_path.iterdir()] == [b"model"]
 
 

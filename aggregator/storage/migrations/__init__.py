@@ -17,7 +17,7 @@ from alembic.runtime.environment import EnvironmentContext
 from alembic.script import ScriptDirectory
 from sqlalchemy import URL, Connection, create_engine
 
-from export.files import sync_folder
+from protocol.files.writing import sync_path
 
 
 def upgrade(connection: Connection, have: str) -> None:
@@ -57,5 +57,5 @@ def replace_by_upgraded(database: Path, have: str) -> Path:
             raise
         shutil.copyfile(database, kept)
     fresh.replace(database)
-    sync_folder(database.parent)
+    sync_path(database.parent)
     return kept

@@ -14,7 +14,7 @@ from edge.camera.outputs.home_assistant import HomeAssistant, new_sender
 from edge.camera.outputs.states import State
 from edge.connection.mqtt import Address
 from edge.settings.camera import CameraConfig
-from edge.storage.files import write_atomic
+from protocol.files.writing import write_atomic
 
 FILE: Final = "announced.json"
 GIVE_UP_S: Final = 600.0

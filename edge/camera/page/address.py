@@ -8,8 +8,8 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from edge.settings.camera import CameraConfig
-from edge.storage.files import write_atomic
 from protocol.cli.spelling import spell
+from protocol.files.writing import write_atomic
 
 CERTIFICATE_FILE: Final = "page.pem"
 HOME_DOMAINS: Final = ("", ".local", ".lan", ".home.arpa", ".internal")

@@ -11,7 +11,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from edge.storage.files import write_atomic
+from protocol.files.writing import write_atomic
 
 MOST_GONE: Final = 10_000
 """Files that have disappeared are remembered up to this many, since a part of the folder may only be unmounted."""

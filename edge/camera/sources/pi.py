@@ -18,7 +18,8 @@ from edge.camera.sources.program import BOARD_FORMAT
 from edge.data.captures import FROM_CAMERA
 from edge.inference.sources import FrameFormat
 from edge.settings.camera import ALL, CameraConfig
-from edge.storage.files import NEW_PICTURES, write_atomic
+from edge.storage.files import NEW_PICTURES
+from protocol.files.writing import write_atomic
 
 log = logging.getLogger(__name__)
 

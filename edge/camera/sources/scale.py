@@ -7,8 +7,8 @@ from pathlib import Path
 from PIL import Image
 
 from edge.data.brightness import is_deep, levels_for, to_eight_bits
-from edge.storage.files import write_atomic
 from protocol.errors import Malformed
+from protocol.files.writing import write_atomic
 from protocol.model.levels import Levels, covering
 
 log = logging.getLogger(__name__)

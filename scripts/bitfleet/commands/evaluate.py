@@ -12,12 +12,11 @@ from bitfleet.evaluation import Evaluation, percent
 from bitfleet.installed import device
 from bitfleet.local.status_line import status_line
 from bitfleet.model import Model, load
-from export.files import LEARNED
 from protocol.cli._tables import EXCEL_HELP, EXCEL_WITHOUT_TABLE
 from protocol.cli.terminal import Table, console, say, say_note
 from protocol.cli.text import printable
 from protocol.files.formats import CSV, HTML
-from protocol.files.outputs import check_output, write_table
+from protocol.files.outputs import LEARNED, check_output, write_table
 
 MATRIX_CLASSES: Final = 10
 """A larger confusion matrix does not fit a terminal."""

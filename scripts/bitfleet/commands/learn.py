@@ -23,7 +23,6 @@ from bitfleet.model import Model, OnProgress, load, path_of
 from edge.data.load import open_source
 from edge.data.source import LabelledPictures
 from export._read_back import exported_facts
-from export.files import LEARNED
 from protocol.classifier._learned import losses
 from protocol.classifier._metadata import PREFIX
 from protocol.cli.spelling import NETWORKS, spell
@@ -32,7 +31,7 @@ from protocol.costs._inference import daily_j
 from protocol.costs._ranges import as_range
 from protocol.costs.boards import SHORT_NAMES
 from protocol.files.formats import HTML, ONNX
-from protocol.files.outputs import check_output
+from protocol.files.outputs import LEARNED, check_output
 
 SUSPECTS_SHOWN: Final = 10
 

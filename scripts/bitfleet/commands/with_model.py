@@ -5,7 +5,7 @@ import sys
 from collections.abc import Mapping
 from functools import wraps
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from bitfleet._own_packages import is_agent_only
 from edge._finding import find_settings, has_installed_agent, is_named_by_environment
@@ -15,10 +15,9 @@ from edge.config import default_state_dir
 from edge.inference.runtime import NoModel
 from edge.storage.files import MODELS_FOLDER
 from protocol.cli.entry import lacking
-from protocol.cli.spelling import MODEL_FILE, spell
+from protocol.cli.spelling import spell
 from protocol.cli.text import printable
-
-LEARNED: Final = Path(MODEL_FILE)
+from protocol.files.outputs import LEARNED
 
 
 @wraps(of_infer.infer)

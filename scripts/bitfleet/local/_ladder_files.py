@@ -10,9 +10,10 @@ from aggregator.errors import StartError
 from aggregator.pretrained import cache
 from aggregator.pretrained.layout import layout_spec
 from edge.measure._ladder import NoLadder, file_of
-from edge.storage.files import has_digest, write_atomic
+from edge.storage.files import has_digest
 from protocol.costs.speed import at_any_size
 from protocol.files.cache import hold_entry
+from protocol.files.writing import write_atomic
 from protocol.networks import DEFAULT_NETWORK, pretrained_of
 
 

@@ -23,10 +23,10 @@ from bench.learning_runs import Run
 from bench.turns import Player
 from edge.classifier.feature_model import FeatureModel
 from edge.data import Dataset, load
-from export.files import write_together
 from export.foreign.checkpoint import read_checkpoint
 from export.writer import LOGITS, PICTURES
 from protocol.classifier import turns
+from protocol.files.writing import write_atomic
 from protocol.model.architecture import Shape, Tensors, crop_of
 from protocol.networks import DEFAULT_NETWORK
 
@@ -57,7 +57,7 @@ class Inputs:
             onnx = file_of_fleet(Run(pictures.folder, (RUNG,), trains=False), pictures.devices, keep)
             if onnx is None:
                 raise SystemExit(f"{pictures.folder}: too few pictures to make {RUNG}")
-            write_together({file: onnx})
+            write_atomic(file, onnx)
         model = FeatureModel(file)
         classes = Model(file.read_bytes()).classes
         return cls(list(classes), list(turns.in_facts(model.facts)), model.network.input_shape)

@@ -16,7 +16,7 @@ from pydantic import TypeAdapter
 from bench.harness import console, resident_peak_mb
 from bench.learning_pictures import photographs_of
 from bench.learning_runs import Run
-from export.files import write_together
+from protocol.files.writing import write_atomic
 
 RUNG: Final = "W4A4@96"
 MB: Final = 1e6
@@ -79,7 +79,8 @@ def kept(folder: Path, name: str, play: Callable[[], Outcome]) -> Outcome:
     if not costs_file.exists():
         with console.status(name):
             outcome = play()
-        write_together({model_file: outcome.onnx, costs_file: _COSTS.dump_json(outcome.costs)})
+        write_atomic(costs_file, _COSTS.dump_json(outcome.costs))
+        write_atomic(model_file, outcome.onnx)
     return Outcome(model_file.read_bytes(), _COSTS.validate_json(costs_file.read_bytes()))
 
 

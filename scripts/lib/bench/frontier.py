@@ -38,9 +38,9 @@ from bench.learning_figures import by_set_in, note_with
 from bench.learning_fleet import outcome_of
 from bench.learning_runs import Run, start_of
 from edge.data.fit import fit_picture
-from edge.storage.files import write_atomic
 from export import ort
 from export.writer import PICTURES
+from protocol.files.writing import write_atomic
 from protocol.networks import PRETRAINED
 
 PIXELS: Final = (64, 96, 128, 160, 224)

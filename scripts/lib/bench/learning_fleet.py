@@ -37,10 +37,10 @@ from bench.learning_runs import Outcome, Run, Score
 from edge.classifier import feature_cache
 from edge.storage.files import CAMERA_FOLDER
 from export.blas import one_thread
-from export.files import write_together
 from protocol import networks
 from protocol.classifier import turns
 from protocol.classifier._difference import SCORE_SPREAD
+from protocol.files.writing import write_atomic
 from protocol.wire.messages import Cost, EnergySource, Offer
 from protocol.wire.tasks import is_tuning, update_architecture
 
@@ -91,7 +91,7 @@ def play(run: Run, shared: Path) -> Outcome:
                 onnx = fleet.blobs.get(made[1].digest)
                 outcome.turns = _turns_in(onnx)
                 if not run.trains and run.alone is None:
-                    write_together({learning_runs.model_file(shared, run): onnx})
+                    write_atomic(learning_runs.model_file(shared, run), onnx)
             with fleet.context.store.reading() as session:
                 outcome.held_back_losses = {rung: _held_back_losses(session, rung) for rung in run.rungs}
                 notes = session.execute(select(Round.ending, Round.note).order_by(Round.number)).all()
@@ -148,7 +148,7 @@ def _share_features(folder: Path, features: Path) -> None:
         joined = b"".join([first, *(each[_HEAD_BYTES:] for each in others)])
         file = features / name
         if not file.exists() or file.stat().st_size < len(joined):
-            write_together({file: joined})
+            write_atomic(file, joined)
 
 
 def _held_back_losses(session: Session, rung: str) -> list[float]:

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from pydantic import TypeAdapter
 
-from edge.storage.files import write_atomic
+from protocol.files.writing import write_atomic
 from protocol.networks import DEFAULT_NETWORK, PRETRAINED
 from protocol.networks.pretrained import PretrainedNetwork
 

@@ -25,13 +25,13 @@ from edge.classifier.feature_model import FeatureModel
 from edge.data import DataError
 from edge.data.groups import Groups, groups_of
 from edge.data.picture_file import read_picture
-from export.files import write_together
 from protocol.classifier import confidence, ridge
 from protocol.classifier._linear import LinearClassifier
 from protocol.classifier._noise import noise_pictures as pictures_of_noise
 from protocol.classifier._site import MOST_UNLABELLED
 from protocol.classifier._site_file import for_stored_features
 from protocol.classifier.feature_sums import FeatureSums, Int64
+from protocol.files.writing import write_atomic
 from protocol.model.pooling import roots_of
 from protocol.model.precision import Float32, UInt8
 
@@ -148,7 +148,7 @@ class SiteModels:
                     return self._pretrained
                 if onnx is None:
                     raise DataError(f"{run.data}: too few pictures to make {run.rungs[0]}")
-                write_together({file: onnx})
+                write_atomic(file, onnx)
             model = FeatureModel(file)
             self._backbones[name] = Backbone(model, self._codes(model))
         return self._backbones[name]

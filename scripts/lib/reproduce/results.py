@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from bitfleet.simulation.setup import Outcome
 
-from edge.storage.files import write_atomic
+from protocol.files.writing import write_atomic
 from reproduce.run import Run
 
 FINAL: Final = "final "

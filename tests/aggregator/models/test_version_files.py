@@ -61,15 +61,15 @@ def test_a_version_is_finished_after_a_full_disk(fleet: Fleet, good_writes: int,
     fleet.clock.pass_(60)
     fleet.run()
     device.deliver_update()
-    writers = [blobs.write_together] * good_writes
+    writers = [blobs.write_atomic] * good_writes
 
-    def write_until_full(files) -> None:
+    def write_until_full(path, data) -> None:
         if not writers:
             raise OSError(errno.ENOSPC, "No space left on device")
-        writers.pop()(files)
+        writers.pop()(path, data)
 
     with monkeypatch.context() as patch:
-        patch.setattr(blobs, "write_together", write_until_full)
+        patch.setattr(blobs, "write_atomic", write_until_full)
         for _ in range(2):
             with pytest.raises(OSError, match="No space"):
                 fleet.run()

@@ -190,7 +190,7 @@ def test_root_does_not_follow_a_link_that_the_agent_planted(board: Board) -> Non
     victim.chmod(0o600)
     (board.state / ".token.partial").symlink_to(victim)
     board.insert()
-    with pytest.raises(TakeoverError, match="Permission denied"):
+    with pytest.raises(TakeoverError, match="symbolic links"):
         board.start()
     assert victim.read_text() == "root's"
 

@@ -26,9 +26,9 @@ from edge.first_boot.beacon import show
 from edge.joining.membership import MEMBERSHIP_FILE, device_key, load_membership
 from edge.joining.provisioning import CLOCK_PATIENCE_S, Provisioner
 from edge.machine.waiting import FILE
-from edge.storage.files import write_atomic
 from edge.storage.journal import Journal
 from edge.storage.lifecycle import Lifecycle
+from protocol.files.writing import write_atomic
 from protocol.wire.signing import SigningKey
 
 SERVER = SigningKey(bytes(32)).public.raw.hex()
