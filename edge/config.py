@@ -9,14 +9,14 @@ import socket
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, replace
-from datetime import time
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 from edge.settings.camera import CameraConfig
 from edge.settings.checks import Checks, ConfigError, checked, flag, integer, real, words
 from edge.storage.files import CAMERA_PICTURES, FORMAT, state_format
+from protocol.cli.hours import Hours
 from protocol.cli.spelling import spell
 from protocol.cli.text_files import NotText, toml_of
 from protocol.costs.backends import PROVIDERS
@@ -31,27 +31,6 @@ AUTO: Final = "auto"
 ENGINE: Final = "engine"
 TORCH_DEVICES: Final = {"pytorch": "cpu", "cuda": "cuda"}
 """The other values of `trainer`, and where PyTorch then trains."""
-
-
-@dataclass(frozen=True, slots=True)
-class QuietHours:
-    """The hours, in local time, during which the device does not train. They may span midnight."""
-
-    begin: time
-    end: time
-
-    @classmethod
-    def parse(cls, text: str) -> Self:
-        """Parse `22:00-06:30`. Raises ValueError unless the text has two different times of day."""
-        match = re.fullmatch(r"(\d{2}:\d{2})-(\d{2}:\d{2})", text)
-        if match is None or match[1] == match[2]:
-            raise ValueError("expected two different times of day, for example 22:00-06:30")
-        return cls(time.fromisoformat(match[1]), time.fromisoformat(match[2]))
-
-    def contains(self, now: time) -> bool:
-        if self.begin < self.end:
-            return self.begin <= now < self.end
-        return now >= self.begin or now < self.end
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +64,7 @@ class Config:
     inferences_per_day: int = USUAL_INFERENCES
     max_latency_ms: float = 0.0
     threads: int = 0
-    quiet_hours: QuietHours | None = None
+    quiet_hours: Hours | None = None
     max_temperature_c: float = 80.0
     min_battery_percent: float = 20.0
     trainer_memory_bytes: int = 0
@@ -269,7 +248,7 @@ _CHECKS: Final[Checks] = {
     "training_budget_j_per_day": real(0, 1e12, "J/day"),
     "max_latency_ms": real(0, 1e9, "ms"),
     "threads": integer(0, 256, "threads"),
-    "quiet_hours": lambda value: QuietHours.parse(str(value)),
+    "quiet_hours": lambda value: Hours.parse(str(value)),
     "max_temperature_c": real(20, 150, "°C"),
     "min_battery_percent": real(0, 100, "%"),
     "trainer": _one_of(ENGINE, *TORCH_DEVICES),

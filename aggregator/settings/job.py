@@ -1,11 +1,8 @@
 """A job's settings: what the fleet trains, and how. They are validated once and never change at run time."""
 
-import re
-import time
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass
 from math import ceil
-from typing import Annotated, Final, Literal, Self
+from typing import Annotated, Final, Literal
 
 from pydantic import Field
 
@@ -23,6 +20,7 @@ from export.errors import ExportError
 from protocol import networks
 from protocol.classifier.class_names import class_list_error
 from protocol.classifier.feature_sums import MAX_INPUTS
+from protocol.cli.hours import Hours
 from protocol.codec.recipe import DEFAULT_RECIPE, Recipe
 from protocol.costs.channel import USUAL_KM
 from protocol.costs.link_energy import CELL, Link, link_of
@@ -34,8 +32,6 @@ from protocol.model.rungs import Resized, needs_training, network_of
 from protocol.privacy import votes
 from protocol.wire.messages import MAX_HELPERS, MAX_RUNGS
 
-_TIME: Final = r"([01]?[0-9]|2[0-3]|24(?=:00)):([0-5][0-9])"
-DAY_MIN: Final = 24 * 60
 DEFAULT_PRECISIONS: Final = (Precision(8, 8), Precision(4, 8), Precision(2, 8), Precision(1, 8))
 TOP: Final = Precision.parse(TOP_RUNG)
 """The top rung of a job with a solved classifier. It always exists, and devices run it until another is measured."""
@@ -62,43 +58,6 @@ EXPORTABLE: Final = frozenset({"fp32", "qat", "oqfl", "mqat"})
 
 Seconds = Annotated[float, Field(gt=0, le=1e9, description="above 0 seconds, at most 1e9")]
 Limit = Annotated[float, Field(ge=0, le=1e15, description="0 (none) to 1e15")]
-
-
-@dataclass(frozen=True, slots=True)
-class Hours:
-    """The `hours` setting: a daily period in the aggregator's time zone, which may span midnight."""
-
-    begin_min: int = 0
-    length_min: int = DAY_MIN
-
-    @classmethod
-    def parse(cls, text: str) -> Self:
-        """Parse `22:00-06:00`. An empty string means the whole day.
-
-        Raises:
-            ValueError: it is not two different times of day.
-        """
-        if not text:
-            return cls()
-        if found := re.fullmatch(f"{_TIME} ?[-–] ?{_TIME}", text):
-            begin_min = 60 * int(found[1]) + int(found[2])
-            end_min = 60 * int(found[3]) + int(found[4])
-            if begin_min != end_min:
-                return cls(begin_min, (end_min - begin_min) % DAY_MIN or DAY_MIN)
-        raise ValueError("expected two different times of day, for example 22:00-06:00")
-
-    def opens_at(self, now: float) -> float:
-        """Return the Unix time at which the period next begins, or 0 if `now` is within it."""
-        if self._contain(now):
-            return 0.0
-        at = now - now % 60
-        while not self._contain(at):  # minute by minute, since daylight saving time skips and repeats hours
-            at += 60
-        return at
-
-    def _contain(self, at: float) -> bool:
-        local = time.localtime(at)
-        return (60 * local.tm_hour + local.tm_min - self.begin_min) % DAY_MIN < self.length_min
 
 
 @checked("job ", ValueError)
@@ -271,7 +230,8 @@ class Job:
             raise ValueError(f"job classes = {list(self.classes)}: {wrong}")
 
     def _check_rounds(self) -> None:
-        _require_parses("hours", self.hours, Hours.parse)
+        if self.hours:
+            _require_parses("hours", self.hours, Hours.parse)
         is_alone = not self.gather_s or self.min_devices == 1
         _require("gather_s", self.gather_s, is_alone, "0 with min_devices, which says how many to wait for")
         buffered = not self.buffer or bool(self.max_staleness and not self.per_round)

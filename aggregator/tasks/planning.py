@@ -14,12 +14,13 @@ from aggregator.leaves.messages import RoundTerms
 from aggregator.models.base_models import BaseModel
 from aggregator.settings._plugin_settings import usable_recipe
 from aggregator.settings.downlink import Downlink
-from aggregator.settings.job import Hours, Job
+from aggregator.settings.job import Job
 from aggregator.storage import outbox
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Round, RoundState, Task, TaskState
 from aggregator.tasks import OPEN_TASKS, PUT_OFF, newest_round, offer_of, tasks_of
 from protocol._stored import from_stored
+from protocol.cli.hours import Hours
 from protocol.codec.recipe import Recipe
 from protocol.wire.chunks import MAX_BROADCAST_BYTES
 from protocol.wire.messages import Offer
@@ -75,7 +76,9 @@ def terms_of(current: Round) -> RoundTerms:
 
 def resumes_at(context: JobContext) -> float:
     """Return when the job's `hours` next begin. 0 during those hours, and on a leaf, which follows its root."""
-    return 0.0 if context.fleet.root else Hours.parse(context.job.hours).opens_at(context.fleet.clock())
+    if context.fleet.root or not context.job.hours:
+        return 0.0
+    return Hours.parse(context.job.hours).opens_at(context.fleet.clock())
 
 
 def make_tasks(context: JobContext, current: Round, work: Mapping[Device, Work]) -> list[Task]:

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, Protocol, Self
 
-from edge.config import QuietHours
 from edge.machine.board import boot_id
 from edge.storage.journal import Journal
 from edge.storage.lifecycle import Lifecycle
 from edge.updating.slots import Role, Slots
+from protocol.cli.hours import Hours
 from protocol.wire.messages import DeclineReason
 
 MINUTE_S: Final = 60.0
@@ -48,16 +48,15 @@ def first_closed(gates: Iterable[Gate]) -> Closed | None:
 class QuietHoursGate:
     """Closed during quiet hours, in the device's local time."""
 
-    hours: QuietHours
+    hours: Hours
     now: Callable[[], datetime]
 
     def check(self) -> Closed | None:
         now = self.now()
         if not self.hours.contains(now.time()):
             return None
-        end = now.replace(hour=self.hours.end.hour, minute=self.hours.end.minute, second=0, microsecond=0)
-        left_s = (end - now).total_seconds() % (24 * 60 * MINUTE_S)
-        detail = f"quiet hours {self.hours.begin:%H:%M}-{self.hours.end:%H:%M}"
+        detail = f"quiet hours {self.hours}"
+        left_s = self.hours.seconds_to_end(now.time())
         return Closed(Lifecycle.SLEEPING, DeclineReason.SLEEPING, detail, left_s)
 
 

@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
-from edge.config import Config, QuietHours, default_device, read_config
+from edge.config import Config, default_device, read_config
 from edge.settings.checks import ConfigError
+from protocol.cli.hours import Hours
 from protocol.cli.urls import without_secrets
 from protocol.wire.topics import check_name
 
@@ -34,7 +35,7 @@ def test_a_file_is_read_and_overridden_key_by_key(tmp_path: Path) -> None:
         data=tmp_path,
         classes=("cat", "dog"),
         budget_j_per_day=40.0,
-        quiet_hours=QuietHours(time(22, 0), time(6, 30)),
+        quiet_hours=Hours(22 * 60, 6 * 60 + 30),
     )
 
 
@@ -47,7 +48,7 @@ def test_a_file_is_read_and_overridden_key_by_key(tmp_path: Path) -> None:
         ("aggregator", "http://10.0.0.2:8700\ntoken", "http://10.0.0.2:8700"),
         ("quiet_hours", "22-6", "22:00-06:30"),
         ("quiet_hours", "22:00-22:00", "different"),
-        ("quiet_hours", "25:00-26:00", "hour must be"),
+        ("quiet_hours", "25:00-26:00", "times of day"),
         ("budget_j_per_day", -1, "0 to"),
         ("budget_j_per_day", "much", "number in J/day"),
         ("budget_j_per_day", float("nan"), "number in J/day"),
@@ -117,10 +118,11 @@ def test_the_default_name_is_the_sanitized_host_name(hostname: str, device: str)
     ("hours", "inside", "outside"),
     [
         ("22:00-06:30", ["22:00", "23:59", "00:00", "06:29"], ["06:30", "12:00", "21:59"]),
+        ("22:00 – 6:30", ["22:00", "06:29"], ["06:30", "21:59"]),
         ("01:00-02:00", ["01:00"], ["02:00"]),
     ],
 )
 def test_quiet_hours_may_pass_midnight(hours: str, inside: list[str], outside: list[str]) -> None:
-    quiet = QuietHours.parse(hours)
+    quiet = Hours.parse(hours)
     assert all(quiet.contains(time.fromisoformat(now)) for now in inside)
     assert not any(quiet.contains(time.fromisoformat(now)) for now in outside)

@@ -11,8 +11,8 @@ from support.fleets.fleet import JOB, Fleet, Opener, collecting
 from support.fleets.solved_fleet import SOLVED, joined, ready
 
 from aggregator.rounds.activity import activity
-from aggregator.settings.job import Hours
 from aggregator.storage.tables import MAIN, Round
+from protocol.cli.hours import Hours
 
 
 def restart_with(fleet: Fleet, **changes: Any) -> None:

@@ -34,7 +34,7 @@ from support.servers.mqtt_client import eventually
 from aggregator.mqtt.broker import BrokerUrl
 from aggregator.storage.records import DeviceInfo
 from edge.camera.model import Installed
-from edge.config import Config, QuietHours
+from edge.config import Config
 from edge.cores import usable_cores
 from edge.daemon.uploader import LOST_IN_A_ROW, Revoked
 from edge.inference.backend import IN_USE_FILE, InUse
@@ -48,6 +48,7 @@ from edge.storage.lifecycle import Lifecycle
 from edge.storage.outbox import Residuals
 from edge.training.process import Trainer, TrainerChild, TrainerLimits, TrainingRequest
 from edge.training.task import Progress
+from protocol.cli.hours import Hours
 from protocol.codec.payload import Content, Header, encode
 from protocol.costs._picture_price import BOOKED
 from protocol.model.initial import initial_tensors
@@ -707,7 +708,7 @@ def test_in_quiet_hours_it_sleeps_and_says_so(device: Device, aggregator: Script
         device=DEVICE,
         aggregator=aggregator.url,
         data=settings.data,
-        quiet_hours=QuietHours.parse("00:00-23:59"),
+        quiet_hours=Hours.parse("00:00-23:59"),
     )
     with device.running(always):
         aggregator.wait_for(State, lambda state: state.status is Status.SLEEPING)

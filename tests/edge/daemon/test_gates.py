@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from edge.config import QuietHours
 from edge.daemon.gates import (
     CRASHES,
     SAFE_MODE_S,
@@ -23,6 +22,7 @@ from edge.daemon.gates import (
 from edge.machine.board import read_temperature_c
 from edge.storage.journal import Journal
 from edge.storage.lifecycle import GATED, Lifecycle
+from protocol.cli.hours import Hours
 from protocol.wire.messages import DeclineReason
 
 pytestmark = pytest.mark.quick
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.quick
 
 def test_quiet_hours_close_the_gate_until_they_end() -> None:
     def at(hour: int, minute: int) -> QuietHoursGate:
-        return QuietHoursGate(QuietHours.parse("22:00-06:30"), lambda: datetime(2025, 6, 1, hour, minute, tzinfo=UTC))
+        return QuietHoursGate(Hours.parse("22:00-06:30"), lambda: datetime(2025, 6, 1, hour, minute, tzinfo=UTC))
 
     assert at(12, 0).check() is None
     closed = at(23, 0).check()
