@@ -30,6 +30,7 @@ from export.usage import instructions, listed, read_class_names
 from export.writer import parse
 from protocol.classifier import _site_file, confidence, turns
 from protocol.classifier.fine_tuning import describe_layers
+from protocol.cli.number_formats import percent
 from protocol.cli.spelling import spell
 from protocol.cli.text import markdown
 from protocol.model._rung_names import with_pixels
@@ -222,17 +223,13 @@ def _as_learned(text: str) -> list[str]:
         summary = markdown(f"{stated['summary']}. {stated['advice']}".strip()[:1000])
         rows = [
             f"| {_plain(each['name'])} | {each['right']:d} | {each['pictures']:d} |"
-            f" {_percent(each['precision'])} | {_percent(each['recall'])} |"
+            f" {percent(each['precision'])} | {percent(each['recall'])} |"
             for each in stated.get("by_class", ())
         ]
     except (ValueError, TypeError, KeyError, RecursionError) as error:
         raise ExportError(f"metadata learned_accuracy = {text[:80]!r}: expected what `learn` writes") from error
     head = ["", "| class | correct | total | precision | recall |", "|---:|---:|---:|---:|---:|"] if rows else []
     return [f"Measured by `{spell('learn')}`: {summary}", *head, *rows]
-
-
-def _percent(share: float | None) -> str:
-    return "" if share is None else f"{share:.1%}"
 
 
 def _ratio(text: str) -> float:

@@ -10,9 +10,9 @@ from export.writer import LOGITS, OPSET, PICTURES, RUNTIME, RUNTIME_FOR_BITS
 from protocol.classifier import _regions
 from protocol.classifier._metadata import PREFIX, parse_class_names
 from protocol.classifier.confidence import CENTRES, CLASS_LIMITS, SCALE, UNKNOWN, Centres
-from protocol.cli.text import printable
 from protocol.model.architecture import Architecture
 from protocol.model.precision import Precision
+from protocol.text import printable
 
 CLASS_NAMES: Final = "class_names"
 """Metadata key of the classes' names: a JSON list of strings, in the order of the logits."""

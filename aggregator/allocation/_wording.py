@@ -8,7 +8,7 @@ from math import ceil, floor, log10
 from typing import Final
 
 from aggregator.allocation._reasons import Code, Reason
-from protocol.cli.text import span
+from protocol.cli.number_formats import figure, span
 from protocol.costs._day import Day
 from protocol.costs._inference import Source
 from protocol.costs._limits import DOWNLOADS, ENERGY, LATENCY, MEMORY
@@ -123,11 +123,6 @@ def basis(planned: Day, used: Day | None, used_s: float) -> str:
     if used is None:
         return f"{plan} Its use is not known yet."
     return f"{plan} Use is from the last {span(used_s)}, at {used.pictures:,.0f} pictures a day."
-
-
-def figure(value: float, digits: int = 3) -> str:
-    """Format a value with `digits` significant digits, or as an integer from 1,000 up."""
-    return f"{value:,.0f}" if value >= 999.5 else f"{value:.{digits}g}"
 
 
 def at_least(joules: float) -> str:

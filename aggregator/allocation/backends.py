@@ -3,9 +3,8 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from aggregator.allocation._wording import figure
 from aggregator.storage.records import DeviceInfo
-from protocol.cli.text import plural
+from protocol.cli.number_formats import figure, plural
 from protocol.costs.backends import CPU, Choice, choose
 from protocol.wire.messages import Backend, Cost
 

@@ -5,11 +5,11 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from typing import Final
 
 from aggregator.allocation import _wording
-from aggregator.allocation._wording import at_least, figure
+from aggregator.allocation._wording import at_least
 from aggregator.api.bulk_schemas import Change, ChangeAnswer, Choice, Effect
 from aggregator.api.words import some_of
 from aggregator.context import FleetContext
-from protocol.cli.text import plural
+from protocol.cli.number_formats import figure, plural
 from protocol.costs.budget import J_PER_WH
 from protocol.model._rung_names import RungNamer
 from protocol.model.rungs import parse_rung

@@ -30,7 +30,7 @@ from aggregator.storage.audit import AuditedCommand
 from aggregator.storage.entries import PendingChange
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Audit, Device
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 
 _CHANGE: Final = TypeAdapter[Change](Change)
 MOST_FAILURES: Final = 6

@@ -6,10 +6,14 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Any, Final
 
-from aggregator.api.words import Json, size, some_of
+from aggregator.api.words import Json, some_of
 from aggregator.settings.mains import MAINS_J_PER_DAY
 from protocol.cli._tables import csv_text
-from protocol.cli.text import FORMULA, span  # noqa: F401 (FORMULA was defined here)
+from protocol.cli.number_formats import (
+    size,
+    span,
+)
+from protocol.cli.text import FORMULA  # noqa: F401 (FORMULA was defined here)
 
 ACTIONS: Final = {
     "abort_round": "aborted the round",

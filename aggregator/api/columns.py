@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from aggregator.api.words import Json, ago
-from protocol.cli.text import span
+from protocol.cli.number_formats import span
 
 Columns = Mapping[str, str | Callable[[Json], object]]
 """The columns of a table by title. Each is a field of the API's rows, or a function that returns a row's cell."""

@@ -36,8 +36,8 @@ from aggregator.storage.records import Alternative, DeviceChoice
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export, Model, Task
 from aggregator.tasks import mark_missed, quarantine
+from protocol.cli.number_formats import plural
 from protocol.cli.spelling import spell
-from protocol.cli.text import plural
 from protocol.costs._day import Day
 from protocol.costs._limits import ENERGY
 from protocol.costs.budget import J_PER_WH, MAINS_J_PER_DAY, Budget

@@ -12,7 +12,7 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
 from protocol.classifier.accuracy import APPLIES_TO, Claim
 from protocol.classifier.gain import Gain, Verdict
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 from protocol.wire.messages import ClassSource, Stage
 
 _VERDICTS: Final = {

@@ -2,10 +2,10 @@
 
 from typing import Final
 
-from aggregator.api.words import Json, size
+from aggregator.api.words import Json
 from aggregator.policy.reasons import Ending
 from protocol.classifier._change import Change
-from protocol.cli.text import plural, span
+from protocol.cli.number_formats import plural, size, span
 from protocol.costs.energy import MJ_PER_J
 from protocol.model._rung_names import RungNamer
 

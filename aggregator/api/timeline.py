@@ -18,7 +18,7 @@ from aggregator.policy.reasons import Ending
 from aggregator.storage.audit import DONE
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MAIN, Audit, Device, Model, Round, RoundState
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 from protocol.model._rung_names import with_pixels
 from protocol.wire.messages import Status
 

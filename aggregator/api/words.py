@@ -5,12 +5,11 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
-from aggregator.allocation._wording import figure
 from aggregator.policy.reasons import Why
 from aggregator.storage.records import DeviceChoice
 from protocol import networks
+from protocol.cli.number_formats import figure, span
 from protocol.cli.spelling import spell
-from protocol.cli.text import span
 from protocol.model._rung_names import RungNamer, with_pixels
 from protocol.wire.messages import Status
 
@@ -111,16 +110,6 @@ def not_asked(exclusion: Json, now: float | None = None) -> str:
 def some_of(names: Sequence[str], most: int = 5) -> str:
     """`a, b, c and 12 more`."""
     return ", ".join(names[:most]) + (f" and {len(names) - most:,} more" if len(names) > most else "")
-
-
-def size(count: int) -> str:
-    value = float(count)
-    unit = "B"
-    for unit in ("B", "kB", "MB", "GB", "TB"):
-        if value < 1000 or unit == "TB":
-            break
-        value /= 1000
-    return f"{value:.0f} B" if unit == "B" else f"{value:.3g} {unit}"
 
 
 def presence(device: Json) -> str:

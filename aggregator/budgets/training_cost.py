@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from sqlalchemy import func, select
 
 from aggregator import _draft
-from aggregator.allocation._wording import at_least, figure
+from aggregator.allocation._wording import at_least
 from aggregator.allocation.backends import reported
 from aggregator.budgets import _centres, round_bits, training_budget
 from aggregator.budgets.downloads import traffic_of
@@ -22,6 +22,7 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import TOP_RUNG, Device, Round, RoundCode, Task, Update
 from aggregator.tasks import offer_of
 from protocol import networks
+from protocol.cli.number_formats import figure
 from protocol.cli.spelling import spell
 from protocol.costs.backends import CPU
 from protocol.costs.budget import BURST_S, DAY_S

@@ -2,10 +2,10 @@
 
 from collections.abc import Callable, Mapping
 
-from aggregator.allocation._wording import figure
-from aggregator.api.words import Json, day_joules, rung_heading, size
+from aggregator.api.words import Json, day_joules, rung_heading
 from aggregator.commands.console import bar
 from aggregator.storage.records import Alternative, DeviceChoice
+from protocol.cli.number_formats import figure, size
 from protocol.cli.terminal import Table, shown
 from protocol.model._rung_names import RungNamer
 

@@ -9,10 +9,11 @@ import typer
 
 from aggregator.api.client import ClientError
 from aggregator.api.columns import Columns
-from aggregator.api.words import Json, ago, size
+from aggregator.api.words import Json, ago
 from aggregator.commands.console import JsonOption, Server, show
 from aggregator.commands.option_groups import with_groups
 from aggregator.members.stages import SHARES, SOAK_S, TOLERANCE
+from protocol.cli.number_formats import size
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import say
 from protocol.cli.text_files import text_of

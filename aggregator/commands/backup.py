@@ -12,13 +12,13 @@ import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from aggregator.api.words import Json, size
+from aggregator.api.words import Json
 from aggregator.commands.console import JsonOption, Server, StateOption, show
 from aggregator.storage.state_dir import default_state_dir
+from protocol.cli.number_formats import plural, size
 from protocol.cli.progress import Progress, ProgressLog
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import Table, console, progress_bar, say, shown
-from protocol.cli.text import plural
 
 
 def backup(

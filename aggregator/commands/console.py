@@ -18,8 +18,8 @@ from aggregator.api.client import Client, ClientError, find
 from aggregator.api.columns import Columns, cell_of
 from aggregator.api.words import Json, rung_namer, some_of
 from aggregator.storage.state_dir import likely_state_dir
+from protocol.cli.number_formats import plural
 from protocol.cli.terminal import Table, console, say
-from protocol.cli.text import plural
 
 JobOption = Annotated[str, typer.Option(metavar="NAME", help="The job, if the fleet has several.")]
 StateOption = Annotated[

@@ -27,7 +27,6 @@ from aggregator.api.words import (
     rung_namer,
     running,
     short_accuracies,
-    size,
     some_of,
 )
 from aggregator.commands._day_tables import day_table, detailed_table, rung_table
@@ -50,9 +49,9 @@ from aggregator.commands.fleet import first_device
 from aggregator.commands.gains import gain_lines
 from aggregator.settings.mains import MAINS_J_PER_DAY
 from aggregator.storage.records import DeviceChoice
+from protocol.cli.number_formats import plural, size
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import console, say, shown
-from protocol.cli.text import plural
 from protocol.model._rung_names import parse_typed
 from protocol.wire.messages import NEEDS_OPERATOR
 

@@ -11,14 +11,14 @@ from rich.console import Group, RenderableType
 
 from aggregator.api.client import Client, ClientError
 from aggregator.api.time_zones import local_zone
-from aggregator.api.words import ENERGY_SOURCES, USED_MEANS, USES, Json, battery_life, charge, size, use_label, used
+from aggregator.api.words import ENERGY_SOURCES, USED_MEANS, USES, Json, battery_life, charge, use_label, used
 from aggregator.commands.console import Bulk, JsonOption, Server, id_of, query, show
+from protocol.cli.number_formats import energy_text, size
 from protocol.cli.terminal import Table, shown
 from protocol.costs.budget import Budget
 
 LENGTHS_S: Final = {"h": 3600.0, "d": 86400.0, "w": 7 * 86400.0}
 STEPS: Final = ("hour", "day", "week")
-UNITS: Final = ((1e6, "MJ"), (1e3, "kJ"), (1.0, "J"))
 LARGEST_PAGE: Final = 1000
 OWN: Final = "own"
 BudgetArguments = Annotated[
@@ -122,7 +122,7 @@ def _account_table(accounts: list[Json]) -> RenderableType:
     for row in accounts:
         table.add_row(
             _name(row),
-            _with_unit(row["total_j"]),
+            energy_text(row["total_j"]),
             f"{row['idle_j'] / row['total_j']:.0%}" if row["idle_j"] else "",
             f"{row['pictures']:,}" if row["has_account"] else "not counted",
             row["budget"],
@@ -163,16 +163,10 @@ def _joules(entries: list[Json]) -> str:
     """Format the measured and the modelled total, the latter with a tilde."""
     sums = [sum(entry["energy_mj"] for entry in entries if entry["source"] == source) for source in ENERGY_SOURCES]
     return " + ".join(
-        about + _with_unit(joules)
+        about + energy_text(joules)
         for about, joules in zip(ENERGY_SOURCES.values(), (each / 1000 for each in sums), strict=True)
         if joules
     )
-
-
-def _with_unit(joules: float) -> str:
-    rounded = float(f"{joules:.3g}")
-    scale, unit = next(((scale, unit) for scale, unit in UNITS if rounded >= scale), UNITS[-1])
-    return f"{rounded / scale:g} {unit}"
 
 
 def budget(

@@ -40,9 +40,9 @@ from aggregator.commands.gains import gain_lines, gain_table
 from aggregator.commands.invitation import url_for_devices
 from aggregator.policy.reasons import Why
 from protocol.classifier.class_names import quoted
+from protocol.cli.number_formats import plural, span
 from protocol.cli.spelling import PROGRAM, spell
 from protocol.cli.terminal import Table, say, shown
-from protocol.cli.text import plural, span
 from protocol.wire.messages import Status
 
 ON_A_DEVICE: Final = (spell("doctor"), spell("run"))

@@ -8,10 +8,8 @@ from typing import Final, Self
 from rich.console import Group, RenderableType
 from rich.table import Table
 
-from aggregator.allocation._wording import figure
 from aggregator.allocation.options import Common
 from aggregator.allocation.ways import trial
-from aggregator.api.words import size
 from aggregator.devices import MAX_TELEMETRY_PER_S
 from aggregator.merge import MAX_UPDATES
 from aggregator.models.features import feature_shape
@@ -21,8 +19,8 @@ from aggregator.settings.job import Job
 from protocol import networks
 from protocol._plugins import Kind
 from protocol.cli._entry_points import load_installed
+from protocol.cli.number_formats import figure, plural, size, span
 from protocol.cli.terminal import shown
-from protocol.cli.text import plural, span
 from protocol.costs._label_traffic import LabelTraffic
 from protocol.costs.boards import OTHER
 from protocol.costs.channel import USUAL_KM

@@ -11,7 +11,7 @@ from rich.console import Group, RenderableType
 
 from aggregator.api.client import Client, ClientError
 from aggregator.api.columns import Columns
-from aggregator.api.words import Json, is_unused, not_offered, rung_heading, rung_namer, size, unused_rungs
+from aggregator.api.words import Json, is_unused, not_offered, rung_heading, rung_namer, unused_rungs
 from aggregator.commands.console import (
     JobOption,
     JsonOption,
@@ -27,6 +27,7 @@ from aggregator.commands.console import (
 )
 from aggregator.commands.fleet import findings
 from protocol.classifier.accuracy import ClassAccuracy
+from protocol.cli.number_formats import size
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import Table, class_table, say, say_note, shown
 from protocol.files.outputs import make_output_folder, write_output

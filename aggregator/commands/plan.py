@@ -12,8 +12,9 @@ import typer
 from rich.console import Group, RenderableType
 
 from aggregator.api.client import Client
-from aggregator.api.words import Json, size
+from aggregator.api.words import Json
 from aggregator.commands.console import JsonOption, client, query, show
+from protocol.cli.number_formats import size
 from protocol.cli.terminal import Table, shown
 from protocol.cli.text_files import text_of
 

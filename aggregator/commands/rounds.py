@@ -11,8 +11,9 @@ from rich.text import Text
 from aggregator.api._round_results import COLUMNS, RoundResult, rounds_as_csv
 from aggregator.api.client import ClientError
 from aggregator.api.round_words import round_kind, round_state, training_facts, training_state, training_title
-from aggregator.api.words import Json, at, size
+from aggregator.api.words import Json, at
 from aggregator.commands.console import JobOption, JsonOption, Server, fleet_rung_namer, query, show
+from protocol.cli.number_formats import size
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import Table, say, shown
 from protocol.model._rung_names import RungNamer

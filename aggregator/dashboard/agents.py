@@ -15,7 +15,7 @@ from aggregator.dashboard.live import PageContext
 from aggregator.dashboard.parts import Column, box, card, empty, heading, link, say, show_more, small, table, when
 from aggregator.members.rollout import RolloutState
 from aggregator.storage.store import JobSession
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 
 STEP: Final = 50
 STANDINGS: Final = {

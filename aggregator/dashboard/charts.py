@@ -5,7 +5,8 @@ from math import ceil, floor
 from typing import Any, Final, NamedTuple
 
 from aggregator.dashboard.virtual_dom import CHART, Node
-from protocol.cli.text import plural, printable
+from protocol.cli.number_formats import plural
+from protocol.text import printable
 
 COLOURS: Final = ("#14968f", "#c98a1b", "#7a6ff0", "#5b8def", "#b3679b", "#6b8e23", "#8c959f")
 """These avoid the red and green that indicate states."""

@@ -60,7 +60,7 @@ from aggregator.storage.records import Alternative, DeviceChoice, DeviceInfo, De
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Export, Round, Update
 from aggregator.tasks.quarantine import Cause
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 
 PACE_ROUNDS: Final = 5
 PACE_SAMPLE: Final = 100

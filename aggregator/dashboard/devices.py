@@ -46,7 +46,7 @@ from aggregator.dashboard.virtual_dom import Node
 from aggregator.health import Problem
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 
 STEP: Final = 50
 STATES: Final = {"": "All", "revoked": "Removed"}

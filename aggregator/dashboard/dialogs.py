@@ -31,7 +31,7 @@ from aggregator.dashboard.virtual_dom import Branch, Node, drawn
 from aggregator.errors import CommandRefused, storage_failure
 from aggregator.security.roles import least
 from aggregator.storage.store import JobSession
-from protocol.cli.text import printable
+from protocol.text import printable
 
 Values = Mapping[str, str]
 Act = Callable[[ApiContext, Values], Any]

@@ -9,7 +9,6 @@ from typing import Final
 from sqlalchemy import func, select
 
 from aggregator import devices
-from aggregator.allocation._wording import figure
 from aggregator.api import timeline
 from aggregator.api.accounts import AccountView, account_views
 from aggregator.api.history import HistoryDevice, HistoryFigures, HistoryPoint, HistoryView, Step, begin, history_view
@@ -36,6 +35,7 @@ from aggregator.health.overspending import TOLERANCE
 from aggregator.storage import columns
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
+from protocol.cli.number_formats import figure
 from protocol.costs.budget import J_PER_WH, Budget
 from protocol.wire.messages import EnergySource
 

@@ -18,7 +18,7 @@ from aggregator.policy.accuracy import ModelAccuracy
 from aggregator.policy.reasons import Why
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Export
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 
 BUDGETS: Final = 8
 """More lines would hide the rungs."""

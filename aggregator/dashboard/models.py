@@ -46,8 +46,8 @@ from aggregator.models.versions import released
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Export, Model
 from protocol.classifier.class_names import quoted
+from protocol.cli.number_formats import plural
 from protocol.cli.terminal import CLASSES_SHOWN
-from protocol.cli.text import plural
 
 STEP: Final = 10
 CHARTED: Final = 200

@@ -33,7 +33,7 @@ from aggregator.rounds.activity import activity
 from aggregator.storage.records import DeviceReport
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Task, TaskState
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 
 LATEST: Final = 5
 AWAITED: Final = 8

@@ -11,7 +11,7 @@ from aggregator.api.client import API
 from aggregator.api.columns import LONG, Columns, Time, cell_of
 from aggregator.api.words import Json
 from aggregator.dashboard.virtual_dom import Node
-from protocol.cli.text import printable
+from protocol.text import printable
 
 Draw = Callable[[], object]
 Cell = str | Draw

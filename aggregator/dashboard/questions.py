@@ -25,14 +25,14 @@ from aggregator.api.bulk_schemas import (
 from aggregator.api.context import ApiContext
 from aggregator.api.fleet_schemas import JobRequest, JobView
 from aggregator.api.members import AgentAnswer, RolloutRequest
-from aggregator.api.words import size, some_of
+from aggregator.api.words import some_of
 from aggregator.dashboard.dialogs import Field, Question, Values
 from aggregator.dashboard.parts import box, command, say
 from aggregator.errors import CommandRefused, Fault
 from aggregator.members import joining, rollout
 from aggregator.security.roles import GIVEN
+from protocol.cli.number_formats import plural, size
 from protocol.cli.spelling import spell
-from protocol.cli.text import plural
 from protocol.costs.budget import MAINS, MAINS_J_PER_DAY, Budget
 from protocol.networks import PRETRAINED
 

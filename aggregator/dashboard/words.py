@@ -2,9 +2,9 @@
 
 from typing import Final
 
-from aggregator.allocation._wording import figure
-from aggregator.api.words import PURPOSES, size
+from aggregator.api.words import PURPOSES
 from aggregator.dashboard.parts import NOTHING
+from protocol.cli.number_formats import energy_text, figure, size
 from protocol.model.rungs import Resized, parse_rung
 
 __all__ = ["NOTHING", "PURPOSES", "figure", "joules", "percent", "ratio", "seconds", "size"]
@@ -40,13 +40,7 @@ def bits_of(precision: str) -> str:
 
 
 def joules(energy_mj: float | None) -> str:
-    if energy_mj is None:
-        return NOTHING
-    value = MJ * energy_mj
-    for unit, scale in (("MJ", 1e6), ("kJ", 1e3), ("J", 1.0), ("mJ", 1e-3)):
-        if value >= scale:
-            return f"{figure(value / scale)} {unit}"
-    return f"{figure(value * 1e6)} µJ" if value else "0 J"
+    return NOTHING if energy_mj is None else energy_text(MJ * energy_mj)
 
 
 def percent(part: float | None) -> str:

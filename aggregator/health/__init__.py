@@ -30,7 +30,7 @@ from aggregator.storage.store import JobSession
 from aggregator.upkeep.repair import Scrubber
 from protocol._stored import from_stored
 from protocol._threads import running_thread
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 
 __all__ = ["Headline", "Kind", "Problem", "Severity", "current", "find", "headline", "recent", "verdict", "watching"]
 

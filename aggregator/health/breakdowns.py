@@ -18,8 +18,8 @@ from aggregator.storage import columns
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MAIN, MASKED, Bundle, Device, DeviceSums, Pause
 from aggregator.upkeep._missing_files import describe_loss, describe_remedy
+from protocol.cli.number_formats import plural
 from protocol.cli.spelling import spell
-from protocol.cli.text import plural
 
 REPEATS: Final = 3
 """This many failed rounds in a row are not a coincidence."""

@@ -7,8 +7,8 @@ from aggregator.health.problem import Kind, Problem, Severity
 from aggregator.storage import entries
 from aggregator.storage.entries import PendingChange
 from aggregator.storage.store import JobSession
+from protocol.cli.number_formats import plural
 from protocol.cli.spelling import spell
-from protocol.cli.text import plural
 
 _SUBJECTS: Final = {
     "set_budget": "A change of the energy budget",

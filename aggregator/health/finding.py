@@ -24,8 +24,8 @@ from aggregator.members.rollout import version_order
 from aggregator.policy.reasons import Why
 from aggregator.rounds.moves import ACCEPTING
 from aggregator.storage.tables import MAIN, RoundState
+from protocol.cli.number_formats import plural, span
 from protocol.cli.spelling import spell
-from protocol.cli.text import plural, span
 from protocol.costs._limits import ENERGY
 from protocol.wire.messages import NEEDS_OPERATOR, DeclineReason, Status
 from protocol.wire.release import release_of

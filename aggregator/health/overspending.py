@@ -10,7 +10,6 @@ from sqlalchemy import select
 from aggregator import devices
 from aggregator.allocation import advice, allowance
 from aggregator.allocation._reasons import PREPARING
-from aggregator.allocation._wording import figure
 from aggregator.budgets import balance, energy_ledger
 from aggregator.budgets.balance import Reading
 from aggregator.context import JobContext
@@ -20,6 +19,7 @@ from aggregator.storage import columns
 from aggregator.storage.history import DAY_S, HOUR_S
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device
+from protocol.cli.number_formats import figure
 from protocol.cli.spelling import spell
 from protocol.costs.budget import J_PER_WH
 

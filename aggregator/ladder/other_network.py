@@ -11,7 +11,6 @@ from typing import NamedTuple
 
 from aggregator import devices
 from aggregator.allocation import advice, allowance
-from aggregator.allocation._wording import figure
 from aggregator.allocation.options import memory_bytes
 from aggregator.context import JobContext
 from aggregator.ladder.training import training_team
@@ -21,8 +20,8 @@ from aggregator.storage.records import Alternative
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import MAIN, Device
 from protocol import networks
+from protocol.cli.number_formats import figure, plural
 from protocol.cli.spelling import spell
-from protocol.cli.text import plural
 from protocol.costs._limits import DOWNLOADS, ENERGY, LATENCY, MEMORY, Limits
 from protocol.costs.boards import board_of
 from protocol.costs.budget import smallest_budget_j

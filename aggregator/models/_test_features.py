@@ -25,7 +25,7 @@ from aggregator.models._test_pictures import LabelledPictures
 from aggregator.storage.tables import Model
 from export._backbone import LabelledFeatures, compute_features
 from export.errors import ExportError
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 from protocol.files.writing import write_atomic
 from protocol.model.precision import UInt8
 

@@ -15,7 +15,7 @@ from aggregator.storage.job_state import stored_models
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Export, Model
 from protocol._stored import from_stored
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 
 LISTED: Final = 3
 """The maximum number of accuracies listed in a sentence."""

@@ -22,8 +22,9 @@ from aggregator.health import Kind, Problem, Severity
 from aggregator.monitoring.recipients import TIMEOUT_S, Notification, NotificationError, Recipient, recipients_of
 from aggregator.storage.databases import StoreError
 from protocol._threads import running_thread
-from protocol.cli.text import printable, span
+from protocol.cli.number_formats import span
 from protocol.files.writing import write_atomic
+from protocol.text import printable
 
 FILE: Final = "notifications.json"
 CHECK_EVERY_S: Final = 15.0

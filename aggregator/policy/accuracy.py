@@ -18,7 +18,7 @@ from protocol.classifier._few_pictures import ADVICE, TOO_FEW
 from protocol.classifier._grouping import Grouping
 from protocol.classifier.accuracy import APPLIES_TO, Claim, are_most
 from protocol.classifier.gain import FEW_GROUPS, with_range
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 
 GROUPED_SHARE: Final = 0.25
 """Whole days or objects must cover this share of the pictures to stand for the fleet."""

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
+from protocol.cli.number_formats import plural, span
 from protocol.cli.spelling import spell
-from protocol.cli.text import plural, span
 from protocol.model._rung_names import RungNamer
 
 NAMED: Final = 3

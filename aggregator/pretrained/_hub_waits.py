@@ -8,7 +8,7 @@ from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from typing import Any, Final, TypeVar
 
-from protocol.cli.text import span
+from protocol.cli.number_formats import span
 
 TOO_MANY: Final = 429
 PASSING: Final = frozenset({TOO_MANY, 500, 502, 503, 504})

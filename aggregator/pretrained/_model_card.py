@@ -6,7 +6,7 @@ from typing import Final
 
 import yaml
 
-from protocol.cli.text import printable
+from protocol.text import printable
 
 CARD: Final = "README.md"
 MAX_CHARACTERS: Final = 200_000

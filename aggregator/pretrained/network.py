@@ -34,7 +34,7 @@ from export.foreign.checkpoint import READERS, _reader_by_content, read_checkpoi
 from export.foreign.cut import adopt_cut
 from export.foreign.preprocess import Preprocessing
 from export.weights import Weights
-from protocol.cli.text import span
+from protocol.cli.number_formats import span
 from protocol.codec.payload import MAGIC
 from protocol.model.architecture import Role, Shape
 from protocol.networks import DEFAULT_NETWORK, PRETRAINED

@@ -13,7 +13,6 @@ from typing import Any, Final, Self
 
 from sqlalchemy import select
 
-from aggregator.allocation._wording import figure
 from aggregator.merge import MAX_UPDATES
 from aggregator.merge.fixed_point import Float64
 from aggregator.privacy.loss import NOTHING, epsilon, loss, step_for
@@ -22,7 +21,7 @@ from aggregator.settings.job import Job
 from aggregator.settings.private import Private
 from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Round, Task
-from protocol.cli.text import plural
+from protocol.cli.number_formats import figure, plural
 from protocol.codec.layout import layout_of_head, layout_of_shared
 from protocol.privacy.votes import squared_limit
 

@@ -34,7 +34,7 @@ from aggregator.rates.base import (
     rms_of,
     step_recipe,
 )
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 from protocol.codec.recipe import Recipe
 
 GAP: Final = 1e-3

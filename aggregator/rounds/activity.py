@@ -18,7 +18,7 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, Device, Export, Model, Pause, Round, RoundState, Task, TaskState
 from aggregator.tasks import OPEN_TASKS, has_ended, newest_round
 from aggregator.tasks.planning import resumes_at, terms_of
-from protocol.cli.text import plural, span
+from protocol.cli.number_formats import plural, span
 
 FEW: Final = 2
 """The maximum number of devices listed by name."""

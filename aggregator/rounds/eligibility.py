@@ -16,7 +16,6 @@ from sqlalchemy import func, select
 
 from aggregator import classes, devices
 from aggregator.allocation import allowance
-from aggregator.allocation._wording import figure
 from aggregator.budgets import training_budget
 from aggregator.budgets.training_budget import Account
 from aggregator.context import FleetContext, JobContext
@@ -26,6 +25,7 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import FINISHED, Device, Update
 from aggregator.tasks import OPEN_TASKS, at_work, classifier_only, declined, newest_round, tasks_of
 from aggregator.tasks.view import FleetView
+from protocol.cli.number_formats import figure
 from protocol.cli.spelling import spell
 from protocol.wire.messages import Status
 

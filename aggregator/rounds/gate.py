@@ -30,7 +30,7 @@ from aggregator.tasks.planning import terms_of
 from export.check import export_model
 from export.errors import ExportError
 from protocol.classifier import held_out
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 from protocol.model.precision import Precision
 
 VOTERS: Final = 3

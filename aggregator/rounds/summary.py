@@ -5,7 +5,7 @@ from typing import Final
 from aggregator.policy.reasons import Ending
 from aggregator.storage.tables import FINISHED, TOP_RUNG, Round, RoundCode
 from aggregator.tasks.planning import terms_of
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 from protocol.model._rung_names import RungNamer
 
 _PAUSED: Final[dict[str, str]] = {

@@ -35,8 +35,9 @@ from edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, AlreadyRunning, e
 from protocol.classifier.confidence import UNKNOWN
 from protocol.cli.os_errors import describe
 from protocol.cli.spelling import spell
-from protocol.cli.text import OneLine, printable
+from protocol.cli.text import OneLine
 from protocol.costs.budget import MAINS, Budget
+from protocol.text import printable
 
 log = logging.getLogger(__name__)
 

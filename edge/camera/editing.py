@@ -12,7 +12,7 @@ from edge.camera.library import Picture, class_name
 from edge.camera.visits import Visit
 from edge.settings.camera import Region
 from protocol.classifier.class_names import quoted, simplified, spelled_as
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 
 
 def pictures_of(camera: Camera, question: str) -> dict[str, list[Picture]]:

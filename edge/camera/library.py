@@ -25,8 +25,8 @@ from edge.storage.files import NEW_PICTURES
 from protocol.classifier.class_names import composed, quoted, simplified, spelled_as
 from protocol.classifier.confidence import UNKNOWN
 from protocol.classifier.questions import SEPARATOR, qualified, split
-from protocol.cli.text import printable
 from protocol.files.writing import sync_path, write_atomic
+from protocol.text import printable
 
 RESERVED: Final = frozenset({UNKNOWN, "unavailable"})
 """Home Assistant gives these states a meaning."""

@@ -11,8 +11,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
-from protocol.cli.text import printable
 from protocol.networks import PRETRAINED
+from protocol.text import printable
 
 NETWORK_FOLDER: Final = "network"
 """In the camera's folder. The file in it is named after its SHA-256, like the agent's models."""

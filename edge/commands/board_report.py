@@ -26,8 +26,9 @@ from edge.measure._disturbance import is_disturbed
 from edge.measure.conditions import Conditions, Moment, throttled_between
 from edge.measure.quick import PictureCost
 from protocol import networks
+from protocol.cli.number_formats import plural
 from protocol.cli.spelling import spell
-from protocol.cli.text import markdown, markdown_table, plural
+from protocol.cli.text import markdown, markdown_table
 from protocol.costs._ranges import Span, predicted_range_ms
 from protocol.costs.boards import board_of
 from protocol.model.rungs import parse_rung

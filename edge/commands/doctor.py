@@ -61,9 +61,9 @@ from edge.updating.slots import Launch, Slots
 from edge.updating.updater import agent_info
 from protocol import networks
 from protocol.classifier.class_names import listed, match
+from protocol.cli.number_formats import plural
 from protocol.cli.spelling import spell
 from protocol.cli.terminal import progress_bar
-from protocol.cli.text import plural
 from protocol.errors import LocalProtocolError
 from protocol.model._rung_names import with_pixels
 from protocol.operators import operators

@@ -38,10 +38,11 @@ from edge.storage.files import CAMERA_FOLDER, CAMERA_PICTURES, JOURNAL_FILE, MEM
 from protocol.classifier.class_names import is_number, positions
 from protocol.classifier.confidence import UNKNOWN
 from protocol.cli._tables import EXCEL_HELP, EXCEL_WITHOUT_TABLE
+from protocol.cli.number_formats import plural
 from protocol.cli.spelling import spell
-from protocol.cli.text import plural, printable
 from protocol.costs.backends import CPU
 from protocol.model._rung_names import typed_precision
+from protocol.text import printable
 from protocol.wire.spending import Use
 
 if TYPE_CHECKING:

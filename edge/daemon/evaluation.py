@@ -33,7 +33,7 @@ from protocol import networks
 from protocol.classifier import _site, _site_file
 from protocol.classifier._metadata import facts_in
 from protocol.classifier.gain import Gain, stages_in
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 from protocol.wire.messages import ModelOffer
 
 log = logging.getLogger(__name__)

@@ -23,8 +23,9 @@ from edge.policy.credit import Credit
 from edge.power.policy import Level
 from edge.storage.journal import Journal
 from edge.storage.lifecycle import Lifecycle
-from protocol.cli.text import OneLine, printable
+from protocol.cli.text import OneLine
 from protocol.cli.urls import without_login
+from protocol.text import printable
 from protocol.wire.enrolment import TOKEN_MARK
 from protocol.wire.messages import LOG_LINE, LOG_LINES, REASON, TELEMETRY_S, Cost, Telemetry
 from protocol.wire.spending import NO_BUDGET

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from edge.data.dataset import DataError, OtherContent, UnusableLabels
 from edge.data.sheet import BOXES, GUESSES, Sheet, cell_of
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 
 OBSERVATIONS: Final = "observations.csv"
 MEDIA: Final = "media.csv"

@@ -14,7 +14,7 @@ from PIL import Image, ImageCms
 from edge.data._crop import crop_box
 from edge.data.brightness import to_eight_bits
 from edge.data.dataset import DataError, Pictures
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 from protocol.model.architecture import Shape, levels_of
 from protocol.model.precision import Float32, UInt8
 

@@ -39,7 +39,7 @@ from edge.data.picture_names import SEVERAL, Mention, PictureIndex
 from edge.data.sheet import Sheet
 from edge.data.tool_exports import is_bookkeeping, is_of_label_studio, labels_in, uploaded_name
 from protocol.classifier.class_names import class_key, composed, is_text, quoted
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 
 _SAMPLE_NAMES: Final = 20
 _PICTURE_COLUMNS: Final = 16

@@ -38,7 +38,8 @@ from edge.data.picture_names import PictureIndex
 from edge.data.table_choice import EXAMPLE, MAX_TABLES, _splits_beside, choose_table, unlabelled_note  # noqa: F401 (released names)
 from edge.data.zip_names import unstated_names
 from protocol.classifier.class_names import class_key, composed, is_text, listed, quoted
-from protocol.cli.text import plural, printable
+from protocol.cli.number_formats import plural
+from protocol.text import printable
 
 MAX_FILES: Final = 2_000_000
 """Twice as many as ImageNet has; their names take half a gigabyte."""

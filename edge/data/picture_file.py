@@ -23,7 +23,7 @@ from edge.data.brightness import eight_bit_pixels, is_deep, levels_for
 from edge.data.dataset import DataError
 from edge.data.fit import Colours, fit_picture
 from edge.data.memory_limit import usable_memory_bytes
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 from protocol.model.architecture import Shape, levels_of
 from protocol.model.levels import Levels
 

@@ -3,7 +3,7 @@
 import sys
 
 from edge.first_boot.takeover import TakeoverError, find, take_over
-from protocol.cli.text import printable
+from protocol.text import printable
 
 if __name__ == "__main__" and (file := find()) is not None:
     try:

@@ -36,7 +36,7 @@ from edge.inference.sources import Item, Source, examples_below, stored
 from edge.storage._copies import copy_atomic, is_cut_short
 from protocol.classifier._unsorted import is_camera_folder, is_unsorted
 from protocol.classifier.class_names import class_key, is_text, listed, quoted, simplified, spelled_as
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 from protocol.files.outputs import make_output_folder
 
 MAX_STEM_BYTES: Final = 200

@@ -22,7 +22,7 @@ from protocol.classifier._test_labels import NO_CLASS
 from protocol.classifier.accuracy import Accuracy
 from protocol.classifier.class_names import match, positions, same_names
 from protocol.classifier.confidence import UNKNOWN
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 from protocol.model._rung_names import with_pixels
 
 NamesOf = Callable[[int], tuple[str, ...] | None]

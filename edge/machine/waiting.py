@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Final, Self
 
 from edge.storage.files import remove
-from protocol.cli.text import printable
 from protocol.files.writing import write_atomic
+from protocol.text import printable
 
 READY: Final = "READY=1"
 ALIVE: Final = "WATCHDOG=1"

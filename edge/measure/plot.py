@@ -24,9 +24,9 @@ from edge.measure._marks import (
     occasional_ms,
 )
 from edge.measure.document import Document, Limits, Measured
-from protocol.cli.text import printable
 from protocol.files.formats import Format, check_ending
 from protocol.files.outputs import write_output
+from protocol.text import printable
 
 PLOT: Final = Format("a plot", (".svg", ".png", ".pdf"), needs_ending=True)
 COLOURS: Final = ("#5b6b7b", "#0b6e99", "#c8553d", "#2a9d8f", "#e09f3e", "#7b4b94")

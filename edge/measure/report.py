@@ -27,8 +27,9 @@ from edge.measure.conditions import Moment
 from edge.measure.document import Document, Limits, Measured
 from edge.measure.per_call import CallEnergy
 from edge.meters.power import ROUGH
+from protocol.cli.number_formats import plural
 from protocol.cli.terminal import Table, shown
-from protocol.cli.text import markdown, markdown_table, plural
+from protocol.cli.text import markdown, markdown_table
 from protocol.costs._day import PART_NAMES
 from protocol.wire.messages import EnergySource
 

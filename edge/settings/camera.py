@@ -10,9 +10,9 @@ from urllib.parse import quote, unquote, urlsplit
 
 from edge.settings.checks import Checks, ConfigError, checked, flag, integer, real, words
 from protocol.classifier.class_names import quoted, simplified
-from protocol.cli.text import printable
 from protocol.cli.urls import ESCAPES, PIN, broker_parts, split, without_pin
 from protocol.errors import Unsupported
+from protocol.text import printable
 
 Box = tuple[float, float, float, float]
 """Left, top, right and bottom, as fractions of the picture."""

@@ -7,7 +7,6 @@ from math import sqrt
 from typing import Final, Self
 
 from protocol.classifier.class_names import quoted
-from protocol.cli.text import plural
 from protocol.wire.messages import HeldBack
 
 CONFUSIONS_SHOWN: Final = 3
@@ -62,7 +61,8 @@ class Accuracy:
         if not self.pictures:
             return "no pictures"
         percent = 100 if self.right == self.pictures else min(99, round(100 * self.right / self.pictures))
-        return f"{self.right:,} of {plural(self.pictures, 'picture')} correct ({percent} %)"
+        noun = "picture" if self.pictures == 1 else "pictures"
+        return f"{self.right:,} of {self.pictures:,} {noun} correct ({percent} %)"
 
     @property
     def confusions(self) -> str:

@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import Final
 from unicodedata import category, normalize
 
-from protocol.cli.text import printable
+from protocol.text import printable
 from protocol.wire.messages import MAX_CLASS_NAME, MAX_CLASSES
 
 MAX_BYTES: Final = 50_000

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Final
 
-from protocol.cli.text import span
+from protocol.cli.number_formats import span
 
 LINE_EVERY_S: Final = 10.0
 """A log that is silent for much longer looks like a hang."""

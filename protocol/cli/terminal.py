@@ -17,7 +17,7 @@ from rich.text import Text
 
 from protocol.classifier.accuracy import ClassAccuracy
 from protocol.cli._wrapping import wrapped
-from protocol.cli.text import printable
+from protocol.text import printable
 
 Cell = str | Text
 

@@ -6,7 +6,6 @@ pi-hall 3d4017c3e843895a92b70aa74d1b7ebc9c982ccf2ec4968cc0cd55f12af4660c
 from dataclasses import dataclass
 from typing import Self
 
-from protocol.cli.spelling import spell
 from protocol.errors import LocalProtocolError, ProtocolError
 from protocol.wire.signing import VerifyKey
 from protocol.wire.topics import check_name
@@ -29,7 +28,9 @@ class Identity:
             name, digits = text.split()
             return cls(check_name(name, "device"), VerifyKey(bytes.fromhex(digits)).raw)
         except (ValueError, ProtocolError) as error:
-            raise LocalProtocolError(f"{text[:100]!r}: expected the output of '{spell('key')}'") from error
+            raise LocalProtocolError(
+                f"{text[:100]!r}: expected a device's name and its public key of 64 hex digits"
+            ) from error
 
 
 def read_roster(text: str) -> dict[str, bytes]:

@@ -24,8 +24,8 @@ from bitfleet.simulation.partition import gather, load_both
 from bitfleet.simulation.setup import Tier
 from edge.storage.temporary import temporary_folder
 from protocol import networks
+from protocol.cli.number_formats import plural
 from protocol.cli.terminal import say
-from protocol.cli.text import plural
 from protocol.model._rung_names import typed_precision
 from protocol.model.precision import Precision
 

@@ -20,9 +20,10 @@ from bitfleet.simulation import comparison
 from bitfleet.simulation._runs import Run
 from bitfleet.simulation._summary import ClientResult, SystemResult, mean_of
 from bitfleet.simulation.setup import Outcome
-from protocol.cli.text import plural, printable
+from protocol.cli.number_formats import plural
 from protocol.files.formats import CHART, check_ending
 from protocol.files.outputs import write_output
+from protocol.text import printable
 
 __all__ = ["ClientResult", "Results", "RoundResult", "SystemResult"]
 

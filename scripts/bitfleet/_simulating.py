@@ -23,7 +23,7 @@ from bitfleet.simulation.checkpoint import CheckpointFolder
 from bitfleet.simulation.comparison import System, name_of
 from bitfleet.simulation.partition import gather
 from bitfleet.simulation.setup import TIERS, Tier
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 
 log = logging.getLogger("bitfleet")
 

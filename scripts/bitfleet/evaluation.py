@@ -13,7 +13,8 @@ from protocol.classifier import accuracy
 from protocol.classifier._linear import UNKNOWN_ANSWER, Counts, count_results
 from protocol.classifier.confidence import UNKNOWN
 from protocol.cli._tables import csv_text
-from protocol.cli.text import printable
+from protocol.cli.number_formats import percent
+from protocol.text import printable
 
 
 @dataclass(frozen=True)
@@ -152,7 +153,3 @@ class Evaluation:
             )
             rows.append("<tr>" + "".join(f"<td>{cell}" for cell in cells))
         return f"<p>{self}</p><table>{''.join(rows)}</table>"
-
-
-def percent(share: float | None) -> str:
-    return "" if share is None else f"{share:.1%}"

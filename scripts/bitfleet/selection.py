@@ -17,8 +17,8 @@ from edge.data.picture_file import read_picture
 from edge.data.source import LabelledPictures, Stored, StoredFiles
 from edge.inference.sources import Item
 from protocol.classifier.class_names import listed, match, positions, quoted
+from protocol.cli.number_formats import plural
 from protocol.cli.progress import ignore
-from protocol.cli.text import plural
 from protocol.model.architecture import InputShape, Shape
 from protocol.model.levels import Levels
 

@@ -18,10 +18,10 @@ from export.check import export_model
 from export.errors import ExportError
 from export.passes import to_onnx
 from export.writer import attach_metadata
-from protocol.cli.text import printable
 from protocol.model.architecture import Architecture, Tensors
 from protocol.model.precision import Precision
 from protocol.networks import binary18, parse
+from protocol.text import printable
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Digits = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]

@@ -30,7 +30,7 @@ from aggregator.tasks.planning import terms_of
 from aggregator.tasks.view import Due, FleetView, Part, Rejection, Step
 from protocol import networks
 from protocol.classifier.feature_sums import FeatureSums
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 from protocol.errors import Malformed
 from protocol.privacy import masked_sums
 from protocol.privacy.masked_sums import MaskedSumsHeader

@@ -61,7 +61,7 @@ from protocol.classifier.estimates import MOST_SITES, at_new_site
 from protocol.classifier.feature_sums import FeatureSums
 from protocol.classifier.fine_tuning import START_FINE_TUNED
 from protocol.cli.heap import release_memory
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 from protocol.errors import Malformed
 from protocol.model.precision import FP32, UInt8
 from protocol.wire.messages import Manifest, Offer

@@ -17,7 +17,7 @@ from aggregator.storage.store import JobSession
 from aggregator.storage.tables import Device, Round, RoundCode
 from aggregator.tasks import classifier_only
 from aggregator.tasks.view import Part, Step
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 from protocol.codec.payload import Content, Header, fp32_bytes
 from protocol.model.initial import derive_profile
 from protocol.model.precision import FP32

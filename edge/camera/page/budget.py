@@ -6,7 +6,7 @@ from math import ceil
 from edge.camera.pace import Pace
 from edge.machine.board import processor
 from edge.policy.credit import Credit
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 from protocol.costs.boards import idle_watts
 from protocol.costs.budget import DAY_S, HOUR_S, J_PER_WH, LEAST_LOOKS, idle_j_per_day, smallest_budget_j
 

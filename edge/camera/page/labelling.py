@@ -14,7 +14,8 @@ from edge.camera.page.rows import rows_of
 from edge.camera.same_picture import find_same, in_several_classes, with_copies
 from protocol.classifier.class_names import listed, quoted
 from protocol.classifier.questions import split
-from protocol.cli.text import plural, printable
+from protocol.cli.number_formats import plural
+from protocol.text import printable
 
 GALLERY: Final = 48
 """How many pictures of a class are loaded at a time."""

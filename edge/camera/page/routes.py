@@ -11,8 +11,8 @@ from edge.camera.page.live import live_path
 from edge.camera.page.request import Json, Request
 from edge.camera.view import View
 from protocol.classifier.class_names import simplified
-from protocol.cli.text import printable
 from protocol.cli.urls import without_login
+from protocol.text import printable
 
 MAX_CLASSES_SHOWN: Final = 40
 """The fleet may know hundreds of classes. The others can be typed."""

@@ -9,7 +9,7 @@ from edge.camera.page.request import Json, Request
 from edge.settings.camera import NAMED, broker, regions
 from edge.settings.checks import ConfigError
 from protocol.classifier.class_names import quoted
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 from protocol.cli.urls import without_login
 
 

@@ -5,7 +5,7 @@ from collections import defaultdict
 from edge.camera.page.history import set_label
 from edge.camera.page.request import Json, Request, name_in
 from protocol.classifier.class_names import quoted
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 
 
 def undo(request: Request) -> Json:

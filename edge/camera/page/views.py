@@ -11,7 +11,8 @@ from edge.camera.review import Confusion, Review
 from protocol.classifier._linear import UNKNOWN_ANSWER, UNSURE_ANSWER
 from protocol.classifier.accuracy import NOT_KNOWN, Accuracy
 from protocol.classifier.class_names import listed, quoted
-from protocol.cli.text import plural, printable
+from protocol.cli.number_formats import plural
+from protocol.text import printable
 
 UrlOf = Callable[[Picture], str]
 

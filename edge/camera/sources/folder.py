@@ -12,7 +12,7 @@ from edge.camera.reasons import CameraError
 from edge.camera.sources._seen_files import Seen, SeenFiles, Version
 from edge.camera.sources.frames import MAX_BYTES, Frames, decode
 from edge.data.class_folders import PICTURES, files_below
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 
 log = logging.getLogger(__name__)
 

@@ -29,10 +29,11 @@ from edge.inference.sources import examples_below
 from edge.storage.files import MODELS_FOLDER
 from protocol.classifier._metadata import facts_in, parse_class_names
 from protocol.cli.entry import lacking
+from protocol.cli.number_formats import plural
 from protocol.cli.terminal import console, say, say_note
-from protocol.cli.text import plural, printable
 from protocol.errors import ProtocolError
 from protocol.model.precision import Float32
+from protocol.text import printable
 
 MOST_COMPARED: Final = 1000
 """Of the unlabelled pictures, and of the labelled ones. Grouping takes time with the cube of their number."""

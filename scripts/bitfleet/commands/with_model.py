@@ -16,8 +16,8 @@ from edge.inference.runtime import NoModel
 from edge.storage.files import MODELS_FOLDER
 from protocol.cli.entry import lacking
 from protocol.cli.spelling import spell
-from protocol.cli.text import printable
 from protocol.files.outputs import LEARNED
+from protocol.text import printable
 
 
 @wraps(of_infer.infer)

@@ -14,7 +14,7 @@ from bitfleet.samples import HELD_OUT, deal
 from edge.data.dataset import DataError, Numbers
 from edge.data.groups import groups_of
 from edge.data.labelled_files import LabelledFiles, labelled_files
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 from protocol.wire.messages import HeldBack
 
 USUAL_ALPHA: Final = 1.0

@@ -8,7 +8,6 @@ from math import ceil
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from aggregator.api.words import size
 from aggregator.pretrained import network as pretrained
 from aggregator.pretrained._model_card import CARD
 from aggregator.storage.records import DeviceChoice
@@ -18,7 +17,7 @@ from bitfleet.local.photo_fleet import PATIENCE_S, POLL_S, TRAINING_S, Json, Pho
 from bitfleet.local.processes import NOTHING, Child
 from edge.cores import usable_cores
 from edge.training.process import _NORMAL_PRIORITY
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural, size
 from protocol.costs._inference import Source, daily_j
 from protocol.files.cache import is_cache_off
 

@@ -13,7 +13,7 @@ from bitfleet.evaluation import Evaluation
 from bitfleet.model import Model
 from bitfleet.report.model import render
 from bitfleet.report.plots import COLOURS, MUTED
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 
 STAGES: Final = {"alone": MUTED, "with the fleet": COLOURS[0], "fine-tuned": COLOURS[1]}
 HEADERS: Final = (

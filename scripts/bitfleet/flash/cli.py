@@ -63,10 +63,10 @@ from edge.data.label_table import counted
 from edge.first_boot.boot_file import BootFile
 from edge.storage.temporary import temporary_folder
 from protocol.cli.terminal import say
-from protocol.cli.text import printable
 from protocol.files.cache import PACKAGES, hold_entry, working_folder
 from protocol.files.formats import DISK_IMAGE, JSON
 from protocol.files.outputs import check_output, make_parent_folder, open_output, write_output
+from protocol.text import printable
 
 app = typer.Typer(help=__doc__, no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False)
 console = Console(stderr=True)

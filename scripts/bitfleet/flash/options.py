@@ -18,7 +18,7 @@ from edge.commands.options import JOIN_TOKEN, join_token
 from edge.config import parse_config, read_toml
 from edge.first_boot.boot_file import BootFile
 from protocol.cli.terminal import say
-from protocol.cli.text import printable
+from protocol.text import printable
 
 Source = Annotated[Path, typer.Argument(help="An image of a whole card; .xz, .zst and .gz are decompressed.")]
 Reader = Annotated[Path, typer.Argument(help="The card, like /dev/sdb, or a new .img file.")]

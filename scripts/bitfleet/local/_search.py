@@ -17,7 +17,7 @@ from bitfleet.local.attempt import Attempt, results_of
 from bitfleet.local.rung_maker import NoFit
 from bitfleet.model import Model, Training
 from edge.training.process import NO_TRAINER, can_train
-from protocol.cli.text import span
+from protocol.cli.number_formats import span
 from protocol.networks import PRETRAINED
 
 USUAL_MINUTES: Final = 15.0

@@ -12,8 +12,8 @@ from edge.data._set_aside import count_set_aside
 from protocol.classifier._few_pictures import ADVICE, TOO_FEW
 from protocol.classifier.accuracy import NOT_KNOWN
 from protocol.classifier.class_names import listed
+from protocol.cli.number_formats import plural
 from protocol.cli.spelling import spell
-from protocol.cli.text import plural
 
 NOTICEABLE_SHARE: Final = 0.05
 """Setting aside a smaller share of the pictures cannot raise the accuracy by more than five points."""

@@ -28,7 +28,7 @@ from edge.data.source import in_fleet
 from export.writer import attach_metadata
 from protocol.classifier._learned import LEARNED_ACCURACY, LearnedFrom
 from protocol.classifier._unknown import file_without_centres
-from protocol.cli.text import span
+from protocol.cli.number_formats import span
 from protocol.wire.messages import Offer
 from protocol.wire.tasks import TaskKind, is_tuning, kind_of
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from jinja2 import Environment, FileSystemLoader
 
-from protocol.cli.text import printable
+from protocol.text import printable
 
 
 def filled(template: str, /, **values: object) -> str:

@@ -10,13 +10,13 @@ from typing import Final
 from PIL import Image
 
 from bitfleet.errors import Error
-from bitfleet.evaluation import Evaluation, Prediction, percent
+from bitfleet.evaluation import Evaluation, Prediction
 from bitfleet.model import Model, Rung, Training
 from bitfleet.report.frame import filled
 from bitfleet.report.plots import COLOURS, INK, inline, page
 from edge.data.dataset import DataError
 from edge.data.picture_file import read_picture
-from protocol.cli.text import span
+from protocol.cli.number_formats import percent, span
 from protocol.costs._ranges import as_range
 from protocol.model.architecture import InputShape
 

@@ -18,7 +18,7 @@ from edge.data.load import open_source
 from edge.data.source import StoredArray, StoredFiles, in_fleet
 from protocol.classifier._unsorted import is_unsorted
 from protocol.classifier.class_names import spelled_as
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 from protocol.model.architecture import Shape
 
 DIGITS: Final = "digits"

@@ -38,8 +38,8 @@ from bitfleet.simulation.pool import NoWorkers, WorkerPool, Workers
 from bitfleet.simulation.setup import POOLED, Interrupted, Outcome, Setup, SimulationError
 from edge.storage.files import AlreadyRunning, exclusive_lock, set_aside
 from export.blas import one_thread
+from protocol.cli.number_formats import span
 from protocol.cli.terminal import shown
-from protocol.cli.text import span
 from protocol.model.method import Method
 from protocol.model.rungs import parse_rung, precision_of
 

@@ -27,7 +27,6 @@ from typer.testing import CliRunner
 from aggregator.api.app import MAX_BODY_BYTES
 from aggregator.api.client import DEFAULT_URL, Client, ClientError, find
 from aggregator.api.context import ApiContext
-from aggregator.api.words import size
 from aggregator.commands.devices import device_table
 from aggregator.commands.fleet import _problems
 from aggregator.commands.models import download_newest
@@ -37,6 +36,7 @@ from aggregator.storage.tables import Bundle, Device
 from export.check import check
 from export.pictures import synthetic
 from export.weights import load_weights
+from protocol.cli.number_formats import size
 from protocol.cli.spelling import spell
 from protocol.errors import ProtocolError
 

@@ -8,8 +8,9 @@ from rich.console import Console
 from rich.text import Text
 
 from protocol.cli._spinner import spinner
+from protocol.cli.number_formats import plural
 from protocol.cli.terminal import Table, console, say
-from protocol.cli.text import plural, printable
+from protocol.text import printable
 
 REASON = "refused twice: the lens is dirty, and every second picture is of the inside of the cupboard"
 HOSTILE = [

@@ -7,7 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from markdown_it import MarkdownIt
 
-from protocol.cli.text import markdown, printable
+from protocol.cli.text import markdown
+from protocol.text import printable
 
 RENDERER = MarkdownIt("commonmark").enable("table")
 

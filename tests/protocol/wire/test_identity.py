@@ -16,5 +16,5 @@ def test_a_roster_is_read_as_it_was_printed() -> None:
 
 @pytest.mark.parametrize("line", ["a", LINES[0][:-1], LINES[0] + " b", "Pi " + LINES[0][2:], "a " + "z" * 64])
 def test_a_damaged_line_is_reported(line: str) -> None:
-    with pytest.raises(LocalProtocolError, match=r"line 2: .* expected the output of 'bitfleet agent key'"):
+    with pytest.raises(LocalProtocolError, match=r"line 2: .* expected a device's name and its public key"):
         read_roster(f"{LINES[1]}\n{line}")

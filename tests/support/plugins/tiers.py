@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from protocol.cli.text import plural
+from protocol.cli.number_formats import plural
 
 STAGES = ("devices", "converters")
 """Markers whose tests run only with the option of that name, and then alone."""
