@@ -19,9 +19,8 @@ from typing import Final
 
 from edge.data import DataError
 from edge.data.captures import FROM_CAMERA
-from edge.data.class_folders import SYSTEM, by_class, files_below, is_picture, is_unlabelled
+from edge.data.class_folders import NEW_PICTURES, SYSTEM, by_class, files_below, is_picture, is_unlabelled
 from edge.settings.camera import SYSTEM_PREFIXES
-from edge.storage.files import NEW_PICTURES
 from protocol.classifier.class_names import composed, quoted, simplified, spelled_as
 from protocol.classifier.confidence import UNKNOWN
 from protocol.classifier.questions import SEPARATOR, qualified, split

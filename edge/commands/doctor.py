@@ -31,6 +31,7 @@ from edge.daemon.backends import fault_of
 from edge.daemon.classes import awaited, open_question
 from edge.daemon.pictures import awaits_labels
 from edge.data import DataError
+from edge.data.class_folders import NEW_PICTURES
 from edge.data.dataset import NoLabels
 from edge.data.load import open_source
 from edge.data.memory_limit import usable_memory_bytes
@@ -53,7 +54,7 @@ from edge.power.battery import off_watts
 from edge.power.shortfall import own_shortfall
 from edge.settings.checks import ConfigError
 from edge.storage._permissions import Access, access_to, how_to_get_access
-from edge.storage.files import JOURNAL_FILE, MEMBERSHIP_FILE, MODELS_FOLDER, NEW_PICTURES
+from edge.storage.files import JOURNAL_FILE, MEMBERSHIP_FILE, MODELS_FOLDER
 from edge.storage.journal import read_record
 from edge.training._preference import Outcome, last_choice
 from edge.training.process import can_train, has_engine

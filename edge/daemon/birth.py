@@ -15,12 +15,12 @@ from edge.daemon.assembly import AgentParts
 from edge.daemon.classes import announced
 from edge.daemon.context import Device
 from edge.daemon.memory_plan import agent_memory_bytes
+from edge.data._trained_folds import ASSUMED_FOLDS_FILE
 from edge.data.memory_limit import usable_memory_bytes
 from edge.machine.binaries import installed_version
 from edge.machine.board import processor
 from edge.machine.kernels import cost_of_missing_kernels
 from edge.meters.base import Accuracy
-from edge.storage.files import ASSUMED_FOLDS_FILE
 from edge.storage.opened_rounds import OpenedRounds
 from edge.training.process import TRAINABLE, can_train, has_engine
 from protocol._plugins import codec_stages

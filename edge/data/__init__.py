@@ -1,4 +1,4 @@
-"""Loads the device's pictures into one array, with a message for every file that cannot be used."""
+"""Reads data sets of pictures, to the same pixels and classes everywhere. Each unusable file gets a message."""
 
 from edge.data.dataset import DataError, Dataset, Labels, Pictures, split
 from edge.data.load import load

@@ -17,9 +17,11 @@ import numpy as np
 
 from edge.data.dataset import Numbers
 from edge.storage.arrays import DamagedArrays, read_arrays, write_arrays
-from edge.storage.files import ASSUMED_FOLDS_FILE, TRAINED_FOLDS_FILE
 from protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
 
+TRAINED_FOLDS_FILE: Final = "trained-folds"
+ASSUMED_FOLDS_FILE: Final = "trained-folds.assumed"
+"""In the work folder. The second stands in for the first if that is missing."""
 NEW: Final = -1
 """In place of the fold of a picture that the record does not have."""
 STRAY_SHARE: Final = 0.1

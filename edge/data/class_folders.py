@@ -19,6 +19,8 @@ from protocol.classifier._unsorted import CARD_FOLDER, is_camera_folder, is_unso
 from protocol.classifier.class_names import composed, same_names, simplified
 from protocol.classifier.questions import SEPARATOR
 
+NEW_PICTURES: Final = ".new"
+"""The folder of unlabelled pictures from a camera, next to the class folders."""
 SYSTEM: Final = frozenset(
     {
         "$recycle.bin",

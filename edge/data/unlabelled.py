@@ -5,9 +5,8 @@ from itertools import islice
 from pathlib import Path
 
 from edge.data._source_layout import read_layout
-from edge.data.class_folders import files_below, is_picture, split_column
+from edge.data.class_folders import NEW_PICTURES, files_below, is_picture, split_column
 from edge.data.labelled_files import MAX_FILES
-from edge.storage.files import NEW_PICTURES
 from protocol.classifier._unsorted import is_left_unlabelled
 
 

@@ -17,16 +17,11 @@ from protocol.files.writing import sync_path, write_atomic
 
 INSTALLED_STATE: Final = Path("/var/lib/bitfleet-edge")
 """The state folder of the service `bitfleet-edge`."""
-TRAINED_FOLDS_FILE: Final = "trained-folds"
-ASSUMED_FOLDS_FILE: Final = "trained-folds.assumed"
-"""In the work folder. The second stands in for the first if that is missing (`edge.data._trained_folds`)."""
 CAMERA_FOLDER: Final = "camera"
 CAMERA_PICTURES: Final = f"{CAMERA_FOLDER}/pictures"
 """Where a camera keeps its pictures if `data` is not set."""
 VISITED_FILE: Final = "visited"
 """In the camera's folder. It is touched while the page is in use, which keeps a sleeping device awake."""
-NEW_PICTURES: Final = ".new"
-"""The folder of unlabelled pictures from a camera, next to the class folders."""
 FORMAT_FILE: Final = "format"
 FORMAT: Final = 1
 """The newest format that this version reads. Only formats above 1 are written to `FORMAT_FILE`."""

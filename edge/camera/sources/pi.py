@@ -16,9 +16,9 @@ from typing import Final
 from edge.camera.sources.frames import STALL_S
 from edge.camera.sources.program import BOARD_FORMAT
 from edge.data.captures import FROM_CAMERA
+from edge.data.class_folders import NEW_PICTURES
 from edge.inference.sources import FrameFormat
 from edge.settings.camera import ALL, CameraConfig
-from edge.storage.files import NEW_PICTURES
 from protocol.files.writing import write_atomic
 
 log = logging.getLogger(__name__)

@@ -20,8 +20,8 @@ from cameras.scenes import Scene, jpeg
 from edge.camera import status
 from edge.camera.changes import SETTLE_S
 from edge.camera.keeping import jpeg_of
+from edge.data.class_folders import NEW_PICTURES
 from edge.first_boot.boot_file import to_toml
-from edge.storage.files import NEW_PICTURES
 from protocol.model.precision import Float32
 
 PHONE: Final = ViewportSize(width=412, height=800)

@@ -24,7 +24,7 @@ from aggregator.storage.tables import TOP_RUNG
 from edge.camera.model import fleet_classifiers
 from edge.classifier.feature_model import FeatureModel
 from edge.connection.downloads import DownloadError
-from edge.storage.files import NEW_PICTURES
+from edge.data.class_folders import NEW_PICTURES
 from protocol.classifier import _sums_patch, feature_sums, model_labelled
 from protocol.classifier._sums_upload import SumsUpload
 from protocol.classifier.feature_sums import FeatureSums

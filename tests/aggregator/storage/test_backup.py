@@ -15,7 +15,8 @@ from aggregator.security import secret_files
 from aggregator.storage.backup import back_up, restore
 from aggregator.storage.backup_contents import BackupError
 from aggregator.storage.tables import BOOT, KeyValue
-from edge.storage.files import CAMERA_PICTURES, TRAINED_FOLDS_FILE, WORK_FOLDER
+from edge.data._trained_folds import TRAINED_FOLDS_FILE
+from edge.storage.files import CAMERA_PICTURES, WORK_FOLDER
 from protocol.files.remembered import MEMORY_FILE, Memory
 
 

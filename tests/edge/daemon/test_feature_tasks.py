@@ -24,12 +24,12 @@ from edge.classifier.feature_tasks import answer
 from edge.classifier.trainer import Extractor
 from edge.daemon.birth import fitting
 from edge.daemon.classes import open_question
+from edge.data.class_folders import NEW_PICTURES
 from edge.data.dataset import Dataset
 from edge.data.load import open_source
 from edge.data.source import in_fleet
 from edge.inference.runtime import Runtime
 from edge.storage import fold_order
-from edge.storage.files import NEW_PICTURES
 from edge.storage.journal import Journal
 from edge.training.process import FeaturesRequest
 from edge.training.task import read_result

@@ -9,11 +9,10 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from edge.data._trained_folds import remember_folds, remembered_folds
+from edge.data._trained_folds import ASSUMED_FOLDS_FILE, TRAINED_FOLDS_FILE, remember_folds, remembered_folds
 from edge.data.captures import DAY_S
 from edge.data.source import open_folder
 from edge.storage import fold_order
-from edge.storage.files import ASSUMED_FOLDS_FILE, TRAINED_FOLDS_FILE
 from protocol.classifier.feature_sums import HELD_OUT_FOLDS
 
 NOON_S = 1_780_056_000
