@@ -14,7 +14,6 @@ import warnings
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from functools import partial
 from hashlib import file_digest
 from http import HTTPStatus
 from pathlib import Path
@@ -23,9 +22,9 @@ from typing import Any, Final, Literal, Self
 import numpy as np
 
 from aggregator.errors import StartError, of_file
-from aggregator.pretrained._hub_waits import PASSING, asked_wait_s, status_of, with_retries
 from aggregator.pretrained._model_card import CARD, licence_beside, licence_in
 from aggregator.pretrained.layout import with_layout
+from aggregator.pretrained.retry_limit import RetryLimit, WaitTooLong
 from export.errors import ExportError
 from export.foreign._dinov2 import adopt_dinov2
 from export.foreign._importer import Recognised, recognise_network
@@ -49,6 +48,7 @@ _CHECKPOINTS: Final = tuple(READERS)
 _SHA256: Final = re.compile("[0-9a-f]{64}")
 _NOT_PUBLIC: Final = frozenset({401, 403, 404})
 """These status codes are treated alike, because the hub does not distinguish private from missing repositories."""
+_BUSY: Final = frozenset({408, 429, 500, 502, 503, 504})
 _LONGEST_TIMEOUT_S: Final = 7 * 86_400
 """People write "never" as a huge timeout, but the client's sockets overflow above 24 days."""
 
@@ -95,20 +95,21 @@ class Repository:
         cached = client.try_to_load_from_cache(self.name, file, revision=self.revision)
         path = Path(cached) if isinstance(cached, str) else None
         if path is None or not sha256:
+            limit = RetryLimit()
             try:
-                metadata, token = self._metadata(file, waits=path is None)
+                metadata, token = self._metadata(file, limit, waits=path is None)
             except Unreachable:
                 if path is None:
                     raise
             else:
-                path = self._download(file, token=token)
+                path = self._download(file, limit, token=token)
                 sha256 = sha256 or metadata.etag or ""
         if _SHA256.fullmatch(sha256) and _digest(path) != sha256:
             raise StartError(f"{path.resolve()} is damaged, or not {file} of {self.name}: delete it and start again")
         return path
 
     def _metadata(
-        self, file: str, *, waits: bool, token: Literal[False] | None = None
+        self, file: str, limit: RetryLimit, *, waits: bool, token: Literal[False] | None = None
     ) -> tuple[Any, Literal[False] | None]:
         """Fetch a file's latest commit and, for large files, its SHA-256. Also return the `token` that worked.
 
@@ -117,36 +118,38 @@ class Repository:
         """
         client = _client()
         url = client.hf_hub_url(self.name, file, revision=self.revision)
-        request = partial(client.get_hf_file_metadata, url, token=token, timeout=client.constants.HF_HUB_ETAG_TIMEOUT)
+        timeout_s = client.constants.HF_HUB_ETAG_TIMEOUT
         try:
-            return with_retries(request) if waits else request(), token
+            with limit.applied():
+                return client.get_hf_file_metadata(url, token=token, timeout=timeout_s, retry_on_errors=waits), token
         except Exception as error:  # from httpx or httpx2, depending on the client's version
             if isinstance(error, OSError) and error.filename:
                 raise _unusable_cache(error) from error
-            status = status_of(error)
+            status = _status_of(error)
             if status == HTTPStatus.UNAUTHORIZED and token is None and client.get_token():
-                return self._metadata(file, waits=waits, token=False)
+                return self._metadata(file, limit, waits=waits, token=False)
             if status in _NOT_PUBLIC:
                 rejected = ", and the hub rejected your token" if token is False else ""
                 raise Unreachable(f"{url} {self._denial(status)}{rejected}") from error
-            reason = f"status {status}" if status else str(error).partition("\n")[0]
-            advice = f", and the hub asks to try again in {span(wait_s)}" if (wait_s := asked_wait_s(error)) else ""
-            raise Unreachable(f"{url} cannot be reached ({reason}){advice}") from error
+            raise Unreachable(f"{url} cannot be reached {_reason(error)}") from error
 
     def _denial(self, status: int) -> str:
         if any(self.revision == source.commit for source in SOURCES.values()):
             return f"is blocked (status {status}), perhaps by a web filter or proxy"
         return f"does not exist or is not public, and there is no folder {self.name}"
 
-    def _download(self, file: str, *, token: Literal[False] | None) -> Path:
+    def _download(self, file: str, limit: RetryLimit, *, token: Literal[False] | None) -> Path:
         """Ask for the branch, not its commit: only then does the client record the commit, and find it offline."""
-        request = partial(_client().hf_hub_download, self.name, file, revision=self.revision, token=token)
+        client = _client()
         try:
-            with warnings.catch_warnings(action="ignore"):  # low disk space is reported as an error below
-                return Path(with_retries(request))
+            # The client warns of low disk space, which is reported as an error below.
+            with limit.applied(hub_has_responded=True), warnings.catch_warnings(action="ignore"):
+                return Path(client.hf_hub_download(self.name, file, revision=self.revision, token=token))
         except Exception as error:
             if isinstance(error, OSError) and error.errno:
                 raise _unusable_cache(error) from error
+            if _status_of(error) in _BUSY:
+                raise Unreachable(f"the download of {file} from {self.page} failed {_reason(error)}") from error
             raise Unreachable(
                 f"the download of {file} from {self.page} was interrupted: start again. If that fails too, a firewall"
                 " may block the hub's storage servers"
@@ -163,6 +166,26 @@ def _client() -> Any:
     for name in ("huggingface_hub", "httpx", "httpx2"):
         logging.getLogger(name).setLevel(logging.ERROR)
     return huggingface_hub
+
+
+def _status_of(error: BaseException | None) -> int:
+    """Return the HTTP status behind an error or its causes, or 0."""
+    if error is None:
+        return 0
+    if isinstance(error, WaitTooLong):
+        return error.status
+    response = getattr(error, "response", None)
+    return _status_of(error.__cause__) if response is None else int(response.status_code)
+
+
+def _reason(error: Exception) -> str:
+    status = _status_of(error)
+    if not status:
+        first_line, _, _ = str(error).partition("\n")
+        return f"({first_line})"
+    if isinstance(error, WaitTooLong):
+        return f"(status {status}), and the hub asks to try again in {span(error.wait_s)}"
+    return f"(status {status})"
 
 
 def _unusable_cache(error: OSError) -> StartError:
@@ -260,7 +283,7 @@ def _fetch_weights(repository: Repository) -> Path:
     try:
         return repository.fetch(WEIGHTS)
     except Unreachable as error:
-        if status_of(error) in PASSING:
+        if _status_of(error) in _BUSY:
             raise
         with suppress(Unreachable):
             return repository.fetch(_OLDER_WEIGHTS)

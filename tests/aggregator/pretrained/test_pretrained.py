@@ -5,6 +5,7 @@ import logging
 import os
 import re
 import shutil
+import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping
@@ -177,12 +178,14 @@ class Hub:
         answer: how it responds to a request for a file.
         heard: the requests so far.
         busy: the status and headers of its next replies, before it works again.
+        busy_after: how many requests it serves before it is busy.
     """
 
     variables: Mapping[str, str]
     answer: Answer = lambda content: (200, content)
     heard: list[str] = field(default_factory=list)
     busy: list[tuple[int, dict[str, str]]] = field(default_factory=list)
+    busy_after: int = 0
 
 
 @pytest.fixture
@@ -196,7 +199,8 @@ def hub(folder: Path, tmp_path: Path) -> Iterator[Hub]:
             if "Authorization" in self.headers:
                 status = 401
             made.heard.append(f"{self.command} {file}")
-            status, headers = made.busy.pop(0) if made.busy else (status, {})
+            is_busy = made.busy and len(made.heard) > made.busy_after
+            status, headers = made.busy.pop(0) if is_busy else (status, {})
             self.send_response(status)
             for header in headers.items():
                 self.send_header(*header)
@@ -316,10 +320,74 @@ def test_a_busy_hub_is_asked_again_and_an_older_repository_is_read(hub: Hub, fol
     variables = {**os.environ, **hub.variables}
     result = subprocess.run([sys.executable, "-c", program], env=variables, text=True, capture_output=True, check=True)
     assert result.stdout == "mit\n"
-    assert "the hub is busy (status 429): trying again in 1 s" in result.stderr
+    assert "the hub is busy (status 429): trying again in 2 s" in result.stderr  # the client adds a second
+    assert "the hub is busy (status 503): trying again in 2 s" in result.stderr
 
 
 @pytest.mark.processes
 def test_a_long_wait_is_left_to_the_user(hub: Hub, tmp_path: Path) -> None:
     hub.busy.append((429, {"Retry-After": "7200"}))
     assert "the hub asks to try again in 2 h" in refusal(tmp_path, hub, f'start = "{NAME}"')
+
+
+FETCH = f"""
+from aggregator.pretrained import network, retry_limit
+retry_limit.MAX_WAIT_S = 3
+try:
+    print(network.Repository("{NAME}").fetch("config.json").name)
+except network.Unreachable as error:
+    print(error)
+"""
+REQUESTS = {"metadata": 0, "the client's metadata": 1, "download": 2}
+"""The requests for one file, and how many precede each."""
+
+
+def fetch(hub: Hub, **variables: str) -> tuple[str, list[str]]:
+    """Fetch a file with three seconds for waits. Return its name or the error, and the warnings."""
+    environment = {**os.environ, **hub.variables, "HF_HUB_DISABLE_PROGRESS_BARS": "1", **variables}
+    result = subprocess.run([sys.executable, "-c", FETCH], env=environment, text=True, capture_output=True, check=True)
+    return result.stdout.strip(), result.stderr.splitlines()
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("request_name", REQUESTS)
+@pytest.mark.parametrize("headers", [{"Retry-After": "3600"}, {"RateLimit": '"resolvers";r=0;t=3600'}])
+def test_no_request_waits_for_an_hour(hub: Hub, request_name: str, headers: dict[str, str]) -> None:
+    hub.busy_after = REQUESTS[request_name]
+    hub.busy += [(429, headers)] * 2
+    error, warnings = fetch(hub)
+    assert error.endswith("(status 429), and the hub asks to try again in 60 min")
+    assert not warnings
+
+
+@pytest.mark.processes
+def test_a_download_says_why_it_waits(hub: Hub) -> None:
+    hub.busy_after = REQUESTS["download"]
+    hub.busy.append((429, {}))
+    assert fetch(hub) == ("config.json", ["the hub is busy (status 429): trying again in 1 s"])
+    assert hub.heard.count("GET config.json") == 2
+
+
+@pytest.mark.processes
+def test_the_waits_for_one_file_share_the_limit(hub: Hub) -> None:
+    busy = (429, {"Retry-After": "1"})
+    hub.busy += [busy, (200, {}), (200, {}), busy]
+    error, warnings = fetch(hub)
+    assert re.fullmatch(r"the download of config.json from \S+ failed \(status 429\), .* try again in 2 s", error)
+    assert warnings == ["the hub is busy (status 429): trying again in 2 s"]
+
+
+@pytest.mark.processes
+def test_a_cached_file_does_not_wait_for_a_busy_hub(hub: Hub) -> None:
+    fetch(hub)
+    hub.busy.append((429, {"Retry-After": "1"}))
+    assert fetch(hub) == ("config.json", [])
+
+
+@pytest.mark.processes
+def test_a_machine_without_internet_does_not_wait(hub: Hub) -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        error, warnings = fetch(hub, HF_ENDPOINT=f"http://127.0.0.1:{closed.getsockname()[1]}")
+    assert "cannot be reached" in error
+    assert not warnings
