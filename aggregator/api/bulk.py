@@ -122,11 +122,11 @@ def _ask(request: Request, leaf: Leaf, selection: Selection) -> ChangeAnswer:
     answer = from_thread.run(
         requests_of(request).post, leaf, request.state.actor, request.scope["route"].path, selection
     )
-    if not answer.is_success:
+    if answer.status != HTTPStatus.OK:
         is_problem = "json" in answer.headers.get("content-type", "")
-        reason = answer.json()["detail"] if is_problem else answer.reason_phrase
-        raise HTTPException(answer.status_code, f"leaf aggregator {leaf.name}: {reason}")
-    return ChangeAnswer.model_validate_json(answer.content)
+        reason = answer.json()["detail"] if is_problem else answer.reason
+        raise HTTPException(answer.status, f"leaf aggregator {leaf.name}: {reason}")
+    return ChangeAnswer.model_validate_json(answer.data)
 
 
 def _previews(aggregators: Mapping[str, Aggregator], selection: Selection) -> tuple[dict[str, ChangeAnswer], list[str]]:

@@ -3,13 +3,12 @@
 import asyncio
 import ssl
 import time
-from collections.abc import AsyncIterator, Mapping
-from contextlib import AsyncExitStack
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager
 from http import HTTPStatus
 from typing import Any, Final
-from urllib.parse import quote
+from urllib.parse import parse_qs, quote, urlencode, urlsplit
 
-import httpx
 from anyio import from_thread
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -17,10 +16,12 @@ from fastapi import APIRouter, Depends, HTTPException, Request
 from fastapi.responses import RedirectResponse, StreamingResponse
 from pydantic import BaseModel
 from starlette.responses import Response
+from urllib3 import BaseHTTPResponse, HTTPHeaderDict
 
 from aggregator.api import device_schemas, fleet_commands, fleet_schemas, queries
+from aggregator.api.async_http import ERRORS, AsyncRequest
 from aggregator.api.auth import ApiDep, signed_in
-from aggregator.api.client import API
+from aggregator.api.client import API, following
 from aggregator.api.paging import LARGEST, BadCursor, Page, Window
 from aggregator.api.routing import MISSING, DeviceName, found, reading_router, writing_router
 from aggregator.leaves import passes
@@ -29,11 +30,8 @@ from aggregator.security.roles import Actor
 from aggregator.storage.tables import Device
 from protocol.wire.enrolment import fingerprint
 
-CONNECTS_WITHIN_S: Final = 3.0
 ANSWERS_WITHIN_S: Final = 10.0
 """The timeout when the root needs a leaf's response to build its own."""
-SILENT_S: Final = 60.0
-"""The read timeout. It is long because commands wait in a queue and pages wait for events."""
 PREFIX: Final = "x-forwarded-prefix"
 COOKIES: Final = ("bitfleet-zone",)
 """Name prefixes of the cookies that a leaf's page needs. None of them grants access."""
@@ -66,7 +64,7 @@ class LeafRequests:
         self._trusted = {"": ssl.create_default_context()}
         self._silent_at = dict[str, float]()
 
-    async def get(self, leaf: Leaf, actor: Actor, path: str, query: Mapping[str, Any]) -> httpx.Response:
+    async def get(self, leaf: Leaf, actor: Actor, path: str, query: Mapping[str, Any]) -> BaseHTTPResponse:
         """Send a GET request to a leaf's API.
 
         Raises:
@@ -75,84 +73,57 @@ class LeafRequests:
         if time.monotonic() - leaf.seen_s < self._silent_at.get(leaf.name, 0.0):
             raise LeafSilent(leaf, "it failed to respond earlier and has not reported since")
         try:
-            async with asyncio.timeout(ANSWERS_WITHIN_S), AsyncExitStack() as stack:
-                answer = await self._send(stack, leaf, actor, "GET", f"{API}{path}", str(httpx.QueryParams(query)))
-                await answer.aread()
-        except (TimeoutError, LeafSilent, httpx.HTTPError) as error:
+            async with asyncio.timeout(ANSWERS_WITHIN_S):
+                return await self._fetch(leaf, actor, "GET", f"{API}{path}?{urlencode(query)}")
+        except (TimeoutError, LeafSilent) as error:
             self._silent_at[leaf.name] = time.monotonic()
             raise LeafSilent(leaf, str(error) or "too slow") from error
-        return answer
 
-    async def post(self, leaf: Leaf, actor: Actor, path: str, body: BaseModel) -> httpx.Response:
+    async def post(self, leaf: Leaf, actor: Actor, path: str, body: BaseModel) -> BaseHTTPResponse:
         """Send a command to a leaf.
 
         Raises:
             LeafSilent: there is no answer.
         """
-        try:
-            async with AsyncExitStack() as stack:
-                answer = await self._send(stack, leaf, actor, "POST", path, "", json=body.model_dump())
-                await answer.aread()
-        except httpx.HTTPError as error:
-            raise LeafSilent(leaf, str(error) or type(error).__name__) from error
-        return answer
+        return await self._fetch(leaf, actor, "POST", path, body.model_dump_json().encode())
 
     async def hand_on(self, leaf: Leaf, actor: Actor, request: Request, path: str) -> Response:
         """Forward a request to `path` on a leaf, and stream the response."""
-        headers = [(name, value) for name, value in request.headers.items() if name not in NOT_HANDED_ON]
-        cookies = [f"{name}={value}" for name, value in request.cookies.items() if name.startswith(COOKIES)]
-        headers += [("cookie", "; ".join(cookies))] if cookies else []
-        headers.append((PREFIX, f"{request.scope.get('root_path', '')}/leaves/{leaf.name}"))
         has_body = "content-length" in request.headers or "transfer-encoding" in request.headers
-        stack = AsyncExitStack()
-        try:
-            answer = await self._send(
-                stack,
-                leaf,
-                actor,
-                request.method,
-                quote(path),
-                request.url.query,
-                headers=headers,
-                content=request.stream() if has_body else None,
-            )
-        except BaseException:
-            await stack.aclose()
-            raise
-        response = StreamingResponse(_content(answer, stack), answer.status_code)
-        response.raw_headers = [
-            (name.lower(), value)
-            for name, value in answer.headers.raw
-            if name.lower().decode() not in OF_CONNECTION
-            and (name.lower() != b"set-cookie" or value.decode("latin-1").startswith(COOKIES))
-        ]
+        with _as_silence_of(leaf):
+            forwarded = await self._request(leaf, request.method, f"{quote(path)}?{request.url.query}")
+            try:
+                headers = _forwarded_headers(leaf, request) | self._pass_header(leaf, actor, forwarded)
+                answer = await forwarded.open(headers, request.stream() if has_body else None)
+            except BaseException:
+                forwarded.close()
+                raise
+        response = StreamingResponse(forwarded.chunks(), answer.status)
+        response.raw_headers = list(_returned_headers(answer))
         return response
 
-    async def _send(
-        self, stack: AsyncExitStack, leaf: Leaf, actor: Actor, method: str, path: str, query: str, **more: Any
-    ) -> httpx.Response:
+    async def _fetch(
+        self, leaf: Leaf, actor: Actor, method: str, target: str, json: bytes | None = None
+    ) -> BaseHTTPResponse:
+        headers = {} if json is None else {"content-type": "application/json"}
+        with _as_silence_of(leaf), closing(await self._request(leaf, method, target)) as request:
+            return await request.fetch(headers | self._pass_header(leaf, actor, request), json)
+
+    async def _request(self, leaf: Leaf, method: str, target: str) -> AsyncRequest:
         if not leaf.is_there:
             raise LeafSilent(leaf, f"it was last seen {leaf.seen_s:.0f} s ago")
-        limits = httpx.Timeout(SILENT_S, connect=CONNECTS_WITHIN_S)
-        try:
-            client = await stack.enter_async_context(
-                httpx.AsyncClient(verify=await self._trust(leaf), trust_env=False, timeout=limits)
-            )
-            request = client.build_request(method, leaf.report.address + path + (f"?{query}" if query else ""), **more)
-            asked = passes.Request(leaf.name, method, request.url.raw_path.decode())
-            request.headers[passes.HEADER] = self._leaves.write_pass(actor, asked)
-            answer = await client.send(request, stream=True)
-        except (httpx.HTTPError, ssl.SSLError) as error:
-            raise LeafSilent(leaf, str(error) or type(error).__name__) from error
-        stack.push_async_callback(answer.aclose)
-        return answer
+        path, _, query = target.partition("?")
+        return AsyncRequest(method, leaf.report.address + (target if query else path), await self._trust(leaf))
+
+    def _pass_header(self, leaf: Leaf, actor: Actor, request: AsyncRequest) -> dict[str, str]:
+        asked = passes.Request(leaf.name, request.method, request.target)
+        return {passes.HEADER: self._leaves.write_pass(actor, asked)}
 
     async def _trust(self, leaf: Leaf) -> ssl.SSLContext:
         """Trust only the leaf's authority. It certifies no other servers, so host names need no check."""
         wanted = leaf.report.authority
         if wanted not in self._trusted:
-            async with httpx.AsyncClient(verify=False, trust_env=False) as client:  # noqa: S501 (see below)
-                pem = (await client.get(f"{leaf.report.address}{API}/ca")).text
+            pem = await _unverified_authority(leaf)
             try:
                 found = fingerprint(x509.load_pem_x509_certificate(pem.encode()).public_bytes(Encoding.DER))
             except ValueError:
@@ -165,10 +136,39 @@ class LeafRequests:
         return self._trusted[wanted]
 
 
-async def _content(answer: httpx.Response, stack: AsyncExitStack) -> AsyncIterator[bytes]:
-    async with stack:
-        async for part in answer.aiter_raw():
-            yield part
+async def _unverified_authority(leaf: Leaf) -> str:
+    """Download the certificate of a leaf's authority. The caller must check its fingerprint."""
+    unverified = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    unverified.check_hostname = False
+    unverified.verify_mode = ssl.CERT_NONE
+    with closing(AsyncRequest("GET", f"{leaf.report.address}{API}/ca", unverified)) as request:
+        answer = await request.fetch({})
+    return answer.data.decode(errors="replace")
+
+
+@contextmanager
+def _as_silence_of(leaf: Leaf) -> Iterator[None]:
+    """Raise LeafSilent if a connection fails."""
+    try:
+        yield
+    except ERRORS as error:
+        raise LeafSilent(leaf, str(error) or type(error).__name__) from error
+
+
+def _forwarded_headers(leaf: Leaf, request: Request) -> HTTPHeaderDict:
+    headers = HTTPHeaderDict([(name, value) for name, value in request.headers.items() if name not in NOT_HANDED_ON])
+    cookies = [f"{name}={value}" for name, value in request.cookies.items() if name.startswith(COOKIES)]
+    if cookies:
+        headers["cookie"] = "; ".join(cookies)
+    headers[PREFIX] = f"{request.scope.get('root_path', '')}/leaves/{leaf.name}"
+    return headers
+
+
+def _returned_headers(answer: BaseHTTPResponse) -> Iterator[tuple[bytes, bytes]]:
+    for written_name, value in answer.headers.items():
+        name = written_name.lower()
+        if name not in OF_CONNECTION and (name != "set-cookie" or value.startswith(COOKIES)):
+            yield name.encode("latin-1"), value.encode("latin-1")
 
 
 @reading.get("/leaves")
@@ -229,9 +229,11 @@ async def _find(request: Request, leaves: Leaves, device: str) -> Leaf | None:
         except LeafSilent:
             away.append(leaf.name)
             continue
-        if answer.is_success and not answer.json()["revoked"]:
+        if answer.status != HTTPStatus.OK:
+            continue
+        if not answer.json()["revoked"]:
             return leaf
-        revoked = leaf if answer.is_success else revoked
+        revoked = leaf
     if away and revoked is None:
         raise HTTPException(
             HTTPStatus.SERVICE_UNAVAILABLE,
@@ -268,12 +270,14 @@ async def with_devices_of_leaves(
             answer = await requests_of(request).get(leaf, _user(request), "/devices", wanted)
         except LeafSilent:
             continue
-        if answer.status_code == HTTPStatus.UNPROCESSABLE_ENTITY:
+        if answer.status == HTTPStatus.UNPROCESSABLE_ENTITY:
             raise BadCursor(answer.json()["detail"])
-        answer.raise_for_status()
+        if answer.status != HTTPStatus.OK:
+            raise HTTPException(HTTPStatus.BAD_GATEWAY, f"leaf aggregator {leaf.name} returned status {answer.status}")
         rows += (device_schemas.DeviceView.model_validate(row | {"leaf": leaf.name}) for row in answer.json())
-        if "next" in answer.links:
-            return Page(rows, f"{leaf.name}{OF_LEAF}{httpx.URL(answer.links['next']['url']).params['cursor']}")
+        if next_page := following("", answer.headers.get("Link", "")):
+            (next_cursor,) = parse_qs(urlsplit(next_page).query)["cursor"]
+            return Page(rows, f"{leaf.name}{OF_LEAF}{next_cursor}")
     return Page(rows)
 
 

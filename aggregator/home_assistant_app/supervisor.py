@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Any, Final
 
-import httpx
+import urllib3
 
 from aggregator.errors import AggregatorError
 from aggregator.mqtt.broker import BrokerUrl
@@ -44,11 +44,12 @@ class Supervisor:
     def _get(self, path: str, if_disabled: str = "") -> dict[str, Any]:
         headers = {"Authorization": f"Bearer {self.token}"}
         try:
-            answer = httpx.get(self.url + path, headers=headers, timeout=TIMEOUT_S, trust_env=False)
-            if if_disabled and answer.status_code == HTTPStatus.BAD_REQUEST:
+            with urllib3.PoolManager(timeout=TIMEOUT_S, retries=False) as http:
+                answer = http.request("GET", self.url + path, headers=headers)
+            if if_disabled and answer.status == HTTPStatus.BAD_REQUEST:
                 raise SupervisorError(if_disabled)
-            if not answer.is_success:
-                raise SupervisorError(f"Home Assistant's supervisor returned {answer.status_code} for {path}")
+            if answer.status != HTTPStatus.OK:
+                raise SupervisorError(f"Home Assistant's supervisor returned {answer.status} for {path}")
             return dict(answer.json()["data"])
-        except (httpx.HTTPError, ValueError, LookupError) as error:
+        except (urllib3.exceptions.HTTPError, ValueError, LookupError) as error:
             raise SupervisorError(f"Home Assistant's supervisor does not respond: {error}") from error

@@ -8,20 +8,21 @@ import logging
 import re
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from hashlib import sha256
-from ipaddress import ip_address, ip_network
 from typing import Any, Final, Literal
 from urllib.request import getproxies_environment
 from uuid import uuid4
 
-import httpx
+from urllib3 import PoolManager
+from urllib3.exceptions import HTTPError
+from urllib3.util import Url, parse_url
 
 from aggregator.errors import AggregatorError
+from aggregator.monitoring.proxies import basic_authorization, connections_through, proxy_for
 
 TIMEOUT_S: Final = 10.0
-URL_LOGGERS: Final = ("apprise", "httpx")
+URL_LOGGERS: Final = ("apprise", "urllib3")
 """Libraries that log the URLs they call."""
 
 
@@ -60,35 +61,45 @@ class WebHook(Recipient):
     def __init__(self, name: str, url: str) -> None:
         super().__init__(name, url)
         try:
-            host = httpx.URL(url).host
-        except (httpx.InvalidURL, ValueError):
-            host = ""
-        if not host:
+            parsed = parse_url(url)
+        except ValueError:
+            parsed = Url()
+        if not parsed.host:
             raise NotificationError(f"{name}: expected a URL such as https://example.org/hook")
-        self._url = url
+        self._url = parsed._replace(auth=None, fragment=None)
+        self._headers = {"Authorization": basic_authorization(parsed.auth)} if parsed.auth else {}
 
     def send(self, notification: Notification) -> None:
+        variable, proxy = proxy_for(self._url)
         try:
-            with (
-                httpx.Client(transport=self._transport(), timeout=TIMEOUT_S) as client,
-                client.stream("POST", self._url, json=asdict(notification)) as response,
-            ):
-                if not response.is_success:
-                    raise NotificationError(f"{self.name}: the server responded with status {response.status_code}")
-        except (httpx.HTTPError, ValueError) as error:
+            connections = connections_through(proxy)
+        except ValueError:
+            advice = "name an http:// proxy, or add the host to NO_PROXY; socks5:// needs pip install PySocks"
+            raise NotificationError(f"{self.name}: cannot use the proxy in {variable}: {advice}") from None
+        try:
+            status = self._post(connections, notification)
+        except (HTTPError, ValueError) as error:
             untrusted = "CERTIFICATE_VERIFY_FAILED" in str(error)
             why = "its certificate is not trusted" if untrusted else f"no response ({type(error).__name__})"
-            variable, _ = _proxy_for(httpx.URL(self._url))
             raise NotificationError(f"{self.name}: {why}{variable and f' through the proxy in {variable}'}") from None
+        if not 200 <= status < 300:
+            raise NotificationError(f"{self.name}: the server responded with status {status}")
 
-    def _transport(self) -> httpx.HTTPTransport:
-        """Use only this URL's proxy. By itself, httpx fails if any proxy in the environment is unusable."""
-        variable, proxy = _proxy_for(httpx.URL(self._url))
-        try:
-            return httpx.HTTPTransport(proxy=proxy or None)
-        except (ImportError, ValueError, httpx.InvalidURL):
-            advice = "name an http:// proxy, or add the host to NO_PROXY; socks5:// needs pip install socksio"
-            raise NotificationError(f"{self.name}: cannot use the proxy in {variable}: {advice}") from None
+    def _post(self, connections: PoolManager, notification: Notification) -> int:
+        """Return the response's status, without reading its content."""
+        with connections:
+            response = connections.request(
+                "POST",
+                self._url.url,
+                json=asdict(notification),
+                headers=self._headers,
+                timeout=TIMEOUT_S,
+                retries=False,
+                redirect=False,
+                preload_content=False,
+            )
+            response.close()
+        return response.status
 
 
 class AppriseService(Recipient):
@@ -114,23 +125,6 @@ class AppriseService(Recipient):
             proxies = [f"{name.upper()}_PROXY" for name in getproxies_environment() if name in {"http", "https", "all"}]
             hint = f", perhaps because of {' or '.join(proxies)}" if proxies else ""
             raise NotificationError(f"{self.name}: not delivered{hint}; 'apprise -vv -b test URL' shows why")
-
-
-def _proxy_for(url: httpx.URL) -> tuple[str, str]:
-    """Return the variable that names the proxy for a URL, and its value. Both are empty if there is no proxy."""
-    proxies = getproxies_environment()
-    name = next((name for name in (url.scheme, "all") if name in proxies), "")
-    if not name or any(_exempts(entry.strip().lower(), url) for entry in proxies.get("no", "").split(",")):
-        return "", ""
-    return f"{name.upper()}_PROXY", proxies[name] if "://" in proxies[name] else f"http://{proxies[name]}"
-
-
-def _exempts(entry: str, url: httpx.URL) -> bool:
-    """Whether an entry of NO_PROXY covers a URL: `*`, an address, a network, or a domain with or without a port."""
-    with suppress(ValueError):
-        return ip_address(url.host) in ip_network(entry.strip("[]"), strict=False)
-    domain = "." + entry.lstrip("*.")
-    return entry == "*" or f".{url.host}".endswith(domain) or f".{url.netloc.decode()}".endswith(domain)
 
 
 def recipients_of(urls: Sequence[str]) -> list[Recipient]:

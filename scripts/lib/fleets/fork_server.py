@@ -38,7 +38,7 @@ PRELOADED: Final = (
     "edge.daemon.service",
     "edge.training.engine.trainer",
     "export.commands.check",
-    *("httpcore", "scipy.optimize", "sqlalchemy.dialects.sqlite", "typer.rich_utils"),
+    *("scipy.optimize", "sqlalchemy.dialects.sqlite", "typer.rich_utils"),
 )
 """None of them may start a thread, or keep a variable that is missing from `launcher.READ_AT_STARTUP`."""
 REQUEST_BYTES: Final = 1 << 17

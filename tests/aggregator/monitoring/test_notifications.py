@@ -4,6 +4,7 @@ import json
 import logging
 import os
 import sys
+from base64 import b64decode
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler
@@ -119,6 +120,24 @@ def test_an_unusable_proxy_is_named_unless_the_host_is_exempt(
         monkeypatch.setenv("NO_PROXY", exempt)
         recipient.send(message)
     assert len(hook.accepted) == 4
+
+
+@pytest.mark.scenario
+def test_the_logins_of_a_web_hook_and_its_proxy_are_sent_as_headers(monkeypatch: pytest.MonkeyPatch) -> None:
+    heard = []
+
+    def accept(request: BaseHTTPRequestHandler) -> None:
+        request.rfile.read(int(request.headers["Content-Length"]))
+        logins = (request.headers[name].removeprefix("Basic ") for name in ("Authorization", "Proxy-Authorization"))
+        heard.append((request.path, *(b64decode(login).decode() for login in logins)))
+        reply(request, 204, b"")
+
+    with serving(accept) as url:
+        monkeypatch.setenv("http_proxy", url.replace("//", "//proxy:p%40ss@"))
+        monkeypatch.setenv("no_proxy", "")
+        (recipient,) = recipients_of([url.replace("//", "//me:k%C3%A4se@") + "/hook?a=1"])
+        recipient.send(Notification("test", "fleet", "title", "text", 0.0))
+    assert heard == [(f"{url}/hook?a=1", "me:käse", "proxy:p@ss")]
 
 
 def test_minor_and_brief_problems_and_brief_recoveries_are_not_sent(fleet: Fleet, hook: Hook, tmp_path: Path) -> None:
