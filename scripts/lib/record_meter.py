@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
+from meter_recording import power_sensor, record
 from rich.console import Console
 from rich.progress import Progress
 
@@ -30,7 +31,6 @@ from edge.machine.binaries import installed_version
 from edge.machine.board import processor
 from edge.meters.base import MeterError
 from edge.meters.choose import AUTO
-from edge.meters.record import power_sensor, record
 from edge.meters.replay import Header, Sample, to_lines
 from edge.meters.sampled import Sensor
 from protocol.cli.terminal import say

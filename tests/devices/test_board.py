@@ -16,9 +16,9 @@ import pytest
 from bitfleet.flash.pi_os import give
 from bitfleet.flash.wifi import FILE, WiFi
 from bitfleet.image.build import ROOT_START
-from bitfleet.machine.evidence import Figure, write
 from bitfleet.package.source import ROOT
 from board import HOST, Board, RaspberryPi3
+from evidence import Figure, write
 from remote_aggregator import RemoteAggregator, pictures
 from support.inputs.device_folders import DIES, RELEASE_KEY, bundle, write_slot
 from support.servers.mqtt_client import eventually

@@ -8,8 +8,8 @@ import sys
 from pathlib import Path
 from unittest.mock import patch
 
+import evidence
 import pytest
-from bitfleet.machine import evidence
 from docs.ladder_chart import NO_LIMIT, Rung, best_for
 from support.commands.documents import PAGES, ROOT
 

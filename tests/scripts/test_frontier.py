@@ -2,8 +2,8 @@
 
 from bench.frontier import Kind, Point, leads, recorded_accuracies
 from bench.learning_figures import by_set_in
-from bitfleet.machine.evidence import read
 from docs.benchmarks import RECORDS
+from evidence import read
 
 from protocol.networks import DEFAULT_NETWORK
 

@@ -7,7 +7,7 @@ import pytest
 from bench import learning_figures, learning_runs
 from bench.learning_pictures import deal, has_sites
 from bench.learning_runs import Outcome, Run, Score
-from bitfleet.machine.evidence import Figure
+from evidence import Figure
 from PIL import Image
 
 RUNGS = ("W4A4@96",)

@@ -1,1 +1,1 @@
-"""This machine: its programs, its compilers and packages, and the figures measured on it."""
+"""This machine: its processor, its programs, and its compilers and packages."""

@@ -19,7 +19,7 @@ import cloudpickle
 
 from aggregator.pretrained.network import CONFIG
 from aggregator.settings.initial_model import origin_of
-from bitfleet.machine.evidence import versions
+from bitfleet.machine.description import versions
 from bitfleet.package import source
 from bitfleet.simulation.kept import digest_of
 from bitfleet.simulation.partition import gather

@@ -25,7 +25,7 @@ from aggregator.context import ignore
 from aggregator.merge.global_model import GlobalModel, ModelError
 from bitfleet.local.status_line import logging_progress
 from bitfleet.local.steps import Steps
-from bitfleet.machine.evidence import machine, versions
+from bitfleet.machine.description import machine, versions
 from bitfleet.model import OnProgress
 from bitfleet.package.source import commit
 from bitfleet.simulation import default_fleet, rounds

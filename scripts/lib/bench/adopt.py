@@ -19,7 +19,7 @@ from typing import Any, Final
 
 import numpy as np
 import torch
-from bitfleet.machine.evidence import Figure, at_least, measured
+from evidence import Figure, at_least, measured
 from samples.foreign_resnet import DEVIATION, MEAN, logits, normalised, trained
 from samples.narrow import real_pictures
 

@@ -23,7 +23,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
-from bitfleet.machine.evidence import Bound, Figure, at_least, measured, typical
+from evidence import Bound, Figure, at_least, measured, typical
 
 from aggregator.allocation import Program
 from aggregator.allocation.accuracy import UNIT, expected

@@ -19,8 +19,8 @@ from statistics import fmean, median
 from typing import Any, Final, NamedTuple
 
 import bitfleet
-from bitfleet.machine.evidence import Figure, at_least, at_most, measured
 from bitfleet.model import NetworkResult
+from evidence import Figure, at_least, at_most, measured
 
 from bench.best_seeds import run_with_seed, spread_figures
 from bench.harness import console, finish, limited, options, scratch

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from unittest.mock import patch
 
 import bitfleet
-from bitfleet.machine.evidence import Figure, averaged, measured
+from evidence import Figure, averaged, measured
 
 from bench.harness import console
 from protocol.cli.terminal import shown

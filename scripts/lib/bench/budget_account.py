@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from bitfleet.local.photo_fleet import TRAINING_S, PhotoFleet, Photographs, found_in, infer
-from bitfleet.machine.evidence import Figure, at_most, measured
+from evidence import Figure, at_most, measured
 from PIL import Image
 from sklearn.datasets import load_digits
 

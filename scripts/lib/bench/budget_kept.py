@@ -34,10 +34,10 @@ from typing import Any, Final
 import psutil
 from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in
 from bitfleet.local.processes import Child, bitfleet_command
-from bitfleet.machine.evidence import Figure, at_least, at_most, measured
 from cameras import supervisor
 from cameras.moving_scene import MovingCamera, write_film
 from cameras.network_camera import rtsp_camera
+from evidence import Figure, at_least, at_most, measured
 
 from bench.budget_account import ended_cpu_s, in_turn, some_pictures, write_digits
 from bench.harness import console, progress, scratch

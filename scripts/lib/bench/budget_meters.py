@@ -26,7 +26,7 @@ from unittest.mock import patch
 
 import numpy as np
 from bitfleet.__main__ import main
-from bitfleet.machine.evidence import Figure, at_most, measured
+from evidence import Figure, at_most, measured
 from paho.mqtt.client import Client
 from paho.mqtt.enums import CallbackAPIVersion
 

@@ -7,7 +7,7 @@ and so are the radio and the agent's own waiting.
 from collections.abc import Iterator
 from typing import Final
 
-from bitfleet.machine.evidence import Figure, at_most, measured
+from evidence import Figure, at_most, measured
 
 from bench.harness import of_the_tests, progress, scratch
 

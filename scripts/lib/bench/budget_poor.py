@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs
-from bitfleet.machine.evidence import Figure, at_most, measured
+from evidence import Figure, at_most, measured
 
 from aggregator.policy.reasons import Why
 from bench.budget_rungs import JOB, QUICK, SMALL_BUDGET_J, pictures_by_device

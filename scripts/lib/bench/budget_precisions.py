@@ -11,7 +11,7 @@ from dataclasses import replace
 from statistics import median
 from typing import Final
 
-from bitfleet.machine.evidence import Figure, at_most, measured, typical
+from evidence import Figure, at_most, measured, typical
 
 from aggregator.allocation import Decision, Program
 from aggregator.allocation.accuracy import expected

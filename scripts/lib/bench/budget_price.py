@@ -16,7 +16,7 @@ from typing import Final
 
 from bitfleet.local.photo_fleet import Json, PhotoFleet, found_in, need_of
 from bitfleet.local.processes import Child
-from bitfleet.machine.evidence import Figure, at_least, at_most, measured
+from evidence import Figure, at_least, at_most, measured
 from PIL import Image
 
 from bench.budget_account import in_turn, some_pictures, write_digits

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in, need_of
-from bitfleet.machine.evidence import Figure, at_most, measured
+from evidence import Figure, at_most, measured
 
 from bench.budget_account import some_pictures, write_digits
 from bench.harness import console, scratch

@@ -20,8 +20,8 @@ from urllib.parse import urlsplit
 import numpy as np
 from bitfleet.local.photo_fleet import PhotoFleet
 from bitfleet.local.processes import Child, ProcessFailed, bitfleet_command
-from bitfleet.machine.evidence import Figure, at_least, at_most, measured, typical
 from cameras.journey import Tap
+from evidence import Figure, at_least, at_most, measured, typical
 from PIL import Image, ImageOps
 from sklearn.datasets import load_sample_image
 

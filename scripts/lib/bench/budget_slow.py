@@ -16,7 +16,7 @@ from typing import Final
 import psutil
 from bitfleet.demo.ladder_fleet import resized_network
 from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs
-from bitfleet.machine.evidence import Figure, measured
+from evidence import Figure, measured
 
 from bench.budget_poor import MAX_RATIO, is_fine_tuned
 from bench.budget_rungs import NAMES, QUICK, pictures_by_device

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from bitfleet.local.photo_fleet import TRAINING_S, Json, PhotoFleet, Photographs, found_in
-from bitfleet.machine.evidence import Figure, at_least, at_most, measured
 from bitfleet.model import load
+from evidence import Figure, at_least, at_most, measured
 from PIL import Image
 
 from bench.budget_account import in_turn, write_digits

@@ -38,12 +38,12 @@ from bitfleet.learning import new_network
 from bitfleet.local.photo_fleet import PhotoFleet, infer
 from bitfleet.local.processes import Children, cpu_s
 from bitfleet.machine import installed
-from bitfleet.machine.evidence import Bound, Figure, at_least, at_most, measured
 from cameras import scenes
 from cameras.home import PHONE, Home
 from cameras.journey import Journey
 from cameras.network_camera import NetworkCamera, rtsp_camera
 from cameras.scenes import ANIMALS, NOBODY, Scene, Scenes
+from evidence import Bound, Figure, at_least, at_most, measured
 from PIL import Image
 from playwright.sync_api import sync_playwright
 

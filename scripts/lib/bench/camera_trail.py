@@ -13,12 +13,12 @@ from typing import Any, Final
 import numpy as np
 from bitfleet.local.processes import Children
 from bitfleet.machine import installed
-from bitfleet.machine.evidence import Figure, at_least, at_most, measured
 from cameras.films import encoded
 from cameras.home import PHONE, Home
 from cameras.journey import Journey
 from cameras.network_camera import NetworkCamera
 from cameras.story import Frame, play
+from evidence import Figure, at_least, at_most, measured
 from PIL import Image
 from playwright.sync_api import sync_playwright
 

@@ -19,7 +19,7 @@ from argparse import Namespace
 from collections.abc import Iterator
 from itertools import chain
 
-from bitfleet.machine.evidence import Figure, at_least, at_most, measured
+from evidence import Figure, at_least, at_most, measured
 from rich.markup import escape
 from virtual.killing import Kills, Learned, Outcome, killed, killed_default, killed_with_leaves, undisturbed
 

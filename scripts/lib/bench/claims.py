@@ -17,7 +17,7 @@ from typing import Final
 
 import numpy as np
 from bitfleet.local.photo_fleet import Json, PhotoFleet, infer, percent
-from bitfleet.machine.evidence import Figure, at_least, at_most, measured
+from evidence import Figure, at_least, at_most, measured
 from PIL import Image
 
 from bench.harness import console, finish, limited, options, scratch

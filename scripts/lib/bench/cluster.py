@@ -19,9 +19,9 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
-from bitfleet.machine.evidence import Figure, at_least, at_most, measured
 from bitfleet.simulation import Setup, final_model, run
 from distributed import LocalCluster
+from evidence import Figure, at_least, at_most, measured
 
 from bench.harness import finish, in_new_process, options, progress, resident_peak_mb, scratch
 

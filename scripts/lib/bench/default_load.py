@@ -17,7 +17,7 @@ from statistics import median
 from typing import Final
 
 from bitfleet.local.processes import AggregatorApi, AggregatorApiError
-from bitfleet.machine.evidence import Bound, Figure, at_least, at_most, measured
+from evidence import Bound, Figure, at_least, at_most, measured
 from sqlalchemy import func, select
 from virtual import board
 from virtual.local_fleet import GROUP

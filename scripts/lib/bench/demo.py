@@ -20,8 +20,8 @@ from statistics import mean, median
 from tempfile import TemporaryDirectory
 from typing import Any, Final, NamedTuple
 
-from bitfleet.machine.evidence import Bound, Figure, at_least, at_most, measured
 from bitfleet.package.source import ROOT
+from evidence import Bound, Figure, at_least, at_most, measured
 
 from bench.harness import finish, options, scratch
 

@@ -19,7 +19,7 @@ from timeit import timeit
 from typing import Final, cast
 
 import numpy as np
-from bitfleet.machine.evidence import Figure, at_least, at_most, typical
+from evidence import Figure, at_least, at_most, typical
 from PIL import Image
 
 from aggregator.pretrained.layout import layout_spec

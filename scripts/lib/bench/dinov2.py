@@ -17,8 +17,8 @@ import bitfleet
 import numpy as np
 import psutil
 from bitfleet.local.photo_fleet import PhotoFleet, found_in
-from bitfleet.machine.evidence import Figure, at_least, at_most, measured
 from boards.emulator import prepare_emulator, run_emulated
+from evidence import Figure, at_least, at_most, measured
 
 from bench import frontier_probes
 from bench.dinov2_peer import quantized_by_onnxruntime

@@ -21,7 +21,7 @@ from typing import Final
 
 import numpy as np
 import psutil
-from bitfleet.machine.evidence import Bound, Figure, at_most, measured
+from evidence import Bound, Figure, at_most, measured
 from samples.narrow import CALIBRATION, SPECS, quantized, real_pictures
 
 from bench.harness import finish, in_new_process, limited, options, progress, scratch, timed

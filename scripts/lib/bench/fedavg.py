@@ -21,8 +21,8 @@ from pathlib import Path
 from statistics import fmean
 from typing import Final
 
-from bitfleet.machine.evidence import Figure, averaged, measured, typical
 from bitfleet.model import Model
+from evidence import Figure, averaged, measured, typical
 
 from bench import fedavg_fleet, fedavg_flower, runtimes
 from bench.fedavg_flower import ROUNDS, Inputs, Recipe

@@ -40,8 +40,8 @@ from typing import Any, Final
 import numpy as np
 import psutil
 from bitfleet.local.processes import cpu_s
-from bitfleet.machine.evidence import Figure, at_least, at_most, averaged, measured
 from bitfleet.samples import FASHION_MNIST, SHAPE, Fleet, gather
+from evidence import Figure, at_least, at_most, averaged, measured
 from flower.fleet import play
 from virtual.local_fleet import LocalFleet
 

@@ -23,7 +23,7 @@ from typing import Final
 
 import psutil
 from bitfleet.local.processes import ProcessFleet, cpu_s
-from bitfleet.machine.evidence import Figure, at_most, measured
+from evidence import Figure, at_most, measured
 
 from bench.harness import finish, in_new_process, limited, options, progress, resident_peak_mb, scratch, timed, wait
 from bench.sizes import CLASSES, write_small_pictures

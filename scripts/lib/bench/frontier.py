@@ -22,11 +22,11 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import Final
 
+import evidence
 import numpy as np
 from bitfleet.local.photo_fleet import found_in
-from bitfleet.machine import evidence
-from bitfleet.machine.evidence import Figure, at_least, measured
 from bitfleet.report import plots
+from evidence import Figure, at_least, measured
 from matplotlib.figure import Figure as Chart
 from PIL import Image
 

@@ -14,7 +14,7 @@ from typing import Final
 
 import bitfleet
 import numpy as np
-from bitfleet.machine.evidence import Figure, at_least, at_most, measured
+from evidence import Figure, at_least, at_most, measured
 from numpy.lib.stride_tricks import sliding_window_view
 from PIL import Image
 

@@ -22,7 +22,7 @@ from multiprocessing import get_context
 from statistics import mean
 from typing import Any, Final
 
-from bitfleet.machine.evidence import Figure, at_most, measured
+from evidence import Figure, at_most, measured
 
 from bench.harness import finish, limited, of_the_tests, options
 

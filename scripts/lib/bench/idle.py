@@ -18,7 +18,7 @@ from typing import Final, Self
 import psutil
 from bitfleet.local.photo_fleet import PhotoFleet, found_in
 from bitfleet.local.processes import Child, cpu_s
-from bitfleet.machine.evidence import Figure, at_most, measured
+from evidence import Figure, at_most, measured
 
 from bench.budget_account import in_turn, some_pictures, write_digits
 from bench.budget_poor import is_fine_tuned

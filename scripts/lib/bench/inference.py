@@ -28,7 +28,8 @@ from statistics import median
 from typing import Final
 
 import numpy as np
-from bitfleet.machine.evidence import Bound, Figure, Table, at_least, figure_table, machine, typical
+from bitfleet.machine.description import machine
+from evidence import Bound, Figure, Table, at_least, figure_table, typical
 from PIL import Image
 from sklearn.datasets import load_sample_images
 

@@ -20,7 +20,7 @@ from statistics import median
 from typing import Final
 
 from bitfleet.local.photo_fleet import POLL_S, PhotoFleet, Photographs, found_in, need_of
-from bitfleet.machine.evidence import Figure, at_least, at_most, measured
+from evidence import Figure, at_least, at_most, measured
 from sqlalchemy import Select, select
 
 from aggregator.policy.reasons import Ending

@@ -27,7 +27,7 @@ from typing import Final
 
 import psutil
 from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in, need_of
-from bitfleet.machine.evidence import Bound, Figure, at_most, measured
+from evidence import Bound, Figure, at_most, measured
 
 from aggregator.allocation import options as allocation
 from aggregator.models.falls import Drop, Rating

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 import psutil
 from bitfleet.local.photo_fleet import TRAINING_S, PhotoFleet, Photographs, found_in
 from bitfleet.local.processes import Child
-from bitfleet.machine.evidence import Bound, Figure, at_most, measured
+from evidence import Bound, Figure, at_most, measured
 
 from bench.budget_poor import is_fine_tuned
 from edge.data.memory_limit import control_groups

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 import psutil
 from bitfleet.local.photo_fleet import TRAINING_S, PhotoFleet, found_in
 from bitfleet.local.processes import Child
-from bitfleet.machine.evidence import Figure, at_most, measured
+from evidence import Figure, at_most, measured
 
 from aggregator.policy.reasons import Why
 from aggregator.storage.tables import TOP_RUNG

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 import numpy as np
 from bitfleet.demo.ladder_fleet import resized_network
 from bitfleet.local.photo_fleet import Photographs, found_in
-from bitfleet.machine.evidence import Figure, at_most, measured
+from evidence import Figure, at_most, measured
 from PIL import Image
 
 from bench.harness import finish, limited, options, progress, scratch, timed

@@ -36,9 +36,9 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any, Final
 
-from bitfleet.machine import evidence
-from bitfleet.machine.evidence import Figure
+import evidence
 from bitfleet.package import source
+from evidence import Figure
 
 from bench import learning_figures, learning_making, learning_runs, learning_sites, learning_unequal
 from bench.harness import console, finish, limited, options, scratch

@@ -7,7 +7,7 @@ from math import sqrt
 from statistics import fmean, stdev
 from typing import Final
 
-from bitfleet.machine.evidence import Bound, Figure, at_least, at_most, measured
+from evidence import Bound, Figure, at_least, at_most, measured
 from scipy.special import stdtrit
 
 from aggregator.budgets._centres import wants_centres

@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from bitfleet.local.in_process import Aggregator
-from bitfleet.machine.evidence import Figure, at_most, measured
+from evidence import Figure, at_most, measured
 
 from aggregator import config
 from aggregator.models import backbone, calibrating

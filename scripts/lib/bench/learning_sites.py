@@ -15,8 +15,8 @@ from pathlib import Path
 from statistics import fmean
 from typing import Final
 
-from bitfleet.machine.evidence import Figure, at_least, measured
 from bitfleet.report import plots
+from evidence import Figure, at_least, measured
 
 from bench.harness import console, finish, limited, scratch
 from bench.learning_figures import note_with

@@ -12,7 +12,7 @@ from statistics import fmean
 from typing import Final
 
 import numpy as np
-from bitfleet.machine.evidence import Figure, averaged
+from evidence import Figure, averaged
 
 from bench.harness import console, finish, scratch
 from bench.learning_figures import paired

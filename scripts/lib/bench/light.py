@@ -22,9 +22,9 @@ from typing import Final
 import numpy as np
 import psutil
 from bitfleet.local.processes import AggregatorApi, Child, Children
-from bitfleet.machine.evidence import Bound, Figure, at_most, measured
 from bitfleet.simulation.partition import parts_of
 from bitfleet.simulation.seeds import seed_of
+from evidence import Bound, Figure, at_most, measured
 from samples.narrow import real_pictures
 
 from aggregator.context import noise

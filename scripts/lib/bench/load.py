@@ -31,8 +31,8 @@ from typing import Any, Final
 
 import psutil
 from bitfleet.local.processes import AggregatorApiError, cpu_s
-from bitfleet.machine.evidence import Figure, at_least, at_most, measured
 from bitfleet.report.plots import svg
+from evidence import Figure, at_least, at_most, measured
 from matplotlib.figure import Figure as Plot
 from rich.status import Status as StatusLine
 from sqlalchemy import func, select

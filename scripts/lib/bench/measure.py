@@ -20,7 +20,7 @@ from typing import Final
 import bitfleet
 import numpy as np
 import onnxruntime
-from bitfleet.machine.evidence import Figure, at_most, measured
+from evidence import Figure, at_most, measured
 
 from bench.harness import finish, limited, options, progress, scratch
 from edge.measure._ladder import file_of

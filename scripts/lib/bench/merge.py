@@ -21,7 +21,7 @@ from statistics import median
 from typing import Final
 
 import numpy as np
-from bitfleet.machine.evidence import Figure, at_least, at_most, measured, typical
+from evidence import Figure, at_least, at_most, measured, typical
 from flower.fleet import Rounds
 
 from aggregator.merge.global_model import GlobalModel

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final
 
 import numpy as np
-from bitfleet.machine.evidence import Figure, at_least, at_most, measured
+from evidence import Figure, at_least, at_most, measured
 
 from bench.harness import finish, limited, options, progress, scratch
 from edge.classifier.feature_cache import features_of

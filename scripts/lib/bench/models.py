@@ -16,8 +16,8 @@ from statistics import fmean, median
 from typing import Final
 
 import numpy as np
-from bitfleet.machine.evidence import Figure, at_most, measured, typical
 from bitfleet.model import Model
+from evidence import Figure, at_most, measured, typical
 
 from bench.harness import finish, in_new_process, inference_ms, options, peak_mb, progress, ratios, scratch
 from bench.models_fleet import Files, learned

@@ -28,7 +28,7 @@ from typing import Any, Final
 import psutil
 from bitfleet.local.processes import AggregatorApi, ProcessFleet, cpu_s
 from bitfleet.local.stand_in import BIRTH, PRECISIONS
-from bitfleet.machine.evidence import Figure, at_most, measured, read
+from evidence import Figure, at_most, measured, read
 from playwright.sync_api import Page, sync_playwright
 from sqlalchemy import insert, select
 from virtual.agent import name_of

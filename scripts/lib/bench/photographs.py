@@ -29,7 +29,7 @@ import numpy as np
 import psutil
 from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in, percent, tested
 from bitfleet.local.processes import Child, cpu_s
-from bitfleet.machine.evidence import Bound, Figure, at_least, at_most, measured
+from evidence import Bound, Figure, at_least, at_most, measured
 from PIL import Image, ImageOps
 
 from aggregator.merge.global_model import GlobalModel

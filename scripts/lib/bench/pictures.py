@@ -23,8 +23,8 @@ from typing import Any, Final
 
 import cv2
 import numpy as np
-from bitfleet.machine.evidence import Bound, Figure, at_most, measured, typical
 from bitfleet.model import Model
+from evidence import Bound, Figure, at_most, measured, typical
 from PIL import Image
 
 from bench import runtimes

@@ -9,7 +9,7 @@ from typing import Final
 import bitfleet
 import numpy as np
 import numpy.typing as npt
-from bitfleet.machine.evidence import Bound, Figure, at_least, measured
+from evidence import Bound, Figure, at_least, measured
 from PIL import Image
 
 from bench.harness import console

@@ -29,7 +29,7 @@ from typing import Any, Final
 import bitfleet
 import numpy as np
 import numpy.typing as npt
-from bitfleet.machine.evidence import Figure, at_least, averaged, measured, typical
+from evidence import Figure, at_least, averaged, measured, typical
 
 from bench import runtimes
 from bench.harness import finish, inference_ms, limited, of_the_tests, options, progress, ratios

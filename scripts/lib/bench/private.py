@@ -22,7 +22,7 @@ from statistics import median
 from typing import Final
 
 import numpy as np
-from bitfleet.machine.evidence import Figure, at_most, measured, typical
+from evidence import Figure, at_most, measured, typical
 from flower.fleet import Rounds
 
 from bench.harness import finish, options, progress, ratios, timed

@@ -19,9 +19,9 @@ from typing import Final
 from bitfleet.learning import birth_of
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
-from bitfleet.machine.evidence import Figure, measured
 from bitfleet.model import Model
 from bitfleet.report import plots
+from evidence import Figure, measured
 from matplotlib.figure import Figure as Chart
 from pydantic import TypeAdapter
 

@@ -21,9 +21,9 @@ from statistics import fmean
 from typing import Final
 
 import numpy as np
-from bitfleet.machine.evidence import Figure, Table, at_most, averaged, figure_table, measured
 from bitfleet.machine.extension import in_checkout
 from bitfleet.simulation import Outcome, Setup, forget, run
+from evidence import Figure, Table, at_most, averaged, figure_table, measured
 from reproduce.plots import Series, curves_beside
 from virtual.agent import invented_tensors
 

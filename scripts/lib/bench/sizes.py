@@ -24,7 +24,7 @@ from typing import Final
 
 import numpy as np
 from bitfleet.local.processes import ProcessFleet
-from bitfleet.machine.evidence import Figure, Table, at_most, measured
+from evidence import Figure, Table, at_most, measured
 from PIL import Image
 
 from bench.harness import finish, limited, options, peak_mb, progress, scratch, timed

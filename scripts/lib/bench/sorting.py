@@ -27,7 +27,7 @@ from statistics import mean
 from typing import Any, Final
 
 import bitfleet
-from bitfleet.machine.evidence import Figure, at_least, at_most, measured
+from evidence import Figure, at_least, at_most, measured
 
 from bench.harness import finish, limited, options, progress, scratch
 from bench.mistakes import SEVEN

@@ -13,7 +13,7 @@ from statistics import fmean
 from typing import Final
 
 import numpy as np
-from bitfleet.machine.evidence import at_least, measured
+from evidence import at_least, measured
 
 from bench.harness import finish, limited, options, progress, scratch
 from bench.unknown import Trial, codes_of, run_backbone

@@ -16,8 +16,8 @@ from typing import Final
 
 import bitfleet
 import numpy as np
-from bitfleet.machine.evidence import at_least, measured
 from converters import CONVERTERS, converted
+from evidence import at_least, measured
 
 from bench.harness import finish, limited, options, progress, scratch
 from export.pictures import MAX_PICTURES, load_pictures

@@ -9,8 +9,8 @@ from urllib.parse import urlsplit
 
 from bitfleet.local.photo_fleet import PhotoFleet
 from bitfleet.local.processes import NOTHING, Child
-from bitfleet.local.traffic import Traffic
 
+from bench.traffic_kinds import Traffic
 from bench.traffic_relay import Http, Mqtt, Relay, Tally, by_kind
 from protocol.wire.messages import Offer
 from protocol.wire.signing import VerifyKey

@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Final
 
 from bitfleet.local.photo_fleet import PATIENCE_S, Photographs
-from bitfleet.local.traffic import Kind
-from bitfleet.machine.evidence import Figure, at_most, averaged
+from evidence import Figure, at_most, averaged
 from PIL import Image
 
 from bench.ladder_start import process_usage
 from bench.traffic_fleet import UNREACHABLE_MS, CountedFleet
+from bench.traffic_kinds import Kind
 
 LABELLER: Final = "labeller"
 OTHER: Final = "other"

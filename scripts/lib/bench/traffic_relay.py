@@ -13,8 +13,7 @@ from dataclasses import dataclass, field
 from socketserver import BaseRequestHandler, ThreadingTCPServer
 from typing import Final, Protocol
 
-from bitfleet.local.traffic import Kind, Traffic, kinds_in
-
+from bench.traffic_kinds import Kind, Traffic, kinds_in
 from protocol.codec.varint import read_varint
 from protocol.errors import Incomplete
 from protocol.wire.envelope import open_envelope

@@ -16,8 +16,8 @@ from typing import Final
 
 from bitfleet.demo.ladder_fleet import resized_network
 from bitfleet.local.photo_fleet import TRAINING_S, Json, PhotoFleet
-from bitfleet.machine.evidence import Figure, averaged
 from bitfleet.model import Model
+from evidence import Figure, averaged
 
 from aggregator.storage.tables import RoundCode
 from bench.harness import console, finish, options, scratch

@@ -19,7 +19,7 @@ from itertools import product
 from statistics import median
 from typing import Final
 
-from bitfleet.machine.evidence import Figure, at_most, measured
+from evidence import Figure, at_most, measured
 
 from bench import training_accuracy, training_mobilenet, training_tasks, training_tuning
 from bench.harness import finish, limited, options, ratios

@@ -11,8 +11,8 @@ from statistics import fmean
 from typing import Final
 
 import numpy as np
-from bitfleet.machine.evidence import Figure, at_most, measured
 from bitfleet.simulation.seeds import seed_of
+from evidence import Figure, at_most, measured
 from samples.narrow import real_pictures
 
 from aggregator.merge import PartialSum, learning_rate

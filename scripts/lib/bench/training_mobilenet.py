@@ -8,7 +8,7 @@ from typing import Final
 
 import psutil
 from bitfleet.local.photo_fleet import PhotoFleet, found_in
-from bitfleet.machine.evidence import Figure, measured, typical
+from evidence import Figure, measured, typical
 
 from bench.harness import console, ratios, resident_peak_mb, scratch
 from bench.training_steps import BASELINE, Row, measure

@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 import numpy as np
 import psutil
-from bitfleet.machine.evidence import Figure, at_most, measured
+from evidence import Figure, at_most, measured
 from PIL import Image
 
 from aggregator.settings.defaults import NEW_FLEET

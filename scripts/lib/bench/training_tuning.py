@@ -5,7 +5,7 @@ from dataclasses import replace
 from statistics import median
 from typing import Final
 
-from bitfleet.machine.evidence import Figure, measured, typical
+from evidence import Figure, measured, typical
 
 from bench.harness import ratios
 from bench.training_mobilenet import BATCH, METHOD, RESNET

@@ -22,7 +22,7 @@ from unittest.mock import patch
 
 import bitfleet
 import numpy as np
-from bitfleet.machine.evidence import Bound, Figure, at_least, at_most, measured
+from evidence import Bound, Figure, at_least, at_most, measured
 
 from aggregator.policy import candidates, training
 from aggregator.policy._runs import Run

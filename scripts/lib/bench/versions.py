@@ -32,8 +32,8 @@ from typing import Final, TextIO, cast
 import psutil
 from bitfleet.local.photo_fleet import Photographs, found_in
 from bitfleet.local.processes import Child, Children, ProcessFleet
-from bitfleet.machine.evidence import Figure, at_most, measured
 from bitfleet.package.source import ROOT
+from evidence import Figure, at_most, measured
 from PIL import Image
 
 from bench.harness import finish, limited, options, progress, scratch

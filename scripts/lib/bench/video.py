@@ -18,8 +18,8 @@ from typing import Final
 
 import av
 import numpy as np
-from bitfleet.machine.evidence import Figure, at_most, measured
 from cameras.films import encoded
+from evidence import Figure, at_most, measured
 from PIL import Image
 
 from edge.camera.sources.choose import source_of

@@ -24,7 +24,7 @@ from typing import Any, Final
 
 import numpy as np
 from bench.harness import finish, options, progress, scratch
-from bitfleet.machine.evidence import Bound, Figure, measured
+from evidence import Bound, Figure, measured
 from rich.table import Table
 from samples.narrow import CALIBRATION, SPECS, quantized, real_pictures
 

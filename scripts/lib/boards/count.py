@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from bitfleet.machine.evidence import Figure, at_least, measured
+from evidence import Figure, at_least, measured
 
 from boards.speed import ITERATIONS, LIKE_A76, llvm
 

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from math import ceil, prod
 from typing import Final
 
-from bitfleet.machine.evidence import Figure, measured
 from bitfleet.machine.extension import ENGINE, flags, sources
+from evidence import Figure, measured
 
 from boards.speed import assembly, count, cycles, loops
 from protocol import networks

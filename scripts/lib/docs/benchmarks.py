@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from bench.sets import ALL_SOURCES
-from bitfleet.machine.evidence import Figure, read
 from bitfleet.package.source import ROOT
+from evidence import Figure, read
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
 from docs import ladder_chart

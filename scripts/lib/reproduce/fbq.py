@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 import numpy as np
-from bitfleet.machine.evidence import Table, at_least, at_most
+from evidence import Table, at_least, at_most
 
 from aggregator.merge.global_model import GlobalModel
 from export.passes import to_onnx

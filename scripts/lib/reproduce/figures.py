@@ -11,9 +11,9 @@ from itertools import combinations
 from statistics import fmean
 from typing import Any, Protocol
 
-from bitfleet.machine.evidence import Bound, Figure, at_least, averaged, measured
 from bitfleet.simulation.report import bits_per_parameter
 from bitfleet.simulation.setup import Outcome
+from evidence import Bound, Figure, at_least, averaged, measured
 
 from reproduce.results import Cell, Results
 

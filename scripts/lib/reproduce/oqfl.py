@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final
 
-from bitfleet.machine.evidence import Bound, Table, at_least
+from evidence import Bound, Table, at_least
 
 from aggregator.merge.global_model import GlobalModel
 from protocol.costs.energy import bops

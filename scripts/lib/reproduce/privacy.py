@@ -18,10 +18,10 @@ from pathlib import Path
 from statistics import fmean
 from typing import Final
 
-from bitfleet.machine import evidence
-from bitfleet.machine.evidence import Figure, Table, at_least, measured
+import evidence
 from bitfleet.simulation.run import run
 from bitfleet.simulation.setup import Setup
+from evidence import Figure, Table, at_least, measured
 
 from reproduce import private_classifier, reconstruction
 from reproduce.cli import FOLDER, RESULTS, numbers, some_of

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any, Final
 
-from bitfleet.machine.evidence import Bound, Table, at_least, at_most
+from evidence import Bound, Table, at_least, at_most
 
 from aggregator.merge.global_model import GlobalModel
 from export.nested import write_nested

@@ -5,8 +5,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from bitfleet.machine import evidence
-from bitfleet.machine.evidence import Figure, Table, figure_table
+import evidence
+from evidence import Figure, Table, figure_table
 
 from aggregator.merge.global_model import GlobalModel
 from reproduce.figures import Spec, evaluate

@@ -8,12 +8,12 @@ import time
 from pathlib import Path
 
 import pytest
+from meter_recording import power_sensor, record
 from pi5 import PMIC, install
 from support.servers.mqtt_client import eventually
 
 from edge.meters.base import MeterError
 from edge.meters.raspberry import RaspberrySensor
-from edge.meters.record import power_sensor, record
 from edge.meters.replay import ReplayMeter, read_trace
 
 pytestmark = pytest.mark.processes

@@ -1,8 +1,8 @@
 """Predictions for MobileNetV2's fine-tuning, against the recorded benchmark."""
 
 import pytest
-from bitfleet.machine.evidence import read
 from bitfleet.package.source import ROOT
+from evidence import read
 
 from protocol import networks
 from protocol.costs.training_memory import peak_bytes

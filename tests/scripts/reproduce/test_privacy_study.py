@@ -5,7 +5,7 @@ import sys
 
 import numpy as np
 import pytest
-from bitfleet.machine.evidence import measured, write
+from evidence import measured, write
 from reproduce import privacy, private_classifier
 
 from edge.classifier.trainer import descend

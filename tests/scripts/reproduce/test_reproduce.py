@@ -12,8 +12,8 @@ from xml.etree import ElementTree as ET
 
 import numpy as np
 import pytest
-from bitfleet.machine.evidence import Bound, at_least, at_most
 from bitfleet.simulation.setup import Outcome
+from evidence import Bound, at_least, at_most
 from reproduce import cli, fedaq, latents, plots, post_training
 from reproduce.__main__ import STUDIES
 from reproduce.fedzip import FAITHFUL, FLOAT, Charged, charged, ratio, saved, to_target

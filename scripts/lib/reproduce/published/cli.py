@@ -14,9 +14,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+import evidence
 from bitfleet.demo.ladder_fleet import resized_network
 from bitfleet.local.status_line import status_line
-from bitfleet.machine import evidence
 from bitfleet.model import OnProgress
 from bitfleet.simulation.fine_tuning import DEVICES, PIXELS
 from bitfleet.simulation.kept import Busy

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from statistics import fmean
 from typing import Final
 
-from bitfleet.machine.evidence import Figure, averaged, measured
+from evidence import Figure, averaged, measured
 
 from aggregator.settings.presets import PRESETS
 from reproduce import plots

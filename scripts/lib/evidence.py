@@ -1,27 +1,22 @@
 """The results of benchmarks and studies: figures with their limits, tables, and the JSON document."""
 
 import json
-import platform
 import re
 import shlex
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
-from importlib.metadata import distributions
-from itertools import islice
 from operator import eq, ge, gt, le, lt
-from os import cpu_count
 from os.path import normpath
 from pathlib import Path
 from statistics import fmean, median, quantiles
-from typing import Any, Final, Self, TypeVar
+from typing import Final, Self, TypeVar
 
+from bitfleet.machine.description import machine
+from bitfleet.package import source
 from rich.table import Table as RichTable
 
-from bitfleet.package import source
-
-FAST_INTEGERS: Final = frozenset({"avx2", "avx512_vnni", "avx_vnni", "asimddp", "i8mm"})
 DIGITS: Final = 4
 """The default number of decimals in documents."""
 RELATIONS: Final = {"<": lt, "<=": le, "==": eq, ">=": ge, ">": gt}
@@ -197,29 +192,3 @@ def read(path: Path | None) -> list[Figure]:
     if path is None or not path.exists():
         return []
     return [Figure(**figure) for figure in json.loads(path.read_text())["figures"]]
-
-
-def machine(packages: Sequence[str]) -> dict[str, Any]:
-    """Describe the machine: its processor, its cores, and the versions of Python and `packages`."""
-    return {
-        "cpu": _processor(),
-        "cores": cpu_count(),
-        "versions": {"python": platform.python_version()} | versions(packages),
-    }
-
-
-def versions(packages: Sequence[str]) -> dict[str, str]:
-    """Return the versions of those packages that are installed."""
-    return {name: found.version for name in packages for found in islice(distributions(name=name), 1)}
-
-
-def _processor() -> str:
-    """Return the CPU model that Linux reports, with the extensions that speed up integer arithmetic."""
-    try:
-        lines = Path("/proc/cpuinfo").read_text().splitlines()
-    except OSError:
-        return platform.processor()
-    facts = dict(line.split(":", 1) for line in reversed(lines) if ":" in line)
-    facts = {name.strip(): value.strip() for name, value in facts.items()}
-    flags = set((facts.get("flags") or facts.get("Features") or "").split())
-    return " ".join([facts.get("model name", platform.machine()), *sorted(flags & FAST_INTEGERS)])
