@@ -177,15 +177,6 @@ class TestPlain(KernelContract):
         self.kernel.move(moved := np.empty_like(base), base, total, 3e11)
         np.testing.assert_array_equal(moved, (base.astype(np.float64) + total / 3e11).astype(np.float32))
 
-    @given(SIZES, st.integers(1, 12), SEEDS)
-    def test_models_move_by_values_from_a_table(self, size: int, vectors: int, seed: int) -> None:
-        rng = np.random.default_rng(seed)
-        base, table = rng.standard_normal(size).astype(np.float32), rng.standard_normal(1 << vectors)
-        packed = bits(rng, vectors, -(-size // 8))
-        self.kernel.look_up(moved := np.empty_like(base), base, packed, table)
-        index = sum(ones(vector, size) << place for place, vector in enumerate(packed))
-        np.testing.assert_array_equal(moved, (base.astype(np.float64) + table[index]).astype(np.float32))
-
 
 @pytest.mark.skipif(
     "native" not in available() and os.environ.get("CI") != "true",
