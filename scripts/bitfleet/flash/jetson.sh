@@ -49,7 +49,6 @@ main() {
     (cd "$work" && "$PREFIX/bin/pip" install --quiet --upgrade "$SOURCE")
     [ "$jetpack" = 6 ] || add_gpu_runtime
     ln -sf "$PREFIX/bin/bitfleet" /usr/local/bin/bitfleet
-    leave_container
     unit edge run
     [ -z "$CAMERA" ] || unit camera camera
     join
@@ -140,13 +139,6 @@ has_gpu_libraries() {
     for library in "${GPU_LIBRARIES[@]}"; do
         [[ $known == *"$library "* ]] || return 1
     done
-}
-
-# Earlier versions used a container on JetPack 6. It had the same user, settings and state folder.
-leave_container() {
-    grep -qs docker "$UNITS/bitfleet-edge.service" || return 0
-    systemctl stop bitfleet-edge.service ${CAMERA:+bitfleet-camera.service}
-    docker image rm --force bitfleet-edge >/dev/null || true
 }
 
 # The agent imports the identity as it does from a card: settings to edge.toml, the token to its state.

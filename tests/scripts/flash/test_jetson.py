@@ -39,7 +39,7 @@ CUDA = "libcudart.so.13 libcublas.so.13 libcublasLt.so.13 libnvrtc.so.13 libcura
 MAKES_FOLDER = 'for last; do :; done; mkdir -p "$last"'
 MAKES_ENVIRONMENT = f'{MAKES_FOLDER}; cp -r "$ROOT/bin" "$last"'
 STAND_INS = {
-    **dict.fromkeys(("apt-get", "groupadd", "usermod", "docker", "python"), ""),
+    **dict.fromkeys(("apt-get", "groupadd", "usermod", "python"), ""),
     "id": "echo 0",
     "install": MAKES_FOLDER,
     "python3": MAKES_ENVIRONMENT,
@@ -173,20 +173,20 @@ def test_an_upgrade_keeps_the_libraries_that_other_packages_require(root: Path) 
 
 
 @pytest.mark.processes
-def test_jetpack_6_moves_out_of_its_container_with_its_state_and_camera(root: Path) -> None:
+def test_jetpack_6_is_upgraded_with_its_state_and_camera(root: Path) -> None:
     units = {"run": root / "etc/systemd/system/bitfleet-edge.service"}
     units["camera"] = units["run"].with_stem("bitfleet-camera")
     for unit in units.values():
-        unit.write_text("ExecStart=/usr/bin/docker run bitfleet-edge")
+        unit.write_text("ExecStart=/an/earlier/agent")
     (key := root / "var/lib/bitfleet-edge/device.key").write_text("its own")
     (settings := root / "etc/bitfleet/edge.toml").write_text(f'state_dir = "{key.parent}"\nthreads = 3\n[camera]')
 
     log = install(root, 36, expect=1, OFFLINE="yes")
     assert "Python 3.12 could not be fetched" in log
-    assert "systemctl stop" not in log
+    assert "systemctl restart" not in log
 
     log = install(root, 36)
-    assert log.index("bitfleet[camera]@") < log.index("systemctl stop") < log.index("docker image rm")
+    assert log.index("bitfleet[camera]@") < log.index("systemctl restart")
     assert "onnxruntime-gpu" not in log
     for command, unit in units.items():
         assert f"ExecStart={root}/opt/bitfleet/bin/bitfleet {command} --config {settings}" in unit.read_text()
