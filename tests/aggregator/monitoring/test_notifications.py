@@ -3,7 +3,9 @@
 import json
 import logging
 import os
+import ssl
 import sys
+import time
 from base64 import b64decode
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -26,6 +28,7 @@ from aggregator.errors import AggregatorError
 from aggregator.monitoring import notifications
 from aggregator.monitoring.notifications import FILE, Notifier
 from aggregator.monitoring.recipients import Notification, NotificationError, recipients_of
+from aggregator.security.authority import Authority, private_key
 from aggregator.storage.tables import Pause
 from protocol.wire.messages import Fault, Status
 
@@ -138,6 +141,28 @@ def test_the_logins_of_a_web_hook_and_its_proxy_are_sent_as_headers(monkeypatch:
         (recipient,) = recipients_of([url.replace("//", "//me:k%C3%A4se@") + "/hook?a=1"])
         recipient.send(Notification("test", "fleet", "title", "text", 0.0))
     assert heard == [(f"{url}/hook?a=1", "me:käse", "proxy:p@ss")]
+
+
+@pytest.mark.scenario
+def test_a_private_authority_is_trusted_only_through_ssl_cert_file(
+    hook: Hook, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    authority = Authority.open(tmp_path, "test")
+    key = private_key(tmp_path / "server.key")
+    (tmp_path / "server.crt").write_bytes(authority.server(key.public_key(), ["127.0.0.1"], time.time()))
+    (tmp_path / "trusted.pem").write_text(authority.pem)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "server.crt", tmp_path / "server.key")
+    monkeypatch.setenv("no_proxy", "*")
+    monkeypatch.delenv("SSL_CERT_FILE", raising=False)
+    message = Notification("test", "fleet", "title", "text", 0.0)
+    with serving(hook.answer, tls=context) as url:
+        (recipient,) = recipients_of([f"{url}/a"])
+        with pytest.raises(NotificationError, match="its certificate is not trusted"):
+            recipient.send(message)
+        monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "trusted.pem"))
+        recipient.send(message)
+    assert hook.events() == ["test"]
 
 
 def test_minor_and_brief_problems_and_brief_recoveries_are_not_sent(fleet: Fleet, hook: Hook, tmp_path: Path) -> None:

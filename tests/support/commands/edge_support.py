@@ -2,6 +2,7 @@
 
 import json
 import random
+import ssl
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -47,7 +48,9 @@ class LowJitter(random.Random):
 
 @contextmanager
 def serving(
-    answer: Callable[[BaseHTTPRequestHandler], None], head: Callable[[BaseHTTPRequestHandler], None] | None = None
+    answer: Callable[[BaseHTTPRequestHandler], None],
+    head: Callable[[BaseHTTPRequestHandler], None] | None = None,
+    tls: ssl.SSLContext | None = None,
 ) -> Iterator[str]:
     """An HTTP server on a free port; `answer` handles GET and POST, and `head` handles HEAD. Yields its URL."""
 
@@ -64,10 +67,12 @@ def serving(
     if head:
         Handler.do_HEAD = head
     server = ThreadingHTTPServer((HOST, 0), Handler)
+    if tls:
+        server.socket = tls.wrap_socket(server.socket, server_side=True)
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
     thread.start()
     try:
-        yield f"http://{HOST}:{server.server_port}"
+        yield f"{'https' if tls else 'http'}://{HOST}:{server.server_port}"
     finally:
         server.shutdown()
         thread.join()
