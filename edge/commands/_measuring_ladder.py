@@ -119,7 +119,7 @@ def _ladder(settings: Config, alone: WithoutFleet | None, at_hand: list[Row], st
         return Ladder(files, limits)
     left_j = above_idle_j(budget, settings.idle_w)
     idle_day = Day(limits.pictures_per_day, idle_board=Part(budget.j_per_day - left_j))
-    limits = replace(limits, j_per_day=left_j, budget_j=budget.j_per_day)
+    limits = replace(limits, budget_j=budget.j_per_day)
     return Ladder(files, limits, days=dict.fromkeys(files, idle_day))
 
 

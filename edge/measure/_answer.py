@@ -16,7 +16,7 @@ def answer_of(document: Document) -> str:
     rungs = [each for each in rungs if each.facts.batch == smallest_batch]
     basis = " Judged by processor time, since the board was busy." if any(each.is_disturbed for each in rungs) else ""
     advice = ""
-    if limits.smallest_budget and limits.j_per_day is not None:
+    if limits.smallest_budget and limits.budget_j is not None:
         advice = f" By the agent's own timings, the smallest budget that works is {limits.smallest_budget}."
     return _choice(rungs, limits) + basis + advice
 
@@ -24,7 +24,7 @@ def answer_of(document: Document) -> str:
 def _choice(rungs: list[Measured], limits: Limits) -> str:
     """The rungs are in the ladder's order, from the top."""
     cheapest = min(rungs, key=lambda each: total_j(each, limits) or inf)
-    if limits.j_per_day is None and limits.max_latency_ms is None:
+    if limits.budget_j is None and limits.max_latency_ms is None:
         return f"There is no limit, so every rung fits. The cheapest is {_described(cheapest, limits)}."
     fitting = [each for each in rungs if Mark.FITS in marks_of(each, limits)]
     if not fitting:

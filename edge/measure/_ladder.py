@@ -19,7 +19,7 @@ from edge.measure.subject import MeasureError
 from edge.storage._public import FleetContact
 from edge.storage.files import has_digest
 from protocol.costs._day import PART_NAMES, Day, Part
-from protocol.costs._inference import Source
+from protocol.costs._inference import Source, daily_j
 from protocol.errors import ProtocolError
 from protocol.files.cache import hold_entry
 from protocol.model.rungs import parse_rung
@@ -41,12 +41,14 @@ class Ladder:
     """A file for fp32 and for each rung, from the top, the limits that choose among them, and measured accuracies.
 
     `days` are the device's days as planned, by rung. `measure` replaces their network with its own timings.
+    `reading_mj` is what the agent has reported for reading a picture, for models without a planned day.
     """
 
     files: Mapping[str, Path]
     limits: Limits
     accuracies: Mapping[str, float] = field(default_factory=dict)
     days: Mapping[str, Day] = field(default_factory=dict)
+    reading_mj: float = 0.0
 
 
 def file_of(folder: Path, rung: str) -> Path:
@@ -83,15 +85,15 @@ def ladder_of_fleet(
 def ladder_of_listing(listing: LadderListing, files: Mapping[str, Path]) -> Ladder:
     days = {each.rung: _day(each.day, listing.pictures_per_day) for each in listing.files if each.day}
     accuracies = {each.rung: each.accuracy for each in listing.files if each.accuracy >= 0}
+    # Without planned days, a day has only its pictures, and so has the budget.
+    budget_j = listing.budget_j if days else listing.j_per_day + daily_j(listing.rest_mj, listing.pictures_per_day)
     limits = Limits(
         pictures_per_day=listing.pictures_per_day,
-        j_per_day=listing.j_per_day if listing.has_budget else None,
+        budget_j=budget_j if listing.has_budget else None,
         max_latency_ms=listing.max_latency_ms or None,
         smallest_budget=listing.smallest_budget,
-        rest_mj=listing.rest_mj,
-        budget_j=listing.budget_j if listing.has_budget and days else None,
     )
-    return Ladder(files, limits, accuracies, days)
+    return Ladder(files, limits, accuracies, days, listing.rest_mj)
 
 
 def _day(planned: Sequence[PlannedPart], pictures: int) -> Day:

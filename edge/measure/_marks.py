@@ -50,15 +50,8 @@ def day_of(subject: Measured, limits: Limits) -> Day | None:
         return None
     pictures = limits.pictures_per_day
     network = Part(daily_j(energy.planned_mj / subject.facts.batch, pictures), Source(energy.source.value))
-    planned = subject.day or Day(pictures, reading=Part(daily_j(limits.rest_mj, pictures)))
+    planned = subject.day or Day(pictures)
     return replace(planned, network=network)
-
-
-def budget_j(limits: Limits) -> float | None:
-    """Return what a day may take. An earlier release's limits cover only the pictures."""
-    if limits.budget_j is not None or limits.j_per_day is None:
-        return limits.budget_j
-    return limits.j_per_day + daily_j(limits.rest_mj, limits.pictures_per_day)
 
 
 def total_j(subject: Measured, limits: Limits) -> float | None:
@@ -82,10 +75,10 @@ def marks_of(subject: Measured, limits: Limits | None) -> list[Mark]:
 
 def _verdicts(subject: Measured, limits: Limits) -> list[Mark]:
     needed_j = total_j(subject, limits)
-    if subject.latency is None or needed_j is None or (limits.j_per_day is None and limits.max_latency_ms is None):
+    if subject.latency is None or needed_j is None or (limits.budget_j is None and limits.max_latency_ms is None):
         return []
     needs = {ENERGY: needed_j, LATENCY: occasional_ms(subject)}
-    exceeded = _limits.Limits(budget_j(limits), limits.max_latency_ms).broken(needs)
+    exceeded = _limits.Limits(limits.budget_j, limits.max_latency_ms).broken(needs)
     return [Mark.OVER_BUDGET if name == ENERGY else Mark.TOO_SLOW for name in exceeded] or [Mark.FITS]
 
 
@@ -95,7 +88,7 @@ def occasional_ms(subject: Measured) -> float:
 
 
 def described_limits(limits: Limits) -> str:
-    allowed_j = budget_j(limits)
+    allowed_j = limits.budget_j
     budget = "there is no budget" if allowed_j is None else f"may take {floor(round(allowed_j, 3)):,} J"
     latency = "" if limits.max_latency_ms is None else f" The network may take {limits.max_latency_ms:g} ms."
     return f"A day has {limits.pictures_per_day:,} pictures, and {budget}.{latency}"

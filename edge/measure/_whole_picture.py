@@ -8,9 +8,9 @@ from pathlib import Path
 from edge.machine.board import work_mj
 from edge.machine.stopwatch import MS_PER_S
 from edge.measure._ladder import Ladder
-from edge.measure._marks import as_judged, budget_j, day_of
+from edge.measure._marks import as_judged, day_of
 from edge.measure._reading import time_reading
-from edge.measure.document import Document, Limits, Measured
+from edge.measure.document import Document, Measured
 from edge.measure.pictures import picture_files
 from protocol.costs._day import Day, Part
 from protocol.costs._inference import daily_j
@@ -30,7 +30,7 @@ def with_reading(document: Document, source: Path | None, ladder: Ladder | None)
     if ladder is None:
         return document
     subjects = tuple(_with_day(each, ladder, reading_ms(each.facts.input_shape)) for each in subjects)
-    return replace(document, subjects=subjects, limits=_with_budget(ladder.limits, _main_subject(document)))
+    return replace(document, subjects=subjects, limits=ladder.limits)
 
 
 def _with_day(subject: Measured, ladder: Ladder, reading_ms: float) -> Measured:
@@ -38,22 +38,12 @@ def _with_day(subject: Measured, ladder: Ladder, reading_ms: float) -> Measured:
     limits = ladder.limits
     pictures = limits.pictures_per_day
     planned = ladder.days.get(subject.facts.rung)
-    if planned is None:  # an older aggregator, or a model that the ladder lacks
+    if planned is None:  # a model that the ladder lacks
         any_day = next(iter(ladder.days.values()), Day(pictures))
-        planned = replace(any_day, reading=Part(daily_j(limits.rest_mj, pictures)))
+        planned = replace(any_day, reading=Part(daily_j(ladder.reading_mj, pictures)))
     if not planned.reading.joules:
         planned = replace(planned, reading=Part(daily_j(work_mj(reading_ms / MS_PER_S), pictures)))
     return replace(subject, day=day_of(replace(subject, day=planned), limits))
-
-
-def _with_budget(limits: Limits, main: Measured | None) -> Limits:
-    """Fill in both forms of the budget: the whole, and for programs of earlier releases what reading leaves."""
-    limits = replace(limits, budget_j=budget_j(limits))
-    if main is None or limits.j_per_day is None or limits.rest_mj:
-        return limits
-    rest_mj = _reading_mj(main)
-    left_j = max(0.0, limits.j_per_day - daily_j(rest_mj, limits.pictures_per_day))
-    return replace(limits, j_per_day=left_j, rest_mj=rest_mj)
 
 
 def picture_figures(document: Document) -> Iterator[tuple[str, dict[str, float | None]]]:
@@ -81,7 +71,7 @@ def describe_picture_figures(document: Document) -> str:
     text += " Reading was timed on a few of your files, and its energy is modelled."
     if main.reading_ms > main.latency.processor_ms:
         text += f" It takes longer than the network, so {READING_DOMINATES}."
-    if document.limits and document.limits.rest_mj not in {0.0, _reading_mj(main)}:
+    if main.day and main.day.reading.joules != daily_j(_reading_mj(main), main.day.pictures):
         text += " A day has the reading that the agent has reported, and not this one."
     return text
 

@@ -117,17 +117,14 @@ class Measured:
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """What chooses a rung. `j_per_day` is what the budget leaves for `pictures_per_day` inferences."""
+    """What chooses a rung."""
 
     pictures_per_day: int
-    j_per_day: float | None
+    budget_j: float | None
+    """What the total of a row's day may be."""
     max_latency_ms: float | None
     smallest_budget: str = field(default="", metadata=ADDED_LATER)
     """What the device's aggregator advises; empty without a fleet."""
-    rest_mj: float = field(default=0.0, metadata=ADDED_LATER)
-    """What each picture takes besides the network in use. `j_per_day` is what that leaves."""
-    budget_j: float | None = field(default=None, metadata=ADDED_LATER)
-    """What the total of a row's day may be. Earlier releases give only what is left for the network."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,10 +158,17 @@ def read_document(path: Path) -> Document:
     schema = plain.get("schema") if isinstance(plain, dict) else None
     if schema != SCHEMA:
         raise DocumentError(f"{path}: schema {schema!r}, expected {SCHEMA!r}")
+    _convert_old_budget(plain.get("limits"))
     try:
         return from_plain(Document, plain)
     except PlainError as error:
         raise DocumentError(f"{path}: {error}") from error
+
+
+def _convert_old_budget(limits: object) -> None:
+    """In documents without `budget_j`, a day is only the network, and `j_per_day` is its limit."""
+    if isinstance(limits, dict) and "j_per_day" in limits:
+        limits.setdefault("budget_j", limits["j_per_day"])
 
 
 class PlainError(ValueError):

@@ -16,7 +16,6 @@ from xml.sax.saxutils import escape
 from edge.measure._marks import (
     accuracy_of,
     as_judged,
-    budget_j,
     day_of,
     described_limits,
     marks_of,
@@ -127,7 +126,7 @@ def _limits_ms(subjects: Sequence[Measured], limits: Limits | None) -> list[dict
     rows: list[dict[str, float]] = [{} for _ in subjects]
     if limits is None:
         return rows
-    allowed_j = budget_j(limits)
+    allowed_j = limits.budget_j
     for row, subject in zip(rows, subjects, strict=True):
         day = day_of(subject, limits)
         if allowed_j is not None and subject.latency and day and day.network.joules:

@@ -125,7 +125,7 @@ def test_a_device_measures_its_ladder(fleet: PhotoFleet, tmp_path: Path) -> None
     shown = run(fleet, "measure", "--state", "door", *short, "--json", tmp_path / "run.json")
     found = read_document(tmp_path / "run.json")
     assert [(each.facts.rung, each.facts.in_use) for each in found.subjects] == [("fp32", False), ("W8A8", True)]
-    assert (found.limits.pictures_per_day, found.limits.j_per_day) == (1000, None)
+    assert (found.limits.pictures_per_day, found.limits.budget_j) == (1000, None)
     assert "mJ" in shown
     assert found.subjects[1].facts.accuracy is not None
     assert "every rung fits" in shown
@@ -140,7 +140,6 @@ def test_only_a_member_gets_the_ladder_and_its_own_limits(fleet: PhotoFleet, tmp
     contact = fleet_contact(settings)
     fleet.set_budget("yard", 90_000)
     ladder = ladder_of_fleet(settings, contact, tmp_path)
-    assert 0 < ladder.limits.j_per_day <= 90_000
     assert "J/day" in ladder.limits.smallest_budget
     assert ladder.limits.budget_j == 90_000
     assert ladder.days["W8A8"].idle_agent.joules > 0

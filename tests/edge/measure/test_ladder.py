@@ -56,7 +56,7 @@ def test_the_installed_model_takes_the_place_of_its_rung(tmp_path: Path, monkeyp
         ("fp32.onnx", "fp32", False),
         ("version 7", "W8A8", True),
     ]
-    assert ladder.limits == Limits(1000, 40.0, 9.0, budget_j=40.0)
+    assert ladder.limits == Limits(1000, 40.0, 9.0)
 
 
 def test_without_the_ladder_the_installed_model_is_still_timed(tmp_path: Path, capsys) -> None:

@@ -3,7 +3,7 @@
 import io
 import json
 import mmap
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import jsonschema
@@ -16,7 +16,7 @@ from support.servers.mqtt_client import eventually
 
 from edge.machine.board import work_mj
 from edge.machine.memory import peak_growth_bytes
-from edge.measure._ladder import Ladder
+from edge.measure._ladder import Ladder, ladder_of_listing
 from edge.measure._marks import Mark, marks_of
 from edge.measure._whole_picture import with_reading
 from edge.measure.document import Limits, read_document, write_document
@@ -25,6 +25,7 @@ from edge.measure.pictures import pictures_for
 from edge.measure.report import summary
 from protocol.cli import _spinner
 from protocol.costs._day import Day, Part
+from protocol.wire._ladder import LadderListing
 
 QUICK = replace(measured([0.01] * 3, rung="W8A8", architecture="resnet18:input=3x32x32"), after_pause_ms=0.03)
 
@@ -41,23 +42,39 @@ def pictures(tmp_path: Path) -> Path:
 def test_reading_is_shown_and_taken_from_the_budget_once(pictures: Path) -> None:
     run = with_reading(document(QUICK), pictures, Ladder({}, Limits(1000, 1e6, None)))
     reading_ms = run.subjects[0].reading_ms
-    assert run.limits.j_per_day == pytest.approx(1e6 - work_mj(reading_ms / 1000), abs=1e-6)
     assert f"| {reading_ms:.4g} | 0.01 | {reading_ms + 0.01:.4g} |" in summary(run)
     assert "a lower rung saves little" in summary(run)
+    assert "the agent has reported" not in summary(run)
     assert run.limits.budget_j == 1e6
     assert run.subjects[0].day.total_j == pytest.approx(0.5 + work_mj(reading_ms / 1000))
 
 
-def test_an_older_aggregators_reading_applies_to_every_rung(pictures: Path) -> None:
-    run = with_reading(document(QUICK), pictures, Ladder({}, Limits(1000, 40.0, None, rest_mj=7.0)))
-    assert run.limits == Limits(1000, 40.0, None, rest_mj=7.0, budget_j=47.0)
+def test_without_planned_days_the_agents_reading_applies_to_every_rung(pictures: Path) -> None:
+    listing = LadderListing((), 1000, has_budget=True, j_per_day=40.0, max_latency_ms=0.0, rest_mj=7.0)
+    run = with_reading(document(QUICK), pictures, ladder_of_listing(listing, {}))
+    assert run.limits == Limits(1000, 47.0, None)
+    assert "A day has the reading that the agent has reported" in summary(run)
     assert "| with W8A8 | 7 | 0.5 | 7.5 |" in summary(run)
+
+
+@pytest.mark.parametrize(
+    ("stored", "budget_j"),
+    [
+        ({"j_per_day": None}, None),
+        ({"j_per_day": 40.0}, 40.0),
+        ({"j_per_day": 40.0, "rest_mj": 7.0, "budget_j": 77.0}, 77.0),
+    ],
+)
+def test_the_budget_of_an_earlier_measurement_is_read(stored: dict, budget_j: float | None, tmp_path: Path) -> None:
+    limits = {"pictures_per_day": 1000, "max_latency_ms": None} | stored
+    (tmp_path / "run.json").write_text(json.dumps(asdict(document(QUICK)) | {"limits": limits}))
+    assert read_document(tmp_path / "run.json").limits == Limits(1000, budget_j, None)
 
 
 def test_each_rung_shows_its_whole_day(pictures: Path, tmp_path: Path) -> None:
     smaller = replace(QUICK, label="W4A4, batch 1", facts=replace(QUICK.facts, rung="W4A4", precision="W4A4"))
     days = {rung: Day(1000, idle_agent=Part(30), reading=Part(joules)) for rung, joules in (("W8A8", 9), ("W4A4", 4))}
-    ladder = Ladder({}, Limits(1000, 0.0, None, rest_mj=9.0, budget_j=35.0), days=days)
+    ladder = Ladder({}, Limits(1000, 35.0, None), days=days, reading_mj=9.0)
     run = with_reading(document(QUICK, smaller), pictures, ladder)
     assert [marks_of(each, run.limits) for each in run.subjects] == [[Mark.OVER_BUDGET], [Mark.FITS]]
     for text in (
