@@ -1,14 +1,15 @@
-"""Compiles the kernels on all cores. Everything else is in pyproject.toml."""
+"""Lists the packages, and compiles the kernels on all cores. Everything else is in pyproject.toml."""
 
 import os
 import sys
 import sysconfig
+import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from copy import copy
 from pathlib import Path
 from typing import Any
 
-from setuptools import Extension, setup
+from setuptools import Extension, find_packages, setup
 from setuptools.command.build_ext import build_ext
 
 
@@ -34,7 +35,15 @@ class ParallelBuild(build_ext):
         build_ext.build_extension(own, extension)
 
 
+def packages() -> list[str]:
+    """Search each folder by itself, since a source archive or a clone on Windows has no links between them."""
+    project = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))
+    folders = project["tool"]["setuptools"]["package-dir"]
+    below = (f"{name}.{package}" for name, folder in folders.items() for package in find_packages(folder))
+    return sorted({*folders, *below})
+
+
 if sysconfig.get_config_var("Py_GIL_DISABLED"):  # it lacks the stable interface that the kernels use
     sys.exit("bitfleet does not support free-threaded Python: use the standard build of Python 3.11 to 3.14")
 
-setup(cmdclass={"build_ext": ParallelBuild})
+setup(packages=packages(), cmdclass={"build_ext": ParallelBuild})

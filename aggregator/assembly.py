@@ -8,31 +8,31 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any
 
-from aggregator import classes
-from aggregator.config import Config, ConfigError, SecondaryJob
-from aggregator.context import Clock, FleetContext, HoldOut, JobContext, ignore
-from aggregator.ladder import _inherited, forgetting
-from aggregator.ladder.sums import collected_sums
-from aggregator.leaves.client import RootClient
-from aggregator.leaves.exchange import Exchange
-from aggregator.leaves.registry import Leaves
-from aggregator.members import joining, placing
-from aggregator.models import ratings, versions
-from aggregator.monitoring import leaf_report
-from aggregator.rounds import kinds, leaf, new_features
-from aggregator.rounds.paths import leaves
-from aggregator.security import secret_files
-from aggregator.settings import defaults
-from aggregator.settings._plugin_settings import missing_plugins
-from aggregator.storage import entries, state_dir
-from aggregator.storage._identity import open_own_store
-from aggregator.storage.blobs import BlobError, Blobs
-from aggregator.storage.disk_space import Keep
-from aggregator.storage.tables import MAIN, RoundState
-from protocol import _plugins
-from protocol.cli._entry_points import load_installed
-from protocol.wire.signing import SigningKey, VerifyKey
-from protocol.wire.topics import Topics
+from bitfleet.aggregator import classes
+from bitfleet.aggregator.config import Config, ConfigError, SecondaryJob
+from bitfleet.aggregator.context import Clock, FleetContext, HoldOut, JobContext, ignore
+from bitfleet.aggregator.ladder import forgetting, inherited
+from bitfleet.aggregator.ladder.sums import collected_sums
+from bitfleet.aggregator.leaves.client import RootClient
+from bitfleet.aggregator.leaves.exchange import Exchange
+from bitfleet.aggregator.leaves.registry import Leaves
+from bitfleet.aggregator.members import joining, placing
+from bitfleet.aggregator.models import ratings, versions
+from bitfleet.aggregator.monitoring import leaf_report
+from bitfleet.aggregator.rounds import kinds, leaf, new_features
+from bitfleet.aggregator.rounds.paths import leaves
+from bitfleet.aggregator.security import secret_files
+from bitfleet.aggregator.settings import defaults
+from bitfleet.aggregator.settings.plugin_settings import missing_plugins
+from bitfleet.aggregator.storage import entries, state_dir
+from bitfleet.aggregator.storage.blobs import BlobError, Blobs
+from bitfleet.aggregator.storage.disk_space import Keep
+from bitfleet.aggregator.storage.identity import open_own_store
+from bitfleet.aggregator.storage.tables import MAIN, RoundState
+from bitfleet.common.entry_points import load_installed
+from bitfleet.protocol import plugins
+from bitfleet.protocol.wire.signing import SigningKey, VerifyKey
+from bitfleet.protocol.wire.topics import Topics
 
 Submit = Callable[[Callable[[], Any]], Any]
 """Runs a function on the thread that writes."""
@@ -57,7 +57,7 @@ def assemble_fleet(
     `open_service` lists the errors.
     """
     jobs = configured_jobs(config)
-    for kind in _plugins.Kind:
+    for kind in plugins.Kind:
         load_installed(kind)
     config.state_dir.mkdir(parents=True, exist_ok=True)
     database = state_dir.database_of(config.state_dir, config.database)
@@ -125,17 +125,17 @@ def _require_new_plugins(context: JobContext) -> None:
     """Reject a new setting whose plug-in is missing. A fleet that has lost one starts, and reports it."""
     with context.store.reading() as session:
         last_settings = entries.LAST_SETTINGS.get(session) or {}
-    used_before = _plugins.SETTING.findall(" ".join(last_settings.values()))
+    used_before = plugins.SETTING.findall(" ".join(last_settings.values()))
     for kind, name in missing_plugins(context.job):
         if name not in used_before:
-            raise ConfigError(f"job {context.name}: {_plugins.why_missing(kind, name)}")
+            raise ConfigError(f"job {context.name}: {plugins.why_missing(kind, name)}")
 
 
 def _prepare(context: JobContext, *, inherits_classes: bool) -> None:
     with suppress(BlobError):  # `repair` replaces the file
         new_features.move_if_asked(context)
     versions.prepare(context, context.start)
-    _inherited.begin(context, with_classes=inherits_classes)
+    inherited.begin(context, with_classes=inherits_classes)
     classes.adopt_setting(context)
     collected_sums.count_labels(context)
     forgetting.adopt_earlier_forgetting(context)

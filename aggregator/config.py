@@ -28,35 +28,35 @@ from typing import Annotated, Any, Final, Literal
 from pydantic import AfterValidator, BeforeValidator, Field
 from sqlalchemy.exc import DBAPIError
 
-from aggregator.addresses.ports import LOOPBACK
-from aggregator.errors import AggregatorError, StartError
-from aggregator.leaves.exchange import Exchange
-from aggregator.mqtt.broker import AUTO, EMBEDDED, MOSQUITTO, BrokerUrl
-from aggregator.pretrained import layout
-from aggregator.pretrained._own_model import OwnModel
-from aggregator.security.authority import DEVICE_DAYS, check_names
-from aggregator.settings import defaults, initial_model, shared_job
-from aggregator.settings.checked import FilePath, Texts, checked
-from aggregator.settings.inheritance import inherit
-from aggregator.settings.initial_model import _defaults_of, is_other_network
-from aggregator.settings.job import SOLVED, TRAINED, Job
-from aggregator.settings.presets import PRESETS
-from aggregator.settings.stored_jobs import StoredJob, stored_jobs
-from aggregator.storage.disk_space import KEEP_FREE_MB, Keep
-from aggregator.storage.state_dir import default_state_dir, reject_newer
-from aggregator.storage.tables import MAIN, SCHEMA
-from protocol import networks
-from protocol.cli.spelling import spell
-from protocol.cli.text_files import NotText, toml_of
-from protocol.cli.urls import without_secrets
-from protocol.errors import ProtocolError
-from protocol.files.remembered import Values, flatten, nest
-from protocol.files.settings_files import read_settings_bytes
-from protocol.model._rung_names import stored_name
-from protocol.model.precision import OF_AGENTS
-from protocol.model.rungs import precision_of
-from protocol.networks.pretrained import PretrainedNetwork
-from protocol.wire.topics import check_name
+from bitfleet.aggregator.addresses.ports import LOOPBACK
+from bitfleet.aggregator.errors import AggregatorError, StartError
+from bitfleet.aggregator.leaves.exchange import Exchange
+from bitfleet.aggregator.mqtt.broker import AUTO, EMBEDDED, MOSQUITTO, BrokerUrl
+from bitfleet.aggregator.pretrained import layout
+from bitfleet.aggregator.pretrained.own_model import OwnModel
+from bitfleet.aggregator.security.authority import DEVICE_DAYS, check_names
+from bitfleet.aggregator.settings import defaults, initial_model, shared_job
+from bitfleet.aggregator.settings.checked import FilePath, Texts, checked
+from bitfleet.aggregator.settings.inheritance import inherit
+from bitfleet.aggregator.settings.initial_model import _defaults_of, is_other_network
+from bitfleet.aggregator.settings.job import SOLVED, TRAINED, Job
+from bitfleet.aggregator.settings.presets import PRESETS
+from bitfleet.aggregator.settings.stored_jobs import StoredJob, stored_jobs
+from bitfleet.aggregator.storage.disk_space import KEEP_FREE_MB, Keep
+from bitfleet.aggregator.storage.state_dir import default_state_dir, reject_newer
+from bitfleet.aggregator.storage.tables import MAIN, SCHEMA
+from bitfleet.common.files.remembered import Values, flatten, nest
+from bitfleet.common.files.settings_files import read_settings_bytes
+from bitfleet.common.spelling import spell
+from bitfleet.common.text_files import NotText, toml_of
+from bitfleet.common.urls import without_secrets
+from bitfleet.protocol import networks
+from bitfleet.protocol.errors import ProtocolError
+from bitfleet.protocol.model.precision import OF_AGENTS
+from bitfleet.protocol.model.rung_names import stored_name
+from bitfleet.protocol.model.rungs import precision_of
+from bitfleet.protocol.networks.pretrained import PretrainedNetwork
+from bitfleet.protocol.wire.topics import check_name
 
 ON: Final = "on"
 OFF: Final = "off"

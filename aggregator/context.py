@@ -17,28 +17,28 @@ from typing import Any, Final, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from aggregator import _background, _draft
-from aggregator.leaves.client import RootClient
-from aggregator.leaves.messages import LeafBackbone, LeafLadder
-from aggregator.leaves.registry import Leaves
-from aggregator.merge.global_model import ModelFiles
-from aggregator.mqtt.presence import Presence, Rival
-from aggregator.policy.reasons import Wait
-from aggregator.security.authority import DEVICE_DAYS
-from aggregator.security.duplicates import Duplicates
-from aggregator.security.keyring import Keyring
-from aggregator.security.logins import Logins
-from aggregator.settings.job import Job
-from aggregator.storage.blobs import Blobs
-from aggregator.storage.disk_space import Keep, Space
-from aggregator.storage.store import Store
-from aggregator.storage.tables import MAIN, Round, RoundState
-from aggregator.storage.uploads import Uploads
-from protocol.classifier._test_labels import select_labelled
-from protocol.classifier.feature_sums import FeatureSums
-from protocol.model.architecture import Architecture
-from protocol.wire.signing import VerifyKey
-from protocol.wire.topics import Topics
+from bitfleet.aggregator import background, draft
+from bitfleet.aggregator.leaves.client import RootClient
+from bitfleet.aggregator.leaves.messages import LeafBackbone, LeafLadder
+from bitfleet.aggregator.leaves.registry import Leaves
+from bitfleet.aggregator.merge.global_model import ModelFiles
+from bitfleet.aggregator.mqtt.presence import Presence, Rival
+from bitfleet.aggregator.policy.reasons import Wait
+from bitfleet.aggregator.security.authority import DEVICE_DAYS
+from bitfleet.aggregator.security.duplicates import Duplicates
+from bitfleet.aggregator.security.keyring import Keyring
+from bitfleet.aggregator.security.logins import Logins
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.blobs import Blobs
+from bitfleet.aggregator.storage.disk_space import Keep, Space
+from bitfleet.aggregator.storage.store import Store
+from bitfleet.aggregator.storage.tables import MAIN, Round, RoundState
+from bitfleet.aggregator.storage.uploads import Uploads
+from bitfleet.protocol.classifier.feature_sums import FeatureSums
+from bitfleet.protocol.classifier.test_labels import select_labelled
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.wire.signing import VerifyKey
+from bitfleet.protocol.wire.topics import Topics
 
 T = TypeVar("T")
 H = TypeVar("H", bound=Hashable)
@@ -297,7 +297,7 @@ class JobContext:
         self.uploads = Uploads()
         self.deadlines = Deadlines(self.fleet.clock, self.fleet.monotonic)
         self.newest_round: Round | None = None
-        self.draft: _draft.Draft | None = None
+        self.draft: draft.Draft | None = None
         self.exclusions = dict[str, str]()
         self.failed_exports = set[tuple[int, str]]()
         self.feature_totals = dict[str, tuple[Counter[str], FeatureSums]]()
@@ -344,7 +344,7 @@ class JobContext:
         Raises:
             NotYet: it is still running. The coordinator is woken when it ends.
         """
-        return _background.result_of(self, _background.Lane.SUMS, number, work)
+        return background.result_of(self, background.Lane.SUMS, number, work)
 
     @property
     def check_set(self) -> HoldOut:

@@ -8,8 +8,8 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
-from protocol.cli.os_errors import describe
-from protocol.errors import ExpectedError
+from bitfleet.common.os_errors import describe
+from bitfleet.protocol.errors import ExpectedError
 
 FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 FORBIDDEN: Final = frozenset({errno.EACCES, errno.EPERM})

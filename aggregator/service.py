@@ -19,47 +19,47 @@ import numpy as np
 from fastapi import FastAPI
 from numpy.lib.npyio import NpzFile
 
-from aggregator import classes
-from aggregator._hold_out_watch import HoldOutFiles, watching_hold_outs
-from aggregator._plugin_calls import call_with_limit
-from aggregator.addresses import ports
-from aggregator.addresses.beacon import announcing
-from aggregator.api import _large_changes
-from aggregator.api.app import build_app, serve_http
-from aggregator.api.context import ApiContext
-from aggregator.assembly import assemble_fleet, configured_jobs, connect_to_leaves, connect_to_root
-from aggregator.config import FLEET, SYSTEM, Config, ConfigError
-from aggregator.context import FleetContext, HoldOut, ignore
-from aggregator.coordinator import Coordinator
-from aggregator.devices import liveness
-from aggregator.health import watching
-from aggregator.leaves.exchange import Exchange
-from aggregator.members.broker_access import disconnect_revoked, open_logins
-from aggregator.members.cards import CardMaker, Cards
-from aggregator.members.certificates import guarding, open_keyring
-from aggregator.monitoring import logs
-from aggregator.monitoring.home_assistant import HomeAssistant, earlier_prefixes
-from aggregator.monitoring.metrics import Metrics
-from aggregator.monitoring.notifications import notifying
-from aggregator.mqtt.broker import BrokerUrl, Guard, open_broker
-from aggregator.mqtt.connection import Link
-from aggregator.security import secret_files
-from aggregator.security.keyring import Keyring
-from aggregator.storage import state_dir
-from aggregator.storage.feed import Feed, watch_changes
-from aggregator.storage.state_dir import Endpoint
-from aggregator.storage.store import Store
-from aggregator.storage.tables import MAIN, RoundState
-from export.errors import ExportError
-from export.pictures import load_pictures
-from protocol._plugins import supervised_by
-from protocol.cli.entry import importing
-from protocol.cli.urls import BROKER_PORTS
-from protocol.model.architecture import Architecture
-from protocol.wire._ladder import encode_listing
-from protocol.wire.envelope import AGGREGATOR
-from protocol.wire.locating import prove_identity
-from protocol.wire.signing import SigningKey
+from bitfleet.aggregator import classes
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.addresses.beacon import announcing
+from bitfleet.aggregator.api import large_changes
+from bitfleet.aggregator.api.app import build_app, serve_http
+from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.assembly import assemble_fleet, configured_jobs, connect_to_leaves, connect_to_root
+from bitfleet.aggregator.config import FLEET, SYSTEM, Config, ConfigError
+from bitfleet.aggregator.context import FleetContext, HoldOut, ignore
+from bitfleet.aggregator.coordinator import Coordinator
+from bitfleet.aggregator.devices import liveness
+from bitfleet.aggregator.health import watching
+from bitfleet.aggregator.hold_out_watch import HoldOutFiles, watching_hold_outs
+from bitfleet.aggregator.leaves.exchange import Exchange
+from bitfleet.aggregator.members.broker_access import disconnect_revoked, open_logins
+from bitfleet.aggregator.members.cards import CardMaker, Cards
+from bitfleet.aggregator.members.certificates import guarding, open_keyring
+from bitfleet.aggregator.monitoring import logs
+from bitfleet.aggregator.monitoring.home_assistant import HomeAssistant, earlier_prefixes
+from bitfleet.aggregator.monitoring.metrics import Metrics
+from bitfleet.aggregator.monitoring.notifications import notifying
+from bitfleet.aggregator.mqtt.broker import BrokerUrl, Guard, open_broker
+from bitfleet.aggregator.mqtt.connection import Link
+from bitfleet.aggregator.plugin_calls import call_with_limit
+from bitfleet.aggregator.security import secret_files
+from bitfleet.aggregator.security.keyring import Keyring
+from bitfleet.aggregator.storage import state_dir
+from bitfleet.aggregator.storage.feed import Feed, watch_changes
+from bitfleet.aggregator.storage.state_dir import Endpoint
+from bitfleet.aggregator.storage.store import Store
+from bitfleet.aggregator.storage.tables import MAIN, RoundState
+from bitfleet.common.entry import importing
+from bitfleet.common.urls import BROKER_PORTS
+from bitfleet.export.errors import ExportError
+from bitfleet.export.pictures import load_pictures
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.plugins import supervised_by
+from bitfleet.protocol.wire.envelope import AGGREGATOR
+from bitfleet.protocol.wire.ladder import encode_listing
+from bitfleet.protocol.wire.locating import prove_identity
+from bitfleet.protocol.wire.signing import SigningKey
 
 SWITCH_S: Final = 0.0005
 """The interpreter's thread switch interval.
@@ -199,7 +199,7 @@ def open_service(  # noqa: PLR0915
             sign_listing=partial(encode_listing, key),
             cards=Cards(card_maker, config.advertise_http) if card_maker else None,
         )
-        coordinator.resume = partial(_large_changes.resume, api)
+        coordinator.resume = partial(large_changes.resume, api)
         if home:
             watch_changes(store, home.tell)
             link.watch_retained(home.states_topic, home.on_retained)
@@ -295,7 +295,7 @@ def _free_ports(config: Config, last: Endpoint | None) -> tuple[int, int]:
 def add_page(app: FastAPI, api: ApiContext, folder: Path) -> None:
     os.environ.setdefault("NICEGUI_STORAGE_PATH", str(folder / "page"))  # read when it is imported
     with importing():
-        from aggregator import dashboard  # noqa: PLC0415 (takes 0.4 s and 16 MB, and only the page needs it)
+        from bitfleet.aggregator import dashboard  # noqa: PLC0415 (takes 0.4 s and 16 MB, and only the page needs it)
 
     dashboard.install(app, api)
 

@@ -6,14 +6,14 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from aggregator import config
-from aggregator.addresses.ports import LOOPBACK
-from aggregator.config import Config, ConfigError
-from aggregator.settings.presets import PRESETS
-from aggregator.unremembered import recover_settings
-from protocol.cli.os_errors import describe
-from protocol.files.remembered import MEMORY_FILE, Given, Memory, Rules, Start, combine, flatten, read_memory
-from protocol.files.writing import write_atomic
+from bitfleet.aggregator import config
+from bitfleet.aggregator.addresses.ports import LOOPBACK
+from bitfleet.aggregator.config import Config, ConfigError
+from bitfleet.aggregator.settings.presets import PRESETS
+from bitfleet.aggregator.unremembered import recover_settings
+from bitfleet.common.files.remembered import MEMORY_FILE, Given, Memory, Rules, Start, combine, flatten, read_memory
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.common.os_errors import describe
 
 DATA: Final = "data"
 """The key of `serve --data`, which no settings file has."""

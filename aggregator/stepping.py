@@ -3,9 +3,9 @@
 import time
 from dataclasses import dataclass
 
-from aggregator import rounds
-from aggregator.context import JobContext
-from aggregator.upkeep import _erasing, repair, retention
+from bitfleet.aggregator import rounds
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.maintenance import erasing, repair, retention
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,7 +20,7 @@ def step(context: JobContext) -> Step:
     """Replace damaged files, remove old ones, and move the round once. Call this on the thread that writes."""
     repair.mend(context)
     if not context.fleet.blobs.awaited:  # files that are away would count as erased
-        _erasing.erase_expired(context)
+        erasing.erase_expired(context)
         retention.tidy(context)
     if context.fleet.blobs.awaited:  # tidying may find that out; rounds would fail, and count against their rungs
         return Step(has_moved=False, rounds_s=0.0)

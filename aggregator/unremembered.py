@@ -11,13 +11,13 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Any, Final
 
-from aggregator import config
-from aggregator.errors import AggregatorError
-from aggregator.settings import shared_job
-from aggregator.settings.job import Job
-from aggregator.settings.stored_jobs import StoredJob, has_needed_approval, stored_jobs
-from aggregator.storage.tables import MAIN
-from protocol.files.remembered import Values
+from bitfleet.aggregator import config
+from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.aggregator.settings import shared_job
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.settings.stored_jobs import StoredJob, has_needed_approval, stored_jobs
+from bitfleet.aggregator.storage.tables import MAIN
+from bitfleet.common.files.remembered import Values
 
 _KEPT_BY_THE_JOB: Final = frozenset({"architecture", "classifier"})
 _TEXTS: Final = frozenset(item.name for item in fields(Job) if isinstance(item.default, str))

@@ -3,14 +3,14 @@
 from pathlib import Path
 from typing import Final
 
-from edge.machine.board import processor, read_optional
-from edge.policy.credit import Limit
-from edge.storage.files import MEMBERSHIP_FILE
-from protocol.costs.boards import idle_watts
-from protocol.costs.budget import BURST_S, DAY_S, HOUR_S, Budget, idle_j_per_day
-from protocol.costs.energy import MJ_PER_J
-from protocol.files.writing import write_atomic
-from protocol.wire.spending import Spending
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.edge.machine.board import processor, read_optional
+from bitfleet.edge.policy.credit import Limit
+from bitfleet.edge.storage.files import MEMBERSHIP_FILE
+from bitfleet.protocol.costs.boards import idle_watts
+from bitfleet.protocol.costs.budget import BURST_S, DAY_S, HOUR_S, Budget, idle_j_per_day
+from bitfleet.protocol.costs.energy import MJ_PER_J
+from bitfleet.protocol.wire.spending import Spending
 
 BUDGET_FILE: Final = "budget"
 

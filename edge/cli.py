@@ -3,16 +3,15 @@
 # ruff: noqa: PLC0415 (each command imports only what it needs)
 
 import os
-import runpy
 import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-from protocol.cli.entry import fail
-from protocol.cli.os_errors import describe
-from protocol.errors import ExpectedError, NeedsPerson
+from bitfleet.common.entry import fail
+from bitfleet.common.os_errors import describe
+from bitfleet.protocol.errors import ExpectedError, NeedsPerson
 
 NEEDS_PERSON_CODE: Final = 78
 """EX_CONFIG from sysexits.h. systemd does not restart a service that exits with this code."""
@@ -44,30 +43,26 @@ def service_command(arguments: list[str]) -> Callable[[], None] | None:
 
 
 def _serve(file: Path) -> None:
-    from edge.commands.settings import start_of
-    from edge.daemon.service import serve
+    from bitfleet.edge.commands.settings import start_of
+    from bitfleet.edge.daemon.service import serve
 
     serve(start_of(file, None, {}))
 
 
 def _wake(file: Path) -> None:
-    from edge.commands.settings import start_of
-    from edge.commands.wake import wake
+    from bitfleet.edge.commands.settings import start_of
+    from bitfleet.edge.commands.wake import wake
 
     wake(start_of(file, None, {}))
 
 
 def _show_problem(error: Exception) -> int:
     """Show on the board that the user has to act, and return the exit code."""
-    from edge.config import default_device
-    from edge.machine.waiting import Waiting, for_operator
-    from edge.updating.slots import Launch, Role
+    from bitfleet.edge.config import default_device
+    from bitfleet.edge.machine.waiting import Waiting, for_operator
+    from bitfleet.edge.updating.slots import Launch, Role
 
     Waiting(default_device()).show(for_operator(str(error)))
     launch = Launch.read()
     on_trial = launch is not None and launch.role is Role.TRIAL
     return 1 if on_trial else NEEDS_PERSON_CODE  # after a failed trial, the launcher starts the previous agent
-
-
-if __name__ == "__main__":  # as the launchers on boards start an agent
-    runpy.run_module("bitfleet", run_name="__main__")

@@ -13,18 +13,18 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from edge.settings.camera import CameraConfig
-from edge.settings.checks import Checks, ConfigError, checked, flag, integer, real, words
-from edge.storage.files import CAMERA_PICTURES, FORMAT, state_format
-from protocol.cli.hours import Hours
-from protocol.cli.spelling import spell
-from protocol.cli.text_files import NotText, toml_of
-from protocol.costs.backends import PROVIDERS
-from protocol.costs.budget import MAINS_J_PER_DAY, USUAL_INFERENCES, Budget
-from protocol.errors import LocalProtocolError
-from protocol.files.settings_files import read_settings_bytes
-from protocol.wire.identity import Identity
-from protocol.wire.topics import check_name
+from bitfleet.common.files.settings_files import read_settings_bytes
+from bitfleet.common.hours import Hours
+from bitfleet.common.spelling import spell
+from bitfleet.common.text_files import NotText, toml_of
+from bitfleet.edge.settings.camera import CameraConfig
+from bitfleet.edge.settings.checks import Checks, ConfigError, checked, flag, integer, real, words
+from bitfleet.edge.storage.files import CAMERA_PICTURES, FORMAT, state_format
+from bitfleet.protocol.costs.backends import PROVIDERS
+from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY, USUAL_INFERENCES, Budget
+from bitfleet.protocol.errors import LocalProtocolError
+from bitfleet.protocol.wire.identity import Identity
+from bitfleet.protocol.wire.topics import check_name
 
 GIGABYTE: Final = 1 << 30
 AUTO: Final = "auto"
@@ -230,7 +230,7 @@ def _battery(value: Any) -> str:
 
 
 def _meter(value: Any) -> str:
-    from edge.meters.choose import parse_meter  # noqa: PLC0415 (slow to import, and `infer` needs no meter)
+    from bitfleet.edge.meters.choose import parse_meter  # noqa: PLC0415 (slow to import, and `infer` needs no meter)
 
     parse_meter(str(value))
     return str(value)

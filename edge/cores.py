@@ -6,8 +6,8 @@ from math import inf
 from pathlib import Path
 from typing import Final
 
-from edge.data.memory_limit import control_groups, usable_memory_bytes
-from edge.machine.board import read_temperature_c
+from bitfleet.datasets.memory_limit import control_groups, usable_memory_bytes
+from bitfleet.edge.machine.board import read_temperature_c
 
 MOST_THREADS: Final = 16
 """More than any supported board has. On a server, a network of this size has too little work for more."""

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from edge.config import Config, read_toml, usable_config
-from edge.settings.checks import ConfigError
-from protocol.cli.os_errors import describe
-from protocol.files.remembered import MEMORY_FILE, Given, Memory, Rules, Start, combine, read_memory
-from protocol.files.writing import write_atomic
+from bitfleet.common.files.remembered import MEMORY_FILE, Given, Memory, Rules, Start, combine, read_memory
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.common.os_errors import describe
+from bitfleet.edge.config import Config, read_toml, usable_config
+from bitfleet.edge.settings.checks import ConfigError
 
 _REPLACED: Final = {
     "budget_j_per_day": ("budget",),

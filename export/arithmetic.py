@@ -27,11 +27,11 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from export.errors import ExportError
-from protocol.model.architecture import INPUT_STEP, Kind, Layer, Shape
-from protocol.model.pooling import cells
-from protocol.model.precision import Float32, Precision, activation_range
-from protocol.model.weights import NESTED_BITS
+from bitfleet.export.errors import ExportError
+from bitfleet.protocol.model.architecture import INPUT_STEP, Kind, Layer, Shape
+from bitfleet.protocol.model.pooling import cells
+from bitfleet.protocol.model.precision import Float32, Precision, activation_range
+from bitfleet.protocol.model.weights import NESTED_BITS
 
 Int32 = npt.NDArray[np.int32]
 UInt8 = npt.NDArray[np.uint8]

@@ -15,18 +15,17 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-import export
-import protocol
-from export.arithmetic import UInt8
-from export.cache import Cache
-from export.cache_folder import source_digest
-from export.check import Export, export_model
-from export.errors import ExportError
-from export.version import installed_version
-from export.workers import run_all
-from protocol.cli.progress import Progress, ignore
-from protocol.model.architecture import Architecture, Tensors
-from protocol.model.precision import Precision
+from bitfleet import export, protocol
+from bitfleet.common.progress import Progress, ignore
+from bitfleet.common.version import installed_version
+from bitfleet.export.arithmetic import UInt8
+from bitfleet.export.cache import Cache
+from bitfleet.export.cache_folder import source_digest
+from bitfleet.export.check import Export, export_model
+from bitfleet.export.errors import ExportError
+from bitfleet.export.workers import run_all
+from bitfleet.protocol.model.architecture import Architecture, Tensors
+from bitfleet.protocol.model.precision import Precision
 
 Outcome = Export | ExportError
 """A job's result; the error names its precision."""

@@ -12,14 +12,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from export.card import card
-from export.check import MAX_CLASSES_TOLD, Export, export_model
-from export.errors import BundleError
-from export.usage import CLASS_NAMES
-from export.version import installed_version
-from protocol.errors import RemoteProtocolError
-from protocol.files.earlier import Notify
-from protocol.files.outputs import ignore_note, make_output_folder, write_outputs
+from bitfleet.common.files.earlier import Notify
+from bitfleet.common.files.outputs import ignore_note, make_output_folder, write_outputs
+from bitfleet.common.version import installed_version
+from bitfleet.export.card import card
+from bitfleet.export.check import MAX_CLASSES_TOLD, Export, export_model
+from bitfleet.export.errors import BundleError
+from bitfleet.export.usage import CLASS_NAMES
+from bitfleet.protocol.errors import RemoteProtocolError
 
 __all__ = [
     "MAX_CLASSES_TOLD",

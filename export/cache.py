@@ -10,10 +10,10 @@ from pathlib import Path
 import msgpack
 import numpy as np
 
-from export.cache_folder import DIGEST_BYTES, MAX_ENTRY_BYTES, read_entry, write_entry  # noqa: F401 (their old place)
-from export.check import Export, Report
-from export.errors import ExportError
-from export.writer import parse, read_metadata
+from bitfleet.export.cache_folder import DIGEST_BYTES, MAX_ENTRY_BYTES, read_entry, write_entry  # noqa: F401 (their old place)
+from bitfleet.export.check import Export, Report
+from bitfleet.export.errors import ExportError
+from bitfleet.export.writer import parse, read_metadata
 
 
 class Cache:

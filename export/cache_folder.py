@@ -9,7 +9,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Final
 
-from protocol.files.writing import write_atomic
+from bitfleet.common.files.writing import write_atomic
 
 DIGEST_BYTES: Final = 32
 MAX_ENTRY_BYTES: Final = 1 << 31

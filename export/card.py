@@ -13,7 +13,10 @@ from math import nan
 
 from onnx import ModelProto
 
-from export.card_facts import (
+from bitfleet.common.number_formats import percent
+from bitfleet.common.spelling import spell
+from bitfleet.common.text import markdown
+from bitfleet.export.card_facts import (
     FLEET_ACCURACY,
     FLEET_AGE,
     FLEET_RECORD,
@@ -24,18 +27,15 @@ from export.card_facts import (
     SYNTHETIC,
     accuracy_text,
 )
-from export.describe import Description, describe, identify
-from export.errors import ExportError
-from export.usage import instructions, listed, read_class_names
-from export.writer import parse
-from protocol.classifier import _site_file, confidence, turns
-from protocol.classifier.fine_tuning import describe_layers
-from protocol.cli.number_formats import percent
-from protocol.cli.spelling import spell
-from protocol.cli.text import markdown
-from protocol.model._rung_names import with_pixels
-from protocol.model.architecture import Architecture
-from protocol.model.precision import FP32, Precision
+from bitfleet.export.describe import Description, describe, identify
+from bitfleet.export.errors import ExportError
+from bitfleet.export.usage import instructions, listed, read_class_names
+from bitfleet.export.writer import parse
+from bitfleet.protocol.classifier import confidence, flips, site_file
+from bitfleet.protocol.classifier.fine_tuning import describe_layers
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.model.rung_names import with_pixels
 
 
 def card(model: bytes, added: Mapping[str, str] | None = None) -> str:
@@ -91,12 +91,10 @@ def _details(
     }
     if "backbone" in facts:
         rows["layers"] = describe_layers(facts)
-    if _site_file.DEVICE in facts:
-        has_guesses = facts.get(_site_file.LEARNED_FROM) == _site_file.Source.GUESSES
+    if site_file.DEVICE in facts:
+        has_guesses = facts.get(site_file.LEARNED_FROM) == site_file.Source.GUESSES
         pictures = "pictures, including unlabelled ones" if has_guesses else "labelled pictures"
-        rows["classifier"] = (
-            f"that of device {_plain(facts[_site_file.DEVICE])}: the fleet's, adapted to its {pictures}"
-        )
+        rows["classifier"] = f"that of device {_plain(facts[site_file.DEVICE])}: the fleet's, adapted to its {pictures}"
     table = [f"| {name} | {value} |" for name, value in rows.items()]
     name = with_pixels(str(precision), architecture) if "backbone" in facts else precision
     return [f"# An image classifier at {name}", "", "| | |", "|---|---|", *table]
@@ -144,8 +142,8 @@ def _data(architecture: Architecture, facts: Mapping[str, str]) -> list[str]:
     names = [_plain(name) for name in read_class_names(facts)]
     classes = sum(map(bool, names)) or architecture.classes
     text = f"It distinguishes {classes} classes{f': {_listed(names)}' if names else ''}."
-    if turns.IN_WORDS in facts:
-        text += f" {markdown(facts[turns.IN_WORDS][:2000])}"
+    if flips.IN_WORDS in facts:
+        text += f" {markdown(facts[flips.IN_WORDS][:2000])}"
     elif confidence.SCALE in facts and not _is_float(facts):  # such a file does not note its flips
         text += " Its classifier was fitted without flipped copies of pictures."
     if sites := facts.get(FLEET_UNTRAINED_SITES):
@@ -165,7 +163,7 @@ def _listed(names: list[str]) -> str:
 
 
 def _at_device(facts: Mapping[str, str]) -> str:
-    counts = re.fullmatch(r"([0-9]{1,18})/([1-9][0-9]{0,17})", facts.get(_site_file.ACCURACY, ""))
+    counts = re.fullmatch(r"([0-9]{1,18})/([1-9][0-9]{0,17})", facts.get(site_file.ACCURACY, ""))
     if counts is None:
         return f"Not measured at this device. `{spell('evaluate')}` measures it on labelled pictures."
     correct, pictures = map(int, counts.groups())
@@ -176,7 +174,7 @@ def _at_device(facts: Mapping[str, str]) -> str:
 
 
 def _accuracy(facts: Mapping[str, str]) -> list[str]:
-    if _site_file.DEVICE in facts:
+    if site_file.DEVICE in facts:
         return ["## Accuracy at this precision", "", _at_device(facts)]
     counts = class_accuracy(facts)
     if "learned_accuracy" in facts:

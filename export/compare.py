@@ -12,13 +12,13 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from export import ort
-from export.arithmetic import UInt8
-from export.errors import ExportError
-from export.usage import read_class_names
-from export.writer import LOGITS, parse, read_metadata
-from protocol.model.architecture import Architecture
-from protocol.model.precision import Float32
+from bitfleet.export import ort
+from bitfleet.export.arithmetic import UInt8
+from bitfleet.export.errors import ExportError
+from bitfleet.export.usage import read_class_names
+from bitfleet.export.writer import LOGITS, parse, read_metadata
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.precision import Float32
 
 BATCH: Final = 250
 """At this batch size, the activations of a full ResNet18 stay below 300 MB."""

@@ -5,14 +5,14 @@ from dataclasses import dataclass
 
 from onnx import ModelProto
 
-from export.errors import ExportError
-from export.writer import parse, read_metadata
-from protocol import networks
-from protocol.costs.energy import bops, layer_bops
-from protocol.errors import RemoteProtocolError
-from protocol.model.architecture import Architecture, Layer, Shape
-from protocol.model.precision import Precision
-from protocol.operators._provenance import CHANGED_GRAPH, has_changed_graph, keeps_weights
+from bitfleet.export.errors import ExportError
+from bitfleet.export.writer import parse, read_metadata
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.energy import bops, layer_bops
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.model.architecture import Architecture, Layer, Shape
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.operators.provenance import CHANGED_GRAPH, has_changed_graph, keeps_weights
 
 
 @dataclass(frozen=True, slots=True)

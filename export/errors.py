@@ -1,6 +1,6 @@
 """The exporter's errors. Messages name the input, its value and what was expected."""
 
-from protocol.errors import ExpectedError
+from bitfleet.protocol.errors import ExpectedError
 
 
 class ExportError(ExpectedError):

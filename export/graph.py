@@ -38,7 +38,7 @@ from typing import Any, Final, Generic, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from export.arithmetic import (
+from bitfleet.export.arithmetic import (
     Coding,
     Int32,
     binary_coding,
@@ -49,8 +49,8 @@ from export.arithmetic import (
     plain_coding,
     require_supported,
 )
-from export.errors import ExportError
-from protocol.model.architecture import (
+from bitfleet.export.errors import ExportError
+from bitfleet.protocol.model.architecture import (
     INPUT,
     LOG_STEPS,
     NORM_EPSILON,
@@ -62,9 +62,9 @@ from protocol.model.architecture import (
     Tensors,
     TensorSpec,
 )
-from protocol.model.grids import Grid, grid_of
-from protocol.model.precision import MAX_BIAS, Float32, Int8, Precision, step_of
-from protocol.model.weights import coded_weight, latent_weight
+from bitfleet.protocol.model.grids import Grid, grid_of
+from bitfleet.protocol.model.precision import MAX_BIAS, Float32, Int8, Precision, step_of
+from bitfleet.protocol.model.weights import coded_weight, latent_weight
 
 MAX_LOG_STEP: Final = 25.0
 """Learned steps must be in [e^−25, e^25], or 1.4e−11 to 7.2e10, so that a product of three fits in float32."""

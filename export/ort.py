@@ -11,8 +11,8 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from export.errors import ExportError
-from protocol import operators
+from bitfleet.export.errors import ExportError
+from bitfleet.protocol import operators
 
 # This must be set before the imports below.
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"

@@ -1,6 +1,6 @@
 """Pictures to check a model on: training data in the formats that devices read, or synthetic ones.
 
-`edge.data` does the reading, so that equal files give equal pixels and class numbers everywhere. Unlike for training,
+`datasets` does the reading, so that equal files give equal pixels and class numbers everywhere. Unlike for training,
 labels may be missing.
 """
 
@@ -12,17 +12,17 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from edge.data.class_folders import ANY_CLASS, KnownClasses, pictures_of
-from edge.data.dataset import DataError, Labels, NoLabels, OtherContent
-from edge.data.fit import fit_array
-from edge.data.idx import has_idx
-from edge.data.load import open_source
-from edge.data.source import LabelledPictures, StoredFiles, class_names
-from export.arithmetic import UInt8
-from export.errors import ExportError
-from protocol.classifier.class_names import match
-from protocol.cli.progress import Progress, ignore
-from protocol.model.architecture import Architecture, Shape
+from bitfleet.common.progress import Progress, ignore
+from bitfleet.datasets.class_folders import ANY_CLASS, KnownClasses, pictures_of
+from bitfleet.datasets.dataset import DataError, Labels, NoLabels, OtherContent
+from bitfleet.datasets.fit import fit_array
+from bitfleet.datasets.idx import has_idx
+from bitfleet.datasets.load import open_source
+from bitfleet.datasets.source import LabelledPictures, StoredFiles, class_names
+from bitfleet.export.arithmetic import UInt8
+from bitfleet.export.errors import ExportError
+from bitfleet.protocol.classifier.class_names import match
+from bitfleet.protocol.model.architecture import Architecture, Shape
 
 SYNTHETIC_COUNT: Final = 64
 MAX_PICTURES: Final = 100_000

@@ -1,6 +1,6 @@
 """Estimate a model's latency and energy per picture on a device, from measurements if there are any.
 
-A prediction is that of a fleet's cost model (`protocol.costs._inference`), and names the measurements that it scales.
+A prediction is that of a fleet's cost model (`protocol.costs.inference`), and names the measurements that it scales.
 """
 
 import json
@@ -9,18 +9,18 @@ from dataclasses import dataclass, replace
 from math import dist
 from typing import Any, Final
 
-from export.errors import ExportError
-from protocol import networks
-from protocol.cli.spelling import spell
-from protocol.costs._inference import CostModel, Source
-from protocol.costs.boards import OTHER
-from protocol.costs.energy import inference_energy
-from protocol.costs.speed import at_any_size, predicted_ms
-from protocol.errors import RemoteProtocolError
-from protocol.model.architecture import Architecture
-from protocol.model.precision import Precision
-from protocol.model.rungs import Resized
-from protocol.operators._provenance import FOREIGN
+from bitfleet.common.spelling import spell
+from bitfleet.export.errors import ExportError
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.boards import OTHER
+from bitfleet.protocol.costs.energy import inference_energy
+from bitfleet.protocol.costs.inference import CostModel, Source
+from bitfleet.protocol.costs.speed import at_any_size, predicted_ms
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.model.rungs import Resized
+from bitfleet.protocol.operators.provenance import FOREIGN
 
 SCHEMA: Final = "bitfleet/measure/1"
 MEASURED: Final = "measured"

@@ -8,23 +8,23 @@ from typing import Any, Final
 
 import numpy as np
 
-from export import ort
-from export.arithmetic import UInt8
-from export.calibration import synthetic
-from export.describe import identify
-from export.errors import CheckFailed, ExportError
-from export.pictures import Pictures, load_pictures
-from export.usage import read_class_names
-from export.writer import LOGITS, attach_metadata, check_valid, parse
-from protocol.classifier import _unknown
-from protocol.classifier._regions import Region
-from protocol.cli.progress import Progress, ignore
-from protocol.model.architecture import Architecture
-from protocol.model.precision import Float32, Precision
-from protocol.operators import onnx_file
-from protocol.targets import Form, Inexpressible, rewritten
-from protocol.targets.exact_file import ExactFile
-from protocol.targets.forms import FEATURES, TARGETS
+from bitfleet.common.progress import Progress, ignore
+from bitfleet.export import ort
+from bitfleet.export.arithmetic import UInt8
+from bitfleet.export.calibration import synthetic
+from bitfleet.export.describe import identify
+from bitfleet.export.errors import CheckFailed, ExportError
+from bitfleet.export.pictures import Pictures, load_pictures
+from bitfleet.export.usage import read_class_names
+from bitfleet.export.writer import LOGITS, attach_metadata, check_valid, parse
+from bitfleet.protocol.classifier import unknown
+from bitfleet.protocol.classifier.regions import Region
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.precision import Float32, Precision
+from bitfleet.protocol.operators import onnx_file
+from bitfleet.protocol.targets import Form, Inexpressible, rewritten
+from bitfleet.protocol.targets.exact_file import ExactFile
+from bitfleet.protocol.targets.forms import FEATURES, TARGETS
 
 MOST_PICTURES: Final = 1024
 """Enough to tell agreement to a point. At 224×224, they make a calibration file of 150 MB."""
@@ -74,7 +74,7 @@ def files_for(
     """
     network, precision, facts = identify(parse(model))
     try:
-        check_valid(made := rewritten(_unknown.file_without_centres(model), form_for(target, precision)))
+        check_valid(made := rewritten(unknown.file_without_centres(model), form_for(target, precision)))
     except Inexpressible as error:
         raise ExportError(str(error)) from error
     exact = ExactFile(model)
@@ -150,7 +150,7 @@ def _classifier(exact: ExactFile, facts: Mapping[str, str], features_id: str) ->
         bias=bias_K[used],
         names=names_K[used],
         features_id=features_id,
-        **_region_arrays(_unknown.regions_in(facts)),
+        **_region_arrays(unknown.regions_in(facts)),
     )
     return buffer.getvalue()
 

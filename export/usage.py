@@ -5,14 +5,14 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final
 
-from export.errors import ExportError
-from export.writer import LOGITS, OPSET, PICTURES, RUNTIME, RUNTIME_FOR_BITS
-from protocol.classifier import _regions
-from protocol.classifier._metadata import PREFIX, parse_class_names
-from protocol.classifier.confidence import CENTRES, CLASS_LIMITS, SCALE, UNKNOWN, Centres
-from protocol.model.architecture import Architecture
-from protocol.model.precision import Precision
-from protocol.text import printable
+from bitfleet.export.errors import ExportError
+from bitfleet.export.writer import LOGITS, OPSET, PICTURES, RUNTIME, RUNTIME_FOR_BITS
+from bitfleet.protocol.classifier import regions
+from bitfleet.protocol.classifier.confidence import CENTRES, CLASS_LIMITS, SCALE, UNKNOWN, Centres
+from bitfleet.protocol.classifier.metadata import PREFIX, parse_class_names
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.text import printable
 
 CLASS_NAMES: Final = "class_names"
 """Metadata key of the classes' names: a JSON list of strings, in the order of the logits."""
@@ -39,7 +39,7 @@ _FILTER: Final = "bicubic with antialiasing, or INTER_AREA in OpenCV"
 _SQUEEZED: Final = _FILTER + ", aspect ratio not kept"
 _CROPPED: Final = _FILTER + ", after cutting out the middle: {crop}% of the largest part with this aspect ratio"
 _NEARLY: Final = "; if at most 4 pixels are missing, repeat edge pixels instead"
-"""This describes what `edge.data.fit` does."""
+"""This describes what `datasets.fit` does."""
 
 
 def picture_facts(architecture: Architecture) -> dict[str, str]:
@@ -108,10 +108,10 @@ def _confidence(architecture: Architecture, precision: Precision, facts: Mapping
     if SCALE in facts:
         yield "The softmax of the logits is the confidence, fitted on validation pictures."
     features = architecture.at(precision).layers[-1].inputs[0]
-    if _regions.KEY in facts:
+    if regions.KEY in facts:
         yield (
             f"Predict {UNKNOWN} if the uint8 tensor {features}, added as an output, is outside every region in the"
-            f" metadata {PREFIX}{_regions.KEY}, a JSON list. With x as the tensor's first values, and"
+            f" metadata {PREFIX}{regions.KEY}, a JSON list. With x as the tensor's first values, and"
             " v = weights * (x - centre), that is if v @ v - factors @ (directions @ v)**2 > limit. In Base64 are"
             " centre and weights as uint8, and directions as rows of int8."
         )

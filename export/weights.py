@@ -5,13 +5,13 @@ from pathlib import Path
 
 import numpy as np
 
-from export.arithmetic import require_supported
-from export.errors import ExportError
-from protocol.codec import payload
-from protocol.errors import RemoteProtocolError
-from protocol.model.architecture import PROFILE, Architecture, Tensors
-from protocol.model.initial import derive_profile
-from protocol.model.precision import Precision, join
+from bitfleet.export.arithmetic import require_supported
+from bitfleet.export.errors import ExportError
+from bitfleet.protocol.codec import payload
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.model.architecture import PROFILE, Architecture, Tensors
+from bitfleet.protocol.model.initial import derive_profile
+from bitfleet.protocol.model.precision import Precision, join
 
 
 @dataclass(frozen=True, slots=True)

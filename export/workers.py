@@ -21,7 +21,7 @@ from typing import Any, Final, TypeVar, cast
 
 from threadpoolctl import threadpool_limits
 
-from protocol.cli.progress import Progress
+from bitfleet.common.progress import Progress
 
 Task = TypeVar("Task")
 Result = TypeVar("Result")

@@ -22,17 +22,17 @@ import onnx
 from google.protobuf.message import DecodeError  # type: ignore[import-untyped]
 from onnx import FunctionProto, ModelProto, NodeProto, TensorProto, ValueInfoProto, helper, numpy_helper
 
-from export._shapes import shape_faults
-from export.errors import ExportError
-from protocol import operators
-from protocol.classifier._metadata import PREFIX, without_prefix
-from protocol.cli.spelling import spell
-from protocol.codec.layout import MAGIC as WEIGHTS
-from protocol.model.architecture import INPUT, Architecture
-from protocol.model.grids import PLANES, Grid, grid_of
-from protocol.model.nested import MAGIC as NESTED
-from protocol.model.precision import Int8, Precision
-from protocol.operators import onnx_file
+from bitfleet.common.spelling import spell
+from bitfleet.export.errors import ExportError
+from bitfleet.export.shapes import shape_faults
+from bitfleet.protocol import operators
+from bitfleet.protocol.classifier.metadata import PREFIX, without_prefix
+from bitfleet.protocol.codec.layout import MAGIC as WEIGHTS
+from bitfleet.protocol.model.architecture import INPUT, Architecture
+from bitfleet.protocol.model.grids import PLANES, Grid, grid_of
+from bitfleet.protocol.model.nested import MAGIC as NESTED
+from bitfleet.protocol.model.precision import Int8, Precision
+from bitfleet.protocol.operators import onnx_file
 
 OPSET: Final = 21
 """The first opset with INT4."""

@@ -7,27 +7,27 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from bitfleet.samples import load_digits
 from PIL import Image
 from support.fleets.fleet import Fleet
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.solved_fleet import ready
 
-from aggregator.settings import defaults
-from aggregator.settings.job import Job
-from aggregator.storage.tables import Export, History, Model, Round
-from edge.daemon.tasks import STEPS, Site
-from edge.data.load import open_source
-from edge.data.picture_file import read_picture
-from edge.inference.runtime import ModelSlot, Runtime
-from edge.storage.outbox import Entry, Outbox
-from edge.training.task import read_result
-from export.calibration import synthetic
-from protocol import networks
-from protocol.classifier import feature_sums
-from protocol.codec.payload import decode
-from protocol.wire.messages import ModelOffer, Outcome
-from protocol.wire.tasks import TaskKind, kind_of
+from bitfleet.aggregator.settings import defaults
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.tables import Export, History, Model, Round
+from bitfleet.datasets.load import open_source
+from bitfleet.datasets.picture_file import read_picture
+from bitfleet.edge.daemon.tasks import STEPS, Site
+from bitfleet.edge.inference.runtime import ModelSlot, Runtime
+from bitfleet.edge.storage.outbox import Entry, Outbox
+from bitfleet.edge.training.task import read_result
+from bitfleet.export.calibration import synthetic
+from bitfleet.protocol import networks
+from bitfleet.protocol.classifier import feature_sums
+from bitfleet.protocol.codec.payload import decode
+from bitfleet.protocol.wire.messages import ModelOffer, Outcome
+from bitfleet.protocol.wire.tasks import TaskKind, kind_of
+from bitfleet.samples import load_digits
 
 pytestmark = pytest.mark.quick
 NETWORK = networks.parse("resnet18-layout:width=0.125,stem=3x3,input=1x32x32,classes=10")

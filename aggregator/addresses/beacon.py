@@ -9,10 +9,10 @@ from typing import Final
 
 import psutil
 
-from aggregator.addresses.ports import EVERY_ADDRESS
-from protocol._threads import running_thread
-from protocol.wire.locating import BEACON_PORT, encode_beacon
-from protocol.wire.signing import SigningKey
+from bitfleet.aggregator.addresses.ports import EVERY_ADDRESS
+from bitfleet.common.threads import running_thread
+from bitfleet.protocol.wire.locating import BEACON_PORT, encode_beacon
+from bitfleet.protocol.wire.signing import SigningKey
 
 INTERVAL_S: Final = 10.0
 

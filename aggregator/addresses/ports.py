@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from aggregator.errors import AggregatorError
+from bitfleet.aggregator.errors import AggregatorError
 
 PATIENCE_S = 5.0
 """After an aggregator and its children are killed, the kernel needs a moment to release their ports."""

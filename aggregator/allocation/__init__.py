@@ -4,7 +4,7 @@
 choice for the whole fleet, and `mixed` uses it to choose the bits of each layer of one network.
 """
 
-from aggregator.allocation._decisions import Decision
-from aggregator.allocation.rules import POLICIES, BestThatFits, Policy, Program
+from bitfleet.aggregator.allocation.decisions import Decision
+from bitfleet.aggregator.allocation.rules import POLICIES, BestThatFits, Policy, Program
 
 __all__ = ["POLICIES", "BestThatFits", "Decision", "Policy", "Program"]

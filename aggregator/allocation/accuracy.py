@@ -14,7 +14,7 @@ from statistics import fmean
 from types import MappingProxyType
 from typing import Final
 
-from protocol.model.precision import Precision
+from bitfleet.protocol.model.precision import Precision
 
 PRIOR_FP32: Final = 0.9
 """The baseline before any evaluation. It applies to all precisions, so it does not affect decisions."""

@@ -8,16 +8,16 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from aggregator.allocation import _days, _wording, allowance
-from aggregator.allocation._reasons import PREPARING, Code
-from aggregator.allocation._wording import at_least
-from aggregator.allocation.allowance import expected_waiting_j
-from aggregator.storage.records import Alternative, DeviceChoice
-from aggregator.storage.tables import Device
-from protocol.costs._inference import Source, daily_j
-from protocol.costs._limits import ENERGY
-from protocol.costs.budget import J_PER_WH, LEAST_LOOKS, smallest_budget_j
-from protocol.model._rung_names import RungNamer
+from bitfleet.aggregator.allocation import allowance, days, wording
+from bitfleet.aggregator.allocation.allowance import expected_waiting_j
+from bitfleet.aggregator.allocation.reasons import PREPARING, Code
+from bitfleet.aggregator.allocation.wording import at_least
+from bitfleet.aggregator.storage.records import Alternative, DeviceChoice
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.protocol.costs.budget import J_PER_WH, LEAST_LOOKS, smallest_budget_j
+from bitfleet.protocol.costs.inference import Source, daily_j
+from bitfleet.protocol.costs.limits import ENERGY
+from bitfleet.protocol.model.rung_names import RungNamer
 
 PREDICTION_MARGIN: Final = 1.5
 """A precision that a device has not run may take this many times its predicted energy. Predictions for a type of
@@ -84,7 +84,7 @@ def _cheapest_budget(
 
 def _picture_mj(device: Device, need: Alternative) -> float:
     margin = PREDICTION_MARGIN if need.source == Source.PREDICTED else 1.0
-    return margin * need.energy_mj + _days.reading_mj(device, need)
+    return margin * need.energy_mj + days.reading_mj(device, need)
 
 
 def _idle_j(device: Device) -> float:
@@ -156,7 +156,7 @@ def describe_loss(device: Device, named: RungNamer = str) -> str:
     advised = _budget_without_loss(device, device.choice, device.precision)
     if chosen is None or advised is None:
         return ""
-    return _wording.large_loss(named(chosen.precision), chosen.lost_points, str(advised))
+    return wording.large_loss(named(chosen.precision), chosen.lost_points, str(advised))
 
 
 def clauses(device: Device, named: RungNamer = str) -> list[str]:
@@ -164,19 +164,19 @@ def clauses(device: Device, named: RungNamer = str) -> list[str]:
     choice = device.choice
     found = []
     if device.fixed_rung and choice.is_made and device.fixed_rung != choice.wants:
-        found.append(_wording.ignored_fixed_rung(named(device.fixed_rung)))
+        found.append(wording.ignored_fixed_rung(named(device.fixed_rung)))
     if allowance.budget_of(device).is_mains:
         return found
     if device.info_or_blank.budget_share < 1:
-        found.append(_wording.low_battery(device.info.budget_share))
+        found.append(wording.low_battery(device.info.budget_share))
     if choice.code in PREPARING:
         return found
     if is_too_small(device) and (advised := smallest(device)):
-        found.append(_wording.smallest_budget(advised, fits=choice.feasible))
+        found.append(wording.smallest_budget(advised, fits=choice.feasible))
     if loss := describe_loss(device, named):
         found.append(f"{loss}.")
-    day = _days.planned_day(device)
+    day = days.planned_day(device)
     is_limited = any(ENERGY in need.exceeds for need in choice.alternatives)
     if day and is_limited and day.reading.joules > day.network.joules and not device.info.camera:
-        found.append(_wording.READING_DOMINATES)
+        found.append(wording.READING_DOMINATES)
     return found

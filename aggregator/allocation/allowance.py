@@ -1,12 +1,11 @@
-"""Which budget applies to a device, and what its idling and its pictures amount to. `_days` adds them up."""
+"""Which budget applies to a device, and what its idling and its pictures amount to. `days` adds them up."""
 
 from functools import lru_cache
 from typing import Final
 
-from aggregator.storage.tables import Device
-from protocol.costs._inference import daily_j
-from protocol.costs.boards import idle_watts
-from protocol.costs.budget import (
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.protocol.costs.boards import idle_watts
+from bitfleet.protocol.costs.budget import (
     LEAST_SHARE,
     MAINS_J_PER_DAY,
     USUAL_INFERENCES,
@@ -14,7 +13,8 @@ from protocol.costs.budget import (
     idle_j_per_day,
     predicted_waiting_j,
 )
-from protocol.wire.tasks import KEEPS_BUDGET
+from bitfleet.protocol.costs.inference import daily_j
+from bitfleet.protocol.wire.tasks import KEEPS_BUDGET
 
 NO_LIMIT: Final = Budget(joules=MAINS_J_PER_DAY)
 AWAKE_SHARE: Final = 0.9

@@ -3,10 +3,10 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from aggregator.storage.records import DeviceInfo
-from protocol.cli.number_formats import figure, plural
-from protocol.costs.backends import CPU, Choice, choose
-from protocol.wire.messages import Backend, Cost
+from bitfleet.aggregator.storage.records import DeviceInfo
+from bitfleet.common.number_formats import figure, plural
+from bitfleet.protocol.costs.backends import CPU, Choice, choose
+from bitfleet.protocol.wire.messages import Backend, Cost
 
 Birth = Mapping[str, Any]
 """A stored birth message, as in `Device.birth`."""

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from itertools import combinations
 from typing import Final
 
-from protocol.costs._limits import Limits
+from bitfleet.protocol.costs.limits import Limits
 
 EQUAL: Final = 0.05
 """Values within this fraction count as equal, because repeated measurements differ by that much."""

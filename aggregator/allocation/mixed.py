@@ -13,12 +13,12 @@ from dataclasses import dataclass
 from math import inf, isfinite, prod
 from typing import Final
 
-from aggregator.allocation.program import Choice, solve
-from aggregator.errors import AggregatorError
-from protocol import networks
-from protocol.costs.energy import layer_bops
-from protocol.model.architecture import Architecture, Layer
-from protocol.model.precision import Precision
+from bitfleet.aggregator.allocation.program import Choice, solve
+from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.energy import layer_bops
+from bitfleet.protocol.model.architecture import Architecture, Layer
+from bitfleet.protocol.model.precision import Precision
 
 BYTES: Final = "bytes of weights"
 BOPS: Final = "bit operations of an inference"

@@ -11,21 +11,21 @@ from math import prod
 from types import MappingProxyType
 from typing import Any, Final
 
-from aggregator.allocation.accuracy import Expected
-from aggregator.allocation.limits import EQUAL
-from aggregator.allocation.ways import TrainingOption, learning
-from protocol.costs._day import Day, Part
-from protocol.costs._inference import CostModel, Inference, Source, daily_j
-from protocol.costs._limits import DOWNLOADS, ENERGY, LATENCY, MEMORY, Limits
-from protocol.costs.boards import board_of
-from protocol.costs.energy import MJ_PER_J, backbone_bytes, inference_energy, model_bytes
-from protocol.costs.speed import ENGINE_STEP, relative_size, relative_time, speed_up, work
-from protocol.costs.training_time import pytorch_inferences, training_work
-from protocol.model._rung_names import RungNamer
-from protocol.model.architecture import Architecture
-from protocol.model.precision import Precision
-from protocol.model.rungs import network_of, parse_rung
-from protocol.wire.messages import Cost, EnergySource
+from bitfleet.aggregator.allocation.accuracy import Expected
+from bitfleet.aggregator.allocation.limits import EQUAL
+from bitfleet.aggregator.allocation.training_options import TrainingOption, learning
+from bitfleet.protocol.costs.boards import board_of
+from bitfleet.protocol.costs.day import Day, Part
+from bitfleet.protocol.costs.energy import MJ_PER_J, backbone_bytes, inference_energy, model_bytes
+from bitfleet.protocol.costs.inference import CostModel, Inference, Source, daily_j
+from bitfleet.protocol.costs.limits import DOWNLOADS, ENERGY, LATENCY, MEMORY, Limits
+from bitfleet.protocol.costs.speed import ENGINE_STEP, relative_size, relative_time, speed_up, work
+from bitfleet.protocol.costs.training_time import pytorch_inferences, training_work
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.model.rung_names import RungNamer
+from bitfleet.protocol.model.rungs import network_of, parse_rung
+from bitfleet.protocol.wire.messages import Cost, EnergySource
 
 LEAST_BUSY: Final = 0.02
 """An inference keeps a core busy for at least this share of its latency. A lower energy was stored by the first

@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 from typing import Final
 
-from aggregator.allocation.limits import EQUAL
-from aggregator.allocation.options import RETURN_ROOM, Member, Option, cautious_needs, same
-from protocol.costs._limits import ENERGY
+from bitfleet.aggregator.allocation.limits import EQUAL
+from bitfleet.aggregator.allocation.options import RETURN_ROOM, Member, Option, cautious_needs, same
+from bitfleet.protocol.costs.limits import ENERGY
 
 REAL_PART: Final = 0.1
 """A device gives up an option that has measured better only to save this share of its day."""

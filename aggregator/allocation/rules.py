@@ -10,12 +10,10 @@ from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 from typing import Any, Final, Protocol
 
-from aggregator.allocation._decisions import Decision, against, best, nothing_fits, with_reason
-from aggregator.allocation._reasons import Code, Reason
-from aggregator.allocation._wording import FLEET_ENERGY, FLEET_UPLINK
-from aggregator.allocation.accuracy import UNIT
-from aggregator.allocation.limits import nearest
-from aggregator.allocation.options import (
+from bitfleet.aggregator.allocation.accuracy import UNIT
+from bitfleet.aggregator.allocation.decisions import Decision, against, best, nothing_fits, with_reason
+from bitfleet.aggregator.allocation.limits import nearest
+from bitfleet.aggregator.allocation.options import (
     Common,
     Member,
     Option,
@@ -26,10 +24,12 @@ from aggregator.allocation.options import (
     same,
     standing,
 )
-from aggregator.allocation.over_budget import cheapest_sensible, nearly_fitting
-from aggregator.allocation.program import Choice, Infeasible, solve
-from aggregator.storage.records import Alternative, DeviceChoice, TrainingPlan
-from protocol.costs._limits import ENERGY
+from bitfleet.aggregator.allocation.over_budget import cheapest_sensible, nearly_fitting
+from bitfleet.aggregator.allocation.program import Choice, Infeasible, solve
+from bitfleet.aggregator.allocation.reasons import Code, Reason
+from bitfleet.aggregator.allocation.wording import FLEET_ENERGY, FLEET_UPLINK
+from bitfleet.aggregator.storage.records import Alternative, DeviceChoice, TrainingPlan
+from bitfleet.protocol.costs.limits import ENERGY
 
 
 class Policy(Protocol):

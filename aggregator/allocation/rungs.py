@@ -5,12 +5,10 @@ from dataclasses import replace
 from math import inf
 from typing import Final
 
-from aggregator.allocation._decisions import Decision, against, with_choice, with_reason
-from aggregator.allocation._reasons import PREPARING, Code, Reason
-from aggregator.allocation._wording import IS_BEING_PREPARED
-from aggregator.allocation.accuracy import PRIOR_FP32, Expected
-from aggregator.allocation.limits import EQUAL, nearest
-from aggregator.allocation.objections import (
+from bitfleet.aggregator.allocation.accuracy import PRIOR_FP32, Expected
+from bitfleet.aggregator.allocation.decisions import Decision, against, with_choice, with_reason
+from bitfleet.aggregator.allocation.limits import EQUAL, nearest
+from bitfleet.aggregator.allocation.objections import (
     BEHIND,
     GUESSING,
     NEVER_TRAINED,
@@ -20,16 +18,18 @@ from aggregator.allocation.objections import (
     WITHDRAWN,
     Objection,
 )
-from aggregator.allocation.options import STAY, Common, Member, Option, has_room, options_of
-from aggregator.allocation.over_budget import cheapest_sensible, nearly_fitting, saves_little
-from aggregator.allocation.rules import alternative_of
-from aggregator.allocation.savings import savings
-from aggregator.storage.records import Alternative, DeviceChoice
-from protocol.costs._inference import Source
-from protocol.costs._limits import DOWNLOADS, ENERGY, MEMORY
-from protocol.costs.budget import most_pictures
-from protocol.model.precision import Precision
-from protocol.model.rungs import needs_training
+from bitfleet.aggregator.allocation.options import STAY, Common, Member, Option, has_room, options_of
+from bitfleet.aggregator.allocation.over_budget import cheapest_sensible, nearly_fitting, saves_little
+from bitfleet.aggregator.allocation.reasons import PREPARING, Code, Reason
+from bitfleet.aggregator.allocation.rules import alternative_of
+from bitfleet.aggregator.allocation.savings import savings
+from bitfleet.aggregator.allocation.wording import IS_BEING_PREPARED
+from bitfleet.aggregator.storage.records import Alternative, DeviceChoice
+from bitfleet.protocol.costs.budget import most_pictures
+from bitfleet.protocol.costs.inference import Source
+from bitfleet.protocol.costs.limits import DOWNLOADS, ENERGY, MEMORY
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.model.rungs import needs_training
 
 PENDING: Final = frozenset({UNMEASURED, UNTRAINED, BEHIND, WITHDRAWN})
 """Objections that go away by themselves when a device needs the rung."""

@@ -4,13 +4,13 @@ from collections.abc import Iterator, Sequence
 from math import log
 from typing import Final
 
-from aggregator.allocation.limits import EQUAL
-from aggregator.allocation.options import Common, Member
-from aggregator.storage.records import DeviceChoice, Saving
-from protocol.costs._inference import Source
-from protocol.model._rung_names import RungNamer
-from protocol.model.precision import Precision
-from protocol.model.rungs import precision_of
+from bitfleet.aggregator.allocation.limits import EQUAL
+from bitfleet.aggregator.allocation.options import Common, Member
+from bitfleet.aggregator.storage.records import DeviceChoice, Saving
+from bitfleet.protocol.costs.inference import Source
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.model.rung_names import RungNamer
+from bitfleet.protocol.model.rungs import precision_of
 
 LEAST_MJ: Final = 1e-6
 """A device may report any energy, and ratios must stay finite."""

@@ -6,13 +6,13 @@ from typing import Annotated
 from fastapi import Query
 from pydantic import BaseModel, Field
 
-from aggregator.api.auth import ApiDep
-from aggregator.api.paging import PAGED, PagerDep, page_of, view
-from aggregator.api.routing import MISSING, OfDevice, reading_router, require_device
-from aggregator.budgets.balance import Balance, balances
-from aggregator.storage import columns
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device
+from bitfleet.aggregator.api.auth import ApiDep
+from bitfleet.aggregator.api.paging import PAGED, PagerDep, page_of, view
+from bitfleet.aggregator.api.routing import MISSING, OfDevice, reading_router, require_device
+from bitfleet.aggregator.budgets.balance import Balance, balances
+from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device
 
 reading = reading_router()
 

@@ -6,14 +6,14 @@ from datetime import UTC, datetime
 from enum import StrEnum
 from typing import Any, Final
 
-from aggregator.api.words import Json, some_of
-from aggregator.settings.mains import MAINS_J_PER_DAY
-from protocol.cli._tables import csv_text
-from protocol.cli.number_formats import (
+from bitfleet.aggregator.api.words import Json, some_of
+from bitfleet.aggregator.settings.mains import MAINS_J_PER_DAY
+from bitfleet.common.number_formats import (
     size,
     span,
 )
-from protocol.cli.text import FORMULA  # noqa: F401 (FORMULA was defined here)
+from bitfleet.common.tables import csv_text
+from bitfleet.common.text import FORMULA  # noqa: F401 (FORMULA was defined here)
 
 ACTIONS: Final = {
     "abort_round": "aborted the round",

@@ -7,24 +7,24 @@ from typing import Final
 
 from sqlalchemy import select
 
-from aggregator import config
-from aggregator.context import FleetContext, JobContext
-from aggregator.errors import AggregatorError, CommandRefused, Fault
-from aggregator.members import labels, placing
-from aggregator.merge.global_model import GlobalModel
-from aggregator.models import backbone, ratings, versions
-from aggregator.pretrained import credit
-from aggregator.pretrained.layout import has_layout
-from aggregator.settings import defaults, initial_model
-from aggregator.settings.inheritance import inherit
-from aggregator.settings.job import Job
-from aggregator.storage import entries
-from aggregator.storage.tables import MAIN, Model, QuantizedBackbone
-from protocol.errors import ProtocolError
-from protocol.model.rungs import needs_training, parse_rung
-from protocol.networks import DEFAULT_NETWORK, pretrained_named
-from protocol.networks.pretrained import PretrainedNetwork
-from protocol.wire.topics import check_name
+from bitfleet.aggregator import config
+from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.errors import AggregatorError, CommandRefused, Fault
+from bitfleet.aggregator.members import labels, placing
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.models import backbone, ratings, versions
+from bitfleet.aggregator.pretrained import credit
+from bitfleet.aggregator.pretrained.layout import has_layout
+from bitfleet.aggregator.settings import defaults, initial_model
+from bitfleet.aggregator.settings.inheritance import inherit
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.tables import MAIN, Model, QuantizedBackbone
+from bitfleet.protocol.errors import ProtocolError
+from bitfleet.protocol.model.rungs import needs_training, parse_rung
+from bitfleet.protocol.networks import DEFAULT_NETWORK, pretrained_named
+from bitfleet.protocol.networks.pretrained import PretrainedNetwork
+from bitfleet.protocol.wire.topics import check_name
 
 MOST: Final = 100
 """Each job has its own rounds, and keeps its feature sums in memory."""

@@ -6,15 +6,15 @@ from typing import Annotated, Any, Final
 from fastapi import APIRouter, Depends, Path, Query, Request
 from fastapi.concurrency import run_in_threadpool
 
-from aggregator.api import device_schemas, members
-from aggregator.api.auth import ApiDep, authorized
-from aggregator.api.client import API
-from aggregator.api.context import ApiContext
-from aggregator.api.paging import PAGED, PagerDep
-from aggregator.api.problems import documented
-from aggregator.api.routing import COMMAND_PROBLEMS, MISSING, REFUSED
-from aggregator.members import rollout
-from aggregator.members.stages import Plan
+from bitfleet.aggregator.api import device_schemas, members
+from bitfleet.aggregator.api.auth import ApiDep, authorized
+from bitfleet.aggregator.api.client import API
+from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.api.paging import PAGED, PagerDep
+from bitfleet.aggregator.api.problems import documented
+from bitfleet.aggregator.api.routing import COMMAND_PROBLEMS, MISSING, REFUSED
+from bitfleet.aggregator.members import rollout
+from bitfleet.aggregator.members.stages import Plan
 
 PATH: Final = f"{API}/agents"
 BUNDLE: Final[dict[str, Any]] = {

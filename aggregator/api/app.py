@@ -16,8 +16,8 @@ import uvicorn
 from fastapi import FastAPI, HTTPException
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from aggregator.addresses import ports
-from aggregator.api import (
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.api import (
     accounts,
     agent_routes,
     audit,
@@ -34,16 +34,16 @@ from aggregator.api import (
     rounds,
     routes,
 )
-from aggregator.api._timing_routes import timing
-from aggregator.api.agent_routes import PATH as AGENTS
-from aggregator.api.auth import AdmitFromRoot
-from aggregator.api.client import API
-from aggregator.api.context import ApiContext
-from aggregator.api.leaf_routes import LeafRequests
-from aggregator.api.routing import open_to_all
-from aggregator.security.keyring import SERVER, Keyring
-from aggregator.security.roles import ANONYMOUS
-from export.version import installed_version
+from bitfleet.aggregator.api.agent_routes import PATH as AGENTS
+from bitfleet.aggregator.api.auth import AdmitFromRoot
+from bitfleet.aggregator.api.client import API
+from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.api.leaf_routes import LeafRequests
+from bitfleet.aggregator.api.routing import open_to_all
+from bitfleet.aggregator.api.timing_routes import timing
+from bitfleet.aggregator.security.keyring import SERVER, Keyring
+from bitfleet.aggregator.security.roles import ANONYMOUS
+from bitfleet.common.version import installed_version
 
 MAX_BODY_BYTES: Final = 64 * 1024
 """Only agent bundles are larger; updates arrive over MQTT."""

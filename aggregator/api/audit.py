@@ -8,17 +8,17 @@ from typing import Annotated, Final
 from fastapi import APIRouter, Depends, Query, Response
 from sqlalchemy import ColumnElement
 
-from aggregator.api.actions import Only, as_csv
-from aggregator.api.auth import ApiDep, signed_in
-from aggregator.api.client import API
-from aggregator.api.members import AuditView
-from aggregator.api.paging import LARGEST, PAGED, NewestFirst, Page, PagerDep, Window, page_of, view
-from aggregator.api.problems import documented
-from aggregator.api.routing import REFUSED, reading_router
-from aggregator.security.roles import Role
-from aggregator.storage.audit import DONE
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Audit
+from bitfleet.aggregator.api.actions import Only, as_csv
+from bitfleet.aggregator.api.auth import ApiDep, signed_in
+from bitfleet.aggregator.api.client import API
+from bitfleet.aggregator.api.members import AuditView
+from bitfleet.aggregator.api.paging import LARGEST, PAGED, NewestFirst, Page, PagerDep, Window, page_of, view
+from bitfleet.aggregator.api.problems import documented
+from bitfleet.aggregator.api.routing import REFUSED, reading_router
+from bitfleet.aggregator.security.roles import Role
+from bitfleet.aggregator.storage.audit import DONE
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Audit
 
 ROLLOUT: Final = "rollout"
 """Earlier versions stored the reason why a rollout stopped itself as the outcome, under this name."""

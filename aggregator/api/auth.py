@@ -14,15 +14,15 @@ from starlette.datastructures import Headers
 from starlette.requests import HTTPConnection
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from aggregator.api import problems
-from aggregator.api.context import ApiContext
-from aggregator.api.device_schemas import DEVICE
-from aggregator.api.users import TooManyWrongTokens, digest_of
-from aggregator.leaves import passes
-from aggregator.leaves.client import RootClient
-from aggregator.security.roles import ANONYMOUS, Actor, least
-from aggregator.storage.tables import MAIN
-from protocol.cli.spelling import spell
+from bitfleet.aggregator.api import problems
+from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.api.device_schemas import DEVICE
+from bitfleet.aggregator.api.users import TooManyWrongTokens, digest_of
+from bitfleet.aggregator.leaves import passes
+from bitfleet.aggregator.leaves.client import RootClient
+from bitfleet.aggregator.security.roles import ANONYMOUS, Actor, least
+from bitfleet.aggregator.storage.tables import MAIN
+from bitfleet.common.spelling import spell
 
 RIGHTS_EVERY_S: Final = 3.0
 """How often the rights behind an open page or stream are checked again."""

@@ -16,24 +16,24 @@ from sqlalchemy import select
 from starlette.background import BackgroundTask
 from starlette.types import Receive, Scope, Send
 
-from aggregator.api.auth import ApiDep, known_user
-from aggregator.api.client import API
-from aggregator.api.context import ApiContext
-from aggregator.api.problems import documented
-from aggregator.api.routing import MISSING
-from aggregator.models import forgotten, weight_patches
-from aggregator.models._timing_store import find_timing_file
-from aggregator.security.roles import ANONYMOUS
-from aggregator.storage.blobs import PATCH_SHARE, BlobError, BlobReader
-from aggregator.storage.store import Store
-from aggregator.storage.tables import Export, Model
-from protocol.classifier import _held_out_patch, feature_sums, held_out
-from protocol.codec.payload import MAX_HEADER_BYTES, VOTED, read_header
-from protocol.errors import RemoteProtocolError
-from protocol.model import patch
-from protocol.model.weight_patch import MAX_SOURCES
-from protocol.operators._mending import mended
-from protocol.privacy import masked_sums
+from bitfleet.aggregator.api.auth import ApiDep, known_user
+from bitfleet.aggregator.api.client import API
+from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.api.problems import documented
+from bitfleet.aggregator.api.routing import MISSING
+from bitfleet.aggregator.models import forgotten, weight_patches
+from bitfleet.aggregator.models.timing_store import find_timing_file
+from bitfleet.aggregator.security.roles import ANONYMOUS
+from bitfleet.aggregator.storage.blobs import PATCH_SHARE, BlobError, BlobReader
+from bitfleet.aggregator.storage.store import Store
+from bitfleet.aggregator.storage.tables import Export, Model
+from bitfleet.protocol.classifier import feature_sums, held_out, held_out_patch
+from bitfleet.protocol.codec.payload import MAX_HEADER_BYTES, VOTED, read_header
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.model import patch
+from bitfleet.protocol.model.weight_patch import MAX_SOURCES
+from bitfleet.protocol.operators.mending import mended
+from bitfleet.protocol.privacy import masked_sums
 
 blobs = APIRouter()
 SHARED_BYTES: Final = 16 * 1024 * 1024
@@ -196,7 +196,7 @@ def _has_classifiers(files: BlobReader, digest: str) -> bool:
 @lru_cache(maxsize=16)
 def _patch_of_classifiers(files: BlobReader, digest: str, base: str) -> bytes | None:
     data = files.get(digest)
-    made = _held_out_patch.make(files.get(base) if base else b"", data)
+    made = held_out_patch.make(files.get(base) if base else b"", data)
     return made if made and len(made) < len(data) else None
 
 

@@ -9,10 +9,9 @@ from anyio import from_thread
 from fastapi import HTTPException, Request
 from sqlalchemy import select
 
-from aggregator.api import _large_changes, device_changes
-from aggregator.api._change_words import describe
-from aggregator.api.auth import ApiDep
-from aggregator.api.bulk_schemas import (
+from bitfleet.aggregator.api import device_changes, large_changes
+from bitfleet.aggregator.api.auth import ApiDep
+from bitfleet.aggregator.api.bulk_schemas import (
     CancelAnswer,
     Change,
     ChangeAnswer,
@@ -23,16 +22,17 @@ from aggregator.api.bulk_schemas import (
     RevokeRequest,
     Selection,
 )
-from aggregator.api.context import ApiContext
-from aggregator.api.device_changes import not_members
-from aggregator.api.leaf_routes import LeafSilent, requests_of
-from aggregator.api.routing import MISSING, writing_router
-from aggregator.api.words import some_of
-from aggregator.errors import CommandRefused, Fault
-from aggregator.leaves.registry import Leaf
-from aggregator.members import labels
-from aggregator.storage.audit import AuditedCommand
-from aggregator.storage.tables import Device
+from bitfleet.aggregator.api.change_words import describe
+from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.api.device_changes import not_members
+from bitfleet.aggregator.api.leaf_routes import LeafSilent, requests_of
+from bitfleet.aggregator.api.routing import MISSING, writing_router
+from bitfleet.aggregator.api.words import some_of
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.leaves.registry import Leaf
+from bitfleet.aggregator.members import labels
+from bitfleet.aggregator.storage.audit import AuditedCommand
+from bitfleet.aggregator.storage.tables import Device
 
 writing = writing_router()
 Aggregator = Callable[[Selection], ChangeAnswer]
@@ -80,8 +80,8 @@ def _run(api: ApiContext, ids: list[str], change: Change, *, dry_run: bool) -> C
     detail = {name.removesuffix("_per_day"): value for name, value in change if name != "action"}
     about, detail = (ids[0], detail) if len(ids) == 1 else ("", detail | {"devices": ids})
     command = AuditedCommand(api.actor, action, about, detail)
-    if _large_changes.is_large(api.fleet, ids):
-        return _large_changes.apply(api, command, ids, change)
+    if large_changes.is_large(api.fleet, ids):
+        return large_changes.apply(api, command, ids, change)
     return api.audited(command, partial(device_changes.apply, api.fleet, ids, change))
 
 
@@ -100,7 +100,7 @@ def revoke_devices(api: ApiDep, request: Request, body: RevokeRequest) -> Change
 @writing.post("/bulk/cancel")
 def cancel_change(api: ApiDep) -> CancelAnswer:
     """Give up the changes to many devices that are running or have stopped. Devices keep what has reached them."""
-    return CancelAnswer(unchanged=_large_changes.cancel(api))
+    return CancelAnswer(unchanged=large_changes.cancel(api))
 
 
 def _run_everywhere(api: ApiContext, request: Request, selection: Selection, change: Change) -> ChangeAnswer:

@@ -4,8 +4,8 @@ from typing import Annotated, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from aggregator.api.device_schemas import WattHours
-from aggregator.api.members import Label
+from bitfleet.aggregator.api.device_schemas import WattHours
+from bitfleet.aggregator.api.members import Label
 
 
 class Selection(BaseModel):

@@ -13,15 +13,15 @@ from urllib.parse import urljoin, urlsplit
 import urllib3
 from urllib3.exceptions import ProtocolError, ReadTimeoutError
 
-from aggregator.errors import AggregatorError
-from aggregator.security import secret_files
-from aggregator.security.authority import AUTHORITY
-from aggregator.security.keyring import CERTIFICATES
-from aggregator.storage import state_dir
-from aggregator.storage.state_dir import running
-from protocol.cli.spelling import spell
-from protocol.cli.text_files import NotText, text_of
-from protocol.wire.token_kinds import is_join_token, may_be_plain_join_token
+from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.aggregator.security import secret_files
+from bitfleet.aggregator.security.authority import AUTHORITY
+from bitfleet.aggregator.security.keyring import CERTIFICATES
+from bitfleet.aggregator.storage import state_dir
+from bitfleet.aggregator.storage.state_dir import running
+from bitfleet.common.spelling import spell
+from bitfleet.common.text_files import NotText, text_of
+from bitfleet.protocol.wire.token_kinds import is_join_token, may_be_plain_join_token
 
 API: Final = "/api/v1"
 """The prefix of the HTTP API's routes; defined here, since commands do not load the server."""

@@ -5,8 +5,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from aggregator.api.words import Json, ago
-from protocol.cli.number_formats import span
+from bitfleet.aggregator.api.words import Json, ago
+from bitfleet.common.number_formats import span
 
 Columns = Mapping[str, str | Callable[[Json], object]]
 """The columns of a table by title. Each is a field of the API's rows, or a function that returns a row's cell."""

@@ -10,15 +10,15 @@ from typing import Concatenate, Final, ParamSpec, Protocol, TypeVar
 from prometheus_client import CollectorRegistry
 from sqlalchemy.exc import SQLAlchemyError
 
-from aggregator.api.users import AuditQuota, Throttle, digest_of, holder
-from aggregator.context import FleetContext, JobContext
-from aggregator.coordinator import Busy
-from aggregator.errors import CommandRefused
-from aggregator.members.cards import Cards
-from aggregator.security.roles import ANONYMOUS, Actor, Role
-from aggregator.storage import audit
-from aggregator.storage.feed import Feed
-from protocol.wire._ladder import LadderListing
+from bitfleet.aggregator.api.users import AuditQuota, Throttle, digest_of, holder
+from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.coordinator import Busy
+from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.members.cards import Cards
+from bitfleet.aggregator.security.roles import ANONYMOUS, Actor, Role
+from bitfleet.aggregator.storage import audit
+from bitfleet.aggregator.storage.feed import Feed
+from bitfleet.protocol.wire.ladder import LadderListing
 
 P = ParamSpec("P")
 T = TypeVar("T")

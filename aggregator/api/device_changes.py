@@ -7,11 +7,10 @@ from typing import Final
 
 from sqlalchemy import func, select
 
-from aggregator import devices
-from aggregator.allocation import _days, advice, allowance
-from aggregator.allocation._reasons import PREPARING, Code
-from aggregator.api._change_words import describe, rung_namer_of
-from aggregator.api.bulk_schemas import (
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.allocation import advice, allowance, days
+from bitfleet.aggregator.allocation.reasons import PREPARING, Code
+from bitfleet.aggregator.api.bulk_schemas import (
     Change,
     ChangeAnswer,
     Choice,
@@ -23,26 +22,27 @@ from aggregator.api.bulk_schemas import (
     SetQuarantine,
     SetRung,
 )
-from aggregator.api.words import some_of
-from aggregator.budgets import training_budget, usage
-from aggregator.context import FleetContext, JobContext
-from aggregator.devices import suggestion
-from aggregator.errors import CommandRefused, Fault
-from aggregator.ladder import _fixed_rungs, assignment, forgetting, other_network
-from aggregator.members import certificates, labels, placing
-from aggregator.models import exports, stored_accuracy, versions
-from aggregator.storage import entries
-from aggregator.storage.records import Alternative, DeviceChoice
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Export, Model, Task
-from aggregator.tasks import mark_missed, quarantine
-from protocol.cli.number_formats import plural
-from protocol.cli.spelling import spell
-from protocol.costs._day import Day
-from protocol.costs._limits import ENERGY
-from protocol.costs.budget import J_PER_WH, MAINS_J_PER_DAY, Budget
-from protocol.model._rung_names import RungNamer
-from protocol.wire.tasks import KEEPS_BUDGET
+from bitfleet.aggregator.api.change_words import describe, rung_namer_of
+from bitfleet.aggregator.api.words import some_of
+from bitfleet.aggregator.budgets import training_budget, usage
+from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.devices import suggestion
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.ladder import assignment, fixed_rungs, forgetting, other_network
+from bitfleet.aggregator.members import certificates, labels, placing
+from bitfleet.aggregator.models import exports, stored_accuracy, versions
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.records import Alternative, DeviceChoice
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Export, Model, Task
+from bitfleet.aggregator.tasks import mark_missed, quarantine
+from bitfleet.common.number_formats import plural
+from bitfleet.common.spelling import spell
+from bitfleet.protocol.costs.budget import J_PER_WH, MAINS_J_PER_DAY, Budget
+from bitfleet.protocol.costs.day import Day
+from bitfleet.protocol.costs.limits import ENERGY
+from bitfleet.protocol.model.rung_names import RungNamer
+from bitfleet.protocol.wire.tasks import KEEPS_BUDGET
 
 AUTO: Final = "auto"
 """In place of a rung: the fleet chooses."""
@@ -294,9 +294,9 @@ def _rung_for(context: JobContext, rows: Sequence[Device], typed: str | None) ->
     """Return the rung as it is stored, if all these devices can run it. Empty if the fleet is to choose."""
     if typed is None:
         return ""
-    rung = _fixed_rungs.checked_rung(context, typed)
+    rung = fixed_rungs.checked_rung(context, typed)
     for row in rows:
-        if why := _fixed_rungs.why_unable(context.job, row, rung):
+        if why := fixed_rungs.why_unable(context.job, row, rung):
             raise CommandRefused(Fault.CONFLICT, f"{row.id} cannot run {context.job.rung_name(str(rung))}: {why}")
     return str(rung)
 
@@ -351,7 +351,7 @@ def effect_on(session: JobSession, device: Device, before: Choice | None, named:
     choice = device.choice
     fixed = choice.alternative(device.fixed_rung)
     awaited = choice.alternative(choice.why["rung"]) if choice.code in {Code.AWAITS, Code.AWAITS_FIXED} else None
-    day = _days.day_at(device, choice, awaited) if awaited else _days.planned_day(device)
+    day = days.day_at(device, choice, awaited) if awaited else days.planned_day(device)
     better = None if fixed or awaited else _next_better(device)
     budget = allowance.budget_of(device)
     knows_idle = bool(device.report.idle_j_per_day) or not allowance.sleeps(device)
@@ -412,7 +412,7 @@ def _choice(session: JobSession, device: Device, need: Alternative) -> Choice:
     measured = session.once(_accuracies)
     precision = need.precision
     pictures = allowance.answers_per_day(device) if precision == device.precision else None
-    day = _days.day_at(device, device.choice, need, pictures)
+    day = days.day_at(device, device.choice, need, pictures)
     if device.choice.is_on_ladder:
         is_known = need.accuracy_source == "rated" and not session.once(_has_too_few_pictures)
         measured = {precision: need.accuracy or 0.0} if is_known else {}

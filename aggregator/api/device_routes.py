@@ -7,16 +7,16 @@ from typing import Annotated
 from anyio import from_thread
 from fastapi import Depends, Query, Request
 
-from aggregator.api import device_schemas, fleet_commands, leaf_routes, queries
-from aggregator.api.auth import ApiDep
-from aggregator.api.context import ApiContext
-from aggregator.api.fleet_commands import request_log
-from aggregator.api.leaf_routes import at_its_leaf
-from aggregator.api.paging import PAGED, Page, PagerDep
-from aggregator.api.routing import MISSING, DeviceName, found, reading_router, require_device, writing_router
-from aggregator.context import LOG_WAIT_S
-from aggregator.coordinator import Busy
-from protocol.model._rung_names import TYPED_PATTERN
+from bitfleet.aggregator.api import device_schemas, fleet_commands, leaf_routes, queries
+from bitfleet.aggregator.api.auth import ApiDep
+from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.api.fleet_commands import request_log
+from bitfleet.aggregator.api.leaf_routes import at_its_leaf
+from bitfleet.aggregator.api.paging import PAGED, Page, PagerDep
+from bitfleet.aggregator.api.routing import MISSING, DeviceName, found, reading_router, require_device, writing_router
+from bitfleet.aggregator.context import LOG_WAIT_S
+from bitfleet.aggregator.coordinator import Busy
+from bitfleet.protocol.model.rung_names import TYPED_PATTERN
 
 reading = reading_router()
 writing = writing_router(Depends(at_its_leaf))

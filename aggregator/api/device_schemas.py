@@ -4,14 +4,14 @@ from typing import Annotated, Any, Final
 
 from pydantic import BaseModel, Field, computed_field
 
-from aggregator.api._day_views import DayView
-from aggregator.api.gains import GainView
-from aggregator.api.running import RunningModel
-from aggregator.policy.accuracy import ModelAccuracy
-from aggregator.rounds.eligibility import Exclusion
-from aggregator.settings.mains import MAINS_J_PER_DAY
-from aggregator.tasks.quarantine import Cause
-from protocol.costs.budget import IN_WATT_HOURS
+from bitfleet.aggregator.api.day_views import DayView
+from bitfleet.aggregator.api.gains import GainView
+from bitfleet.aggregator.api.running import RunningModel
+from bitfleet.aggregator.policy.accuracy import ModelAccuracy
+from bitfleet.aggregator.rounds.eligibility import Exclusion
+from bitfleet.aggregator.settings.mains import MAINS_J_PER_DAY
+from bitfleet.aggregator.tasks.quarantine import Cause
+from bitfleet.protocol.costs.budget import IN_WATT_HOURS
 
 DEVICE: Final = r"^[a-z0-9-]{1,64}$"
 """The pattern of device ids, and of the names of users, jobs and leaf aggregators."""

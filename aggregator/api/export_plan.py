@@ -8,32 +8,32 @@ from typing import Annotated, Final
 from pydantic import Field
 from sqlalchemy import select
 
-from aggregator import devices, ladder
-from aggregator.context import JobContext
-from aggregator.errors import CommandRefused, Fault
-from aggregator.ladder import activity, freshness, requests, status, work
-from aggregator.ladder.activity import RungActivity
-from aggregator.ladder.sums import wanted_sums
-from aggregator.ladder.training import paused_training
-from aggregator.models import card_facts, forgotten, handout, quantizing, versions
-from aggregator.models.export_order import BoardCost, Order
-from aggregator.policy.freshness import Freshness
-from aggregator.policy.reasons import LEAF, Wait, Why, some_of
-from aggregator.rounds import eligibility
-from aggregator.settings.job import Job
-from aggregator.storage.job_state import stored_devices, stored_sums
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, Device, Model
-from aggregator.tasks import failed_in_a_row, newest_round
-from aggregator.tasks.view import FleetView
-from export.writer import attach_metadata
-from protocol.classifier._metadata import PREFIX
-from protocol.cli.spelling import spell
-from protocol.costs._inference import predict_reading
-from protocol.costs.boards import BOARDS, SHORT_NAMES, board_of
-from protocol.model.precision import FP32, Precision
-from protocol.model.rungs import network_of, parse_rung
-from protocol.operators import onnx_file
+from bitfleet.aggregator import devices, ladder
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.ladder import activity, freshness, requests, status, work
+from bitfleet.aggregator.ladder.activity import RungActivity
+from bitfleet.aggregator.ladder.sums import wanted_sums
+from bitfleet.aggregator.ladder.training import paused_training
+from bitfleet.aggregator.models import card_facts, export_set, forgotten, quantizing, versions
+from bitfleet.aggregator.models.export_order import BoardCost, Order
+from bitfleet.aggregator.policy.freshness import Freshness
+from bitfleet.aggregator.policy.reasons import LEAF, Wait, Why, some_of
+from bitfleet.aggregator.rounds import eligibility
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.job_state import stored_devices, stored_sums
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import TOP_RUNG, Device, Model
+from bitfleet.aggregator.tasks import failed_in_a_row, newest_round
+from bitfleet.aggregator.tasks.view import FleetView
+from bitfleet.common.spelling import spell
+from bitfleet.export.writer import attach_metadata
+from bitfleet.protocol.classifier.metadata import PREFIX
+from bitfleet.protocol.costs.boards import BOARDS, SHORT_NAMES, board_of
+from bitfleet.protocol.costs.inference import predict_reading
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.model.rungs import network_of, parse_rung
+from bitfleet.protocol.operators import onnx_file
 
 MOST_NAMED: Final = 100
 """Keeps the answer small in a large fleet."""
@@ -108,7 +108,7 @@ def _cost(session: JobSession, job: Job, order: Order, rung: str) -> BoardCost |
 
 def _of_trained(session: JobSession, job: Job, order: Order) -> ExportPlan:
     """A job that trains from scratch has no ladder, so take the most bits that fit."""
-    row = handout.model_of(session, None)
+    row = export_set.model_of(session, None)
     if not row.precisions:
         raise CommandRefused(Fault.CONFLICT, "there is no model yet: the first round makes one")
     trained = sorted(map(Precision.parse, row.precisions), key=lambda each: (-each.weight_bits, -each.activation_bits))

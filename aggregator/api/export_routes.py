@@ -8,25 +8,25 @@ from typing import Annotated, Final
 from fastapi import APIRouter, Depends, Query, Response
 from fastapi.responses import PlainTextResponse
 
-from aggregator.api import export_plan
-from aggregator.api.auth import JobApiDep, signed_in
-from aggregator.api.blob_routes import BINARY
-from aggregator.api.client import API
-from aggregator.api.export_plan import ExportPlan
-from aggregator.api.ladder import RungName
-from aggregator.api.problems import documented
-from aggregator.api.routing import REFUSED
-from aggregator.context import JobContext
-from aggregator.errors import CommandRefused, Fault
-from aggregator.models import handout, versions
-from aggregator.models.export_order import Order
-from aggregator.security.roles import ANONYMOUS
-from aggregator.storage.blobs import BlobError
-from aggregator.storage.tables import Export, Model
-from export.card import card
-from protocol.cli.spelling import spell
-from protocol.model.precision import FP32
-from protocol.operators._mending import mended
+from bitfleet.aggregator.api import export_plan
+from bitfleet.aggregator.api.auth import JobApiDep, signed_in
+from bitfleet.aggregator.api.blob_routes import BINARY
+from bitfleet.aggregator.api.client import API
+from bitfleet.aggregator.api.export_plan import ExportPlan
+from bitfleet.aggregator.api.ladder import RungName
+from bitfleet.aggregator.api.problems import documented
+from bitfleet.aggregator.api.routing import REFUSED
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.models import export_set, versions
+from bitfleet.aggregator.models.export_order import Order
+from bitfleet.aggregator.security.roles import ANONYMOUS
+from bitfleet.aggregator.storage.blobs import BlobError
+from bitfleet.aggregator.storage.tables import Export, Model
+from bitfleet.common.spelling import spell
+from bitfleet.export.card import card
+from bitfleet.protocol.model.precision import FP32
+from bitfleet.protocol.operators.mending import mended
 
 downloads = APIRouter(
     prefix=API,
@@ -87,9 +87,11 @@ def _read_or_build(context: JobContext, row: Model, rung: str, file: Export | No
             return mended(context.fleet.blobs.get(file.digest))
         if rung == str(FP32):
             with _BUILDING:
-                return handout.file_of(context.store, context.fleet.blobs, row, rung, context.fleet.topics.fleet, None)
+                return export_set.file_of(
+                    context.store, context.fleet.blobs, row, rung, context.fleet.topics.fleet, None
+                )
     except BlobError as error:
         raise CommandRefused(Fault.CONFLICT, advice) from error
-    except handout.HandoutError as error:
+    except export_set.HandoutError as error:
         raise CommandRefused(Fault.CONFLICT, str(error)) from error
     raise CommandRefused(Fault.CONFLICT, advice)

@@ -4,23 +4,23 @@ from typing import Final
 
 from sqlalchemy import select
 
-from aggregator import rounds
-from aggregator.api import device_changes
-from aggregator.api.bulk_schemas import Release, Revoke, SetBudget, SetGroup, SetQuarantine, SetRung
-from aggregator.context import LOG_WAIT_S, FleetContext, JobContext
-from aggregator.devices import suggestion
-from aggregator.errors import CommandRefused, Fault
-from aggregator.ladder import forgetting
-from aggregator.members import labels, placing
-from aggregator.policy.reasons import Ending
-from aggregator.rounds import stopping
-from aggregator.storage import outbox
-from aggregator.storage.blobs import BlobError
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Pause, RoundState
-from aggregator.upkeep import retention
-from protocol.cli.spelling import spell
-from protocol.wire.messages import LogRequest, Status
+from bitfleet.aggregator import rounds
+from bitfleet.aggregator.api import device_changes
+from bitfleet.aggregator.api.bulk_schemas import Release, Revoke, SetBudget, SetGroup, SetQuarantine, SetRung
+from bitfleet.aggregator.context import LOG_WAIT_S, FleetContext, JobContext
+from bitfleet.aggregator.devices import suggestion
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.ladder import forgetting
+from bitfleet.aggregator.maintenance import retention
+from bitfleet.aggregator.members import labels, placing
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.rounds import stopping
+from bitfleet.aggregator.storage import outbox
+from bitfleet.aggregator.storage.blobs import BlobError
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Pause, RoundState
+from bitfleet.common.spelling import spell
+from bitfleet.protocol.wire.messages import LogRequest, Status
 
 BY_OPERATOR: Final = "an operator restored it"
 

@@ -2,17 +2,17 @@
 
 from pydantic import BaseModel, Field, model_validator
 
-from aggregator.api.device_schemas import DEVICE, Live
-from aggregator.api.gains import GainView
-from aggregator.api.members import Label
-from aggregator.api.models import EvaluationView
-from aggregator.api.progress import Progress
-from aggregator.api.rounds import EnergyTotal
-from aggregator.api.running import RunningModel
-from aggregator.health import Headline, Problem
-from aggregator.ladder.activity import RungActivity
-from aggregator.models.deployed import Deployed
-from protocol.networks import PRETRAINED
+from bitfleet.aggregator.api.device_schemas import DEVICE, Live
+from bitfleet.aggregator.api.gains import GainView
+from bitfleet.aggregator.api.members import Label
+from bitfleet.aggregator.api.models import EvaluationView
+from bitfleet.aggregator.api.progress import Progress
+from bitfleet.aggregator.api.rounds import EnergyTotal
+from bitfleet.aggregator.api.running import RunningModel
+from bitfleet.aggregator.health import Headline, Problem
+from bitfleet.aggregator.ladder.activity import RungActivity
+from bitfleet.aggregator.models.deployed import Deployed
+from bitfleet.protocol.networks import PRETRAINED
 
 
 class ProblemsView(BaseModel):

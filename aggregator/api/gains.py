@@ -5,15 +5,15 @@ from typing import Final
 
 from pydantic import BaseModel, Field
 
-from aggregator import classes
-from aggregator.context import JobContext
-from aggregator.models import gains
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device
-from protocol.classifier.accuracy import APPLIES_TO, Claim
-from protocol.classifier.gain import Gain, Verdict
-from protocol.cli.number_formats import plural
-from protocol.wire.messages import ClassSource, Stage
+from bitfleet.aggregator import classes
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.models import gains
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.common.number_formats import plural
+from bitfleet.protocol.classifier.accuracy import APPLIES_TO, Claim
+from bitfleet.protocol.classifier.gain import Gain, Verdict
+from bitfleet.protocol.wire.messages import ClassSource, Stage
 
 _VERDICTS: Final = {
     Verdict.HELPS: "The fleet adds {points} points to what a device reaches alone.",

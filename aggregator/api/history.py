@@ -14,13 +14,13 @@ from fastapi import HTTPException, Query
 from pydantic import BaseModel, Field
 from sqlalchemy import ColumnElement, Label, Select, Table, func, select
 
-from aggregator.api.auth import ApiDep
-from aggregator.api.rounds import EnergyTotal
-from aggregator.api.routing import MISSING, OfDevice, reading_router, require_device
-from aggregator.api.time_zones import zone_of
-from aggregator.storage.history import DAY_S, DAYS, FIGURES, FLEET, HOURS, hours_since
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device
+from bitfleet.aggregator.api.auth import ApiDep
+from bitfleet.aggregator.api.rounds import EnergyTotal
+from bitfleet.aggregator.api.routing import MISSING, OfDevice, reading_router, require_device
+from bitfleet.aggregator.api.time_zones import zone_of
+from bitfleet.aggregator.storage.history import DAY_S, DAYS, FIGURES, FLEET, HOURS, hours_since
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device
 
 KINDS: Final = [tuple(name.split("_")[:2]) for name in FIGURES if name.endswith("_mj")]
 """The pairs of energy purpose and source that the history stores."""

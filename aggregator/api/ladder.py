@@ -10,28 +10,28 @@ from fastapi import Path
 from pydantic import BaseModel, ConfigDict, Field, StrictBool
 from sqlalchemy import select
 
-from aggregator import devices
-from aggregator.allocation import _days, allowance
-from aggregator.allocation.objections import Blocked
-from aggregator.api.auth import JobApiDep
-from aggregator.api.routing import MISSING, reading_router, writing_router
-from aggregator.api.words import rung_namer
-from aggregator.context import JobContext
-from aggregator.ladder import activity, requests, status
-from aggregator.ladder.activity import RungActivity
-from aggregator.ladder.turns import words as turn_words
-from aggregator.models import evaluation, exports, versions
-from aggregator.policy.accuracy import ModelAccuracy
-from aggregator.settings.job import Job
-from aggregator.storage.blobs import BlobError
-from aggregator.storage.records import Alternative
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Export, Model
-from protocol.classifier import model_labelled
-from protocol.costs._inference import Source
-from protocol.costs.energy import MJ_PER_J
-from protocol.model._rung_names import network_title
-from protocol.model.rungs import network_of, parse_rung
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.allocation import allowance, days
+from bitfleet.aggregator.allocation.objections import Blocked
+from bitfleet.aggregator.api.auth import JobApiDep
+from bitfleet.aggregator.api.routing import MISSING, reading_router, writing_router
+from bitfleet.aggregator.api.words import rung_namer
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import activity, requests, status
+from bitfleet.aggregator.ladder.activity import RungActivity
+from bitfleet.aggregator.ladder.flips import words as turn_words
+from bitfleet.aggregator.models import evaluation, exports, versions
+from bitfleet.aggregator.policy.accuracy import ModelAccuracy
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.blobs import BlobError
+from bitfleet.aggregator.storage.records import Alternative
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Export, Model
+from bitfleet.protocol.classifier import model_labelled
+from bitfleet.protocol.costs.energy import MJ_PER_J
+from bitfleet.protocol.costs.inference import Source
+from bitfleet.protocol.model.rung_names import network_title
+from bitfleet.protocol.model.rungs import network_of, parse_rung
 
 SAMPLE: Final = 50
 """Devices that are listed, and whose energy is used. More would not fit into a chart."""
@@ -173,7 +173,7 @@ def _model_labelled(session: JobSession, context: JobContext, version: int) -> i
 def _place(row: Device, need: Alternative) -> PlaceView:
     for_pictures_j = allowance.for_answers_j(row)
     pictures = row.choice.inferences_per_day
-    reading_mj = _days.reading_mj(row, need)
+    reading_mj = days.reading_mj(row, need)
     allowed_mj = for_pictures_j * MJ_PER_J / pictures if for_pictures_j is not None and pictures else None
     return PlaceView(
         device=row.id,

@@ -18,17 +18,17 @@ from pydantic import BaseModel
 from starlette.responses import Response
 from urllib3 import BaseHTTPResponse, HTTPHeaderDict
 
-from aggregator.api import device_schemas, fleet_commands, fleet_schemas, queries
-from aggregator.api.async_http import ERRORS, AsyncRequest
-from aggregator.api.auth import ApiDep, signed_in
-from aggregator.api.client import API, following
-from aggregator.api.paging import LARGEST, BadCursor, Page, Window
-from aggregator.api.routing import MISSING, DeviceName, found, reading_router, writing_router
-from aggregator.leaves import passes
-from aggregator.leaves.registry import Leaf, Leaves
-from aggregator.security.roles import Actor
-from aggregator.storage.tables import Device
-from protocol.wire.enrolment import fingerprint
+from bitfleet.aggregator.api import device_schemas, fleet_commands, fleet_schemas, queries
+from bitfleet.aggregator.api.async_http import ERRORS, AsyncRequest
+from bitfleet.aggregator.api.auth import ApiDep, signed_in
+from bitfleet.aggregator.api.client import API, following
+from bitfleet.aggregator.api.paging import LARGEST, BadCursor, Page, Window
+from bitfleet.aggregator.api.routing import MISSING, DeviceName, found, reading_router, writing_router
+from bitfleet.aggregator.leaves import passes
+from bitfleet.aggregator.leaves.registry import Leaf, Leaves
+from bitfleet.aggregator.security.roles import Actor
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.protocol.wire.enrolment import fingerprint
 
 ANSWERS_WITHIN_S: Final = 10.0
 """The timeout when the root needs a leaf's response to build its own."""

@@ -9,16 +9,16 @@ from fastapi import Depends, HTTPException, Query, Request, Response
 from fastapi.responses import JSONResponse, PlainTextResponse
 from sqlalchemy.exc import DBAPIError
 
-from aggregator.api import fleet_commands, members, users
-from aggregator.api.auth import ApiDep
-from aggregator.api.client import API
-from aggregator.api.leaf_routes import at_its_leaf
-from aggregator.api.problems import documented
-from aggregator.api.routing import COMMAND_PROBLEMS, MISSING, DeviceName, open_to_all, writing_router
-from aggregator.context import FleetContext
-from aggregator.leaves.registry import NoLeaf
-from aggregator.members import joining
-from aggregator.mqtt.broker import BrokerUrl
+from bitfleet.aggregator.api import fleet_commands, members, users
+from bitfleet.aggregator.api.auth import ApiDep
+from bitfleet.aggregator.api.client import API
+from bitfleet.aggregator.api.leaf_routes import at_its_leaf
+from bitfleet.aggregator.api.problems import documented
+from bitfleet.aggregator.api.routing import COMMAND_PROBLEMS, MISSING, DeviceName, open_to_all, writing_router
+from bitfleet.aggregator.context import FleetContext
+from bitfleet.aggregator.leaves.registry import NoLeaf
+from bitfleet.aggregator.members import joining
+from bitfleet.aggregator.mqtt.broker import BrokerUrl
 
 identity = writing_router()
 AT_ITS_LEAF = [Depends(at_its_leaf)]

@@ -5,16 +5,16 @@ from typing import Annotated, Any, Final
 from pydantic import BaseModel, Field
 from sqlalchemy import func, select
 
-from aggregator.api import device_schemas
-from aggregator.api.device_schemas import DEVICE
-from aggregator.api.paging import Page, Window, page_of, view
-from aggregator.members import rollout
-from aggregator.members.joining import token_name
-from aggregator.members.labels import PATTERN
-from aggregator.members.stages import SHARES, SOAK_S, TOLERANCE
-from aggregator.storage import columns
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Applicant, Bundle, Device, Token, Trial, User
+from bitfleet.aggregator.api import device_schemas
+from bitfleet.aggregator.api.device_schemas import DEVICE
+from bitfleet.aggregator.api.paging import Page, Window, page_of, view
+from bitfleet.aggregator.members import rollout
+from bitfleet.aggregator.members.joining import token_name
+from bitfleet.aggregator.members.labels import PATTERN
+from bitfleet.aggregator.members.stages import SHARES, SOAK_S, TOLERANCE
+from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Applicant, Bundle, Device, Token, Trial, User
 
 DIGEST: Final = r"^[0-9a-f]{64}$"
 BASE64: Final = r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$"

@@ -7,32 +7,32 @@ from fastapi import HTTPException
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 from sqlalchemy import ColumnElement, select
 
-from aggregator import rounds
-from aggregator.api import fleet_commands
-from aggregator.api._rung_spelling import rung_namer_at
-from aggregator.api.auth import ApiDep, JobApiDep
-from aggregator.api.client import API
-from aggregator.api.ladder import RungName
-from aggregator.api.paging import ALL, PAGED, Page, PagerDep, Window, page_of, view
-from aggregator.api.rounds import RoundAnswer
-from aggregator.api.routing import MISSING, Number, found, open_to_all, reading_router, writing_router
-from aggregator.context import JobContext
-from aggregator.errors import CommandRefused, Fault
-from aggregator.health import Kind, incidents
-from aggregator.health.incidents import Incident
-from aggregator.ladder.sums import _label_check
-from aggregator.models import evaluation, forgotten, ratings
-from aggregator.models.evaluation import Evaluation
-from aggregator.policy.accuracy import ModelAccuracy
-from aggregator.policy.reasons import Ending
-from aggregator.rounds import gate
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Export, Model, Round
-from aggregator.tasks import quarantine
-from protocol.model.network_table import network_table
-from protocol.model.precision import FP32
-from protocol.model.rungs import precision_of
-from protocol.wire.messages import MAX_CLASS_NAME, MAX_CLASSES
+from bitfleet.aggregator import rounds
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api.auth import ApiDep, JobApiDep
+from bitfleet.aggregator.api.client import API
+from bitfleet.aggregator.api.ladder import RungName
+from bitfleet.aggregator.api.paging import ALL, PAGED, Page, PagerDep, Window, page_of, view
+from bitfleet.aggregator.api.rounds import RoundAnswer
+from bitfleet.aggregator.api.routing import MISSING, Number, found, open_to_all, reading_router, writing_router
+from bitfleet.aggregator.api.rung_spelling import rung_namer_at
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.health import Kind, incidents
+from bitfleet.aggregator.health.incidents import Incident
+from bitfleet.aggregator.ladder.sums import label_check
+from bitfleet.aggregator.models import evaluation, forgotten, ratings
+from bitfleet.aggregator.models.evaluation import Evaluation
+from bitfleet.aggregator.policy.accuracy import ModelAccuracy
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.rounds import gate
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Export, Model, Round
+from bitfleet.aggregator.tasks import quarantine
+from bitfleet.protocol.model.network_table import network_table
+from bitfleet.protocol.model.precision import FP32
+from bitfleet.protocol.model.rungs import precision_of
+from bitfleet.protocol.wire.messages import MAX_CLASS_NAME, MAX_CLASSES
 
 TensorRow = tuple[str, list[int], str]
 LISTED = (
@@ -298,11 +298,11 @@ def accept_fall(context: JobContext) -> None:
 def accept_labels(context: JobContext, device: str) -> None:
     """Learn the labels of a device, or of the leaf aggregator of that name, although they conflict with others."""
     with context.store.transaction() as session:
-        senders = {objection.sender for objection in _label_check.open_objections(session)}
-        sender = device if device in senders else _label_check.sender_of("", device)
+        senders = {objection.sender for objection in label_check.open_objections(session)}
+        sender = device if device in senders else label_check.sender_of("", device)
         if sender not in senders:
             raise CommandRefused(Fault.CONFLICT, f"job {context.name} does not object to the labels of {device!r}")
-        _label_check.accept(session, sender)
+        label_check.accept(session, sender)
     rounds.end_rest(context)
 
 

@@ -17,8 +17,8 @@ from pydantic import BaseModel
 from sqlalchemy import ColumnElement, select, tuple_
 from sqlalchemy.orm import InstrumentedAttribute
 
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import NamedInJob
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import NamedInJob
 
 T = TypeVar("T")
 V = TypeVar("V")

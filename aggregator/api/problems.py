@@ -11,9 +11,9 @@ from pydantic import BaseModel, Field
 from sqlalchemy.exc import DBAPIError
 from starlette.exceptions import HTTPException
 
-from aggregator.api.paging import BadCursor
-from aggregator.coordinator import Busy
-from aggregator.errors import CommandRefused, Fault, storage_failure
+from bitfleet.aggregator.api.paging import BadCursor
+from bitfleet.aggregator.coordinator import Busy
+from bitfleet.aggregator.errors import CommandRefused, Fault, storage_failure
 
 STATUS: Final = {
     Fault.NOT_FOUND: HTTPStatus.NOT_FOUND,

@@ -7,22 +7,22 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import select
 
-from aggregator.context import JobContext
-from aggregator.ladder.training import paused_training
-from aggregator.ladder.training.schedule import began_at, of_round
-from aggregator.models import quantizing, versions
-from aggregator.policy._runs import Kind
-from aggregator.policy.reasons import NAMED
-from aggregator.storage import columns, entries
-from aggregator.storage.job_state import stored_rounds
-from aggregator.storage.records import DeviceReport
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import FINISHED, Device, Model, Pause, Round, RoundCode, RoundState, Task
-from aggregator.tasks import OPEN_TASKS, newest_round
-from aggregator.tasks.planning import resumes_at, terms_of
-from protocol.cli.spelling import spell
-from protocol.model._rung_names import with_pixels
-from protocol.wire.messages import Status
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder.training import paused_training
+from bitfleet.aggregator.ladder.training.schedule import began_at, of_round
+from bitfleet.aggregator.models import quantizing, versions
+from bitfleet.aggregator.policy.reasons import NAMED
+from bitfleet.aggregator.policy.runs import Kind
+from bitfleet.aggregator.storage import columns, entries
+from bitfleet.aggregator.storage.job_state import stored_rounds
+from bitfleet.aggregator.storage.records import DeviceReport
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import FINISHED, Device, Model, Pause, Round, RoundCode, RoundState, Task
+from bitfleet.aggregator.tasks import OPEN_TASKS, newest_round
+from bitfleet.aggregator.tasks.planning import resumes_at, terms_of
+from bitfleet.common.spelling import spell
+from bitfleet.protocol.model.rung_names import with_pixels
+from bitfleet.protocol.wire.messages import Status
 
 _EARLIER_ROUNDS: Final = 3
 """Older rounds had other devices or pictures."""

@@ -8,34 +8,34 @@ from typing import Any
 from sqlalchemy import ColumnElement, exists, func, or_, select
 from sqlalchemy.orm import InstrumentedAttribute, defer
 
-from aggregator import classes, devices, health
-from aggregator.allocation import _days, advice, allowance
-from aggregator.allocation._reasons import PREPARING
-from aggregator.api import device_schemas, fleet_schemas, gains
-from aggregator.api._day_views import day_view
-from aggregator.api.members import device_agent_view
-from aggregator.api.models import ClassesView, ClassView, DoubtView
-from aggregator.api.paging import ALL, Page, Window, page_of, view
-from aggregator.api.rounds import update_bytes
-from aggregator.api.running import _accuracy_on, model_on
-from aggregator.budgets import balance, training_budget
-from aggregator.budgets.training_budget import DAY_S
-from aggregator.classes.lists import ClassList
-from aggregator.context import FleetContext, JobContext
-from aggregator.devices import liveness
-from aggregator.health.reading import last_updates
-from aggregator.ladder import other_network
-from aggregator.ladder.training import training_team
-from aggregator.ladder.turns import words as turn_words
-from aggregator.members import rollout
-from aggregator.models import deployed, evaluation, versions
-from aggregator.models.gains import MOST_DEVICES
-from aggregator.rounds import eligibility, kinds
-from aggregator.rounds.kinds import masked_solve, tune
-from aggregator.storage import columns
-from aggregator.storage.job_state import stored_sums
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import (
+from bitfleet.aggregator import classes, devices, health
+from bitfleet.aggregator.allocation import advice, allowance, days
+from bitfleet.aggregator.allocation.reasons import PREPARING
+from bitfleet.aggregator.api import device_schemas, fleet_schemas, gains
+from bitfleet.aggregator.api.day_views import day_view
+from bitfleet.aggregator.api.members import device_agent_view
+from bitfleet.aggregator.api.models import ClassesView, ClassView, DoubtView
+from bitfleet.aggregator.api.paging import ALL, Page, Window, page_of, view
+from bitfleet.aggregator.api.rounds import update_bytes
+from bitfleet.aggregator.api.running import _accuracy_on, model_on
+from bitfleet.aggregator.budgets import balance, training_budget
+from bitfleet.aggregator.budgets.training_budget import DAY_S
+from bitfleet.aggregator.classes.lists import ClassList
+from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.devices import liveness
+from bitfleet.aggregator.health.reading import last_updates
+from bitfleet.aggregator.ladder import other_network
+from bitfleet.aggregator.ladder.flips import words as turn_words
+from bitfleet.aggregator.ladder.training import training_team
+from bitfleet.aggregator.members import rollout
+from bitfleet.aggregator.models import deployed, evaluation, versions
+from bitfleet.aggregator.models.gains import MOST_DEVICES
+from bitfleet.aggregator.rounds import eligibility, kinds
+from bitfleet.aggregator.rounds.kinds import masked_solve, tune
+from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.job_state import stored_sums
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import (
     TOP_RUNG,
     Device,
     DeviceSums,
@@ -47,11 +47,11 @@ from aggregator.storage.tables import (
     Round,
     Update,
 )
-from aggregator.tasks import newest_round, quarantine
-from protocol.errors import Unsupported
-from protocol.model._rung_names import parse_typed, stored_name
-from protocol.networks import pretrained_of
-from protocol.wire.messages import Purpose, Status
+from bitfleet.aggregator.tasks import newest_round, quarantine
+from bitfleet.protocol.errors import Unsupported
+from bitfleet.protocol.model.rung_names import parse_typed, stored_name
+from bitfleet.protocol.networks import pretrained_of
+from bitfleet.protocol.wire.messages import Purpose, Status
 
 RECEIPTS_SHOWN = 50
 SUMS = "nothing: it sends feature sums, from which the classifier is fitted"
@@ -335,9 +335,9 @@ def _standing(session: JobSession, rows: Sequence[Device], now: float) -> dict[s
             "error": error,
             "error_at": error_at,
             "budget_used": used.get(row.id),
-            "planned_j_per_day": _days.planned_j(row),
+            "planned_j_per_day": days.planned_j(row),
             "used_j_per_day": used_j.get(row.id),
-            "day_limit_j": _days.limit_j(row),
+            "day_limit_j": days.limit_j(row),
         }
     return found
 

@@ -2,12 +2,12 @@
 
 from typing import Final
 
-from aggregator.api.words import Json
-from aggregator.policy.reasons import Ending
-from protocol.classifier._change import Change
-from protocol.cli.number_formats import plural, size, span
-from protocol.costs.energy import MJ_PER_J
-from protocol.model._rung_names import RungNamer
+from bitfleet.aggregator.api.words import Json
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.common.number_formats import plural, size, span
+from bitfleet.protocol.classifier.change import Change
+from bitfleet.protocol.costs.energy import MJ_PER_J
+from bitfleet.protocol.model.rung_names import RungNamer
 
 _KINDS: Final = {
     "train": "training",

@@ -10,14 +10,13 @@ from fastapi import Query
 from pydantic import BaseModel, Field
 from sqlalchemy import func, select
 
-from aggregator import rounds as rounds_of_jobs
-from aggregator.api import fleet_commands
-from aggregator.api._round_figures import result_of
-from aggregator.api._round_results import RoundResult
-from aggregator.api._rung_spelling import rung_namer_at
-from aggregator.api.auth import ApiDep, JobApiDep
-from aggregator.api.paging import ALL, PAGED, NewestFirst, Page, PagerDep, Window, page_of, view
-from aggregator.api.routing import (
+from bitfleet.aggregator import rounds as rounds_of_jobs
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api.auth import ApiDep, JobApiDep
+from bitfleet.aggregator.api.paging import ALL, PAGED, NewestFirst, Page, PagerDep, Window, page_of, view
+from bitfleet.aggregator.api.round_figures import result_of
+from bitfleet.aggregator.api.round_results import RoundResult
+from bitfleet.aggregator.api.routing import (
     MISSING,
     Number,
     OfDevice,
@@ -27,13 +26,14 @@ from aggregator.api.routing import (
     require_device,
     writing_router,
 )
-from aggregator.ladder.training.history import TrainingView, recent
-from aggregator.rounds import ACCEPTING
-from aggregator.rounds.summary import summary
-from aggregator.settings.job import Job
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Energy, LeafSum, PrunedUpdates, Round, Task, Update
-from aggregator.tasks.planning import terms_of
+from bitfleet.aggregator.api.rung_spelling import rung_namer_at
+from bitfleet.aggregator.ladder.training.history import TrainingView, recent
+from bitfleet.aggregator.rounds import ACCEPTING
+from bitfleet.aggregator.rounds.summary import summary
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Energy, LeafSum, PrunedUpdates, Round, Task, Update
+from bitfleet.aggregator.tasks.planning import terms_of
 
 reading = reading_router()
 writing = writing_router()

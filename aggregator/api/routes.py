@@ -9,19 +9,19 @@ from fastapi.responses import PlainTextResponse
 from fastapi.sse import EventSourceResponse, ServerSentEvent
 from prometheus_client.exposition import choose_encoder
 
-from aggregator import classes as fleet_classes
-from aggregator.api import added_jobs, fleet_commands, fleet_schemas, queries, summaries
-from aggregator.api.auth import ApiDep, JobApiDep, authorized, still_authorized, watching
-from aggregator.api.context import ApiContext
-from aggregator.api.models import ClassesRequest, ClassesView, LearningPoint
-from aggregator.api.problems import documented
-from aggregator.api.routing import MISSING, REFUSED, DeviceName, open_to_all, reading_router, writing_router
-from aggregator.devices import PORTION
-from aggregator.errors import CommandRefused
-from aggregator.storage import entries
-from aggregator.storage.audit import AuditedCommand
-from aggregator.tasks import newest_round
-from aggregator.tasks.planning import terms_of
+from bitfleet.aggregator import classes as fleet_classes
+from bitfleet.aggregator.api import added_jobs, fleet_commands, fleet_schemas, queries, summaries
+from bitfleet.aggregator.api.auth import ApiDep, JobApiDep, authorized, still_authorized, watching
+from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.api.models import ClassesRequest, ClassesView, LearningPoint
+from bitfleet.aggregator.api.problems import documented
+from bitfleet.aggregator.api.routing import MISSING, REFUSED, DeviceName, open_to_all, reading_router, writing_router
+from bitfleet.aggregator.devices import PORTION
+from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.audit import AuditedCommand
+from bitfleet.aggregator.tasks import newest_round
+from bitfleet.aggregator.tasks.planning import terms_of
 
 figures = APIRouter(dependencies=[Depends(authorized)], responses=documented(*REFUSED))
 reading = reading_router()

@@ -12,14 +12,14 @@ from typing import Annotated, TypeVar
 
 from fastapi import APIRouter, Depends, HTTPException, Path, Query, Request, params
 
-from aggregator.api import device_schemas
-from aggregator.api.auth import authorized
-from aggregator.api.client import API
-from aggregator.api.problems import documented
-from aggregator.devices import suggestion
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device
-from protocol.cli.encoding import NOT_UTF_8
+from bitfleet.aggregator.api import device_schemas
+from bitfleet.aggregator.api.auth import authorized
+from bitfleet.aggregator.api.client import API
+from bitfleet.aggregator.api.problems import documented
+from bitfleet.aggregator.devices import suggestion
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.common.encoding import NOT_UTF_8
 
 T = TypeVar("T")
 ROUND_LIMIT = (1 << 31) - 1

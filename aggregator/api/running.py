@@ -4,16 +4,16 @@ from collections.abc import Sequence
 
 from pydantic import BaseModel, Field
 
-from aggregator.context import JobContext
-from aggregator.models import _device_accuracy, evaluation, exports
-from aggregator.models._untrained_sites import fine_tuned_without
-from aggregator.models.deployed import Deployed
-from aggregator.policy.accuracy import ModelAccuracy
-from aggregator.pretrained import credit
-from aggregator.storage.job_state import stored_models
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Model
-from protocol.model._rung_names import model_name
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.models import device_accuracy, evaluation, exports
+from bitfleet.aggregator.models.deployed import Deployed
+from bitfleet.aggregator.models.untrained_sites import fine_tuned_without
+from bitfleet.aggregator.policy.accuracy import ModelAccuracy
+from bitfleet.aggregator.pretrained import credit
+from bitfleet.aggregator.storage.job_state import stored_models
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Model
+from bitfleet.protocol.model.rung_names import model_name
 
 
 class RunningModel(BaseModel):
@@ -63,4 +63,4 @@ def _accuracy_on(session: JobSession, device: Device, model: RunningModel | None
     """Describe the accuracy of the model that a device runs. Empty if it is not measured."""
     if model is None or model.accuracy_record is None:
         return ""
-    return _device_accuracy.describe_on(device, session.get_one(Model, model.version), model.accuracy_record)
+    return device_accuracy.describe_on(device, session.get_one(Model, model.version), model.accuracy_record)

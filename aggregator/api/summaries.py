@@ -9,31 +9,31 @@ from typing import Any, Final
 
 from sqlalchemy import func, select
 
-from aggregator import health, rounds
-from aggregator.api import gains, progress, queries
-from aggregator.api.fleet_schemas import FilesView, PrivacyView, StatusView, StorageView, SummaryView
-from aggregator.api.models import LearningPoint, evaluation_view
-from aggregator.api.rounds import EnergyTotal, energy_totals, pruned_update_bytes, update_bytes
-from aggregator.api.running import running_models
-from aggregator.context import FleetContext, JobContext
-from aggregator.devices import PORTION
-from aggregator.health import Problem, _labels, headline
-from aggregator.ladder.activity import of_rungs
-from aggregator.leaves.registry import Leaf
-from aggregator.models import deployed, evaluation, release, versions
-from aggregator.models.deployed import Deployed
-from aggregator.models.evaluation import Evaluation
-from aggregator.privacy import accountant
-from aggregator.rounds.activity import activity
-from aggregator.settings.job import Job
-from aggregator.storage import entries
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import MAIN, Device, Energy, Export, Model, Pause, Update
-from aggregator.tasks import newest_round
-from aggregator.upkeep import retention
-from export.version import installed_version
-from protocol.cli.urls import without_login
-from protocol.model.rungs import parse_rung
+from bitfleet.aggregator import health, rounds
+from bitfleet.aggregator.api import gains, progress, queries
+from bitfleet.aggregator.api.fleet_schemas import FilesView, PrivacyView, StatusView, StorageView, SummaryView
+from bitfleet.aggregator.api.models import LearningPoint, evaluation_view
+from bitfleet.aggregator.api.rounds import EnergyTotal, energy_totals, pruned_update_bytes, update_bytes
+from bitfleet.aggregator.api.running import running_models
+from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.devices import PORTION
+from bitfleet.aggregator.health import Problem, headline, labels
+from bitfleet.aggregator.ladder.activity import of_rungs
+from bitfleet.aggregator.leaves.registry import Leaf
+from bitfleet.aggregator.maintenance import retention
+from bitfleet.aggregator.models import deployed, evaluation, release, versions
+from bitfleet.aggregator.models.deployed import Deployed
+from bitfleet.aggregator.models.evaluation import Evaluation
+from bitfleet.aggregator.privacy import accountant
+from bitfleet.aggregator.rounds.activity import activity
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import MAIN, Device, Energy, Export, Model, Pause, Update
+from bitfleet.aggregator.tasks import newest_round
+from bitfleet.common.urls import without_login
+from bitfleet.common.version import installed_version
+from bitfleet.protocol.model.rungs import parse_rung
 
 _NOTABLE: Final = 10
 """How many devices a brief status lists for each reason."""
@@ -89,7 +89,7 @@ def status(session: JobSession, context: JobContext, broker: str, *, is_brief: b
         accuracy=accuracy(session, context, judged, running),
         evaluation=evaluation_view(judged),
         gain=gains.of_fleet(session, context),
-        unchecked_labels=_labels.describe_unchecked(context),
+        unchecked_labels=labels.describe_unchecked(context),
         models=running_models(session, context, running),
         progress=progress.read(session, context) if context.job.solves else None,
     )

@@ -7,20 +7,20 @@ from typing import Final
 from sqlalchemy import ColumnElement, Integer, cast, func, select
 from sqlalchemy.orm import InstrumentedAttribute
 
-from aggregator import devices
-from aggregator.api import actions
-from aggregator.api.audit import AuditFilter
-from aggregator.api.members import AuditView
-from aggregator.api.paging import view
-from aggregator.context import JobContext
-from aggregator.models import evaluation, scores, versions
-from aggregator.policy.reasons import Ending
-from aggregator.storage.audit import DONE
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import MAIN, Audit, Device, Model, Round, RoundState
-from protocol.cli.number_formats import plural
-from protocol.model._rung_names import with_pixels
-from protocol.wire.messages import Status
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.api import actions
+from bitfleet.aggregator.api.audit import AuditFilter
+from bitfleet.aggregator.api.members import AuditView
+from bitfleet.aggregator.api.paging import view
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.models import evaluation, scores, versions
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.storage.audit import DONE
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import MAIN, Audit, Device, Model, Round, RoundState
+from bitfleet.common.number_formats import plural
+from bitfleet.protocol.model.rung_names import with_pixels
+from bitfleet.protocol.wire.messages import Status
 
 BUDGETS: Final = "budgets"
 DEVICES: Final = "devices"

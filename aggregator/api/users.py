@@ -16,13 +16,13 @@ from typing import Final
 
 from sqlalchemy import select
 
-from aggregator.context import FleetContext
-from aggregator.errors import CommandRefused, Fault
-from aggregator.security.roles import ANONYMOUS, GIVEN, LOCAL, Actor, Role
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import User
-from protocol.errors import ProtocolError
-from protocol.wire.topics import check_name
+from bitfleet.aggregator.context import FleetContext
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.security.roles import ANONYMOUS, GIVEN, LOCAL, Actor, Role
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import User
+from bitfleet.protocol.errors import ProtocolError
+from bitfleet.protocol.wire.topics import check_name
 
 WRONG_AT_MOST: Final = 20
 WITHIN_S: Final = 60.0

@@ -5,13 +5,13 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
-from aggregator.policy.reasons import Why
-from aggregator.storage.records import DeviceChoice
-from protocol import networks
-from protocol.cli.number_formats import figure, span
-from protocol.cli.spelling import spell
-from protocol.model._rung_names import RungNamer, with_pixels
-from protocol.wire.messages import Status
+from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.storage.records import DeviceChoice
+from bitfleet.common.number_formats import figure, span
+from bitfleet.common.spelling import spell
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.rung_names import RungNamer, with_pixels
+from bitfleet.protocol.wire.messages import Status
 
 Json = dict[str, Any]
 PURPOSES: Final = {

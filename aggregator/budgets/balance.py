@@ -4,14 +4,14 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple, Self
 
-from aggregator.allocation import allowance
-from aggregator.budgets import energy_ledger, training_budget
-from aggregator.budgets._used_days import used_day
-from aggregator.budgets.energy_ledger import Spent
-from aggregator.storage.history import DAY_S, HOUR_S
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device
-from protocol.costs.budget import Budget
+from bitfleet.aggregator.allocation import allowance
+from bitfleet.aggregator.budgets import energy_ledger, training_budget
+from bitfleet.aggregator.budgets.energy_ledger import Spent
+from bitfleet.aggregator.budgets.used_days import used_day
+from bitfleet.aggregator.storage.history import DAY_S, HOUR_S
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.protocol.costs.budget import Budget
 
 KNOWN_AFTER_S: Final = HOUR_S
 """A shorter time says little about a day, because joining takes most of its energy."""

@@ -13,18 +13,18 @@ from typing import Final
 
 from sqlalchemy import func, select
 
-from aggregator import devices
-from aggregator.allocation.options import Member
-from aggregator.models.features import feature_shape
-from aggregator.settings.job import Job
-from aggregator.storage import columns
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Model, Round, RoundCode, Update
-from aggregator.tasks import newest_round
-from protocol.classifier import _sums_patch
-from protocol.costs._label_traffic import LabelTraffic
-from protocol.costs.budget import DAY_S
-from protocol.model import weight_patch
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.allocation.options import Member
+from bitfleet.aggregator.models.features import feature_shape
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, Update
+from bitfleet.aggregator.tasks import newest_round
+from bitfleet.protocol.classifier import sums_patch
+from bitfleet.protocol.costs.budget import DAY_S
+from bitfleet.protocol.costs.label_traffic import LabelTraffic
+from bitfleet.protocol.model import weight_patch
 
 MONTH_DAYS: Final = 30
 MODELS_SHARE: Final = 0.5
@@ -79,7 +79,7 @@ def with_downloads(session: JobSession, job: Job, row: Device, member: Member, f
 
 
 def traffic_of(job: Job, row: Device, classes: int = 0) -> LabelTraffic:
-    return LabelTraffic(feature_shape(job.network).inputs, classes, _sums_patch.CAPABILITY in row.info.codecs)
+    return LabelTraffic(feature_shape(job.network).inputs, classes, sums_patch.CAPABILITY in row.info.codecs)
 
 
 def monthly_bytes(

@@ -14,15 +14,15 @@ from typing import Final, Self
 
 from sqlalchemy import func, select
 
-from aggregator.settings.job import Job
-from aggregator.storage import history, training_log
-from aggregator.storage.history import DAY_S, FLEET, HOUR_S, HOURS
-from aggregator.storage.records import DeviceReport
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Energy, Task, TaskState
-from aggregator.tasks import offer_of
-from protocol.costs.energy import MJ_PER_J
-from protocol.wire.messages import EnergySource, Manifest, Purpose, Telemetry
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage import history, training_log
+from bitfleet.aggregator.storage.history import DAY_S, FLEET, HOUR_S, HOURS
+from bitfleet.aggregator.storage.records import DeviceReport
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Energy, Task, TaskState
+from bitfleet.aggregator.tasks import offer_of
+from bitfleet.protocol.costs.energy import MJ_PER_J
+from bitfleet.protocol.wire.messages import EnergySource, Manifest, Purpose, Telemetry
 
 AIR = frozenset({Purpose.UP, Purpose.DOWN})
 TOLD_BY_DEVICES = frozenset(Purpose) - AIR

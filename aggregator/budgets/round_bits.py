@@ -9,11 +9,11 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
-from aggregator.rates import FIXED
-from aggregator.rates.base import HIGHEST
-from aggregator.settings.downlink import Downlink
-from aggregator.settings.job import Job
-from protocol.codec.recipe import Recipe
+from bitfleet.aggregator.rates import FIXED
+from bitfleet.aggregator.rates.base import HIGHEST
+from bitfleet.aggregator.settings.downlink import Downlink
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.protocol.codec.recipe import Recipe
 
 
 class Bits(NamedTuple):

@@ -15,14 +15,14 @@ from typing import Final, Self
 
 from sqlalchemy import func, select
 
-from aggregator.allocation import _days
-from aggregator.devices import training_budgets
-from aggregator.settings.mains import MAINS_J_PER_DAY
-from aggregator.storage import entries
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Energy, Round
-from protocol.costs.energy import MJ_PER_J
-from protocol.wire.messages import Purpose
+from bitfleet.aggregator.allocation import days
+from bitfleet.aggregator.devices import training_budgets
+from bitfleet.aggregator.settings.mains import MAINS_J_PER_DAY
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Energy, Round
+from bitfleet.protocol.costs.energy import MJ_PER_J
+from bitfleet.protocol.wire.messages import Purpose
 
 DAY_S: Final = 86_400.0
 COST_KNOWN_S: Final = 30 * DAY_S
@@ -113,7 +113,7 @@ def accounts(session: JobSession, devices: Iterable[Device], now: float) -> dict
 def with_leftovers(session: JobSession, devices: Collection[Device], now: float) -> dict[str, Account]:
     """Like `accounts`, but also for the devices that have only a budget for everything."""
     operators = set_by_operators(session)
-    left = {each.id: _days.spare_j(each) for each in devices if each.id not in operators and not stated(each)}
+    left = {each.id: days.spare_j(each) for each in devices if each.id not in operators and not stated(each)}
     found = _accounts(session, {name: left_j for name, left_j in left.items() if left_j is not None}, now)
     return {name: replace(each, is_leftover=True) for name, each in found.items()} | accounts(session, devices, now)
 

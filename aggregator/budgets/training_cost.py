@@ -8,30 +8,31 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import func, select
 
-from aggregator import _draft
-from aggregator.allocation._wording import at_least
-from aggregator.allocation.backends import reported
-from aggregator.budgets import _centres, round_bits, training_budget
-from aggregator.budgets.downloads import traffic_of
-from aggregator.budgets.round_bits import Bits, RoundCost
-from aggregator.budgets.training_budget import COST_KNOWN_S, Account
-from aggregator.context import JobContext
-from aggregator.pretrained.credit import last_move
-from aggregator.settings.job import TOP, Job
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, Device, Round, RoundCode, Task, Update
-from aggregator.tasks import offer_of
-from protocol import networks
-from protocol.cli.number_formats import figure
-from protocol.cli.spelling import spell
-from protocol.costs.backends import CPU
-from protocol.costs.budget import BURST_S, DAY_S
-from protocol.costs.energy import MJ_PER_J
-from protocol.costs.training_time import inferences_per_sample, training_work
-from protocol.model._trained_weights import centres_of
-from protocol.model.method import Method
-from protocol.model.rungs import network_of, parse_rung
-from protocol.wire.tasks import ENDS_EARLY, KEEPS_BUDGET
+from bitfleet.aggregator import draft
+from bitfleet.aggregator.allocation.backends import reported
+from bitfleet.aggregator.allocation.wording import at_least
+from bitfleet.aggregator.budgets import round_bits, training_budget
+from bitfleet.aggregator.budgets.centres import all_support_centres, wants_centres
+from bitfleet.aggregator.budgets.downloads import traffic_of
+from bitfleet.aggregator.budgets.round_bits import Bits, RoundCost
+from bitfleet.aggregator.budgets.training_budget import COST_KNOWN_S, Account
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.pretrained.credit import last_move
+from bitfleet.aggregator.settings.job import TOP, Job
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import TOP_RUNG, Device, Round, RoundCode, Task, Update
+from bitfleet.aggregator.tasks import offer_of
+from bitfleet.common.number_formats import figure
+from bitfleet.common.spelling import spell
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.backends import CPU
+from bitfleet.protocol.costs.budget import BURST_S, DAY_S
+from bitfleet.protocol.costs.energy import MJ_PER_J
+from bitfleet.protocol.costs.training_time import inferences_per_sample, training_work
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.rungs import network_of, parse_rung
+from bitfleet.protocol.model.trained_weights import centres_of
+from bitfleet.protocol.wire.tasks import ENDS_EARLY, KEEPS_BUDGET
 
 PASS_COST: Final = inferences_per_sample(networks.parse(networks.DEFAULT_NETWORK.imported))
 """`inferences_per_sample` of the default network."""
@@ -62,7 +63,7 @@ def accounts(session: JobSession, context: JobContext, rows: Collection[Device])
         found = training_budget.with_leftovers(session, [by_name[name] for name in names], context.fleet.clock())
         return _with_costs(session, context, {by_name[name]: each for name, each in found.items()})
 
-    return _draft.by_device(Account, by_name, read)
+    return draft.by_device(Account, by_name, read)
 
 
 def _with_costs(session: JobSession, context: JobContext, found: Mapping[Device, Account]) -> dict[str, Account]:
@@ -73,7 +74,7 @@ def _with_costs(session: JobSession, context: JobContext, found: Mapping[Device,
 
 def last_pass_costs(session: JobSession, context: JobContext, names: Collection[str]) -> dict[str, PassCost]:
     """Return the cost in each device's newest update. It is too low if the device has ended that task early."""
-    return _draft.by_device(PassCost, names, partial(_read_pass_costs, session, context))
+    return draft.by_device(PassCost, names, partial(_read_pass_costs, session, context))
 
 
 def _read_pass_costs(session: JobSession, context: JobContext, names: Collection[str]) -> dict[str, PassCost]:
@@ -259,7 +260,7 @@ def _cost(job: Job, device: Device, rung: str, account: Account, passes: int) ->
     A budget for everything must also cover what follows the last round: new layers, all features, and their sums.
     """
     info = device.info
-    shared = _rung_cost(job, rung, supports_centres=_centres.all_support_centres([device]))
+    shared = _rung_cost(job, rung, supports_centres=all_support_centres([device]))
     top_j = account.top_j or _top_j(device)
     pass_j = shared.pass_share * max(shared.inferences_per_pass * top_j, account.pass_j)
     reserve_j = shared.download_j
@@ -284,7 +285,7 @@ class _RungCost(NamedTuple):
 @lru_cache(maxsize=32)  # a round asks for each of a thousand devices
 def _rung_cost(job: Job, rung: str, *, supports_centres: bool) -> _RungCost:
     network = network_of(parse_rung(rung), job.network)
-    centres = supports_centres and _centres.wants_centres(job, rung, is_constrained=True)
+    centres = supports_centres and wants_centres(job, rung, is_constrained=True)
     trained = centres_of(network.spec) if centres else network
     return _RungCost(
         inference_share=network.multiply_adds / job.network.multiply_adds,

@@ -4,12 +4,12 @@ from math import inf
 
 from sqlalchemy import func, select
 
-from aggregator import devices
-from aggregator.allocation._wording import FLEET_ENERGY
-from aggregator.budgets.energy_ledger import spent_by_job
-from aggregator.context import JobContext
-from aggregator.storage import columns
-from aggregator.storage.store import JobSession
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.allocation.wording import FLEET_ENERGY
+from bitfleet.aggregator.budgets.energy_ledger import spent_by_job
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.store import JobSession
 
 
 def left_j(session: JobSession, context: JobContext) -> float:

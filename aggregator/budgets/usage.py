@@ -4,19 +4,19 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Final
 
-from aggregator.allocation import _days, allowance
-from aggregator.allocation._pins import LONGEST_WAIT_S
-from aggregator.budgets import energy_ledger
-from aggregator.budgets.energy_ledger import RecentSpending, Spent
-from aggregator.storage import history
-from aggregator.storage.history import DAY_S, HOUR_S
-from aggregator.storage.records import DeviceReport
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device
-from protocol._stored import from_stored
-from protocol.costs.budget import USUAL_INFERENCES
-from protocol.costs.energy import MJ_PER_J
-from protocol.wire.spending import NOTHING, Spending
+from bitfleet.aggregator.allocation import allowance, days
+from bitfleet.aggregator.allocation.pins import LONGEST_WAIT_S
+from bitfleet.aggregator.budgets import energy_ledger
+from bitfleet.aggregator.budgets.energy_ledger import RecentSpending, Spent
+from bitfleet.aggregator.storage import history
+from bitfleet.aggregator.storage.history import DAY_S, HOUR_S
+from bitfleet.aggregator.storage.records import DeviceReport
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.protocol.costs.budget import USUAL_INFERENCES
+from bitfleet.protocol.costs.energy import MJ_PER_J
+from bitfleet.protocol.stored import from_stored
+from bitfleet.protocol.wire.spending import NOTHING, Spending
 
 CHANGE: Final = 0.05
 """Smaller changes are ignored, so that the precision is not chosen again every hour."""
@@ -42,9 +42,9 @@ def on_telemetry(session: JobSession, device: Device, before: DeviceReport, now:
     if before.received_at // HOUR_S == now // HOUR_S:
         return has_changed
     history.write(session)  # the ledger must include this report
-    idle = _days.idle_day(device)
+    idle = days.idle_day(device)
     renew(session, [device], now)
-    has_changed |= _days.idle_day(device) != idle
+    has_changed |= days.idle_day(device) != idle
     return has_changed or _differs(allowance.pictures_per_day(device), device.choice.inferences_per_day)
 
 

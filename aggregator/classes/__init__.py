@@ -4,8 +4,8 @@
 list, and changes it.
 """
 
-from aggregator.classes.lists import ClassList, Proposal, agreed, own_names
-from aggregator.classes.naming import (
+from bitfleet.aggregator.classes.lists import ClassList, Proposal, agreed, own_names
+from bitfleet.aggregator.classes.naming import (
     adopt,
     adopt_setting,
     can_grow,

@@ -6,11 +6,11 @@ from zlib import crc32
 
 from sqlalchemy import select
 
-from aggregator import devices
-from aggregator.storage import entries
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device
-from protocol.wire.messages import FOLD_ORDERS
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.protocol.wire.messages import FOLD_ORDERS
 
 MOST_LISTED: Final = 4 * FOLD_ORDERS
 """Further devices get their order by chance, which spreads that many well enough."""

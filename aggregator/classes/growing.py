@@ -16,10 +16,10 @@ from functools import lru_cache
 from typing import Final, Self
 from unicodedata import combining, normalize
 
-from aggregator.classes.lists import ClassList, Proposal, own_names
-from aggregator.storage.tables import Device
-from protocol.classifier._unsorted import is_ambiguous, is_unsorted
-from protocol.classifier.class_names import (
+from bitfleet.aggregator.classes.lists import ClassList, Proposal, own_names
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.common.spelling import spell
+from bitfleet.protocol.classifier.class_names import (
     MAX_BYTES,
     class_list_error,
     is_number,
@@ -30,10 +30,10 @@ from protocol.classifier.class_names import (
     simplified,
     vacant,
 )
-from protocol.classifier.feature_sums import FeatureSums, Int64
-from protocol.classifier.questions import qualified, question_of, split
-from protocol.cli.spelling import spell
-from protocol.wire.messages import ClassSource
+from bitfleet.protocol.classifier.feature_sums import FeatureSums, Int64
+from bitfleet.protocol.classifier.questions import qualified, question_of, split
+from bitfleet.protocol.classifier.unsorted import is_ambiguous, is_unsorted
+from bitfleet.protocol.wire.messages import ClassSource
 
 COMMAND: Final = spell("classes")
 NUMBERS: Final = f"classes have only numbers on {{}}: name them in order from 0, as in {COMMAND} zero one two"

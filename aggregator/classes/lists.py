@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
-from aggregator.storage.tables import Device
-from protocol.classifier.class_names import (
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.protocol.classifier.class_names import (
     class_list_error,
     is_number,
     listed,
@@ -19,7 +19,7 @@ from protocol.classifier.class_names import (
     same_names,
     simplified,
 )
-from protocol.wire.messages import ClassSource
+from bitfleet.protocol.wire.messages import ClassSource
 
 COMPARED: Final = 100
 """The maximum number of names to search for typos."""

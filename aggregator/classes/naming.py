@@ -19,19 +19,19 @@ from weakref import WeakKeyDictionary, WeakSet
 from pydantic import TypeAdapter
 from sqlalchemy import Executable, Select, delete, exists, func, select, update
 
-from aggregator import devices
-from aggregator.classes import fold_orders
-from aggregator.classes.growing import Doubt, GrowingList, begun
-from aggregator.classes.lists import ClassList, Proposal, agreed, own_names
-from aggregator.context import JobContext
-from aggregator.errors import AggregatorError, CommandRefused, Fault
-from aggregator.settings.job import Job
-from aggregator.storage import columns, entries, outbox
-from aggregator.storage.queries import once_per_reading
-from aggregator.storage.store import JobSession, per_job
-from aggregator.storage.tables import Device, DeviceSums, Round
-from protocol.classifier import questions
-from protocol.classifier.class_names import (
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.classes import fold_orders
+from bitfleet.aggregator.classes.growing import Doubt, GrowingList, begun
+from bitfleet.aggregator.classes.lists import ClassList, Proposal, agreed, own_names
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.errors import AggregatorError, CommandRefused, Fault
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage import columns, entries, outbox
+from bitfleet.aggregator.storage.queries import once_per_reading
+from bitfleet.aggregator.storage.store import JobSession, per_job
+from bitfleet.aggregator.storage.tables import Device, DeviceSums, Round
+from bitfleet.protocol.classifier import questions
+from bitfleet.protocol.classifier.class_names import (
     class_list_error,
     listed,
     match,
@@ -42,8 +42,8 @@ from protocol.classifier.class_names import (
     simplified,
     vacant,
 )
-from protocol.classifier.feature_sums import FeatureSums
-from protocol.wire.messages import Classes, ClassSource
+from bitfleet.protocol.classifier.feature_sums import FeatureSums
+from bitfleet.protocol.wire.messages import Classes, ClassSource
 
 log = logging.getLogger(__name__)
 

@@ -7,16 +7,16 @@ from urllib.parse import quote, urlencode
 
 import typer
 
-from aggregator.api.client import ClientError
-from aggregator.api.columns import Columns
-from aggregator.api.words import Json, ago
-from aggregator.commands.console import JsonOption, Server, show
-from aggregator.commands.option_groups import with_groups
-from aggregator.members.stages import SHARES, SOAK_S, TOLERANCE
-from protocol.cli.number_formats import size
-from protocol.cli.spelling import spell
-from protocol.cli.terminal import say
-from protocol.cli.text_files import text_of
+from bitfleet.aggregator.api.client import ClientError
+from bitfleet.aggregator.api.columns import Columns
+from bitfleet.aggregator.api.words import Json, ago
+from bitfleet.aggregator.commands.console import JsonOption, Server, show
+from bitfleet.aggregator.commands.option_groups import with_groups
+from bitfleet.aggregator.members.stages import SHARES, SOAK_S, TOLERANCE
+from bitfleet.common.number_formats import size
+from bitfleet.common.spelling import spell
+from bitfleet.common.terminal import say
+from bitfleet.common.text_files import text_of
 
 SIGNATURE: Final = ".sig"
 """The suffix of the file with a bundle's hex signature, written by `scripts/package bundle`."""

@@ -9,11 +9,11 @@ from typing import Annotated, Final
 import typer
 from rich.console import RenderableType
 
-from aggregator.api import actions
-from aggregator.api.actions import as_csv
-from aggregator.api.words import Json, some_of
-from aggregator.commands.console import JsonOption, Server, id_of, query, show
-from protocol.cli.terminal import Table
+from bitfleet.aggregator.api import actions
+from bitfleet.aggregator.api.actions import as_csv
+from bitfleet.aggregator.api.words import Json, some_of
+from bitfleet.aggregator.commands.console import JsonOption, Server, id_of, query, show
+from bitfleet.common.terminal import Table
 
 SHOWN: Final = 50
 PAGE: Final = 1000

@@ -12,13 +12,13 @@ import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from aggregator.api.words import Json
-from aggregator.commands.console import JsonOption, Server, StateOption, show
-from aggregator.storage.state_dir import default_state_dir
-from protocol.cli.number_formats import plural, size
-from protocol.cli.progress import Progress, ProgressLog
-from protocol.cli.spelling import spell
-from protocol.cli.terminal import Table, console, progress_bar, say, shown
+from bitfleet.aggregator.api.words import Json
+from bitfleet.aggregator.commands.console import JsonOption, Server, StateOption, show
+from bitfleet.aggregator.storage.state_dir import default_state_dir
+from bitfleet.common.number_formats import plural, size
+from bitfleet.common.progress import Progress, ProgressLog
+from bitfleet.common.spelling import spell
+from bitfleet.common.terminal import Table, console, progress_bar, say, shown
 
 
 def backup(
@@ -35,8 +35,8 @@ def backup(
 
     [bold]bitfleet service backup fleet-2026-11-25.tar.gz[/bold]
     """
-    from aggregator.storage import audit
-    from aggregator.storage.backup import BEFORE_DAMAGE, back_up
+    from bitfleet.aggregator.storage import audit
+    from bitfleet.aggregator.storage.backup import BEFORE_DAMAGE, back_up
 
     damaged = list[str]()
     kept = list[Path]()
@@ -98,8 +98,8 @@ def restore_backup(
 
     [bold]bitfleet service restore-backup fleet-2026-11-25.tar.gz --state /var/lib/bitfleet[/bold]
     """
-    from aggregator.storage import audit
-    from aggregator.storage.backup import restore
+    from bitfleet.aggregator.storage import audit
+    from bitfleet.aggregator.storage.backup import restore
 
     damaged = list[str]()
     with _showing_progress("restoring") as progress:

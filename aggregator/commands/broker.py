@@ -6,16 +6,16 @@ from typing import Annotated
 
 import typer
 
-from aggregator.commands.console import StateOption
-from aggregator.mqtt.broker import BrokerUrl
-from aggregator.mqtt.configurations import KINDS
-from aggregator.security.authority import AUTHORITY, Authority, backdated, check_names, private_key
-from aggregator.security.keyring import CERTIFICATES, REVOKED, SERVER
-from protocol.cli.terminal import say
-from protocol.cli.urls import BROKER_PORTS
-from protocol.files.outputs import make_output_folder, write_outputs
-from protocol.files.writing import OWNER_ONLY
-from protocol.wire.topics import Topics
+from bitfleet.aggregator.commands.console import StateOption
+from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.aggregator.mqtt.configurations import KINDS
+from bitfleet.aggregator.security.authority import AUTHORITY, Authority, backdated, check_names, private_key
+from bitfleet.aggregator.security.keyring import CERTIFICATES, REVOKED, SERVER
+from bitfleet.common.files.outputs import make_output_folder, write_outputs
+from bitfleet.common.files.writing import OWNER_ONLY
+from bitfleet.common.terminal import say
+from bitfleet.common.urls import BROKER_PORTS
+from bitfleet.protocol.wire.topics import Topics
 
 
 def broker_config(

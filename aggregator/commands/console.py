@@ -14,12 +14,12 @@ from urllib.parse import quote, urlencode
 import typer
 from rich.console import RenderableType
 
-from aggregator.api.client import Client, ClientError, find
-from aggregator.api.columns import Columns, cell_of
-from aggregator.api.words import Json, rung_namer, some_of
-from aggregator.storage.state_dir import likely_state_dir
-from protocol.cli.number_formats import plural
-from protocol.cli.terminal import Table, console, say
+from bitfleet.aggregator.api.client import Client, ClientError, find
+from bitfleet.aggregator.api.columns import Columns, cell_of
+from bitfleet.aggregator.api.words import Json, rung_namer, some_of
+from bitfleet.aggregator.storage.state_dir import likely_state_dir
+from bitfleet.common.number_formats import plural
+from bitfleet.common.terminal import Table, console, say
 
 JobOption = Annotated[str, typer.Option(metavar="NAME", help="The job, if the fleet has several.")]
 StateOption = Annotated[

@@ -10,10 +10,10 @@ import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from aggregator.allocation.backends import described
-from aggregator.allocation.savings import credited
-from aggregator.api.columns import Columns
-from aggregator.api.words import (
+from bitfleet.aggregator.allocation.backends import described
+from bitfleet.aggregator.allocation.savings import credited
+from bitfleet.aggregator.api.columns import Columns
+from bitfleet.aggregator.api.words import (
     Json,
     ago,
     expected_accuracies,
@@ -29,8 +29,7 @@ from aggregator.api.words import (
     short_accuracies,
     some_of,
 )
-from aggregator.commands._day_tables import day_table, detailed_table, rung_table
-from aggregator.commands.console import (
+from bitfleet.aggregator.commands.console import (
     Bulk,
     DeviceArgument,
     DevicesArgument,
@@ -45,15 +44,16 @@ from aggregator.commands.console import (
     show,
     table_of,
 )
-from aggregator.commands.fleet import first_device
-from aggregator.commands.gains import gain_lines
-from aggregator.settings.mains import MAINS_J_PER_DAY
-from aggregator.storage.records import DeviceChoice
-from protocol.cli.number_formats import plural, size
-from protocol.cli.spelling import spell
-from protocol.cli.terminal import console, say, shown
-from protocol.model._rung_names import parse_typed
-from protocol.wire.messages import NEEDS_OPERATOR
+from bitfleet.aggregator.commands.day_tables import day_table, detailed_table, rung_table
+from bitfleet.aggregator.commands.fleet import first_device
+from bitfleet.aggregator.commands.gains import gain_lines
+from bitfleet.aggregator.settings.mains import MAINS_J_PER_DAY
+from bitfleet.aggregator.storage.records import DeviceChoice
+from bitfleet.common.number_formats import plural, size
+from bitfleet.common.spelling import spell
+from bitfleet.common.terminal import console, say, shown
+from bitfleet.protocol.model.rung_names import parse_typed
+from bitfleet.protocol.wire.messages import NEEDS_OPERATOR
 
 
 class DeviceState(StrEnum):

@@ -9,13 +9,13 @@ from typing import Annotated, Any, Final
 import typer
 from rich.console import Group, RenderableType
 
-from aggregator.api.client import Client, ClientError
-from aggregator.api.time_zones import local_zone
-from aggregator.api.words import ENERGY_SOURCES, USED_MEANS, USES, Json, battery_life, charge, use_label, used
-from aggregator.commands.console import Bulk, JsonOption, Server, id_of, query, show
-from protocol.cli.number_formats import energy_text, size
-from protocol.cli.terminal import Table, shown
-from protocol.costs.budget import Budget
+from bitfleet.aggregator.api.client import Client, ClientError
+from bitfleet.aggregator.api.time_zones import local_zone
+from bitfleet.aggregator.api.words import ENERGY_SOURCES, USED_MEANS, USES, Json, battery_life, charge, use_label, used
+from bitfleet.aggregator.commands.console import Bulk, JsonOption, Server, id_of, query, show
+from bitfleet.common.number_formats import energy_text, size
+from bitfleet.common.terminal import Table, shown
+from bitfleet.protocol.costs.budget import Budget
 
 LENGTHS_S: Final = {"h": 3600.0, "d": 86400.0, "w": 7 * 86400.0}
 STEPS: Final = ("hour", "day", "week")

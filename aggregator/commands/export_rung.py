@@ -12,34 +12,34 @@ from urllib.parse import quote
 
 from pydantic import TypeAdapter
 
-from aggregator.api import export_plan
-from aggregator.api.client import Client
-from aggregator.api.export_plan import ExportPlan, ExportState
-from aggregator.commands.console import query
-from aggregator.models import handout
-from aggregator.models.export_order import Order
-from aggregator.settings.job import SOLVED, Job
-from aggregator.settings.stored_jobs import stored_jobs
-from aggregator.storage import audit, state_dir
-from aggregator.storage.blobs import BlobReader
-from aggregator.storage.store import StoreReader
-from aggregator.storage.tables import MAIN, Model
-from export.cache import Cache
-from export.card import card
-from export.card_facts import FLEET_ACCURACY, FLEET_VALIDATION, INDEX, accuracy_text
-from export.commands.console import model_file_in, show
-from export.commands.target import write_for
-from export.errors import ExportError
-from export.targets import form_for
-from export.usage import read_class_names
-from export.writer import parse, read_metadata
-from protocol.classifier.fine_tuning import describe_layers
-from protocol.cli.progress import ProgressLog
-from protocol.cli.spelling import spell
-from protocol.cli.terminal import say, say_note
-from protocol.files.outputs import make_parent_folder, write_outputs
-from protocol.model.rungs import parse_rung
-from protocol.operators._mending import mended
+from bitfleet.aggregator.api import export_plan
+from bitfleet.aggregator.api.client import Client
+from bitfleet.aggregator.api.export_plan import ExportPlan, ExportState
+from bitfleet.aggregator.commands.console import query
+from bitfleet.aggregator.models import export_set
+from bitfleet.aggregator.models.export_order import Order
+from bitfleet.aggregator.settings.job import SOLVED, Job
+from bitfleet.aggregator.settings.stored_jobs import stored_jobs
+from bitfleet.aggregator.storage import audit, state_dir
+from bitfleet.aggregator.storage.blobs import BlobReader
+from bitfleet.aggregator.storage.store import StoreReader
+from bitfleet.aggregator.storage.tables import MAIN, Model
+from bitfleet.common.files.outputs import make_parent_folder, write_outputs
+from bitfleet.common.progress import ProgressLog
+from bitfleet.common.spelling import spell
+from bitfleet.common.terminal import say, say_note
+from bitfleet.export.cache import Cache
+from bitfleet.export.card import card
+from bitfleet.export.card_facts import FLEET_ACCURACY, FLEET_VALIDATION, INDEX, accuracy_text
+from bitfleet.export.commands.console import model_file_in, show
+from bitfleet.export.commands.target import write_for
+from bitfleet.export.errors import ExportError
+from bitfleet.export.targets import form_for
+from bitfleet.export.usage import read_class_names
+from bitfleet.export.writer import parse, read_metadata
+from bitfleet.protocol.classifier.fine_tuning import describe_layers
+from bitfleet.protocol.model.rungs import parse_rung
+from bitfleet.protocol.operators.mending import mended
 
 POLL_S: Final = 1.0
 PATIENCE: Final = 5
@@ -109,7 +109,7 @@ def from_folder(state: Path, job: str, order: Order, fleet: str | None, cache: P
             if plan.version is None:
                 raise ExportError(plan.text)
             row = session.get_one(Model, plan.version)
-        model = handout.file_of(store.of(job), blobs, row, plan.rung, fleet, Cache(cache) if cache else None)
+        model = export_set.file_of(store.of(job), blobs, row, plan.rung, fleet, Cache(cache) if cache else None)
         audit.leave(state, "export", rung=plan.rung, job=job)
         with store.of(job).reading() as session:
             return Fetched(plan, export_plan.with_card_facts(session, row, plan.rung, model))

@@ -11,11 +11,11 @@ import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from aggregator.addresses.ports import LOOPBACK
-from aggregator.api.client import ClientError
-from aggregator.api.columns import Columns
-from aggregator.api.round_words import round_state
-from aggregator.api.words import (
+from bitfleet.aggregator.addresses.ports import LOOPBACK
+from bitfleet.aggregator.api.client import ClientError
+from bitfleet.aggregator.api.columns import Columns
+from bitfleet.aggregator.api.round_words import round_state
+from bitfleet.aggregator.api.words import (
     Json,
     ago,
     at,
@@ -35,15 +35,15 @@ from aggregator.api.words import (
     unused_rungs,
     used,
 )
-from aggregator.commands.console import JobOption, JsonOption, Server, VerboseOption, query, show, table_of
-from aggregator.commands.gains import gain_lines, gain_table
-from aggregator.commands.invitation import url_for_devices
-from aggregator.policy.reasons import Why
-from protocol.classifier.class_names import quoted
-from protocol.cli.number_formats import plural, span
-from protocol.cli.spelling import PROGRAM, spell
-from protocol.cli.terminal import Table, say, shown
-from protocol.wire.messages import Status
+from bitfleet.aggregator.commands.console import JobOption, JsonOption, Server, VerboseOption, query, show, table_of
+from bitfleet.aggregator.commands.gains import gain_lines, gain_table
+from bitfleet.aggregator.commands.invitation import url_for_devices
+from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.common.number_formats import plural, span
+from bitfleet.common.spelling import PROGRAM, spell
+from bitfleet.common.terminal import Table, say, shown
+from bitfleet.protocol.classifier.class_names import quoted
+from bitfleet.protocol.wire.messages import Status
 
 ON_A_DEVICE: Final = (spell("doctor"), spell("run"))
 """The commands in problems that are typed on a device."""

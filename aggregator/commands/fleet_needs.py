@@ -8,27 +8,27 @@ from typing import Final, Self
 from rich.console import Group, RenderableType
 from rich.table import Table
 
-from aggregator.allocation.options import Common
-from aggregator.allocation.ways import trial
-from aggregator.devices import MAX_TELEMETRY_PER_S
-from aggregator.merge import MAX_UPDATES
-from aggregator.models.features import feature_shape
-from aggregator.settings.defaults import NEW_FLEET
-from aggregator.settings.downlink import Downlink
-from aggregator.settings.job import Job
-from protocol import networks
-from protocol._plugins import Kind
-from protocol.cli._entry_points import load_installed
-from protocol.cli.number_formats import figure, plural, size, span
-from protocol.cli.terminal import shown
-from protocol.costs._label_traffic import LabelTraffic
-from protocol.costs.boards import OTHER
-from protocol.costs.channel import USUAL_KM
-from protocol.costs.energy import MJ_PER_J, TRAINING_PASSES, model_bytes, passes_of
-from protocol.costs.link_energy import link_of
-from protocol.model.precision import Precision
-from protocol.privacy.masked_sums import lanes_of
-from protocol.wire.messages import TELEMETRY_S
+from bitfleet.aggregator.allocation.options import Common
+from bitfleet.aggregator.allocation.training_options import trial
+from bitfleet.aggregator.devices import MAX_TELEMETRY_PER_S
+from bitfleet.aggregator.merge import MAX_UPDATES
+from bitfleet.aggregator.models.features import feature_shape
+from bitfleet.aggregator.settings.defaults import NEW_FLEET
+from bitfleet.aggregator.settings.downlink import Downlink
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.common.entry_points import load_installed
+from bitfleet.common.number_formats import figure, plural, size, span
+from bitfleet.common.terminal import shown
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.boards import OTHER
+from bitfleet.protocol.costs.channel import USUAL_KM
+from bitfleet.protocol.costs.energy import MJ_PER_J, TRAINING_PASSES, model_bytes, passes_of
+from bitfleet.protocol.costs.label_traffic import LabelTraffic
+from bitfleet.protocol.costs.link_energy import link_of
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.plugins import Kind
+from bitfleet.protocol.privacy.masked_sums import lanes_of
+from bitfleet.protocol.wire.messages import TELEMETRY_S
 
 HOUR_S: Final = 3600.0
 MOST_DEVICES: Final = 10_000

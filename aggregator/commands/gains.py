@@ -4,9 +4,9 @@ from typing import Final
 
 from rich.console import RenderableType
 
-from aggregator.api.words import Json
-from protocol.classifier.gain import TITLES, Verdict
-from protocol.cli.terminal import Table, shown
+from bitfleet.aggregator.api.words import Json
+from bitfleet.common.terminal import Table, shown
+from bitfleet.protocol.classifier.gain import TITLES, Verdict
 
 _HELPS: Final = {
     Verdict.HELPS: "yes",

@@ -4,10 +4,10 @@ import socket
 from contextlib import suppress
 from urllib.parse import urlsplit
 
-from aggregator.addresses.beacon import interfaces
-from aggregator.addresses.ports import LOOPBACK
-from aggregator.api.client import Client
-from protocol.cli.spelling import spell
+from bitfleet.aggregator.addresses.beacon import interfaces
+from bitfleet.aggregator.addresses.ports import LOOPBACK
+from bitfleet.aggregator.api.client import Client
+from bitfleet.common.spelling import spell
 
 
 def url_for_devices(url: str) -> str:

@@ -5,13 +5,13 @@ from urllib.parse import quote
 
 import typer
 
-from aggregator.api.client import ClientError
-from aggregator.api.columns import Columns
-from aggregator.api.round_words import round_state
-from aggregator.commands.console import JsonOption, Server, show
-from aggregator.commands.invitation import invitation
-from protocol.cli.spelling import NETWORKS
-from protocol.cli.terminal import say
+from bitfleet.aggregator.api.client import ClientError
+from bitfleet.aggregator.api.columns import Columns
+from bitfleet.aggregator.api.round_words import round_state
+from bitfleet.aggregator.commands.console import JsonOption, Server, show
+from bitfleet.aggregator.commands.invitation import invitation
+from bitfleet.common.spelling import NETWORKS
+from bitfleet.common.terminal import say
 
 JobArgument = Annotated[str, typer.Argument(help="Name of the job: a–z, 0–9 and -.")]
 LOADING_S: Final = 1800.0

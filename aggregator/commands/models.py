@@ -9,10 +9,10 @@ from urllib.parse import quote
 import typer
 from rich.console import Group, RenderableType
 
-from aggregator.api.client import Client, ClientError
-from aggregator.api.columns import Columns
-from aggregator.api.words import Json, is_unused, not_offered, rung_heading, rung_namer, unused_rungs
-from aggregator.commands.console import (
+from bitfleet.aggregator.api.client import Client, ClientError
+from bitfleet.aggregator.api.columns import Columns
+from bitfleet.aggregator.api.words import Json, is_unused, not_offered, rung_heading, rung_namer, unused_rungs
+from bitfleet.aggregator.commands.console import (
     JobOption,
     JsonOption,
     Server,
@@ -25,12 +25,12 @@ from aggregator.commands.console import (
     show,
     table_of,
 )
-from aggregator.commands.fleet import findings
-from protocol.classifier.accuracy import ClassAccuracy
-from protocol.cli.number_formats import size
-from protocol.cli.spelling import spell
-from protocol.cli.terminal import Table, class_table, say, say_note, shown
-from protocol.files.outputs import make_output_folder, write_output
+from bitfleet.aggregator.commands.fleet import findings
+from bitfleet.common.files.outputs import make_output_folder, write_output
+from bitfleet.common.number_formats import size
+from bitfleet.common.spelling import spell
+from bitfleet.common.terminal import Table, class_table, say, say_note, shown
+from bitfleet.protocol.classifier.accuracy import ClassAccuracy
 
 
 def models(
@@ -122,10 +122,10 @@ def _by_class(evaluation: Json) -> list[RenderableType]:
 
 def download_newest(client: Client, model: dict[str, Any], folder: Path) -> None:
     """Save a version's ONNX files and, unless it is a lower rung, its weights for `bitfleet model build`."""
-    from aggregator.merge.global_model import GlobalModel, base_payload
-    from protocol.model.precision import Precision
-    from protocol.model.rungs import parse_rung
-    from protocol.operators._mending import mended
+    from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload
+    from bitfleet.protocol.model.precision import Precision
+    from bitfleet.protocol.model.rungs import parse_rung
+    from bitfleet.protocol.operators.mending import mended
 
     exports = {parse_rung(made["precision"]): made["digest"] for made in model["exports"]}
     files = {f"model-{int(model['version'])}-{precision}.onnx": digest for precision, digest in exports.items()}

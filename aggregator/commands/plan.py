@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 from rich.console import Group, RenderableType
 
-from aggregator.api.client import Client
-from aggregator.api.words import Json
-from aggregator.commands.console import JsonOption, client, query, show
-from protocol.cli.number_formats import size
-from protocol.cli.terminal import Table, shown
-from protocol.cli.text_files import text_of
+from bitfleet.aggregator.api.client import Client
+from bitfleet.aggregator.api.words import Json
+from bitfleet.aggregator.commands.console import JsonOption, client, query, show
+from bitfleet.common.number_formats import size
+from bitfleet.common.terminal import Table, shown
+from bitfleet.common.text_files import text_of
 
 if TYPE_CHECKING:
-    from aggregator.settings.job import Job
+    from bitfleet.aggregator.settings.job import Job
 
 RECENT: Final = 20
 """The number of recent rounds used to measure a running fleet's pace and update size."""
@@ -65,9 +65,9 @@ def plan(
 
     [bold]bitfleet service plan --devices 1000000[/bold]
     """
-    from aggregator.commands.fleet_needs import PlannedFleet, most_asked, needs_of, table
-    from aggregator.pretrained.network import DEFAULT_ARCHITECTURE
-    from aggregator.settings.job import Job
+    from bitfleet.aggregator.commands.fleet_needs import PlannedFleet, most_asked, needs_of, table
+    from bitfleet.aggregator.pretrained.network import DEFAULT_ARCHITECTURE
+    from bitfleet.aggregator.settings.job import Job
 
     measured = _measure(client(state), job) if state else _Measured()
     devices = devices or measured.devices
@@ -92,9 +92,9 @@ def plan(
 
 
 def _settings(file: Path | None, state: Path | None, name: str, architecture: str | None) -> "Job":
-    from aggregator import config as settings
-    from aggregator import starting
-    from aggregator.storage.tables import MAIN
+    from bitfleet.aggregator import config as settings
+    from bitfleet.aggregator import starting
+    from bitfleet.aggregator.storage.tables import MAIN
 
     config = settings.from_table(starting.recall_table(file, os.environ, state))
     jobs = {MAIN: config.job} | {other: each.job for other, each in config.jobs.items()}
@@ -129,7 +129,7 @@ def mixed(
 
     [bold]bitfleet model mixed sensitivities.json --bytes 400000[/bold]
     """
-    from aggregator.allocation import mixed as widths
+    from bitfleet.aggregator.allocation import mixed as widths
 
     network, losses, activation_bits = widths.read(text_of(sensitivities.read_bytes()))
     found = widths.plan(network, losses, activation_bits=activation_bits, weight_bytes=weight_bytes, bops=bops)

@@ -8,15 +8,15 @@ import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from aggregator.api._round_results import COLUMNS, RoundResult, rounds_as_csv
-from aggregator.api.client import ClientError
-from aggregator.api.round_words import round_kind, round_state, training_facts, training_state, training_title
-from aggregator.api.words import Json, at
-from aggregator.commands.console import JobOption, JsonOption, Server, fleet_rung_namer, query, show
-from protocol.cli.number_formats import size
-from protocol.cli.spelling import spell
-from protocol.cli.terminal import Table, say, shown
-from protocol.model._rung_names import RungNamer
+from bitfleet.aggregator.api.client import ClientError
+from bitfleet.aggregator.api.round_results import COLUMNS, RoundResult, rounds_as_csv
+from bitfleet.aggregator.api.round_words import round_kind, round_state, training_facts, training_state, training_title
+from bitfleet.aggregator.api.words import Json, at
+from bitfleet.aggregator.commands.console import JobOption, JsonOption, Server, fleet_rung_namer, query, show
+from bitfleet.common.number_formats import size
+from bitfleet.common.spelling import spell
+from bitfleet.common.terminal import Table, say, shown
+from bitfleet.protocol.model.rung_names import RungNamer
 
 
 def rounds(

@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 import typer
 
-from aggregator.settings.presets import PRESETS
-from export.version import installed_version
-from protocol.cli.entry import importing
-from protocol.cli.spelling import NETWORKS, spell
-from protocol.cli.terminal import say
+from bitfleet.aggregator.settings.presets import PRESETS
+from bitfleet.common.entry import importing
+from bitfleet.common.spelling import NETWORKS, spell
+from bitfleet.common.terminal import say
+from bitfleet.common.version import installed_version
 
 if TYPE_CHECKING:
-    from aggregator.members.cards import CardMaker
-    from aggregator.service import Service
+    from bitfleet.aggregator.members.cards import CardMaker
+    from bitfleet.aggregator.service import Service
 
 ConfigOption = Annotated[Path | None, typer.Option(help="TOML file with settings; see docs/reference/settings.md.")]
 
@@ -233,19 +233,19 @@ def run(
         AggregatorError: a setting is invalid, or something that the service needs is unavailable.
     """
     with importing():
-        from aggregator import starting
-        from aggregator.monitoring import logs
-        from aggregator.mqtt.broker import check_folder
-        from aggregator.storage.state_dir import note_version, noted
+        from bitfleet.aggregator import starting
+        from bitfleet.aggregator.monitoring import logs
+        from bitfleet.aggregator.mqtt.broker import check_folder
+        from bitfleet.aggregator.storage.state_dir import note_version, noted
 
     start = starting.prepare(file, os.environ, overrides, unset=unset, defaults=defaults)
     settings = start.config
     check_folder(settings.broker, settings.state_dir)
     with importing():
-        from aggregator.models import release
-        from aggregator.service import open_service
-        from export import blas
-        from protocol.cli import heap
+        from bitfleet.aggregator.models import release
+        from bitfleet.aggregator.service import open_service
+        from bitfleet.common import heap
+        from bitfleet.export import blas
 
     if release.of(settings.job).is_rare and not settings.jobs:
         heap.keep_small()
@@ -285,9 +285,9 @@ def notify_test(
 
     [bold]bitfleet service notify-test --config fleet.toml[/bold]
     """
-    from aggregator import starting
-    from aggregator.config import load_notify
-    from aggregator.monitoring.recipients import Notification, NotificationError, recipients_of
+    from bitfleet.aggregator import starting
+    from bitfleet.aggregator.config import load_notify
+    from bitfleet.aggregator.monitoring.recipients import Notification, NotificationError, recipients_of
 
     fleet, urls = load_notify(starting.recall_table(config, os.environ, state))
     if not urls:

@@ -7,13 +7,13 @@ from urllib.parse import quote
 
 import typer
 
-from aggregator.api.columns import APPLICANTS, TOKENS, USERS, Columns
-from aggregator.commands.console import DeviceArgument, JsonOption, Server, show
-from aggregator.commands.invitation import invitation
-from aggregator.commands.option_groups import with_groups
-from aggregator.security.roles import Role
-from protocol.cli.spelling import spell
-from protocol.cli.terminal import say
+from bitfleet.aggregator.api.columns import APPLICANTS, TOKENS, USERS, Columns
+from bitfleet.aggregator.commands.console import DeviceArgument, JsonOption, Server, show
+from bitfleet.aggregator.commands.invitation import invitation
+from bitfleet.aggregator.commands.option_groups import with_groups
+from bitfleet.aggregator.security.roles import Role
+from bitfleet.common.spelling import spell
+from bitfleet.common.terminal import say
 
 UserArgument = Annotated[str, typer.Argument(help="Name of the user.")]
 

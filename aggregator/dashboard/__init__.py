@@ -4,6 +4,6 @@ Each page has a `View`, which loads data with the API's queries, and a `show` fu
 NiceGUI allows one application per process, so tests run the page in a child process.
 """
 
-from aggregator.dashboard.install import install
+from bitfleet.aggregator.dashboard.install import install
 
 __all__ = ["install"]

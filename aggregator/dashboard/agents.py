@@ -5,17 +5,29 @@ from functools import partial
 from math import ceil
 from typing import Final
 
-from aggregator.api.device_schemas import DeviceAgentView
-from aggregator.api.members import AgentView, agent_views, device_agent_views
-from aggregator.api.paging import Window
-from aggregator.dashboard import questions, words
-from aggregator.dashboard.dialogs import offer
-from aggregator.dashboard.frame import Page
-from aggregator.dashboard.live import PageContext
-from aggregator.dashboard.parts import Column, box, card, empty, heading, link, say, show_more, small, table, when
-from aggregator.members.rollout import RolloutState
-from aggregator.storage.store import JobSession
-from protocol.cli.number_formats import plural
+from bitfleet.aggregator.api.device_schemas import DeviceAgentView
+from bitfleet.aggregator.api.members import AgentView, agent_views, device_agent_views
+from bitfleet.aggregator.api.paging import Window
+from bitfleet.aggregator.dashboard import dialogs, words
+from bitfleet.aggregator.dashboard.forms import offer
+from bitfleet.aggregator.dashboard.frame import Page
+from bitfleet.aggregator.dashboard.live import PageContext
+from bitfleet.aggregator.dashboard.parts import (
+    Column,
+    box,
+    card,
+    empty,
+    heading,
+    link,
+    say,
+    show_more,
+    small,
+    table,
+    when,
+)
+from bitfleet.aggregator.members.rollout import RolloutState
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.common.number_formats import plural
 
 STEP: Final = 50
 STANDINGS: Final = {
@@ -42,7 +54,7 @@ def show(context: PageContext, view: View) -> None:
     with heading(
         "Agents", "The software on your devices. A new version goes to a few first; the rollout stops if it fails."
     ):
-        offer(context, "add_agent", "Update agents", questions.add_agent(), "main-one")
+        offer(context, "add_agent", "Update agents", dialogs.add_agent(), "main-one")
     with box("stack"):
         if view.bundles:
             with card("Updates", classes="flush"):
@@ -76,9 +88,9 @@ def _progress(now: float, row: AgentView) -> None:
 def _bundles(context: PageContext, bundles: Sequence[AgentView]) -> None:
     def change(row: AgentView) -> None:
         if row.newest and row.stopped:
-            offer(context, "resume_agent", "Resume", questions.resume_agent(row.version))
+            offer(context, "resume_agent", "Resume", dialogs.resume_agent(row.version))
         elif row.newest:
-            offer(context, "stop_agent", "Stop", questions.stop_agent(row.version), "danger")
+            offer(context, "stop_agent", "Stop", dialogs.stop_agent(row.version), "danger")
 
     columns: list[Column[AgentView]] = [
         Column("Agent", lambda row: row.version),

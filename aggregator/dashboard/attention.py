@@ -4,23 +4,23 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from aggregator import classes, health
-from aggregator.allocation import allowance
-from aggregator.api import queries
-from aggregator.api.context import ApiContext
-from aggregator.api.models import DoubtView, accept_fall, accept_labels, undo_fall
-from aggregator.budgets import training_budget
-from aggregator.dashboard import questions
-from aggregator.dashboard.dialogs import Field, Question, Values, offer
-from aggregator.dashboard.live import PageContext
-from aggregator.dashboard.parts import box, card, link, say, when
-from aggregator.health import Headline, Kind, Problem, Severity, incidents
-from aggregator.health.accuracy import describe_undo
-from aggregator.health.incidents import Incident
-from aggregator.health.wordings import NAMED
-from aggregator.security.roles import least
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device
+from bitfleet.aggregator import classes, health
+from bitfleet.aggregator.allocation import allowance
+from bitfleet.aggregator.api import queries
+from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.api.models import DoubtView, accept_fall, accept_labels, undo_fall
+from bitfleet.aggregator.budgets import training_budget
+from bitfleet.aggregator.dashboard import dialogs
+from bitfleet.aggregator.dashboard.forms import Field, Question, Values, offer
+from bitfleet.aggregator.dashboard.live import PageContext
+from bitfleet.aggregator.dashboard.parts import box, card, link, say, when
+from bitfleet.aggregator.health import Headline, Kind, Problem, Severity, incidents
+from bitfleet.aggregator.health.accuracy import describe_undo
+from bitfleet.aggregator.health.incidents import Incident
+from bitfleet.aggregator.health.wordings import NAMED
+from bitfleet.aggregator.security.roles import least
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device
 
 TONE: Final[Mapping[Severity, str]] = {Severity.CRITICAL: "bad", Severity.WARNING: "warn", Severity.INFO: ""}
 ELSEWHERE: Final[Mapping[Kind, tuple[str, str, str]]] = {
@@ -133,20 +133,20 @@ def _offer_help(context: PageContext, view: View, problem: Problem) -> None:
     """Show the button that fixes a problem. Device actions appear only if exactly one device is affected."""
     match problem.action:
         case "resume":
-            offer(context, "resume", "Resume rounds", questions.resume())
+            offer(context, "resume", "Resume rounds", dialogs.resume())
         case "abort":
-            offer(context, "abort", "Abort round", questions.abort())
+            offer(context, "abort", "Abort round", dialogs.abort())
         case "name_classes" if view.classes:
             if doubts := [each for each in view.classes.doubts if each.near]:
                 offer(context, "name_classes", "Answer", similar_classes(doubts))
             else:
-                offer(context, "name_classes", "Name the classes", questions.name_classes(view.classes.names))
+                offer(context, "name_classes", "Name the classes", dialogs.name_classes(view.classes.names))
         case "undo_fall" | "accept_fall" if view.incident:
             _offer_answers(context, view.incident)
         case "cancel_change":
-            offer(context, "cancel_change", "Cancel change", questions.cancel_change())
+            offer(context, "cancel_change", "Cancel change", dialogs.cancel_change())
         case "prune":
-            offer(context, "prune", "Remove old files", questions.prune())
+            offer(context, "prune", "Remove old files", dialogs.prune())
     if len(problem.devices) == 1:
         _offer_help_for(context, problem.devices[0], problem.action, view.budgets.get(problem.kind))
 
@@ -195,19 +195,19 @@ def _accept_labels(device: str) -> Question:
 def _offer_help_for(context: PageContext, device: str, action: str, limit_j: float | None) -> None:
     match action:
         case "release":
-            offer(context, action, "Release", questions.release(device))
+            offer(context, action, "Release", dialogs.release(device))
         case "shut_out":
-            offer(context, action, "Quarantine", questions.shut_out(device))
+            offer(context, action, "Quarantine", dialogs.shut_out(device))
         case "accept_labels":
             offer(context, action, "Accept labels", _accept_labels(device))
         case "approve":
-            offer(context, action, "Approve", questions.approve(device))
+            offer(context, action, "Approve", dialogs.approve(device))
         case "log_of_device":
-            offer(context, action, "Show log", questions.log_of_device(device))
+            offer(context, action, "Show log", dialogs.log_of_device(device))
         case "set_budget":
-            offer(context, action, "Change budget", questions.set_budget(device, limit_j))
+            offer(context, action, "Change budget", dialogs.set_budget(device, limit_j))
         case "set_training_budget":
-            offer(context, action, "Change training budget", questions.set_training_budget(device, limit_j))
+            offer(context, action, "Change training budget", dialogs.set_training_budget(device, limit_j))
 
 
 def similar_classes(doubts: Sequence[DoubtView]) -> Question:

@@ -11,26 +11,26 @@ from urllib.parse import quote, urlsplit
 from fastapi import APIRouter, Form, Request, Response
 from sqlalchemy import select
 
-from aggregator.addresses.beacon import interfaces
-from aggregator.api import problems
-from aggregator.api.bulk_schemas import ChangeAnswer
-from aggregator.api.context import ApiContext
-from aggregator.dashboard.dialogs import Field, Question, Values
-from aggregator.dashboard.ingress import url_for_devices
-from aggregator.dashboard.live import PageContext
-from aggregator.dashboard.parts import badge, box, button, command, facts, link, say
-from aggregator.dashboard.sessions import Sessions
-from aggregator.dashboard.virtual_dom import Node
-from aggregator.errors import CommandRefused, Fault
-from aggregator.members import joining, labels
-from aggregator.members.cards import Build, Cards, Order, Pictures
-from aggregator.storage.state_dir import RELEASE_KEY_FILE
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Applicant, Device, Token
-from protocol.cli.urls import is_loopback
-from protocol.errors import ExpectedError, ProtocolError
-from protocol.files.writing import write_atomic
-from protocol.wire.topics import check_name
+from bitfleet.aggregator.addresses.beacon import interfaces
+from bitfleet.aggregator.api import problems
+from bitfleet.aggregator.api.bulk_schemas import ChangeAnswer
+from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.dashboard.forms import Field, Question, Values
+from bitfleet.aggregator.dashboard.ingress import url_for_devices
+from bitfleet.aggregator.dashboard.live import PageContext
+from bitfleet.aggregator.dashboard.parts import badge, box, button, command, facts, link, say
+from bitfleet.aggregator.dashboard.sessions import Sessions
+from bitfleet.aggregator.dashboard.virtual_dom import Node
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.members import joining, labels
+from bitfleet.aggregator.members.cards import Build, Cards, Order, Pictures
+from bitfleet.aggregator.storage.state_dir import RELEASE_KEY_FILE
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Applicant, Device, Token
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.common.urls import is_loopback
+from bitfleet.protocol.errors import ExpectedError, ProtocolError
+from bitfleet.protocol.wire.topics import check_name
 
 TITLE: Final = "Add a Raspberry Pi"
 PATH: Final = "/cards"

@@ -4,9 +4,9 @@ from collections.abc import Mapping, Sequence
 from math import ceil, floor
 from typing import Any, Final, NamedTuple
 
-from aggregator.dashboard.virtual_dom import CHART, Node
-from protocol.cli.number_formats import plural
-from protocol.text import printable
+from bitfleet.aggregator.dashboard.virtual_dom import CHART, Node
+from bitfleet.common.number_formats import plural
+from bitfleet.protocol.text import printable
 
 COLOURS: Final = ("#14968f", "#c98a1b", "#7a6ff0", "#5b8def", "#b3679b", "#6b8e23", "#8c959f")
 """These avoid the red and green that indicate states."""

@@ -9,13 +9,13 @@ from typing import Final
 
 from sqlalchemy import select
 
-from aggregator.allocation.backends import described
-from aggregator.allocation.savings import credited
-from aggregator.api import queries, summaries
-from aggregator.api._day_views import DayView, RungDayView
-from aggregator.api.device_schemas import DeviceAgentView, DeviceDetail, Receipt, limit_j
-from aggregator.api.ladder import LadderView, ladder_view
-from aggregator.api.words import (
+from bitfleet.aggregator.allocation.backends import described
+from bitfleet.aggregator.allocation.savings import credited
+from bitfleet.aggregator.api import queries, summaries
+from bitfleet.aggregator.api.day_views import DayView, RungDayView
+from bitfleet.aggregator.api.device_schemas import DeviceAgentView, DeviceDetail, Receipt, limit_j
+from bitfleet.aggregator.api.ladder import LadderView, ladder_view
+from bitfleet.aggregator.api.words import (
     day_joules,
     expected_accuracies,
     model_title,
@@ -24,15 +24,15 @@ from aggregator.api.words import (
     short_accuracies,
     used,
 )
-from aggregator.budgets import energy_ledger
-from aggregator.dashboard import ladder, questions, words
-from aggregator.dashboard._day import show_day
-from aggregator.dashboard.devices import budget, runs
-from aggregator.dashboard.dialogs import offer
-from aggregator.dashboard.frame import Page
-from aggregator.dashboard.gain import show_gain
-from aggregator.dashboard.live import Missing, PageContext
-from aggregator.dashboard.parts import (
+from bitfleet.aggregator.budgets import energy_ledger
+from bitfleet.aggregator.dashboard import dialogs, ladder, words
+from bitfleet.aggregator.dashboard.day import show_day
+from bitfleet.aggregator.dashboard.devices import budget, runs
+from bitfleet.aggregator.dashboard.forms import offer
+from bitfleet.aggregator.dashboard.frame import Page
+from bitfleet.aggregator.dashboard.gain import show_gain
+from bitfleet.aggregator.dashboard.live import Missing, PageContext
+from bitfleet.aggregator.dashboard.parts import (
     Cell,
     Column,
     badge,
@@ -48,19 +48,19 @@ from aggregator.dashboard.parts import (
     table,
     when,
 )
-from aggregator.dashboard.presence import doing, presence_of, show_presence
-from aggregator.dashboard.words import NOTHING
-from aggregator.health import Kind
-from aggregator.health.wordings import WORDINGS
-from aggregator.members.rollout import RolloutState
-from aggregator.models import forgotten
-from aggregator.rounds.eligibility import ENERGY, Exclusion
-from aggregator.storage.history import DAY_S
-from aggregator.storage.records import Alternative, DeviceChoice, DeviceInfo, DeviceReport
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Export, Round, Update
-from aggregator.tasks.quarantine import Cause
-from protocol.cli.number_formats import plural
+from bitfleet.aggregator.dashboard.presence import doing, presence_of, show_presence
+from bitfleet.aggregator.dashboard.words import NOTHING
+from bitfleet.aggregator.health import Kind
+from bitfleet.aggregator.health.wordings import WORDINGS
+from bitfleet.aggregator.members.rollout import RolloutState
+from bitfleet.aggregator.models import forgotten
+from bitfleet.aggregator.rounds.eligibility import ENERGY, Exclusion
+from bitfleet.aggregator.storage.history import DAY_S
+from bitfleet.aggregator.storage.records import Alternative, DeviceChoice, DeviceInfo, DeviceReport
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Export, Round, Update
+from bitfleet.aggregator.tasks.quarantine import Cause
+from bitfleet.common.number_formats import plural
 
 PACE_ROUNDS: Final = 5
 PACE_SAMPLE: Final = 100
@@ -178,12 +178,12 @@ def _actions(context: PageContext, view: View) -> None:
     device = view.device
     if device.revoked:
         return
-    offer(context, "log_of_device", "Show log", questions.log_of_device(device.id))
-    offer(context, "rename", "Rename", questions.rename(device.id, device.display_name))
-    offer(context, "set_group", "Change group", questions.set_group(device.id, device.group, view.groups))
+    offer(context, "log_of_device", "Show log", dialogs.log_of_device(device.id))
+    offer(context, "rename", "Rename", dialogs.rename(device.id, device.display_name))
+    offer(context, "set_group", "Change group", dialogs.set_group(device.id, device.group, view.groups))
     if not device.quarantine.reason:
-        offer(context, "shut_out", "Quarantine", questions.shut_out(device.id))
-    offer(context, "revoke", "Remove", questions.revoke(device.id), "danger")
+        offer(context, "shut_out", "Quarantine", dialogs.shut_out(device.id))
+    offer(context, "revoke", "Remove", dialogs.revoke(device.id), "danger")
 
 
 def _not_asked(context: PageContext, device: DeviceDetail, exclusion: Exclusion) -> None:
@@ -195,7 +195,7 @@ def _not_asked(context: PageContext, device: DeviceDetail, exclusion: Exclusion)
                 say("Ends in ")
                 when(exclusion.until, "until")
         if device.quarantine.reason:
-            offer(context, "release", "Release", questions.release(device.id))
+            offer(context, "release", "Release", dialogs.release(device.id))
         elif exclusion.code == ENERGY:
             _offer_training_budget(context, device)
         elif exclusion.remedy:
@@ -294,7 +294,7 @@ def _agent(agent: DeviceAgentView) -> None:
 
 
 def _offer_training_budget(context: PageContext, device: DeviceDetail) -> None:
-    question = questions.set_training_budget(device.id, device.training_budget_j_per_day)
+    question = dialogs.set_training_budget(device.id, device.training_budget_j_per_day)
     offer(context, "set_training_budget", "Change training budget", question)
 
 
@@ -311,7 +311,7 @@ def _energy(context: PageContext, view: View) -> None:
         with box("row foot-row"):
             is_typed = device.above_idle_j_per_day and device.budget_j_per_day is not None
             current = device.budget if is_typed else device.budget_j_per_day
-            offer(context, "set_budget", "Change budget", questions.set_budget(device.id, current))
+            offer(context, "set_budget", "Change budget", dialogs.set_budget(device.id, current))
             _offer_training_budget(context, device)
 
 
@@ -349,7 +349,7 @@ def _precision(context: PageContext, view: View) -> None:
             _rungs(view, device.day, choice)
         if view.ladder.rungs:
             known = [rung.name for rung in view.ladder.rungs]
-            question = questions.set_rung(device.id, device.fixed_rung and named(device.fixed_rung), known)
+            question = dialogs.set_rung(device.id, device.fixed_rung and named(device.fixed_rung), known)
             with box("row inset gap"):
                 offer(context, "set_rung", "Change rung" if device.fixed_rung else "Fix a rung", question)
 

@@ -8,22 +8,22 @@ from typing import Any, Final
 from sqlalchemy import select
 from sqlalchemy.orm import InstrumentedAttribute
 
-from aggregator import health
-from aggregator.api import queries, summaries
-from aggregator.api.auth import sent_by_root
-from aggregator.api.columns import APPLICANTS, TOKENS
-from aggregator.api.device_schemas import DeviceView
-from aggregator.api.members import ApplicantView, TokenView, applicant_views, token_views
-from aggregator.api.paging import Window
-from aggregator.api.queries import DeviceFilter
-from aggregator.api.words import rung_namer
-from aggregator.dashboard import card_dialog, questions, words
-from aggregator.dashboard.dialogs import Question, offer
-from aggregator.dashboard.frame import ROOT_PAGE, Page
-from aggregator.dashboard.ingress import url_for_devices
-from aggregator.dashboard.leaves import show_leaves
-from aggregator.dashboard.live import PageContext
-from aggregator.dashboard.parts import (
+from bitfleet.aggregator import health
+from bitfleet.aggregator.api import queries, summaries
+from bitfleet.aggregator.api.auth import sent_by_root
+from bitfleet.aggregator.api.columns import APPLICANTS, TOKENS
+from bitfleet.aggregator.api.device_schemas import DeviceView
+from bitfleet.aggregator.api.members import ApplicantView, TokenView, applicant_views, token_views
+from bitfleet.aggregator.api.paging import Window
+from bitfleet.aggregator.api.queries import DeviceFilter
+from bitfleet.aggregator.api.words import rung_namer
+from bitfleet.aggregator.dashboard import card_dialog, dialogs, words
+from bitfleet.aggregator.dashboard.forms import Question, offer
+from bitfleet.aggregator.dashboard.frame import ROOT_PAGE, Page
+from bitfleet.aggregator.dashboard.ingress import url_for_devices
+from bitfleet.aggregator.dashboard.leaves import show_leaves
+from bitfleet.aggregator.dashboard.live import PageContext
+from bitfleet.aggregator.dashboard.parts import (
     Column,
     box,
     button,
@@ -41,12 +41,12 @@ from aggregator.dashboard.parts import (
     table,
     tabs,
 )
-from aggregator.dashboard.presence import presence_of, show_name, show_presence
-from aggregator.dashboard.virtual_dom import Node
-from aggregator.health import Problem
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device
-from protocol.cli.number_formats import plural
+from bitfleet.aggregator.dashboard.presence import presence_of, show_name, show_presence
+from bitfleet.aggregator.dashboard.virtual_dom import Node
+from bitfleet.aggregator.health import Problem
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.common.number_formats import plural
 
 STEP: Final = 50
 STATES: Final = {"": "All", "revoked": "Removed"}
@@ -140,7 +140,7 @@ def offer_devices(context: PageContext, groups: list[str]) -> None:
     if cards := context.api.cards:
         offer(context, card_dialog.RIGHT, card_dialog.TITLE, partial(card_dialog.question, context, cards, groups))
     url = url_for_devices(context.request)
-    offer(context, "create_token", "Add devices", questions.create_token(url, groups), "main-one")
+    offer(context, "create_token", "Add devices", dialogs.create_token(url, groups), "main-one")
 
 
 def _filters(query: Mapping[str, str], view: View) -> None:
@@ -225,11 +225,11 @@ def budget(row: DeviceView) -> str:
 def _applicants(context: PageContext, applicants: list[ApplicantView]) -> None:
     def answers(row: ApplicantView) -> None:
         with box("row"):
-            offer(context, "approve", "Approve", questions.approve(row.device))
+            offer(context, "approve", "Approve", dialogs.approve(row.device))
             if row.rejected:
                 say("rejected", "soft")
             else:
-                offer(context, "reject", "Reject", questions.reject(row.device), "danger")
+                offer(context, "reject", "Reject", dialogs.reject(row.device), "danger")
 
     waiting = [row for row in applicants if not row.rejected]
     with card("Waiting for approval", str(len(waiting)), "flush"):
@@ -238,7 +238,7 @@ def _applicants(context: PageContext, applicants: list[ApplicantView]) -> None:
 
 def _tokens(context: PageContext, tokens: list[TokenView]) -> None:
     def revoke(token: TokenView) -> None:
-        offer(context, "revoke_token", "Revoke", questions.revoke_token(token.name), "bare")
+        offer(context, "revoke_token", "Revoke", dialogs.revoke_token(token.name), "bare")
 
     with card("Valid join tokens", classes="flush"):
         table(tokens, [*shared(TOKENS), Column("", revoke, number=True)])
@@ -276,13 +276,13 @@ def show_actions(context: PageContext, groups: Sequence[str], matching: int, fin
             return
         button("Clear", partial(_select, context, frozenset()), "bare")
         with box("row"):
-            offer(context, "change_devices", "Budget", ask(questions.set_budget))
-            offer(context, "change_devices", "Training budget", ask(questions.set_training_budget))
-            offer(context, "change_devices", "Rung", ask(questions.set_rung))
-            offer(context, "change_devices", "Group", ask(questions.set_group, "", groups))
-            offer(context, "change_devices", "Quarantine", ask(questions.shut_out))
-            offer(context, "change_devices", "Release", ask(questions.release))
-            offer(context, "revoke_devices", "Remove", ask(questions.revoke), "danger")
+            offer(context, "change_devices", "Budget", ask(dialogs.set_budget))
+            offer(context, "change_devices", "Training budget", ask(dialogs.set_training_budget))
+            offer(context, "change_devices", "Rung", ask(dialogs.set_rung))
+            offer(context, "change_devices", "Group", ask(dialogs.set_group, "", groups))
+            offer(context, "change_devices", "Quarantine", ask(dialogs.shut_out))
+            offer(context, "change_devices", "Release", ask(dialogs.release))
+            offer(context, "revoke_devices", "Remove", ask(dialogs.revoke), "danger")
 
 
 PAGE: Final = Page("/devices", "Devices", View, show)

@@ -1,303 +1,482 @@
-"""Dialogs that ask for a few values and run a command.
+"""The dialogs of the web page. Each function is named after the equivalent API route."""
 
-A dialog belongs to the window rather than to its button, so it stays open when the page behind it changes. Enter
-submits it, Escape closes it, and errors appear inside it.
-"""
-
-import asyncio
-import logging
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, field
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
-from http import HTTPStatus
 from typing import Any, Final
+from urllib.parse import urlsplit
 
-from fastapi import APIRouter, Request, Response
-from fastapi.concurrency import run_in_threadpool
-from fastapi.responses import PlainTextResponse
-from nicegui import background_tasks, ui
-from sqlalchemy.exc import SQLAlchemyError
+from bitfleet.aggregator import classes
+from bitfleet.aggregator.addresses.ports import LOOPBACK
+from bitfleet.aggregator.api import bulk, device_routes, fleet_commands, large_changes, routes, users
+from bitfleet.aggregator.api.agent_routes import roll_out
+from bitfleet.aggregator.api.bulk_schemas import (
+    Change,
+    ChangeAnswer,
+    Release,
+    Revoke,
+    Selection,
+    SetBudget,
+    SetGroup,
+    SetQuarantine,
+    SetRung,
+)
+from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.api.fleet_schemas import JobRequest, JobView
+from bitfleet.aggregator.api.members import AgentAnswer, RolloutRequest
+from bitfleet.aggregator.api.words import some_of
+from bitfleet.aggregator.dashboard.forms import Field, Question, Values
+from bitfleet.aggregator.dashboard.parts import box, command, say
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.members import joining, rollout
+from bitfleet.aggregator.security.roles import GIVEN
+from bitfleet.common.number_formats import plural, size
+from bitfleet.common.spelling import spell
+from bitfleet.protocol.costs.budget import MAINS, MAINS_J_PER_DAY, Budget
+from bitfleet.protocol.networks import PRETRAINED
 
-from aggregator.api import problems
-from aggregator.api.app import BUNDLE_FILES
-from aggregator.api.bulk_schemas import ChangeAnswer
-from aggregator.api.context import ApiContext
-from aggregator.coordinator import Busy
-from aggregator.dashboard.live import PageContext, RightsChanged
-from aggregator.dashboard.parts import Draw, box, button, empty, say
-from aggregator.dashboard.sessions import Sessions
-from aggregator.dashboard.virtual_dom import Branch, Node, drawn
-from aggregator.errors import CommandRefused, storage_failure
-from aggregator.security.roles import least
-from aggregator.storage.store import JobSession
-from protocol.text import printable
+SIGNATURE: Final = re.compile("[0-9a-f]{128}")
+"""The content of a bundle's signature file."""
+MADE_BY: Final = "Both files are written by scripts/package bundle; choose them together."
+HOUR_S: Final = 3600.0
+TOKEN_LIVES: Final = {"1": "1 hour", "24": "1 day", "168": "1 week"}
+"""Labels for the lifetimes of a join token, keyed by hours."""
 
-Values = Mapping[str, str]
-Act = Callable[[ApiContext, Values], Any]
-WATCHES_EVERY_S: Final = 1.0
-TYPED: Final = """({ currentTarget: form }) => {
-  clearTimeout(form.typing);
-  form.typing = setTimeout(() => form.isConnected && emit(Object.fromEntries(new FormData(form))), 250);
-}"""
-"""Sends the values of a form when the user pauses."""
+# --- rounds and models ---
 
-log = logging.getLogger("bitfleet.aggregator")
-SUBMIT: Final = """async (event) => {
-  event.preventDefault();
-  const form = event.target, values = {}, button = form.querySelector("[type=submit]");
-  button.disabled = true; // a large file takes a while
-  try {
-    for (const [name, value] of new FormData(form)) {
-      if (!(value instanceof File)) { values[name] = value; continue; }
-      if (!value.name) continue; // none was chosen
-      const answer = await fetch(form.action, { method: "POST", body: value });
-      if (!answer.ok) throw new Error((await answer.json()).detail);
-      values[name] = `${values[name] ?? ""} ${await answer.text()}`;
+
+def pause() -> Question:
+    return Question(
+        "Pause rounds?",
+        "The current round will finish. No new round starts until you resume.",
+        "Pause",
+        lambda api, _: api.job_command(fleet_commands.pause),
+        lambda _: "Rounds are paused",
+    )
+
+
+def resume() -> Question:
+    return Question(
+        "Resume rounds?",
+        "The next round starts as soon as enough devices are ready.",
+        "Resume",
+        lambda api, _: api.job_command(fleet_commands.resume),
+        lambda _: "Rounds resumed",
+    )
+
+
+def cancel_change() -> Question:
+    return Question(
+        "Cancel the incomplete change?",
+        "The devices that it has reached keep it. The others stay as they are.",
+        "Cancel change",
+        lambda api, _: large_changes.cancel(api),
+        lambda names: f"Cancelled for {plural(len(names), 'device')}",
+    )
+
+
+def abort() -> Question:
+    return Question(
+        "Abort the current round?",
+        "The model does not change. The next round begins after a pause, or when you resume rounds.",
+        "Abort round",
+        lambda api, _: api.job_command(fleet_commands.abort_round),
+        lambda number: f"Round {number} is aborted",
+        danger=True,
+    )
+
+
+def restore(version: int) -> Question:
+    return Question(
+        f"Roll back to version {version}?",
+        "Devices get this version under a new number. A pretrained fleet restores only its layers, and fits the"
+        " classifier to today's pictures. A running round is aborted.",
+        "Roll back",
+        lambda api, _: api.job_command(fleet_commands.go_back, version),
+        lambda number: f"Version {version} is the current model again, as version {number}",
+    )
+
+
+def reset_model() -> Question:
+    return Question(
+        "Reset to the pretrained network?",
+        "Classes and labels stay. The fine-tuning of every rung is discarded permanently, and starts again.",
+        "Reset",
+        lambda api, _: ", ".join(map(api.context.job.rung_name, api.job_command(fleet_commands.reset_model))),
+        lambda rungs: f"Devices will get the pretrained network at {rungs}" if rungs else "Nothing to reset",
+        danger=True,
+    )
+
+
+def name_classes(names: Sequence[str]) -> Question:
+    def name(api: ApiContext, values: Values) -> None:
+        given = [each.strip() for each in values["names"].split(",") if each.strip()]
+        api.job_command(classes.name_classes, given)
+
+    below = "All names, separated by commas, in the order of the network's outputs."
+    if names:
+        below += " Numeric labels refer to positions in this list, starting at 0."
+    return Question(
+        "Name the classes",
+        "Devices with ambiguous labels do not train until you name the classes.",
+        "Save",
+        name,
+        lambda _: "Classes saved",
+        [Field("names", "Classes", ", ".join(names), below=below)],
+    )
+
+
+def add_job(groups: Sequence[str]) -> Question:
+    def add(api: ApiContext, values: Values) -> JobView:
+        chosen = [values["group"]] if values["group"] else []
+        request = JobRequest.model_construct(name=values["name"], groups=chosen, network=values.get("network", ""))
+        return routes.add_job(api, request)
+
+    networks = {"": "Default"} | {name: each.title for name, each in PRETRAINED.items()}
+    hint = "By default, the main job's. MobileNetV2 suits the smallest boards, and DINOv2 the fastest."
+    return Question(
+        "Add a job",
+        "A job has its own classes and model. The devices of its group work for it.",
+        "Add job",
+        add,
+        lambda job: f"Job {job.name} is ready for devices of the group {job.groups[0]}",
+        [
+            Field("name", "Name", below="Lower-case letters, digits and hyphens, such as door."),
+            Field("group", "Group (optional)", known=groups, below="By default, a group with the job's name."),
+            Field("network", "Pretrained network", choices=networks, below=hint),
+        ],
+    )
+
+
+# --- devices ---
+
+
+def create_token(url: str, groups: Sequence[str]) -> Question:
+    def make(api: ApiContext, values: Values) -> str:
+        uses = values["uses"]
+        hours = float(values["hours"])
+        if not (uses.isdecimal() and 1 <= int(uses) <= 100_000):
+            raise CommandRefused(Fault.INVALID, f"number of devices = {uses or 'nothing'}: expected 1 to 100000")
+        note = "made on the page"
+        return str(api.command(joining.create_token, int(uses), hours * HOUR_S, note, values["group"]))
+
+    return Question(
+        "Add devices",
+        "Create a token that lets devices join the fleet.",
+        "Create token",
+        make,
+        fields=[
+            Field("uses", "Number of devices", "1", kind="number"),
+            Field("group", "Group (optional)", known=groups),
+            Field("hours", "Expires after", "1", TOKEN_LIVES),
+        ],
+        result=lambda token: _how_to_join(url, str(token)),
+    )
+
+
+def _how_to_join(url: str, token: str) -> None:
+    """Show the commands for a new device. Only the token's digest is stored, so it cannot be shown again."""
+    say("Now on each device", tag="h2")
+    say("Copy these now: the token is shown only once.", "soft", "p")
+    say("1. Join the fleet.", "small", "p")
+    command(f"{spell('join --aggregator')} {url} --token {token}")
+    say(
+        "2. Start the agent with a folder of pictures, one folder for each class. Then the device appears here.",
+        tag="p",
+    )
+    command(spell("run --data ~/pictures"))
+    say(f"For a Raspberry Pi's SD card, bitfleet.toml and {spell('flash')} need only the token.", "soft small", "p")
+    command(token)
+    if urlsplit(url).hostname in LOOPBACK:
+        words = "works only on this machine. For other devices, open this page at the machine's network address."
+        say(f"{url} {words}", "trouble", "p")
+
+
+def approve(device: str) -> Question:
+    return Question(
+        f"Let {device} join?",
+        "This device has a valid join token. Approve it only if you recognize it.",
+        "Approve",
+        lambda api, _: api.command(joining.approve, device),
+        lambda _: f"{device} is a member of the fleet",
+    )
+
+
+def reject(device: str) -> Question:
+    return Question(
+        f"Reject {device}?",
+        "It cannot join with any token until you approve it.",
+        "Reject",
+        lambda api, _: api.command(joining.reject, device),
+        lambda _: f"{device} is rejected",
+        danger=True,
+    )
+
+
+def revoke_token(token: str) -> Question:
+    return Question(
+        f"Revoke the token {token}?",
+        "No more devices can join with this token. Existing devices are not affected.",
+        "Revoke token",
+        lambda api, _: api.command(joining.revoke_token, token),
+        lambda _: "The token is revoked",
+        danger=True,
+    )
+
+
+def log_of_device(device: str) -> Question:
+    return Question(
+        f"Log of {device}",
+        "Fetching the latest lines from the device. This may take a few seconds.",
+        "Try again",
+        lambda api, _: device_routes.fetch_log(api, device),
+        result=lambda lines: _show_log(device, lines),
+        at_once=True,
+    )
+
+
+def _show_log(device: str, lines: Sequence[str]) -> None:
+    say(f"Log of {device}", tag="h2")
+    with box("log") as log:
+        log.props["tabindex"] = "0"
+        with box():  # the only child of a reversed column, which browsers scroll to its end
+            for line in lines:
+                say(line, tag="div")
+    say("Copy", "button bare", "button").props |= {"type": "button", "data-copy": ""}
+
+
+def rename(device: str, display_name: str) -> Question:
+    return Question(
+        f"Name of {device}",
+        "A display name, in any language. The device keeps its id.",
+        "Save",
+        lambda api, values: api.command(fleet_commands.rename, device, values["name"]),
+        lambda _: f"The name of {device} is set",
+        [Field("name", "Name (optional)", display_name)],
+    )
+
+
+# --- one device or several ---
+
+Devices = str | Sequence[str]
+
+
+def _change(
+    devices: Devices, title: str, words: str, do: str, done: str, change: Callable[[Values], Change], *fields: Field
+) -> Question:
+    """A dialog that previews a change. In `title` and `done`, {who} stands for the devices, and {be} for is or are."""
+
+    def run(api: ApiContext, values: Values, *, dry_run: bool = False) -> ChangeAnswer:
+        return bulk.run(api, Selection(devices=ids, dry_run=dry_run), change(values))
+
+    def filled(text: str, names: Sequence[str]) -> str:
+        who, be = (names[0], "is") if len(names) == 1 else (plural(len(names), "device"), "are")
+        return text.format(who=who, be=be)
+
+    ids = [devices] if isinstance(devices, str) else list(devices)
+    return Question(
+        filled(title, ids),
+        f"{some_of(ids, 10)}. {words}" if len(ids) > 1 else words,
+        do,
+        run,
+        lambda answer: filled(done, [effect.device for effect in answer.effects]),
+        fields,
+        preview=partial(run, dry_run=True),
+    )
+
+
+def revoke(devices: Devices) -> Question:
+    question = _change(
+        devices,
+        "Remove {who}?",
+        "Messages from a removed device are rejected. It needs a new token to join again.",
+        "Remove",
+        "{who} {be} removed",
+        lambda values: Revoke(action="forget" if values["learned"] else "revoke"),
+        Field("learned", "What the fleet learned from the pictures", choices={"": "stays", "gone": "is removed, too"}),
+    )
+    return replace(question, danger=True)
+
+
+def set_group(devices: Devices, group: str, groups: Sequence[str]) -> Question:
+    return _change(
+        devices,
+        "Group of {who}",
+        "Use groups to filter devices and to assign them to jobs.",
+        "Save",
+        "The group of {who} is set",
+        lambda values: SetGroup(action="set_group", group=values["group"]),
+        Field("group", "Group (optional)", group, known=groups),
+    )
+
+
+def parse_budget(text: str) -> float | str | None:
+    """Parse a budget as the command line does, but allow a decimal comma. Return None for an empty field."""
+    if not text:
+        return None
+    if re.search(r"\d,\d{3}(?!\d)", text):
+        raise CommandRefused(Fault.INVALID, f"{text!r} is ambiguous: remove the comma")
+    try:
+        return Budget.parse(text.replace(",", ".")).for_api
+    except ValueError as error:
+        raise CommandRefused(Fault.INVALID, f"{text!r}: {error}") from None
+
+
+def _limit_field(limit_j: float | None) -> Field:
+    value = "" if limit_j is None else MAINS if limit_j >= MAINS_J_PER_DAY else f"{limit_j:g}"
+    return Field(
+        "joules",
+        "Joules per day",
+        value,
+        below=f"Leave empty for the device's own setting; enter {MAINS} for no limit.",
+    )
+
+
+def set_budget(devices: Devices, limit_j: float | str | None = None) -> Question:
+    value = limit_j if isinstance(limit_j, str) else _limit_field(limit_j).value
+    below = f"Such as 600 Wh for 7 days, 80 Wh (a day), 4000 (joules a day) or {MAINS}. Empty for the device's own."
+    return _change(
+        devices,
+        "Energy budget of {who}",
+        "The aggregator picks a model that fits, and the device trains from what is left.",
+        "Set budget",
+        "The budget of {who} is set",
+        lambda values: SetBudget(action="set_budget", joules_per_day=parse_budget(values["joules"])),
+        Field("joules", "Battery or daily limit", value, below=below),
+    )
+
+
+def set_rung(devices: Devices, rung: str = "", known: Sequence[str] = ()) -> Question:
+    return _change(
+        devices,
+        "Rung of {who}",
+        "A fixed rung wins over the budget. The fleet makes it if it is missing.",
+        "Set rung",
+        "The rung of {who} is set",
+        lambda values: SetRung(action="set_rung", rung=values["rung"] or None),
+        Field("rung", "Rung", rung, known=known, below="Such as W4A4@96. Empty or auto lets the fleet choose."),
+    )
+
+
+def set_training_budget(devices: Devices, limit_j: float | None = None) -> Question:
+    return _change(
+        devices,
+        "Training budget of {who}",
+        "Energy for training, sending updates and receiving models. Enter 0 to keep a device out of rounds.",
+        "Set budget",
+        "The training budget of {who} is set",
+        lambda values: SetBudget(action="set_training_budget", joules_per_day=parse_budget(values["joules"])),
+        _limit_field(limit_j),
+    )
+
+
+def shut_out(devices: Devices) -> Question:
+    return _change(
+        devices,
+        "Quarantine {who}?",
+        "A quarantined device does not train until you release it, and its updates are rejected.",
+        "Quarantine",
+        "{who} {be} in quarantine",
+        lambda values: SetQuarantine(action="quarantine", reason=values["reason"]),
+        Field("reason", "Reason"),
+    )
+
+
+def release(devices: Devices) -> Question:
+    return _change(
+        devices,
+        "Release {who}?",
+        "A released device trains again, and its record of suspicious updates is cleared.",
+        "Release",
+        "{who} {be} released",
+        lambda _: Release(action="release"),
+    )
+
+
+# --- agents and users ---
+
+
+def add_agent() -> Question:
+    def add(api: ApiContext, values: Values) -> AgentAnswer:
+        files = sorted((api.fleet.blobs.get(digest) for digest in values.get("files", "").split()), key=len)
+        signature = files[0][:200].decode("latin-1").strip() if len(files) == 2 else ""
+        if not SIGNATURE.fullmatch(signature):
+            problem = "choose two files together: the bundle (.tar.xz) and its signature (.tar.xz.sig)"
+            raise CommandRefused(Fault.INVALID, problem)
+        return roll_out(api, files[1], RolloutRequest(signature=signature))
+
+    return Question(
+        "Update the agents",
+        "A few devices install the new agent first. The others follow if it works there.",
+        "Start rollout",
+        add,
+        lambda answer: f"Agent {answer.version} is offered to the first devices",
+        [Field("files", "The bundle and its signature", kind="file", below=MADE_BY)],
+    )
+
+
+def stop_agent(version: str) -> Question:
+    return Question(
+        f"Stop the rollout of {version}?",
+        "No more devices will be asked to install it. Devices that already run it keep it.",
+        "Stop rollout",
+        lambda api, _: api.command(rollout.stop_agent, version),
+        lambda _: f"The rollout of {version} is stopped",
+    )
+
+
+def resume_agent(version: str) -> Question:
+    return Question(
+        f"Resume the rollout of {version}?",
+        "The rollout continues where it stopped and retries devices that failed.",
+        "Resume rollout",
+        lambda api, _: api.command(rollout.resume_agent, version),
+        lambda _: f"Resumed the rollout of {version}",
+    )
+
+
+def add_user() -> Question:
+    roles = {
+        "viewer": "viewer: read-only",
+        "operator": "operator: runs the fleet",
+        "admin": "admin: also manages users",
     }
-  } catch (error) {
-    values.trouble = `The file was not sent: ${error.message}`;
-  }
-  button.disabled = false;
-  emit(values);
-}"""
-"""Submits a form. Files are too large for the WebSocket, so they are posted and replaced by their digests."""
+    return Question(
+        "Add a user",
+        "Each user signs in with their own token.",
+        "Add user",
+        lambda api, values: api.command(users.add_user, values["name"], values["role"]),
+        fields=[
+            Field("name", "Name", below="Lower-case letters, digits and hyphens."),
+            Field("role", "Role", GIVEN[0], roles),
+        ],
+        result=_show_user_token,
+    )
 
 
-@dataclass(frozen=True, slots=True)
-class Field:
-    """One field of a dialog.
-
-    Attributes:
-        choices: option labels by value; if empty, the field is a text input.
-        known: suggestions for autocompletion.
-        below: a hint under the field.
-        kind: the HTML input type; "file" accepts several files, and its value is their digests.
-    """
-
-    name: str
-    label: str
-    value: str = ""
-    choices: Mapping[str, str] = field(default_factory=dict)
-    known: Sequence[str] = ()
-    below: str = ""
-    kind: str = "text"
+def _show_user_token(token: Any) -> None:
+    say("The user's token", tag="h2")
+    say("Copy it now: it is shown only once.", "soft", "p")
+    command(str(token))
 
 
-@dataclass(frozen=True)
-class Question:
-    """The content and action of a dialog.
-
-    Attributes:
-        do: the label of the submit button.
-        act: runs the command with the field values, in a worker thread.
-        done: turns the result of `act` into a success message.
-        result: draws the result of `act` instead, for things that are shown only once.
-        danger: whether it cannot be undone.
-        at_once: whether to submit immediately, for dialogs that only display something.
-        preview: returns what `act` would do, which is shown while the user types.
-        watch: turns the result of `act` into what `result` draws, every second and in a worker thread.
-    """
-
-    title: str
-    words: str
-    do: str
-    act: Act
-    done: Callable[[Any], str] = str
-    fields: Sequence[Field] = ()
-    result: Callable[[Any], None] | None = None
-    danger: bool = False
-    at_once: bool = False
-    preview: Callable[[ApiContext, Values], ChangeAnswer] | None = None
-    watch: Callable[[JobSession, Any], Any] | None = None
+def remove_user(name: str) -> Question:
+    return Question(
+        f"Remove {name}?",
+        "The token stops working immediately.",
+        "Remove",
+        lambda api, _: api.command(users.remove_user, name),
+        lambda _: f"{name} is removed",
+        danger=True,
+    )
 
 
-def offer(
-    context: PageContext, route: str, words: str, question: Question | Callable[[], Question], classes: str = ""
-) -> None:
-    """A button that opens a dialog, for users who may use a route of the API. Others see the required role."""
-    if context.may(route):
-        button(words, lambda: _open(context, route, question() if callable(question) else question), classes)
-    else:
-        say(f"{words}: for {least(route)}s", "soft small")
-
-
-def _open(context: PageContext, route: str, question: Question) -> None:
-    """Open a dialog unless one is open: on a slow connection people press twice."""
-    if not context.asks:
-        _Dialog(context, route, question)
-
-
-def only_for(route: str, what: str) -> None:
-    """Show the required role in place of restricted content."""
-    empty(f"{what} is for {least(route)}s", "Sign in with a token that has this role.")
-
-
-class _Dialog:
-    """An open dialog, which is deleted when it closes."""
-
-    def __init__(self, context: PageContext, route: str, question: Question) -> None:
-        self._context = context
-        self._route = route
-        self._question = question
-        with context.client, ui.dialog(value=True) as self._dialog:
-            self._sheet = Branch(ui.element("div").classes("sheet"))
-        self._dialog.props["aria-label"] = question.title
-        self._dialog.on_value_change(lambda event: None if event.value else self._end())
-        context.asks = True
-        self._error = ""
-        self._busy = question.at_once
-        self._effect = ChangeAnswer()
-        self._typed: Values = {}
-        self._previewing = asyncio.Lock()
-        self._show(self._form)
-        if question.at_once:
-            background_tasks.create(self._send({}), name="dialog")
-        elif question.preview:
-            background_tasks.create(self._preview({each.name: each.value for each in question.fields}), name="dialog")
-
-    def _end(self) -> None:
-        self._context.asks = False
-        self._dialog.delete()
-
-    def _show(self, draw: Draw) -> None:
-        self._sheet.show(drawn(draw))
-
-    def _form(self) -> None:
-        question = self._question
-        with box(tag="form").on("submit", self._send, SUBMIT) as form:
-            if any(each.kind == "file" for each in question.fields):
-                form.props["action"] = BUNDLE_FILES
-            say(question.title, tag="h2")
-            say(question.words, "soft", "p")
-            for place, each in enumerate(question.fields):
-                _draw_field(each, first=place == 0)
-            if question.preview:
-                form.on("input", self._preview, TYPED)
-                _draw_effect(self._effect)
-            if self._error:
-                say(self._error, "trouble", "p").props["role"] = "alert"
-            with box("row"):
-                cancel = button("Cancel", self._dialog.close)
-                send = say(question.do, f"button main-one {'danger' if question.danger else ''}", "button")
-                send.props |= {"type": "submit", "disabled": self._busy}
-                if not question.fields:  # holding down Enter must not confirm a dangerous action
-                    (cancel if question.danger else send).props["autofocus"] = True
-
-    async def _preview(self, values: Values) -> None:
-        self._typed = values
-        async with self._previewing:
-            if values is not self._typed or self._question.preview is None:
-                return  # the user has typed more meanwhile
-            effect, trouble = await asyncio.to_thread(self._run, self._question.preview, values)
-        if values is self._typed and not self._dialog.is_deleted:
-            self._effect = effect or ChangeAnswer(warnings=[] if trouble == self._error else [trouble])
-            self._show(self._form)
-
-    async def _send(self, values: Values) -> None:
-        self._error = ""
-        self._busy = True
-        self._show(self._form)
-        answer, self._error = await asyncio.to_thread(self._run, self._question.act, values)
-        if self._dialog.is_deleted:
-            return  # closed meanwhile
-        if self._error:
-            self._busy = False
-            self._effect = ChangeAnswer()
-            self._show(self._form)
-            return
-        self._context.refresh()
-        if self._question.result is None:
-            self._dialog.close()
-            with self._context.client:
-                _notify(self._question.done(answer), answer.warnings if isinstance(answer, ChangeAnswer) else [])
-        elif self._question.watch is None:
-            self._show(lambda: self._result(answer))
-        else:
-            await self._follow(self._question.watch, answer)
-
-    async def _follow(self, watch: Callable[[JobSession, Any], Any], answer: Any) -> None:
-        """Redraw the result until the dialog closes."""
-        while not self._dialog.is_deleted:
-            # The page itself reloads, or reports the database's failure.
-            with suppress(RightsChanged, SQLAlchemyError):
-                found = await asyncio.to_thread(self._context.reading, lambda session, _: watch(session, answer))
-                if not self._dialog.is_deleted:
-                    self._show(partial(self._result, found))
-            await asyncio.sleep(WATCHES_EVERY_S)
-
-    def _run(self, act: Act, values: Values) -> tuple[Any, str]:
-        """Run a command, and return its result and an error message."""
-        given = {name: str(value).strip() for name, value in values.items()}
-        if trouble := given.get("trouble"):
-            return None, trouble
-        try:
-            return act(self._context.acting(self._route), given), ""
-        except (CommandRefused, Busy) as error:
-            return None, str(error)
-        except Exception as error:
-            log.exception("%s failed on the web page", self._route)
-            unexpected = f"Something went wrong ({type(error).__name__}). See the aggregator's log."
-            return None, storage_failure(error) or unexpected
-
-    def _result(self, answer: Any) -> None:
-        if self._question.result:
-            self._question.result(answer)
-        with box("row"):
-            done = button("Done", self._dialog.close, "main-one")
-            done.props["autofocus"] = True  # which applies only while the dialog is still opening
-            done.props[":onVnodeMounted"] = "node => node.el.focus({preventScroll: true})"
-
-
-def _notify(done: str, warnings: Sequence[str]) -> None:
-    text = f"{done}. {' '.join(warnings)}" if warnings else done
-    ui.notify(printable(text), type="warning" if warnings else "positive", position="bottom")
-
-
-def _draw_effect(effect: ChangeAnswer) -> None:
-    with box("effect small", key="effect") as element:
-        element.props["role"] = "status"
-        for line in effect.summary:
-            say(line, tag="p")
-        for line in effect.warnings:
-            say(line, "notice", "p")
-
-
-def _draw_field(each: Field, *, first: bool) -> None:
-    with box("field", "label", each.name):
-        say(each.label)
-        tag = "select" if each.choices else "input"
-        element = Node(tag, props={"name": each.name, "autofocus": first, "autocomplete": "off"})
-        if each.choices:
-            with element:
-                for value, words in each.choices.items():
-                    say(words, tag="option").props |= {"value": value, "selected": value == each.value}
-        else:
-            # Not `value`, which Vue writes again whenever anything on the page changes.
-            element.props |= {"type": each.kind, "defaultValue": each.value}
-            if each.kind == "file":
-                element.props["multiple"] = True
-            else:
-                element.on("focus", lambda _: None, "(event) => event.target.select()")
-        if each.known:
-            element.props["list"] = f"known-{each.name}"
-            with Node("datalist", props={"id": f"known-{each.name}"}):
-                for known in each.known:
-                    say("", tag="option").props["value"] = known
-        if each.below:
-            say(each.below, "soft small")
-
-
-def upload_routes(api: ApiContext, sessions: Sessions) -> APIRouter:
-    """Create the route that stores a file and returns its digest. Unused uploads are pruned with other old files."""
-    router = APIRouter(include_in_schema=False)
-
-    @router.post(BUNDLE_FILES)
-    async def upload(request: Request) -> Response:
-        actor = await run_in_threadpool(sessions.actor, request)
-        needed = least("add_agent")
-        if not actor.may(needed):  # before the body is read
-            return problems.problem(HTTPStatus.FORBIDDEN, f"this is for {needed}s: sign in as one")
-        return PlainTextResponse(await run_in_threadpool(api.fleet.blobs.put, await request.body()))
-
-    return router
+def prune() -> Question:
+    return Question(
+        "Remove old files?",
+        "Models and updates that are no longer needed are deleted now instead of after the next round.",
+        "Remove files",
+        lambda api, _: api.command(fleet_commands.prune),
+        lambda removed: f"{plural(removed[0], 'file')} removed, {size(removed[1])}",
+    )

@@ -8,15 +8,23 @@ from typing import Final
 
 from sqlalchemy import func, select
 
-from aggregator import devices
-from aggregator.api import timeline
-from aggregator.api.accounts import AccountView, account_views
-from aggregator.api.history import HistoryDevice, HistoryFigures, HistoryPoint, HistoryView, Step, begin, history_view
-from aggregator.api.words import USED_MEANS, USES, battery_life, charge, use_label, used
-from aggregator.dashboard import charts, words
-from aggregator.dashboard.frame import Page
-from aggregator.dashboard.live import PageContext
-from aggregator.dashboard.parts import (
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.api import timeline
+from bitfleet.aggregator.api.accounts import AccountView, account_views
+from bitfleet.aggregator.api.history import (
+    HistoryDevice,
+    HistoryFigures,
+    HistoryPoint,
+    HistoryView,
+    Step,
+    begin,
+    history_view,
+)
+from bitfleet.aggregator.api.words import USED_MEANS, USES, battery_life, charge, use_label, used
+from bitfleet.aggregator.dashboard import charts, words
+from bitfleet.aggregator.dashboard.frame import Page
+from bitfleet.aggregator.dashboard.live import PageContext
+from bitfleet.aggregator.dashboard.parts import (
     Cell,
     Column,
     badge,
@@ -31,13 +39,13 @@ from aggregator.dashboard.parts import (
     table,
     tabs,
 )
-from aggregator.health.overspending import TOLERANCE
-from aggregator.storage import columns
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device
-from protocol.cli.number_formats import figure
-from protocol.costs.budget import J_PER_WH, Budget
-from protocol.wire.messages import EnergySource
+from bitfleet.aggregator.health.overspending import TOLERANCE
+from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.common.number_formats import figure
+from bitfleet.protocol.costs.budget import J_PER_WH, Budget
+from bitfleet.protocol.wire.messages import EnergySource
 
 STEP: Final = 20
 DAY_S: Final = 86400.0

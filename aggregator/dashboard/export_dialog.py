@@ -6,29 +6,29 @@ from functools import partial
 from typing import Final, TypeVar
 from urllib.parse import quote
 
-from aggregator.api import export_plan
-from aggregator.api.bulk_schemas import ChangeAnswer
-from aggregator.api.client import API
-from aggregator.api.context import ApiContext
-from aggregator.api.export_plan import ExportPlan, ExportState
-from aggregator.context import JobContext
-from aggregator.dashboard import words
-from aggregator.dashboard.dialogs import Field, Question, Values, offer
-from aggregator.dashboard.live import PageContext
-from aggregator.dashboard.parts import box, command, facts, link, say
-from aggregator.dashboard.virtual_dom import Node
-from aggregator.errors import CommandRefused, Fault
-from aggregator.ladder import requests
-from aggregator.models import card_facts
-from aggregator.models.export_order import Order
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Model
-from export.card_facts import FLEET_VALIDATION, accuracy_text
-from protocol.cli.spelling import spell
-from protocol.costs.boards import SHORT_NAMES
-from protocol.costs.budget import USUAL_INFERENCES
-from protocol.model._rung_names import with_pixels
-from protocol.model.precision import FP32
+from bitfleet.aggregator.api import export_plan
+from bitfleet.aggregator.api.bulk_schemas import ChangeAnswer
+from bitfleet.aggregator.api.client import API
+from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.api.export_plan import ExportPlan, ExportState
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.dashboard import words
+from bitfleet.aggregator.dashboard.forms import Field, Question, Values, offer
+from bitfleet.aggregator.dashboard.live import PageContext
+from bitfleet.aggregator.dashboard.parts import box, command, facts, link, say
+from bitfleet.aggregator.dashboard.virtual_dom import Node
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.ladder import requests
+from bitfleet.aggregator.models import card_facts
+from bitfleet.aggregator.models.export_order import Order
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Model
+from bitfleet.common.spelling import spell
+from bitfleet.export.card_facts import FLEET_VALIDATION, accuracy_text
+from bitfleet.protocol.costs.boards import SHORT_NAMES
+from bitfleet.protocol.costs.budget import USUAL_INFERENCES
+from bitfleet.protocol.model.precision import FP32
+from bitfleet.protocol.model.rung_names import with_pixels
 
 TITLE: Final = "Export a model"
 Number = TypeVar("Number", int, float)

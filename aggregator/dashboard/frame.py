@@ -15,17 +15,17 @@ from nicegui.client import Client
 from nicegui.element import Element
 from starlette.requests import Request
 
-from aggregator.api.auth import sent_by_root
-from aggregator.api.context import ApiContext
-from aggregator.api.time_zones import zone_of
-from aggregator.dashboard.ingress import visit_of
-from aggregator.dashboard.live import AutoRefresh, PageContext, Read, Show
-from aggregator.dashboard.parts import box, link, say
-from aggregator.dashboard.reverse_proxy import outside
-from aggregator.dashboard.sessions import Sessions
-from aggregator.dashboard.virtual_dom import Branch, drawn
-from aggregator.security.roles import Role
-from export.version import installed_version
+from bitfleet.aggregator.api.auth import sent_by_root
+from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.api.time_zones import zone_of
+from bitfleet.aggregator.dashboard.ingress import visit_of
+from bitfleet.aggregator.dashboard.live import AutoRefresh, PageContext, Read, Show
+from bitfleet.aggregator.dashboard.parts import box, link, say
+from bitfleet.aggregator.dashboard.reverse_proxy import outside
+from bitfleet.aggregator.dashboard.sessions import Sessions
+from bitfleet.aggregator.dashboard.virtual_dom import Branch, drawn
+from bitfleet.aggregator.security.roles import Role
+from bitfleet.common.version import installed_version
 
 NOTICES: Final = {"primary": "#0a6e6e", "positive": "#0a6e6e", "negative": "#b3261e"}
 """Notification colours. Their text is white in both themes."""

@@ -1,7 +1,7 @@
 """The card on what a device, or the whole fleet, gains from learning together."""
 
-from aggregator.api.gains import GainView
-from aggregator.dashboard.parts import card, say
+from bitfleet.aggregator.api.gains import GainView
+from bitfleet.aggregator.dashboard.parts import card, say
 
 
 def show_gain(gain: GainView) -> None:

@@ -14,8 +14,8 @@ from starlette.requests import HTTPConnection
 from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from aggregator.dashboard import reverse_proxy
-from aggregator.security.roles import Actor, Role
+from bitfleet.aggregator.dashboard import reverse_proxy
+from bitfleet.aggregator.security.roles import Actor, Role
 
 NAME_AT_MOST: Final = 40
 _VISIT: Final = "bitfleet.ingress"

@@ -14,19 +14,19 @@ from starlette.datastructures import URL, Headers, MutableHeaders
 from starlette.requests import HTTPConnection
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from aggregator.api import problems
-from aggregator.api.auth import Bearer
-from aggregator.api.client import API, SIGN_IN_CODES
-from aggregator.api.context import ApiContext
-from aggregator.api.leaf_routes import METHODS
-from aggregator.api.users import TooManyWrongTokens
-from aggregator.dashboard import (
+from bitfleet.aggregator.api import problems
+from bitfleet.aggregator.api.auth import Bearer
+from bitfleet.aggregator.api.client import API, SIGN_IN_CODES
+from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.api.leaf_routes import METHODS
+from bitfleet.aggregator.api.users import TooManyWrongTokens
+from bitfleet.aggregator.dashboard import (
     agents,
     card_dialog,
     device,
     devices,
-    dialogs,
     energy,
+    forms,
     frame,
     log,
     models,
@@ -35,12 +35,12 @@ from aggregator.dashboard import (
     rounds,
     users,
 )
-from aggregator.dashboard.ingress import visit_of
-from aggregator.dashboard.reverse_proxy import UnderPath, inside
-from aggregator.dashboard.sessions import LIVES_S, Sessions
-from aggregator.security.roles import ANONYMOUS, Role
-from aggregator.security.secret_files import ADMIN_TOKEN
-from protocol.cli.spelling import spell
+from bitfleet.aggregator.dashboard.ingress import visit_of
+from bitfleet.aggregator.dashboard.reverse_proxy import UnderPath, inside
+from bitfleet.aggregator.dashboard.sessions import LIVES_S, Sessions
+from bitfleet.aggregator.security.roles import ANONYMOUS, Role
+from bitfleet.aggregator.security.secret_files import ADMIN_TOKEN
+from bitfleet.common.spelling import spell
 
 FOLDER: Final = Path(__file__).parent
 ICON: Final = (
@@ -93,7 +93,7 @@ def install(app: FastAPI, api: ApiContext) -> None:
     app.state.browser_user = sessions.actor
     app.include_router(_page_routes(api, sessions))
     app.include_router(_sign_in_routes(api, sessions))
-    app.include_router(dialogs.upload_routes(api, sessions))
+    app.include_router(forms.upload_routes(api, sessions))
     if api.cards:
         app.include_router(card_dialog.routes(api, sessions, api.cards))
     app.add_api_route("/api/{rest:path}", _no_such_path, include_in_schema=False, methods=list(METHODS))

@@ -5,20 +5,20 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from aggregator.allocation.objections import Blocked
-from aggregator.api.ladder import LadderView, RungView
-from aggregator.api.words import is_unused, unused_rungs
-from aggregator.context import JobContext
-from aggregator.dashboard import charts, words
-from aggregator.dashboard.parts import Column, box, card, choice, disclosure, download, link, say, small, table
-from aggregator.models import forgotten
-from aggregator.models.deployed import Deployed
-from aggregator.models.versions import released
-from aggregator.policy.accuracy import ModelAccuracy
-from aggregator.policy.reasons import Why
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Export
-from protocol.cli.number_formats import plural
+from bitfleet.aggregator.allocation.objections import Blocked
+from bitfleet.aggregator.api.ladder import LadderView, RungView
+from bitfleet.aggregator.api.words import is_unused, unused_rungs
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.dashboard import charts, words
+from bitfleet.aggregator.dashboard.parts import Column, box, card, choice, disclosure, download, link, say, small, table
+from bitfleet.aggregator.models import forgotten
+from bitfleet.aggregator.models.deployed import Deployed
+from bitfleet.aggregator.models.versions import released
+from bitfleet.aggregator.policy.accuracy import ModelAccuracy
+from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Export
+from bitfleet.common.number_formats import plural
 
 BUDGETS: Final = 8
 """More lines would hide the rungs."""

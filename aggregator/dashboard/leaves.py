@@ -2,10 +2,10 @@
 
 from collections.abc import Sequence
 
-from aggregator.api.fleet_schemas import LeafView
-from aggregator.api.rounds import LeafPart
-from aggregator.dashboard import words
-from aggregator.dashboard.parts import Column, badge, card, link, small, table, when
+from bitfleet.aggregator.api.fleet_schemas import LeafView
+from bitfleet.aggregator.api.rounds import LeafPart
+from bitfleet.aggregator.dashboard import words
+from bitfleet.aggregator.dashboard.parts import Column, badge, card, link, small, table, when
 
 
 def show_leaves(leaves: Sequence[LeafView], page: str = "") -> None:

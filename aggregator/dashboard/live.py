@@ -15,18 +15,18 @@ from nicegui.client import Client
 from nicegui.element import Element
 from starlette.requests import Request
 
-from aggregator.api.auth import watching
-from aggregator.api.context import ApiContext
-from aggregator.api.time_zones import zone_of
-from aggregator.dashboard import parts
-from aggregator.dashboard.reverse_proxy import inside
-from aggregator.dashboard.sessions import Sessions
-from aggregator.dashboard.virtual_dom import Branch, Node, drawn
-from aggregator.errors import storage_failure
-from aggregator.security import roles
-from aggregator.security.roles import Actor
-from aggregator.storage.feed import HELLO
-from aggregator.storage.store import JobSession
+from bitfleet.aggregator.api.auth import watching
+from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.api.time_zones import zone_of
+from bitfleet.aggregator.dashboard import parts
+from bitfleet.aggregator.dashboard.reverse_proxy import inside
+from bitfleet.aggregator.dashboard.sessions import Sessions
+from bitfleet.aggregator.dashboard.virtual_dom import Branch, Node, drawn
+from bitfleet.aggregator.errors import storage_failure
+from bitfleet.aggregator.security import roles
+from bitfleet.aggregator.security.roles import Actor
+from bitfleet.aggregator.storage.feed import HELLO
+from bitfleet.aggregator.storage.store import JobSession
 
 T = TypeVar("T")
 

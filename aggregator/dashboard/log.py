@@ -6,15 +6,15 @@ from datetime import date, datetime, time, timedelta
 from typing import Final
 from urllib.parse import urlencode
 
-from aggregator.api import actions, paging
-from aggregator.api.actions import Only
-from aggregator.api.audit import AuditFilter, audit_views
-from aggregator.api.client import API
-from aggregator.api.members import AuditView
-from aggregator.dashboard.dialogs import only_for
-from aggregator.dashboard.frame import Page
-from aggregator.dashboard.live import MOST_SHOWN, PageContext
-from aggregator.dashboard.parts import (
+from bitfleet.aggregator.api import actions, paging
+from bitfleet.aggregator.api.actions import Only
+from bitfleet.aggregator.api.audit import AuditFilter, audit_views
+from bitfleet.aggregator.api.client import API
+from bitfleet.aggregator.api.members import AuditView
+from bitfleet.aggregator.dashboard.forms import only_for
+from bitfleet.aggregator.dashboard.frame import Page
+from bitfleet.aggregator.dashboard.live import MOST_SHOWN, PageContext
+from bitfleet.aggregator.dashboard.parts import (
     Column,
     badge,
     box,
@@ -31,8 +31,8 @@ from aggregator.dashboard.parts import (
     tabs,
     when,
 )
-from aggregator.storage.audit import DONE, INCOMPLETE
-from aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.audit import DONE, INCOMPLETE
+from bitfleet.aggregator.storage.store import JobSession
 
 STEP: Final = 50
 KINDS: Final = {only.value: only.name.capitalize() for only in Only}

@@ -6,9 +6,9 @@ from typing import Final
 
 from sqlalchemy import func, select
 
-from aggregator.api import summaries
-from aggregator.api.ladder import ladder_view
-from aggregator.api.models import (
+from bitfleet.aggregator.api import summaries
+from bitfleet.aggregator.api.ladder import ladder_view
+from bitfleet.aggregator.api.models import (
     LISTED,
     ClassAccuracyView,
     EvaluationView,
@@ -17,14 +17,14 @@ from aggregator.api.models import (
     model_view,
     model_views,
 )
-from aggregator.api.paging import Window
-from aggregator.api.words import some_of
-from aggregator.dashboard import export_dialog, ladder, questions, timeline, trainings, words
-from aggregator.dashboard.devices import runs
-from aggregator.dashboard.dialogs import offer
-from aggregator.dashboard.frame import Page
-from aggregator.dashboard.live import PageContext
-from aggregator.dashboard.parts import (
+from bitfleet.aggregator.api.paging import Window
+from bitfleet.aggregator.api.words import some_of
+from bitfleet.aggregator.dashboard import dialogs, export_dialog, ladder, timeline, trainings, words
+from bitfleet.aggregator.dashboard.devices import runs
+from bitfleet.aggregator.dashboard.forms import offer
+from bitfleet.aggregator.dashboard.frame import Page
+from bitfleet.aggregator.dashboard.live import PageContext
+from bitfleet.aggregator.dashboard.parts import (
     Column,
     badge,
     box,
@@ -40,14 +40,14 @@ from aggregator.dashboard.parts import (
     table,
     when,
 )
-from aggregator.ladder.training.history import recent
-from aggregator.models import deployed, versions
-from aggregator.models.versions import released
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Export, Model
-from protocol.classifier.class_names import quoted
-from protocol.cli.number_formats import plural
-from protocol.cli.terminal import CLASSES_SHOWN
+from bitfleet.aggregator.ladder.training.history import recent
+from bitfleet.aggregator.models import deployed, versions
+from bitfleet.aggregator.models.versions import released
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Export, Model
+from bitfleet.common.number_formats import plural
+from bitfleet.common.terminal import CLASSES_SHOWN
+from bitfleet.protocol.classifier.class_names import quoted
 
 STEP: Final = 10
 CHARTED: Final = 200
@@ -108,7 +108,7 @@ def show(context: PageContext, view: View) -> None:
     with heading("Models"):
         export_dialog.show_button(context)
         if any(rung.trained for rung in view.ladder.rungs):
-            offer(context, "reset_model", "Reset fine-tuning", questions.reset_model(), "danger")
+            offer(context, "reset_model", "Reset fine-tuning", dialogs.reset_model(), "danger")
     if not (view.chosen or view.rows):
         empty("No model files yet", NO_RUNGS if view.rungs else NO_FILES)
         return
@@ -209,7 +209,7 @@ def _made_from(model: ModelView) -> str:
 
 def _offer_restore(context: PageContext, view: View, model: ModelView) -> None:
     if model.version not in view.current and model.digest not in view.gone:
-        offer(context, "restore", "Roll back", questions.restore(model.version))
+        offer(context, "restore", "Roll back", dialogs.restore(model.version))
 
 
 def _versions(context: PageContext, view: View) -> None:

@@ -6,34 +6,46 @@ from typing import Any, Final
 
 from sqlalchemy import select
 
-from aggregator.api import gains, queries, summaries
-from aggregator.api.fleet_schemas import PrivacyView
-from aggregator.api.ladder import ladder_view
-from aggregator.api.models import evaluation_view
-from aggregator.api.paging import Window
-from aggregator.api.progress import read as read_progress
-from aggregator.api.rounds import RoundView, round_views
-from aggregator.api.running import RunningModel, running_models
-from aggregator.api.words import model_title, some_of
-from aggregator.dashboard import attention, ladder, progress, questions, rounds
-from aggregator.dashboard.devices import offer_devices
-from aggregator.dashboard.dialogs import offer
-from aggregator.dashboard.frame import Page
-from aggregator.dashboard.gain import show_gain
-from aggregator.dashboard.leaves import show_leaves
-from aggregator.dashboard.live import PageContext
-from aggregator.dashboard.models import show_evaluation
-from aggregator.dashboard.parts import Column, box, card, disclosure, empty, heading, link, say, stat, table, when
-from aggregator.dashboard.presence import COLUMNS, doing, presence_of, show_device
-from aggregator.dashboard.rounds import answer_bar, show_state
-from aggregator.health import Kind, headline
-from aggregator.models import deployed, evaluation
-from aggregator.rounds import ACCEPTING
-from aggregator.rounds.activity import activity
-from aggregator.storage.records import DeviceReport
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Task, TaskState
-from protocol.cli.number_formats import plural
+from bitfleet.aggregator.api import gains, queries, summaries
+from bitfleet.aggregator.api.fleet_schemas import PrivacyView
+from bitfleet.aggregator.api.ladder import ladder_view
+from bitfleet.aggregator.api.models import evaluation_view
+from bitfleet.aggregator.api.paging import Window
+from bitfleet.aggregator.api.progress import read as read_progress
+from bitfleet.aggregator.api.rounds import RoundView, round_views
+from bitfleet.aggregator.api.running import RunningModel, running_models
+from bitfleet.aggregator.api.words import model_title, some_of
+from bitfleet.aggregator.dashboard import attention, dialogs, ladder, progress, rounds
+from bitfleet.aggregator.dashboard.devices import offer_devices
+from bitfleet.aggregator.dashboard.forms import offer
+from bitfleet.aggregator.dashboard.frame import Page
+from bitfleet.aggregator.dashboard.gain import show_gain
+from bitfleet.aggregator.dashboard.leaves import show_leaves
+from bitfleet.aggregator.dashboard.live import PageContext
+from bitfleet.aggregator.dashboard.models import show_evaluation
+from bitfleet.aggregator.dashboard.parts import (
+    Column,
+    box,
+    card,
+    disclosure,
+    empty,
+    heading,
+    link,
+    say,
+    stat,
+    table,
+    when,
+)
+from bitfleet.aggregator.dashboard.presence import COLUMNS, doing, presence_of, show_device
+from bitfleet.aggregator.dashboard.rounds import answer_bar, show_state
+from bitfleet.aggregator.health import Kind, headline
+from bitfleet.aggregator.models import deployed, evaluation
+from bitfleet.aggregator.rounds import ACCEPTING
+from bitfleet.aggregator.rounds.activity import activity
+from bitfleet.aggregator.storage.records import DeviceReport
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Task, TaskState
+from bitfleet.common.number_formats import plural
 
 LATEST: Final = 5
 AWAITED: Final = 8
@@ -148,7 +160,7 @@ def _model(model: RunningModel) -> None:
 
 def _offer_job(context: PageContext, view: View) -> None:
     if context.may("add_job") and not (context.api.fleet.root or context.api.fleet.leaves):
-        offer(context, "add_job", "Add job", questions.add_job(view.groups))
+        offer(context, "add_job", "Add job", dialogs.add_job(view.groups))
 
 
 def _without_devices(context: PageContext, view: View) -> None:

@@ -7,11 +7,11 @@ from functools import partial
 from typing import Any, Final, Generic, TypeVar
 from urllib.parse import urlencode
 
-from aggregator.api.client import API
-from aggregator.api.columns import LONG, Columns, Time, cell_of
-from aggregator.api.words import Json
-from aggregator.dashboard.virtual_dom import Node
-from protocol.text import printable
+from bitfleet.aggregator.api.client import API
+from bitfleet.aggregator.api.columns import LONG, Columns, Time, cell_of
+from bitfleet.aggregator.api.words import Json
+from bitfleet.aggregator.dashboard.virtual_dom import Node
+from bitfleet.protocol.text import printable
 
 Draw = Callable[[], object]
 Cell = str | Draw

@@ -7,14 +7,14 @@ from typing import Any, Final
 
 from sqlalchemy import select
 
-from aggregator.api.words import PAUSED_FOR_ENERGY
-from aggregator.dashboard.parts import badge, box, link, say, when
-from aggregator.devices.liveness import back_at
-from aggregator.storage.columns import SYNC_S
-from aggregator.storage.records import DeviceReport
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device
-from protocol.wire.messages import Status
+from bitfleet.aggregator.api.words import PAUSED_FOR_ENERGY
+from bitfleet.aggregator.dashboard.parts import badge, box, link, say, when
+from bitfleet.aggregator.devices.liveness import back_at
+from bitfleet.aggregator.storage.columns import SYNC_S
+from bitfleet.aggregator.storage.records import DeviceReport
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.protocol.wire.messages import Status
 
 
 @dataclass(frozen=True, slots=True)

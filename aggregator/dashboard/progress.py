@@ -2,11 +2,11 @@
 
 from dataclasses import asdict
 
-from aggregator.api.ladder import LadderView
-from aggregator.api.progress import Progress
-from aggregator.api.words import outlook
-from aggregator.dashboard.parts import bar, card, disclosure, say
-from aggregator.policy.reasons import Why
+from bitfleet.aggregator.api.ladder import LadderView
+from bitfleet.aggregator.api.progress import Progress
+from bitfleet.aggregator.api.words import outlook
+from bitfleet.aggregator.dashboard.parts import bar, card, disclosure, say
+from bitfleet.aggregator.policy.reasons import Why
 
 
 def show(progress: Progress, activity: str, ladder: LadderView) -> None:

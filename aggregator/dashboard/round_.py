@@ -5,16 +5,16 @@ from functools import partial
 from math import ceil, fsum
 from typing import Final
 
-from aggregator.api._rung_spelling import rung_namer_at
-from aggregator.api.round_words import round_kind
-from aggregator.api.rounds import EnergyTotal, RoundDetail, TaskView, energy_totals, round_detail
-from aggregator.dashboard import questions, trainings, words
-from aggregator.dashboard.devices import runs
-from aggregator.dashboard.dialogs import offer
-from aggregator.dashboard.frame import Page
-from aggregator.dashboard.leaves import show_parts
-from aggregator.dashboard.live import Missing, PageContext
-from aggregator.dashboard.parts import (
+from bitfleet.aggregator.api.round_words import round_kind
+from bitfleet.aggregator.api.rounds import EnergyTotal, RoundDetail, TaskView, energy_totals, round_detail
+from bitfleet.aggregator.api.rung_spelling import rung_namer_at
+from bitfleet.aggregator.dashboard import dialogs, trainings, words
+from bitfleet.aggregator.dashboard.devices import runs
+from bitfleet.aggregator.dashboard.forms import offer
+from bitfleet.aggregator.dashboard.frame import Page
+from bitfleet.aggregator.dashboard.leaves import show_parts
+from bitfleet.aggregator.dashboard.live import Missing, PageContext
+from bitfleet.aggregator.dashboard.parts import (
     TONES,
     Column,
     badge,
@@ -30,14 +30,14 @@ from aggregator.dashboard.parts import (
     table,
     when,
 )
-from aggregator.dashboard.presence import Presence, presences, show_device
-from aggregator.dashboard.rounds import answer_counts, show_state, took
-from aggregator.dashboard.words import NOTHING
-from aggregator.ladder.training.history import recent
-from aggregator.rounds import ACCEPTING, MOVES
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Energy, RoundState
-from protocol.wire.messages import EnergySource
+from bitfleet.aggregator.dashboard.presence import Presence, presences, show_device
+from bitfleet.aggregator.dashboard.rounds import answer_counts, show_state, took
+from bitfleet.aggregator.dashboard.words import NOTHING
+from bitfleet.aggregator.ladder.training.history import recent
+from bitfleet.aggregator.rounds import ACCEPTING, MOVES
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Energy, RoundState
+from bitfleet.protocol.wire.messages import EnergySource
 
 LANES: Final = 60
 """The number of devices shown initially."""
@@ -75,7 +75,7 @@ def show(context: PageContext, view: View) -> None:
     found = view.round
     with heading(f"Round {found.number}"):
         if RoundState.ABORTED in MOVES[RoundState(found.state)]:
-            offer(context, "abort", "Abort round", questions.abort(), "danger")
+            offer(context, "abort", "Abort round", dialogs.abort(), "danger")
     with box("grid"):
         if found.state == RoundState.STARVED:
             _starved(view)

@@ -5,15 +5,15 @@ from typing import Final
 
 from sqlalchemy import func, select
 
-from aggregator.api import queries
-from aggregator.api.paging import Window
-from aggregator.api.round_words import ROUTINE_ENDINGS, round_kind, round_state
-from aggregator.api.rounds import RoundView, round_views
-from aggregator.dashboard import questions, words
-from aggregator.dashboard.dialogs import offer
-from aggregator.dashboard.frame import Page
-from aggregator.dashboard.live import PageContext
-from aggregator.dashboard.parts import (
+from bitfleet.aggregator.api import queries
+from bitfleet.aggregator.api.paging import Window
+from bitfleet.aggregator.api.round_words import ROUTINE_ENDINGS, round_kind, round_state
+from bitfleet.aggregator.api.rounds import RoundView, round_views
+from bitfleet.aggregator.dashboard import dialogs, words
+from bitfleet.aggregator.dashboard.forms import offer
+from bitfleet.aggregator.dashboard.frame import Page
+from bitfleet.aggregator.dashboard.live import PageContext
+from bitfleet.aggregator.dashboard.parts import (
     Column,
     badge,
     bar,
@@ -28,9 +28,9 @@ from aggregator.dashboard.parts import (
     table,
     when,
 )
-from aggregator.rounds import MOVES
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Round, RoundState
+from bitfleet.aggregator.rounds import MOVES
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Round, RoundState
 
 STEP: Final = 25
 
@@ -48,11 +48,11 @@ class View:
 def show(context: PageContext, view: View) -> None:
     with heading("Rounds", "Paused: no new round will start." if view.paused else ""):
         if view.rows and RoundState.ABORTED in MOVES[RoundState(view.rows[0].state)]:
-            offer(context, "abort", "Abort round", questions.abort(), "danger")
+            offer(context, "abort", "Abort round", dialogs.abort(), "danger")
         if view.paused:
-            offer(context, "resume", "Resume rounds", questions.resume(), "main-one")
+            offer(context, "resume", "Resume rounds", dialogs.resume(), "main-one")
         else:
-            offer(context, "pause", "Pause rounds", questions.pause())
+            offer(context, "pause", "Pause rounds", dialogs.pause())
     if not view.rows:
         empty("No rounds yet", "The first one opens when enough devices are online and ready to train.")
         return

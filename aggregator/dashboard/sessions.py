@@ -14,14 +14,14 @@ from typing import Final
 from sqlalchemy.exc import SQLAlchemyError
 from starlette.requests import HTTPConnection
 
-from aggregator.api.auth import sent_by_root
-from aggregator.api.context import ApiContext
-from aggregator.api.users import digest_of
-from aggregator.coordinator import Busy
-from aggregator.dashboard.ingress import visit_of
-from aggregator.errors import CommandRefused, Fault
-from aggregator.security.roles import ANONYMOUS, Actor, least
-from aggregator.storage import entries
+from bitfleet.aggregator.api.auth import sent_by_root
+from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.api.users import digest_of
+from bitfleet.aggregator.coordinator import Busy
+from bitfleet.aggregator.dashboard.ingress import visit_of
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.security.roles import ANONYMOUS, Actor, least
+from bitfleet.aggregator.storage import entries
 
 LIVES_S: Final = 12 * 3600
 """A working day."""

@@ -4,19 +4,19 @@ from bisect import bisect_left
 from collections.abc import Mapping
 from typing import Final
 
-from aggregator.api.timeline import (
+from bitfleet.aggregator.api.timeline import (
     ACTIONS,
     Event,
     accuracy_by_rung,
     events,
     revision,
 )
-from aggregator.dashboard import charts, words
-from aggregator.dashboard.live import PageContext
-from aggregator.dashboard.parts import Column, box, card, choice, table, tabs, when
-from aggregator.models import evaluation
-from aggregator.storage.store import JobSession
-from aggregator.tasks import newest_round
+from bitfleet.aggregator.dashboard import charts, words
+from bitfleet.aggregator.dashboard.live import PageContext
+from bitfleet.aggregator.dashboard.parts import Column, box, card, choice, table, tabs, when
+from bitfleet.aggregator.models import evaluation
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.tasks import newest_round
 
 LATEST: Final = 5
 """Changes listed at first."""

@@ -4,11 +4,11 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final
 
-from aggregator.api.round_words import training_costs, training_results, training_state, training_title
-from aggregator.dashboard import charts
-from aggregator.dashboard.parts import badge, box, card, disclosure, facts, tabs, when
-from aggregator.ladder.training.history import TrainingState, TrainingView
-from protocol.model._rung_names import RungNamer
+from bitfleet.aggregator.api.round_words import training_costs, training_results, training_state, training_title
+from bitfleet.aggregator.dashboard import charts
+from bitfleet.aggregator.dashboard.parts import badge, box, card, disclosure, facts, tabs, when
+from bitfleet.aggregator.ladder.training.history import TrainingState, TrainingView
+from bitfleet.protocol.model.rung_names import RungNamer
 
 _BADGES: Final = {
     TrainingState.RUNNING: "collecting",

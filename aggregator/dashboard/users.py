@@ -2,14 +2,14 @@
 
 from typing import Final
 
-from aggregator.api.columns import USERS
-from aggregator.api.members import UserView, user_views
-from aggregator.dashboard import questions
-from aggregator.dashboard.dialogs import offer, only_for
-from aggregator.dashboard.frame import Page
-from aggregator.dashboard.live import PageContext
-from aggregator.dashboard.parts import Column, card, empty, heading, shared, table
-from aggregator.storage.store import JobSession
+from bitfleet.aggregator.api.columns import USERS
+from bitfleet.aggregator.api.members import UserView, user_views
+from bitfleet.aggregator.dashboard import dialogs
+from bitfleet.aggregator.dashboard.forms import offer, only_for
+from bitfleet.aggregator.dashboard.frame import Page
+from bitfleet.aggregator.dashboard.live import PageContext
+from bitfleet.aggregator.dashboard.parts import Column, card, empty, heading, shared, table
+from bitfleet.aggregator.storage.store import JobSession
 
 
 def read(session: JobSession, context: PageContext) -> list[UserView]:
@@ -19,13 +19,13 @@ def read(session: JobSession, context: PageContext) -> list[UserView]:
 def show(context: PageContext, users: list[UserView]) -> None:
     with heading("Users"):
         if context.may("add_user"):
-            offer(context, "add_user", "Add user", questions.add_user(), "main-one")
+            offer(context, "add_user", "Add user", dialogs.add_user(), "main-one")
     if not context.may("list_users"):
         only_for("list_users", "The list of users")
     elif users:
 
         def remove(user: UserView) -> None:
-            offer(context, "remove_user", "Remove", questions.remove_user(user.name), "danger")
+            offer(context, "remove_user", "Remove", dialogs.remove_user(user.name), "danger")
 
         with card(classes="flush"):
             table(users, [*shared(USERS), Column("", remove, number=True)])

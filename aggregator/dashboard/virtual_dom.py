@@ -17,8 +17,8 @@ from nicegui.events import GenericEventArguments
 from starlette.datastructures import URL, QueryParams
 from starlette.requests import Request
 
-from aggregator.dashboard.reverse_proxy import outside
-from aggregator.storage.tables import MAIN
+from bitfleet.aggregator.dashboard.reverse_proxy import outside
+from bitfleet.aggregator.storage.tables import MAIN
 
 CHART: Final = "chart"
 """The tag of a node that ECharts draws; its options are its props."""

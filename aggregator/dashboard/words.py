@@ -2,10 +2,10 @@
 
 from typing import Final
 
-from aggregator.api.words import PURPOSES
-from aggregator.dashboard.parts import NOTHING
-from protocol.cli.number_formats import energy_text, figure, size
-from protocol.model.rungs import Resized, parse_rung
+from bitfleet.aggregator.api.words import PURPOSES
+from bitfleet.aggregator.dashboard.parts import NOTHING
+from bitfleet.common.number_formats import energy_text, figure, size
+from bitfleet.protocol.model.rungs import Resized, parse_rung
 
 __all__ = ["NOTHING", "PURPOSES", "figure", "joules", "percent", "ratio", "seconds", "size"]
 

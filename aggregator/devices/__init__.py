@@ -9,22 +9,22 @@ from typing import Any, Final
 from sqlalchemy import ColumnElement, func, select, true
 from sqlalchemy.orm import defer
 
-from aggregator.allocation import _days
-from aggregator.pretrained.layout import has_layout
-from aggregator.settings.job import Job
-from aggregator.storage import entries
-from aggregator.storage.job_state import stored_devices
-from aggregator.storage.records import DeviceInfo, DeviceReport
-from aggregator.storage.store import JobSession, per_job
-from aggregator.storage.tables import Device
-from protocol import networks
-from protocol.costs._limits import Limits
-from protocol.costs.training_memory import AGENT_BYTES, ENGINE, TORCH_MEMORY_BYTES, peak_bytes
-from protocol.model import rungs
-from protocol.model.architecture import Architecture
-from protocol.model.method import Method
-from protocol.model.precision import FP32, Precision
-from protocol.wire.messages import TELEMETRY_S, Birth, Cost, State, Status, Telemetry
+from bitfleet.aggregator.allocation import days
+from bitfleet.aggregator.pretrained.layout import has_layout
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.job_state import stored_devices
+from bitfleet.aggregator.storage.records import DeviceInfo, DeviceReport
+from bitfleet.aggregator.storage.store import JobSession, per_job
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.limits import Limits
+from bitfleet.protocol.costs.training_memory import AGENT_BYTES, ENGINE, TORCH_MEMORY_BYTES, peak_bytes
+from bitfleet.protocol.model import rungs
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.wire.messages import TELEMETRY_S, Birth, Cost, State, Status, Telemetry
 
 MODEL_MEMORY: Final = 0.5
 """The fraction of a device's memory that a model may use. The agent, trainer and pictures need the rest."""
@@ -245,7 +245,7 @@ def limits(device: Device) -> Limits:
     """Return a device's limits. A 0 from the device means no limit, whereas a 0 from the operator means zero."""
     info = device.info
     return Limits(
-        j_per_day=_days.limit_j(device),
+        j_per_day=days.limit_j(device),
         latency_ms=info.max_latency_ms or None,
         memory_bytes=MODEL_MEMORY * info.memory_bytes or None,
     )

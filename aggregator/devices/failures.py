@@ -3,7 +3,7 @@
 from enum import Enum, auto
 from typing import Final
 
-from protocol.wire.messages import DeclineReason
+from bitfleet.protocol.wire.messages import DeclineReason
 
 
 class Shortage(Enum):

@@ -4,12 +4,12 @@ from typing import Any, Final
 
 from sqlalchemy import ColumnElement, select, update
 
-from aggregator import devices
-from aggregator.context import FleetContext
-from aggregator.devices import telemetry_interval_s
-from aggregator.storage import columns
-from aggregator.storage.tables import Device
-from protocol.wire.messages import Birth, Message, State, Status, Telemetry
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.context import FleetContext
+from bitfleet.aggregator.devices import telemetry_interval_s
+from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.protocol.wire.messages import Birth, Message, State, Status, Telemetry
 
 EXPIRE_BATCH: Final = 1000
 """The number of devices marked offline per transaction."""

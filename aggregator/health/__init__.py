@@ -9,28 +9,28 @@ from typing import Annotated, Any, Final
 
 from pydantic import Field
 
-from aggregator.context import FleetContext
-from aggregator.health import (
-    _camera_folders,
-    _labels,
-    _site_classes,
-    _unknown,
+from bitfleet.aggregator.context import FleetContext
+from bitfleet.aggregator.health import (
     accuracy,
     breakdowns,
+    camera_folders,
     changes,
     differences,
+    labels,
     overspending,
+    site_classes,
+    unknown,
 )
-from aggregator.health.finding import find, of_job, urgency, verdict
-from aggregator.health.problem import Kind, Problem, Severity
-from aggregator.health.reading import read
-from aggregator.models import deployed
-from aggregator.models.deployed import Deployed
-from aggregator.storage.store import JobSession
-from aggregator.upkeep.repair import Scrubber
-from protocol._stored import from_stored
-from protocol._threads import running_thread
-from protocol.cli.number_formats import plural
+from bitfleet.aggregator.health.finding import find, of_job, urgency, verdict
+from bitfleet.aggregator.health.problem import Kind, Problem, Severity
+from bitfleet.aggregator.health.reading import read
+from bitfleet.aggregator.maintenance.repair import Scrubber
+from bitfleet.aggregator.models import deployed
+from bitfleet.aggregator.models.deployed import Deployed
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.common.number_formats import plural
+from bitfleet.common.threads import running_thread
+from bitfleet.protocol.stored import from_stored
 
 __all__ = ["Headline", "Kind", "Problem", "Severity", "current", "find", "headline", "recent", "verdict", "watching"]
 
@@ -52,17 +52,17 @@ def current(session: JobSession, fleet: FleetContext) -> list[Problem]:
     for name, context in fleet.jobs.items():
         session.enter(name)
         of_budgets += (of_job(each, name, len(fleet.jobs)) for each in overspending.problems(session, context))
-        of_labels += (of_job(each, name, len(fleet.jobs)) for each in _labels.problems(session, context))
+        of_labels += (of_job(each, name, len(fleet.jobs)) for each in labels.problems(session, context))
     over_budget = frozenset(name for each in of_budgets if each.kind is Kind.OVER_BUDGET for name in each.devices)
-    facts = _labels.without_explained(replace(read(session, fleet), over_budget=over_budget), of_labels)
+    facts = labels.without_explained(replace(read(session, fleet), over_budget=over_budget), of_labels)
     found = [*find(facts), *of_labels, *of_leaves]
     for name, context in fleet.jobs.items():
         session.enter(name)
         own = [*accuracy.problems(session, context, of_leaves), *breakdowns.problems(session, context)]
         own += differences.problems(session, context, [*found, *own])
-        own += _site_classes.problems(session, context)
-        own += _camera_folders.problems(session, context)
-        own += _unknown.problems(session, context)
+        own += site_classes.problems(session, context)
+        own += camera_folders.problems(session, context)
+        own += unknown.problems(session, context)
         found += (of_job(each, name, len(fleet.jobs)) for each in own)
     session.enter(before)
     found += [*of_budgets, *changes.problems(session)]  # only now, because they do not explain a difference

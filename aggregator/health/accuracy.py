@@ -5,18 +5,18 @@ from typing import Final
 
 from sqlalchemy import func, select
 
-from aggregator import devices
-from aggregator.context import JobContext
-from aggregator.health import incidents
-from aggregator.health.incidents import Incident
-from aggregator.health.problem import Kind, Problem, Severity
-from aggregator.health.wordings import NAMED, subject
-from aggregator.models import exports, ratings, release, versions
-from aggregator.models.falls import FALL_POINTS, Drop
-from aggregator.rounds import gate
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import IS_OUTLIER, MAIN, Device, Round, Update
-from protocol.cli.spelling import spell
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.health import incidents
+from bitfleet.aggregator.health.incidents import Incident
+from bitfleet.aggregator.health.problem import Kind, Problem, Severity
+from bitfleet.aggregator.health.wordings import NAMED, subject
+from bitfleet.aggregator.models import exports, ratings, release, versions
+from bitfleet.aggregator.models.regressions import FALL_POINTS, Drop
+from bitfleet.aggregator.rounds import gate
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import IS_OUTLIER, MAIN, Device, Round, Update
+from bitfleet.common.spelling import spell
 
 REPEATS: Final = 3
 """How many held-back versions, or outliers from one device, indicate a problem. Healthy fleets have fewer."""

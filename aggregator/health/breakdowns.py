@@ -5,21 +5,21 @@ from typing import Final
 
 from sqlalchemy import select
 
-from aggregator import classes, devices, ladder, tasks
-from aggregator.context import JobContext
-from aggregator.health._aggregator import aggregator_problems
-from aggregator.health._plugins import plugin_problems
-from aggregator.health.problem import Kind, Problem, Severity
-from aggregator.health.wordings import subject
-from aggregator.models import quantizing, versions
-from aggregator.policy.reasons import LEAF, some_of
-from aggregator.settings.job import TOP
-from aggregator.storage import columns
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import MAIN, MASKED, Bundle, Device, DeviceSums, Pause
-from aggregator.upkeep._missing_files import describe_loss, describe_remedy
-from protocol.cli.number_formats import plural
-from protocol.cli.spelling import spell
+from bitfleet.aggregator import classes, devices, ladder, tasks
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.health.aggregator import aggregator_problems
+from bitfleet.aggregator.health.plugins import plugin_problems
+from bitfleet.aggregator.health.problem import Kind, Problem, Severity
+from bitfleet.aggregator.health.wordings import subject
+from bitfleet.aggregator.maintenance.missing_files import describe_loss, describe_remedy
+from bitfleet.aggregator.models import quantizing, versions
+from bitfleet.aggregator.policy.reasons import LEAF, some_of
+from bitfleet.aggregator.settings.job import TOP
+from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import MAIN, MASKED, Bundle, Device, DeviceSums, Pause
+from bitfleet.common.number_formats import plural
+from bitfleet.common.spelling import spell
 
 REPEATS: Final = 3
 """This many failed rounds in a row are not a coincidence."""

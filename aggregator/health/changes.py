@@ -1,14 +1,14 @@
-"""Changes to many devices that have not reached all of them (`aggregator.api._large_changes`)."""
+"""Changes to many devices that have not reached all of them (`aggregator.api.large_changes`)."""
 
 from collections.abc import Iterator
 from typing import Final
 
-from aggregator.health.problem import Kind, Problem, Severity
-from aggregator.storage import entries
-from aggregator.storage.entries import PendingChange
-from aggregator.storage.store import JobSession
-from protocol.cli.number_formats import plural
-from protocol.cli.spelling import spell
+from bitfleet.aggregator.health.problem import Kind, Problem, Severity
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.entries import PendingChange
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.common.number_formats import plural
+from bitfleet.common.spelling import spell
 
 _SUBJECTS: Final = {
     "set_budget": "A change of the energy budget",

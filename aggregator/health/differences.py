@@ -12,23 +12,23 @@ from typing import Final
 
 from sqlalchemy import select, tuple_
 
-from aggregator import devices, ladder
-from aggregator.context import JobContext
-from aggregator.health.problem import Kind, Problem, Severity
-from aggregator.health.wordings import subject
-from aggregator.ladder import freshness
-from aggregator.ladder.sums import wanted_sums
-from aggregator.ladder.work import has_ladder
-from aggregator.models import versions
-from aggregator.policy.freshness import Change
-from aggregator.policy.reasons import Why
-from aggregator.rounds import eligibility
-from aggregator.storage import columns
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import MAIN, TOP_RUNG, Device, DeviceSums, Export, Model, Pause
-from aggregator.tasks import has_ended, newest_round, planning
-from protocol.cli.spelling import spell
-from protocol.wire.messages import Status
+from bitfleet.aggregator import devices, ladder
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.health.problem import Kind, Problem, Severity
+from bitfleet.aggregator.health.wordings import subject
+from bitfleet.aggregator.ladder import freshness
+from bitfleet.aggregator.ladder.sums import wanted_sums
+from bitfleet.aggregator.ladder.work import has_ladder
+from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.policy.freshness import Change
+from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.rounds import eligibility
+from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import MAIN, TOP_RUNG, Device, DeviceSums, Export, Model, Pause
+from bitfleet.aggregator.tasks import has_ended, newest_round, planning
+from bitfleet.common.spelling import spell
+from bitfleet.protocol.wire.messages import Status
 
 GRACE_S: Final = 2 * wanted_sums.WAIT_S
 """How long a difference may stand still: the open round may have to end before the one that closes it."""

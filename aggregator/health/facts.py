@@ -4,11 +4,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from aggregator.policy.reasons import Wait
-from aggregator.rounds.eligibility import Exclusion
-from aggregator.storage.tables import FINISHED
-from protocol.model._rung_names import RungNamer
-from protocol.wire.messages import Fault, Status
+from bitfleet.aggregator.policy.reasons import Wait
+from bitfleet.aggregator.rounds.eligibility import Exclusion
+from bitfleet.aggregator.storage.tables import FINISHED
+from bitfleet.protocol.model.rung_names import RungNamer
+from bitfleet.protocol.wire.messages import Fault, Status
 
 CLOCK_OFF_S: Final = 300.0
 """The tolerated clock offset. Telemetry arrives seconds late; certificates and quiet hours tolerate a few minutes."""

@@ -5,14 +5,14 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from aggregator.budgets.training_budget import DAY_S
-from aggregator.classes.growing import COMMAND
-from aggregator.devices.failures import Shortage, decline_reason, shortage_in
-from aggregator.health.facts import CLOCK_OFF_S, DeviceFacts, FleetFacts, GroupFacts, JobFacts
-from aggregator.health.pretrained import waiting_work
-from aggregator.health.problem import Kind, Problem, Severity
-from aggregator.health.unmet_limits import unmet_limit
-from aggregator.health.wordings import (
+from bitfleet.aggregator.budgets.training_budget import DAY_S
+from bitfleet.aggregator.classes.growing import COMMAND
+from bitfleet.aggregator.devices.failures import Shortage, decline_reason, shortage_in
+from bitfleet.aggregator.health.facts import CLOCK_OFF_S, DeviceFacts, FleetFacts, GroupFacts, JobFacts
+from bitfleet.aggregator.health.pretrained import waiting_work
+from bitfleet.aggregator.health.problem import Kind, Problem, Severity
+from bitfleet.aggregator.health.unmet_limits import unmet_limit
+from bitfleet.aggregator.health.wordings import (
     CAMERA_REMEDY,
     FLEET_LIMIT,
     LIMIT_REMEDIES,
@@ -20,15 +20,15 @@ from aggregator.health.wordings import (
     WORDINGS,
     subject,
 )
-from aggregator.members.rollout import version_order
-from aggregator.policy.reasons import Why
-from aggregator.rounds.moves import ACCEPTING
-from aggregator.storage.tables import MAIN, RoundState
-from protocol.cli.number_formats import plural, span
-from protocol.cli.spelling import spell
-from protocol.costs._limits import ENERGY
-from protocol.wire.messages import NEEDS_OPERATOR, DeclineReason, Status
-from protocol.wire.release import release_of
+from bitfleet.aggregator.members.rollout import version_order
+from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.rounds.moves import ACCEPTING
+from bitfleet.aggregator.storage.tables import MAIN, RoundState
+from bitfleet.common.number_formats import plural, span
+from bitfleet.common.spelling import spell
+from bitfleet.protocol.costs.limits import ENERGY
+from bitfleet.protocol.wire.messages import NEEDS_OPERATOR, DeclineReason, Status
+from bitfleet.protocol.wire.release import release_of
 
 ABSENCES: Final = frozenset({Kind.OFFLINE, Kind.TOO_FEW, Kind.STARVED, Kind.HELPER})
 """These problems are not reported until devices have had time to reconnect."""

@@ -7,21 +7,21 @@ from typing import Any, Final, NamedTuple
 
 from sqlalchemy import select
 
-from aggregator import devices
-from aggregator.allocation import advice, allowance
-from aggregator.allocation._reasons import PREPARING
-from aggregator.budgets import balance, energy_ledger
-from aggregator.budgets.balance import Reading
-from aggregator.context import JobContext
-from aggregator.health.problem import Kind, Problem, Severity
-from aggregator.health.wordings import subject
-from aggregator.storage import columns
-from aggregator.storage.history import DAY_S, HOUR_S
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device
-from protocol.cli.number_formats import figure
-from protocol.cli.spelling import spell
-from protocol.costs.budget import J_PER_WH
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.allocation import advice, allowance
+from bitfleet.aggregator.allocation.reasons import PREPARING
+from bitfleet.aggregator.budgets import balance, energy_ledger
+from bitfleet.aggregator.budgets.balance import Reading
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.health.problem import Kind, Problem, Severity
+from bitfleet.aggregator.health.wordings import subject
+from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.history import DAY_S, HOUR_S
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.common.number_formats import figure
+from bitfleet.common.spelling import spell
+from bitfleet.protocol.costs.budget import J_PER_WH
 
 TOLERANCE: Final = 1.1
 """A device that keeps its budget may be this far above it, with its burst and the work that it had begun."""

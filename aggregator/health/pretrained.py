@@ -3,12 +3,12 @@
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from aggregator.health.facts import FleetFacts, JobFacts
-from aggregator.health.problem import Kind, Problem, Severity
-from aggregator.health.unmet_limits import is_obstacle
-from aggregator.policy.reasons import Why
-from aggregator.storage.tables import TOP_RUNG
-from protocol.cli.spelling import spell
+from bitfleet.aggregator.health.facts import FleetFacts, JobFacts
+from bitfleet.aggregator.health.problem import Kind, Problem, Severity
+from bitfleet.aggregator.health.unmet_limits import is_obstacle
+from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.storage.tables import TOP_RUNG
+from bitfleet.common.spelling import spell
 
 _FOR_START: Final = (
     f"Add the model's pictures with '{spell('serve')} --data', label each class, or remove a class with"

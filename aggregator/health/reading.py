@@ -12,24 +12,32 @@ from typing import Any, Final
 from sqlalchemy import case, exists, func, or_, select
 from sqlalchemy.orm import aliased, load_only
 
-from aggregator import classes, devices
-from aggregator.allocation._reasons import PREPARING, Code
-from aggregator.budgets import training_budget
-from aggregator.budgets.training_budget import DAY_S
-from aggregator.context import FleetContext, JobContext
-from aggregator.devices import liveness
-from aggregator.health.facts import CLOCK_OFF_S, DeviceFacts, FleetFacts, GroupFacts, JobFacts, LeafFacts, RoundFacts
-from aggregator.members import rollout
-from aggregator.merge import kernel
-from aggregator.models import versions
-from aggregator.rounds import eligibility
-from aggregator.rounds.eligibility import Exclusion
-from aggregator.rounds.paths import leaves, masked
-from aggregator.storage import audit, columns
-from aggregator.storage.job_state import stored_devices
-from aggregator.storage.records import DeviceChoice, read_fault
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import (
+from bitfleet.aggregator import classes, devices
+from bitfleet.aggregator.allocation.reasons import PREPARING, Code
+from bitfleet.aggregator.budgets import training_budget
+from bitfleet.aggregator.budgets.training_budget import DAY_S
+from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.devices import liveness
+from bitfleet.aggregator.health.facts import (
+    CLOCK_OFF_S,
+    DeviceFacts,
+    FleetFacts,
+    GroupFacts,
+    JobFacts,
+    LeafFacts,
+    RoundFacts,
+)
+from bitfleet.aggregator.members import rollout
+from bitfleet.aggregator.merge import kernel
+from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.rounds import eligibility
+from bitfleet.aggregator.rounds.eligibility import Exclusion
+from bitfleet.aggregator.rounds.paths import leaves, masked
+from bitfleet.aggregator.storage import audit, columns
+from bitfleet.aggregator.storage.job_state import stored_devices
+from bitfleet.aggregator.storage.records import DeviceChoice, read_fault
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import (
     FINISHED,
     Applicant,
     Audit,
@@ -44,11 +52,11 @@ from aggregator.storage.tables import (
     TaskState,
     Update,
 )
-from aggregator.tasks import declined, has_ended, newest_round, planning
-from export.version import installed_version
-from protocol.model.rungs import LISTED_FAMILIES
-from protocol.wire.messages import NEEDS_OPERATOR, Status
-from protocol.wire.release import release_of
+from bitfleet.aggregator.tasks import declined, has_ended, newest_round, planning
+from bitfleet.common.version import installed_version
+from bitfleet.protocol.model.rungs import LISTED_FAMILIES
+from bitfleet.protocol.wire.messages import NEEDS_OPERATOR, Status
+from bitfleet.protocol.wire.release import release_of
 
 ROUNDS: Final = 10
 """Rejected updates are counted over this many rounds."""

@@ -2,11 +2,11 @@
 
 from typing import Final
 
-from aggregator.health.facts import DeviceFacts, FleetFacts, JobFacts
-from aggregator.health.problem import Kind
-from aggregator.policy.reasons import Why
-from protocol.costs._limits import ENERGY
-from protocol.model.rungs import needs_training, parse_rung
+from bitfleet.aggregator.health.facts import DeviceFacts, FleetFacts, JobFacts
+from bitfleet.aggregator.health.problem import Kind
+from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.protocol.costs.limits import ENERGY
+from bitfleet.protocol.model.rungs import needs_training, parse_rung
 
 _NOT_MADE: Final = frozenset(
     {

@@ -4,9 +4,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from aggregator.health.problem import Kind, Severity
-from protocol.cli.spelling import spell
-from protocol.costs._limits import DOWNLOADS, ENERGY, LATENCY, MEMORY
+from bitfleet.aggregator.health.problem import Kind, Severity
+from bitfleet.common.spelling import spell
+from bitfleet.protocol.costs.limits import DOWNLOADS, ENERGY, LATENCY, MEMORY
 
 NAMED: Final = 3
 """The maximum number of devices named in a sentence."""

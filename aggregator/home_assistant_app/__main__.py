@@ -1,4 +1,4 @@
-"""Starts the app: `python -m aggregator.home_assistant_app`, as root in its container."""
+"""Starts the app: `python -m bitfleet.aggregator.home_assistant_app`, as root in its container."""
 
 import logging
 import os
@@ -9,14 +9,14 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from aggregator.api.app import build_app, serve_http
-from aggregator.commands import serve
-from aggregator.errors import sentence
-from aggregator.home_assistant_app.entities import Entities
-from aggregator.home_assistant_app.options import Options
-from aggregator.home_assistant_app.supervisor import Supervisor, SupervisorError
-from aggregator.service import Service, add_page
-from protocol.errors import ExpectedError
+from bitfleet.aggregator.api.app import build_app, serve_http
+from bitfleet.aggregator.commands import serve
+from bitfleet.aggregator.errors import sentence
+from bitfleet.aggregator.home_assistant_app.entities import Entities
+from bitfleet.aggregator.home_assistant_app.options import Options
+from bitfleet.aggregator.home_assistant_app.supervisor import Supervisor, SupervisorError
+from bitfleet.aggregator.service import Service, add_page
+from bitfleet.protocol.errors import ExpectedError
 
 OPTIONS: Final = Path("/data/options.json")
 STATE: Final = Path("/data/fleet")
@@ -65,8 +65,8 @@ def _inside_home_assistant(
     """Serve the page to the supervisor, which speaks no TLS, and publish the entities."""
     app = build_app(service.api)
     add_page(app, service.api, STATE)
-    from aggregator.dashboard.ingress import Ingress  # noqa: PLC0415 (`add_page` must load NiceGUI)
-    from aggregator.home_assistant_app.people import People  # noqa: PLC0415 (the same)
+    from bitfleet.aggregator.dashboard.ingress import Ingress  # noqa: PLC0415 (`add_page` must load NiceGUI)
+    from bitfleet.aggregator.home_assistant_app.people import People  # noqa: PLC0415 (the same)
 
     scheme = service.endpoint.http.partition(":")[0]
     for_devices = f"{scheme}://{_host(supervisor)}:{supervisor.published_port(HTTP_PORT)}"

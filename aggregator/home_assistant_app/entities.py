@@ -16,12 +16,12 @@ from paho.mqtt import client as mqtt
 from paho.mqtt.enums import CallbackAPIVersion
 from paho.mqtt.reasoncodes import ReasonCode
 
-from aggregator.context import FleetContext
-from aggregator.errors import AggregatorError
-from aggregator.monitoring.home_assistant import HomeAssistant
-from aggregator.mqtt.broker import BrokerUrl
-from aggregator.storage.feed import watch_changes
-from protocol._threads import running_thread
+from bitfleet.aggregator.context import FleetContext
+from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.aggregator.monitoring.home_assistant import HomeAssistant
+from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.aggregator.storage.feed import watch_changes
+from bitfleet.common.threads import running_thread
 
 DISCOVERY_PREFIX: Final = "homeassistant"
 RETRY_S: Final = 10.0

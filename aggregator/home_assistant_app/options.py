@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
-from aggregator.errors import AggregatorError
-from aggregator.security.roles import Role
+from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.aggregator.security.roles import Role
 
 
 @dataclass(frozen=True)

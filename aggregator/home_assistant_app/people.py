@@ -9,11 +9,11 @@ import json
 import logging
 from pathlib import Path
 
-from aggregator.dashboard.ingress import User
-from aggregator.errors import AggregatorError
-from aggregator.home_assistant_app.options import Options
-from aggregator.security.roles import Role
-from protocol.files.writing import write_atomic
+from bitfleet.aggregator.dashboard.ingress import User
+from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.aggregator.home_assistant_app.options import Options
+from bitfleet.aggregator.security.roles import Role
+from bitfleet.common.files.writing import write_atomic
 
 log = logging.getLogger("bitfleet.aggregator")
 

@@ -6,8 +6,8 @@ from typing import Any, Final
 
 import urllib3
 
-from aggregator.errors import AggregatorError
-from aggregator.mqtt.broker import BrokerUrl
+from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.aggregator.mqtt.broker import BrokerUrl
 
 TIMEOUT_S: Final = 5.0
 NO_BROKER: Final = "Home Assistant has no MQTT broker: install and start the Mosquitto broker app"

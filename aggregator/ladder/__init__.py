@@ -8,13 +8,13 @@ A rung is always passed as its name, such as `W4A4@96`. It is parsed only where 
 
 from typing import Final
 
-from aggregator.context import FleetContext, JobContext
-from aggregator.ladder import requests, stages
-from aggregator.ladder.stages import Stage
-from aggregator.models import scores, versions
-from aggregator.storage.job_state import stored_devices, stored_rounds
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, Model
+from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.ladder import requests, stages
+from bitfleet.aggregator.ladder.stages import Stage
+from bitfleet.aggregator.models import scores, versions
+from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import TOP_RUNG, Model
 
 WITHDRAWN_AT_ROOT: Final = 0
 """A leaf does not know all rounds. This number in `Model.trained_in` stands for one that its root has withdrawn."""

@@ -6,20 +6,20 @@ from typing import Annotated, Final
 
 from pydantic import Field
 
-from aggregator import devices, ladder
-from aggregator.context import JobContext
-from aggregator.devices.failures import decline_detail
-from aggregator.ladder import few_bits, requests, stages
-from aggregator.ladder.stages import Stage
-from aggregator.ladder.training import paused_training
-from aggregator.models import quantizing, versions
-from aggregator.policy.reasons import NAMED, Wait, Why
-from aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
-from aggregator.storage.job_state.stored_tasks import OpenTask
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import FINISHED, TOP_RUNG, Round, RoundCode
-from aggregator.tasks import holds, newest_round
-from aggregator.tasks.planning import terms_of
+from bitfleet.aggregator import devices, ladder
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.devices.failures import decline_detail
+from bitfleet.aggregator.ladder import few_bits, requests, stages
+from bitfleet.aggregator.ladder.stages import Stage
+from bitfleet.aggregator.ladder.training import paused_training
+from bitfleet.aggregator.models import quantizing, versions
+from bitfleet.aggregator.policy.reasons import NAMED, Wait, Why
+from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
+from bitfleet.aggregator.storage.job_state.stored_tasks import OpenTask
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import FINISHED, TOP_RUNG, Round, RoundCode
+from bitfleet.aggregator.tasks import holds, newest_round
+from bitfleet.aggregator.tasks.planning import terms_of
 
 _WORK: Final[dict[str, Why]] = {
     RoundCode.SOLVE: Why.SOLVING,

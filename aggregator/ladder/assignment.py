@@ -10,39 +10,39 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final
 
-from aggregator import devices
-from aggregator.allocation import _days, _pins, advice, allowance, backends, rungs
-from aggregator.allocation._decisions import Decision, with_choice, with_reason
-from aggregator.allocation._reasons import PREPARING, Code, Reason
-from aggregator.allocation._wording import FLEET_ENERGY, FLEET_UPLINK, describe
-from aggregator.allocation.accuracy import Expected, beaten, expected
-from aggregator.allocation.options import Common, Member, Previous, filter_measurements, latencies, modelled
-from aggregator.allocation.rules import POLICIES, BestThatFits
-from aggregator.allocation.ways import TrainingOption, trial
-from aggregator.budgets import training_budget
-from aggregator.budgets.downloads import with_downloads
-from aggregator.context import JobContext
-from aggregator.ladder import _fixed_rungs, status
-from aggregator.ladder._places import Ladder, Place
-from aggregator.models import exports, versions
-from aggregator.settings.job import TOP, Job
-from aggregator.settings.mains import MAINS_J_PER_DAY
-from aggregator.storage import entries
-from aggregator.storage.job_state import stored_devices, stored_models, stored_tasks
-from aggregator.storage.records import DeviceChoice
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Model
-from aggregator.tasks import has_ended, newest_round, offer_of, trains_everything
-from protocol.codec.recipe import Recipe
-from protocol.costs._inference import Source
-from protocol.costs._limits import ENERGY, Limits
-from protocol.costs.boards import board_of
-from protocol.costs.energy import MJ_PER_J, passes_of
-from protocol.costs.training_memory import ENGINE
-from protocol.model._rung_names import RungNamer
-from protocol.model.precision import Precision
-from protocol.wire.messages import EnergySource
-from protocol.wire.tasks import is_private
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.allocation import advice, allowance, backends, days, pins, rungs
+from bitfleet.aggregator.allocation.accuracy import Expected, beaten, expected
+from bitfleet.aggregator.allocation.decisions import Decision, with_choice, with_reason
+from bitfleet.aggregator.allocation.options import Common, Member, Previous, filter_measurements, latencies, modelled
+from bitfleet.aggregator.allocation.reasons import PREPARING, Code, Reason
+from bitfleet.aggregator.allocation.rules import POLICIES, BestThatFits
+from bitfleet.aggregator.allocation.training_options import TrainingOption, trial
+from bitfleet.aggregator.allocation.wording import FLEET_ENERGY, FLEET_UPLINK, describe
+from bitfleet.aggregator.budgets import training_budget
+from bitfleet.aggregator.budgets.downloads import with_downloads
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import fixed_rungs, status
+from bitfleet.aggregator.ladder.places import Ladder, Place
+from bitfleet.aggregator.models import exports, versions
+from bitfleet.aggregator.settings.job import TOP, Job
+from bitfleet.aggregator.settings.mains import MAINS_J_PER_DAY
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.job_state import stored_devices, stored_models, stored_tasks
+from bitfleet.aggregator.storage.records import DeviceChoice
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Model
+from bitfleet.aggregator.tasks import has_ended, newest_round, offer_of, trains_everything
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.costs.boards import board_of
+from bitfleet.protocol.costs.energy import MJ_PER_J, passes_of
+from bitfleet.protocol.costs.inference import Source
+from bitfleet.protocol.costs.limits import ENERGY, Limits
+from bitfleet.protocol.costs.training_memory import ENGINE
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.model.rung_names import RungNamer
+from bitfleet.protocol.wire.messages import EnergySource
+from bitfleet.protocol.wire.tasks import is_private
 
 RATED_VERSIONS: Final = 3
 """Accuracy is averaged over this many versions. A single one is noisy, and older ones are less well trained."""
@@ -116,10 +116,10 @@ def choose_rungs(session: JobSession, context: JobContext) -> set[str]:
     """
     job = context.job
     if context.fleet.root is not None:
-        _fixed_rungs.drop_unlisted(session, job)
+        fixed_rungs.drop_unlisted(session, job)
     # Choosing again also passes on what others have left of a shared limit, which is worth more time.
     is_large = stored_devices.count_members(session) > (devices.PORTION if job.chooses_together else devices.PER_TURN)
-    statuses = status.of_rungs(session, job, _fixed_rungs.unlisted(session, job))
+    statuses = status.of_rungs(session, job, fixed_rungs.unlisted(session, job))
     shape: list[object] = [each.rating and round(each.rating.accuracy / NOTICEABLE) for each in statuses.values()]
     shape += [(name, status.objections_for(statuses, name)) for name in statuses]
     shape += [(each.leads, each.is_trained) for each in statuses.values()]
@@ -248,7 +248,7 @@ def apply(choices: Choices, named: RungNamer = str) -> list[Device]:
         if (precision, reason, basis.stored) != before:
             device.reason = reason
             device.choice = basis
-            day = _days.planned_day(device)
+            day = days.planned_day(device)
             device.planned_work_j = day.work_j if day else None
             changed.append(device)
     return changed
@@ -322,8 +322,8 @@ def _on_ladder(
 ) -> Choices:
     """Choose among the rungs that devices may run. One that has none of the job's runs the top rung."""
     able = [row for row in rows if devices.knows_network(job, row) and devices.runnable(row, [TOP])]
-    fixed = {row.id: rung for row in able if (rung := _fixed_rungs.in_force(job, row))}
-    ladder = _ladder(session, job, frozenset(fixed.values()) | _fixed_rungs.still_run(job, able))
+    fixed = {row.id: rung for row in able if (rung := fixed_rungs.in_force(job, row))}
+    ladder = _ladder(session, job, frozenset(fixed.values()) | fixed_rungs.still_run(job, able))
     common = replace(_common(job, rows, others, least, ladder.expected), tie=0.0, beats=ladder.beats)
     places = {row.id: ladder.place_of(row, fixed.get(row.id)) for row in able}
     members = {row.id: _on_rungs(session, job, row, places[row.id], common) for row in able}
@@ -352,7 +352,7 @@ def _on_rungs(session: JobSession, job: Job, row: Device, place: Place, common: 
     member = replace(member, reading_mj={name: row.info.frame_mj_at(side) for name, side in place.sides.items()})
     if row.info.metered_mb_per_month:
         member = with_downloads(session, job, row, member, common.file_bytes)
-    return _pins.with_fixed_rung(member, place.fixed, place.own) if place.fixed else member
+    return pins.with_fixed_rung(member, place.fixed, place.own) if place.fixed else member
 
 
 def _without_detour(
@@ -366,14 +366,14 @@ def _without_detour(
     chosen = str(decision.option.precision)
     heard_at = max(row.seen_at, row.report.received_at)
     since = row.choice.waits_since or heard_at
-    may_wait = common.j_per_day is None and not common.least and heard_at - since < _pins.LONGEST_WAIT_S
+    may_wait = common.j_per_day is None and not common.least and heard_at - since < pins.LONGEST_WAIT_S
     if place.fixed or place.own is None or chosen == row.precision or not may_wait:
         return decision
-    is_early = _pins.is_first_choice(decision, row.precision) and ladder.is_only_ahead(chosen, row.precision)
-    if not (is_early or _pins.would_pass_through(decision, place.objections)):
+    is_early = pins.is_first_choice(decision, row.precision) and ladder.is_only_ahead(chosen, row.precision)
+    if not (is_early or pins.would_pass_through(decision, place.objections)):
         return decision
-    (staying,) = BestThatFits().choose(common, [_pins.staying_on(member, place.own)])
-    if not _pins.can_wait(staying, member):
+    (staying,) = BestThatFits().choose(common, [pins.staying_on(member, place.own)])
+    if not pins.can_wait(staying, member):
         return decision
     staying = with_choice(with_others(staying), DeviceChoice(waits_since=since))
     return with_reason(staying, Reason(Code.AWAITS_TUNING, chosen)) if is_early else staying
@@ -383,7 +383,7 @@ def _completed(
     decision: Decision, common: Common, member: Member, place: Place, row: Device, ladder: Ladder
 ) -> Decision:
     if place.fixed:
-        decision = _pins.as_fixed(decision, member, place.fixed)
+        decision = pins.as_fixed(decision, member, place.fixed)
     else:
         decision = rungs.with_trial(decision, common, member, TOP, backends.untried(row.birth, str(TOP)))
     decision = rungs.with_savings(decision, common, member, TOP, place.runnable)
@@ -495,7 +495,7 @@ def _member(session: JobSession, job: Job, row: Device, precisions: Sequence[Pre
         backends=names,
         has_upkeep=allowance.keeps_budget(row),
         outgrown=[name for name in row.choice.outgrown if name != row.precision and _has_same_budget(row)],
-        idle=_days.idle_day(row),
+        idle=days.idle_day(row),
         reading_mj=dict.fromkeys(map(str, precisions), info.frame_mj),
         has_settled=_has_settled(row),
         paces_itself=allowance.paces_itself(row),

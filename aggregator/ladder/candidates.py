@@ -6,20 +6,20 @@ A candidate is never changed. Each round stores its result as a new version, and
 from collections.abc import Collection
 from typing import Any, Final
 
-from aggregator import ladder
-from aggregator._background import Lane
-from aggregator.context import JobContext
-from aggregator.ladder import next_network, stages
-from aggregator.ladder.stages import Stage
-from aggregator.leaves.messages import ModelFile
-from aggregator.models import backbone, exports, versions
-from aggregator.models.exports import _keep_in_lane
-from aggregator.policy.reasons import Ending
-from aggregator.storage.job_state import stored_models
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, Model, QuantizedBackbone, Round, RoundCode, RoundState
-from aggregator.tasks import announce_state, committed
-from aggregator.tasks.view import Rejection
+from bitfleet.aggregator import ladder
+from bitfleet.aggregator.background import Lane
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import next_network, stages
+from bitfleet.aggregator.ladder.stages import Stage
+from bitfleet.aggregator.leaves.messages import ModelFile
+from bitfleet.aggregator.models import backbone, exports, versions
+from bitfleet.aggregator.models.exports import _keep_in_lane
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.storage.job_state import stored_models
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import TOP_RUNG, Model, QuantizedBackbone, Round, RoundCode, RoundState
+from bitfleet.aggregator.tasks import announce_state, committed
+from bitfleet.aggregator.tasks.view import Rejection
 
 OF_EARLIER_RELEASE: Final = "this release trains layers in another way"
 SUPERSEDED: Final = "what it worked on was forgotten, reset or replaced meanwhile"

@@ -8,19 +8,19 @@ Devices do not run the teacher. Matching its features on their pictures adds les
 would cost each of them a download and a third more time a step.
 """
 
-from aggregator import ladder
-from aggregator.context import JobContext
-from aggregator.ladder import candidates
-from aggregator.ladder.training import paused_training, schedule
-from aggregator.models import backbone, versions
-from aggregator.policy.candidates import Outcome
-from aggregator.settings.job import Job
-from aggregator.storage.job_state import stored_models, stored_rounds
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Model
-from aggregator.tasks.planning import terms_of
-from export.calibration.refit import can_refit
-from protocol.model.rungs import at_four_bits, needs_training, parse_rung
+from bitfleet.aggregator import ladder
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import candidates
+from bitfleet.aggregator.ladder.training import paused_training, schedule
+from bitfleet.aggregator.models import backbone, versions
+from bitfleet.aggregator.policy.candidates import Outcome
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.job_state import stored_models, stored_rounds
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Model
+from bitfleet.aggregator.tasks.planning import terms_of
+from bitfleet.export.calibration.refit import can_refit
+from bitfleet.protocol.model.rungs import at_four_bits, needs_training, parse_rung
 
 
 def teacher_of(job: Job, rung: str) -> str:

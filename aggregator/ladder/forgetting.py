@@ -8,12 +8,12 @@ The versions that it has taught until then are withheld (`aggregator.models.forg
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from aggregator import ladder
-from aggregator.context import FleetContext, JobContext
-from aggregator.ladder import _kept_backbones, candidates, few_bits, next_network, stages
-from aggregator.models import forgotten, scores, stored_accuracy, versions
-from aggregator.storage import entries
-from aggregator.storage.job_state import (
+from bitfleet.aggregator import ladder
+from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.ladder import candidates, few_bits, kept_backbones, next_network, stages
+from bitfleet.aggregator.models import forgotten, scores, stored_accuracy, versions
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.job_state import (
     stored_devices,
     stored_digests,
     stored_models,
@@ -21,15 +21,15 @@ from aggregator.storage.job_state import (
     stored_sums,
     stored_tasks,
 )
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import (
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import (
     FINISHED,
     MAIN,
     TOP_RUNG,
     Device,
     RoundCode,
 )
-from aggregator.tasks import newest_round
+from bitfleet.aggregator.tasks import newest_round
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,7 +164,7 @@ def withdraw(session: JobSession, fleet: FleetContext, numbers: Collection[int])
     """Withdraw training rounds, and drop the candidates that descend from them. Return the rungs that lose layers."""
     if not numbers:
         return []
-    kept = [row for row in _kept_backbones.kept(session) if not set(numbers).isdisjoint(row.trained_in)]
+    kept = [row for row in kept_backbones.kept(session) if not set(numbers).isdisjoint(row.trained_in)]
     stored_rounds.withdraw_tuning(session, numbers)
     for row in versions.candidates(session):
         if ladder.is_withdrawn(session, row):

@@ -2,20 +2,20 @@
 
 from dataclasses import replace
 
-from aggregator.context import JobContext
-from aggregator.ladder import wanted_scores
-from aggregator.ladder.sums import inputs, wanted_sums, wanted_turns
-from aggregator.ladder.turns.decisions import plan_of
-from aggregator.models import scores, versions
-from aggregator.policy.freshness import Freshness, Present, assess
-from aggregator.policy.reasons import LEAF
-from aggregator.storage.job_state import stored_devices, stored_sums
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import FINISHED, Model
-from aggregator.tasks import newest_round
-from aggregator.tasks.planning import terms_of
-from aggregator.tasks.view import FleetView
-from export.card_facts import FLEET_AGE
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import wanted_scores
+from bitfleet.aggregator.ladder.flips.decisions import plan_of
+from bitfleet.aggregator.ladder.sums import inputs, wanted_flips, wanted_sums
+from bitfleet.aggregator.models import scores, versions
+from bitfleet.aggregator.policy.freshness import Freshness, Present, assess
+from bitfleet.aggregator.policy.reasons import LEAF
+from bitfleet.aggregator.storage.job_state import stored_devices, stored_sums
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import FINISHED, Model
+from bitfleet.aggregator.tasks import newest_round
+from bitfleet.aggregator.tasks.planning import terms_of
+from bitfleet.aggregator.tasks.view import FleetView
+from bitfleet.export.card_facts import FLEET_AGE
 
 
 def assess_version(session: JobSession, row: Model, context: JobContext | None = None) -> Freshness:
@@ -78,11 +78,11 @@ def _awaits_flips(view: FleetView, row: Model) -> bool:
     """The probes that decide on flips come with the top rung's sums."""
     session = view.session
     context = view.context
-    if wanted_turns.decidable_questions(session, context):
+    if wanted_flips.decidable_questions(session, context):
         return True
     awaits_probes = bool(plan_of(session, context).open_questions)
     for model in (row, versions.current(session)) if awaits_probes else (row,):
-        if view.first(1, wanted_turns.lagging(session, context, model) & view.names_there):
+        if view.first(1, wanted_flips.lagging(session, context, model) & view.names_there):
             return True
     return False
 

@@ -2,22 +2,22 @@
 
 from typing import Final
 
-from aggregator import ladder
-from aggregator.budgets import _centres, training_limit
-from aggregator.context import JobContext
-from aggregator.ladder import assignment, candidates, freshness, stages, version_state, wanted_scores
-from aggregator.ladder.stages import Stage
-from aggregator.ladder.sums import wanted_sums
-from aggregator.ladder.sums.wanted_sums import changed_devices
-from aggregator.ladder.training import paused_training, training_team
-from aggregator.leaves.messages import JobState, LeafBackbone, LeafLadder, TrainingProgress, Version
-from aggregator.models import exports, forgotten, scores, versions
-from aggregator.policy.reasons import Ending
-from aggregator.storage.job_state import stored_devices, stored_rounds, stored_sums
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, Model
-from aggregator.tasks.planning import terms_of
-from aggregator.tasks.view import FleetView
+from bitfleet.aggregator import ladder
+from bitfleet.aggregator.budgets import centres, training_limit
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import assignment, candidates, freshness, stages, version_state, wanted_scores
+from bitfleet.aggregator.ladder.stages import Stage
+from bitfleet.aggregator.ladder.sums import wanted_sums
+from bitfleet.aggregator.ladder.sums.wanted_sums import changed_devices
+from bitfleet.aggregator.ladder.training import paused_training, training_team
+from bitfleet.aggregator.leaves.messages import JobState, LeafBackbone, LeafLadder, TrainingProgress, Version
+from bitfleet.aggregator.models import exports, forgotten, scores, versions
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_sums
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import TOP_RUNG, Model
+from bitfleet.aggregator.tasks.planning import terms_of
+from bitfleet.aggregator.tasks.view import FleetView
 
 MOST_NAMED: Final = 20
 """A report is sent every few seconds, so it names only this many devices that wait."""
@@ -119,7 +119,7 @@ def report(view: FleetView, changed_at_top: int) -> LeafLadder:
         wanted=sorted(wanted - {""}),
         trainers={name: each.count for name, each in teams.items()},
         last_resort=[name for name, each in teams.items() if each.is_last_resort],
-        supporting_centres=[name for name, each in teams.items() if _centres.all_support_centres(each.devices)],
+        supporting_centres=[name for name, each in teams.items() if centres.all_support_centres(each.devices)],
         constrained=[
             name for name, each in teams.items() if training_team.is_constrained(session, view.context, each.devices)
         ],

@@ -3,15 +3,15 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from aggregator import ladder
-from aggregator.context import JobContext
-from aggregator.ladder import stages
-from aggregator.models import backbone, ratings, versions
-from aggregator.pretrained import credit
-from aggregator.storage import entries
-from aggregator.storage.job_state import stored_models
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, Model
+from bitfleet.aggregator import ladder
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import stages
+from bitfleet.aggregator.models import backbone, ratings, versions
+from bitfleet.aggregator.pretrained import credit
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.job_state import stored_models
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import TOP_RUNG, Model
 
 
 def origin_for(session: JobSession, rung: str) -> Model:

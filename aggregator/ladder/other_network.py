@@ -9,28 +9,28 @@ from functools import cache, lru_cache, partial
 from itertools import islice
 from typing import NamedTuple
 
-from aggregator import devices
-from aggregator.allocation import advice, allowance
-from aggregator.allocation.options import memory_bytes
-from aggregator.context import JobContext
-from aggregator.ladder.training import training_team
-from aggregator.pretrained.layout import layout_spec
-from aggregator.settings.job import TOP, Job
-from aggregator.storage.records import Alternative
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import MAIN, Device
-from protocol import networks
-from protocol.cli.number_formats import figure, plural
-from protocol.cli.spelling import spell
-from protocol.costs._limits import DOWNLOADS, ENERGY, LATENCY, MEMORY, Limits
-from protocol.costs.boards import board_of
-from protocol.costs.budget import smallest_budget_j
-from protocol.costs.energy import backbone_bytes
-from protocol.costs.speed import predicted_ms
-from protocol.model._rung_names import with_pixels
-from protocol.model.method import TUNE
-from protocol.model.rungs import needs_training, network_of, parse_rung, precision_of
-from protocol.networks.pretrained import PretrainedNetwork
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.allocation import advice, allowance
+from bitfleet.aggregator.allocation.options import memory_bytes
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder.training import training_team
+from bitfleet.aggregator.pretrained.layout import layout_spec
+from bitfleet.aggregator.settings.job import TOP, Job
+from bitfleet.aggregator.storage.records import Alternative
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import MAIN, Device
+from bitfleet.common.number_formats import figure, plural
+from bitfleet.common.spelling import spell
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.boards import board_of
+from bitfleet.protocol.costs.budget import smallest_budget_j
+from bitfleet.protocol.costs.energy import backbone_bytes
+from bitfleet.protocol.costs.limits import DOWNLOADS, ENERGY, LATENCY, MEMORY, Limits
+from bitfleet.protocol.costs.speed import predicted_ms
+from bitfleet.protocol.model.method import TUNE
+from bitfleet.protocol.model.rung_names import with_pixels
+from bitfleet.protocol.model.rungs import needs_training, network_of, parse_rung, precision_of
+from bitfleet.protocol.networks.pretrained import PretrainedNetwork
 
 
 class _Cost(NamedTuple):

@@ -3,16 +3,16 @@
 import logging
 from collections.abc import Collection
 
-from aggregator.context import JobContext
-from aggregator.errors import CommandRefused, Fault
-from aggregator.ladder import _fixed_rungs
-from aggregator.models import quantizing
-from aggregator.models._possible_rungs import integer_bits, parse_possible, rungs_at_precision
-from aggregator.settings.job import Job
-from aggregator.storage import entries
-from aggregator.storage.store import JobSession
-from protocol.cli.spelling import spell
-from protocol.model._rung_names import network_title, stored_name
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.ladder import fixed_rungs
+from bitfleet.aggregator.models import quantizing
+from bitfleet.aggregator.models.possible_rungs import integer_bits, parse_possible, rungs_at_precision
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.common.spelling import spell
+from bitfleet.protocol.model.rung_names import network_title, stored_name
 
 _Requests = entries.Entry[dict[str, bool]]
 log = logging.getLogger("bitfleet.aggregator")
@@ -35,7 +35,7 @@ def unlisted_rungs(session: JobSession, job: Job) -> list[str]:
     names = session.once(stored).keys() - map(str, job.rungs)
     architectures = (entries.UNLISTED_RUNGS.get(session) or {}) if names else {}
     requested = {name for name in names if architectures.get(name) == job.architecture}
-    return sorted(requested | _fixed_rungs.unlisted(session, job), reverse=True)
+    return sorted(requested | fixed_rungs.unlisted(session, job), reverse=True)
 
 
 def all_rungs(session: JobSession, job: Job) -> list[str]:

@@ -1,15 +1,15 @@
 """Give a lower rung the layers that it has trained together with the top rung. They are checked like any others."""
 
-from aggregator import ladder
-from aggregator.context import JobContext
-from aggregator.ladder import candidates
-from aggregator.ladder.training import training_start
-from aggregator.merge.global_model import GlobalModel
-from aggregator.models import backbone, versions
-from aggregator.storage.job_state import stored_rounds
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, Model
-from protocol.model.rungs import network_of, parse_rung, precision_of
+from bitfleet.aggregator import ladder
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import candidates
+from bitfleet.aggregator.ladder.training import training_start
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.models import backbone, versions
+from bitfleet.aggregator.storage.job_state import stored_rounds
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import TOP_RUNG, Model
+from bitfleet.protocol.model.rungs import network_of, parse_rung, precision_of
 
 
 def are_untried(session: JobSession, top: Model, own: Model | None) -> bool:

@@ -15,9 +15,9 @@ from enum import StrEnum
 from types import MappingProxyType
 from typing import Final
 
-from aggregator.models import versions
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Model
+from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Model
 
 
 class Stage(StrEnum):

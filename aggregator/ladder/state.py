@@ -6,33 +6,41 @@ from functools import cache, partial
 from statistics import fmean
 from typing import Final
 
-from aggregator import classes, devices, ladder
-from aggregator.budgets.training_budget import DAY_S
-from aggregator.devices.failures import decline_detail, decline_reason
-from aggregator.ladder import (
-    _inherited,
+from bitfleet.aggregator import classes, devices, ladder
+from bitfleet.aggregator.budgets.training_budget import DAY_S
+from bitfleet.aggregator.devices.failures import decline_detail, decline_reason
+from bitfleet.aggregator.ladder import (
     carries_labels,
     few_bits,
+    inherited,
     next_network,
     requests,
     shared_layers,
     version_state,
     wanted_scores,
 )
-from aggregator.ladder.sums import wanted_sums
-from aggregator.ladder.training import paused_training, rungs, schedule, training_team
-from aggregator.models import backbone, quantizing, versions
-from aggregator.policy._runs import Result
-from aggregator.policy.candidates import Outcome
-from aggregator.policy.reasons import LEAF, Ending
-from aggregator.policy.snapshot import EnergyWaits, PausedRound, RungState, Snapshot, Trainers, Training, Version
-from aggregator.storage.job_state import stored_devices, stored_rounds, stored_sums, stored_tasks
-from aggregator.storage.tables import FINISHED, TOP_RUNG, Device, Model, Round
-from aggregator.tasks.planning import terms_of
-from aggregator.tasks.view import FleetView
-from protocol.classifier.ridge import LEAST_CLASSES
-from protocol.cli.spelling import spell
-from protocol.model.rungs import needs_training, parse_rung
+from bitfleet.aggregator.ladder.sums import wanted_sums
+from bitfleet.aggregator.ladder.training import paused_training, rungs, schedule, training_team
+from bitfleet.aggregator.models import backbone, quantizing, versions
+from bitfleet.aggregator.policy.candidates import Outcome
+from bitfleet.aggregator.policy.reasons import LEAF, Ending
+from bitfleet.aggregator.policy.runs import Result
+from bitfleet.aggregator.policy.snapshot import (
+    EnergyWaits,
+    PausedRound,
+    RungState,
+    Snapshot,
+    Trainers,
+    Training,
+    Version,
+)
+from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_sums, stored_tasks
+from bitfleet.aggregator.storage.tables import FINISHED, TOP_RUNG, Device, Model, Round
+from bitfleet.aggregator.tasks.planning import terms_of
+from bitfleet.aggregator.tasks.view import FleetView
+from bitfleet.common.spelling import spell
+from bitfleet.protocol.classifier.ridge import LEAST_CLASSES
+from bitfleet.protocol.model.rungs import needs_training, parse_rung
 
 RECENT_ROUNDS: Final = 20
 """More than one turn of all rungs and their candidates."""
@@ -63,7 +71,7 @@ def read(view: FleetView, *, trains: bool = True) -> Snapshot:
         is_quantizing=quantizing.is_running(context),
         other_work_in=_other_work_in(view, {row.backbone for row in carriers}),
         is_inherited=top.is_inherited and len(top.coverage) < LEAST_CLASSES,
-        lacking_classes=_inherited.lacking_classes(top),
+        lacking_classes=inherited.lacking_classes(top),
     )
     if trains and any(rung.released and rung.released.lacks_turns for rung in found.rungs):
         found = replace(found, is_installing=any(_is_being_installed(view, row) for row in released.values()))
@@ -165,7 +173,7 @@ def _last_training(view: FleetView, rung: str, released: Model | None) -> Traini
     """A run that was withdrawn or dropped half-way does not count, so that the rung is trained again."""
     rounds = schedule.last_rounds(view.session, rung, rungs.ROUNDS)
     if not rounds:
-        return _inherited.last_training(view.session, rung)
+        return inherited.last_training(view.session, rung)
     last = rounds[0]
     place = schedule.of_stored(view.session, last)
     if last.ending != Ending.DIVERGED:

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from math import sqrt
 from typing import Final, NamedTuple
 
-from aggregator.allocation.objections import (
+from bitfleet.aggregator.allocation.objections import (
     BEHIND,
     GUESSING,
     NEVER_TRAINED,
@@ -14,21 +14,21 @@ from aggregator.allocation.objections import (
     WITHDRAWN,
     Objection,
 )
-from aggregator.ladder import few_bits, is_withdrawn, requests
-from aggregator.ladder.sums._accepted_sums import coverage_without_substitutes
-from aggregator.models import scores, stored_accuracy
-from aggregator.models.falls import FALL_POINTS, Drop, Rating
-from aggregator.models.scores import Scores
-from aggregator.models.stored_accuracy import _results
-from aggregator.models.versions import released
-from aggregator.policy._pairing import pair_results
-from aggregator.policy.accuracy import Results
-from aggregator.policy.coverage import Pictures, covers
-from aggregator.pretrained import credit
-from aggregator.settings.job import Job
-from aggregator.storage.entries import _START_RUNG
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, Model
+from bitfleet.aggregator.ladder import few_bits, is_withdrawn, requests
+from bitfleet.aggregator.ladder.sums.accepted_sums import coverage_without_substitutes
+from bitfleet.aggregator.models import scores, stored_accuracy
+from bitfleet.aggregator.models.regressions import FALL_POINTS, Drop, Rating
+from bitfleet.aggregator.models.scores import Scores
+from bitfleet.aggregator.models.stored_accuracy import _results
+from bitfleet.aggregator.models.versions import released
+from bitfleet.aggregator.policy.accuracy import Results
+from bitfleet.aggregator.policy.coverage import Pictures, covers
+from bitfleet.aggregator.policy.pairing import pair_results
+from bitfleet.aggregator.pretrained import credit
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.entries import _START_RUNG
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import TOP_RUNG, Model
 
 LEAD_POINTS: Final = 2.0
 """A smaller lead of one rung over another comes and goes with a few labels, and every move costs a download."""

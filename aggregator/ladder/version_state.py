@@ -1,20 +1,20 @@
 """Read what the policy needs to judge a candidate. It is checked again before a candidate is released."""
 
-from aggregator import ladder
-from aggregator.context import JobContext
-from aggregator.ladder import stages
-from aggregator.ladder.stages import Stage
-from aggregator.ladder.sums import budgeted, wanted_sums
-from aggregator.ladder.training import schedule
-from aggregator.models import scores, versions
-from aggregator.models.scores import Scores
-from aggregator.policy._runs import Run
-from aggregator.policy.coverage import MissingData
-from aggregator.policy.snapshot import Comparison, RungState, Version
-from aggregator.storage.job_state import stored_models, stored_sums
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Model
-from protocol.model.rungs import CAPABILITY, parse_rung
+from bitfleet.aggregator import ladder
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import stages
+from bitfleet.aggregator.ladder.stages import Stage
+from bitfleet.aggregator.ladder.sums import budgeted, wanted_sums
+from bitfleet.aggregator.ladder.training import schedule
+from bitfleet.aggregator.models import scores, versions
+from bitfleet.aggregator.models.scores import Scores
+from bitfleet.aggregator.policy.coverage import MissingData
+from bitfleet.aggregator.policy.runs import Run
+from bitfleet.aggregator.policy.snapshot import Comparison, RungState, Version
+from bitfleet.aggregator.storage.job_state import stored_models, stored_sums
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Model
+from bitfleet.protocol.model.rungs import CAPABILITY, parse_rung
 
 
 def with_candidate(session: JobSession, context: JobContext, candidate: Model) -> tuple[RungState, Version]:

@@ -3,19 +3,19 @@
 from contextlib import suppress
 from typing import Final
 
-from aggregator.context import JobContext
-from aggregator.ladder import version_state
-from aggregator.ladder.sums import budgeted, wanted_sums
-from aggregator.leaves.registry import AWAY_S
-from aggregator.models import scores, stored_accuracy, versions
-from aggregator.models.scores import DeviceScore
-from aggregator.storage.job_state import stored_devices, stored_tasks
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, DeviceSums, Model
-from aggregator.tasks.view import FleetView
-from protocol.classifier import _grouping, held_out
-from protocol.classifier._grouping import Grouping
-from protocol.errors import RemoteProtocolError
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import version_state
+from bitfleet.aggregator.ladder.sums import budgeted, wanted_sums
+from bitfleet.aggregator.leaves.registry import AWAY_S
+from bitfleet.aggregator.models import scores, stored_accuracy, versions
+from bitfleet.aggregator.models.scores import DeviceScore
+from bitfleet.aggregator.storage.job_state import stored_devices, stored_tasks
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, DeviceSums, Model
+from bitfleet.aggregator.tasks.view import FleetView
+from bitfleet.protocol.classifier import held_out
+from bitfleet.protocol.classifier.grouping import Grouping, class_bits
+from bitfleet.protocol.errors import RemoteProtocolError
 
 EVALUATION_S: Final = 60.0
 """How long after a release the devices that run the version are not asked, because they evaluate it anyway."""
@@ -108,7 +108,7 @@ def take_from_birth(session: JobSession, context: JobContext, device: Device) ->
         last = scores.stored_for(session, model.backbone)[device.id]
         omits_folds = model.trained and score.pictures == score.held_back and last["pictures"] > last["held_back"]
         if score.pictures <= info.samples and sums is not None and not (sums.doubt or omits_folds):
-            classes = _grouping.class_bits(answer.label for answer in info.answers)
+            classes = class_bits(answer.label for answer in info.answers)
             grouping = Grouping(info.held_back, info.groups, classes) if classes or not score.pictures else None
             measured = DeviceScore(
                 score, model.version, info.source, info.validation_accuracy, is_unasked=True, grouping=grouping

@@ -3,9 +3,9 @@
 from functools import partial
 from typing import Final, NamedTuple, Self, assert_never
 
-from aggregator import _draft, ladder
-from aggregator.context import JobContext
-from aggregator.ladder import (
+from bitfleet.aggregator import draft, ladder
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import (
     assignment,
     candidates,
     few_bits,
@@ -16,16 +16,16 @@ from aggregator.ladder import (
     state,
     wanted_scores,
 )
-from aggregator.ladder.sums import wanted_sums, wanted_turns
-from aggregator.ladder.training import paused_training, training_team
-from aggregator.models import backbone, quantizing, versions
-from aggregator.policy import actions
-from aggregator.policy.actions import Action
-from aggregator.policy.pretrained import Plan, next_action, reasons
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, Model, Round, RoundCode
-from aggregator.tasks.planning import terms_of
-from aggregator.tasks.view import Due, FleetView, Step
+from bitfleet.aggregator.ladder.sums import wanted_flips, wanted_sums
+from bitfleet.aggregator.ladder.training import paused_training, training_team
+from bitfleet.aggregator.models import backbone, quantizing, versions
+from bitfleet.aggregator.policy import actions
+from bitfleet.aggregator.policy.actions import Action
+from bitfleet.aggregator.policy.pretrained import Plan, next_action, reasons
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import TOP_RUNG, Model, Round, RoundCode
+from bitfleet.aggregator.tasks.planning import terms_of
+from bitfleet.aggregator.tasks.view import Due, FleetView, Step
 
 TURN_S: Final = 10.0
 """How long a round of sums or scores may keep other work waiting. Answers that come later count too."""
@@ -58,7 +58,7 @@ def settle(context: JobContext) -> None:
     """Bring the stored state up to date with what leaves and devices have done since the last round."""
     forgetting.follow_leaves(context)
     paused_training.settle(context)
-    wanted_turns.settle(context)
+    wanted_flips.settle(context)
     requests.end_failed(context)
     if context.has_new_scores:
         _follow_new_scores(context)
@@ -87,14 +87,14 @@ def prepare_masked_move(view: FleetView) -> Due | None:
 def due(view: FleetView) -> Due | None:
     standing = _Standing.of(view.session)
     found = _due_for(view, standing)
-    return _due_for(view, standing) if _lacks_devices(view, found) and _draft.forget(standing) else found
+    return _due_for(view, standing) if _lacks_devices(view, found) and draft.forget(standing) else found
 
 
 def _due_for(view: FleetView, standing: _Standing) -> Due | None:
-    action = _draft.once(standing, lambda: _plan(view, trains=True).action)
+    action = draft.once(standing, lambda: _plan(view, trains=True).action)
     if action is None:
         return None
-    _draft.end_turn_if_long(after="the action")
+    draft.end_turn_if_long(after="the action")
     return _carry_out(view, action)
 
 

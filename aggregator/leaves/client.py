@@ -11,15 +11,15 @@ from pathlib import Path
 from threading import Event, Thread
 from typing import Final
 
-from aggregator.leaves import passes
-from aggregator.leaves.exchange import Exchange, ExchangeError, Invitation, described
-from aggregator.leaves.messages import JobState, LeafReport, ModelFile, SumNote
-from aggregator.security.roles import Actor, Role
-from aggregator.security.secret_files import read_or_create
-from aggregator.storage.blobs import Blobs
-from protocol.model import patch
-from protocol.wire.messages import MAX_PAYLOAD_BYTES
-from protocol.wire.signing import VerifyKey
+from bitfleet.aggregator.leaves import passes
+from bitfleet.aggregator.leaves.exchange import Exchange, ExchangeError, Invitation, described
+from bitfleet.aggregator.leaves.messages import JobState, LeafReport, ModelFile, SumNote
+from bitfleet.aggregator.security.roles import Actor, Role
+from bitfleet.aggregator.security.secret_files import read_or_create
+from bitfleet.aggregator.storage.blobs import Blobs
+from bitfleet.protocol.model import patch
+from bitfleet.protocol.wire.messages import MAX_PAYLOAD_BYTES
+from bitfleet.protocol.wire.signing import VerifyKey
 
 POLL_INTERVAL_S: Final = 1.0
 REPORT_EVERY: Final = 5

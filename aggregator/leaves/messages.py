@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from pydantic import TypeAdapter
 
-from protocol.classifier.gain import Gain
-from protocol.model._trained_weights import trained_network
+from bitfleet.protocol.classifier.gain import Gain
+from bitfleet.protocol.model.trained_weights import trained_network
 
 FORMAT: Final = 1
 """The format version of the exchange. A root and its leaves must use the same one."""

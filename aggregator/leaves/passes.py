@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from aggregator.security.roles import GIVEN, Actor, Role
-from protocol.errors import Forged
-from protocol.wire.signing import SIGNATURE_BYTES, SigningKey, VerifyKey
+from bitfleet.aggregator.security.roles import GIVEN, Actor, Role
+from bitfleet.protocol.errors import Forged
+from bitfleet.protocol.wire.signing import SIGNATURE_BYTES, SigningKey, VerifyKey
 
 HEADER: Final = "x-bitfleet-pass"
 GOOD_FOR_S: Final = 30.0

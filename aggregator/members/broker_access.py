@@ -6,11 +6,11 @@ from pathlib import Path
 
 from sqlalchemy import select
 
-from aggregator.context import FleetContext
-from aggregator.mqtt.broker import BrokerUrl, NoBroker, take_over
-from aggregator.security.logins import Logins
-from aggregator.storage.tables import Device
-from protocol.wire.signing import SigningKey
+from bitfleet.aggregator.context import FleetContext
+from bitfleet.aggregator.mqtt.broker import BrokerUrl, NoBroker, take_over
+from bitfleet.aggregator.security.logins import Logins
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.protocol.wire.signing import SigningKey
 
 log = logging.getLogger("bitfleet.aggregator")
 

@@ -10,7 +10,7 @@ from typing import Protocol
 
 from pydantic import BaseModel, Field
 
-from protocol.errors import ExpectedError
+from bitfleet.protocol.errors import ExpectedError
 
 log = logging.getLogger("bitfleet.aggregator")
 

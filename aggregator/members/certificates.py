@@ -17,17 +17,17 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from sqlalchemy import select
 
-from aggregator.addresses.ports import EVERY_ADDRESS
-from aggregator.config import Config
-from aggregator.context import FleetContext
-from aggregator.errors import CommandRefused, Fault
-from aggregator.mqtt.broker import BrokerUrl, NoBroker, take_over
-from aggregator.security.authority import Authority, RequestRefused, backdated, private_pem, requested_key
-from aggregator.security.keyring import CERTIFICATES, Keyring
-from aggregator.storage import audit
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Certificate
-from protocol.files.writing import write_atomic
+from bitfleet.aggregator.addresses.ports import EVERY_ADDRESS
+from bitfleet.aggregator.config import Config
+from bitfleet.aggregator.context import FleetContext
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.mqtt.broker import BrokerUrl, NoBroker, take_over
+from bitfleet.aggregator.security.authority import Authority, RequestRefused, backdated, private_pem, requested_key
+from bitfleet.aggregator.security.keyring import CERTIFICATES, Keyring
+from bitfleet.aggregator.storage import audit
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Certificate
+from bitfleet.common.files.writing import write_atomic
 
 DAY_S: Final = 86_400.0
 HELD_AT_MOST: Final = 8

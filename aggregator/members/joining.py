@@ -12,21 +12,21 @@ from typing import Final
 
 from sqlalchemy import delete, select
 
-from aggregator.context import MANUAL, FleetContext
-from aggregator.errors import CommandRefused, Fault
-from aggregator.leaves.exchange import Invitation
-from aggregator.members import certificates, labels, placing
-from aggregator.security.logins import Login
-from aggregator.storage import audit
-from aggregator.storage.records import DeviceChoice, DeviceInfo, DeviceReport
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Applicant, Device, Token, TokenUse
-from aggregator.tasks import quarantine
-from protocol.cli.spelling import spell
-from protocol.errors import Forged, ProtocolError
-from protocol.wire.enrolment import join_bytes, join_token, proof_bytes, split_token
-from protocol.wire.signing import VerifyKey
-from protocol.wire.topics import check_name
+from bitfleet.aggregator.context import MANUAL, FleetContext
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.leaves.exchange import Invitation
+from bitfleet.aggregator.members import certificates, labels, placing
+from bitfleet.aggregator.security.logins import Login
+from bitfleet.aggregator.storage import audit
+from bitfleet.aggregator.storage.records import DeviceChoice, DeviceInfo, DeviceReport
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Applicant, Device, Token, TokenUse
+from bitfleet.aggregator.tasks import quarantine
+from bitfleet.common.spelling import spell
+from bitfleet.protocol.errors import Forged, ProtocolError
+from bitfleet.protocol.wire.enrolment import join_bytes, join_token, proof_bytes, split_token
+from bitfleet.protocol.wire.signing import VerifyKey
+from bitfleet.protocol.wire.topics import check_name
 
 NAME_DIGITS: Final = 12
 """The number of hex digits in a token's name: enough to distinguish a million tokens, but useless for joining."""

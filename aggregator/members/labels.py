@@ -4,7 +4,7 @@ import re
 from typing import Final
 from unicodedata import normalize
 
-from aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.errors import CommandRefused, Fault
 
 LONGEST: Final = 64
 PATTERN: Final = r"^[^\x00-\x1f\x7f-\x9f\u2028\u2029*?\[]{0,64}$"

@@ -5,14 +5,14 @@ from typing import Final
 
 from sqlalchemy import select
 
-from aggregator import classes
-from aggregator.context import FleetContext, JobContext
-from aggregator.ladder import assignment
-from aggregator.models import exports
-from aggregator.storage.records import DeviceChoice
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Task
-from aggregator.tasks import cancel
+from bitfleet.aggregator import classes
+from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.ladder import assignment
+from bitfleet.aggregator.models import exports
+from bitfleet.aggregator.storage.records import DeviceChoice
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Task
+from bitfleet.aggregator.tasks import cancel
 
 BATCH: Final = 100
 """Devices between two flushes. `JobSession.get` is slow with thousands of pending rows."""

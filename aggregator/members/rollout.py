@@ -20,21 +20,21 @@ from typing import Final
 
 from sqlalchemy import select
 
-from aggregator import devices
-from aggregator.context import FleetContext
-from aggregator.devices import telemetry_interval_s
-from aggregator.errors import CommandRefused, Fault
-from aggregator.members.stages import Plan
-from aggregator.security.roles import Actor, Role
-from aggregator.storage import audit, outbox
-from aggregator.storage.audit import AuditedCommand
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import MAIN, Bundle, Device, Trial
-from protocol.cli.spelling import spell
-from protocol.errors import Malformed
-from protocol.wire.messages import AgentOffer, Status
-from protocol.wire.release import release_order
-from protocol.wire.slot import SLOT_FILE, Contents
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.context import FleetContext
+from bitfleet.aggregator.devices import telemetry_interval_s
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.members.stages import Plan
+from bitfleet.aggregator.security.roles import Actor, Role
+from bitfleet.aggregator.storage import audit, outbox
+from bitfleet.aggregator.storage.audit import AuditedCommand
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import MAIN, Bundle, Device, Trial
+from bitfleet.common.spelling import spell
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.wire.messages import AgentOffer, Status
+from bitfleet.protocol.wire.release import release_order
+from bitfleet.protocol.wire.slot import SLOT_FILE, Contents
 
 SILENT_S: Final = 900.0
 """A device that is silent for this long is lost. An update takes seconds, or three minutes if it fails."""

@@ -1,7 +1,7 @@
 from collections.abc import Sequence
 
-from aggregator.merge.fixed_point import Float64, Int64
-from protocol.model.precision import UInt8
+from bitfleet.aggregator.merge.fixed_point import Float64, Int64
+from bitfleet.protocol.model.precision import UInt8
 
 def add_floats(sum_N: Int64, vectors: Sequence[UInt8], weights_K: Int64, /) -> None: ...
 def add_signs(

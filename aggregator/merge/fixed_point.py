@@ -5,7 +5,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from protocol.model.precision import Float32
+from bitfleet.protocol.model.precision import Float32
 
 Int64 = npt.NDArray[np.int64]
 Float64 = npt.NDArray[np.float64]

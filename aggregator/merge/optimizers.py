@@ -18,9 +18,9 @@ from typing import ClassVar, Final, Protocol
 
 import numpy as np
 
-from aggregator.merge.global_model import GlobalModel, shared_specs
-from aggregator.merge.partial_sum import split_tensors
-from protocol.model.precision import Float32
+from bitfleet.aggregator.merge.global_model import GlobalModel, shared_specs
+from bitfleet.aggregator.merge.partial_sum import split_tensors
+from bitfleet.protocol.model.precision import Float32
 
 FEDAVG: Final = "fedavg"
 BETA_1: Final = 0.9

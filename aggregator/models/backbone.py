@@ -15,21 +15,21 @@ import numpy as np
 import numpy.typing as npt
 from sqlalchemy import bindparam, select
 
-from aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
-from aggregator.pretrained import credit
-from aggregator.pretrained.layout import has_layout
-from aggregator.settings.job import TOP
-from aggregator.storage import entries
-from aggregator.storage.queries import once_per_reading
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, Export, Model, QuantizedBackbone
-from protocol import networks
-from protocol.model._trained_weights import is_trained as is_trained_tensor
-from protocol.model.architecture import Role, TensorSpec
-from protocol.model.initial import derive_profile
-from protocol.model.method import DEFAULT_METHOD, Method
-from protocol.model.precision import FP32, Precision, step_of
-from protocol.model.rungs import parse_rung, precision_of
+from bitfleet.aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
+from bitfleet.aggregator.pretrained import credit
+from bitfleet.aggregator.pretrained.layout import has_layout
+from bitfleet.aggregator.settings.job import TOP
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.queries import once_per_reading
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import TOP_RUNG, Export, Model, QuantizedBackbone
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.architecture import Role, TensorSpec
+from bitfleet.protocol.model.initial import derive_profile
+from bitfleet.protocol.model.method import DEFAULT_METHOD, Method
+from bitfleet.protocol.model.precision import FP32, Precision, step_of
+from bitfleet.protocol.model.rungs import parse_rung, precision_of
+from bitfleet.protocol.model.trained_weights import is_trained as is_trained_tensor
 
 UNUSED_BIAS: Final = -100.0
 """The bias of outputs that have no class. It is far below any score but still fits in 32 bits."""

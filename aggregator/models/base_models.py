@@ -9,16 +9,16 @@ from dataclasses import dataclass
 
 from sqlalchemy import select
 
-from aggregator.context import JobContext
-from aggregator.merge.global_model import GlobalModel, base_payload
-from aggregator.settings.downlink import Downlink, next_step
-from aggregator.storage.blobs import BlobError
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import BaseStep, Model, Round
-from protocol.codec.recipe import Recipe
-from protocol.model.architecture import Architecture
-from protocol.model.precision import parse_several
-from protocol.wire.messages import MAX_STEPS, Step
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload
+from bitfleet.aggregator.settings.downlink import Downlink, next_step
+from bitfleet.aggregator.storage.blobs import BlobError
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import BaseStep, Model, Round
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.precision import parse_several
+from bitfleet.protocol.wire.messages import MAX_STEPS, Step
 
 log = logging.getLogger(__name__)
 

@@ -5,18 +5,18 @@ from math import ceil
 from pathlib import Path
 from typing import Final
 
-from aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
-from aggregator.pretrained import cache
-from aggregator.storage.blobs import BlobReader
-from export.arithmetic import UInt8
-from export.calibration import refit, synthetic
-from export.calibration.calibrate import calibrated, stepped
-from export.weights import Weights
-from protocol.cli.heap import keep_small
-from protocol.cli.progress import Progress, ignore
-from protocol.model.architecture import Architecture, Tensors
-from protocol.model.precision import FP32, Precision
-from protocol.model.rungs import at_four_bits, needs_training, network_of, parse_rung, precision_of
+from bitfleet.aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
+from bitfleet.aggregator.pretrained import cache
+from bitfleet.aggregator.storage.blobs import BlobReader
+from bitfleet.common.heap import keep_small
+from bitfleet.common.progress import Progress, ignore
+from bitfleet.export.arithmetic import UInt8
+from bitfleet.export.calibration import refit, synthetic
+from bitfleet.export.calibration.calibrate import calibrated, stepped
+from bitfleet.export.weights import Weights
+from bitfleet.protocol.model.architecture import Architecture, Tensors
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.model.rungs import at_four_bits, needs_training, network_of, parse_rung, precision_of
 
 STEP_PICTURES: Final = 8
 """The number of pictures used to choose quantization steps, which is enough at eight bits."""

@@ -1,12 +1,12 @@
 """What a version's model card says besides the metadata of its stored file."""
 
-from aggregator.context import JobContext
-from aggregator.models import evaluation
-from aggregator.models._untrained_sites import fine_tuned_without
-from aggregator.pretrained import credit
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Model
-from export.card_facts import FLEET_ACCURACY, FLEET_RECORD, FLEET_UNTRAINED_SITES, FLEET_VALIDATION
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.models import evaluation
+from bitfleet.aggregator.models.untrained_sites import fine_tuned_without
+from bitfleet.aggregator.pretrained import credit
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Model
+from bitfleet.export.card_facts import FLEET_ACCURACY, FLEET_RECORD, FLEET_UNTRAINED_SITES, FLEET_VALIDATION
 
 
 def of_version(session: JobSession, row: Model, precision: str, context: JobContext | None = None) -> dict[str, str]:

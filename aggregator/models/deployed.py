@@ -7,15 +7,15 @@ from typing import Final
 
 from sqlalchemy import func, select
 
-from aggregator import devices
-from aggregator.context import JobContext
-from aggregator.models import evaluation, release
-from aggregator.pretrained import credit
-from aggregator.storage.job_state import stored_models
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Export, Model
-from protocol._stored import from_stored
-from protocol.cli.number_formats import plural
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.models import evaluation, release
+from bitfleet.aggregator.pretrained import credit
+from bitfleet.aggregator.storage.job_state import stored_models
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Export, Model
+from bitfleet.common.number_formats import plural
+from bitfleet.protocol.stored import from_stored
 
 LISTED: Final = 3
 """The maximum number of accuracies listed in a sentence."""

@@ -1,7 +1,7 @@
 """Look up a version's accuracy, and add up the mistakes that the devices which run it report.
 
 Each picture is evaluated by a classifier that has not seen it. That predicts the accuracy on new pictures only if whole
-days or objects were held back (`edge.data.groups`); otherwise it is an upper bound.
+days or objects were held back (`datasets.groups`); otherwise it is an upper bound.
 
 Whether a class needs more photographs follows from its errors e and its n pictures. Errors fall with √n: for ten kinds
 of goods, 20, 14 and 8 % were wrong with 5, 10 and 30 photographs each. Adding m photographs therefore removes about
@@ -17,24 +17,23 @@ from typing import Any, Final, Self
 
 from sqlalchemy import ColumnElement, exists, select
 
-from aggregator import classes, devices
-from aggregator.context import JobContext
-from aggregator.models import scores, stored_accuracy, versions
-from aggregator.policy.accuracy import GROUPED_SHARE, Basis, ModelAccuracy, Result, best_of, estimate
-from aggregator.pretrained import credit
-from aggregator.storage import columns
-from aggregator.storage.records import read_answers
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, DeviceSums, Model
-from protocol.classifier import _grouping
-from protocol.classifier._few_pictures import ADVICE, TOO_FEW
-from protocol.classifier._grouping import Grouping
-from protocol.classifier._linear import REPORTED_UNKNOWN
-from protocol.classifier.accuracy import APPLIES_TO, CURE, NOT_KNOWN, Accuracy, ClassAccuracy
-from protocol.classifier.class_names import listed
-from protocol.classifier.confidence import UNKNOWN
-from protocol.classifier.fine_tuning import START_FINE_TUNED
-from protocol.wire.messages import HeldBack
+from bitfleet.aggregator import classes, devices
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.models import scores, stored_accuracy, versions
+from bitfleet.aggregator.policy.accuracy import GROUPED_SHARE, Basis, ModelAccuracy, Result, best_of, estimate
+from bitfleet.aggregator.pretrained import credit
+from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.records import read_answers
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, DeviceSums, Model
+from bitfleet.protocol.classifier.accuracy import APPLIES_TO, CURE, NOT_KNOWN, Accuracy, ClassAccuracy
+from bitfleet.protocol.classifier.class_names import listed
+from bitfleet.protocol.classifier.confidence import UNKNOWN
+from bitfleet.protocol.classifier.few_pictures import ADVICE, TOO_FEW
+from bitfleet.protocol.classifier.fine_tuning import START_FINE_TUNED
+from bitfleet.protocol.classifier.grouping import Grouping, class_bits
+from bitfleet.protocol.classifier.linear import REPORTED_UNKNOWN
+from bitfleet.protocol.wire.messages import HeldBack
 
 MOST_DEVICES: Final = 1000
 """The results of more devices would not change the accuracy, and would slow down every page."""
@@ -180,11 +179,11 @@ class _Total:
         results = {}
         for kind in APPLIES_TO.keys() & self.grouped.keys():
             counts = self.grouped[kind]
-            grouping = Grouping(kind, counts["groups"], _grouping.class_bits(self.grouped_labels))
+            grouping = Grouping(kind, counts["groups"], class_bits(self.grouped_labels))
             devices = counts["devices"] or self.devices  # a leaf of an earlier release does not count them
             results[kind] = Result(counts["right"], counts["pictures"], grouping, devices=devices)
             rest -= counts
-        grouping = Grouping("", 0, _grouping.class_bits(label for label, _ in self.answers))
+        grouping = Grouping("", 0, class_bits(label for label, _ in self.answers))
         results[""] = Result(rest["right"], rest["pictures"], grouping, devices=rest["devices"])
         return estimate(version, classes, results)
 

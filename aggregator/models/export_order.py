@@ -5,18 +5,18 @@ from dataclasses import dataclass, replace
 from math import inf
 from typing import Self
 
-from aggregator.errors import CommandRefused, Fault
-from aggregator.models._possible_rungs import integer_bits, parse_possible, rungs_at_precision
-from aggregator.pretrained._default_ladders import before_extension
-from aggregator.settings.job import Job
-from protocol.costs._inference import Inference, daily_j, predict_on_board
-from protocol.costs._limits import ENERGY, LATENCY, Limits
-from protocol.costs._ranges import as_range
-from protocol.costs.boards import BOARDS, SHORT_NAMES
-from protocol.costs.budget import J_PER_WH, USUAL_INFERENCES, Budget, idle_j_per_day
-from protocol.model._rung_names import stored_name
-from protocol.model.architecture import Architecture
-from protocol.model.rungs import parse_rung
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.models.possible_rungs import integer_bits, parse_possible, rungs_at_precision
+from bitfleet.aggregator.pretrained.default_ladders import before_extension
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.protocol.costs.boards import BOARDS, SHORT_NAMES
+from bitfleet.protocol.costs.budget import J_PER_WH, USUAL_INFERENCES, Budget, idle_j_per_day
+from bitfleet.protocol.costs.inference import Inference, daily_j, predict_on_board
+from bitfleet.protocol.costs.limits import ENERGY, LATENCY, Limits
+from bitfleet.protocol.costs.ranges import as_range
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.rung_names import stored_name
+from bitfleet.protocol.model.rungs import parse_rung
 
 
 @dataclass(frozen=True, slots=True)

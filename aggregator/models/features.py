@@ -5,12 +5,12 @@ Only this module and `version_files` look at the backbone's table of layers for 
 
 from typing import Final, NamedTuple
 
-from aggregator.context import JobContext
-from aggregator.models import backbone, noise
-from aggregator.storage.tables import Model
-from protocol.model.architecture import Architecture
-from protocol.model.pooling import roots_of
-from protocol.model.precision import UInt8
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.models import backbone, noise
+from bitfleet.aggregator.storage.tables import Model
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.model.precision import UInt8
 
 MOST_KEPT: Final = 256
 """Backbones whose scale is kept, so that a new label does not wait for it. Each takes a few kilobytes."""

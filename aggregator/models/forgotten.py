@@ -11,13 +11,13 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from sqlalchemy import func, select
 
-from aggregator.models import backbone, versions
-from aggregator.storage import audit, entries
-from aggregator.storage.blobs import BlobReader
-from aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
-from aggregator.storage.queries import once_per_reading
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Audit, Export, Model, Round, Task
+from bitfleet.aggregator.models import backbone, versions
+from bitfleet.aggregator.storage import audit, entries
+from bitfleet.aggregator.storage.blobs import BlobReader
+from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
+from bitfleet.aggregator.storage.queries import once_per_reading
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Audit, Export, Model, Round, Task
 
 Spans = dict[int, int]
 """The first version of each span, by its last. Devices that are forgotten together then share one."""

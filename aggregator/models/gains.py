@@ -6,13 +6,13 @@ from typing import Final
 
 from sqlalchemy import select
 
-from aggregator.context import JobContext
-from aggregator.models.evaluation import is_trusted
-from aggregator.storage import columns
-from aggregator.storage.records import read_stage
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device
-from protocol.classifier.gain import Gain, Verdict
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.models.evaluation import is_trusted
+from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.records import read_stage
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.protocol.classifier.gain import Gain, Verdict
 
 MOST_DEVICES: Final = 200
 """More would hardly narrow the ranges, and would slow down every page."""

@@ -4,12 +4,12 @@ from typing import Final
 
 import numpy as np
 
-from aggregator.merge.global_model import GlobalModel
-from export.blas import one_thread
-from export.reference import IntegerNetwork
-from protocol.classifier._noise import noise_pictures
-from protocol.classifier._regions import OF_RANDOM_PIXELS
-from protocol.model.precision import Precision, UInt8
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.export.blas import one_thread
+from bitfleet.export.reference import IntegerNetwork
+from bitfleet.protocol.classifier.noise import noise_pictures
+from bitfleet.protocol.classifier.regions import OF_RANDOM_PIXELS
+from bitfleet.protocol.model.precision import Precision, UInt8
 
 PICTURES: Final = OF_RANDOM_PIXELS
 """Of each kind. All such pictures have nearly the same features."""

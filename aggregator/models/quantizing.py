@@ -14,15 +14,15 @@ from threading import Thread
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from aggregator.context import JobContext
-from aggregator.errors import AggregatorError
-from aggregator.models import calibrating
-from aggregator.policy.reasons import Wait, Why
-from aggregator.pretrained import cache
-from aggregator.storage.tables import QuantizedBackbone
-from export.blas import one_thread
-from export.workers import run_one
-from protocol.cli.progress import Progress, ProgressLog
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.aggregator.models import calibrating
+from bitfleet.aggregator.policy.reasons import Wait, Why
+from bitfleet.aggregator.pretrained import cache
+from bitfleet.aggregator.storage.tables import QuantizedBackbone
+from bitfleet.common.progress import Progress, ProgressLog
+from bitfleet.export.blas import one_thread
+from bitfleet.export.workers import run_one
 
 LARGE: Final = 1_000_000
 """Networks with fewer parameters are quantized in less time than a process takes to start."""

@@ -11,17 +11,17 @@ from typing import Final
 
 from sqlalchemy import Subquery, func, literal, select
 
-from aggregator.context import JobContext
-from aggregator.leaves.messages import ModelFile
-from aggregator.models import evaluation, exports, release, stored_accuracy, versions
-from aggregator.models.evaluation import Evaluation
-from aggregator.models.falls import FALL_POINTS, Drop, Rating
-from aggregator.security.roles import Actor, Role
-from aggregator.settings import shared_job
-from aggregator.storage import audit, entries
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, Export, Model
-from protocol.classifier.accuracy import APPLIES_TO
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.leaves.messages import ModelFile
+from bitfleet.aggregator.models import evaluation, exports, release, stored_accuracy, versions
+from bitfleet.aggregator.models.evaluation import Evaluation
+from bitfleet.aggregator.models.regressions import FALL_POINTS, Drop, Rating
+from bitfleet.aggregator.security.roles import Actor, Role
+from bitfleet.aggregator.settings import shared_job
+from bitfleet.aggregator.storage import audit, entries
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import TOP_RUNG, Export, Model
+from bitfleet.protocol.classifier.accuracy import APPLIES_TO
 
 BY_DEVICES: Final = ""
 """The value of `Rating.precision` for an evaluation by devices."""

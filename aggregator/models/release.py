@@ -4,12 +4,12 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import ClassVar
 
-from aggregator import devices
-from aggregator.merge.global_model import GlobalModel
-from aggregator.models import backbone, versions
-from aggregator.settings.job import Job
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Model, Round
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.models import backbone, versions
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Model, Round
 
 
 @dataclass(frozen=True)

@@ -8,12 +8,12 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass, fields, replace
 from typing import Any, Final
 
-from aggregator.models import versions
-from aggregator.storage.queries import once_per_reading
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import BackboneScores, Model
-from protocol.classifier._grouping import Grouping
-from protocol.classifier.held_out import Score
+from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.storage.queries import once_per_reading
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import BackboneScores, Model
+from bitfleet.protocol.classifier.grouping import Grouping
+from bitfleet.protocol.classifier.held_out import Score
 
 MOST_DEVICES: Final = 100
 """More devices would not make the accuracy more certain."""

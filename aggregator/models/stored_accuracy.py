@@ -7,18 +7,18 @@ from typing import Final
 
 import numpy as np
 
-from aggregator.context import JobContext
-from aggregator.leaves.messages import ModelFile
-from aggregator.models import _test_pictures, scores, versions
-from aggregator.models.scores import Scores
-from aggregator.policy.accuracy import ModelAccuracy, Result, Results, estimate, on_test_pictures, paired_with
-from aggregator.storage import entries
-from aggregator.storage.job_state import stored_devices, stored_models, stored_tasks
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Model
-from protocol.classifier._few_pictures import are_too_few
-from protocol.classifier.accuracy import are_most
-from protocol.wire.tasks import REMEMBERS_FOLDS
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.leaves.messages import ModelFile
+from bitfleet.aggregator.models import scores, test_pictures, versions
+from bitfleet.aggregator.models.scores import Scores
+from bitfleet.aggregator.policy.accuracy import ModelAccuracy, Result, Results, estimate, on_test_pictures, paired_with
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.job_state import stored_devices, stored_models, stored_tasks
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Model
+from bitfleet.protocol.classifier.accuracy import are_most
+from bitfleet.protocol.classifier.few_pictures import are_too_few
+from bitfleet.protocol.wire.tasks import REMEMBERS_FOLDS
 
 _VALIDATED: Final = "validated"
 _TESTED: Final = "tested"
@@ -157,7 +157,7 @@ def needs_test(context: JobContext, row: Model) -> bool:
 def record_test(session: JobSession, context: JobContext, row: Model, file: ModelFile | None) -> None:
     """Store a file's result on the job's test pictures, unless they lack half of the classes or more."""
     accuracy = None
-    pictures = _test_pictures.labelled_pictures(session, context)
+    pictures = test_pictures.labelled_pictures(session, context)
     has_most_classes = pictures is not None and are_most(len(np.unique(pictures.labels_K)), len(row.coverage))
     if has_most_classes and file is not None and file.accuracy is not None:
         accuracy = on_test_pictures(row.version, file.accuracy, file.pictures)
@@ -170,7 +170,7 @@ def _restart_comparisons_if_changed(context: JobContext, version: int) -> None:
     if context.hold_out is None or not context.job.solves:
         return
     with context.store.reading() as session:
-        pictures = _test_pictures.labelled_pictures(session, context)
+        pictures = test_pictures.labelled_pictures(session, context)
         last = max(versions.released(session).values(), key=lambda row: row.version)
         is_comparable = pictures is None or pictures.key == last.accuracies.get(_TEST_LABELS)
         if is_comparable or entries.BASELINE_VERSION.get(session) == version:

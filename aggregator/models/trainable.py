@@ -7,10 +7,10 @@ from typing import Final
 
 import numpy as np
 
-from protocol.model.architecture import NORM_EPSILON, Architecture, Layer, Norm, Role, Tensors
-from protocol.model.precision import Float32, Precision, is_mid_rise
-from protocol.model.weight_patch import ONE, dither
-from protocol.model.weights import coded_weight
+from bitfleet.protocol.model.architecture import NORM_EPSILON, Architecture, Layer, Norm, Role, Tensors
+from bitfleet.protocol.model.precision import Float32, Precision, is_mid_rise
+from bitfleet.protocol.model.weight_patch import ONE, dither
+from bitfleet.protocol.model.weights import coded_weight
 
 MOST_GAIN: Final = 30.0
 """A channel whose step is further from its layer's is dead. Scaling it fully would overflow the sums of a merge."""

@@ -14,20 +14,20 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 
-from aggregator.context import JobContext
-from aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
-from aggregator.models import _test_features, backbone
-from aggregator.models._test_pictures import LabelledPictures
-from aggregator.storage.blobs import BlobError
-from export._backbone import CheckedBackbone, can_replace_classifier, export_backbone, replace_classifier
-from export.batch import ExportJob
-from export.check import Export
-from export.pictures import resized
-from protocol import networks
-from protocol.classifier import ridge
-from protocol.cli.heap import release_memory
-from protocol.model import patch
-from protocol.model.precision import Precision
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
+from bitfleet.aggregator.models import backbone, test_features
+from bitfleet.aggregator.models.test_pictures import LabelledPictures
+from bitfleet.aggregator.storage.blobs import BlobError
+from bitfleet.common.heap import release_memory
+from bitfleet.export.backbone import CheckedBackbone, can_replace_classifier, export_backbone, replace_classifier
+from bitfleet.export.batch import ExportJob
+from bitfleet.export.check import Export
+from bitfleet.export.pictures import resized
+from bitfleet.protocol import networks
+from bitfleet.protocol.classifier import ridge
+from bitfleet.protocol.model import patch
+from bitfleet.protocol.model.precision import Precision
 
 T = TypeVar("T")
 MOST_KEPT: Final = 12
@@ -143,7 +143,7 @@ def export_on_backbone(
     def with_classifier(skeleton: GlobalModel, checked: CheckedBackbone, file: bytes, job: ExportJob) -> Export:
         features = None
         if tested is not None:
-            features = _test_features.labelled_features(context, tested, integers, rung, lambda: file)
+            features = test_features.labelled_features(context, tested, integers, rung, lambda: file)
         export, checked = replace_classifier(checked, file, job, features)
         _remember(exported, key, (skeleton, checked))
         return export
@@ -164,7 +164,7 @@ def export_on_backbone(
     if tested is not None:
         return with_classifier(skeleton, checked, export.model, job)
     _remember(exported, key, (skeleton, checked))
-    _test_features.prefetch(context, integers, rung, export.model)
+    test_features.prefetch(context, integers, rung, export.model)
     return export
 
 

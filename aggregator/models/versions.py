@@ -9,22 +9,22 @@ from typing import Final
 
 from sqlalchemy import Select, bindparam, delete, func, select
 
-from aggregator.context import JobContext
-from aggregator.errors import AggregatorError, StartError
-from aggregator.merge.global_model import GlobalModel
-from aggregator.models import backbone
-from aggregator.pretrained import credit
-from aggregator.pretrained._own_model import OwnModel
-from aggregator.settings import defaults
-from aggregator.settings.initial_model import _defaults_of, is_pretrained, origin_of, starting_model
-from aggregator.settings.job import Job
-from aggregator.storage import entries
-from aggregator.storage.blobs import BlobError
-from aggregator.storage.queries import once_per_reading
-from aggregator.storage.store import JobSession, per_job
-from aggregator.storage.tables import MASKED, TOP_RUNG, DeviceSums, Export, Model
-from protocol.model.precision import MAX_PROFILES, Precision
-from protocol.networks import with_levels
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.errors import AggregatorError, StartError
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.models import backbone
+from bitfleet.aggregator.pretrained import credit
+from bitfleet.aggregator.pretrained.own_model import OwnModel
+from bitfleet.aggregator.settings import defaults
+from bitfleet.aggregator.settings.initial_model import _defaults_of, is_pretrained, origin_of, starting_model
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.blobs import BlobError
+from bitfleet.aggregator.storage.queries import once_per_reading
+from bitfleet.aggregator.storage.store import JobSession, per_job
+from bitfleet.aggregator.storage.tables import MASKED, TOP_RUNG, DeviceSums, Export, Model
+from bitfleet.protocol.model.precision import MAX_PROFILES, Precision
+from bitfleet.protocol.networks import with_levels
 
 
 class JobMismatch(AggregatorError):
@@ -44,7 +44,7 @@ def prepare(context: JobContext, start: Path | None = None, first: GlobalModel |
     with context.store.reading() as session:
         model = newest(session)
     if model is not None:
-        with suppress(BlobError):  # `aggregator.upkeep.repair` replaces the file
+        with suppress(BlobError):  # `aggregator.maintenance.repair` replaces the file
             _check_architecture(context, context.models.read(model.digest))
         if start is not None and not _began_with(context, start):
             raise JobMismatch(

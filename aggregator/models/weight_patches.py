@@ -10,12 +10,12 @@ from typing import Final
 
 from sqlalchemy import select
 
-from aggregator.models import forgotten
-from aggregator.models.weight_prediction import Source
-from aggregator.storage.blobs import BlobError, BlobReader
-from aggregator.storage.store import JobSession, Store
-from aggregator.storage.tables import BaseStep, Export, Model
-from protocol.model.rungs import DEFAULT_RUNG_COUNT, parse_rung, precision_of
+from bitfleet.aggregator.models import forgotten
+from bitfleet.aggregator.models.weight_prediction import Source
+from bitfleet.aggregator.storage.blobs import BlobError, BlobReader
+from bitfleet.aggregator.storage.store import JobSession, Store
+from bitfleet.aggregator.storage.tables import BaseStep, Export, Model
+from bitfleet.protocol.model.rungs import DEFAULT_RUNG_COUNT, parse_rung, precision_of
 
 KEPT: Final = DEFAULT_RUNG_COUNT + 3
 """Patches in memory: one for each rung of the default ladder, and a few for devices that are new or behind."""

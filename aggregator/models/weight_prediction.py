@@ -10,16 +10,16 @@ from typing import Final
 
 import numpy as np
 
-from aggregator.models.trainable import spread_of
-from protocol import networks
-from protocol.codec import payload
-from protocol.codec.recipe import Recipe
-from protocol.model import weight_patch
-from protocol.model.architecture import Role
-from protocol.model.grids import grid_of
-from protocol.model.precision import Precision, UInt8
-from protocol.model.weight_patch import MAX_COLUMNS, ONE, WIDTHS, Matrix, Prediction
-from protocol.operators import onnx_file
+from bitfleet.aggregator.models.trainable import spread_of
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec import payload
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.model import weight_patch
+from bitfleet.protocol.model.architecture import Role
+from bitfleet.protocol.model.grids import grid_of
+from bitfleet.protocol.model.precision import Precision, UInt8
+from bitfleet.protocol.model.weight_patch import MAX_COLUMNS, ONE, WIDTHS, Matrix, Prediction
+from bitfleet.protocol.operators import onnx_file
 
 SAMPLE_ROWS: Final = 8
 """Sources and spreads are compared on this many channels of each layer."""

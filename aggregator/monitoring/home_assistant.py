@@ -23,22 +23,22 @@ from typing import Any, Final, Self
 
 from sqlalchemy import func, select
 
-from aggregator import health
-from aggregator.api import queries
-from aggregator.api.history import whole_history
-from aggregator.api.words import USES
-from aggregator.budgets.balance import balances
-from aggregator.context import FleetContext
-from aggregator.health import Problem, Severity
-from aggregator.models import _device_accuracy, deployed, evaluation
-from aggregator.storage.feed import Change
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Energy, Export, Model
-from protocol._threads import running_thread
-from protocol.costs.budget import J_PER_WH
-from protocol.files.writing import write_atomic
-from protocol.wire.envelope import AGGREGATOR
-from protocol.wire.messages import TELEMETRY_S
+from bitfleet.aggregator import health
+from bitfleet.aggregator.api import queries
+from bitfleet.aggregator.api.history import whole_history
+from bitfleet.aggregator.api.words import USES
+from bitfleet.aggregator.budgets.balance import balances
+from bitfleet.aggregator.context import FleetContext
+from bitfleet.aggregator.health import Problem, Severity
+from bitfleet.aggregator.models import deployed, device_accuracy, evaluation
+from bitfleet.aggregator.storage.feed import Change
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Energy, Export, Model
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.common.threads import running_thread
+from bitfleet.protocol.costs.budget import J_PER_WH
+from bitfleet.protocol.wire.envelope import AGGREGATOR
+from bitfleet.protocol.wire.messages import TELEMETRY_S
 
 CALM_S: Final = 1.0
 """Changes within a second are published together."""
@@ -327,7 +327,7 @@ def state_of(session: JobSession, device: Device, now: float) -> dict[str, Any]:
     export = session.get(Export, (version, precision))
     accuracy = export.accuracy if export else None
     if (model := session.get(Model, version)) and (record := evaluation.accuracy_of(session, None, model)):
-        accuracy = _device_accuracy.value_on(device, model, record)
+        accuracy = device_accuracy.value_on(device, model, record)
     spent_mj = session.scalar(select(func.sum(Energy.energy_mj)).where(Energy.device == device.id)) or 0.0
     return {
         "state": device.status,

@@ -4,16 +4,16 @@ from dataclasses import asdict
 
 from sqlalchemy import func, select
 
-from aggregator import classes, devices, health
-from aggregator.api import summaries
-from aggregator.context import FleetContext, JobContext
-from aggregator.ladder import leaf_ladder
-from aggregator.leaves.messages import LeafJob, LeafReport
-from aggregator.models import evaluation, gains
-from aggregator.rounds import absence, eligibility, kinds, opening
-from aggregator.storage.tables import Device
-from export.version import installed_version
-from protocol.wire.messages import Status
+from bitfleet.aggregator import classes, devices, health
+from bitfleet.aggregator.api import summaries
+from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.ladder import leaf_ladder
+from bitfleet.aggregator.leaves.messages import LeafJob, LeafReport
+from bitfleet.aggregator.models import evaluation, gains
+from bitfleet.aggregator.rounds import absence, eligibility, kinds, opening
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.common.version import installed_version
+from bitfleet.protocol.wire.messages import Status
 
 
 def report(fleet: FleetContext, advertised: str, port: int, host: str) -> LeafReport:

@@ -11,10 +11,10 @@ from typing import Any, Final
 
 from pythonjsonlogger.json import JsonFormatter
 
-from aggregator.api.round_words import round_state
-from aggregator.storage.feed import Change
-from aggregator.storage.tables import FINISHED, MAIN
-from protocol.cli.text import OneLine
+from bitfleet.aggregator.api.round_words import round_state
+from bitfleet.aggregator.storage.feed import Change
+from bitfleet.aggregator.storage.tables import FINISHED, MAIN
+from bitfleet.common.text import OneLine
 
 TEXT: Final = "text"
 JSON: Final = "json"

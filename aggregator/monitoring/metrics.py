@@ -18,24 +18,24 @@ from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 from sqlalchemy import case, func, select
 
-from aggregator import health
-from aggregator.api import queries
-from aggregator.api.history import whole_history
-from aggregator.api.models import model_view
-from aggregator.api.rounds import energy_totals, update_bytes, update_counts
-from aggregator.api.words import USES
-from aggregator.budgets.balance import Balance, balances, used_shares
-from aggregator.context import FleetContext, JobContext
-from aggregator.devices import in_portions, liveness
-from aggregator.models import deployed, evaluation, versions
-from aggregator.storage import columns
-from aggregator.storage.history import DAY_S
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Outgoing, RefusalCount, Round
-from aggregator.tasks import newest_round
-from protocol.classifier.accuracy import Accuracy
-from protocol.cli.spelling import spell
-from protocol.wire.messages import Status
+from bitfleet.aggregator import health
+from bitfleet.aggregator.api import queries
+from bitfleet.aggregator.api.history import whole_history
+from bitfleet.aggregator.api.models import model_view
+from bitfleet.aggregator.api.rounds import energy_totals, update_bytes, update_counts
+from bitfleet.aggregator.api.words import USES
+from bitfleet.aggregator.budgets.balance import Balance, balances, used_shares
+from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.devices import in_portions, liveness
+from bitfleet.aggregator.models import deployed, evaluation, versions
+from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.history import DAY_S
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Outgoing, RefusalCount, Round
+from bitfleet.aggregator.tasks import newest_round
+from bitfleet.common.spelling import spell
+from bitfleet.protocol.classifier.accuracy import Accuracy
+from bitfleet.protocol.wire.messages import Status
 
 STEP_S: Final = (0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 60.0, 300.0)
 """Histogram buckets, covering everything from a small test network to ResNet18 with a thousand devices."""

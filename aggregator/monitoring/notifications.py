@@ -16,15 +16,21 @@ from typing import Final
 from pydantic import BaseModel
 from sqlalchemy.exc import SQLAlchemyError
 
-from aggregator import health
-from aggregator.context import FleetContext
-from aggregator.health import Kind, Problem, Severity
-from aggregator.monitoring.recipients import TIMEOUT_S, Notification, NotificationError, Recipient, recipients_of
-from aggregator.storage.databases import StoreError
-from protocol._threads import running_thread
-from protocol.cli.number_formats import span
-from protocol.files.writing import write_atomic
-from protocol.text import printable
+from bitfleet.aggregator import health
+from bitfleet.aggregator.context import FleetContext
+from bitfleet.aggregator.health import Kind, Problem, Severity
+from bitfleet.aggregator.monitoring.recipients import (
+    TIMEOUT_S,
+    Notification,
+    NotificationError,
+    Recipient,
+    recipients_of,
+)
+from bitfleet.aggregator.storage.databases import StoreError
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.common.number_formats import span
+from bitfleet.common.threads import running_thread
+from bitfleet.protocol.text import printable
 
 FILE: Final = "notifications.json"
 CHECK_EVERY_S: Final = 15.0

@@ -18,8 +18,8 @@ from urllib3 import PoolManager
 from urllib3.exceptions import HTTPError
 from urllib3.util import Url, parse_url
 
-from aggregator.errors import AggregatorError
-from aggregator.monitoring.proxies import basic_authorization, connections_through, proxy_for
+from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.aggregator.monitoring.proxies import basic_authorization, connections_through, proxy_for
 
 TIMEOUT_S: Final = 10.0
 URL_LOGGERS: Final = ("apprise", "urllib3")

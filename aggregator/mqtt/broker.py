@@ -15,15 +15,16 @@ from pathlib import Path
 from typing import Final, Self
 from urllib.parse import quote, urlsplit
 
-from aggregator.addresses import ports
-from aggregator.errors import AggregatorError
-from aggregator.mqtt.supervisor import Child, ChildError
-from aggregator.security.keyring import REVOKED, SERVER, Keyring
-from aggregator.security.logins import GUEST, Login, Logins, protocol_topics
-from protocol.cli.urls import broker_parts
-from protocol.files.writing import write_atomic
-from protocol.wire.envelope import AGGREGATOR
-from protocol.wire.rights import DEVICE_RIGHTS, Act
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.aggregator.mqtt.supervisor import Child, ChildError
+from bitfleet.aggregator.security.keyring import REVOKED, SERVER, Keyring
+from bitfleet.aggregator.security.logins import GUEST, Login, Logins, protocol_topics
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.common.installation import child_python_path
+from bitfleet.common.urls import broker_parts
+from bitfleet.protocol.wire.envelope import AGGREGATOR
+from bitfleet.protocol.wire.rights import DEVICE_RIGHTS, Act
 
 AUTO: Final = "auto"
 MOSQUITTO: Final = "mosquitto"
@@ -186,7 +187,7 @@ def open_broker(
         log=folder / "broker.log",
         ready=lambda: protocol_level(url.host, url.port, context=probe),
         report=report,
-        environment=_import_path(),
+        environment={"PYTHONPATH": child_python_path()},
     )
     has_fallback = wanted == AUTO and isinstance(guard, Logins) and host in ports.LOOPBACK
     with ExitStack() as stack:
@@ -272,18 +273,12 @@ def _guarded(keyring: Keyring) -> list[str]:
 
 def embedded_command(host: str, port: int, logins: Logins) -> list[str]:
     options = ["--host", host, "--port", str(port), f"--passwords={logins.file}", "--root", logins.root]
-    return [sys.executable, "-P", "-m", "aggregator.mqtt.embedded", *options]
+    return [sys.executable, "-P", "-m", "bitfleet.aggregator.mqtt.embedded", *options]
 
 
 def _mosquitto() -> str | None:
     # Debian installs it outside the PATH of ordinary users.
     return shutil.which(MOSQUITTO) or shutil.which(MOSQUITTO, path="/usr/sbin:/usr/local/sbin")
-
-
-def _import_path() -> dict[str, str]:
-    """Return the environment that lets a child process import this package, even if it is not installed."""
-    root = str(Path(__file__).resolve().parents[2])
-    return {"PYTHONPATH": os.pathsep.join(filter(None, [root, os.environ.get("PYTHONPATH", "")]))}
 
 
 VERBS = {Act.PUBLISH: "write", Act.SUBSCRIBE: "read"}

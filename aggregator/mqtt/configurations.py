@@ -13,9 +13,9 @@ from collections.abc import Callable, Mapping
 from typing import Final
 from xml.sax.saxutils import escape
 
-from aggregator.mqtt.broker import NOT_IN_CONFIGURATION, PACKET_BYTES, QUEUED_MESSAGES, VERBS, mosquitto_access
-from protocol.wire.envelope import AGGREGATOR
-from protocol.wire.rights import DEVICE_RIGHTS, Act
+from bitfleet.aggregator.mqtt.broker import NOT_IN_CONFIGURATION, PACKET_BYTES, QUEUED_MESSAGES, VERBS, mosquitto_access
+from bitfleet.protocol.wire.envelope import AGGREGATOR
+from bitfleet.protocol.wire.rights import DEVICE_RIGHTS, Act
 
 Files = dict[str, str]
 

@@ -34,14 +34,14 @@ from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 from paho.mqtt.subscribeoptions import SubscribeOptions
 
-from aggregator.mqtt.broker import MQTT_5, PACKET_BYTES, BrokerUrl, NoBroker, protocol_level
-from aggregator.storage.outbox import message_of
-from aggregator.storage.tables import Outgoing
-from protocol.errors import RemoteProtocolError
-from protocol.wire.envelope import AGGREGATOR, Stamp, open_envelope, seal
-from protocol.wire.messages import TELEMETRY_S, Message, ServerState
-from protocol.wire.signing import SigningKey, VerifyKey
-from protocol.wire.topics import Topics
+from bitfleet.aggregator.mqtt.broker import MQTT_5, PACKET_BYTES, BrokerUrl, NoBroker, protocol_level
+from bitfleet.aggregator.storage.outbox import message_of
+from bitfleet.aggregator.storage.tables import Outgoing
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.wire.envelope import AGGREGATOR, Stamp, open_envelope, seal
+from bitfleet.protocol.wire.messages import TELEMETRY_S, Message, ServerState
+from bitfleet.protocol.wire.signing import SigningKey, VerifyKey
+from bitfleet.protocol.wire.topics import Topics
 
 KEEP_ALIVE_S: Final = 30
 PAUSE_S: Final = 1.0

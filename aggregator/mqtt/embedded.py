@@ -33,9 +33,9 @@ from amqtt.mqtt.connect import ConnectPacket
 from amqtt.mqtt.packet import MQTTFixedHeader
 from amqtt.plugins.base import BaseAuthPlugin
 
-from aggregator.security.logins import Login, may_use_topic
-from protocol.cli.text import OneLine
-from protocol.wire.rights import Act
+from bitfleet.aggregator.security.logins import Login, may_use_topic
+from bitfleet.common.text import OneLine
+from bitfleet.protocol.wire.rights import Act
 
 SESSION_EXPIRY_S: Final = 24 * 3600
 KEEP_ALIVE_GRACE_S: Final = 15
@@ -174,7 +174,7 @@ def configuration(host: str, port: int) -> dict[str, Any]:
         "listeners": {"default": {"type": "tcp", "bind": bind}},
         "timeout_disconnect_delay": KEEP_ALIVE_GRACE_S,
         "session_expiry_interval": SESSION_EXPIRY_S,
-        "plugins": {"aggregator.mqtt.embedded.KeepSessions": {}},
+        "plugins": {"bitfleet.aggregator.mqtt.embedded.KeepSessions": {}},
     }
 
 
@@ -190,7 +190,9 @@ async def serve(host: str, port: int, passwords: Path, root: str) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m aggregator.mqtt.embedded", description="A small MQTT broker.")
+    parser = argparse.ArgumentParser(
+        prog="python -m bitfleet.aggregator.mqtt.embedded", description="A small MQTT broker."
+    )
     parser.add_argument("--host", default="127.0.0.1", help="address to listen on (default: %(default)s)")
     parser.add_argument("--port", type=int, default=1883, help="port to listen on (default: %(default)s)")
     parser.add_argument("--passwords", type=Path, required=True, help="file with the logins")

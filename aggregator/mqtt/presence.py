@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable
 from math import inf
 from typing import Final
 
-from aggregator.errors import AggregatorError
-from protocol.wire.messages import TELEMETRY_S
+from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.protocol.wire.messages import TELEMETRY_S
 
 SILENT_INTERVALS: Final = 2.5
 """A device is offline after this many silent telemetry intervals, which allows for one lost message."""

@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, Self
 
-from aggregator.errors import AggregatorError
-from aggregator.mqtt import exit_with_parent
+from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.aggregator.mqtt import exit_with_parent
 
 READY_WITHIN_S: Final = 20.0
 """A Raspberry Pi Zero needs about ten seconds to import a Python broker."""

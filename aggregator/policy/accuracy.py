@@ -14,11 +14,11 @@ from typing import Final
 
 from pydantic import BaseModel, ConfigDict, Field, computed_field
 
-from protocol.classifier._few_pictures import ADVICE, TOO_FEW
-from protocol.classifier._grouping import Grouping
-from protocol.classifier.accuracy import APPLIES_TO, Claim, are_most
-from protocol.classifier.gain import FEW_GROUPS, with_range
-from protocol.cli.number_formats import plural
+from bitfleet.common.number_formats import plural
+from bitfleet.protocol.classifier.accuracy import APPLIES_TO, Claim, are_most
+from bitfleet.protocol.classifier.few_pictures import ADVICE, TOO_FEW
+from bitfleet.protocol.classifier.gain import FEW_GROUPS, with_range
+from bitfleet.protocol.classifier.grouping import Grouping
 
 GROUPED_SHARE: Final = 0.25
 """Whole days or objects must cover this share of the pictures to stand for the fleet."""

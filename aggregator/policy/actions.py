@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from aggregator.policy._runs import Run
+from bitfleet.aggregator.policy.runs import Run
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,9 +3,9 @@
 from enum import Enum, StrEnum, auto
 from typing import Final
 
-from aggregator.policy.coverage import TOLERANCE
-from aggregator.policy.snapshot import Comparison
-from protocol.classifier._difference import Difference
+from bitfleet.aggregator.policy.coverage import TOLERANCE
+from bitfleet.aggregator.policy.snapshot import Comparison
+from bitfleet.protocol.classifier.difference import Difference
 
 ENOUGH_DEVICES: Final = 50
 """A comparison on this many devices does not wait for others."""

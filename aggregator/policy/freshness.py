@@ -6,7 +6,7 @@ from enum import Enum, auto
 from itertools import zip_longest
 from typing import Final
 
-from aggregator.policy.reasons import some_of
+from bitfleet.aggregator.policy.reasons import some_of
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,11 +7,11 @@ turns: each model in use gets the new labels, then one round does something else
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 
-from aggregator.policy import training
-from aggregator.policy.actions import Action, Derive, MakeRung, Measure, ShareLayers, Solve, TurnPictures
-from aggregator.policy.candidates import Judgement, judge
-from aggregator.policy.reasons import Wait, Why
-from aggregator.policy.snapshot import RungState, Snapshot, Version
+from bitfleet.aggregator.policy import training
+from bitfleet.aggregator.policy.actions import Action, Derive, MakeRung, Measure, ShareLayers, Solve, TurnPictures
+from bitfleet.aggregator.policy.candidates import Judgement, judge
+from bitfleet.aggregator.policy.reasons import Wait, Why
+from bitfleet.aggregator.policy.snapshot import RungState, Snapshot, Version
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,9 +5,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from protocol.cli.number_formats import plural, span
-from protocol.cli.spelling import spell
-from protocol.model._rung_names import RungNamer
+from bitfleet.common.number_formats import plural, span
+from bitfleet.common.spelling import spell
+from bitfleet.protocol.model.rung_names import RungNamer
 
 NAMED: Final = 3
 """The most devices or classes that a sentence names."""

@@ -4,9 +4,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
 
-from aggregator.policy._runs import Result, Run
-from aggregator.policy.coverage import MissingData
-from protocol.classifier.held_out import Score
+from bitfleet.aggregator.policy.coverage import MissingData
+from bitfleet.aggregator.policy.runs import Result, Run
+from bitfleet.protocol.classifier.held_out import Score
 
 
 @dataclass(frozen=True, slots=True)

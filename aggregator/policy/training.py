@@ -3,10 +3,10 @@
 from math import inf
 from typing import Final
 
-from aggregator.policy._runs import Kind, Result, Run, next_run
-from aggregator.policy.actions import Merge, Train
-from aggregator.policy.reasons import Wait, Why
-from aggregator.policy.snapshot import PausedRound, RungState, Snapshot, Version
+from bitfleet.aggregator.policy.actions import Merge, Train
+from bitfleet.aggregator.policy.reasons import Wait, Why
+from bitfleet.aggregator.policy.runs import Kind, Result, Run, next_run
+from bitfleet.aggregator.policy.snapshot import PausedRound, RungState, Snapshot, Version
 
 LEAST_HELD_BACK: Final = 8
 """With fewer held-back pictures, nobody could tell whether training has helped."""

@@ -16,12 +16,10 @@ from typing import Final
 
 import numpy as np
 
-import aggregator
-import export
-import protocol
-from export.cache_folder import read_entry, source_digest, write_entry
-from export.version import installed_version
-from protocol.files.cache import NETWORKS, Area, optional_folder
+from bitfleet import aggregator, export, protocol
+from bitfleet.common.files.cache import NETWORKS, Area, optional_folder
+from bitfleet.common.version import installed_version
+from bitfleet.export.cache_folder import read_entry, source_digest, write_entry
 
 MAX_BYTES: Final = 400_000_000
 """Enough for the rungs of the default network, of 30 MB each, and most of an earlier version."""

@@ -4,12 +4,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from aggregator.errors import StartError
-from aggregator.pretrained import network
-from aggregator.pretrained._model_card import CARD, licence_beside, licence_in
-from aggregator.storage import entries
-from aggregator.storage.store import JobSession
-from export.card_facts import PRETRAINED, PRETRAINED_LICENCE
+from bitfleet.aggregator.errors import StartError
+from bitfleet.aggregator.pretrained import network
+from bitfleet.aggregator.pretrained.model_card import CARD, licence_beside, licence_in
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.export.card_facts import PRETRAINED, PRETRAINED_LICENCE
 
 _KNOWN: Final = {
     origin: {PRETRAINED: source.repository, PRETRAINED_LICENCE: source.licence}

@@ -11,16 +11,16 @@ from typing import Final
 
 import numpy as np
 
-from aggregator.pretrained import cache
-from export.blas import one_thread
-from export.calibration import synthetic
-from export.reference import FloatNetwork
-from export.weights import Weights
-from protocol import networks
-from protocol.model.architecture import Architecture, Role, Tensors
-from protocol.model.pooling import cell_weights, roots_of
-from protocol.model.precision import FP32
-from protocol.networks.builder import LAYOUT
+from bitfleet.aggregator.pretrained import cache
+from bitfleet.export.blas import one_thread
+from bitfleet.export.calibration import synthetic
+from bitfleet.export.reference import FloatNetwork
+from bitfleet.export.weights import Weights
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.architecture import Architecture, Role, Tensors
+from bitfleet.protocol.model.pooling import cell_weights, roots_of
+from bitfleet.protocol.model.precision import FP32
+from bitfleet.protocol.networks.builder import LAYOUT
 
 PICTURES: Final = 16
 REACH: Final = 3.0

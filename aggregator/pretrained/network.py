@@ -21,25 +21,25 @@ from typing import Any, Final, Literal, Self
 
 import numpy as np
 
-from aggregator.errors import StartError, of_file
-from aggregator.pretrained._model_card import CARD, licence_beside, licence_in
-from aggregator.pretrained.layout import with_layout
-from aggregator.pretrained.retry_limit import RetryLimit, WaitTooLong
-from export.errors import ExportError
-from export.foreign._dinov2 import adopt_dinov2
-from export.foreign._importer import Recognised, recognise_network
-from export.foreign.adopt import adopt
-from export.foreign.checkpoint import READERS, _reader_by_content, read_checkpoint
-from export.foreign.cut import adopt_cut
-from export.foreign.preprocess import Preprocessing
-from export.weights import Weights
-from protocol.cli.number_formats import span
-from protocol.codec.payload import MAGIC
-from protocol.model.architecture import Role, Shape
-from protocol.networks import DEFAULT_NETWORK, PRETRAINED
-from protocol.networks.builder import CLASSIFIER
-from protocol.networks.mobilenet import MOBILENET_V2
-from protocol.networks.pretrained import Source
+from bitfleet.aggregator.errors import StartError, of_file
+from bitfleet.aggregator.pretrained.layout import with_layout
+from bitfleet.aggregator.pretrained.model_card import CARD, licence_beside, licence_in
+from bitfleet.aggregator.pretrained.retry_limit import RetryLimit, WaitTooLong
+from bitfleet.common.number_formats import span
+from bitfleet.export.errors import ExportError
+from bitfleet.export.foreign.adopt import adopt
+from bitfleet.export.foreign.checkpoint import READERS, _reader_by_content, read_checkpoint
+from bitfleet.export.foreign.cut import adopt_cut
+from bitfleet.export.foreign.dinov2 import adopt_dinov2
+from bitfleet.export.foreign.importer import Recognised, recognise_network
+from bitfleet.export.foreign.preprocess import Preprocessing
+from bitfleet.export.weights import Weights
+from bitfleet.protocol.codec.payload import MAGIC
+from bitfleet.protocol.model.architecture import Role, Shape
+from bitfleet.protocol.networks import DEFAULT_NETWORK, PRETRAINED
+from bitfleet.protocol.networks.builder import CLASSIFIER
+from bitfleet.protocol.networks.mobilenet import MOBILENET_V2
+from bitfleet.protocol.networks.pretrained import Source
 
 MAIN: Final = "main"
 _PART: Final = r"[A-Za-z0-9][\w.-]*"

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from protocol.cli.number_formats import span
+from bitfleet.common.number_formats import span
 
 MAX_WAIT_S: Final = 330.0
 """For all requests of one file. The hub counts requests over five minutes."""

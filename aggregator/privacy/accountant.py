@@ -13,17 +13,17 @@ from typing import Any, Final, Self
 
 from sqlalchemy import select
 
-from aggregator.merge import MAX_UPDATES
-from aggregator.merge.fixed_point import Float64
-from aggregator.privacy.loss import NOTHING, epsilon, loss, step_for
-from aggregator.rates.base import BudgetError
-from aggregator.settings.job import Job
-from aggregator.settings.private import Private
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Round, Task
-from protocol.cli.number_formats import figure, plural
-from protocol.codec.layout import layout_of_head, layout_of_shared
-from protocol.privacy.votes import squared_limit
+from bitfleet.aggregator.merge import MAX_UPDATES
+from bitfleet.aggregator.merge.fixed_point import Float64
+from bitfleet.aggregator.privacy.loss import NOTHING, epsilon, loss, step_for
+from bitfleet.aggregator.rates.base import BudgetError
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.settings.private import Private
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Round, Task
+from bitfleet.common.number_formats import figure, plural
+from bitfleet.protocol.codec.layout import layout_of_head, layout_of_shared
+from bitfleet.protocol.privacy.votes import squared_limit
 
 SPREAD: Final = 10.0
 """Minimum step, as a multiple of a clipped update's RMS. Values beyond a quarter of the step are clamped."""

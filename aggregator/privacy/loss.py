@@ -20,8 +20,8 @@ from typing import Final
 
 import numpy as np
 
-from aggregator.merge.fixed_point import Float64
-from protocol.privacy.votes import LARGEST, UNIT
+from bitfleet.aggregator.merge.fixed_point import Float64
+from bitfleet.protocol.privacy.votes import LARGEST, UNIT
 
 ORDERS: Final = (*range(2, 33), 64, 128, 256)
 """For an ε of 8 the best order is about 4, for 1 about 20, for 0.1 about 200."""

@@ -18,12 +18,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from aggregator.rates._plugin import PluginPolicy
-from aggregator.rates.base import HIGHEST, LOWEST, Policy
-from aggregator.rates.budget import Best, FedAq, FedAqLayers, FedAqShare
-from aggregator.rates.uplink import FIRST_LEVELS, LEVELS, RESOLUTION, AdaQuantFl, DAdaQuant, FedDq, Fixed
-from protocol import _plugins
-from protocol.errors import Unsupported
+from bitfleet.aggregator.rates.base import HIGHEST, LOWEST, Policy
+from bitfleet.aggregator.rates.budget import Best, FedAq, FedAqLayers, FedAqShare
+from bitfleet.aggregator.rates.plugin import PluginPolicy
+from bitfleet.aggregator.rates.uplink import FIRST_LEVELS, LEVELS, RESOLUTION, AdaQuantFl, DAdaQuant, FedDq, Fixed
+from bitfleet.protocol import plugins
+from bitfleet.protocol.errors import Unsupported
 
 FIXED: Final = "fixed"
 BY_STEPS: Final = frozenset({"feddq", "best"})
@@ -45,7 +45,7 @@ def policy(spec: str, recipe: str, downlink: str) -> Policy:
     made = _MAKERS[match["name"]](number, coder, downlink) if match and match["name"] in _MAKERS else None
     if spec == FIXED:
         made = Fixed(recipe, downlink)
-    elif _plugins.SETTING.fullmatch(spec):
+    elif plugins.SETTING.fullmatch(spec):
         made = PluginPolicy(spec, downlink)
     elif found := _SHARE_FORM.fullmatch(spec):
         share = float(found["percent"]) / 100

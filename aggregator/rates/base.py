@@ -9,12 +9,12 @@ from typing import Final, Protocol
 
 import numpy as np
 
-from aggregator.merge.global_model import GlobalModel
-from protocol.codec.payload import CodedPayload, Content, Header, encode
-from protocol.codec.recipe import Recipe
-from protocol.costs.channel import Channel
-from protocol.model.architecture import Role
-from protocol.model.precision import FP32, Float32
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.protocol.codec.payload import CodedPayload, Content, Header, encode
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.costs.channel import Channel
+from bitfleet.protocol.model.architecture import Role
+from bitfleet.protocol.model.precision import FP32, Float32
 
 LOWEST: Final = 1
 HIGHEST: Final = 8

@@ -21,8 +21,8 @@ from typing import Final
 
 import numpy as np
 
-from aggregator.allocation.solver import milp
-from aggregator.rates.base import (
+from bitfleet.aggregator.allocation.solver import milp
+from bitfleet.aggregator.rates.base import (
     HIGHEST,
     LOWEST,
     BudgetError,
@@ -34,8 +34,8 @@ from aggregator.rates.base import (
     rms_of,
     step_recipe,
 )
-from protocol.cli.number_formats import plural
-from protocol.codec.recipe import Recipe
+from bitfleet.common.number_formats import plural
+from bitfleet.protocol.codec.recipe import Recipe
 
 GAP: Final = 1e-3
 """Relative optimality gap allowed for integer widths."""

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from math import ceil, log2, sqrt
 from typing import Final
 
-from aggregator.rates.base import HIGHEST, LOWEST, PolicyInput, Rates, step_recipe
+from bitfleet.aggregator.rates.base import HIGHEST, LOWEST, PolicyInput, Rates, step_recipe
 
 
 @dataclass(frozen=True)

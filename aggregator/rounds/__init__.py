@@ -16,22 +16,22 @@ from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import Final
 
-from aggregator import _background
-from aggregator._background import NotYet
-from aggregator.context import JobContext
-from aggregator.ladder import assignment
-from aggregator.models import exports
-from aggregator.policy.reasons import Ending
-from aggregator.rounds import leaf, stopping
-from aggregator.rounds.closing import announce, merge, validate
-from aggregator.rounds.collecting import close, collect, offer_rest
-from aggregator.rounds.failing import abort, end_rest, resting_until
-from aggregator.rounds.moves import ACCEPTING, MOVES, IllegalMove, newest
-from aggregator.rounds.opening import offer, outdated, plan
-from aggregator.rounds.paths.masked import unmask
-from aggregator.rounds.restoring import _resume_withdrawal, aborted_for, reset, roll_back
-from aggregator.storage.tables import Round, RoundState, Task
-from aggregator.tasks import mark_missed
+from bitfleet.aggregator import background
+from bitfleet.aggregator.background import NotYet
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import assignment
+from bitfleet.aggregator.models import exports
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.rounds import leaf, stopping
+from bitfleet.aggregator.rounds.closing import announce, merge, validate
+from bitfleet.aggregator.rounds.collecting import close, collect, offer_rest
+from bitfleet.aggregator.rounds.failing import abort, end_rest, resting_until
+from bitfleet.aggregator.rounds.moves import ACCEPTING, MOVES, IllegalMove, newest
+from bitfleet.aggregator.rounds.opening import offer, outdated, plan
+from bitfleet.aggregator.rounds.paths.masked import unmask
+from bitfleet.aggregator.rounds.restoring import _resume_withdrawal, aborted_for, reset, roll_back
+from bitfleet.aggregator.storage.tables import Round, RoundState, Task
+from bitfleet.aggregator.tasks import mark_missed
 
 __all__ = [
     "ACCEPTING",
@@ -67,7 +67,7 @@ def advance(context: JobContext) -> bool:
     if assignment.choose_next_rungs(context):
         return True
     stopping.check(context)
-    if _background.is_running(context, _background.Lane.EXPORT):  # the next step waits for these files
+    if background.is_running(context, background.Lane.EXPORT):  # the next step waits for these files
         return False
     try:
         return _step(context, current) or exports.keep_missing(context)

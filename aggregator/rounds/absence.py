@@ -4,14 +4,14 @@ from typing import Final
 
 from sqlalchemy import ColumnElement, select
 
-from aggregator import devices
-from aggregator.context import JobContext
-from aggregator.rounds import eligibility, kinds
-from aggregator.storage import columns
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import FINISHED, Device, Round, RoundState, Task, TaskState
-from aggregator.tasks import OPEN_TASKS, newest_round
-from protocol.wire.messages import TELEMETRY_S, Status
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.rounds import eligibility, kinds
+from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import FINISHED, Device, Round, RoundState, Task, TaskState
+from bitfleet.aggregator.tasks import OPEN_TASKS, newest_round
+from bitfleet.protocol.wire.messages import TELEMETRY_S, Status
 
 WENT_OFFLINE: Final = "went offline"
 """The note on a task that a starved round has stopped waiting for."""

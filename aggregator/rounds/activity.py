@@ -6,19 +6,29 @@ from typing import Final
 
 from sqlalchemy import func, select
 
-from aggregator import classes, devices
-from aggregator.context import JobContext
-from aggregator.models import backbone, quantizing, versions
-from aggregator.policy.reasons import Wait, Why
-from aggregator.rounds import absence, kinds
-from aggregator.rounds.moves import ACCEPTING
-from aggregator.rounds.paths import leaves, masked
-from aggregator.settings.job import TOP
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import FINISHED, Device, Export, Model, Pause, Round, RoundState, Task, TaskState
-from aggregator.tasks import OPEN_TASKS, has_ended, newest_round
-from aggregator.tasks.planning import resumes_at, terms_of
-from protocol.cli.number_formats import plural, span
+from bitfleet.aggregator import classes, devices
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.models import backbone, quantizing, versions
+from bitfleet.aggregator.policy.reasons import Wait, Why
+from bitfleet.aggregator.rounds import absence, kinds
+from bitfleet.aggregator.rounds.moves import ACCEPTING
+from bitfleet.aggregator.rounds.paths import leaves, masked
+from bitfleet.aggregator.settings.job import TOP
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import (
+    FINISHED,
+    Device,
+    Export,
+    Model,
+    Pause,
+    Round,
+    RoundState,
+    Task,
+    TaskState,
+)
+from bitfleet.aggregator.tasks import OPEN_TASKS, has_ended, newest_round
+from bitfleet.aggregator.tasks.planning import resumes_at, terms_of
+from bitfleet.common.number_formats import plural, span
 
 FEW: Final = 2
 """The maximum number of devices listed by name."""

@@ -11,16 +11,16 @@ from typing import Any
 
 from sqlalchemy import select
 
-from aggregator import devices
-from aggregator.context import JobContext
-from aggregator.ladder import stages
-from aggregator.ladder.stages import Stage
-from aggregator.ladder.training import schedule
-from aggregator.ladder.training.rungs import ROUNDS
-from aggregator.merge.global_model import GlobalModel
-from aggregator.models import backbone, versions
-from aggregator.rates import FIXED, policy
-from aggregator.rates.base import (
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import stages
+from bitfleet.aggregator.ladder.stages import Stage
+from bitfleet.aggregator.ladder.training import schedule
+from bitfleet.aggregator.ladder.training.rungs import ROUNDS
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.models import backbone, versions
+from bitfleet.aggregator.rates import FIXED, policy
+from bitfleet.aggregator.rates.base import (
     PolicyInput,
     Rates,
     Spreads,
@@ -30,13 +30,13 @@ from aggregator.rates.base import (
     spreads_of_model,
     to_plain,
 )
-from aggregator.settings.job import Job
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Round, Update
-from aggregator.tasks import mean_loss, offer_of, tasks_of
-from aggregator.tasks.planning import terms_of
-from protocol.costs.channel import Channel
-from protocol.model.precision import parse_several
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Round, Update
+from bitfleet.aggregator.tasks import mean_loss, offer_of, tasks_of
+from bitfleet.aggregator.tasks.planning import terms_of
+from bitfleet.protocol.costs.channel import Channel
+from bitfleet.protocol.model.precision import parse_several
 
 CHANNEL = Channel()
 SOME_PICTURES = 1

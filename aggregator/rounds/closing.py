@@ -2,21 +2,21 @@
 
 from dataclasses import asdict
 
-from aggregator._background import NotYet
-from aggregator.context import JobContext
-from aggregator.merge import MergeError
-from aggregator.merge.global_model import ModelError
-from aggregator.rounds import kinds, paths
-from aggregator.rounds.failing import abort, fail
-from aggregator.rounds.kinds.base import RoundKind
-from aggregator.rounds.moves import move
-from aggregator.rounds.paths import masked
-from aggregator.rounds.restoring import _begin_withdrawal, roll_back, withdraw_model
-from aggregator.storage import outbox
-from aggregator.storage.blobs import BlobError
-from aggregator.storage.tables import Model, Round, RoundState
-from export.errors import ExportError
-from protocol.errors import RemoteProtocolError
+from bitfleet.aggregator.background import NotYet
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.merge import MergeError
+from bitfleet.aggregator.merge.global_model import ModelError
+from bitfleet.aggregator.rounds import kinds, paths
+from bitfleet.aggregator.rounds.failing import abort, fail
+from bitfleet.aggregator.rounds.kinds.base import RoundKind
+from bitfleet.aggregator.rounds.moves import move
+from bitfleet.aggregator.rounds.paths import masked
+from bitfleet.aggregator.rounds.restoring import _begin_withdrawal, roll_back, withdraw_model
+from bitfleet.aggregator.storage import outbox
+from bitfleet.aggregator.storage.blobs import BlobError
+from bitfleet.aggregator.storage.tables import Model, Round, RoundState
+from bitfleet.export.errors import ExportError
+from bitfleet.protocol.errors import RemoteProtocolError
 
 UNUSABLE = (BlobError, ModelError, MergeError, RemoteProtocolError)
 """The errors of adding up what a round has collected."""

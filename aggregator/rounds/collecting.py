@@ -6,24 +6,24 @@ from typing import Final
 
 from sqlalchemy import bindparam, distinct, func, select, update
 
-from aggregator.budgets import energy_ledger
-from aggregator.context import FleetContext, JobContext
-from aggregator.ladder import work
-from aggregator.ladder.training import paused_training
-from aggregator.rounds import absence, eligibility, kinds
-from aggregator.rounds.failing import abort
-from aggregator.rounds.kinds.base import Tally
-from aggregator.rounds.moves import changed, move
-from aggregator.rounds.paths import direct, leaves, masked
-from aggregator.rounds.paths.masked import Masking
-from aggregator.storage import history, outbox
-from aggregator.storage.blobs import BlobError
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Task, TaskState, Update
-from aggregator.tasks import OPEN_TASKS, at_work, mark_missed, offer_of, planning, selection, tasks_of
-from aggregator.tasks.planning import remaining_s
-from aggregator.tasks.view import Rejection, Step
-from protocol.wire.chunks import DEFAULT_CHUNK_BYTES, chunk_at, chunk_count
+from bitfleet.aggregator.budgets import energy_ledger
+from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.ladder import work
+from bitfleet.aggregator.ladder.training import paused_training
+from bitfleet.aggregator.rounds import absence, eligibility, kinds
+from bitfleet.aggregator.rounds.failing import abort
+from bitfleet.aggregator.rounds.kinds.base import Tally
+from bitfleet.aggregator.rounds.moves import changed, move
+from bitfleet.aggregator.rounds.paths import direct, leaves, masked
+from bitfleet.aggregator.rounds.paths.masked import Masking
+from bitfleet.aggregator.storage import history, outbox
+from bitfleet.aggregator.storage.blobs import BlobError
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Task, TaskState, Update
+from bitfleet.aggregator.tasks import OPEN_TASKS, at_work, mark_missed, offer_of, planning, selection, tasks_of
+from bitfleet.aggregator.tasks.planning import remaining_s
+from bitfleet.aggregator.tasks.view import Rejection, Step
+from bitfleet.protocol.wire.chunks import DEFAULT_CHUNK_BYTES, chunk_at, chunk_count
 
 SHORTEST_REST_S: Final = 5.0
 """The minimum delay before devices get another offer."""

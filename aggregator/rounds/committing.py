@@ -3,20 +3,20 @@
 from collections.abc import Callable
 from contextlib import nullcontext
 
-from aggregator import ladder
-from aggregator.context import JobContext
-from aggregator.ladder import assignment, candidates, freshness, next_network, requests, stages
-from aggregator.ladder.stages import Stage
-from aggregator.ladder.sums import collected_sums, wanted_sums
-from aggregator.leaves.messages import ModelFile
-from aggregator.models import exports, ratings, scores, stored_accuracy, versions
-from aggregator.policy.reasons import Ending
-from aggregator.rounds import gate
-from aggregator.rounds.moves import move, releasing
-from aggregator.storage.job_state import stored_models
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Model, QuantizedBackbone, Round, RoundState
-from aggregator.tasks.view import Rejection
+from bitfleet.aggregator import ladder
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import assignment, candidates, freshness, next_network, requests, stages
+from bitfleet.aggregator.ladder.stages import Stage
+from bitfleet.aggregator.ladder.sums import collected_sums, wanted_sums
+from bitfleet.aggregator.leaves.messages import ModelFile
+from bitfleet.aggregator.models import exports, ratings, scores, stored_accuracy, versions
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.rounds import gate
+from bitfleet.aggregator.rounds.moves import move, releasing
+from bitfleet.aggregator.storage.job_state import stored_models
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Model, QuantizedBackbone, Round, RoundState
+from bitfleet.aggregator.tasks.view import Rejection
 
 
 def keep(context: JobContext, made: Model, file: ModelFile | None = None) -> None:

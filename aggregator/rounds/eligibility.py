@@ -14,20 +14,20 @@ from typing import Annotated, Final
 from pydantic import Field
 from sqlalchemy import func, select
 
-from aggregator import classes, devices
-from aggregator.allocation import allowance
-from aggregator.budgets import training_budget
-from aggregator.budgets.training_budget import Account
-from aggregator.context import FleetContext, JobContext
-from aggregator.ladder.assignment import NoPrecision, why_none
-from aggregator.rounds import kinds
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import FINISHED, Device, Update
-from aggregator.tasks import OPEN_TASKS, at_work, classifier_only, declined, newest_round, tasks_of
-from aggregator.tasks.view import FleetView
-from protocol.cli.number_formats import figure
-from protocol.cli.spelling import spell
-from protocol.wire.messages import Status
+from bitfleet.aggregator import classes, devices
+from bitfleet.aggregator.allocation import allowance
+from bitfleet.aggregator.budgets import training_budget
+from bitfleet.aggregator.budgets.training_budget import Account
+from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.ladder.assignment import NoPrecision, why_none
+from bitfleet.aggregator.rounds import kinds
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import FINISHED, Device, Update
+from bitfleet.aggregator.tasks import OPEN_TASKS, at_work, classifier_only, declined, newest_round, tasks_of
+from bitfleet.aggregator.tasks.view import FleetView
+from bitfleet.common.number_formats import figure
+from bitfleet.common.spelling import spell
+from bitfleet.protocol.wire.messages import Status
 
 log = logging.getLogger(__name__)
 

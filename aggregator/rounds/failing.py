@@ -3,13 +3,13 @@
 import logging
 from typing import Any
 
-from aggregator.context import JobContext
-from aggregator.policy.reasons import Ending
-from aggregator.rounds import kinds
-from aggregator.rounds.moves import FAILED, changed, move, newest
-from aggregator.rounds.summary import summary
-from aggregator.storage.tables import Round, RoundState, Task
-from aggregator.tasks import has_ended, mark_missed
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.rounds import kinds
+from bitfleet.aggregator.rounds.moves import FAILED, changed, move, newest
+from bitfleet.aggregator.rounds.summary import summary
+from bitfleet.aggregator.storage.tables import Round, RoundState, Task
+from bitfleet.aggregator.tasks import has_ended, mark_missed
 
 log = logging.getLogger("bitfleet.aggregator")
 

@@ -16,22 +16,22 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import select
 
-from aggregator import classes, devices
-from aggregator.context import JobContext
-from aggregator.leaves.messages import ModelFile
-from aggregator.merge.global_model import GlobalModel
-from aggregator.merge.outliers import find_outliers
-from aggregator.models import forgotten, ratings, release
-from aggregator.models.falls import Drop, Rating
-from aggregator.settings.job import DEVICES, HOLD_OUT
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Model, Round, Update
-from aggregator.tasks.planning import terms_of
-from export.check import export_model
-from export.errors import ExportError
-from protocol.classifier import held_out
-from protocol.cli.number_formats import plural
-from protocol.model.precision import Precision
+from bitfleet.aggregator import classes, devices
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.leaves.messages import ModelFile
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.merge.outliers import find_outliers
+from bitfleet.aggregator.models import forgotten, ratings, release
+from bitfleet.aggregator.models.regressions import Drop, Rating
+from bitfleet.aggregator.settings.job import DEVICES, HOLD_OUT
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Model, Round, Update
+from bitfleet.aggregator.tasks.planning import terms_of
+from bitfleet.common.number_formats import plural
+from bitfleet.export.check import export_model
+from bitfleet.export.errors import ExportError
+from bitfleet.protocol.classifier import held_out
+from bitfleet.protocol.model.precision import Precision
 
 VOTERS: Final = 3
 """The minimum number of votes. With fewer, a single malicious device could decide."""

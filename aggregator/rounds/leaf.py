@@ -12,24 +12,24 @@ from collections.abc import Callable
 from hashlib import sha256
 from typing import Any, Final
 
-from aggregator import classes
-from aggregator._background import NotYet
-from aggregator.context import JobContext
-from aggregator.errors import AggregatorError
-from aggregator.ladder import forgetting, leaf_ladder
-from aggregator.leaves.client import RootClient
-from aggregator.leaves.messages import JobState, RootRound, SumNote, Version
-from aggregator.models import exports, versions
-from aggregator.policy.reasons import Ending
-from aggregator.rounds import closing, kinds, opening, paths
-from aggregator.rounds.failing import abort
-from aggregator.rounds.kinds.base import Sum
-from aggregator.rounds.moves import ACCEPTING, changed, move
-from aggregator.rounds.paths import leaves
-from aggregator.settings import defaults, shared_job
-from aggregator.storage.tables import Model, Round, RoundCode, RoundState
-from aggregator.tasks import committed, mean_loss, was_put_off
-from aggregator.tasks.planning import terms_of
+from bitfleet.aggregator import classes
+from bitfleet.aggregator.background import NotYet
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.aggregator.ladder import forgetting, leaf_ladder
+from bitfleet.aggregator.leaves.client import RootClient
+from bitfleet.aggregator.leaves.messages import JobState, RootRound, SumNote, Version
+from bitfleet.aggregator.models import exports, versions
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.rounds import closing, kinds, opening, paths
+from bitfleet.aggregator.rounds.failing import abort
+from bitfleet.aggregator.rounds.kinds.base import Sum
+from bitfleet.aggregator.rounds.moves import ACCEPTING, changed, move
+from bitfleet.aggregator.rounds.paths import leaves
+from bitfleet.aggregator.settings import defaults, shared_job
+from bitfleet.aggregator.storage.tables import Model, Round, RoundCode, RoundState
+from bitfleet.aggregator.tasks import committed, mean_loss, was_put_off
+from bitfleet.aggregator.tasks.planning import terms_of
 
 COUNTS_LATER: Final = "these updates count in its next round"
 Step = Callable[[JobContext, Round], bool]

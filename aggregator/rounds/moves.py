@@ -5,12 +5,12 @@ from contextlib import contextmanager
 from types import MappingProxyType
 from typing import Final
 
-from aggregator.context import JobContext
-from aggregator.leaves.messages import ModelFile
-from aggregator.models import exports, ratings
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Model, Round, RoundState
-from aggregator.tasks import announce_state, committed, newest_round
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.leaves.messages import ModelFile
+from bitfleet.aggregator.models import exports, ratings
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Model, Round, RoundState
+from bitfleet.aggregator.tasks import announce_state, committed, newest_round
 
 MOVES: Final[Mapping[RoundState, frozenset[RoundState]]] = MappingProxyType(
     {

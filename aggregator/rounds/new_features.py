@@ -9,34 +9,34 @@ import logging
 from dataclasses import replace
 from typing import Any
 
-from aggregator import devices
-from aggregator.context import JobContext, Move
-from aggregator.errors import StartError
-from aggregator.ladder import assignment, candidates, next_network, stages
-from aggregator.ladder.sums import collected_sums
-from aggregator.merge.global_model import GlobalModel
-from aggregator.models import backbone, versions
-from aggregator.policy.reasons import Ending
-from aggregator.pretrained import credit, layout
-from aggregator.rounds import moves
-from aggregator.rounds.failing import abort
-from aggregator.rounds.moves import MOVES, newest
-from aggregator.settings import defaults
-from aggregator.settings.initial_model import is_other_network, model_of, origin_of, starting_model
-from aggregator.settings.job import TOP
-from aggregator.settings.stored_jobs import precisions_in
-from aggregator.storage import entries
-from aggregator.storage.blobs import BlobError
-from aggregator.storage.entries import NextNetwork
-from aggregator.storage.job_state import stored_models
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, Model, Round, RoundCode, RoundState, Task
-from aggregator.tasks import committed, mark_missed
-from export.card_facts import PRETRAINED
-from export.weights import Weights
-from protocol.model.precision import FP32
-from protocol.model.rungs import parse_rung
-from protocol.networks import parse, pretrained_of, with_levels
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.context import JobContext, Move
+from bitfleet.aggregator.errors import StartError
+from bitfleet.aggregator.ladder import assignment, candidates, next_network, stages
+from bitfleet.aggregator.ladder.sums import collected_sums
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.models import backbone, versions
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.pretrained import credit, layout
+from bitfleet.aggregator.rounds import moves
+from bitfleet.aggregator.rounds.failing import abort
+from bitfleet.aggregator.rounds.moves import MOVES, newest
+from bitfleet.aggregator.settings import defaults
+from bitfleet.aggregator.settings.initial_model import is_other_network, model_of, origin_of, starting_model
+from bitfleet.aggregator.settings.job import TOP
+from bitfleet.aggregator.settings.stored_jobs import precisions_in
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.blobs import BlobError
+from bitfleet.aggregator.storage.entries import NextNetwork
+from bitfleet.aggregator.storage.job_state import stored_models
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import TOP_RUNG, Model, Round, RoundCode, RoundState, Task
+from bitfleet.aggregator.tasks import committed, mark_missed
+from bitfleet.export.card_facts import PRETRAINED
+from bitfleet.export.weights import Weights
+from bitfleet.protocol.model.precision import FP32
+from bitfleet.protocol.model.rungs import parse_rung
+from bitfleet.protocol.networks import parse, pretrained_of, with_levels
 
 NOTE = "the fleet moves to new features"
 

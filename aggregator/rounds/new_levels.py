@@ -8,15 +8,15 @@ import logging
 from contextlib import suppress
 from dataclasses import replace
 
-from aggregator.context import JobContext
-from aggregator.ladder import _inherited
-from aggregator.models import backbone, ratings, versions
-from aggregator.rounds.new_features import begin_move
-from aggregator.storage.job_state import stored_devices
-from aggregator.storage.store import JobSession
-from protocol.errors import Malformed
-from protocol.model.levels import CAPABILITY, Levels, covering
-from protocol.networks import with_levels
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import inherited
+from bitfleet.aggregator.models import backbone, ratings, versions
+from bitfleet.aggregator.rounds.new_features import begin_move
+from bitfleet.aggregator.storage.job_state import stored_devices
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.model.levels import CAPABILITY, Levels, covering
+from bitfleet.protocol.networks import with_levels
 
 log = logging.getLogger("bitfleet.aggregator")
 
@@ -58,7 +58,7 @@ def _obstacle(session: JobSession) -> str:
     """A move keeps neither fine-tuning nor a start file's classifier. One odd picture must not cost those."""
     if any(backbone.is_trained(session, row) for row in versions.released(session).values()):
         return "a change would lose its fine-tuning"
-    if _inherited.start_classifiers(session):
+    if inherited.start_classifiers(session):
         return "a change would lose the classifier of its start file"
     if name := stored_devices.member_without(session, CAPABILITY):
         return f"the agent of {name} is too old"

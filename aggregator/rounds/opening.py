@@ -5,23 +5,24 @@ from dataclasses import asdict, replace
 from functools import partial
 from typing import Final
 
-from aggregator import _draft, classes, devices
-from aggregator.context import JobContext
-from aggregator.ladder import work
-from aggregator.ladder.training import training_team
-from aggregator.leaves.messages import RootRound, RoundTerms
-from aggregator.models import versions
-from aggregator.rates.base import BudgetError
-from aggregator.rounds import eligibility, kinds, new_levels
-from aggregator.rounds.moves import ACCEPTING, move
-from aggregator.rounds.paths import leaves, masked
-from aggregator.rounds.paths.masked import Masking
-from aggregator.rounds.restoring import _restore_kept_backbone
-from aggregator.storage import history, training_log
-from aggregator.storage.job_state import stored_devices
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import FINISHED, TOP_RUNG, Model, Pause, Round, RoundCode, RoundState
-from aggregator.tasks import (
+from bitfleet.aggregator import classes, devices
+from bitfleet.aggregator import draft as draft_module
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import work
+from bitfleet.aggregator.ladder.training import training_team
+from bitfleet.aggregator.leaves.messages import RootRound, RoundTerms
+from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.rates.base import BudgetError
+from bitfleet.aggregator.rounds import eligibility, kinds, new_levels
+from bitfleet.aggregator.rounds.moves import ACCEPTING, move
+from bitfleet.aggregator.rounds.paths import leaves, masked
+from bitfleet.aggregator.rounds.paths.masked import Masking
+from bitfleet.aggregator.rounds.restoring import _restore_kept_backbone
+from bitfleet.aggregator.storage import history, training_log
+from bitfleet.aggregator.storage.job_state import stored_devices
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import FINISHED, TOP_RUNG, Model, Pause, Round, RoundCode, RoundState
+from bitfleet.aggregator.tasks import (
     announce_state,
     committed,
     holds,
@@ -31,7 +32,7 @@ from aggregator.tasks import (
     tasks_of,
     trains_everything,
 )
-from aggregator.tasks.view import Due, FleetView, Step
+from bitfleet.aggregator.tasks.view import Due, FleetView, Step
 
 OF_ROOT: Final = 0.9
 """The fraction of the root's remaining time that a leaf spends collecting. The rest is for submitting its sum."""
@@ -63,11 +64,11 @@ def plan(context: JobContext, last: Round | None, given: RootRound | None = None
         if _restore_kept_backbone(context):
             return True
     if draft is None or draft.number != number:
-        draft = _draft.Draft(number, is_large)
+        draft = draft_module.Draft(number, is_large)
     try:
-        with _draft.working_on(draft, context.fleet.monotonic()):
+        with draft_module.working_on(draft, context.fleet.monotonic()):
             return _begin_due_work(context, number, given)
-    except _draft.NextTurn:
+    except draft_module.NextTurn:
         context.draft = draft
         return True
 
@@ -79,7 +80,7 @@ def _begin_due_work(context: JobContext, number: int, given: RootRound | None) -
         if step is None or masked.absent(session, context.job):
             return False
         if isinstance(step, Step):
-            _draft.end_turn_if_long(after="the devices")
+            draft_module.end_turn_if_long(after="the devices")
             kind = kinds.of_step(context.job, step)
             masks = Masking.begin(session, context.job, kind.lanes(session, context.job, len(step.devices)))
             slowest = [device for device in step.devices if trains_everything(context.job, device)] or step.devices
@@ -102,10 +103,10 @@ def _terms(context: JobContext, number: int, step: Step) -> RoundTerms:
     task = step.kind, step.model.version, step.paused and step.paused.number, step.is_turning, step.run
     question = task, *step.leaves.items(), *(row.id for row in step.devices)
     find = partial(kinds.of_step(context.job, step).terms, context, number, step)
-    terms = _draft.once(question, find)
-    if terms.start and terms.start not in context.fleet.blobs and _draft.forget(question):
+    terms = draft_module.once(question, find)
+    if terms.start and terms.start not in context.fleet.blobs and draft_module.forget(question):
         terms = find()  # no row refers to that file yet, so a clean-up between two turns removes it
-    _draft.end_turn_if_long(after="the terms")
+    draft_module.end_turn_if_long(after="the terms")
     return terms
 
 

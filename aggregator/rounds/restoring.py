@@ -8,26 +8,34 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from aggregator import devices, ladder
-from aggregator._background import Lane
-from aggregator.context import JobContext
-from aggregator.errors import CommandRefused, Fault
-from aggregator.ladder import _inherited, _kept_backbones, assignment, candidates, forgetting, requests, stages
-from aggregator.ladder.candidates import _export_backbone
-from aggregator.leaves.messages import ModelFile
-from aggregator.merge.global_model import ModelError
-from aggregator.models import backbone, exports, forgotten, ratings, release, scores, versions
-from aggregator.policy.reasons import Ending
-from aggregator.pretrained import credit
-from aggregator.pretrained.layout import has_layout
-from aggregator.rounds.failing import abort
-from aggregator.rounds.moves import newest
-from aggregator.storage.blobs import BlobError
-from aggregator.storage.job_state import stored_models
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import FINISHED, TOP_RUNG, Model, QuantizedBackbone, Round, RoundCode, RoundState
-from aggregator.tasks import announce_state, committed
-from export.errors import ExportError
+from bitfleet.aggregator import devices, ladder
+from bitfleet.aggregator.background import Lane
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.ladder import assignment, candidates, forgetting, inherited, kept_backbones, requests, stages
+from bitfleet.aggregator.ladder.candidates import _export_backbone
+from bitfleet.aggregator.leaves.messages import ModelFile
+from bitfleet.aggregator.merge.global_model import ModelError
+from bitfleet.aggregator.models import backbone, exports, forgotten, ratings, release, scores, versions
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.pretrained import credit
+from bitfleet.aggregator.pretrained.layout import has_layout
+from bitfleet.aggregator.rounds.failing import abort
+from bitfleet.aggregator.rounds.moves import newest
+from bitfleet.aggregator.storage.blobs import BlobError
+from bitfleet.aggregator.storage.job_state import stored_models
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import (
+    FINISHED,
+    TOP_RUNG,
+    Model,
+    QuantizedBackbone,
+    Round,
+    RoundCode,
+    RoundState,
+)
+from bitfleet.aggregator.tasks import announce_state, committed
+from bitfleet.export.errors import ExportError
 
 log = logging.getLogger("bitfleet.aggregator")
 
@@ -87,7 +95,7 @@ def _begin_withdrawal(context: JobContext) -> None:
     """Before a round ends without classes, note that the next version withdraws the model, and keep its backbones."""
     number = _next_number(context)
     with context.store.transaction() as session:
-        _kept_backbones.keep(session, number, context.fleet.clock())
+        kept_backbones.keep(session, number, context.fleet.clock())
 
 
 def _resume_withdrawal(context: JobContext, last: Round) -> bool:
@@ -95,7 +103,7 @@ def _resume_withdrawal(context: JobContext, last: Round) -> bool:
     if last.ending != Ending.TOO_FEW_CLASSES:
         return False
     with context.store.reading() as session:
-        is_due = any(withdrawal.version > last.number for withdrawal in _kept_backbones.withdrawals(session))
+        is_due = any(withdrawal.version > last.number for withdrawal in kept_backbones.withdrawals(session))
         origin = backbone.origin(session).version
     if is_due:
         withdraw_model(context, origin, last.note)
@@ -107,7 +115,7 @@ def withdraw_model(context: JobContext, origin: int, why: str) -> None:
     with context.store.reading() as session:
         old = session.get_one(Model, origin)
     _release_again(context, old, old, why, Ending.RESTORED)
-    _inherited.release(context)
+    inherited.release(context)
 
 
 def _restore_kept_backbone(context: JobContext) -> bool:
@@ -117,10 +125,10 @@ def _restore_kept_backbone(context: JobContext) -> bool:
         NotYet: its file is being exported in the background.
     """
     with context.store.reading() as session:
-        withdrawal = _kept_backbones.with_returned_pictures(session, context.fleet.clock())
+        withdrawal = kept_backbones.with_returned_pictures(session, context.fleet.clock())
         if withdrawal is None:
             return False
-        kept = [row for row in _kept_backbones.kept(session) if row.version in withdrawal.kept[:1]]
+        kept = [row for row in kept_backbones.kept(session) if row.version in withdrawal.kept[:1]]
         wanted = [row for row in kept if _can_return(session, context, row)]
     for old in wanted:
         try:
@@ -129,7 +137,7 @@ def _restore_kept_backbone(context: JobContext) -> bool:
         except (BlobError, ModelError, ExportError) as error:
             log.warning("the fine-tuned layers of %s cannot be restored, and are fine-tuned again: %s", old.rung, error)
     with context.store.transaction() as session:
-        _kept_backbones.drop_first(session, withdrawal)
+        kept_backbones.drop_first(session, withdrawal)
     return True
 
 

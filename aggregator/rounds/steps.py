@@ -4,9 +4,9 @@ from typing import Final
 
 import numpy as np
 
-from aggregator.merge.global_model import GlobalModel
-from protocol.model.architecture import Role
-from protocol.model.precision import FP32
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.protocol.model.architecture import Role
+from bitfleet.protocol.model.precision import FP32
 
 REACH: Final = 4.0
 """The ratio of a `stosign` step to the root mean square of the tensor's last change."""

@@ -6,18 +6,18 @@ merged round.
 
 from typing import Final
 
-from aggregator.budgets import training_cost
-from aggregator.context import JobContext
-from aggregator.ladder.training import paused_training
-from aggregator.policy.reasons import Ending
-from aggregator.rounds.failing import abort
-from aggregator.rounds.moves import MOVES
-from aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
-from aggregator.storage.job_state.stored_tasks import OpenTask
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import FINISHED, Round, RoundState, Task, TaskState
-from aggregator.tasks import PUT_OFF, cancel
-from aggregator.tasks.planning import terms_of
+from bitfleet.aggregator.budgets import training_cost
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder.training import paused_training
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.rounds.failing import abort
+from bitfleet.aggregator.rounds.moves import MOVES
+from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
+from bitfleet.aggregator.storage.job_state.stored_tasks import OpenTask
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import FINISHED, Round, RoundState, Task, TaskState
+from bitfleet.aggregator.tasks import PUT_OFF, cancel
+from bitfleet.aggregator.tasks.planning import terms_of
 
 CHECK_EVERY_S: Final = 4.0
 """A check reads a column of every device. This is a little less than the coordinator's longest rest."""

@@ -2,11 +2,11 @@
 
 from typing import Final
 
-from aggregator.policy.reasons import Ending
-from aggregator.storage.tables import FINISHED, TOP_RUNG, Round, RoundCode
-from aggregator.tasks.planning import terms_of
-from protocol.cli.number_formats import plural
-from protocol.model._rung_names import RungNamer
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.storage.tables import FINISHED, TOP_RUNG, Round, RoundCode
+from bitfleet.aggregator.tasks.planning import terms_of
+from bitfleet.common.number_formats import plural
+from bitfleet.protocol.model.rung_names import RungNamer
 
 _PAUSED: Final[dict[str, str]] = {
     RoundCode.SOLVE: "left the remaining feature sums for {rung} to a later round",

@@ -23,9 +23,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from aggregator.security.secret_files import SecretError, read_or_create
-from protocol.files.writing import write_atomic
-from protocol.wire.enrolment import fingerprint
+from bitfleet.aggregator.security.secret_files import SecretError, read_or_create
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.protocol.wire.enrolment import fingerprint
 
 AUTHORITY_KEY: Final = "ca.key"
 AUTHORITY: Final = "ca.crt"

@@ -7,9 +7,9 @@ earlier one but was signed later, it must come from a second device.
 import logging
 from typing import Final
 
-from protocol.cli.spelling import spell
-from protocol.wire.envelope import Envelope, Stamp
-from protocol.wire.messages import NEEDS_OPERATOR
+from bitfleet.common.spelling import spell
+from bitfleet.protocol.wire.envelope import Envelope, Stamp
+from bitfleet.protocol.wire.messages import NEEDS_OPERATOR
 
 MARGIN_MS: Final = 2000
 """Messages that a device signs at the same moment may arrive in either order."""

@@ -16,9 +16,16 @@ from typing import Final
 
 from cryptography import x509
 
-from aggregator.security.authority import LOCAL_NAMES, SERVER_DAYS, Authority, backdated, general_name, private_key
-from protocol.files.writing import write_atomic
-from protocol.wire.envelope import AGGREGATOR
+from bitfleet.aggregator.security.authority import (
+    LOCAL_NAMES,
+    SERVER_DAYS,
+    Authority,
+    backdated,
+    general_name,
+    private_key,
+)
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.protocol.wire.envelope import AGGREGATOR
 
 PROBE: Final = "_probe"
 """The probe's client name, which is not a valid device id."""

@@ -17,10 +17,10 @@ from typing import Final
 
 from paho.mqtt.client import topic_matches_sub
 
-from protocol.files.writing import write_atomic
-from protocol.wire.envelope import AGGREGATOR
-from protocol.wire.rights import DEVICE_RIGHTS, Act
-from protocol.wire.signing import SigningKey
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.protocol.wire.envelope import AGGREGATOR
+from bitfleet.protocol.wire.rights import DEVICE_RIGHTS, Act
+from bitfleet.protocol.wire.signing import SigningKey
 
 GUEST: Final = "_guest"
 """Not a valid device id, so no device can have this name."""

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from aggregator.errors import AggregatorError
-from protocol.cli.text_files import NotText, text_of
-from protocol.files.writing import close_to_others, write_atomic
-from protocol.wire.signing import KEY_BYTES, SigningKey
+from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.common.files.writing import close_to_others, write_atomic
+from bitfleet.common.text_files import NotText, text_of
+from bitfleet.protocol.wire.signing import KEY_BYTES, SigningKey
 
 SERVER_KEY: Final = "server-key"
 ADMIN_TOKEN: Final = "admin-token"  # noqa: S105 (a file name)

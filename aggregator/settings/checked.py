@@ -8,10 +8,10 @@ from typing import Annotated, Any, Final, TypeVar, dataclass_transform, get_args
 from pydantic import BeforeValidator, ConfigDict, InstanceOf, Strict, ValidationError
 from pydantic.dataclasses import dataclass
 
-from protocol.cli.urls import without_secrets
-from protocol.errors import ProtocolError
-from protocol.model._rung_names import parse_typed
-from protocol.model.precision import Precision
+from bitfleet.common.urls import without_secrets
+from bitfleet.protocol.errors import ProtocolError
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.model.rung_names import parse_typed
 
 T = TypeVar("T")
 WORDS: Final = {

@@ -9,10 +9,10 @@ from itertools import combinations
 from types import MappingProxyType
 from typing import Any, Final, TypeVar
 
-from aggregator.pretrained._default_ladders import default_rungs, extend_stored
-from aggregator.storage import entries
-from aggregator.storage.store import JobSession
-from protocol.model.architecture import Architecture
+from bitfleet.aggregator.pretrained.default_ladders import default_rungs, extend_stored
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.protocol.model.architecture import Architecture
 
 NEW_FLEET: Final[Mapping[str, Any]] = MappingProxyType(
     {

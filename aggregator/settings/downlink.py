@@ -11,15 +11,15 @@ from typing import Final, Self
 
 import numpy as np
 
-from aggregator.merge._trained_part import part_of
-from aggregator.merge.global_model import GlobalModel, base_payload
-from protocol.codec.payload import Content, Header, decode, encode, header_seed
-from protocol.codec.recipe import Recipe
-from protocol.errors import Unsupported
-from protocol.model._trained_weights import trained_part
-from protocol.model.architecture import Architecture
-from protocol.model.base_model import apply_step, state_of
-from protocol.model.precision import Precision, join
+from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload
+from bitfleet.aggregator.merge.trained_part import part_of
+from bitfleet.protocol.codec.payload import Content, Header, decode, encode, header_seed
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.errors import Unsupported
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.base_model import apply_step, state_of
+from bitfleet.protocol.model.precision import Precision, join
+from bitfleet.protocol.model.trained_weights import trained_part
 
 WHOLE: Final = frozenset({"fp32", "half", "uniform", "step"})
 """The quantizers that suit full models, because they assume nothing about the mean of the values."""

@@ -4,8 +4,8 @@ from contextlib import suppress
 from dataclasses import fields, replace
 from typing import Final
 
-from aggregator.settings.defaults import required_by
-from aggregator.settings.job import Job
+from bitfleet.aggregator.settings.defaults import required_by
+from bitfleet.aggregator.settings.job import Job
 
 OWN: Final = frozenset(
     {"architecture", "classifier", "classes", "groups", "private", "helpers", "gate"}

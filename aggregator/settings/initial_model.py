@@ -10,19 +10,19 @@ from hashlib import file_digest
 from pathlib import Path
 from typing import Any, Final
 
-from aggregator.errors import StartError
-from aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
-from aggregator.pretrained import layout
-from aggregator.pretrained import network as pretrained
-from aggregator.pretrained._own_model import OwnModel
-from aggregator.pretrained.network import SPARE, Repository, _weights_in
-from export._read_back import at_eight_bits, exported_facts
-from export.errors import ExportError
-from export.weights import Weights, load_weights
-from protocol.model.architecture import Tensors
-from protocol.model.precision import Precision
-from protocol.networks import DEFAULT_NETWORK, PRETRAINED, pretrained_of, variant
-from protocol.networks.pretrained import PretrainedNetwork
+from bitfleet.aggregator.errors import StartError
+from bitfleet.aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
+from bitfleet.aggregator.pretrained import layout
+from bitfleet.aggregator.pretrained import network as pretrained
+from bitfleet.aggregator.pretrained.network import SPARE, Repository, _weights_in
+from bitfleet.aggregator.pretrained.own_model import OwnModel
+from bitfleet.export.errors import ExportError
+from bitfleet.export.read_back import at_eight_bits, exported_facts
+from bitfleet.export.weights import Weights, load_weights
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import DEFAULT_NETWORK, PRETRAINED, pretrained_of, variant
+from bitfleet.protocol.networks.pretrained import PretrainedNetwork
 
 USUAL: Final = Path(pretrained.DEFAULT.name)
 """The starting point if the settings give neither `start` nor an architecture."""

@@ -6,31 +6,31 @@ from typing import Annotated, Final, Literal
 
 from pydantic import Field
 
-from aggregator.allocation.rules import POLICIES
-from aggregator.merge import MAX_UPDATES, learning_rate, optimizers
-from aggregator.merge.outliers import OFF, Strikes
-from aggregator.merge.robust import MEAN, Merging
-from aggregator.rates import BY_STEPS, FIXED, policy
-from aggregator.settings.checked import Numbers, Precisions, Texts, checked
-from aggregator.settings.downlink import Downlink
-from aggregator.settings.private import CLASSIFIER, PrivateTable
-from aggregator.storage.tables import TOP_RUNG
-from export.arithmetic import require_supported
-from export.errors import ExportError
-from protocol import networks
-from protocol.classifier.class_names import class_list_error
-from protocol.classifier.feature_sums import MAX_INPUTS
-from protocol.cli.hours import Hours
-from protocol.codec.recipe import DEFAULT_RECIPE, Recipe
-from protocol.costs.channel import USUAL_KM
-from protocol.costs.link_energy import CELL, Link, link_of
-from protocol.model._rung_names import network_title, with_pixels
-from protocol.model.architecture import Architecture, Norm
-from protocol.model.method import DEFAULT_METHOD, Method
-from protocol.model.precision import FP32, MAX_PROFILES, Precision
-from protocol.model.rungs import Resized, needs_training, network_of
-from protocol.privacy import votes
-from protocol.wire.messages import MAX_HELPERS, MAX_RUNGS
+from bitfleet.aggregator.allocation.rules import POLICIES
+from bitfleet.aggregator.merge import MAX_UPDATES, learning_rate, optimizers
+from bitfleet.aggregator.merge.outliers import OFF, Strikes
+from bitfleet.aggregator.merge.robust import MEAN, Merging
+from bitfleet.aggregator.rates import BY_STEPS, FIXED, policy
+from bitfleet.aggregator.settings.checked import Numbers, Precisions, Texts, checked
+from bitfleet.aggregator.settings.downlink import Downlink
+from bitfleet.aggregator.settings.private import CLASSIFIER, PrivateTable
+from bitfleet.aggregator.storage.tables import TOP_RUNG
+from bitfleet.common.hours import Hours
+from bitfleet.export.arithmetic import require_supported
+from bitfleet.export.errors import ExportError
+from bitfleet.protocol import networks
+from bitfleet.protocol.classifier.class_names import class_list_error
+from bitfleet.protocol.classifier.feature_sums import MAX_INPUTS
+from bitfleet.protocol.codec.recipe import DEFAULT_RECIPE, Recipe
+from bitfleet.protocol.costs.channel import USUAL_KM
+from bitfleet.protocol.costs.link_energy import CELL, Link, link_of
+from bitfleet.protocol.model.architecture import Architecture, Norm
+from bitfleet.protocol.model.method import DEFAULT_METHOD, Method
+from bitfleet.protocol.model.precision import FP32, MAX_PROFILES, Precision
+from bitfleet.protocol.model.rung_names import network_title, with_pixels
+from bitfleet.protocol.model.rungs import Resized, needs_training, network_of
+from bitfleet.protocol.privacy import votes
+from bitfleet.protocol.wire.messages import MAX_HELPERS, MAX_RUNGS
 
 DEFAULT_PRECISIONS: Final = (Precision(8, 8), Precision(4, 8), Precision(2, 8), Precision(1, 8))
 TOP: Final = Precision.parse(TOP_RUNG)

@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
-from protocol.model.method import DEFAULT_METHOD, Method
-from protocol.model.precision import Precision
+from bitfleet.protocol.model.method import DEFAULT_METHOD, Method
+from bitfleet.protocol.model.precision import Precision
 
 if TYPE_CHECKING:  # the command line imports this module for its help
-    from aggregator.settings.job import Job
+    from bitfleet.aggregator.settings.job import Job
 
 
 @dataclass(frozen=True)

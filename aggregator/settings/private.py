@@ -7,8 +7,8 @@ from typing import Annotated, Any, Final, Literal
 
 from pydantic import BeforeValidator, Field
 
-from aggregator.merge import MAX_UPDATES
-from aggregator.settings.checked import checked
+from bitfleet.aggregator.merge import MAX_UPDATES
+from bitfleet.aggregator.settings.checked import checked
 
 CLASSIFIER: Final = "classifier"
 

@@ -4,9 +4,9 @@ from collections.abc import Mapping
 from dataclasses import fields
 from typing import Any
 
-from aggregator.merge.robust import Merging
-from aggregator.rates import FIXED
-from aggregator.settings.job import DEVICES, Job
+from bitfleet.aggregator.merge.robust import Merging
+from bitfleet.aggregator.rates import FIXED
+from bitfleet.aggregator.settings.job import DEVICES, Job
 
 
 def to_plain(job: Job) -> dict[str, Any]:

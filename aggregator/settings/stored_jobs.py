@@ -10,10 +10,10 @@ from typing import Any, Final
 from sqlalchemy import Connection, inspect, text
 from sqlalchemy.exc import DatabaseError
 
-from aggregator.merge.global_model import GlobalModel
-from aggregator.storage import entries, state_dir
-from aggregator.storage.blobs import BlobError, BlobReader
-from aggregator.storage.databases import StoreError, open_database
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.storage import entries, state_dir
+from bitfleet.aggregator.storage.blobs import BlobError, BlobReader
+from bitfleet.aggregator.storage.databases import StoreError, open_database
 
 # Plain SQL, because an older schema is upgraded only after the settings have been validated.
 _NEWEST: Final = (

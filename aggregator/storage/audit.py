@@ -19,9 +19,9 @@ from typing import Any, Final
 from sqlalchemy import delete, update
 from sqlalchemy.orm import Session
 
-from aggregator.security.roles import Actor, Role
-from aggregator.storage.store import Store
-from aggregator.storage.tables import Audit
+from bitfleet.aggregator.security.roles import Actor, Role
+from bitfleet.aggregator.storage.store import Store
+from bitfleet.aggregator.storage.tables import Audit
 
 KEPT: Final = 100_000
 """Number of rows to keep: about 20 MB, enough for years of commands."""

@@ -26,21 +26,26 @@ from typing import BinaryIO, Final
 from sqlalchemy import insert, select
 from sqlalchemy.exc import DBAPIError
 
-from aggregator.security.secret_files import SERVER_KEY
-from aggregator.storage import state_dir
-from aggregator.storage._identity import FLEET_ID, assign_id
-from aggregator.storage.backup_contents import BackupError, list_files, read_without_secrets, reject_broken_link
-from aggregator.storage.blobs import DIGEST_LENGTH, BlobReader
-from aggregator.storage.databases import StoreError, is_disk_full
-from aggregator.storage.store import Store, StoreReader
-from aggregator.storage.tables import BOOT, Base, KeyValue, Pause, Round
-from protocol.cli.os_errors import REMEDIES
-from protocol.cli.progress import Progress
-from protocol.files.formats import TAR
-from protocol.files.outputs import open_output
-from protocol.files.remembered import MEMORY_FILE
-from protocol.files.writing import OWNER_ONLY, sync_path
-from protocol.wire.signing import KEY_BYTES
+from bitfleet.aggregator.security.secret_files import SERVER_KEY
+from bitfleet.aggregator.storage import state_dir
+from bitfleet.aggregator.storage.backup_contents import (
+    BackupError,
+    list_files,
+    read_without_secrets,
+    reject_broken_link,
+)
+from bitfleet.aggregator.storage.blobs import DIGEST_LENGTH, BlobReader
+from bitfleet.aggregator.storage.databases import StoreError, is_disk_full
+from bitfleet.aggregator.storage.identity import FLEET_ID, assign_id
+from bitfleet.aggregator.storage.store import Store, StoreReader
+from bitfleet.aggregator.storage.tables import BOOT, Base, KeyValue, Pause, Round
+from bitfleet.common.files.formats import TAR
+from bitfleet.common.files.outputs import open_output
+from bitfleet.common.files.remembered import MEMORY_FILE
+from bitfleet.common.files.writing import OWNER_ONLY, sync_path
+from bitfleet.common.os_errors import REMEDIES
+from bitfleet.common.progress import Progress
+from bitfleet.protocol.wire.signing import KEY_BYTES
 
 try:
     from backports import tarfile  # Debian 12's Python predates 3.11.4, which added extraction filters

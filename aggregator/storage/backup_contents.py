@@ -7,11 +7,11 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
 
-from aggregator.errors import AggregatorError
-from aggregator.storage import state_dir
-from aggregator.storage._identity import REPAIR_ANYWAY
-from protocol.files.cache import UNPACKED
-from protocol.files.remembered import MEMORY_FILE, Memory
+from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.aggregator.storage import state_dir
+from bitfleet.aggregator.storage.identity import REPAIR_ANYWAY
+from bitfleet.common.files.cache import UNPACKED
+from bitfleet.common.files.remembered import MEMORY_FILE, Memory
 
 _LEFT_OUT: Final = frozenset(
     {state_dir.LOCK, state_dir.DATABASE_URL, REPAIR_ANYWAY, "broker", "page", "test-features", "timing", UNPACKED.name}

@@ -15,11 +15,11 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
-from aggregator.errors import AggregatorError
-from protocol.errors import RemoteProtocolError
-from protocol.files.writing import sync_path, write_atomic
-from protocol.model import patch
-from protocol.wire.messages import MAX_PAYLOAD_BYTES
+from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.common.files.writing import sync_path, write_atomic
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.model import patch
+from bitfleet.protocol.wire.messages import MAX_PAYLOAD_BYTES
 
 DIGEST_LENGTH: Final = 64
 PATCH_SUFFIX: Final = ".patch"
@@ -36,8 +36,8 @@ class BlobReader:
     """Read-only access to files named by their SHA-256, in up to 256 subfolders. Safe while an aggregator runs.
 
     Attributes:
-        damaged: the blobs that could not be read, until they are stored again (`aggregator.upkeep.repair`).
-        awaited: the missing blobs for which work is suspended (`aggregator.upkeep._missing_files`).
+        damaged: the blobs that could not be read, until they are stored again (`aggregator.maintenance.repair`).
+        awaited: the missing blobs for which work is suspended (`aggregator.maintenance.missing_files`).
     """
 
     def __init__(self, folder: Path) -> None:

@@ -8,9 +8,9 @@ from typing import Any, Final
 
 from sqlalchemy import BigInteger, ColumnElement, cast, func
 
-from aggregator.storage.tables import Device, Round
-from protocol.costs.budget import MAINS, MAINS_J_PER_DAY
-from protocol.wire.tasks import KEEPS_BUDGET
+from bitfleet.aggregator.storage.tables import Device, Round
+from bitfleet.protocol.costs.budget import MAINS, MAINS_J_PER_DAY
+from bitfleet.protocol.wire.tasks import KEEPS_BUDGET
 
 Text = ColumnElement[str]
 Count = ColumnElement[int]

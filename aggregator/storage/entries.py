@@ -11,11 +11,11 @@ from typing import Any, Final, Generic, TypeVar
 from pydantic import TypeAdapter
 from sqlalchemy import Select, bindparam, delete, select
 
-from aggregator.policy._objections import Acceptances, Objection
-from aggregator.policy.turns import Decision
-from aggregator.storage.queries import as_dict, once_per_reading
-from aggregator.storage.store import ONLY_READS, JobSession
-from aggregator.storage.tables import KeyValue
+from bitfleet.aggregator.policy.flips import Decision
+from bitfleet.aggregator.policy.objections import Acceptances, Objection
+from bitfleet.aggregator.storage.queries import as_dict, once_per_reading
+from bitfleet.aggregator.storage.store import ONLY_READS, JobSession
+from bitfleet.aggregator.storage.tables import KeyValue
 
 T = TypeVar("T")
 JsonObject = dict[str, Any]
@@ -96,7 +96,7 @@ class NextNetwork:
 
 @dataclass(frozen=True, slots=True)
 class _Withdrawal:
-    """A model that was withdrawn because its pictures were deleted (`aggregator.ladder._kept_backbones`).
+    """A model that was withdrawn because its pictures were deleted (`aggregator.ladder.kept_backbones`).
 
     Attributes:
         version: the version without classes that has replaced it.
@@ -134,7 +134,7 @@ class _StartTraining:
 
 @dataclass(frozen=True, slots=True)
 class PendingChange:
-    """A change to many devices (`aggregator.api._large_changes`), and the devices that it has yet to reach.
+    """A change to many devices (`aggregator.api.large_changes`), and the devices that it has yet to reach.
 
     Attributes:
         audit_id: its entry in the audit log; 0 if an earlier release has stored it.

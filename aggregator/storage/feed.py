@@ -19,9 +19,9 @@ from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import get_history
 from sqlalchemy.orm.base import PASSIVE_NO_INITIALIZE
 
-from aggregator.storage.records import DeviceReport
-from aggregator.storage.store import Store
-from aggregator.storage.tables import Base, Device, Export, Model, Pause, Round, Task, Update
+from bitfleet.aggregator.storage.records import DeviceReport
+from bitfleet.aggregator.storage.store import Store
+from bitfleet.aggregator.storage.tables import Base, Device, Export, Model, Pause, Round, Task, Update
 
 _TENTHS: Final = 10
 _OF_DEVICE: Final = (

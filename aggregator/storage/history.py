@@ -13,9 +13,9 @@ from sqlalchemy import Insert, Table, delete
 from sqlalchemy.dialects import postgresql, sqlite
 from sqlalchemy.orm import Session
 
-from aggregator.storage.records import DeviceReport
-from aggregator.storage.tables import History, HistoryDay, Task
-from protocol.wire.messages import Telemetry
+from bitfleet.aggregator.storage.records import DeviceReport
+from bitfleet.aggregator.storage.tables import History, HistoryDay, Task
+from bitfleet.protocol.wire.messages import Telemetry
 
 HOUR_S: Final = 3600
 DAY_S: Final = 24 * HOUR_S

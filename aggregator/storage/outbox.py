@@ -14,9 +14,9 @@ import msgpack
 from sqlalchemy import bindparam, delete, exists, insert, select
 from sqlalchemy.orm import Session
 
-from aggregator.storage.tables import Outgoing
-from protocol.wire.messages import NUMBERS, TYPES, Message
-from protocol.wire.schema import from_map, to_map, unpack_map
+from bitfleet.aggregator.storage.tables import Outgoing
+from bitfleet.protocol.wire.messages import NUMBERS, TYPES, Message
+from bitfleet.protocol.wire.schema import from_map, to_map, unpack_map
 
 POSTED: Final = "posted"
 """Key of a session's list of posted rows, which saves the sender a query."""

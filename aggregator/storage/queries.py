@@ -11,7 +11,7 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar, TypeVarTuple
 
 from sqlalchemy import Row, Select, String, bindparam
 
-from aggregator.storage.store import ONLY_READS, JobSession
+from bitfleet.aggregator.storage.store import ONLY_READS, JobSession
 
 T = TypeVar("T")
 K = TypeVar("K")

@@ -9,11 +9,21 @@ from dataclasses import asdict
 from types import MappingProxyType
 from typing import Any, Final, Never, Self, dataclass_transform
 
-from protocol._stored import from_stored
-from protocol.costs._reading import reading_mj_at
-from protocol.wire.messages import Answers, Backend, Birth, Cost, EnergySource, Fault, FrameCost, StageResult, Telemetry
-from protocol.wire.spending import BudgetUse, Spending
-from protocol.wire.tasks import SAVING_ENERGY
+from bitfleet.protocol.costs.reading import reading_mj_at
+from bitfleet.protocol.stored import from_stored
+from bitfleet.protocol.wire.messages import (
+    Answers,
+    Backend,
+    Birth,
+    Cost,
+    EnergySource,
+    Fault,
+    FrameCost,
+    StageResult,
+    Telemetry,
+)
+from bitfleet.protocol.wire.spending import BudgetUse, Spending
+from bitfleet.protocol.wire.tasks import SAVING_ENERGY
 
 Json = dict[str, Any]
 _EMPTY: Final[Mapping[str, Any]] = MappingProxyType({})

@@ -21,12 +21,12 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from aggregator.addresses import ports
-from aggregator.errors import AggregatorError, of_file
-from aggregator.security.secret_files import make_private
-from protocol._stored import from_stored
-from protocol.cli.os_errors import naming, without_locks
-from protocol.files.writing import write_atomic
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.errors import AggregatorError, of_file
+from bitfleet.aggregator.security.secret_files import make_private
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.common.os_errors import naming, without_locks
+from bitfleet.protocol.stored import from_stored
 
 DATABASE: Final = "bitfleet.db"
 DATABASE_URL: Final = "database-url"

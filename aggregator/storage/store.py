@@ -16,10 +16,10 @@ from sqlalchemy import Connection, Engine, Result, Select, bindparam, event, ins
 from sqlalchemy.exc import DatabaseError
 from sqlalchemy.orm import LoaderCriteriaOption, ORMExecuteState, Session, sessionmaker, with_loader_criteria
 
-from aggregator.errors import storage_failure
-from aggregator.storage import history
-from aggregator.storage.databases import StoreError, open_database
-from aggregator.storage.tables import BOOT, SCHEMA, UPGRADED, Base, Device, InJob, KeyValue, Model, NamedInJob
+from bitfleet.aggregator.errors import storage_failure
+from bitfleet.aggregator.storage import history
+from bitfleet.aggregator.storage.databases import StoreError, open_database
+from bitfleet.aggregator.storage.tables import BOOT, SCHEMA, UPGRADED, Base, Device, InJob, KeyValue, Model, NamedInJob
 
 T = TypeVar("T")
 _Ts = TypeVarTuple("_Ts")

@@ -9,7 +9,7 @@ from functools import lru_cache
 
 from sqlalchemy import Engine, event
 
-from aggregator.storage.tables import Base
+from bitfleet.aggregator.storage.tables import Base
 
 
 class TableAccess(threading.local):

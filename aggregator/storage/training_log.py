@@ -12,8 +12,8 @@ from pydantic import BaseModel, Field
 from sqlalchemy import delete, select
 from sqlalchemy.orm import Session
 
-from aggregator.storage.tables import KeyValue
-from protocol.wire.messages import EnergySource, Manifest
+from bitfleet.aggregator.storage.tables import KeyValue
+from bitfleet.protocol.wire.messages import EnergySource, Manifest
 
 _KEY: Final = "training-log:"
 

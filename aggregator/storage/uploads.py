@@ -8,9 +8,9 @@ import math
 from dataclasses import dataclass, field
 from typing import Final
 
-from protocol.errors import RemoteProtocolError
-from protocol.wire.chunks import Assembly
-from protocol.wire.messages import Manifest
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.wire.chunks import Assembly
+from bitfleet.protocol.wire.messages import Manifest
 
 DEFAULT_QUOTA_BYTES: Final = 1 << 30
 """Enough for about twenty concurrent full-width ResNet18 updates at fp32, or several hundred at 1 bit."""

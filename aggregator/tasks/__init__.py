@@ -6,16 +6,16 @@ from typing import Final
 
 from sqlalchemy import ColumnElement, Select, bindparam, func, select
 
-from aggregator import devices
-from aggregator.context import FleetContext, JobContext
-from aggregator.policy.reasons import Ending
-from aggregator.settings.job import Job
-from aggregator.storage import entries, outbox
-from aggregator.storage.job_state.stored_rounds import IS_TUNING
-from aggregator.storage.job_state.stored_tasks import OPEN_TASKS as OPEN_TASKS
-from aggregator.storage.queries import once_per_reading
-from aggregator.storage.store import JobSession, per_job
-from aggregator.storage.tables import (
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage import entries, outbox
+from bitfleet.aggregator.storage.job_state.stored_rounds import IS_TUNING
+from bitfleet.aggregator.storage.job_state.stored_tasks import OPEN_TASKS as OPEN_TASKS
+from bitfleet.aggregator.storage.queries import once_per_reading
+from bitfleet.aggregator.storage.store import JobSession, per_job
+from bitfleet.aggregator.storage.tables import (
     FINISHED,
     Device,
     LeafSum,
@@ -25,10 +25,10 @@ from aggregator.storage.tables import (
     TaskState,
     Update,
 )
-from protocol.errors import Refusal
-from protocol.wire import messages
-from protocol.wire.messages import DeclineReason, Offer, Outcome, Receipt
-from protocol.wire.schema import from_map, unpack_map
+from bitfleet.protocol.errors import Refusal
+from bitfleet.protocol.wire import messages
+from bitfleet.protocol.wire.messages import DeclineReason, Offer, Outcome, Receipt
+from bitfleet.protocol.wire.schema import from_map, unpack_map
 
 PUT_OFF: Final = f"{DeclineReason.THROTTLED}: "
 """Begins the note on a task that was declined or stopped to save energy, or because of heat."""

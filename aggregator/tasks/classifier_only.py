@@ -11,15 +11,15 @@ from typing import Final
 import numpy as np
 from sqlalchemy import select
 
-from aggregator.context import JobContext
-from aggregator.merge.global_model import GlobalModel
-from aggregator.models import versions
-from aggregator.models.base_models import BaseModel
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Export
-from protocol.codec.payload import Content, Header, encode
-from protocol.model.architecture import Role, Tensors
-from protocol.model.precision import FP32, MAX_WEIGHT_CODE, MIN_STEP
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.models.base_models import BaseModel
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Export
+from bitfleet.protocol.codec.payload import Content, Header, encode
+from bitfleet.protocol.model.architecture import Role, Tensors
+from bitfleet.protocol.model.precision import FP32, MAX_WEIGHT_CODE, MIN_STEP
 
 RECIPE: Final = "half"
 """These updates are so small that two bytes per value cost little."""

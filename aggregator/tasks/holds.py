@@ -1,10 +1,10 @@
 """Why a job opens no round, whatever work is due."""
 
-from aggregator.context import JobContext
-from aggregator.policy.reasons import Wait, Why
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Pause, Round, RoundCode, RoundState
-from aggregator.tasks import has_ended, planning
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.policy.reasons import Wait, Why
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Pause, Round, RoundCode, RoundState
+from bitfleet.aggregator.tasks import has_ended, planning
 
 
 def why_held(session: JobSession, context: JobContext, last: Round | None) -> Wait | None:

@@ -8,24 +8,24 @@ from typing import Any, Self
 
 import msgpack
 
-from aggregator import classes
-from aggregator.context import JobContext
-from aggregator.leaves.messages import RoundTerms
-from aggregator.models.base_models import BaseModel
-from aggregator.settings._plugin_settings import usable_recipe
-from aggregator.settings.downlink import Downlink
-from aggregator.settings.job import Job
-from aggregator.storage import outbox
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Round, RoundState, Task, TaskState
-from aggregator.tasks import OPEN_TASKS, PUT_OFF, newest_round, offer_of, tasks_of
-from protocol._stored import from_stored
-from protocol.cli.hours import Hours
-from protocol.codec.recipe import Recipe
-from protocol.wire.chunks import MAX_BROADCAST_BYTES
-from protocol.wire.messages import Offer
-from protocol.wire.schema import to_map
-from protocol.wire.tasks import TaskKind, kind_of
+from bitfleet.aggregator import classes
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.leaves.messages import RoundTerms
+from bitfleet.aggregator.models.base_models import BaseModel
+from bitfleet.aggregator.settings.downlink import Downlink
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.settings.plugin_settings import usable_recipe
+from bitfleet.aggregator.storage import outbox
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Round, RoundState, Task, TaskState
+from bitfleet.aggregator.tasks import OPEN_TASKS, PUT_OFF, newest_round, offer_of, tasks_of
+from bitfleet.common.hours import Hours
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.stored import from_stored
+from bitfleet.protocol.wire.chunks import MAX_BROADCAST_BYTES
+from bitfleet.protocol.wire.messages import Offer
+from bitfleet.protocol.wire.schema import to_map
+from bitfleet.protocol.wire.tasks import TaskKind, kind_of
 
 
 @dataclass(frozen=True)

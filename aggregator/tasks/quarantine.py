@@ -10,13 +10,13 @@ from typing import Final
 
 from sqlalchemy import or_, select
 
-from aggregator.context import JobContext
-from aggregator.merge.outliers import Strikes
-from aggregator.storage import audit
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Task, Update
-from aggregator.tasks import cancel
-from protocol.errors import Refusal
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.merge.outliers import Strikes
+from bitfleet.aggregator.storage import audit
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Task, Update
+from bitfleet.aggregator.tasks import cancel
+from bitfleet.protocol.errors import Refusal
 
 CAUSES: Final = frozenset(
     {Refusal.NOT_FINITE, Refusal.NORM, Refusal.WRONG_SHAPE, Refusal.MALFORMED, Refusal.TOO_LARGE, Refusal.INCOMPLETE}

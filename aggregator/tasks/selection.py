@@ -17,14 +17,14 @@ from typing import Final
 
 from sqlalchemy import func, select
 
-from aggregator.allocation._wording import FLEET_UPLINK
-from aggregator.context import JobContext
-from aggregator.merge import MAX_UPDATES
-from aggregator.settings._plugin_settings import usable_recipe
-from aggregator.settings.job import Job
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Round, Task, TaskState, Update
-from aggregator.tasks import classifier_only, planning, trains_everything
+from bitfleet.aggregator.allocation.wording import FLEET_UPLINK
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.merge import MAX_UPDATES
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.settings.plugin_settings import usable_recipe
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Round, Task, TaskState, Update
+from bitfleet.aggregator.tasks import classifier_only, planning, trains_everything
 
 REMEMBERED: Final = 20
 """The length of a device's history in rounds: long enough to be fair, and short enough to forget failures."""

@@ -6,15 +6,15 @@ from functools import cached_property
 from itertools import islice
 from typing import Any, TypeVar, TypeVarTuple
 
-from aggregator import classes, devices
-from aggregator.context import JobContext
-from aggregator.models.falls import Drop
-from aggregator.policy._runs import Run
-from aggregator.policy.reasons import Ending
-from aggregator.storage.job_state import stored_devices
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, Device, Model, Round, RoundCode
-from aggregator.tasks import selection
+from bitfleet.aggregator import classes, devices
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.models.regressions import Drop
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.policy.runs import Run
+from bitfleet.aggregator.storage.job_state import stored_devices
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import TOP_RUNG, Device, Model, Round, RoundCode
+from bitfleet.aggregator.tasks import selection
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")

@@ -9,31 +9,31 @@ from typing import Final
 
 from sqlalchemy import select, tuple_
 
-from aggregator import classes, devices, rounds
-from aggregator.budgets import energy_ledger, usage
-from aggregator.context import FleetContext, JobContext
-from aggregator.devices import liveness
-from aggregator.ladder import assignment, forgetting, wanted_scores
-from aggregator.ladder.sums.collected_sums import has_no_labels
-from aggregator.members import placing, rollout
-from aggregator.models import deployed, exports
-from aggregator.rounds import kinds
-from aggregator.rounds.paths import masked
-from aggregator.rounds.paths.masked import Masking
-from aggregator.security import duplicates
-from aggregator.storage import outbox
-from aggregator.storage.job_state import stored_tasks
-from aggregator.storage.job_state.stored_tasks import OpenTask
-from aggregator.storage.records import DeviceChoice, DeviceInfo, DeviceReport
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, MaskSum, Round, RoundCode, Task, TaskState
-from aggregator.storage.uploads import Upload
-from aggregator.tasks import OPEN_TASKS, has_open_task, offer_of, planning
-from aggregator.uplink import ingest
-from protocol.errors import Malformed, Refusal, RemoteProtocolError
-from protocol.privacy.masks import check_size
-from protocol.wire.envelope import Envelope, Stamp, only, open_envelope
-from protocol.wire.messages import (
+from bitfleet.aggregator import classes, devices, rounds
+from bitfleet.aggregator.budgets import energy_ledger, usage
+from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.devices import liveness
+from bitfleet.aggregator.ladder import assignment, forgetting, wanted_scores
+from bitfleet.aggregator.ladder.sums.collected_sums import has_no_labels
+from bitfleet.aggregator.members import placing, rollout
+from bitfleet.aggregator.models import deployed, exports
+from bitfleet.aggregator.rounds import kinds
+from bitfleet.aggregator.rounds.paths import masked
+from bitfleet.aggregator.rounds.paths.masked import Masking
+from bitfleet.aggregator.security import duplicates
+from bitfleet.aggregator.storage import outbox
+from bitfleet.aggregator.storage.job_state import stored_tasks
+from bitfleet.aggregator.storage.job_state.stored_tasks import OpenTask
+from bitfleet.aggregator.storage.records import DeviceChoice, DeviceInfo, DeviceReport
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, MaskSum, Round, RoundCode, Task, TaskState
+from bitfleet.aggregator.storage.uploads import Upload
+from bitfleet.aggregator.tasks import OPEN_TASKS, has_open_task, offer_of, planning
+from bitfleet.aggregator.uplink import ingest
+from bitfleet.protocol.errors import Malformed, Refusal, RemoteProtocolError
+from bitfleet.protocol.privacy.masks import check_size
+from bitfleet.protocol.wire.envelope import Envelope, Stamp, only, open_envelope
+from bitfleet.protocol.wire.messages import (
     TELEMETRY_S,
     Birth,
     Decline,
@@ -45,9 +45,9 @@ from protocol.wire.messages import (
     State,
     Telemetry,
 )
-from protocol.wire.replay import admit
-from protocol.wire.signing import VerifyKey
-from protocol.wire.topics import TopicKind, UplinkTopic
+from bitfleet.protocol.wire.replay import admit
+from bitfleet.protocol.wire.signing import VerifyKey
+from bitfleet.protocol.wire.topics import TopicKind, UplinkTopic
 
 log = logging.getLogger("bitfleet.aggregator")
 

@@ -13,19 +13,19 @@ Mask sums from helpers arrive like updates, and share `expect`, `payload_of` and
 import math
 from typing import Final
 
-from aggregator.budgets import energy_ledger
-from aggregator.context import FleetContext, JobContext
-from aggregator.rounds import ACCEPTING, kinds
-from aggregator.rounds.kinds.base import RoundKind
-from aggregator.storage import history, outbox
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, RefusalCount, Round, Task, TaskState, Update
-from aggregator.storage.uploads import Upload
-from aggregator.tasks import OPEN_TASKS, offer_of, quarantine
-from protocol.errors import Malformed, Refusal, RemoteProtocolError
-from protocol.privacy.sealing import require_boxes
-from protocol.wire.messages import Manifest, Need, Outcome, Receipt
-from protocol.wire.tasks import is_private
+from bitfleet.aggregator.budgets import energy_ledger
+from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.rounds import ACCEPTING, kinds
+from bitfleet.aggregator.rounds.kinds.base import RoundKind
+from bitfleet.aggregator.storage import history, outbox
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, RefusalCount, Round, Task, TaskState, Update
+from bitfleet.aggregator.storage.uploads import Upload
+from bitfleet.aggregator.tasks import OPEN_TASKS, offer_of, quarantine
+from bitfleet.protocol.errors import Malformed, Refusal, RemoteProtocolError
+from bitfleet.protocol.privacy.sealing import require_boxes
+from bitfleet.protocol.wire.messages import Manifest, Need, Outcome, Receipt
+from bitfleet.protocol.wire.tasks import is_private
 
 JUDGED: Final = frozenset({TaskState.ACCEPTED, TaskState.REFUSED})
 """A task has a row in the journal if, and only if, it is in one of these states."""

@@ -1,4 +1,4 @@
-"""The parts of the check. Each runs in a process of its own: `python -m edge.board_check.parts`.
+"""The parts of the check. Each runs in a process of its own: `python -m bitfleet.edge.board_check.parts`.
 
 The only request names a part and its arguments. The answer has either its `result` or a `failure`.
 """
@@ -16,26 +16,27 @@ from typing import Any, Final
 
 import numpy as np
 
-from edge.board_check.synthetic import NETWORK, picture_for, synthetic_model
-from edge.camera.reasons import CameraError, reason_for
-from edge.camera.sources.choose import source_of
-from edge.camera.sources.frames import DamagedFrame
-from edge.inference.models import from_file
-from edge.inference.providers import NO_DEVICE, WRONG_ANSWERS, ProviderFailed, selected
-from edge.inference.session import INPUT_NAME, runtime, session_of
-from edge.machine._cpu_clock import wait_for_idle_clock
-from edge.machine.memory import memory
-from edge.machine.stopwatch import Calls, repeat
-from edge.measure.on_provider import Trial
-from edge.measure.quick import PictureCost, with_energy
-from edge.meters.base import Accuracy, MeterError
-from edge.meters.choose import open_meter, watts_now
-from edge.settings.camera import CameraConfig
-from edge.training.task import TrainingTask, start_child
-from protocol import networks, operators
-from protocol.model.initial import derive_profile, initial_tensors
-from protocol.model.precision import FP32, Precision
-from protocol.operators import onnx_file
+from bitfleet.common.installation import PACKAGE
+from bitfleet.edge.board_check.synthetic import NETWORK, picture_for, synthetic_model
+from bitfleet.edge.camera.reasons import CameraError, reason_for
+from bitfleet.edge.camera.sources.choose import source_of
+from bitfleet.edge.camera.sources.frames import DamagedFrame
+from bitfleet.edge.inference.models import from_file
+from bitfleet.edge.inference.providers import NO_DEVICE, WRONG_ANSWERS, ProviderFailed, selected
+from bitfleet.edge.inference.session import INPUT_NAME, runtime, session_of
+from bitfleet.edge.machine.cpu_clock import wait_for_idle_clock
+from bitfleet.edge.machine.memory import memory
+from bitfleet.edge.machine.stopwatch import Calls, repeat
+from bitfleet.edge.measure.on_provider import Trial
+from bitfleet.edge.measure.quick import PictureCost, with_energy
+from bitfleet.edge.meters.base import Accuracy, MeterError
+from bitfleet.edge.meters.choose import open_meter, watts_now
+from bitfleet.edge.settings.camera import CameraConfig
+from bitfleet.edge.training.task import TrainingTask, start_child
+from bitfleet.protocol import networks, operators
+from bitfleet.protocol.model.initial import derive_profile, initial_tensors
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.operators import onnx_file
 
 WINDOW_S: Final = 1.0
 CALLS: Final = 5
@@ -46,7 +47,6 @@ STEPS: Final = 4
 FITTED_INPUTS: Final = 4
 """Quantization steps are fitted to this many input channels. All of them would take a small board a minute."""
 CAMERA_S: Final = 3.0
-_ROOT: Final = Path(__file__).parents[2]
 
 Run = Callable[[float, int], Calls]
 
@@ -181,8 +181,8 @@ def _cost(run: Run, calls: Calls, meter: str) -> PictureCost:
 
 def training(meter: str, threads: int) -> Training:
     """Train a network with random weights on one batch."""
-    from edge.training.engine.learner import EngineLearner  # noqa: PLC0415 (not built everywhere)
-    from edge.training.engine.probe import probe  # noqa: PLC0415
+    from bitfleet.edge.training.engine.learner import EngineLearner  # noqa: PLC0415 (not built everywhere)
+    from bitfleet.edge.training.engine.probe import probe  # noqa: PLC0415
 
     network = networks.parse(TRAINING.architecture)
     tensors = initial_tensors(network, FP32, 0)
@@ -244,10 +244,9 @@ def _reason(error: Exception) -> str:
             return next(
                 (known for known in (NO_DEVICE, WRONG_ANSWERS) if known in str(error)), "it failed its test run"
             )
-    ours = (_ROOT / "edge", _ROOT / "protocol")
     frames = traceback.extract_tb(error.__traceback__)
-    last = [frame for frame in frames if any(map(Path(frame.filename).is_relative_to, ours))][-1]
-    return f"{type(error).__name__} at {Path(last.filename).relative_to(_ROOT)}:{last.lineno}"
+    last = [frame for frame in frames if Path(frame.filename).is_relative_to(PACKAGE)][-1]
+    return f"{type(error).__name__} at {Path(last.filename).relative_to(PACKAGE)}:{last.lineno}"
 
 
 def main() -> None:

@@ -14,32 +14,32 @@ from typing import Any, Final, TypeVar, get_type_hints
 
 import psutil
 
-from edge.board_check import parts
-from edge.board_check.parts import TRAINING, Capture, Exactness, Failure, Metering, Software, Timing, Training
-from edge.board_check.synthetic import RUNGS
-from edge.camera import status
-from edge.camera.reasons import reason_for
-from edge.camera.sources.choose import source_of
-from edge.config import Config
-from edge.cores import usable_cores
-from edge.data import DataError
-from edge.data.memory_limit import usable_memory_bytes
-from edge.inference.runtime import SLOTS_FILE, model_path, read_slots
-from edge.machine.memory import MEGABYTE
-from edge.measure.conditions import Conditions, conditions, moment
-from edge.measure.document import from_plain
-from edge.measure.quick import PictureCost
-from edge.meters.choose import NONE
-from edge.settings.camera import CameraConfig
-from edge.storage._permissions import Access, access_to
-from edge.storage.files import MODELS_FOLDER
-from edge.storage.temporary import temporary_folder
-from edge.training.process import TrainerChild, has_engine
-from edge.training.task import TrainerError
-from protocol import networks
-from protocol.costs.training_memory import peak_bytes
-from protocol.model.method import Method
-from protocol.model.precision import parse_several
+from bitfleet.datasets import DataError
+from bitfleet.datasets.memory_limit import usable_memory_bytes
+from bitfleet.edge.board_check import parts
+from bitfleet.edge.board_check.parts import TRAINING, Capture, Exactness, Failure, Metering, Software, Timing, Training
+from bitfleet.edge.board_check.synthetic import RUNGS
+from bitfleet.edge.camera import status
+from bitfleet.edge.camera.reasons import reason_for
+from bitfleet.edge.camera.sources.choose import source_of
+from bitfleet.edge.config import Config
+from bitfleet.edge.cores import usable_cores
+from bitfleet.edge.inference.runtime import SLOTS_FILE, model_path, read_slots
+from bitfleet.edge.machine.memory import MEGABYTE
+from bitfleet.edge.measure.conditions import Conditions, conditions, moment
+from bitfleet.edge.measure.document import from_plain
+from bitfleet.edge.measure.quick import PictureCost
+from bitfleet.edge.meters.choose import NONE
+from bitfleet.edge.settings.camera import CameraConfig
+from bitfleet.edge.storage.files import MODELS_FOLDER
+from bitfleet.edge.storage.permissions import Access, access_to
+from bitfleet.edge.storage.temporary import temporary_folder
+from bitfleet.edge.training.process import TrainerChild, has_engine
+from bitfleet.edge.training.task import TrainerError
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.training_memory import peak_bytes
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.precision import parse_several
 
 PATIENCE_S: Final = 1000.0
 """For a part that computes. TensorRT's trial may take 15 minutes."""

@@ -14,14 +14,25 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from protocol import networks
-from protocol.model.architecture import INPUT, INPUT_STEP, Architecture, Kind, Layer, Shape
-from protocol.model.grids import grid_of
-from protocol.model.pooling import cells
-from protocol.model.precision import Int8, Precision, UInt8, max_code, quantize_weight
-from protocol.model.rungs import network_of, parse_rung, precision_of
-from protocol.operators._mending import weight_zeros
-from protocol.operators.onnx_file import FLOAT, INT4, INT8, INT32, UINT8, Node, Tensor, attribute, declared, new_model
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.architecture import INPUT, INPUT_STEP, Architecture, Kind, Layer, Shape
+from bitfleet.protocol.model.grids import grid_of
+from bitfleet.protocol.model.pooling import cells
+from bitfleet.protocol.model.precision import Int8, Precision, UInt8, max_code, quantize_weight
+from bitfleet.protocol.model.rungs import network_of, parse_rung, precision_of
+from bitfleet.protocol.operators.mending import weight_zeros
+from bitfleet.protocol.operators.onnx_file import (
+    FLOAT,
+    INT4,
+    INT8,
+    INT32,
+    UINT8,
+    Node,
+    Tensor,
+    attribute,
+    declared,
+    new_model,
+)
 
 NETWORK: Final = "resnet18-layout:width=1,stem=7x7,input=3x224x224,classes=10,zero=114"
 RUNGS: Final = ("W8A8", "W8A8@160", "W4A4@128", "W4A4@96", "W4A4@64", "W4A4@48", "W1A4@96", "W1A4@64")

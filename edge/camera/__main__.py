@@ -13,31 +13,31 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from edge.camera import status
-from edge.camera.accounting import Accountant
-from edge.camera.camera import Camera
-from edge.camera.choices import Choices
-from edge.camera.launch import SETTINGS
-from edge.camera.learning import Learner
-from edge.camera.library import Library
-from edge.camera.limits import OwnLimit
-from edge.camera.outputs.states import State
-from edge.camera.page.address import address_of, host_name
-from edge.camera.page.keys import Keys
-from edge.camera.reporting import StatusReporter
-from edge.camera.sources.pi import with_view
-from edge.data import DataError
-from edge.machine.account import Account
-from edge.machine.process_account import ProcessAccount
-from edge.machine.processor_time import Timesheet
-from edge.settings.camera import CameraConfig
-from edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, AlreadyRunning, exclusive_lock
-from protocol.classifier.confidence import UNKNOWN
-from protocol.cli.os_errors import describe
-from protocol.cli.spelling import spell
-from protocol.cli.text import OneLine
-from protocol.costs.budget import MAINS, Budget
-from protocol.text import printable
+from bitfleet.common.os_errors import describe
+from bitfleet.common.spelling import spell
+from bitfleet.common.text import OneLine
+from bitfleet.datasets import DataError
+from bitfleet.edge.camera import status
+from bitfleet.edge.camera.accounting import Accountant
+from bitfleet.edge.camera.camera import Camera
+from bitfleet.edge.camera.choices import Choices
+from bitfleet.edge.camera.launch import SETTINGS
+from bitfleet.edge.camera.learning import Learner
+from bitfleet.edge.camera.library import Library
+from bitfleet.edge.camera.limits import OwnLimit
+from bitfleet.edge.camera.outputs.states import State
+from bitfleet.edge.camera.page.address import address_of, host_name
+from bitfleet.edge.camera.page.keys import Keys
+from bitfleet.edge.camera.reporting import StatusReporter
+from bitfleet.edge.camera.sources.pi import with_view
+from bitfleet.edge.machine.account import Account
+from bitfleet.edge.machine.process_account import ProcessAccount
+from bitfleet.edge.machine.processor_time import Timesheet
+from bitfleet.edge.settings.camera import CameraConfig
+from bitfleet.edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, AlreadyRunning, exclusive_lock
+from bitfleet.protocol.classifier.confidence import UNKNOWN
+from bitfleet.protocol.costs.budget import MAINS, Budget
+from bitfleet.protocol.text import printable
 
 log = logging.getLogger(__name__)
 
@@ -93,7 +93,7 @@ def _is_alone(state_dir: Path) -> bool:
 
 
 def _run(camera: Camera, state_dir: Path, accountant: Accountant) -> None:
-    from edge.camera.page.server import serving  # noqa: PLC0415 (a wake has no page)
+    from bitfleet.edge.camera.page.server import serving  # noqa: PLC0415 (a wake has no page)
 
     stopping = _on_signal()
     folder = state_dir / CAMERA_FOLDER

@@ -4,13 +4,13 @@ import time
 from math import inf
 from typing import Final
 
-from edge.camera.camera import Camera
-from edge.camera.limits import OwnLimit
-from edge.machine.process_account import ProcessAccount
-from edge.machine.processor_time import total_cpu_s
-from edge.policy.credit import may_learn
-from protocol.costs.energy import MJ_PER_J
-from protocol.wire.spending import Use
+from bitfleet.edge.camera.camera import Camera
+from bitfleet.edge.camera.limits import OwnLimit
+from bitfleet.edge.machine.process_account import ProcessAccount
+from bitfleet.edge.machine.processor_time import total_cpu_s
+from bitfleet.edge.policy.credit import may_learn
+from bitfleet.protocol.costs.energy import MJ_PER_J
+from bitfleet.protocol.wire.spending import Use
 
 READ_EVERY_S: Final = 2.0
 """The credit is read at most this often, and after each piece of work."""

@@ -12,23 +12,23 @@ from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeVar
 from zlib import crc32
 
-from edge.camera.choices import Choices
-from edge.camera.learning import Learner
-from edge.camera.library import NoSpace
-from edge.camera.network import FETCHING
-from edge.camera.outputs.actions import Action, why_never
-from edge.camera.outputs.brokers import Brokers
-from edge.camera.outputs.states import State, Subject, advanced
-from edge.camera.pace import Pace
-from edge.camera.sources.frames import FIRST_FRAME_S
-from edge.camera.sources.scale import Scale
-from edge.camera.view import View
-from edge.camera.visits import Visits
-from edge.machine.processor_time import Timesheet
-from edge.machine.waiting import Watchdog
-from edge.settings.camera import Box, CameraConfig
-from edge.storage.files import VISITED_FILE
-from protocol.classifier.confidence import UNKNOWN
+from bitfleet.edge.camera.choices import Choices
+from bitfleet.edge.camera.learning import Learner
+from bitfleet.edge.camera.library import NoSpace
+from bitfleet.edge.camera.network import FETCHING
+from bitfleet.edge.camera.outputs.actions import Action, why_never
+from bitfleet.edge.camera.outputs.brokers import Brokers
+from bitfleet.edge.camera.outputs.states import State, Subject, advanced
+from bitfleet.edge.camera.pace import Pace
+from bitfleet.edge.camera.sources.frames import FIRST_FRAME_S
+from bitfleet.edge.camera.sources.scale import Scale
+from bitfleet.edge.camera.view import View
+from bitfleet.edge.camera.visits import Visits
+from bitfleet.edge.machine.processor_time import Timesheet
+from bitfleet.edge.machine.waiting import Watchdog
+from bitfleet.edge.settings.camera import Box, CameraConfig
+from bitfleet.edge.storage.files import VISITED_FILE
+from bitfleet.protocol.classifier.confidence import UNKNOWN
 
 TICK_S: Final = 0.25
 """The longest wait for frames, and the longest time spent learning before the next ones."""

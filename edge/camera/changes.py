@@ -5,9 +5,9 @@ from typing import Final
 import numpy as np
 from PIL import Image, ImageFilter
 
-from edge.camera._full_size import at_full_size
-from edge.data.fit import is_grey
-from protocol.model.precision import Float32
+from bitfleet.datasets.fit import is_grey
+from bitfleet.edge.camera.full_size import at_full_size
+from bitfleet.protocol.model.precision import Float32
 
 SIDE: Final = 64
 """Pictures are compared at this size, which averages out most noise."""

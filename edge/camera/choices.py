@@ -9,10 +9,10 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Final
 
-from edge.settings.camera import CameraConfig, Region, broker, cameras, regions
-from edge.settings.checks import Checks, ConfigError, flag
-from protocol.classifier.class_names import simplified
-from protocol.files.writing import write_atomic
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.edge.settings.camera import CameraConfig, Region, broker, cameras, regions
+from bitfleet.edge.settings.checks import Checks, ConfigError, flag
+from bitfleet.protocol.classifier.class_names import simplified
 
 CHECKS: Final[Checks] = {"region": regions, "more": cameras, "mqtt": broker, "mqtt_pictures": flag}
 _DAMAGED: Final = (OSError, ValueError, LookupError, TypeError, AttributeError, ConfigError)

@@ -1,7 +1,7 @@
 """The camera's classifier, which learns from new labels within seconds, and its cross-validation.
 
-It is the device's own (`protocol.classifier._site`): the fleet's classifier, adapted to the camera's labels. Once the
-agent has learned from the same labels, the camera uses the agent's result (`_agents_classifier`). Without a fleet, it
+It is the device's own (`protocol.classifier.site`): the fleet's classifier, adapted to the camera's labels. Once the
+agent has learned from the same labels, the camera uses the agent's result (`agents_classifier`). Without a fleet, it
 is solved from the labels alone.
 
 It is evaluated by the fleet's rule (`protocol.classifier.held_out`): each picture is classified without the labels of
@@ -16,16 +16,16 @@ from typing import Final, Self
 import numpy as np
 import numpy.typing as npt
 
-from edge.camera.model import Outputs
-from edge.camera.similarity import appearance, distances
-from protocol.classifier._linear import LinearClassifier, softmax
-from protocol.classifier._site import Adapter
-from protocol.classifier.confidence import UNKNOWN, fitted_scale, spans_folds, usual_scale
-from protocol.classifier.feature_sums import FOLDS, Int64
-from protocol.classifier.held_out import HeldOut
-from protocol.classifier.ridge import SHARPNESS, Dual, Float64
-from protocol.classifier.rows import Rows
-from protocol.model.precision import Float32
+from bitfleet.edge.camera.model import Outputs
+from bitfleet.edge.camera.similarity import appearance, distances
+from bitfleet.protocol.classifier.confidence import UNKNOWN, fitted_scale, spans_folds, usual_scale
+from bitfleet.protocol.classifier.feature_sums import FOLDS, Int64
+from bitfleet.protocol.classifier.held_out import HeldOut
+from bitfleet.protocol.classifier.linear import LinearClassifier, softmax
+from bitfleet.protocol.classifier.ridge import SHARPNESS, Dual, Float64
+from bitfleet.protocol.classifier.rows import Rows
+from bitfleet.protocol.classifier.site import Adapter
+from bitfleet.protocol.model.precision import Float32
 
 Mask = npt.NDArray[np.bool_]
 

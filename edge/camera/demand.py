@@ -3,7 +3,7 @@
 from math import exp
 from typing import Final
 
-from protocol.costs.budget import DAY_S, HOUR_S
+from bitfleet.protocol.costs.budget import DAY_S, HOUR_S
 
 KNOWN_AFTER_S: Final = 600.0
 """A shorter count says little about a day."""

@@ -6,13 +6,13 @@ ValueError with a message for the owner, or OSError. They raise `Unconfirmed` be
 
 from dataclasses import asdict, replace
 
-from edge.camera.camera import Camera
-from edge.camera.confirmation import Confirmation
-from edge.camera.library import Picture, class_name
-from edge.camera.visits import Visit
-from edge.settings.camera import Region
-from protocol.classifier.class_names import quoted, simplified, spelled_as
-from protocol.cli.number_formats import plural
+from bitfleet.common.number_formats import plural
+from bitfleet.edge.camera.camera import Camera
+from bitfleet.edge.camera.confirmation import Confirmation
+from bitfleet.edge.camera.library import Picture, class_name
+from bitfleet.edge.camera.visits import Visit
+from bitfleet.edge.settings.camera import Region
+from bitfleet.protocol.classifier.class_names import quoted, simplified, spelled_as
 
 
 def pictures_of(camera: Camera, question: str) -> dict[str, list[Picture]]:

@@ -8,15 +8,15 @@ from typing import Final
 
 import numpy as np
 
-from edge.camera.library import Picture
-from edge.camera.model import Model
-from edge.camera.similarity import ALIKE, appearance
-from edge.classifier.feature_cache import FeatureCache
-from edge.data import DataError
-from edge.data._stamps import STAMP_BYTES
-from edge.data.picture_file import read_picture
-from edge.storage.files import CAMERA_FOLDER, WORK_FOLDER
-from protocol.model.precision import Float32, UInt8
+from bitfleet.datasets import DataError
+from bitfleet.datasets.picture_file import read_picture
+from bitfleet.datasets.stamps import STAMP_BYTES
+from bitfleet.edge.camera.library import Picture
+from bitfleet.edge.camera.model import Model
+from bitfleet.edge.camera.similarity import ALIKE, appearance
+from bitfleet.edge.classifier.feature_cache import FeatureCache
+from bitfleet.edge.storage.files import CAMERA_FOLDER, WORK_FOLDER
+from bitfleet.protocol.model.precision import Float32, UInt8
 
 TIDY_EVERY: Final = 100
 """New pictures between two removals of those that are gone."""

@@ -12,10 +12,10 @@ from urllib3.connection import HTTPConnection, HTTPSConnection
 from urllib3.exceptions import HTTPError
 from urllib3.util import parse_url
 
-from edge.camera.login import Login, challenges_in
-from edge.camera.reasons import CameraError, LoginRejected, reason_for
-from edge.camera.tls import context_for
-from protocol.cli.urls import without_pin
+from bitfleet.common.urls import without_pin
+from bitfleet.edge.camera.login import Login, challenges_in
+from bitfleet.edge.camera.reasons import CameraError, LoginRejected, reason_for
+from bitfleet.edge.camera.tls import context_for
 
 MAX_REDIRECTS: Final = 5
 HEADERS: Final = {"Cache-Control": "no-cache", "Connection": "close"}

@@ -17,4 +17,4 @@ def replace_process(settings: Mapping[str, Any]) -> NoReturn:
     sys.stdout.flush()
     environment = SMALL | os.environ | {SETTINGS: json.dumps(settings, default=str)}
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})  # until it has imported its modules
-    os.execve(sys.executable, [sys.executable, "-P", "-m", "edge.camera"], environment)  # noqa: S606 (no shell)
+    os.execve(sys.executable, [sys.executable, "-P", "-m", "bitfleet.edge.camera"], environment)  # noqa: S606 (no shell)

@@ -12,28 +12,28 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from edge.camera import _agents_classifier
-from edge.camera.classifier import Classifier, Labelled, fit
-from edge.camera.features import Features
-from edge.camera.library import Library, Picture
-from edge.camera.model import Installed, Model, Outputs, fleet_classifiers
-from edge.camera.names import Corrections, FleetClasses, Names
-from edge.camera.network import FETCHING, Fetcher
-from edge.camera.review import History, Review
-from edge.camera.similarity import redundant_first
-from edge.camera.smoothing import SURE
-from edge.data import captures
-from edge.data.groups import Groups, groups_of
-from edge.inference.session import ModelRefused
-from edge.machine.processor_time import Timesheet
-from edge.storage.files import CAMERA_FOLDER, WORK_FOLDER
-from protocol.classifier import _unknown
-from protocol.classifier._linear import UNKNOWN_ANSWER, LinearClassifier, Predictions
-from protocol.classifier._unsorted import is_left_unlabelled
-from protocol.classifier.class_names import positions, simplified
-from protocol.cli.heap import release_memory
-from protocol.model.precision import Float32, UInt8
-from protocol.wire.spending import Use
+from bitfleet.common.heap import release_memory
+from bitfleet.datasets import captures
+from bitfleet.datasets.groups import Groups, groups_of
+from bitfleet.edge.camera import agents_classifier
+from bitfleet.edge.camera.classifier import Classifier, Labelled, fit
+from bitfleet.edge.camera.features import Features
+from bitfleet.edge.camera.library import Library, Picture
+from bitfleet.edge.camera.model import Installed, Model, Outputs, fleet_classifiers
+from bitfleet.edge.camera.names import Corrections, FleetClasses, Names
+from bitfleet.edge.camera.network import FETCHING, Fetcher
+from bitfleet.edge.camera.review import History, Review
+from bitfleet.edge.camera.similarity import redundant_first
+from bitfleet.edge.camera.smoothing import SURE
+from bitfleet.edge.inference.session import ModelRefused
+from bitfleet.edge.machine.processor_time import Timesheet
+from bitfleet.edge.storage.files import CAMERA_FOLDER, WORK_FOLDER
+from bitfleet.protocol.classifier import unknown
+from bitfleet.protocol.classifier.class_names import positions, simplified
+from bitfleet.protocol.classifier.linear import UNKNOWN_ANSWER, LinearClassifier, Predictions
+from bitfleet.protocol.classifier.unsorted import is_left_unlabelled
+from bitfleet.protocol.model.precision import Float32, UInt8
+from bitfleet.protocol.wire.spending import Use
 
 log = logging.getLogger(__name__)
 
@@ -68,7 +68,7 @@ class Knowledge:
     classifier: Classifier | None = None
     review: Review | None = None
     number: int = field(default_factory=count().__next__, init=False)
-    rule: _unknown.Rule | None = None
+    rule: unknown.Rule | None = None
 
     def predict(self, outputs: Outputs, model: Model, min_confidence: float = SURE) -> Predictions:
         """Answer for one frame with a class of the `classifier`, which must exist."""
@@ -246,7 +246,7 @@ class Learner:
                 self.features = Features(self._state_dir, self.model)
                 self._learned = {}
             self._plan(self.model)
-            if (stamp := _agents_classifier.stamp(self.model)) != self._agents_stamp:
+            if (stamp := agents_classifier.stamp(self.model)) != self._agents_stamp:
                 self._agents_stamp = stamp
                 if stamp is None:
                     self._learned = {}
@@ -269,7 +269,7 @@ class Learner:
             classes = tuple(sorted({*names.outputs, *(names.title(each.answer) for each in own)} - {""}))
             if known.classifier is None and model.has_logits and question not in self._learned:
                 classifier = Classifier.of_model(names.outputs, model.factor)
-                known = replace(known, classifier=classifier, rule=_unknown.parse(model.facts))
+                known = replace(known, classifier=classifier, rule=unknown.parse(model.facts))
             is_same = (known.names, known.classes) == (names, classes)
             knowledge[question] = known if is_same else replace(known, names=names, classes=classes)
         self._lessons = lessons
@@ -327,7 +327,7 @@ class Learner:
         review = Review.of(classifier, pictures, titles, at_night, groups) if classifier else None
         if review is not None:
             self.history(question).add(review.accuracy, time.time())
-        rule = _unknown.parse(model.facts | _unknown.for_site(model.facts, _codes(model, x_NI)))
+        rule = unknown.parse(model.facts | unknown.for_site(model.facts, _codes(model, x_NI)))
         known = replace(self.of(question), classifier=classifier, review=review, rule=rule)
         self._knowledge = self._knowledge | {question: known}
         self._use_agents_classifier(model, question)
@@ -339,13 +339,13 @@ class Learner:
     def _use_agents_classifier(self, model: Model, question: str) -> None:
         """The agent also learns from flipped copies, from unlabelled pictures, and from more than `MAX_LEARNED`."""
         known = self.of(question)
-        own = _agents_classifier.read_current(model, self.library)
+        own = agents_classifier.read_current(model, self.library)
         if own is None or known.classifier is None:
             return
         outputs = known.names.outputs
         fleet = fleet_classifiers(self._lessons[question].held_out, outputs, model.facts)
-        classifier = _agents_classifier.with_weights(known.classifier, own, model, outputs, fleet)
-        rule = _unknown.parse({**model.facts, **own.facts})
+        classifier = agents_classifier.with_weights(known.classifier, own, model, outputs, fleet)
+        rule = unknown.parse({**model.facts, **own.facts})
         self._knowledge = self._knowledge | {question: replace(known, classifier=classifier, rule=rule)}
 
     def _groups(self, some: Sequence[Picture]) -> Groups:

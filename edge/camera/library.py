@@ -17,15 +17,15 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
-from edge.data import DataError
-from edge.data.captures import FROM_CAMERA
-from edge.data.class_folders import NEW_PICTURES, SYSTEM, by_class, files_below, is_picture, is_unlabelled
-from edge.settings.camera import SYSTEM_PREFIXES
-from protocol.classifier.class_names import composed, quoted, simplified, spelled_as
-from protocol.classifier.confidence import UNKNOWN
-from protocol.classifier.questions import SEPARATOR, qualified, split
-from protocol.files.writing import sync_path, write_atomic
-from protocol.text import printable
+from bitfleet.common.files.writing import sync_path, write_atomic
+from bitfleet.datasets import DataError
+from bitfleet.datasets.captures import FROM_CAMERA
+from bitfleet.datasets.class_folders import NEW_PICTURES, SYSTEM, by_class, files_below, is_picture, is_unlabelled
+from bitfleet.edge.settings.camera import SYSTEM_PREFIXES
+from bitfleet.protocol.classifier.class_names import composed, quoted, simplified, spelled_as
+from bitfleet.protocol.classifier.confidence import UNKNOWN
+from bitfleet.protocol.classifier.questions import SEPARATOR, qualified, split
+from bitfleet.protocol.text import printable
 
 RESERVED: Final = frozenset({UNKNOWN, "unavailable"})
 """Home Assistant gives these states a meaning."""

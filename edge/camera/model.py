@@ -9,24 +9,31 @@ from typing import NamedTuple, Self
 
 import numpy as np
 
-from edge.camera.names import FleetClasses
-from edge.camera.network import NETWORK_FOLDER
-from edge.camera.similarity import alike
-from edge.classifier.feature_model import FeatureModel
-from edge.inference.backend import InUse
-from edge.inference.runtime import SLOTS_FILE, model_path, read_slots
-from edge.inference.session import ModelRefused, Opener, class_names_in, session_of
-from edge.storage import journal
-from edge.storage._held_out_files import read_if_intact
-from edge.storage.files import CAMERA_FOLDER, HELD_OUT_FILE, JOURNAL_FILE, MODELS_FOLDER, WORK_FOLDER, has_digest
-from protocol.classifier import held_out
-from protocol.classifier.confidence import factor_of
-from protocol.classifier.held_out import HeldOut
-from protocol.classifier.questions import decode_same
-from protocol.cli.heap import release_memory
-from protocol.errors import ProtocolError
-from protocol.model.pooling import roots_of
-from protocol.model.precision import Float32, UInt8
+from bitfleet.common.heap import release_memory
+from bitfleet.edge.camera.names import FleetClasses
+from bitfleet.edge.camera.network import NETWORK_FOLDER
+from bitfleet.edge.camera.similarity import alike
+from bitfleet.edge.classifier.feature_model import FeatureModel
+from bitfleet.edge.inference.backend import InUse
+from bitfleet.edge.inference.runtime import SLOTS_FILE, model_path, read_slots
+from bitfleet.edge.inference.session import ModelRefused, Opener, class_names_in, session_of
+from bitfleet.edge.storage import journal
+from bitfleet.edge.storage.files import (
+    CAMERA_FOLDER,
+    HELD_OUT_FILE,
+    JOURNAL_FILE,
+    MODELS_FOLDER,
+    WORK_FOLDER,
+    has_digest,
+)
+from bitfleet.edge.storage.held_out_files import read_if_intact
+from bitfleet.protocol.classifier import held_out
+from bitfleet.protocol.classifier.confidence import factor_of
+from bitfleet.protocol.classifier.held_out import HeldOut
+from bitfleet.protocol.classifier.questions import decode_same
+from bitfleet.protocol.errors import ProtocolError
+from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.model.precision import Float32, UInt8
 
 log = logging.getLogger(__name__)
 

@@ -3,8 +3,8 @@
 from paho.mqtt.client import Client
 from paho.mqtt.enums import CallbackAPIVersion
 
-from edge.camera.tls import context_for
-from edge.connection.mqtt import Address
+from bitfleet.edge.camera.tls import context_for
+from bitfleet.edge.connection.mqtt import Address
 
 
 def client_for(address: Address, name: str) -> Client:

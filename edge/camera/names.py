@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from threading import Lock
 
-from protocol.classifier.class_names import simplified
-from protocol.classifier.questions import REMOVED, qualified, question_of, split
-from protocol.files.writing import write_atomic
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.protocol.classifier.class_names import simplified
+from bitfleet.protocol.classifier.questions import REMOVED, qualified, question_of, split
 
 
 @dataclass(frozen=True)

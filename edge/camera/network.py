@@ -11,8 +11,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
-from protocol.networks import PRETRAINED
-from protocol.text import printable
+from bitfleet.protocol.networks import PRETRAINED
+from bitfleet.protocol.text import printable
 
 NETWORK_FOLDER: Final = "network"
 """In the camera's folder. The file in it is named after its SHA-256, like the agent's models."""
@@ -53,7 +53,7 @@ class Fetcher:
         return self._problem
 
     def _start(self) -> str:
-        if not all(map(find_spec, ("bitfleet", "huggingface_hub", "onnx", "sqlalchemy"))):
+        if not all(map(find_spec, ("bitfleet.camera_network", "huggingface_hub", "onnx", "sqlalchemy"))):
             return NO_EXTRA
         command = *COMMAND, self._folder, self._network
         try:

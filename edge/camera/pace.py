@@ -5,11 +5,11 @@ from math import inf
 from statistics import fmean
 from typing import Final, NamedTuple
 
-from edge.camera.demand import Demand
-from edge.machine.board import work_mj
-from edge.policy import frames
-from edge.policy.credit import Credit
-from protocol.costs.energy import MJ_PER_J
+from bitfleet.edge.camera.demand import Demand
+from bitfleet.edge.machine.board import work_mj
+from bitfleet.edge.policy import frames
+from bitfleet.edge.policy.credit import Credit
+from bitfleet.protocol.costs.energy import MJ_PER_J
 
 AVERAGED_LOOKS: Final = 16
 PAGE_PAUSES_S: Final = (1.0, 60.0)

@@ -6,7 +6,7 @@ a password from any part of a URL or command.
 
 from typing import Final
 
-from edge.camera.tls import Untrusted
+from bitfleet.edge.camera.tls import Untrusted
 
 REJECTED: Final = "the user name or password was rejected"
 _REASONS: Final = {

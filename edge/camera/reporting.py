@@ -4,10 +4,10 @@ import logging
 from pathlib import Path
 from typing import Final
 
-from edge.camera import status
-from edge.camera.camera import Camera
-from protocol.costs.budget import HOUR_S
-from protocol.costs.energy import MJ_PER_J
+from bitfleet.edge.camera import status
+from bitfleet.edge.camera.camera import Camera
+from bitfleet.protocol.costs.budget import HOUR_S
+from bitfleet.protocol.costs.energy import MJ_PER_J
 
 log = logging.getLogger(__name__)
 

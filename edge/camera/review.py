@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple, Self
 
-from edge.camera.classifier import Classifier
-from edge.camera.library import Picture
-from edge.data.groups import Groups
-from protocol.classifier.accuracy import Accuracy, Claim, are_most
-from protocol.files.writing import write_atomic
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.datasets.groups import Groups
+from bitfleet.edge.camera.classifier import Classifier
+from bitfleet.edge.camera.library import Picture
+from bitfleet.protocol.classifier.accuracy import Accuracy, Claim, are_most
 
 MISLABELLED: Final = 0.8
 """If another class has this probability, the label is probably wrong."""

@@ -9,9 +9,9 @@ from typing import Final
 import numpy as np
 from PIL import Image
 
-from edge.camera.changes import LEVELS, SIDE
-from edge.camera.library import Library, Picture
-from protocol.model.precision import Float32
+from bitfleet.edge.camera.changes import LEVELS, SIDE
+from bitfleet.edge.camera.library import Library, Picture
+from bitfleet.protocol.model.precision import Float32
 
 COMPARED: Final = 16
 WITHIN_S: Final = 3600.0

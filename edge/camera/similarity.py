@@ -4,11 +4,11 @@ from typing import Final
 
 import numpy as np
 
-from protocol.classifier.feature_sums import Int64
-from protocol.model.architecture import Architecture
-from protocol.model.pooling import roots_of
-from protocol.model.precision import Float32
-from protocol.networks import DEFAULT_NETWORK, pretrained_of
+from bitfleet.protocol.classifier.feature_sums import Int64
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.model.precision import Float32
+from bitfleet.protocol.networks import DEFAULT_NETWORK, pretrained_of
 
 ALIKE: Final = 0.015
 """Noise alone moves pooled features about this far. A different animal moves them by 0.04 or more."""

@@ -7,8 +7,8 @@ from typing import Final
 
 import numpy as np
 
-from protocol.classifier.confidence import UNKNOWN
-from protocol.model.precision import Float32
+from bitfleet.protocol.classifier.confidence import UNKNOWN
+from bitfleet.protocol.model.precision import Float32
 
 WINDOW: Final = 4
 SURE: Final = 0.6

@@ -7,9 +7,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from edge.storage.files import CAMERA_FOLDER
-from protocol._stored import from_stored
-from protocol.files.writing import write_atomic
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.edge.storage.files import CAMERA_FOLDER
+from bitfleet.protocol.stored import from_stored
 
 REFRESH_S: Final = 60.0
 """The file is touched this often. The number of waiting pictures is updated only then, to hide when visits begin."""

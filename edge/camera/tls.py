@@ -6,7 +6,7 @@ from functools import cache
 from hashlib import sha256
 from typing import Final
 
-from protocol.cli.urls import PIN
+from bitfleet.common.urls import PIN
 
 LOOK_S: Final = 5.0
 """The time limit for fetching a certificate that is not trusted, to show its fingerprint."""

@@ -10,16 +10,16 @@ from typing import Final
 
 from PIL import Image
 
-from edge.camera._full_size import at_full_size
-from edge.camera.learning import Learner
-from edge.camera.pace import Pace
-from edge.camera.smoothing import Answer
-from edge.camera.sources.choose import source_of
-from edge.camera.sources.feed import Feed
-from edge.camera.sources.frames import IS_OLD
-from edge.camera.sources.scale import Scale
-from edge.camera.watching import Watcher, cut
-from edge.settings.camera import CameraConfig
+from bitfleet.edge.camera.full_size import at_full_size
+from bitfleet.edge.camera.learning import Learner
+from bitfleet.edge.camera.pace import Pace
+from bitfleet.edge.camera.smoothing import Answer
+from bitfleet.edge.camera.sources.choose import source_of
+from bitfleet.edge.camera.sources.feed import Feed
+from bitfleet.edge.camera.sources.frames import IS_OLD
+from bitfleet.edge.camera.sources.scale import Scale
+from bitfleet.edge.camera.watching import Watcher, cut
+from bitfleet.edge.settings.camera import CameraConfig
 
 VISIT_GAP_S: Final = 30.0
 """From a folder or topic, a picture after a pause this long begins a new visit."""

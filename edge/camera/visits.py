@@ -13,10 +13,10 @@ from math import inf
 from pathlib import Path
 from typing import Final
 
-from edge.camera.outputs.states import State
-from edge.settings.camera import ALL, Box
-from protocol._stored import from_stored
-from protocol.files.writing import write_atomic
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.edge.camera.outputs.states import State
+from bitfleet.edge.settings.camera import ALL, Box
+from bitfleet.protocol.stored import from_stored
 
 MAX_VISITS: Final = 2000
 """Two weeks of a busy door, in about 50 MB."""

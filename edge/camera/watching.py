@@ -8,26 +8,26 @@ from typing import Final, NamedTuple
 import numpy as np
 from PIL import Image
 
-from edge.camera._full_size import at_full_size
-from edge.camera.changes import SIDE as COMPARED_SIDE
-from edge.camera.changes import Changes, is_blank
-from edge.camera.classifier import Classifier
-from edge.camera.demand import Demand
-from edge.camera.keeping import Keeper
-from edge.camera.learning import Learner
-from edge.camera.library import NoSpace
-from edge.camera.model import Model, Outputs
-from edge.camera.smoothing import WINDOW, Answer, Smoother
-from edge.camera.sources.frames import IS_OLD
-from edge.camera.zoom import LEAST_SHARE, Zoom, within
-from edge.data._crop import Size, crop_box
-from edge.data._fast_fit import least_size_for, shrink
-from edge.data.fit import fit_picture
-from edge.settings.camera import ALL, Box, Region
-from protocol.classifier._linear import UNKNOWN_ANSWER
-from protocol.model.architecture import Shape
-from protocol.model.precision import UInt8
-from protocol.wire.spending import Use
+from bitfleet.datasets.crop import Size, crop_box
+from bitfleet.datasets.fast_fit import least_size_for, shrink
+from bitfleet.datasets.fit import fit_picture
+from bitfleet.edge.camera.changes import SIDE as COMPARED_SIDE
+from bitfleet.edge.camera.changes import Changes, is_blank
+from bitfleet.edge.camera.classifier import Classifier
+from bitfleet.edge.camera.demand import Demand
+from bitfleet.edge.camera.full_size import at_full_size
+from bitfleet.edge.camera.learning import Learner
+from bitfleet.edge.camera.library import NoSpace
+from bitfleet.edge.camera.model import Model, Outputs
+from bitfleet.edge.camera.sampling import Keeper
+from bitfleet.edge.camera.smoothing import WINDOW, Answer, Smoother
+from bitfleet.edge.camera.sources.frames import IS_OLD
+from bitfleet.edge.camera.zoom import LEAST_SHARE, Zoom, within
+from bitfleet.edge.settings.camera import ALL, Box, Region
+from bitfleet.protocol.classifier.linear import UNKNOWN_ANSWER
+from bitfleet.protocol.model.architecture import Shape
+from bitfleet.protocol.model.precision import UInt8
+from bitfleet.protocol.wire.spending import Use
 
 SIDE: Final = 256
 """Regions are stretched to squares of this size. The network would otherwise cut off their longer side."""

@@ -11,8 +11,8 @@ import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 from PIL import Image
 
-from edge.settings.camera import ALL, Box
-from protocol.model.precision import Float32
+from bitfleet.edge.settings.camera import ALL, Box
+from bitfleet.protocol.model.precision import Float32
 
 SIDE: Final = 64
 EDGE: Final = 3

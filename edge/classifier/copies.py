@@ -12,10 +12,10 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from edge.classifier.feature_cache import READ_RECORDS, Features
-from edge.data.dataset import Numbers
-from protocol.model.precision import Float32
-from protocol.wire.messages import HeldBack
+from bitfleet.datasets.dataset import Numbers
+from bitfleet.edge.classifier.feature_cache import READ_RECORDS, Features
+from bitfleet.protocol.model.precision import Float32
+from bitfleet.protocol.wire.messages import HeldBack
 
 PROBES: Final = 256
 """Only this many pictures are compared with the others, so that the time grows linearly."""

@@ -13,8 +13,8 @@ from typing import Any, Final, Self, cast
 
 import numpy as np
 
-from edge.data._stamps import STAMP_BYTES
-from edge.inference.session import (
+from bitfleet.datasets.stamps import STAMP_BYTES
+from bitfleet.edge.inference.session import (
     INPUT_NAME,
     OUTPUT_NAME,
     ModelRefused,
@@ -25,13 +25,13 @@ from edge.inference.session import (
     release_file,
     session_of,
 )
-from edge.machine.binaries import installed_version
-from protocol.classifier._metadata import facts_in, parse_step_and_zero
-from protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
-from protocol.model.architecture import Architecture
-from protocol.model.precision import Float32, Precision, UInt8
-from protocol.operators import onnx_file
-from protocol.operators._provenance import CHANGED_GRAPH, has_changed_graph
+from bitfleet.edge.machine.binaries import installed_version
+from bitfleet.protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
+from bitfleet.protocol.classifier.metadata import facts_in, parse_step_and_zero
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.precision import Float32, Precision, UInt8
+from bitfleet.protocol.operators import onnx_file
+from bitfleet.protocol.operators.provenance import CHANGED_GRAPH, has_changed_graph
 
 BATCH: Final = 8
 """Pictures per inference. Their activations need less memory than a training step, even at 224×224."""

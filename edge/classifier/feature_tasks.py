@@ -2,7 +2,8 @@
 
 The aggregator solves the fleet's classifier from the feature sums. The features also serve to evaluate the model.
 
-The agent runs these tasks in a child process, `python -m edge.classifier.feature_tasks` (`edge.training.process`).
+The agent runs these tasks in a child process, `python -m bitfleet.edge.classifier.feature_tasks`
+(`edge.training.process`).
 """
 
 import time
@@ -16,26 +17,26 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from edge.classifier._fold_sums import total_sums
-from edge.classifier._own_classifier import OwnLearner, unlabelled_features
-from edge.classifier._sent_sums import encode_upload
-from edge.classifier.copies import checked_for_copies
-from edge.classifier.evaluation import answers_of, evaluate, judged, score_of
-from edge.classifier.feature_cache import Features, cache_in, features_of, sums_of
-from edge.classifier.feature_model import FeatureModel
-from edge.classifier.teaching import model_labelled_sums
-from edge.classifier.trainer import with_one
-from edge.classifier.turned_copies import probe_of, with_copies
-from edge.data._site_pictures import Sample, digest_of_labels
-from edge.data.dataset import Classes, DataError, NoLabels
-from edge.data.load import open_source
-from edge.data.parallel import on_threads
-from edge.data.source import LabelledPictures, StoredFiles, _StampedFiles, in_fleet
-from edge.inference.kernel_choice import chosen_session
-from edge.inference.session import ModelRefused
-from edge.storage._held_out_files import read_classifiers
-from edge.storage.arrays import Arrays, write_arrays
-from edge.training.task import (
+from bitfleet.common.files.arrays import Arrays, write_arrays
+from bitfleet.datasets.dataset import Classes, DataError, NoLabels
+from bitfleet.datasets.load import open_source
+from bitfleet.datasets.parallel import on_threads
+from bitfleet.datasets.site_pictures import Sample, digest_of_labels
+from bitfleet.datasets.source import LabelledPictures, StoredFiles, _StampedFiles, in_fleet
+from bitfleet.edge.classifier.copies import checked_for_copies
+from bitfleet.edge.classifier.evaluation import answers_of, evaluate, judged, score_of
+from bitfleet.edge.classifier.feature_cache import Features, cache_in, features_of, sums_of
+from bitfleet.edge.classifier.feature_model import FeatureModel
+from bitfleet.edge.classifier.flipped_copies import probe_of, with_copies
+from bitfleet.edge.classifier.fold_sums import total_sums
+from bitfleet.edge.classifier.own_classifier import OwnLearner, unlabelled_features
+from bitfleet.edge.classifier.sent_sums import encode_upload
+from bitfleet.edge.classifier.teaching import model_labelled_sums
+from bitfleet.edge.classifier.trainer import with_one
+from bitfleet.edge.inference.kernel_choice import chosen_session
+from bitfleet.edge.inference.session import ModelRefused
+from bitfleet.edge.storage.held_out_files import read_classifiers
+from bitfleet.edge.training.task import (
     Progress,
     Report,
     Send,
@@ -47,16 +48,16 @@ from edge.training.task import (
     progress_sender,
     serve,
 )
-from protocol.classifier import turns
-from protocol.classifier._few_pictures import are_too_few
-from protocol.classifier.accuracy import APPLIES_TO
-from protocol.classifier.confidence import cross_validated_scale, spans_folds, usual_scale
-from protocol.classifier.feature_sums import header_of, read
-from protocol.classifier.held_out import decode
-from protocol.errors import RemoteProtocolError
-from protocol.model.pooling import roots_of
-from protocol.wire.messages import StoredSums
-from protocol.wire.schema import from_map, unpack_map
+from bitfleet.protocol.classifier import flips
+from bitfleet.protocol.classifier.accuracy import APPLIES_TO
+from bitfleet.protocol.classifier.confidence import cross_validated_scale, spans_folds, usual_scale
+from bitfleet.protocol.classifier.feature_sums import header_of, read
+from bitfleet.protocol.classifier.few_pictures import are_too_few
+from bitfleet.protocol.classifier.held_out import decode
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.wire.messages import StoredSums
+from bitfleet.protocol.wire.schema import from_map, unpack_map
 
 __all__ = ["ATTEMPTS", "answer", "answers_of", "judged", "scale_of", "score_of", "sums_of"]
 
@@ -211,7 +212,7 @@ def _turning(request: dict[str, Any], model: FeatureModel) -> Turning:
     """An evaluation has no offer. It uses the copies that the model was solved with, as far as they are cached."""
     if request.get("turning"):
         return Turning(**request["turning"])
-    return Turning(() if request["backbone"] else turns.in_facts(model.facts))
+    return Turning(() if request["backbone"] else flips.in_facts(model.facts))
 
 
 def _features(request: dict[str, Any], model: FeatureModel, folder: Path, send: Send) -> _Found:

@@ -13,17 +13,17 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from edge.classifier._fold_sums import fold_sums, total_sums
-from edge.classifier.feature_cache import Features, few_rows_of
-from edge.classifier.feature_model import FeatureModel
-from edge.storage.arrays import Arrays, DamagedArrays, read_arrays, write_arrays
-from protocol.classifier import ridge
-from protocol.classifier.confidence import spans_folds
-from protocol.classifier.feature_sums import FOLDS
-from protocol.classifier.held_out import HeldOut
-from protocol.classifier.questions import labels_by_question
-from protocol.model.pooling import roots_of
-from protocol.wire.messages import Stage
+from bitfleet.common.files.arrays import Arrays, DamagedArrays, read_arrays, write_arrays
+from bitfleet.edge.classifier.feature_cache import Features, few_rows_of
+from bitfleet.edge.classifier.feature_model import FeatureModel
+from bitfleet.edge.classifier.fold_sums import fold_sums, total_sums
+from bitfleet.protocol.classifier import ridge
+from bitfleet.protocol.classifier.confidence import spans_folds
+from bitfleet.protocol.classifier.feature_sums import FOLDS
+from bitfleet.protocol.classifier.held_out import HeldOut
+from bitfleet.protocol.classifier.questions import labels_by_question
+from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.wire.messages import Stage
 
 MOST_CHANGE: Final = 0.25
 """Kept results expire when this share of the pictures has changed, or fine-tuning would be credited with new labels."""

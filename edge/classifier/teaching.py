@@ -8,17 +8,17 @@ from typing import Final, cast
 
 import numpy as np
 
-from edge.classifier.feature_cache import BLOCK, FeatureCache
-from edge.classifier.feature_model import FeatureModel
-from edge.classifier.trainer import with_one
-from edge.data.fit import Colours
-from edge.data.source import StoredFiles
-from edge.data.unlabelled import unlabelled_files
-from edge.storage._held_out_files import read_classifiers
-from edge.storage.files import CAMERA_FOLDER
-from edge.training.task import Teaching
-from protocol.classifier import feature_sums, held_out, model_labelled
-from protocol.model.precision import UInt8
+from bitfleet.datasets.fit import Colours
+from bitfleet.datasets.source import StoredFiles
+from bitfleet.datasets.unlabelled import unlabelled_files
+from bitfleet.edge.classifier.feature_cache import BLOCK, FeatureCache
+from bitfleet.edge.classifier.feature_model import FeatureModel
+from bitfleet.edge.classifier.trainer import with_one
+from bitfleet.edge.storage.files import CAMERA_FOLDER
+from bitfleet.edge.storage.held_out_files import read_classifiers
+from bitfleet.edge.training.task import Teaching
+from bitfleet.protocol.classifier import feature_sums, held_out, model_labelled
+from bitfleet.protocol.model.precision import UInt8
 
 FOLDER: Final = "unlabelled"
 """The caches of these pictures, in the work folder."""

@@ -1,8 +1,9 @@
 """Trains only the classifier, and returns how it changed.
 
 It holds out the same pictures as `edge.training.session`. Pictures are not augmented by shifting, because each shift
-would cost another pass through the backbone, which takes nearly all the time. `python -m edge.classifier.trainer` is
-the trainer process on devices that cannot train more (`edge.training.process`).
+would cost another pass through the backbone, which takes nearly all the time.
+`python -m bitfleet.edge.classifier.trainer` is the trainer process on devices that cannot train more
+(`edge.training.process`).
 
 Gradient descent works as in `edge.training`, but in numpy. The classifier's inputs never change, so a step computes
 only one layer. The bias is the weight of an extra input that is always 1. With p = softmax(w·x), y the one-hot class
@@ -21,11 +22,11 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from edge.classifier.feature_model import BATCH, Extractor, Scale  # noqa: F401 (their old place)
-from edge.data import Dataset
-from edge.data.dataset import split_numbers
-from edge.inference.session import ModelRefused
-from edge.training.task import (
+from bitfleet.datasets import Dataset
+from bitfleet.datasets.dataset import split_numbers
+from bitfleet.edge.classifier.feature_model import BATCH, Extractor, Scale  # noqa: F401 (their old place)
+from bitfleet.edge.inference.session import ModelRefused
+from bitfleet.edge.training.task import (
     SPLIT_SEED,
     Progress,
     Report,
@@ -36,9 +37,9 @@ from edge.training.task import (
     check_fit,
     serve_tasks,
 )
-from protocol import networks
-from protocol.codec.layout import layout_of_head
-from protocol.model.precision import Float32, Precision
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.layout import layout_of_head
+from bitfleet.protocol.model.precision import Float32, Precision
 
 MOMENTUM: Final = 0.9
 WEIGHT_DECAY: Final = 5e-4

@@ -14,25 +14,25 @@ from typing import Final
 
 import psutil
 
-from edge.board_check.parts import STEPS, TRAINING, Capture, Exactness, Failure, Metering, Timing, Training
-from edge.board_check.run import Results, Skipped
-from edge.board_check.synthetic import NETWORK, RUNGS
-from edge.commands._findings import Finding, Verdict, failure, passed, warning
-from edge.commands.doctor import METER_ADVICE
-from edge.machine.binaries import CPUINFO, installed_version
-from edge.machine.board import processor
-from edge.machine.memory import MEGABYTE, MEMORY_LIMIT_ADVICE, limits_memory
-from edge.measure._disturbance import is_disturbed
-from edge.measure.conditions import Conditions, Moment, throttled_between
-from edge.measure.quick import PictureCost
-from protocol import networks
-from protocol.cli.number_formats import plural
-from protocol.cli.spelling import spell
-from protocol.cli.text import markdown, markdown_table
-from protocol.costs._ranges import Span, predicted_range_ms
-from protocol.costs.boards import board_of
-from protocol.model.rungs import parse_rung
-from protocol.wire.messages import EnergySource
+from bitfleet.common.number_formats import plural
+from bitfleet.common.spelling import spell
+from bitfleet.common.text import markdown, markdown_table
+from bitfleet.edge.board_check.parts import STEPS, TRAINING, Capture, Exactness, Failure, Metering, Timing, Training
+from bitfleet.edge.board_check.run import Results, Skipped
+from bitfleet.edge.board_check.synthetic import NETWORK, RUNGS
+from bitfleet.edge.commands.doctor import METER_ADVICE
+from bitfleet.edge.commands.findings import Finding, Verdict, failure, passed, warning
+from bitfleet.edge.machine.binaries import CPUINFO, installed_version
+from bitfleet.edge.machine.board import processor
+from bitfleet.edge.machine.memory import MEGABYTE, MEMORY_LIMIT_ADVICE, limits_memory
+from bitfleet.edge.measure.conditions import Conditions, Moment, throttled_between
+from bitfleet.edge.measure.disturbance import is_disturbed
+from bitfleet.edge.measure.quick import PictureCost
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.boards import board_of
+from bitfleet.protocol.costs.ranges import Span, predicted_range_ms
+from bitfleet.protocol.model.rungs import parse_rung
+from bitfleet.protocol.wire.messages import EnergySource
 
 NOTHING: Final = "–"
 SEND: Final = "please send us the report"

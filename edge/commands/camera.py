@@ -10,26 +10,26 @@ from typing import Annotated, Any
 
 import typer
 
-from edge.camera import status
-from edge.camera.launch import replace_process
-from edge.camera.page.address import address_of, host_name, make_certificate
-from edge.camera.page.keys import Keys
-from edge.commands.options import BudgetOption, ConfigFile, DeviceName, Sleep, StateDir
-from edge.commands.settings import own_unless_named, settings_of, start_of
-from edge.commands.wake import check_sleep, end_wake, synchronize, warn_of_budget
-from edge.config import Config
-from edge.joining.membership import load_membership
-from edge.power.battery import Battery
-from edge.power.policy import LONGEST_SLEEP_S
-from edge.settings.camera import CameraConfig
-from edge.settings.checks import ConfigError
-from edge.starting import AgentStart
-from edge.storage.files import CAMERA_FOLDER, CAMERA_PICTURES, AlreadyRunning, exclusive_lock
-from protocol.cli.entry import importing
-from protocol.cli.spelling import NETWORKS, spell
-from protocol.cli.start_options import DefaultsOption, UnsetOption
-from protocol.cli.terminal import say
-from protocol.cli.urls import is_loopback
+from bitfleet.common.entry import importing
+from bitfleet.common.spelling import NETWORKS, spell
+from bitfleet.common.start_options import DefaultsOption, UnsetOption
+from bitfleet.common.terminal import say
+from bitfleet.common.urls import is_loopback
+from bitfleet.edge.camera import status
+from bitfleet.edge.camera.launch import replace_process
+from bitfleet.edge.camera.page.address import address_of, host_name, make_certificate
+from bitfleet.edge.camera.page.keys import Keys
+from bitfleet.edge.commands.options import BudgetOption, ConfigFile, DeviceName, Sleep, StateDir
+from bitfleet.edge.commands.settings import own_unless_named, settings_of, start_of
+from bitfleet.edge.commands.wake import check_sleep, end_wake, synchronize, warn_of_budget
+from bitfleet.edge.config import Config
+from bitfleet.edge.joining.membership import load_membership
+from bitfleet.edge.power.battery import Battery
+from bitfleet.edge.power.policy import LONGEST_SLEEP_S
+from bitfleet.edge.settings.camera import CameraConfig
+from bitfleet.edge.settings.checks import ConfigError
+from bitfleet.edge.starting import AgentStart
+from bitfleet.edge.storage.files import CAMERA_FOLDER, CAMERA_PICTURES, AlreadyRunning, exclusive_lock
 
 _OF_BATTERY = ("battery", "battery_command", "min_battery_percent", "off_w")
 
@@ -112,7 +112,7 @@ def camera(
         sys.stdout.isatty() and chosen.page_port and not (once or keys.digests())
     ):  # a service would write the key to its log
         print_link(f"{address_of(chosen, host_name())}#{keys.add()}", qr_code=not chosen.is_local)
-    from edge.camera.outputs.brokers import announced  # noqa: PLC0415 (it loads the camera's libraries)
+    from bitfleet.edge.camera.outputs.brokers import announced  # noqa: PLC0415 (it loads the camera's libraries)
 
     member = load_membership(settings.state_dir)
     place = announced(folder)
@@ -163,7 +163,7 @@ def _source_options(sources: list[str]) -> dict[str, Any]:
 def _wake(settings: Config, arguments: dict[str, Any], *, has_fleet: bool) -> None:
     """Answer, then synchronize. A camera that may not change the agent's state leaves that to the agent's service."""
     with importing():
-        from edge.camera.__main__ import start  # noqa: PLC0415 (it loads the camera's libraries)
+        from bitfleet.edge.camera.__main__ import start  # noqa: PLC0415 (it loads the camera's libraries)
 
         battery = Battery(settings)
         battery.look()

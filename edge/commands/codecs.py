@@ -7,11 +7,11 @@ from typing import Final
 
 import numpy as np
 
-from edge.storage import _residual_bytes
-from edge.training.task import TrainerError, TrainingResult, read_result
-from protocol.codec.payload import Content, Header, decode, encode
-from protocol.codec.recipe import Recipe
-from protocol.model.architecture import Role, Tensors
+from bitfleet.edge.storage import residual_bytes
+from bitfleet.edge.training.task import TrainerError, TrainingResult, read_result
+from bitfleet.protocol.codec.payload import Content, Header, decode, encode
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.model.architecture import Role, Tensors
 
 SHOWN: Final = (
     *("fp32", "half", "uniform:8", "uniform:4", "uniform:4+huffman", "uniform:4+rc", "sign", "stosign"),
@@ -42,7 +42,7 @@ def last_update(work: Path) -> TrainingResult:
     if not path.exists():
         raise TrainerError(f"no update in {path}: expected one after the first round that this device trains in")
     update = read_result(path)
-    return TrainingResult(_residual_bytes.decode(update.tensors), update.report)
+    return TrainingResult(residual_bytes.decode(update.tensors), update.report)
 
 
 def measure(update: TrainingResult, recipe: str) -> Measured:

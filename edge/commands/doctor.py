@@ -11,12 +11,19 @@ from typing import Final
 
 import psutil
 
-from edge._finding import installed_state
-from edge.budget import budget_in_force
-from edge.camera import status
-from edge.commands._adding_pytorch import how_to_add_pytorch
-from edge.commands._findings import Finding, failure, passed, warning
-from edge.commands._fleet_checks import (
+from bitfleet.common.number_formats import plural
+from bitfleet.common.spelling import spell
+from bitfleet.common.terminal import progress_bar
+from bitfleet.datasets import DataError
+from bitfleet.datasets.class_folders import NEW_PICTURES
+from bitfleet.datasets.dataset import NoLabels
+from bitfleet.datasets.load import open_source
+from bitfleet.datasets.memory_limit import usable_memory_bytes
+from bitfleet.edge.budget import budget_in_force
+from bitfleet.edge.camera import status
+from bitfleet.edge.commands.adding_pytorch import how_to_add_pytorch
+from bitfleet.edge.commands.findings import Finding, failure, passed, warning
+from bitfleet.edge.commands.fleet_checks import (
     check_aggregator,
     check_broker,
     check_certificate,
@@ -24,51 +31,44 @@ from edge.commands._fleet_checks import (
     check_membership,
     check_published_membership,
 )
-from edge.config import AUTO, ENGINE, TORCH_DEVICES, Config
-from edge.connection.connection_errors import JOIN
-from edge.connection.trust import Trust
-from edge.daemon.backends import fault_of
-from edge.daemon.classes import awaited, open_question
-from edge.daemon.pictures import awaits_labels
-from edge.data import DataError
-from edge.data.class_folders import NEW_PICTURES
-from edge.data.dataset import NoLabels
-from edge.data.load import open_source
-from edge.data.memory_limit import usable_memory_bytes
-from edge.first_boot.boot_file import BootFile
-from edge.first_boot.takeover import BOOT_FOLDERS, find
-from edge.inference import providers
-from edge.inference.backend import InUse
-from edge.inference.runtime import Runtime
-from edge.joining.join import join_command
-from edge.joining.membership import KEY_FILE, MembershipError, device_key
-from edge.machine import kernels
-from edge.machine.binaries import installed_version, onnxruntime_builds, processor
-from edge.machine.gpu import has_nvidia_gpu
-from edge.machine.memory import MEGABYTE, MEMORY_LIMIT_ADVICE, limits_memory, memory
-from edge.machine.waiting import waiting_file
-from edge.meters.base import MeterError
-from edge.meters.choose import open_meter, watts_now
-from edge.power import halt
-from edge.power.battery import off_watts
-from edge.power.shortfall import own_shortfall
-from edge.settings.checks import ConfigError
-from edge.storage._permissions import Access, access_to, how_to_get_access
-from edge.storage.files import JOURNAL_FILE, MEMBERSHIP_FILE, MODELS_FOLDER
-from edge.storage.journal import read_record
-from edge.training._preference import Outcome, last_choice
-from edge.training.process import can_train, has_engine
-from edge.updating.slots import Launch, Slots
-from edge.updating.updater import agent_info
-from protocol import networks
-from protocol.classifier.class_names import listed, match
-from protocol.cli.number_formats import plural
-from protocol.cli.spelling import spell
-from protocol.cli.terminal import progress_bar
-from protocol.errors import LocalProtocolError
-from protocol.model._rung_names import with_pixels
-from protocol.operators import operators
-from protocol.wire.identity import read_roster
+from bitfleet.edge.config import AUTO, ENGINE, TORCH_DEVICES, Config
+from bitfleet.edge.connection.connection_errors import JOIN
+from bitfleet.edge.connection.trust import Trust
+from bitfleet.edge.daemon.backends import fault_of
+from bitfleet.edge.daemon.classes import awaited, open_question
+from bitfleet.edge.daemon.pictures import awaits_labels
+from bitfleet.edge.finding import installed_state
+from bitfleet.edge.first_boot.boot_file import BootFile
+from bitfleet.edge.first_boot.takeover import BOOT_FOLDERS, find
+from bitfleet.edge.inference import providers
+from bitfleet.edge.inference.backend import InUse
+from bitfleet.edge.inference.runtime import Runtime
+from bitfleet.edge.joining.join import join_command
+from bitfleet.edge.joining.membership import KEY_FILE, MembershipError, device_key
+from bitfleet.edge.machine import kernels
+from bitfleet.edge.machine.binaries import installed_version, onnxruntime_builds, processor
+from bitfleet.edge.machine.gpu import has_nvidia_gpu
+from bitfleet.edge.machine.memory import MEGABYTE, MEMORY_LIMIT_ADVICE, limits_memory, memory
+from bitfleet.edge.machine.waiting import waiting_file
+from bitfleet.edge.meters.base import MeterError
+from bitfleet.edge.meters.choose import open_meter, watts_now
+from bitfleet.edge.power import halt
+from bitfleet.edge.power.battery import off_watts
+from bitfleet.edge.power.shortfall import own_shortfall
+from bitfleet.edge.settings.checks import ConfigError
+from bitfleet.edge.storage.files import JOURNAL_FILE, MEMBERSHIP_FILE, MODELS_FOLDER
+from bitfleet.edge.storage.journal import read_record
+from bitfleet.edge.storage.permissions import Access, access_to, how_to_get_access
+from bitfleet.edge.training.preference import Outcome, last_choice
+from bitfleet.edge.training.process import can_train, has_engine
+from bitfleet.edge.updating.slots import Launch, Slots
+from bitfleet.edge.updating.updater import agent_info
+from bitfleet.protocol import networks
+from bitfleet.protocol.classifier.class_names import listed, match
+from bitfleet.protocol.errors import LocalProtocolError
+from bitfleet.protocol.model.rung_names import with_pixels
+from bitfleet.protocol.operators import operators
+from bitfleet.protocol.wire.identity import read_roster
 
 MIN_INFERENCE_MEMORY_BYTES: Final = 128 * MEGABYTE
 MIN_TRAINING_MEMORY_BYTES: Final = 512 * MEGABYTE
@@ -219,8 +219,8 @@ def _without_data(config: Config) -> Finding:
 def check_data(config: Config) -> Finding:
     if config.data is None:
         return _without_data(config)
-    from edge.daemon._vanished_classes import known_classes, vanished_classes  # noqa: PLC0415 (these import Pillow)
-    from edge.data.source import in_fleet  # noqa: PLC0415
+    from bitfleet.datasets.source import in_fleet  # noqa: PLC0415
+    from bitfleet.edge.daemon.vanished_classes import known_classes, vanished_classes  # noqa: PLC0415 (these import Pillow)
 
     record = read_record(config.state_dir / JOURNAL_FILE)
     fleet = record.classes or config.classes or ()
@@ -286,7 +286,7 @@ def check_trainer(config: Config) -> Finding:
     if config.trainer != ENGINE:
         return _check_chosen_trainer(config)
     if has_engine():
-        from edge.training.engine.probe import probe  # noqa: PLC0415 (not built everywhere)
+        from bitfleet.edge.training.engine.probe import probe  # noqa: PLC0415 (not built everywhere)
 
         instructions, per_ns = probe()
         detail = f"the engine with {instructions} kernels; a convolution makes {per_ns:.3g} products per nanosecond"

@@ -7,10 +7,10 @@ from typing import Annotated, Any, Final
 import typer
 from typer.core import TyperCommand
 
-from edge._finding import find_settings
-from edge.commands.options import STDOUT, ConfigFile, Provider, StateDir, Threads
-from edge.commands.options import Meter as MeterOption
-from edge.inference.backend import InUse
+from bitfleet.edge.commands.options import STDOUT, ConfigFile, Provider, StateDir, Threads
+from bitfleet.edge.commands.options import Meter as MeterOption
+from bitfleet.edge.finding import find_settings
+from bitfleet.edge.inference.backend import InUse
 
 MODELS: Final = (".onnx", ".bfn")
 
@@ -99,11 +99,11 @@ def measure(
 
         bitfleet measure w8.onnx --json | jq .subjects
     """
-    from edge.commands import _measuring_ladder, measuring  # noqa: PLC0415 (`bitfleet classify` loads this module too)
-    from edge.measure._answer import answer_of  # noqa: PLC0415
-    from edge.measure._whole_picture import with_reading  # noqa: PLC0415
-    from protocol.cli.heap import keep_small  # noqa: PLC0415
-    from protocol.cli.terminal import say  # noqa: PLC0415
+    from bitfleet.common.heap import keep_small  # noqa: PLC0415
+    from bitfleet.common.terminal import say  # noqa: PLC0415
+    from bitfleet.edge.commands import measuring, measuring_ladder  # noqa: PLC0415 (`bitfleet classify` loads this module too)
+    from bitfleet.edge.measure.answer import answer_of  # noqa: PLC0415
+    from bitfleet.edge.measure.whole_picture import with_reading  # noqa: PLC0415
 
     if compare is not None:
         if plot or markdown:
@@ -122,7 +122,7 @@ def measure(
     ladder = None
     if not models and train is None:
         alone = getattr(context, "obj", None)
-        unnamed, ladder = _measuring_ladder.ladder_rows(settings, alone, stderr=stderr)
+        unnamed, ladder = measuring_ladder.ladder_rows(settings, alone, stderr=stderr)
         plan = plan_of(is_ladder=ladder is not None)
     subjects = measuring.subjects_of(
         settings, plan, models or [], precision, batch, train, train_batch, unnamed, pixels

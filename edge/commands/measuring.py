@@ -17,35 +17,35 @@ from rich.console import Console
 from rich.markup import escape
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-from edge.commands._measuring_ladder import Row, installed_rows
-from edge.commands.options import STDOUT
-from edge.config import Config
-from edge.inference.kernel_choice import chosen_session, has_agents_kernels
-from edge.inference.providers import ProviderFailed, selected
-from edge.inference.runtime import model_path
-from edge.inference.session import Opener, session_of
-from edge.measure.compare import between, caveats, within
-from edge.measure.document import Document, Plan, read_document, write_document
-from edge.measure.foreign import ForeignFile, is_foreign
-from edge.measure.history import Entry, entries_of, remember
-from edge.measure.on_provider import OnProvider, Trial
-from edge.measure.per_call import MIN_READINGS
-from edge.measure.pictures import pictures_for
-from edge.measure.plot import PLOT, write_plot
-from edge.measure.quick import QUICK_READINGS
-from edge.measure.report import comparison_table, notes_on, summary, table
-from edge.measure.run import measure as measure_all
-from edge.measure.run import steps_of
-from edge.measure.subject import Facts, MeasureError, ModelFile, Subject, TrainingStep, models_in
-from edge.meters.base import Description, Meter
-from edge.meters.choose import open_meter
-from edge.meters.power import seconds_for
-from edge.storage.files import JOURNAL_FILE, MODELS_FOLDER
-from protocol.cli.spelling import spell
-from protocol.cli.terminal import console, say
-from protocol.files.formats import JSON
-from protocol.files.outputs import check_output, write_output
-from protocol.model._rung_names import typed_precision
+from bitfleet.common.files.formats import JSON
+from bitfleet.common.files.outputs import check_output, write_output
+from bitfleet.common.spelling import spell
+from bitfleet.common.terminal import console, say
+from bitfleet.edge.commands.measuring_ladder import Row, installed_rows
+from bitfleet.edge.commands.options import STDOUT
+from bitfleet.edge.config import Config
+from bitfleet.edge.inference.kernel_choice import chosen_session, has_agents_kernels
+from bitfleet.edge.inference.providers import ProviderFailed, selected
+from bitfleet.edge.inference.runtime import model_path
+from bitfleet.edge.inference.session import Opener, session_of
+from bitfleet.edge.measure.compare import between, caveats, within
+from bitfleet.edge.measure.document import Document, Plan, read_document, write_document
+from bitfleet.edge.measure.foreign import ForeignFile, is_foreign
+from bitfleet.edge.measure.history import Entry, entries_of, remember
+from bitfleet.edge.measure.on_provider import OnProvider, Trial
+from bitfleet.edge.measure.per_call import MIN_READINGS
+from bitfleet.edge.measure.pictures import pictures_for
+from bitfleet.edge.measure.plot import PLOT, write_plot
+from bitfleet.edge.measure.quick import QUICK_READINGS
+from bitfleet.edge.measure.report import comparison_table, notes_on, summary, table
+from bitfleet.edge.measure.run import measure as measure_all
+from bitfleet.edge.measure.run import steps_of
+from bitfleet.edge.measure.subject import Facts, MeasureError, ModelFile, Subject, TrainingStep, models_in
+from bitfleet.edge.meters.base import Description, Meter
+from bitfleet.edge.meters.choose import open_meter
+from bitfleet.edge.meters.power import seconds_for
+from bitfleet.edge.storage.files import JOURNAL_FILE, MODELS_FOLDER
+from bitfleet.protocol.model.rung_names import typed_precision
 
 USUAL: Final = Plan(baseline_s=15.0)
 QUICK: Final = Plan(windows=5, window_s=0.5, warm_up_s=3.0, baseline_s=3.0)

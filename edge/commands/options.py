@@ -7,10 +7,10 @@ from typing import Annotated, Final
 
 import typer
 
-from edge._finding import CONFIG_VARIABLE, STATE_VARIABLE
-from protocol.cli.spelling import spell
-from protocol.costs.backends import PROVIDERS
-from protocol.wire.token_kinds import is_placeholder, is_user_token
+from bitfleet.common.spelling import spell
+from bitfleet.edge.finding import CONFIG_VARIABLE, STATE_VARIABLE
+from bitfleet.protocol.costs.backends import PROVIDERS
+from bitfleet.protocol.wire.token_kinds import is_placeholder, is_user_token
 
 Sleep = Annotated[
     float | None,

@@ -5,13 +5,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from edge import starting
-from edge._finding import find_agent, installed_state
-from edge.config import Config, default_state_dir
-from edge.starting import AgentStart
-from edge.storage._permissions import Access, keep_new_files_private, require_access
-from edge.storage.files import CAMERA_PICTURES, JOURNAL_FILE, act_as_owner
-from edge.storage.journal import read_record
+from bitfleet.edge import starting
+from bitfleet.edge.config import Config, default_state_dir
+from bitfleet.edge.finding import find_agent, installed_state
+from bitfleet.edge.starting import AgentStart
+from bitfleet.edge.storage.files import CAMERA_PICTURES, JOURNAL_FILE, act_as_owner
+from bitfleet.edge.storage.journal import read_record
+from bitfleet.edge.storage.permissions import Access, keep_new_files_private, require_access
 
 
 def settings_of(config: Path | None, state: Path | None = None, **options: float | str | Path | None) -> Config:

@@ -2,14 +2,14 @@
 
 import sys
 
-from edge.config import Config
-from edge.machine.waiting import READY, notify
-from edge.power import wakes
-from edge.power.battery import Battery
-from edge.power.shortfall import own_shortfall
-from edge.settings.checks import ConfigError
-from edge.starting import AgentStart
-from edge.storage.files import MEMBERSHIP_FILE
+from bitfleet.edge.config import Config
+from bitfleet.edge.machine.waiting import READY, notify
+from bitfleet.edge.power import wakes
+from bitfleet.edge.power.battery import Battery
+from bitfleet.edge.power.shortfall import own_shortfall
+from bitfleet.edge.settings.checks import ConfigError
+from bitfleet.edge.starting import AgentStart
+from bitfleet.edge.storage.files import MEMBERSHIP_FILE
 
 
 def check_sleep(sleep_s: float | None, *, once: bool) -> None:
@@ -40,7 +40,7 @@ def synchronize(start: AgentStart, battery: Battery, token: str | None = None) -
     if has_joined and not wakes.must_connect(settings, battery.next_sleep_s):
         wakes.skip(settings.state_dir, battery.next_sleep_s)
         return
-    from edge.daemon.service import serve  # noqa: PLC0415
+    from bitfleet.edge.daemon.service import serve  # noqa: PLC0415
 
     serve(start, token, once=True)
 

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from protocol.cli.spelling import spell
+from bitfleet.common.spelling import spell
 
 JOIN: Final = spell("join --token TOKEN")
 """Used when the device's settings are unknown. `edge.joining.join.join_command` returns the full command."""

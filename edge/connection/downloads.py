@@ -16,16 +16,16 @@ from urllib.parse import urlencode
 
 import urllib3
 
-from edge.backoff import delays_s
-from edge.storage.weight_sources import read_intact
-from protocol.classifier import _held_out_patch
-from protocol.errors import RemoteProtocolError
-from protocol.files.writing import write_atomic
-from protocol.model import patch, weight_patch
-from protocol.model.base_model import apply_step, cheapest, length, state_of
-from protocol.wire.chunks import MAX_BROADCAST_BYTES
-from protocol.wire.messages import Offer, Step
-from protocol.wire.tasks import is_tuning
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.edge.backoff import delays_s
+from bitfleet.edge.storage.weight_sources import read_intact
+from bitfleet.protocol.classifier import held_out_patch
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.model import patch, weight_patch
+from bitfleet.protocol.model.base_model import apply_step, cheapest, length, state_of
+from bitfleet.protocol.wire.chunks import MAX_BROADCAST_BYTES
+from bitfleet.protocol.wire.messages import Offer, Step
+from bitfleet.protocol.wire.tasks import is_tuning
 
 CONNECT_TIMEOUT_S: Final = 10.0
 READ_TIMEOUT_S: Final = 30.0
@@ -145,7 +145,7 @@ class Downloads:
         """Return held-out classifiers, if possible from a patch of earlier ones (BF-293). Raises DownloadError."""
         with suppress(urllib3.exceptions.HTTPError, RemoteProtocolError, MemoryError):
             received = self._receive_patch(digest, size_bytes, sha256(base).hexdigest())
-            data = _held_out_patch.apply(base, received, size_bytes)
+            data = held_out_patch.apply(base, received, size_bytes)
             if sha256(data).digest() == digest:
                 return data
         return take_file(self.fetch(digest, size_bytes))

@@ -16,9 +16,10 @@ from typing import Final, Self
 
 from paho.mqtt.enums import MQTTProtocolVersion
 
-from edge.backoff import CAP_S, delays_s
-from edge.connection.connection_errors import JOIN, UNKNOWN_AUTHORITY, explain
-from edge.connection.mqtt import (
+from bitfleet.common.spelling import spell
+from bitfleet.edge.backoff import CAP_S, delays_s
+from bitfleet.edge.connection.connection_errors import JOIN, UNKNOWN_AUTHORITY, explain
+from bitfleet.edge.connection.mqtt import (
     IN_FLIGHT,
     PUBLISH_OVERHEAD_BYTES,
     V5,
@@ -35,15 +36,14 @@ from edge.connection.mqtt import (
     VersionRefused,
     Will,
 )
-from edge.storage.journal import Journal
-from protocol.cli.spelling import spell
-from protocol.errors import Refusal, RemoteProtocolError
-from protocol.wire.chunks import DEFAULT_CHUNK_BYTES, MIN_CHUNK_BYTES
-from protocol.wire.envelope import AGGREGATOR, Stamp, only, open_envelope, seal
-from protocol.wire.messages import Birth, Message, RoundState, ServerState, State, Status, Telemetry
-from protocol.wire.replay import admit
-from protocol.wire.signing import SigningKey, VerifyKey
-from protocol.wire.topics import Topics
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.protocol.errors import Refusal, RemoteProtocolError
+from bitfleet.protocol.wire.chunks import DEFAULT_CHUNK_BYTES, MIN_CHUNK_BYTES
+from bitfleet.protocol.wire.envelope import AGGREGATOR, Stamp, only, open_envelope, seal
+from bitfleet.protocol.wire.messages import Birth, Message, RoundState, ServerState, State, Status, Telemetry
+from bitfleet.protocol.wire.replay import admit
+from bitfleet.protocol.wire.signing import SigningKey, VerifyKey
+from bitfleet.protocol.wire.topics import Topics
 
 log = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from paho.mqtt.enums import CallbackAPIVersion, MQTTErrorCode, MQTTProtocolVersi
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
-from protocol.cli.urls import broker_parts, without_pin, without_secrets
+from bitfleet.common.urls import broker_parts, without_pin, without_secrets
 
 log = logging.getLogger(__name__)
 

@@ -17,12 +17,12 @@ from typing import TYPE_CHECKING, Final
 
 import urllib3
 
-from protocol.errors import NeedsPerson
-from protocol.files.writing import write_atomic
-from protocol.wire.enrolment import fingerprint
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.protocol.errors import NeedsPerson
+from bitfleet.protocol.wire.enrolment import fingerprint
 
 if TYPE_CHECKING:
-    from edge.connection.certificates import Certificate, PrivateKey
+    from bitfleet.edge.connection.certificates import Certificate, PrivateKey
 
 AUTHORITY: Final = "ca.crt"
 CERTIFICATE: Final = "tls.crt"
@@ -100,7 +100,7 @@ class Trust:
 
     def request(self, device: str) -> bytes:
         """The certificate request (PKCS #10, DER) that is part of the join request."""
-        from edge.connection.certificates import signing_request  # noqa: PLC0415 (see `_certificate`)
+        from bitfleet.edge.connection.certificates import signing_request  # noqa: PLC0415 (see `_certificate`)
 
         return signing_request(device, self._key())
 
@@ -134,7 +134,7 @@ class Trust:
         return context
 
     def _key(self) -> "PrivateKey":
-        from edge.connection.certificates import key_of, new_key  # noqa: PLC0415 (see `_certificate`)
+        from bitfleet.edge.connection.certificates import key_of, new_key  # noqa: PLC0415 (see `_certificate`)
 
         path = self.folder / KEY
         if not path.exists():
@@ -154,7 +154,7 @@ def _unchecked() -> ssl.SSLContext:
 
 def _certificate(data: bytes, what: str) -> "Certificate":
     # Imported lazily: it uses 6 MB and is only needed a few times a year.
-    from edge.connection.certificates import Certificate  # noqa: PLC0415
+    from bitfleet.edge.connection.certificates import Certificate  # noqa: PLC0415
 
     try:
         return Certificate.parse(data)

@@ -9,12 +9,12 @@ import time
 from collections.abc import Callable
 from typing import Final, Self
 
-from edge.machine.account import SAVE_EVERY_S, Account
-from edge.machine.process_account import ProcessAccount
-from edge.machine.processor_time import Timesheet
-from edge.meters.base import Coverage, Meter, MeterError, Reading
-from protocol.wire.messages import EnergySource
-from protocol.wire.spending import Spending, Use
+from bitfleet.edge.machine.account import SAVE_EVERY_S, Account
+from bitfleet.edge.machine.process_account import ProcessAccount
+from bitfleet.edge.machine.processor_time import Timesheet
+from bitfleet.edge.meters.base import Coverage, Meter, MeterError, Reading
+from bitfleet.protocol.wire.messages import EnergySource
+from bitfleet.protocol.wire.spending import Spending, Use
 
 READ_EVERY_S: Final = SAVE_EVERY_S / 2
 """Each reading makes a meter take samples faster for a while."""

@@ -8,12 +8,12 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Final
 
-from edge.connection.downloads import DownloadError
-from edge.daemon.context import AgentContext
-from edge.storage.lifecycle import Lifecycle
-from edge.updating.slots import BundleRejected
-from edge.updating.updater import Updater
-from protocol.wire.messages import AgentOffer
+from bitfleet.edge.connection.downloads import DownloadError
+from bitfleet.edge.daemon.context import AgentContext
+from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.updating.slots import BundleRejected
+from bitfleet.edge.updating.updater import Updater
+from bitfleet.protocol.wire.messages import AgentOffer
 
 log = logging.getLogger(__name__)
 

@@ -10,51 +10,51 @@ from pathlib import Path
 
 from urllib3 import PoolManager
 
-from edge.config import ENGINE, Config
-from edge.connection.downloads import Broadcasts, Downloads
-from edge.connection.mqtt import Address
-from edge.connection.trust import Trust
-from edge.daemon._pricing import Pricing
-from edge.daemon.agent_account import AgentAccount
-from edge.daemon.backends import Backends
-from edge.daemon.budgeting import Budgeting
-from edge.daemon.context import Device, Fleet, Health, Models, Work
-from edge.daemon.energy_ledger import Counts, EnergyLedger
-from edge.daemon.gates import (
+from bitfleet.common.entry_points import load_installed
+from bitfleet.edge.config import ENGINE, Config
+from bitfleet.edge.connection.downloads import Broadcasts, Downloads
+from bitfleet.edge.connection.mqtt import Address
+from bitfleet.edge.connection.trust import Trust
+from bitfleet.edge.daemon.agent_account import AgentAccount
+from bitfleet.edge.daemon.backends import Backends
+from bitfleet.edge.daemon.budgeting import Budgeting
+from bitfleet.edge.daemon.context import Device, Fleet, Health, Models, Work
+from bitfleet.edge.daemon.energy_ledger import Counts, EnergyLedger
+from bitfleet.edge.daemon.gates import (
     CrashLoop,
     Gate,
     QuietHoursGate,
     Rescue,
     TemperatureGate,
 )
-from edge.daemon.pictures import OwnPictures
-from edge.daemon.power import Power
-from edge.daemon.telemetry import RecentLog, current_cost
-from edge.inference.kernel_choice import timed_session
-from edge.inference.runtime import Runtime
-from edge.joining.locator import Locator
-from edge.joining.membership import Membership, device_key
-from edge.joining.renewal import Renewal
-from edge.machine.account import Account
-from edge.machine.board import read_temperature_c
-from edge.machine.waiting import Waiting
-from edge.meters.above_idle import AboveIdle
-from edge.meters.choose import open_meter
-from edge.meters.pausable import PausableMeter
-from edge.storage.files import BACKGROUND_FOLDER, HELPER_FOLDER, JOURNAL_FILE, MODELS_FOLDER, WORK_FOLDER
-from edge.storage.journal import Journal
-from edge.storage.lifecycle import Lifecycle
-from edge.storage.opened_rounds import OpenedRounds
-from edge.storage.outbox import Outbox, Residuals
-from edge.storage.weight_sources import weight_sources
-from edge.training._preference import Preference, PreferringTrainer
-from edge.training.process import Trainer
-from edge.updating.slots import Launch, Slots
-from edge.updating.updater import Updater
-from protocol._plugins import Kind
-from protocol.cli._entry_points import load_installed
-from protocol.wire.signing import VerifyKey
-from protocol.wire.topics import Topics
+from bitfleet.edge.daemon.pictures import OwnPictures
+from bitfleet.edge.daemon.power import Power
+from bitfleet.edge.daemon.pricing import Pricing
+from bitfleet.edge.daemon.telemetry import RecentLog, current_cost
+from bitfleet.edge.inference.kernel_choice import timed_session
+from bitfleet.edge.inference.runtime import Runtime
+from bitfleet.edge.joining.locator import Locator
+from bitfleet.edge.joining.membership import Membership, device_key
+from bitfleet.edge.joining.renewal import Renewal
+from bitfleet.edge.machine.account import Account
+from bitfleet.edge.machine.board import read_temperature_c
+from bitfleet.edge.machine.waiting import Waiting
+from bitfleet.edge.meters.above_idle import AboveIdle
+from bitfleet.edge.meters.choose import open_meter
+from bitfleet.edge.meters.pausable import PausableMeter
+from bitfleet.edge.storage.files import BACKGROUND_FOLDER, HELPER_FOLDER, JOURNAL_FILE, MODELS_FOLDER, WORK_FOLDER
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.storage.opened_rounds import OpenedRounds
+from bitfleet.edge.storage.outbox import Outbox, Residuals
+from bitfleet.edge.storage.weight_sources import weight_sources
+from bitfleet.edge.training.preference import Preference, PreferringTrainer
+from bitfleet.edge.training.process import Trainer
+from bitfleet.edge.updating.slots import Launch, Slots
+from bitfleet.edge.updating.updater import Updater
+from bitfleet.protocol.plugins import Kind
+from bitfleet.protocol.wire.signing import VerifyKey
+from bitfleet.protocol.wire.topics import Topics
 
 log = logging.getLogger(__name__)
 

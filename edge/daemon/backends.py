@@ -1,6 +1,6 @@
 """The agent's only timer. It measures the installed model on each thread count and provider, and applies the choice.
 
-BF-180 has the rules of that choice, and `protocol.costs._picture_price` those by which other rungs follow a timing.
+BF-180 has the rules of that choice, and `protocol.costs.picture_price` those by which other rungs follow a timing.
 """
 
 import logging
@@ -17,30 +17,30 @@ from pathlib import Path
 from threading import Event
 from typing import Final
 
-from edge.config import AUTO, Config
-from edge.cores import usable_cores, when_warm
-from edge.daemon._retiming import Retiming
-from edge.inference import providers
-from edge.inference.backend import InUse
-from edge.inference.kernel_choice import chosen_session, describe_machine
-from edge.inference.providers import VERDICT_FILE, Engine, ProviderFailed, verdict_in
-from edge.inference.runtime import ModelSlot, Runtime, model_path
-from edge.inference.session import INPUT_NAME, ModelRefused, metadata
-from edge.machine.stopwatch import Calls, repeat
-from edge.measure._disturbance import disturbance, is_disturbed
-from edge.measure._pauses import time_after_pause
-from edge.measure.history import costs_for_birth
-from edge.measure.on_provider import Trial
-from edge.measure.pictures import pictures_for
-from edge.measure.quick import _cost_of_calls, _log_remarks, read_idle_power
-from edge.meters.base import Meter
-from edge.storage._permissions import ENGINES_FOLDER, make_readable
-from edge.storage.files import MODELS_FOLDER, write_public
-from edge.storage.journal import Journal
-from protocol.cli.heap import release_memory
-from protocol.costs._picture_price import BookedPrice, scale_timing
-from protocol.costs.backends import CPU, Choice, choose
-from protocol.wire.messages import MAX_BACKENDS, PROBLEM, Backend, Cost
+from bitfleet.common.heap import release_memory
+from bitfleet.edge.config import AUTO, Config
+from bitfleet.edge.cores import usable_cores, when_warm
+from bitfleet.edge.daemon.retiming import Retiming
+from bitfleet.edge.inference import providers
+from bitfleet.edge.inference.backend import InUse
+from bitfleet.edge.inference.kernel_choice import chosen_session, describe_machine
+from bitfleet.edge.inference.providers import VERDICT_FILE, Engine, ProviderFailed, verdict_in
+from bitfleet.edge.inference.runtime import ModelSlot, Runtime, model_path
+from bitfleet.edge.inference.session import INPUT_NAME, ModelRefused, metadata
+from bitfleet.edge.machine.stopwatch import Calls, repeat
+from bitfleet.edge.measure.disturbance import disturbance, is_disturbed
+from bitfleet.edge.measure.history import costs_for_birth
+from bitfleet.edge.measure.on_provider import Trial
+from bitfleet.edge.measure.pauses import time_after_pause
+from bitfleet.edge.measure.pictures import pictures_for
+from bitfleet.edge.measure.quick import _cost_of_calls, _log_remarks, read_idle_power
+from bitfleet.edge.meters.base import Meter
+from bitfleet.edge.storage.files import MODELS_FOLDER, write_public
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.edge.storage.permissions import ENGINES_FOLDER, make_readable
+from bitfleet.protocol.costs.backends import CPU, Choice, choose
+from bitfleet.protocol.costs.picture_price import BookedPrice, scale_timing
+from bitfleet.protocol.wire.messages import MAX_BACKENDS, PROBLEM, Backend, Cost
 
 log = logging.getLogger(__name__)
 

@@ -16,28 +16,28 @@ from dataclasses import replace
 from functools import partial
 from math import ceil, inf
 
-from edge.daemon.context import AgentContext, BackgroundLane, Health, Models, Work
-from edge.daemon.gates import first_closed
-from edge.daemon.local_update import Trained, make_update
-from edge.daemon.memory_plan import paused_trainer_limit_bytes
-from edge.daemon.offers import can_resume, check_offer, decline, decline_for_energy, reason_for
-from edge.daemon.tasks import TaskDeclined
-from edge.daemon.uploader import Uploader
-from edge.joining.locator import Locator
-from edge.meters.pausable import PausableMeter
-from edge.policy.credit import saving_s
-from edge.policy.memory_turns import Claim, MemoryTurn, Training
-from edge.policy.offers import Admission, admit
-from edge.policy.snapshot import Energy, Run, Tasks
-from edge.policy.work import Course, Demand, Turns, steer, steered
-from edge.storage.journal import Task
-from edge.storage.lifecycle import Lifecycle
-from edge.storage.outbox import Entry
-from edge.training.task import Progress
-from protocol.cli.progress import ProgressLog
-from protocol.errors import ProtocolError
-from protocol.wire.messages import Offer, Outcome, Receipt
-from protocol.wire.tasks import SAVING_ENERGY
+from bitfleet.common.progress import ProgressLog
+from bitfleet.edge.daemon.context import AgentContext, BackgroundLane, Health, Models, Work
+from bitfleet.edge.daemon.gates import first_closed
+from bitfleet.edge.daemon.local_update import Trained, make_update
+from bitfleet.edge.daemon.memory_plan import paused_trainer_limit_bytes
+from bitfleet.edge.daemon.offers import can_resume, check_offer, decline, decline_for_energy, reason_for
+from bitfleet.edge.daemon.tasks import TaskDeclined
+from bitfleet.edge.daemon.uploader import Uploader
+from bitfleet.edge.joining.locator import Locator
+from bitfleet.edge.meters.pausable import PausableMeter
+from bitfleet.edge.policy.credit import saving_s
+from bitfleet.edge.policy.memory_turns import Claim, MemoryTurn, Training
+from bitfleet.edge.policy.offers import Admission, admit
+from bitfleet.edge.policy.snapshot import Energy, Run, Tasks
+from bitfleet.edge.policy.work import Course, Demand, Turns, steer, steered
+from bitfleet.edge.storage.journal import Task
+from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.storage.outbox import Entry
+from bitfleet.edge.training.task import Progress
+from bitfleet.protocol.errors import ProtocolError
+from bitfleet.protocol.wire.messages import Offer, Outcome, Receipt
+from bitfleet.protocol.wire.tasks import SAVING_ENERGY
 
 log = logging.getLogger(__name__)
 

@@ -8,34 +8,41 @@ from typing import Any
 
 import msgpack
 
-from edge.budget import above_idle_j, read_offered
-from edge.camera import status
-from edge.config import Config
-from edge.daemon.assembly import AgentParts
-from edge.daemon.classes import announced
-from edge.daemon.context import Device
-from edge.daemon.memory_plan import agent_memory_bytes
-from edge.data._trained_folds import ASSUMED_FOLDS_FILE
-from edge.data.memory_limit import usable_memory_bytes
-from edge.machine.binaries import installed_version
-from edge.machine.board import processor
-from edge.machine.kernels import cost_of_missing_kernels
-from edge.meters.base import Accuracy
-from edge.storage.opened_rounds import OpenedRounds
-from edge.training.process import TRAINABLE, can_train, has_engine
-from protocol._plugins import codec_stages
-from protocol.classifier import _site, _sums_patch, feature_sums, model_labelled, turns
-from protocol.codec.recipe import STAGES
-from protocol.costs._picture_price import BOOKED
-from protocol.costs.training_memory import ENGINE, TORCH_MEMORY_BYTES
-from protocol.model import _trained_weights, levels, rungs, weight_patch
-from protocol.model.method import STORED, TUNE
-from protocol.operators import kernels
-from protocol.privacy import masked_sums, votes
-from protocol.privacy.sealing import introduce
-from protocol.wire.messages import MAX_ANSWERS, REASON, Answers, Birth, Fault
-from protocol.wire.schema import MAX_MAP_BYTES, to_map
-from protocol.wire.tasks import BACKGROUND, ENDS_EARLY, KEEPS_BUDGET, REMEMBERS_FOLDS, SHARED, VALIDATION_ACCURACY
+from bitfleet.datasets.memory_limit import usable_memory_bytes
+from bitfleet.datasets.trained_folds import ASSUMED_FOLDS_FILE
+from bitfleet.edge.budget import above_idle_j, read_offered
+from bitfleet.edge.camera import status
+from bitfleet.edge.config import Config
+from bitfleet.edge.daemon.assembly import AgentParts
+from bitfleet.edge.daemon.classes import announced
+from bitfleet.edge.daemon.context import Device
+from bitfleet.edge.daemon.memory_plan import agent_memory_bytes
+from bitfleet.edge.machine.binaries import installed_version
+from bitfleet.edge.machine.board import processor
+from bitfleet.edge.machine.kernels import cost_of_missing_kernels
+from bitfleet.edge.meters.base import Accuracy
+from bitfleet.edge.storage.opened_rounds import OpenedRounds
+from bitfleet.edge.training.process import TRAINABLE, can_train, has_engine
+from bitfleet.protocol.classifier import feature_sums, flips, model_labelled, site, sums_patch
+from bitfleet.protocol.codec.recipe import STAGES
+from bitfleet.protocol.costs.picture_price import BOOKED
+from bitfleet.protocol.costs.training_memory import ENGINE, TORCH_MEMORY_BYTES
+from bitfleet.protocol.model import levels, rungs, trained_weights, weight_patch
+from bitfleet.protocol.model.method import STORED, TUNE
+from bitfleet.protocol.operators import kernels
+from bitfleet.protocol.plugins import codec_stages
+from bitfleet.protocol.privacy import masked_sums, votes
+from bitfleet.protocol.privacy.sealing import introduce
+from bitfleet.protocol.wire.messages import MAX_ANSWERS, REASON, Answers, Birth, Fault
+from bitfleet.protocol.wire.schema import MAX_MAP_BYTES, to_map
+from bitfleet.protocol.wire.tasks import (
+    BACKGROUND,
+    ENDS_EARLY,
+    KEEPS_BUDGET,
+    REMEMBERS_FOLDS,
+    SHARED,
+    VALIDATION_ACCURACY,
+)
 
 _MIN_PACKET_BYTES = 1024
 """The smallest packet size that a birth can state. A broker with a lower limit is unusable anyway."""
@@ -99,7 +106,7 @@ def describe(parts: AgentParts, session: int, packet_bytes: int) -> Birth:
             KEEPS_BUDGET,
             ENDS_EARLY,
             weight_patch.CAPABILITY,
-            _sums_patch.CAPABILITY,
+            sums_patch.CAPABILITY,
             *_own_classifier(parts),
             *([BOOKED] if price.is_booked else []),
             *([] if assumes_folds else [REMEMBERS_FOLDS]),
@@ -144,8 +151,8 @@ def _own_classifier(parts: AgentParts) -> tuple[str, ...]:
         return ()
     runtime = parts.models.runtime
     own = runtime.serving.session.personal if runtime.current else None
-    states = {_site.HAS_GUESSES: own.has_guesses, _site.KEEPS_COMMON: own.keeps_common} if own else {}
-    return (_site.CAPABILITY, *(state for state, applies in states.items() if applies))
+    states = {site.HAS_GUESSES: own.has_guesses, site.KEEPS_COMMON: own.keeps_common} if own else {}
+    return (site.CAPABILITY, *(state for state, applies in states.items() if applies))
 
 
 def _room_bytes(birth: Birth, packet_bytes: int) -> int:
@@ -156,9 +163,9 @@ def abilities() -> dict[str, Any]:
     """Return the birth fields that depend only on this machine and its software."""
     training: tuple[str, ...] = ()
     if has_engine():
-        training = ENGINE, TUNE, BACKGROUND, SHARED, _trained_weights.CAPABILITY
+        training = ENGINE, TUNE, BACKGROUND, SHARED, trained_weights.CAPABILITY
     elif can_train() and usable_memory_bytes() >= TORCH_MEMORY_BYTES:
-        training = TUNE, BACKGROUND, SHARED, _trained_weights.CAPABILITY
+        training = TUNE, BACKGROUND, SHARED, trained_weights.CAPABILITY
     tasks = votes.CAPABILITY, feature_sums.CAPABILITY, masked_sums.CAPABILITY, rungs.CAPABILITY, STORED
     known = *STAGES, *codec_stages(), *rungs.LISTED_FAMILIES, levels.CAPABILITY
     return {
@@ -166,7 +173,7 @@ def abilities() -> dict[str, Any]:
         "processor": processor()[:128],
         "cores": os.cpu_count() or 1,
         "memory_bytes": usable_memory_bytes(),
-        "codecs": (*known, *tasks, model_labelled.CAPABILITY, turns.CAPABILITY, VALIDATION_ACCURACY, *training),
+        "codecs": (*known, *tasks, model_labelled.CAPABILITY, flips.CAPABILITY, VALIDATION_ACCURACY, *training),
         "precisions": TRAINABLE,
         "kernels": kernels(installed_version("onnxruntime")),
     }

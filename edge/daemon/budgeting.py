@@ -6,16 +6,16 @@ from dataclasses import replace
 from math import inf
 from typing import Final
 
-from edge.budget import budget_in_force, limit_of, write_offered
-from edge.config import Config
-from edge.daemon.agent_account import AgentAccount
-from edge.daemon.power import Power
-from edge.policy.snapshot import Energy
-from edge.storage.journal import Journal
-from protocol.costs.budget import Budget
-from protocol.costs.energy import MJ_PER_J
-from protocol.wire.messages import ModelOffer
-from protocol.wire.spending import Use
+from bitfleet.edge.budget import budget_in_force, limit_of, write_offered
+from bitfleet.edge.config import Config
+from bitfleet.edge.daemon.agent_account import AgentAccount
+from bitfleet.edge.daemon.power import Power
+from bitfleet.edge.policy.snapshot import Energy
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.protocol.costs.budget import Budget
+from bitfleet.protocol.costs.energy import MJ_PER_J
+from bitfleet.protocol.wire.messages import ModelOffer
+from bitfleet.protocol.wire.spending import Use
 
 WORKING_S: Final = 0.5
 WAITING_S: Final = 60.0

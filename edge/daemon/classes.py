@@ -2,16 +2,15 @@
 
 import logging
 
-from edge.config import Config
-from edge.daemon.context import Device
-from edge.data import DataError
-from edge.data.dataset import index_names
-from edge.storage import fold_order
-from edge.storage.files import WORK_FOLDER
-from edge.storage.journal import Record
-from protocol import networks
-from protocol.classifier.class_names import MAX_BYTES, listed, match, question, sendable, vacant
-from protocol.wire.messages import MAX_CLASSES, ClassSource, Offer
+from bitfleet.datasets import DataError, fold_order
+from bitfleet.datasets.dataset import index_names
+from bitfleet.edge.config import Config
+from bitfleet.edge.daemon.context import Device
+from bitfleet.edge.storage.files import WORK_FOLDER
+from bitfleet.edge.storage.journal import Record
+from bitfleet.protocol import networks
+from bitfleet.protocol.classifier.class_names import MAX_BYTES, listed, match, question, sendable, vacant
+from bitfleet.protocol.wire.messages import MAX_CLASSES, ClassSource, Offer
 
 log = logging.getLogger(__name__)
 

@@ -13,27 +13,27 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
 
-from edge.config import Config
-from edge.connection.downloads import Broadcasts, Downloads
-from edge.connection.link import Link
-from edge.connection.mqtt import Address, LinkError
-from edge.daemon.budgeting import Budgeting
-from edge.daemon.energy_ledger import EnergyLedger
-from edge.daemon.gates import Gate
-from edge.daemon.power import Power
-from edge.daemon.telemetry import RecentLog, Reporter
-from edge.inference.runtime import Runtime
-from edge.joining.locator import Locator
-from edge.joining.renewal import Renewal
-from edge.machine.waiting import Waiting
-from edge.meters.base import Accuracy, Energy, Meter
-from edge.storage.journal import Journal
-from edge.storage.lifecycle import Lifecycle, check_move
-from edge.storage.outbox import Outbox, Residuals
-from edge.training.process import Trainer
-from protocol.wire.messages import Decline, Offer
-from protocol.wire.signing import SigningKey, VerifyKey
-from protocol.wire.topics import Topics
+from bitfleet.edge.config import Config
+from bitfleet.edge.connection.downloads import Broadcasts, Downloads
+from bitfleet.edge.connection.link import Link
+from bitfleet.edge.connection.mqtt import Address, LinkError
+from bitfleet.edge.daemon.budgeting import Budgeting
+from bitfleet.edge.daemon.energy_ledger import EnergyLedger
+from bitfleet.edge.daemon.gates import Gate
+from bitfleet.edge.daemon.power import Power
+from bitfleet.edge.daemon.telemetry import RecentLog, Reporter
+from bitfleet.edge.inference.runtime import Runtime
+from bitfleet.edge.joining.locator import Locator
+from bitfleet.edge.joining.renewal import Renewal
+from bitfleet.edge.machine.waiting import Waiting
+from bitfleet.edge.meters.base import Accuracy, Energy, Meter
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.edge.storage.lifecycle import Lifecycle, check_move
+from bitfleet.edge.storage.outbox import Outbox, Residuals
+from bitfleet.edge.training.process import Trainer
+from bitfleet.protocol.wire.messages import Decline, Offer
+from bitfleet.protocol.wire.signing import SigningKey, VerifyKey
+from bitfleet.protocol.wire.topics import Topics
 
 log = logging.getLogger(__name__)
 

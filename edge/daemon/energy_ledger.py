@@ -8,8 +8,8 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from edge.meters.base import Energy, Meter, MeterError, Reading
-from protocol.wire.messages import Cost, EnergySource, Purpose, Spent
+from bitfleet.edge.meters.base import Energy, Meter, MeterError, Reading
+from bitfleet.protocol.wire.messages import Cost, EnergySource, Purpose, Spent
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,25 +16,25 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from edge.connection.downloads import DownloadError
-from edge.daemon._transient_files import transient_folder
-from edge.daemon.context import AgentContext, Models, Work
-from edge.daemon.local_update import compute
-from edge.data._site_pictures import Sample
-from edge.inference._carrying_over import carry_over, keep_unchanged
-from edge.inference.runtime import model_path
-from edge.inference.session import PersonalClassifier, metadata
-from edge.storage._held_out_files import fetch_classifiers, install_classifiers, read_if_intact
-from edge.storage.files import HELD_OUT_FILE, has_digest
-from edge.storage.journal import Evaluation
-from edge.training.process import FeaturesRequest
-from edge.training.task import Progress, TrainingResult
-from protocol import networks
-from protocol.classifier import _site, _site_file
-from protocol.classifier._metadata import facts_in
-from protocol.classifier.gain import Gain, stages_in
-from protocol.cli.number_formats import plural
-from protocol.wire.messages import ModelOffer
+from bitfleet.common.number_formats import plural
+from bitfleet.datasets.site_pictures import Sample
+from bitfleet.edge.connection.downloads import DownloadError
+from bitfleet.edge.daemon.context import AgentContext, Models, Work
+from bitfleet.edge.daemon.local_update import compute
+from bitfleet.edge.daemon.transient_files import transient_folder
+from bitfleet.edge.inference.carrying_over import carry_over, keep_unchanged
+from bitfleet.edge.inference.runtime import model_path
+from bitfleet.edge.inference.session import PersonalClassifier, metadata
+from bitfleet.edge.storage.files import HELD_OUT_FILE, has_digest
+from bitfleet.edge.storage.held_out_files import fetch_classifiers, install_classifiers, read_if_intact
+from bitfleet.edge.storage.journal import Evaluation
+from bitfleet.edge.training.process import FeaturesRequest
+from bitfleet.edge.training.task import Progress, TrainingResult
+from bitfleet.protocol import networks
+from bitfleet.protocol.classifier import site, site_file
+from bitfleet.protocol.classifier.gain import Gain, stages_in
+from bitfleet.protocol.classifier.metadata import facts_in
+from bitfleet.protocol.wire.messages import ModelOffer
 
 log = logging.getLogger(__name__)
 
@@ -148,7 +148,7 @@ class Evaluator:
             if personal is not None:
                 with suppress(OSError):  # the classifier's file is gone even if the disk is full
                     self._models.runtime.personalize(None)
-        elif lacks_energy or record.samples > _site.MOST_LABELS or (record.samples and not record.classes):
+        elif lacks_energy or record.samples > site.MOST_LABELS or (record.samples and not record.classes):
             self._has_new_pictures = False
         elif self._wanted is None and (self._monotonic() >= self._look_due_s or self._looked_for != judgement.model):
             self._looked_for = judgement.model
@@ -258,7 +258,7 @@ class Evaluator:
         result = compute(self._work, request, timeout_s, self._on_progress).result
         own = PersonalClassifier.read(personal)
         if own is not None:
-            owner = _site_file.owner_facts(self._device.name, result.tensors["answers"].tolist())
+            owner = site_file.owner_facts(self._device.name, result.tensors["answers"].tolist())
             own = replace(own, facts={**own.facts, **owner})
         return result, own
 

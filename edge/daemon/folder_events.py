@@ -14,7 +14,7 @@ from math import ceil, inf
 from pathlib import Path
 from typing import Any, Final
 
-from edge.data.class_folders import LABEL_FILES, PICTURES, is_picture, is_unlabelled, is_visible
+from bitfleet.datasets.class_folders import LABEL_FILES, PICTURES, is_picture, is_unlabelled, is_visible
 
 try:
     from inotify_simple import INotify, flags

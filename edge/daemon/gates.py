@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, Protocol, Self
 
-from edge.machine.board import boot_id
-from edge.storage.journal import Journal
-from edge.storage.lifecycle import Lifecycle
-from edge.updating.slots import Role, Slots
-from protocol.cli.hours import Hours
-from protocol.wire.messages import DeclineReason
+from bitfleet.common.hours import Hours
+from bitfleet.edge.machine.board import boot_id
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.updating.slots import Role, Slots
+from bitfleet.protocol.wire.messages import DeclineReason
 
 MINUTE_S: Final = 60.0
 CRASHES: Final = 5

@@ -11,30 +11,30 @@ from pathlib import Path
 
 import numpy as np
 
-from edge.connection.downloads import BaseModels
-from edge.daemon._transient_files import transient_folder
-from edge.daemon.context import Device, Models, Work
-from edge.daemon.memory_plan import trainer_bytes, weight_files_bytes
-from edge.daemon.tasks import STEPS, Encoded, Site, TaskDeclined
-from edge.inference.runtime import model_path
-from edge.inference.session import metadata
-from edge.machine.board import work_mj
-from edge.meters.base import Energy, Span
-from edge.storage import _residual_bytes
-from edge.storage.files import has_digest
-from edge.storage.lifecycle import Lifecycle
-from edge.storage.outbox import Entry
-from edge.training.process import FeaturesRequest, TrainingRequest
-from edge.training.task import Progress, TrainerError, TrainingResult, read_result, write_result
-from protocol._plugins import PluginError
-from protocol.errors import LocalProtocolError, RemoteProtocolError
-from protocol.model.method import Method
-from protocol.model.precision import Precision
-from protocol.model.rungs import parse_rung, precision_of
-from protocol.wire.chunks import DEFAULT_CHUNK_BYTES
-from protocol.wire.messages import DeclineReason, Manifest, Offer
-from protocol.wire.spending import Use
-from protocol.wire.tasks import (
+from bitfleet.edge.connection.downloads import BaseModels
+from bitfleet.edge.daemon.context import Device, Models, Work
+from bitfleet.edge.daemon.memory_plan import trainer_bytes, weight_files_bytes
+from bitfleet.edge.daemon.tasks import STEPS, Encoded, Site, TaskDeclined
+from bitfleet.edge.daemon.transient_files import transient_folder
+from bitfleet.edge.inference.runtime import model_path
+from bitfleet.edge.inference.session import metadata
+from bitfleet.edge.machine.board import work_mj
+from bitfleet.edge.meters.base import Energy, Span
+from bitfleet.edge.storage import residual_bytes
+from bitfleet.edge.storage.files import has_digest
+from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.storage.outbox import Entry
+from bitfleet.edge.training.process import FeaturesRequest, TrainingRequest
+from bitfleet.edge.training.task import Progress, TrainerError, TrainingResult, read_result, write_result
+from bitfleet.protocol.errors import LocalProtocolError, RemoteProtocolError
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.model.rungs import parse_rung, precision_of
+from bitfleet.protocol.plugins import PluginError
+from bitfleet.protocol.wire.chunks import DEFAULT_CHUNK_BYTES
+from bitfleet.protocol.wire.messages import DeclineReason, Manifest, Offer
+from bitfleet.protocol.wire.spending import Use
+from bitfleet.protocol.wire.tasks import (
     TaskKind,
     is_background,
     is_private,
@@ -122,7 +122,7 @@ def _keep_sample(path: Path, offer: Offer, result: TrainingResult) -> None:
     """Keep the first update of a fine-tuning run for `bitfleet agent codecs`, at one byte per weight."""
     if len(offer.steps) == 1 or not path.exists():
         with suppress(OSError):  # a full disk must not fail the task
-            write_result(path, replace(result, tensors=_residual_bytes.encode(result.tensors)))
+            write_result(path, replace(result, tensors=residual_bytes.encode(result.tensors)))
 
 
 def _site(device: Device, work: Work, models: Models) -> Site:

@@ -18,39 +18,39 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Final
 
-from edge.connection.connection_errors import JOIN
-from edge.connection.link import Link
-from edge.connection.mqtt import LinkError
-from edge.daemon.agent_update import AgentUpdate
-from edge.daemon.assembly import AgentParts
-from edge.daemon.background_training import BackgroundTraining
-from edge.daemon.birth import describe
-from edge.daemon.classes import awaited, learn, open_question
-from edge.daemon.context import AgentContext, Finished
-from edge.daemon.evaluation import Evaluator
-from edge.daemon.gates import first_closed
-from edge.daemon.local_update import Trained
-from edge.daemon.mask_sums import MaskSums
-from edge.daemon.model_update import ModelUpdate
-from edge.daemon.offers import has_valid_names
-from edge.daemon.pictures import FolderWatch
-from edge.daemon.scheduler import Scheduler
-from edge.daemon.stay import Activity, WakeSession
-from edge.daemon.telemetry import Reporter
-from edge.daemon.training_tasks import TrainingTasks
-from edge.daemon.uploader import Revoked, Uploader
-from edge.joining.join import join_command
-from edge.joining.locator import Moved
-from edge.machine.waiting import Watchdog, for_operator
-from edge.policy.work import Demand, demand_of
-from edge.power.traffic import Allowance
-from edge.power.wakes import Outcome
-from edge.storage.lifecycle import GATED, Lifecycle
-from edge.training.task import Progress
-from protocol.cli.heap import release_memory
-from protocol.cli.progress import ProgressLog
-from protocol.errors import LocalProtocolError
-from protocol.wire.messages import (
+from bitfleet.common.heap import release_memory
+from bitfleet.common.progress import ProgressLog
+from bitfleet.edge.connection.connection_errors import JOIN
+from bitfleet.edge.connection.link import Link
+from bitfleet.edge.connection.mqtt import LinkError
+from bitfleet.edge.daemon.agent_update import AgentUpdate
+from bitfleet.edge.daemon.assembly import AgentParts
+from bitfleet.edge.daemon.background_training import BackgroundTraining
+from bitfleet.edge.daemon.birth import describe
+from bitfleet.edge.daemon.classes import awaited, learn, open_question
+from bitfleet.edge.daemon.context import AgentContext, Finished
+from bitfleet.edge.daemon.evaluation import Evaluator
+from bitfleet.edge.daemon.gates import first_closed
+from bitfleet.edge.daemon.local_update import Trained
+from bitfleet.edge.daemon.mask_sums import MaskSums
+from bitfleet.edge.daemon.model_update import ModelUpdate
+from bitfleet.edge.daemon.offers import has_valid_names
+from bitfleet.edge.daemon.pictures import FolderWatch
+from bitfleet.edge.daemon.scheduler import Scheduler
+from bitfleet.edge.daemon.stay import Activity, WakeSession
+from bitfleet.edge.daemon.telemetry import Reporter
+from bitfleet.edge.daemon.training_tasks import TrainingTasks
+from bitfleet.edge.daemon.uploader import Revoked, Uploader
+from bitfleet.edge.joining.join import join_command
+from bitfleet.edge.joining.locator import Moved
+from bitfleet.edge.machine.waiting import Watchdog, for_operator
+from bitfleet.edge.policy.work import Demand, demand_of
+from bitfleet.edge.power.traffic import Allowance
+from bitfleet.edge.power.wakes import Outcome
+from bitfleet.edge.storage.lifecycle import GATED, Lifecycle
+from bitfleet.edge.training.task import Progress
+from bitfleet.protocol.errors import LocalProtocolError
+from bitfleet.protocol.wire.messages import (
     AgentOffer,
     Classes,
     Log,
@@ -65,8 +65,8 @@ from protocol.wire.messages import (
     ServerState,
     Status,
 )
-from protocol.wire.tasks import is_background, is_tuning
-from protocol.wire.topics import check_name
+from bitfleet.protocol.wire.tasks import is_background, is_tuning
+from bitfleet.protocol.wire.topics import check_name
 
 log = logging.getLogger(__name__)
 

@@ -13,19 +13,19 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
-from edge.connection.downloads import DownloadError
-from edge.daemon.context import AgentContext, Device, Work
-from edge.daemon.uploader import Uploader
-from edge.storage.lifecycle import Lifecycle
-from edge.storage.opened_rounds import OpenedRounds
-from edge.storage.outbox import Entry, OutboxFull
-from protocol.errors import LocalProtocolError, ProtocolError
-from protocol.privacy.device_set import DeviceSet, SetRefused, open_seeds
-from protocol.privacy.masks import sum_of_masks
-from protocol.wire.chunks import DEFAULT_CHUNK_BYTES
-from protocol.wire.identity import read_roster
-from protocol.wire.messages import REASON, Decline, DeclineReason, EnergySource, Manifest, MaskRequest
-from protocol.wire.topics import check_name
+from bitfleet.edge.connection.downloads import DownloadError
+from bitfleet.edge.daemon.context import AgentContext, Device, Work
+from bitfleet.edge.daemon.uploader import Uploader
+from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.storage.opened_rounds import OpenedRounds
+from bitfleet.edge.storage.outbox import Entry, OutboxFull
+from bitfleet.protocol.errors import LocalProtocolError, ProtocolError
+from bitfleet.protocol.privacy.device_set import DeviceSet, SetRefused, open_seeds
+from bitfleet.protocol.privacy.masks import sum_of_masks
+from bitfleet.protocol.wire.chunks import DEFAULT_CHUNK_BYTES
+from bitfleet.protocol.wire.identity import read_roster
+from bitfleet.protocol.wire.messages import REASON, Decline, DeclineReason, EnergySource, Manifest, MaskRequest
+from bitfleet.protocol.wire.topics import check_name
 
 log = logging.getLogger(__name__)
 

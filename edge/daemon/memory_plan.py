@@ -5,15 +5,15 @@ from typing import Final
 
 import numpy as np
 
-from edge.config import Config
-from edge.cores import usable_cores
-from edge.daemon._transient_files import fit_in_memory
-from edge.data.memory_limit import usable_memory_bytes
-from protocol import networks
-from protocol.costs.training_memory import AGENT_BYTES, PROCESS_BYTES, peak_bytes
-from protocol.model.method import Method
-from protocol.model.precision import parse_several
-from protocol.wire.messages import Offer
+from bitfleet.datasets.memory_limit import usable_memory_bytes
+from bitfleet.edge.config import Config
+from bitfleet.edge.cores import usable_cores
+from bitfleet.edge.daemon.transient_files import fit_in_memory
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.training_memory import AGENT_BYTES, PROCESS_BYTES, peak_bytes
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.precision import parse_several
+from bitfleet.protocol.wire.messages import Offer
 
 CAMERA_BYTES: Final = 96 << 20
 """A camera's process, without the libraries that it shares with the agent."""

@@ -13,22 +13,22 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from edge.camera import status
-from edge.daemon.backends import Backends
-from edge.daemon.context import AgentContext, Models
-from edge.inference.runtime import ModelSlot, model_path
-from edge.inference.session import PERSONAL_SUFFIX, ModelRefused, PersonalClassifier
-from edge.meters.base import Meter
-from edge.policy import payment
-from edge.policy.credit import has_surplus
-from edge.policy.payment import Payment
-from edge.policy.snapshot import Energy, Installed
-from edge.storage.journal import Evaluation
-from edge.storage.lifecycle import Lifecycle
-from protocol import networks
-from protocol.costs.backends import CPU
-from protocol.model._rung_names import with_pixels
-from protocol.wire.messages import Cost, ModelOffer
+from bitfleet.edge.camera import status
+from bitfleet.edge.daemon.backends import Backends
+from bitfleet.edge.daemon.context import AgentContext, Models
+from bitfleet.edge.inference.runtime import ModelSlot, model_path
+from bitfleet.edge.inference.session import PERSONAL_SUFFIX, ModelRefused, PersonalClassifier
+from bitfleet.edge.meters.base import Meter
+from bitfleet.edge.policy import payment
+from bitfleet.edge.policy.credit import has_surplus
+from bitfleet.edge.policy.payment import Payment
+from bitfleet.edge.policy.snapshot import Energy, Installed
+from bitfleet.edge.storage.journal import Evaluation
+from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.backends import CPU
+from bitfleet.protocol.model.rung_names import with_pixels
+from bitfleet.protocol.wire.messages import Cost, ModelOffer
 
 log = logging.getLogger(__name__)
 

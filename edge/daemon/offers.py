@@ -5,24 +5,24 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-from edge.connection.downloads import DownloadError
-from edge.daemon.classes import objection
-from edge.daemon.context import AgentContext, Device
-from edge.daemon.tasks import TaskDeclined
-from edge.daemon.voting import objection_to_helpers
-from edge.policy.offers import energy_retry_s
-from edge.policy.snapshot import Energy
-from edge.storage.journal import Task
-from edge.storage.outbox import OutboxFull
-from edge.training.process import NO_TRAINER, TRAINABLE, can_train
-from edge.training.task import TrainerError
-from protocol import _plugins, networks
-from protocol.codec.recipe import Recipe
-from protocol.errors import LocalProtocolError, RemoteProtocolError
-from protocol.model.method import Method
-from protocol.model.precision import parse_several
-from protocol.wire.messages import REASON, Decline, DeclineReason, Offer
-from protocol.wire.topics import check_name
+from bitfleet.edge.connection.downloads import DownloadError
+from bitfleet.edge.daemon.classes import objection
+from bitfleet.edge.daemon.context import AgentContext, Device
+from bitfleet.edge.daemon.tasks import TaskDeclined
+from bitfleet.edge.daemon.voting import objection_to_helpers
+from bitfleet.edge.policy.offers import energy_retry_s
+from bitfleet.edge.policy.snapshot import Energy
+from bitfleet.edge.storage.journal import Task
+from bitfleet.edge.storage.outbox import OutboxFull
+from bitfleet.edge.training.process import NO_TRAINER, TRAINABLE, can_train
+from bitfleet.edge.training.task import TrainerError
+from bitfleet.protocol import networks, plugins
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.errors import LocalProtocolError, RemoteProtocolError
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.precision import parse_several
+from bitfleet.protocol.wire.messages import REASON, Decline, DeclineReason, Offer
+from bitfleet.protocol.wire.topics import check_name
 
 log = logging.getLogger(__name__)
 
@@ -57,7 +57,7 @@ def check_offer(device: Device, work_folder: Path, offer: Offer) -> None:
         unknown = {str(precision) for precision in parse_several(offer.precision)}.difference(TRAINABLE)
     except RemoteProtocolError as error:
         raise TaskDeclined(DeclineReason.UNSUPPORTED, str(error)) from error
-    if recipe.is_plugin and (detail := _plugins.why_missing(_plugins.Kind.CODEC, recipe.quantizer)):
+    if recipe.is_plugin and (detail := plugins.why_missing(plugins.Kind.CODEC, recipe.quantizer)):
         raise TaskDeclined(DeclineReason.UNSUPPORTED, detail)
     if offer.table not in {b"", table}:
         detail = (
@@ -124,7 +124,7 @@ def decline(
     after_s = RETRY_AFTER_S[reason] if retry_after_s is None else retry_after_s
     if reason in _OF_FULL_DISK and _objection_to_space(context.device.config.state_dir, offer):
         after_s = min(after_s, FULL_DISK_RETRY_S)
-    lacks_codec = not set(_plugins.SETTING.findall(offer.recipe)) <= set(_plugins.codec_stages())
+    lacks_codec = not set(plugins.SETTING.findall(offer.recipe)) <= set(plugins.codec_stages())
     if lacks_codec and reason not in NO_FAULT:
         after_s = min(after_s, RETRY_AFTER_S[DeclineReason.BUSY])
     context.decline(offer.round, Decline(offer.task, reason, detail[: REASON.limit], after_s))

@@ -5,15 +5,15 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from edge.config import Config
-from edge.daemon.gates import MINUTE_S, Closed
-from edge.power import halt, policy, traffic, wakes
-from edge.power.battery import Battery
-from edge.power.traffic import Allowance
-from edge.power.wakes import Outcome
-from edge.storage.lifecycle import Lifecycle
-from protocol.costs.budget import DAY_S
-from protocol.wire.messages import DeclineReason
+from bitfleet.edge.config import Config
+from bitfleet.edge.daemon.gates import MINUTE_S, Closed
+from bitfleet.edge.power import halt, policy, traffic, wakes
+from bitfleet.edge.power.battery import Battery
+from bitfleet.edge.power.traffic import Allowance
+from bitfleet.edge.power.wakes import Outcome
+from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.protocol.costs.budget import DAY_S
+from bitfleet.protocol.wire.messages import DeclineReason
 
 log = logging.getLogger(__name__)
 

@@ -3,22 +3,22 @@
 from dataclasses import dataclass
 from functools import partial
 
-from edge.daemon.agent_update import AgentUpdate
-from edge.daemon.background_training import BackgroundTraining
-from edge.daemon.context import AgentContext, Health
-from edge.daemon.evaluation import Evaluator
-from edge.daemon.mask_sums import MaskSums
-from edge.daemon.model_update import ModelUpdate
-from edge.daemon.training_tasks import TrainingTasks
-from edge.daemon.uploader import Uploader
-from edge.policy import work
-from edge.policy.memory_turns import Claim
-from edge.policy.payment import Payment, can_pay
-from edge.policy.snapshot import Foreground, Ready
-from edge.policy.work import Next
-from edge.storage.lifecycle import GATED, Lifecycle
-from edge.training.process import Trainer
-from protocol.wire.spending import Use
+from bitfleet.edge.daemon.agent_update import AgentUpdate
+from bitfleet.edge.daemon.background_training import BackgroundTraining
+from bitfleet.edge.daemon.context import AgentContext, Health
+from bitfleet.edge.daemon.evaluation import Evaluator
+from bitfleet.edge.daemon.mask_sums import MaskSums
+from bitfleet.edge.daemon.model_update import ModelUpdate
+from bitfleet.edge.daemon.training_tasks import TrainingTasks
+from bitfleet.edge.daemon.uploader import Uploader
+from bitfleet.edge.policy import work
+from bitfleet.edge.policy.memory_turns import Claim
+from bitfleet.edge.policy.payment import Payment, can_pay
+from bitfleet.edge.policy.snapshot import Foreground, Ready
+from bitfleet.edge.policy.work import Next
+from bitfleet.edge.storage.lifecycle import GATED, Lifecycle
+from bitfleet.edge.training.process import Trainer
+from bitfleet.protocol.wire.spending import Use
 
 _SENDING = frozenset({Lifecycle.UPLOADING, Lifecycle.AWAIT_RECEIPT})
 

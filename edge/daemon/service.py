@@ -13,30 +13,30 @@ from typing import Self
 
 import urllib3
 
-from edge.config import Config
-from edge.connection.trust import DOWNLOADS
-from edge.daemon.assembly import assembled, open_journal
-from edge.daemon.loop import RETRY_S, Agent, TokenAvailable
-from edge.daemon.pictures import withdraw
-from edge.daemon.power import LOOK_EVERY_S
-from edge.daemon.stay import PATIENCE_S
-from edge.joining._sharing import share_with_users
-from edge.joining.locator import Moved
-from edge.joining.membership import Membership, MembershipError, device_key, leave_fleet, save_membership
-from edge.joining.provisioning import Provisioner
-from edge.machine.memory import MEMORY_LIMIT_ADVICE, limits_memory
-from edge.machine.waiting import ALIVE, READY, notify
-from edge.power import traffic, wakes
-from edge.starting import AgentStart
-from edge.storage._permissions import close_private_files, is_shared
-from edge.storage.files import MEMBERSHIP_FILE, exclusive_lock
-from edge.storage.journal import Journal
-from edge.updating.slots import Launch
-from protocol.cli.heap import keep_small, release_memory
-from protocol.cli.os_errors import describe
-from protocol.cli.text import OneLine
-from protocol.cli.urls import without_login
-from protocol.files.writing import close_to_others, write_atomic
+from bitfleet.common.files.writing import close_to_others, write_atomic
+from bitfleet.common.heap import keep_small, release_memory
+from bitfleet.common.os_errors import describe
+from bitfleet.common.text import OneLine
+from bitfleet.common.urls import without_login
+from bitfleet.edge.config import Config
+from bitfleet.edge.connection.trust import DOWNLOADS
+from bitfleet.edge.daemon.assembly import assembled, open_journal
+from bitfleet.edge.daemon.loop import RETRY_S, Agent, TokenAvailable
+from bitfleet.edge.daemon.pictures import withdraw
+from bitfleet.edge.daemon.power import LOOK_EVERY_S
+from bitfleet.edge.daemon.stay import PATIENCE_S
+from bitfleet.edge.joining.locator import Moved
+from bitfleet.edge.joining.membership import Membership, MembershipError, device_key, leave_fleet, save_membership
+from bitfleet.edge.joining.provisioning import Provisioner
+from bitfleet.edge.joining.sharing import share_with_users
+from bitfleet.edge.machine.memory import MEMORY_LIMIT_ADVICE, limits_memory
+from bitfleet.edge.machine.waiting import ALIVE, READY, notify
+from bitfleet.edge.power import traffic, wakes
+from bitfleet.edge.starting import AgentStart
+from bitfleet.edge.storage.files import MEMBERSHIP_FILE, exclusive_lock
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.edge.storage.permissions import close_private_files, is_shared
+from bitfleet.edge.updating.slots import Launch
 
 log = logging.getLogger(__name__)
 

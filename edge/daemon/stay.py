@@ -3,7 +3,7 @@
 from enum import Enum, auto
 from typing import Final
 
-from edge.power.wakes import Outcome
+from bitfleet.edge.power.wakes import Outcome
 
 QUIET_S: Final = 3.0
 """The aggregator answers a birth, and opens a round for a device that has returned, within this time."""

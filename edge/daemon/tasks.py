@@ -14,22 +14,22 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from edge.connection.downloads import DownloadError, take_file
-from edge.daemon.voting import masked_sums_of, masked_vote, vote
-from edge.data.unlabelled import unlabelled_files
-from edge.storage._held_out_files import fetch_classifiers
-from edge.storage.files import has_digest
-from edge.training.process import FeaturesRequest, TrainingRequest
-from edge.training.task import Teaching, TrainingResult, TrainingTask, Turning, read_tensors, write_tensors
-from protocol import networks
-from protocol.codec.payload import Header, decode, encode_with_feedback
-from protocol.costs.energy import MOMENT_PICTURES
-from protocol.errors import ExpectedError, RemoteProtocolError
-from protocol.model.architecture import Tensors
-from protocol.model.rungs import DEFAULT_RUNG_COUNT
-from protocol.wire.messages import DeclineReason, Offer, Teacher
-from protocol.wire.signing import SigningKey
-from protocol.wire.tasks import TaskKind, base_content_of, content_of, is_tuning, update_architecture
+from bitfleet.datasets.unlabelled import unlabelled_files
+from bitfleet.edge.connection.downloads import DownloadError, take_file
+from bitfleet.edge.daemon.voting import masked_sums_of, masked_vote, vote
+from bitfleet.edge.storage.files import has_digest
+from bitfleet.edge.storage.held_out_files import fetch_classifiers
+from bitfleet.edge.training.process import FeaturesRequest, TrainingRequest
+from bitfleet.edge.training.task import Teaching, TrainingResult, TrainingTask, Turning, read_tensors, write_tensors
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.payload import Header, decode, encode_with_feedback
+from bitfleet.protocol.costs.energy import MOMENT_PICTURES
+from bitfleet.protocol.errors import ExpectedError, RemoteProtocolError
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.model.rungs import DEFAULT_RUNG_COUNT
+from bitfleet.protocol.wire.messages import DeclineReason, Offer, Teacher
+from bitfleet.protocol.wire.signing import SigningKey
+from bitfleet.protocol.wire.tasks import TaskKind, base_content_of, content_of, is_tuning, update_architecture
 
 BASE_FILE: Final = "base.msgpack"
 """The base model that a task begins from."""

@@ -13,22 +13,22 @@ from dataclasses import replace
 from itertools import accumulate
 from typing import Final
 
-from edge.connection.downloads import Downloads
-from edge.connection.link import Link
-from edge.connection.mqtt import LinkError
-from edge.daemon.agent_account import AgentAccount
-from edge.inference.runtime import Runtime
-from edge.machine.waiting import Waiting
-from edge.policy.credit import Credit
-from edge.power.policy import Level
-from edge.storage.journal import Journal
-from edge.storage.lifecycle import Lifecycle
-from protocol.cli.text import OneLine
-from protocol.cli.urls import without_login
-from protocol.text import printable
-from protocol.wire.enrolment import TOKEN_MARK
-from protocol.wire.messages import LOG_LINE, LOG_LINES, REASON, TELEMETRY_S, Cost, Telemetry
-from protocol.wire.spending import NO_BUDGET
+from bitfleet.common.text import OneLine
+from bitfleet.common.urls import without_login
+from bitfleet.edge.connection.downloads import Downloads
+from bitfleet.edge.connection.link import Link
+from bitfleet.edge.connection.mqtt import LinkError
+from bitfleet.edge.daemon.agent_account import AgentAccount
+from bitfleet.edge.inference.runtime import Runtime
+from bitfleet.edge.machine.waiting import Waiting
+from bitfleet.edge.policy.credit import Credit
+from bitfleet.edge.power.policy import Level
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.protocol.text import printable
+from bitfleet.protocol.wire.enrolment import TOKEN_MARK
+from bitfleet.protocol.wire.messages import LOG_LINE, LOG_LINES, REASON, TELEMETRY_S, Cost, Telemetry
+from bitfleet.protocol.wire.spending import NO_BUDGET
 
 MAX_BYTES: Final = 32 * 1024
 LINE_OVERHEAD: Final = 3

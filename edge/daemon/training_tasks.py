@@ -11,25 +11,34 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Final
 
-from edge.daemon.classes import learn
-from edge.daemon.context import AgentContext, Health, Models, Work
-from edge.daemon.gates import first_closed
-from edge.daemon.local_update import Trained, installed, make_update
-from edge.daemon.offers import RETRY_AFTER_S, can_resume, check_offer, decline, decline_for_energy, reason_for
-from edge.daemon.tasks import TaskDeclined
-from edge.daemon.uploader import Uploader
-from edge.policy import payment
-from edge.policy._flips import postpones_flips
-from edge.policy.offers import Admission, Subject, admit, in_the_way, is_over, labelled_in, outlasts_round, subject
-from edge.policy.snapshot import Run, Tasks
-from edge.policy.work import Course, steer
-from edge.storage.journal import Task
-from edge.storage.lifecycle import Lifecycle
-from edge.storage.outbox import Entry
-from edge.training.task import TrainerError
-from protocol.model.method import Method
-from protocol.wire.messages import DeclineReason, Offer, RoundState
-from protocol.wire.tasks import is_tuning, trains_classifier_alone
+from bitfleet.edge.daemon.classes import learn
+from bitfleet.edge.daemon.context import AgentContext, Health, Models, Work
+from bitfleet.edge.daemon.gates import first_closed
+from bitfleet.edge.daemon.local_update import Trained, installed, make_update
+from bitfleet.edge.daemon.offers import RETRY_AFTER_S, can_resume, check_offer, decline, decline_for_energy, reason_for
+from bitfleet.edge.daemon.tasks import TaskDeclined
+from bitfleet.edge.daemon.uploader import Uploader
+from bitfleet.edge.policy import payment
+from bitfleet.edge.policy.flips import postpones_flips
+from bitfleet.edge.policy.offers import (
+    Admission,
+    Subject,
+    admit,
+    in_the_way,
+    is_over,
+    labelled_in,
+    outlasts_round,
+    subject,
+)
+from bitfleet.edge.policy.snapshot import Run, Tasks
+from bitfleet.edge.policy.work import Course, steer
+from bitfleet.edge.storage.journal import Task
+from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.storage.outbox import Entry
+from bitfleet.edge.training.task import TrainerError
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.wire.messages import DeclineReason, Offer, RoundState
+from bitfleet.protocol.wire.tasks import is_tuning, trains_classifier_alone
 
 log = logging.getLogger(__name__)
 

@@ -15,16 +15,23 @@ from dataclasses import replace
 from math import ceil
 from typing import Final
 
-from edge.backoff import delays_s
-from edge.connection.mqtt import IN_FLIGHT, LinkError, Ticket
-from edge.daemon.context import AgentContext, Lane, Work
-from edge.joining.join import rejoin
-from edge.joining.locator import Locator
-from edge.storage.lifecycle import Lifecycle
-from edge.storage.outbox import Entry
-from protocol.errors import NeedsPerson, Refusal, RemoteProtocolError
-from protocol.wire.chunks import DEFAULT_CHUNK_BYTES, MIN_CHUNK_BYTES, UNASKED_BYTES, chunk_at, chunk_count, from_bitmap
-from protocol.wire.messages import MAX_CHUNKS, Need, Outcome, Receipt
+from bitfleet.edge.backoff import delays_s
+from bitfleet.edge.connection.mqtt import IN_FLIGHT, LinkError, Ticket
+from bitfleet.edge.daemon.context import AgentContext, Lane, Work
+from bitfleet.edge.joining.join import rejoin
+from bitfleet.edge.joining.locator import Locator
+from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.storage.outbox import Entry
+from bitfleet.protocol.errors import NeedsPerson, Refusal, RemoteProtocolError
+from bitfleet.protocol.wire.chunks import (
+    DEFAULT_CHUNK_BYTES,
+    MIN_CHUNK_BYTES,
+    UNASKED_BYTES,
+    chunk_at,
+    chunk_count,
+    from_bitmap,
+)
+from bitfleet.protocol.wire.messages import MAX_CHUNKS, Need, Outcome, Receipt
 
 log = logging.getLogger(__name__)
 

@@ -8,21 +8,21 @@ Each call draws new votes and masks, so only the result of one call may ever be 
 from collections.abc import Iterable
 from os import urandom
 
-from protocol.classifier import feature_sums
-from protocol.codec.payload import Header
-from protocol.errors import RemoteProtocolError
-from protocol.model.architecture import Tensors
-from protocol.model.precision import UInt8
-from protocol.privacy import masked_sums, votes
-from protocol.privacy.masked_sums import MaskedSumsHeader
-from protocol.privacy.masked_update import mask
-from protocol.privacy.masks import SEED_BYTES
-from protocol.privacy.sealing import LENGTHS, Origin, check_helper
-from protocol.privacy.terms import terms_of, terms_of_sums
-from protocol.wire.identity import Identity
-from protocol.wire.messages import Offer
-from protocol.wire.signing import SigningKey
-from protocol.wire.tasks import content_of
+from bitfleet.protocol.classifier import feature_sums
+from bitfleet.protocol.codec.payload import Header
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.model.precision import UInt8
+from bitfleet.protocol.privacy import masked_sums, votes
+from bitfleet.protocol.privacy.masked_sums import MaskedSumsHeader
+from bitfleet.protocol.privacy.masked_update import mask
+from bitfleet.protocol.privacy.masks import SEED_BYTES
+from bitfleet.protocol.privacy.sealing import LENGTHS, Origin, check_helper
+from bitfleet.protocol.privacy.terms import terms_of, terms_of_sums
+from bitfleet.protocol.wire.identity import Identity
+from bitfleet.protocol.wire.messages import Offer
+from bitfleet.protocol.wire.signing import SigningKey
+from bitfleet.protocol.wire.tasks import content_of
 
 
 def vote(offer: Offer, update: Tensors) -> bytes:

@@ -2,8 +2,8 @@
 
 import sys
 
-from edge.first_boot.takeover import TakeoverError, find, take_over
-from protocol.text import printable
+from bitfleet.edge.first_boot.takeover import TakeoverError, find, take_over
+from bitfleet.protocol.text import printable
 
 if __name__ == "__main__" and (file := find()) is not None:
     try:

@@ -15,11 +15,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Self
 
-from edge.config import parse_config
-from edge.settings.checks import ConfigError, unknown
-from protocol.cli.spelling import spell
-from protocol.cli.text_files import NotText, toml_of
-from protocol.wire.token_kinds import is_placeholder
+from bitfleet.common.spelling import spell
+from bitfleet.common.text_files import NotText, toml_of
+from bitfleet.edge.config import parse_config
+from bitfleet.edge.settings.checks import ConfigError, unknown
+from bitfleet.protocol.wire.token_kinds import is_placeholder
 
 NAME: Final = "bitfleet.toml"
 KEYS: Final = ("aggregator", "token", "device", "settings")

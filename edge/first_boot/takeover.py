@@ -15,16 +15,16 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
-from edge.config import Config, default_device, read_config, read_toml
-from edge.first_boot.boot_file import NAME, BootFile, to_toml
-from edge.joining.membership import forget_membership
-from edge.machine.waiting import Waiting, for_operator, waiting_file
-from edge.settings.checks import ConfigError
-from edge.storage.files import owner_ids, remove
-from protocol.cli.spelling import spell
-from protocol.errors import ExpectedError
-from protocol.files.settings_files import read_settings_bytes
-from protocol.files.writing import write_atomic
+from bitfleet.common.files.settings_files import read_settings_bytes
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.common.spelling import spell
+from bitfleet.edge.config import Config, default_device, read_config, read_toml
+from bitfleet.edge.first_boot.boot_file import NAME, BootFile, to_toml
+from bitfleet.edge.joining.membership import forget_membership
+from bitfleet.edge.machine.waiting import Waiting, for_operator, waiting_file
+from bitfleet.edge.settings.checks import ConfigError
+from bitfleet.edge.storage.files import owner_ids, remove
+from bitfleet.protocol.errors import ExpectedError
 
 BOOT_FOLDERS: Final = (Path("/boot/firmware"), Path("/boot"))
 """Mount points of the boot partition: first in current Raspberry Pi OS and Debian, then in older systems."""

@@ -10,20 +10,20 @@ from typing import Final
 
 import numpy as np
 
-from edge.data import DataError
-from edge.inference.models import Models
-from edge.inference.runtime import ModelSlot, Serving
-from edge.inference.session import Pictures
-from edge.inference.sources import Item
-from edge.machine.memory import MEGABYTE, memory
-from edge.machine.stopwatch import NS_PER_MS
-from protocol.classifier._linear import UNKNOWN_ANSWER, LinearClassifier
-from protocol.classifier._test_labels import NO_CLASS
-from protocol.classifier.accuracy import Accuracy
-from protocol.classifier.class_names import match, positions, same_names
-from protocol.classifier.confidence import UNKNOWN
-from protocol.cli.number_formats import plural
-from protocol.model._rung_names import with_pixels
+from bitfleet.common.number_formats import plural
+from bitfleet.datasets import DataError
+from bitfleet.edge.inference.models import Models
+from bitfleet.edge.inference.runtime import ModelSlot, Serving
+from bitfleet.edge.inference.session import Pictures
+from bitfleet.edge.inference.sources import Item
+from bitfleet.edge.machine.memory import MEGABYTE, memory
+from bitfleet.edge.machine.stopwatch import NS_PER_MS
+from bitfleet.protocol.classifier.accuracy import Accuracy
+from bitfleet.protocol.classifier.class_names import match, positions, same_names
+from bitfleet.protocol.classifier.confidence import UNKNOWN
+from bitfleet.protocol.classifier.linear import UNKNOWN_ANSWER, LinearClassifier
+from bitfleet.protocol.classifier.test_labels import NO_CLASS
+from bitfleet.protocol.model.rung_names import with_pixels
 
 NamesOf = Callable[[int], tuple[str, ...] | None]
 """Returns the class names for a given number of classes, or None if they are unknown."""

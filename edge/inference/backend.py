@@ -6,12 +6,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-from edge.cores import usable_cores
-from edge.inference.kernel_choice import chosen_session
-from edge.inference.session import runtime
-from edge.storage._permissions import ENGINES_FOLDER, IN_USE_FILE
-from edge.storage.files import write_public
-from protocol.costs.backends import CPU
+from bitfleet.edge.cores import usable_cores
+from bitfleet.edge.inference.kernel_choice import chosen_session
+from bitfleet.edge.inference.session import runtime
+from bitfleet.edge.storage.files import write_public
+from bitfleet.edge.storage.permissions import ENGINES_FOLDER, IN_USE_FILE
+from bitfleet.protocol.costs.backends import CPU
 
 
 class InUse(NamedTuple):
@@ -44,7 +44,7 @@ class InUse(NamedTuple):
         """Like `chosen_session`. Whenever the provider fails, the CPU takes over, and `tell` gets the reason."""
         if self.provider == CPU:
             return chosen_session(state_dir, model, threads)
-        from edge.inference import providers  # noqa: PLC0415 (most devices have none)
+        from bitfleet.edge.inference import providers  # noqa: PLC0415 (most devices have none)
 
         folder: Path | None = None
 

@@ -17,18 +17,18 @@ from zlib import crc32
 
 import numpy as np
 
-from edge.inference.session import INPUT_NAME, ModelRefused, Pictures, runtime, runtime_errors, session_of
-from edge.machine.binaries import CPUINFO
-from edge.machine.stopwatch import repeat
-from edge.storage._permissions import CHOICES_FILE
-from edge.storage.files import write_public
-from protocol import networks, operators
-from protocol.cli.heap import release_memory
-from protocol.errors import ProtocolError
-from protocol.model.architecture import Architecture, Shape
-from protocol.model.precision import Precision
-from protocol.operators import onnx_file
-from protocol.operators.library import QUANTIZED
+from bitfleet.common.heap import release_memory
+from bitfleet.edge.inference.session import INPUT_NAME, ModelRefused, Pictures, runtime, runtime_errors, session_of
+from bitfleet.edge.machine.binaries import CPUINFO
+from bitfleet.edge.machine.stopwatch import repeat
+from bitfleet.edge.storage.files import write_public
+from bitfleet.edge.storage.permissions import CHOICES_FILE
+from bitfleet.protocol import networks, operators
+from bitfleet.protocol.errors import ProtocolError
+from bitfleet.protocol.model.architecture import Architecture, Shape
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.operators import onnx_file
+from bitfleet.protocol.operators.library import QUANTIZED
 
 log = logging.getLogger(__name__)
 

@@ -6,11 +6,19 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Self
 
-from edge.inference.runtime import ModelSlot, NoModel, Runtime, Serving
-from edge.inference.session import ModelRefused, Opener, identify, metadata, session_of, verified_session, with_features
-from protocol.errors import ProtocolError
-from protocol.model.nested import MAGIC, Nested
-from protocol.operators._provenance import CHANGED_GRAPH, has_changed_graph
+from bitfleet.edge.inference.runtime import ModelSlot, NoModel, Runtime, Serving
+from bitfleet.edge.inference.session import (
+    ModelRefused,
+    Opener,
+    identify,
+    metadata,
+    session_of,
+    verified_session,
+    with_features,
+)
+from bitfleet.protocol.errors import ProtocolError
+from bitfleet.protocol.model.nested import MAGIC, Nested
+from bitfleet.protocol.operators.provenance import CHANGED_GRAPH, has_changed_graph
 
 Models = Callable[[], Serving]
 """Called before every batch for the model to use."""

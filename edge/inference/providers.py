@@ -17,13 +17,13 @@ from weakref import WeakValueDictionary
 
 import numpy as np
 
-from edge.inference.session import INPUT_NAME, OUTPUT_NAME, Pictures, runtime, session_of, session_options
-from protocol.costs.backends import CPU
-from protocol.model.precision import Float32
-from protocol.operators import onnx_file
-from protocol.targets import Form, Inexpressible, rewritten
-from protocol.targets.exact_file import ExactFile
-from protocol.targets.forms import FEATURES, IR_VERSION, OPSET
+from bitfleet.edge.inference.session import INPUT_NAME, OUTPUT_NAME, Pictures, runtime, session_of, session_options
+from bitfleet.protocol.costs.backends import CPU
+from bitfleet.protocol.model.precision import Float32
+from bitfleet.protocol.operators import onnx_file
+from bitfleet.protocol.targets import Form, Inexpressible, rewritten
+from bitfleet.protocol.targets.exact_file import ExactFile
+from bitfleet.protocol.targets.forms import FEATURES, IR_VERSION, OPSET
 
 TOLERANCE: Final = 0.1
 """The relative distance up to which features agree. Those of two different photographs are about 0.3 apart."""

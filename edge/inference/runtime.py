@@ -16,7 +16,10 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final, Self
 
-from edge.inference.session import (
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.common.heap import release_memory
+from bitfleet.common.spelling import spell
+from bitfleet.edge.inference.session import (
     PERSONAL_SUFFIX,
     ModelRefused,
     Opener,
@@ -27,17 +30,14 @@ from edge.inference.session import (
     verified_session,
     with_features,
 )
-from edge.storage.files import has_digest, write_over, write_public
-from protocol import networks
-from protocol._stored import from_stored
-from protocol.cli.heap import release_memory
-from protocol.cli.spelling import spell
-from protocol.errors import ExpectedError, ProtocolError
-from protocol.files.writing import write_atomic
-from protocol.model.architecture import Architecture
-from protocol.model.precision import Float32
-from protocol.model.rungs import parse_rung
-from protocol.operators._mending import mended
+from bitfleet.edge.storage.files import has_digest, write_over, write_public
+from bitfleet.protocol import networks
+from bitfleet.protocol.errors import ExpectedError, ProtocolError
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.precision import Float32
+from bitfleet.protocol.model.rungs import parse_rung
+from bitfleet.protocol.operators.mending import mended
+from bitfleet.protocol.stored import from_stored
 
 SLOTS_FILE: Final = "slots.json"
 SPARE_FILE: Final = "spare"

@@ -15,17 +15,17 @@ from weakref import WeakSet
 import numpy as np
 import numpy.typing as npt
 
-from edge.storage.arrays import DamagedArrays, pack_arrays, read_arrays
-from protocol import networks, operators
-from protocol.classifier import _site_file, _unknown
-from protocol.classifier._metadata import facts_in, parse_class_names, without_prefix
-from protocol.cli.heap import release_memory
-from protocol.errors import ExpectedError, ProtocolError
-from protocol.files.writing import write_atomic
-from protocol.model.architecture import Architecture
-from protocol.model.precision import Float32, Precision
-from protocol.operators import onnx_file
-from protocol.wire._ladder import TIMING_ONLY
+from bitfleet.common.files.arrays import DamagedArrays, pack_arrays, read_arrays
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.common.heap import release_memory
+from bitfleet.protocol import networks, operators
+from bitfleet.protocol.classifier import site_file, unknown
+from bitfleet.protocol.classifier.metadata import facts_in, parse_class_names, without_prefix
+from bitfleet.protocol.errors import ExpectedError, ProtocolError
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.precision import Float32, Precision
+from bitfleet.protocol.operators import onnx_file
+from bitfleet.protocol.wire.ladder import TIMING_ONLY
 
 PERSONAL_SUFFIX: Final = ".personal"
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # read when the library loads: a privacy product must not send telemetry
@@ -49,14 +49,14 @@ _NO_MEMORY: Final = ("bad_alloc", "Failed to allocate memory")
 
 @dataclass(frozen=True)
 class PersonalClassifier:
-    """The device's own classifier (`protocol.classifier._site`), stored next to the model file.
+    """The device's own classifier (`protocol.classifier.site`), stored next to the model file.
 
     Attributes:
         reads: the name of the feature tensor in the model file.
         labels_K: the logits to replace.
         layer_KJ: the weights float32[K, I], followed by a bias column.
         facts: the metadata that it adds to the file's, or replaces.
-        labelled, unlabelled: identify the pictures that it was learned from (`edge.data._site_pictures`).
+        labelled, unlabelled: identify the pictures that it was learned from (`datasets.site_pictures`).
         keeps_common: whether validation has spoken against replacing any logits.
         is_provisional: whether it was carried over from the previous version, and has yet to be learned again.
     """
@@ -92,17 +92,17 @@ class PersonalClassifier:
     @property
     def has_guesses(self) -> bool:
         """Whether it has learned from unlabelled pictures."""
-        return self.facts.get(_site_file.LEARNED_FROM) == _site_file.Source.GUESSES
+        return self.facts.get(site_file.LEARNED_FROM) == site_file.Source.GUESSES
 
     @property
     def changes_answers(self) -> bool:
-        return bool(len(self.labels_K) or _unknown.entries(self.facts))
+        return bool(len(self.labels_K) or unknown.entries(self.facts))
 
     def in_file(self, model: bytes) -> bytes:
         """Return the common file with this classifier. Raises Unsupported if that has no 8-bit classifier."""
         if not self.changes_answers:
             return model
-        return _site_file.with_classifier(model, self.labels_K, self.layer_KJ, self.facts)
+        return site_file.with_classifier(model, self.labels_K, self.layer_KJ, self.facts)
 
     def replace_in(self, logits_NC: Float32, stored: npt.NDArray[Any]) -> None:
         """Overwrite the model's logits with this classifier's."""
@@ -153,7 +153,7 @@ class Session:
     class_names: tuple[str, ...] | None = None
     """The class names in the file, in logit order. A logit with an empty or missing name has no class."""
     personal: PersonalClassifier | None = None
-    centres: _unknown.Rule | None = None
+    centres: unknown.Rule | None = None
 
     @property
     def has_features(self) -> bool:
@@ -162,7 +162,7 @@ class Session:
     def personalized(self, personal: PersonalClassifier | None) -> Self:
         """Change the classifier without loading the file again. Requires `has_features`."""
         facts = {**metadata(self.native), **(personal.facts if personal else {})}
-        return replace(self, personal=personal, centres=_unknown.parse(facts))
+        return replace(self, personal=personal, centres=unknown.parse(facts))
 
     def infer(self, pictures_NCHW: Pictures) -> Float32:
         """Logits float32[N, classes] of uint8 pictures in the network's (C, H, W).
@@ -203,7 +203,7 @@ def with_features(model: bytes, personal: PersonalClassifier | None = None) -> b
     """Make the features an output of a model file, if a personal classifier or the test for `unknown` reads them."""
     with suppress(ValueError, LookupError, ModelRefused):  # ONNX Runtime gives the better message
         facts = facts_in(model)
-        if "target" not in facts and (personal is not None or _unknown.parse(facts) is not None):
+        if "target" not in facts and (personal is not None or unknown.parse(facts) is not None):
             network, precision = identify(facts)
             name = personal.reads if personal else network.at(precision).layers[-1].inputs[0]
             return onnx_file.with_activations(model, name, precision)

@@ -15,13 +15,21 @@ import numpy as np
 import numpy.typing as npt
 from PIL import Image
 
-from edge.data import DataError, Pictures
-from edge.data._crop import Size
-from edge.data._fast_fit import fit_fast, least_size_for
-from edge.data.class_folders import ANY_CLASS, PICTURES, TABLES, by_class, files_below, is_picture, is_unlabelled
-from edge.data.fit import Colours, fit_array
-from edge.data.picture_file import MAX_PIXELS, read_picture
-from protocol.model.architecture import Shape
+from bitfleet.datasets import DataError, Pictures
+from bitfleet.datasets.class_folders import (
+    ANY_CLASS,
+    PICTURES,
+    TABLES,
+    by_class,
+    files_below,
+    is_picture,
+    is_unlabelled,
+)
+from bitfleet.datasets.crop import Size
+from bitfleet.datasets.fast_fit import fit_fast, least_size_for
+from bitfleet.datasets.fit import Colours, fit_array
+from bitfleet.datasets.picture_file import MAX_PIXELS, read_picture
+from bitfleet.protocol.model.architecture import Shape
 
 _BYTES_OF_A_PIXEL: Final = {"rgb24": 3, "gray": 1, "yuv420p": 1}
 """Bytes per pixel in the first plane."""
@@ -206,9 +214,9 @@ def _part(path: Path, colours: Colours, without: Sequence[Path]) -> tuple[Iterat
 
 
 def _collection(path: Path, kind: int, colours: Colours, without: Sequence[Path]) -> tuple[Iterator[Item], int]:
-    from edge.data.idx import has_idx, load_idx_pictures  # noqa: PLC0415 (these take longer than one picture does)
-    from edge.data.labelled_files import labelled_files  # noqa: PLC0415
-    from edge.data.npz import load_npz_pictures  # noqa: PLC0415
+    from bitfleet.datasets.idx import has_idx, load_idx_pictures  # noqa: PLC0415 (these take longer than one picture does)
+    from bitfleet.datasets.labelled_files import labelled_files  # noqa: PLC0415
+    from bitfleet.datasets.npz import load_npz_pictures  # noqa: PLC0415
 
     try:
         if stat.S_ISDIR(kind) and has_idx(path):

@@ -17,16 +17,16 @@ from typing import Any, Final
 
 import urllib3
 
-from edge.config import Config, default_device, default_state_dir
-from edge.connection.connection_errors import UNKNOWN_AUTHORITY, explain
-from edge.connection.trust import Trust
-from edge.joining.membership import SYSTEM, Membership, MembershipError
-from edge.settings.checks import ConfigError
-from edge.storage.files import INSTALLED_STATE
-from protocol.cli.spelling import spell
-from protocol.errors import NeedsPerson
-from protocol.wire.enrolment import join_bytes, proof_bytes
-from protocol.wire.signing import SigningKey
+from bitfleet.common.spelling import spell
+from bitfleet.edge.config import Config, default_device, default_state_dir
+from bitfleet.edge.connection.connection_errors import UNKNOWN_AUTHORITY, explain
+from bitfleet.edge.connection.trust import Trust
+from bitfleet.edge.joining.membership import SYSTEM, Membership, MembershipError
+from bitfleet.edge.settings.checks import ConfigError
+from bitfleet.edge.storage.files import INSTALLED_STATE
+from bitfleet.protocol.errors import NeedsPerson
+from bitfleet.protocol.wire.enrolment import join_bytes, proof_bytes
+from bitfleet.protocol.wire.signing import SigningKey
 
 TIMEOUT_S: Final = 15.0
 MAX_ANSWER_BYTES: Final = 64 * 1024

@@ -18,16 +18,30 @@ from urllib.parse import urlsplit
 
 import urllib3
 
-from edge.backoff import delays_s
-from edge.config import Config
-from edge.connection.trust import Trust
-from edge.joining.join import MAX_ANSWER_BYTES, TIMEOUT_S, JoinError, TokenRefused, Unavailable, confirmed, unreachable
-from edge.joining.membership import Membership
-from protocol._threads import running_thread
-from protocol.cli.urls import is_loopback
-from protocol.errors import RemoteProtocolError
-from protocol.wire.locating import BEACON_PORT, CHALLENGE_BYTES, MAX_BEACON_BYTES, check_identity, decode_beacon
-from protocol.wire.signing import SigningKey, VerifyKey
+from bitfleet.common.threads import running_thread
+from bitfleet.common.urls import is_loopback
+from bitfleet.edge.backoff import delays_s
+from bitfleet.edge.config import Config
+from bitfleet.edge.connection.trust import Trust
+from bitfleet.edge.joining.join import (
+    MAX_ANSWER_BYTES,
+    TIMEOUT_S,
+    JoinError,
+    TokenRefused,
+    Unavailable,
+    confirmed,
+    unreachable,
+)
+from bitfleet.edge.joining.membership import Membership
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.wire.locating import (
+    BEACON_PORT,
+    CHALLENGE_BYTES,
+    MAX_BEACON_BYTES,
+    check_identity,
+    decode_beacon,
+)
+from bitfleet.protocol.wire.signing import SigningKey, VerifyKey
 
 log = logging.getLogger(__name__)
 

@@ -19,15 +19,15 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from edge.connection.mqtt import Address
-from edge.connection.trust import FILES, FLEET
-from edge.storage.files import FLEET_FOLDERS, MEMBERSHIP_FILE, remove
-from edge.storage.journal import Journal
-from edge.storage.lifecycle import Lifecycle
-from protocol.errors import NeedsPerson, ProtocolError
-from protocol.files.writing import write_atomic
-from protocol.wire.signing import KEY_BYTES, SigningKey, VerifyKey
-from protocol.wire.topics import check_name
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.edge.connection.mqtt import Address
+from bitfleet.edge.connection.trust import FILES, FLEET
+from bitfleet.edge.storage.files import FLEET_FOLDERS, MEMBERSHIP_FILE, remove
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.protocol.errors import NeedsPerson, ProtocolError
+from bitfleet.protocol.wire.signing import KEY_BYTES, SigningKey, VerifyKey
+from bitfleet.protocol.wire.topics import check_name
 
 SYSTEM: Final = "system"
 KEY_FILE: Final = "device.key"

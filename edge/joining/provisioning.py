@@ -15,10 +15,12 @@ from typing import Final
 
 import urllib3
 
-from edge.backoff import delays_s
-from edge.config import Config, default_device
-from edge.connection.trust import AUTHORITY, Trust, TrustError
-from edge.joining.join import (
+from bitfleet.common.spelling import spell
+from bitfleet.common.text_files import NotText, text_of
+from bitfleet.edge.backoff import delays_s
+from bitfleet.edge.config import Config, default_device
+from bitfleet.edge.connection.trust import AUTHORITY, Trust, TrustError
+from bitfleet.edge.joining.join import (
     JoinError,
     OtherFleet,
     Pending,
@@ -31,7 +33,7 @@ from edge.joining.join import (
     rejoin,
     unreachable,
 )
-from edge.joining.membership import (
+from bitfleet.edge.joining.membership import (
     Membership,
     MembershipError,
     commit_membership,
@@ -39,16 +41,14 @@ from edge.joining.membership import (
     save_membership,
     staging,
 )
-from edge.machine.board import clock_is_unset, local_time
-from edge.machine.waiting import Waiting
-from edge.settings.checks import ConfigError
-from edge.storage.files import remove
-from edge.storage.journal import Journal
-from edge.storage.lifecycle import MEMBER, Lifecycle
-from protocol.cli.spelling import spell
-from protocol.cli.text_files import NotText, text_of
-from protocol.wire.enrolment import split_token
-from protocol.wire.signing import SigningKey
+from bitfleet.edge.machine.board import clock_is_unset, local_time
+from bitfleet.edge.machine.waiting import Waiting
+from bitfleet.edge.settings.checks import ConfigError
+from bitfleet.edge.storage.files import remove
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.edge.storage.lifecycle import MEMBER, Lifecycle
+from bitfleet.protocol.wire.enrolment import split_token
+from bitfleet.protocol.wire.signing import SigningKey
 
 log = logging.getLogger(__name__)
 

@@ -15,13 +15,13 @@ from typing import Final
 
 import urllib3
 
-from edge.backoff import delays_s
-from edge.config import Config
-from edge.connection.trust import Trust
-from edge.joining.join import TokenRefused, is_copied, join
-from edge.joining.membership import Membership
-from protocol._threads import running_thread
-from protocol.wire.signing import SigningKey
+from bitfleet.common.threads import running_thread
+from bitfleet.edge.backoff import delays_s
+from bitfleet.edge.config import Config
+from bitfleet.edge.connection.trust import Trust
+from bitfleet.edge.joining.join import TokenRefused, is_copied, join
+from bitfleet.edge.joining.membership import Membership
+from bitfleet.protocol.wire.signing import SigningKey
 
 LOOK_EVERY_S: Final = 2.0
 FIRST_PAUSE_S: Final = 60.0

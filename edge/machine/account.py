@@ -23,18 +23,18 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, Self
 
-from edge.machine._recent_answers import RecentAnswers
-from edge.machine.board import boot_id, clock_is_unset, processor
-from edge.policy.credit import Credit, Limit
-from edge.storage import _shared_file
-from edge.storage._permissions import ACCOUNT_FILE
-from edge.storage.files import PAGE_BYTES
-from protocol._stored import from_stored
-from protocol.costs.boards import idle_watts
-from protocol.costs.budget import Budget
-from protocol.costs.energy import MJ_PER_J
-from protocol.files.writing import sync_path
-from protocol.wire.spending import NOTHING, Spending, Use
+from bitfleet.common.files.writing import sync_path
+from bitfleet.edge.machine.board import boot_id, clock_is_unset, processor
+from bitfleet.edge.machine.recent_answers import RecentAnswers
+from bitfleet.edge.policy.credit import Credit, Limit
+from bitfleet.edge.storage import shared_file
+from bitfleet.edge.storage.files import PAGE_BYTES
+from bitfleet.edge.storage.permissions import ACCOUNT_FILE
+from bitfleet.protocol.costs.boards import idle_watts
+from bitfleet.protocol.costs.budget import Budget
+from bitfleet.protocol.costs.energy import MJ_PER_J
+from bitfleet.protocol.stored import from_stored
+from bitfleet.protocol.wire.spending import NOTHING, Spending, Use
 
 HOUR_S: Final = 3600
 DAY_S: Final = 24 * HOUR_S
@@ -334,7 +334,7 @@ class Account:
             self._forget_parent()
             self._saved_at_s = self._clock().uptime_s
             try:
-                with _shared_file.writing(self._state_dir, ACCOUNT_FILE) as file:
+                with shared_file.writing(self._state_dir, ACCOUNT_FILE) as file:
                     self._write(file)
             except OSError as error:
                 self.problem = f"energy account {self._path}: {error.strerror}"
@@ -365,7 +365,7 @@ class Account:
 
     def _read(self) -> _Book:
         with self._lock:
-            with suppress(OSError), _shared_file.reading(self._state_dir, ACCOUNT_FILE) as file:
+            with suppress(OSError), shared_file.reading(self._state_dir, ACCOUNT_FILE) as file:
                 return self._current(_newest(os.pread(file, 2 * PAGE_BYTES, 0)))
             return self._current(None)
 

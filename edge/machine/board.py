@@ -9,8 +9,8 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from protocol.costs.boards import board_of
-from protocol.costs.energy import MJ_PER_J
+from bitfleet.protocol.costs.boards import board_of
+from bitfleet.protocol.costs.energy import MJ_PER_J
 
 PAGE_BYTES: Final = 4096
 """The maximum size of a sysfs file."""

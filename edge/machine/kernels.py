@@ -3,7 +3,7 @@
 from importlib.util import find_spec
 from typing import Final
 
-from protocol.operators.library import BINARY, QUANTIZED
+from bitfleet.protocol.operators.library import BINARY, QUANTIZED
 
 COST: Final = (
     "8-bit models take up to twice as long, fewer bits save no time, and training the whole network needs PyTorch"
@@ -13,8 +13,8 @@ _SLOW_INFERENCE: Final = "8-bit models take up to twice as long, and fewer bits 
 _COSTS: Final = {
     QUANTIZED: _SLOW_INFERENCE,
     BINARY: _SLOW_INFERENCE,  # the quantized kernels are only loaded together with these
-    "edge.training.engine._kernels": "training the whole network needs PyTorch",
-    "edge.data._shrink": "reading a picture takes longer",
+    "bitfleet.edge.training.engine._kernels": "training the whole network needs PyTorch",
+    "bitfleet.datasets._shrink": "reading a picture takes longer",
 }
 """The same for each extension alone."""
 REMEDY: Final = "install a released wheel, or run 'apt install gcc python3-dev' and install bitfleet again"

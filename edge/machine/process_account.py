@@ -5,10 +5,10 @@ import threading
 import time
 from typing import Final, Self
 
-from edge.machine.account import Account
-from edge.machine.board import work_mj
-from edge.machine.processor_time import Timesheet, total_cpu_s
-from protocol.wire.spending import Use
+from bitfleet.edge.machine.account import Account
+from bitfleet.edge.machine.board import work_mj
+from bitfleet.edge.machine.processor_time import Timesheet, total_cpu_s
+from bitfleet.protocol.wire.spending import Use
 
 SETTLE_EVERY_S: Final = 10.0
 """Asking the kernel takes about a millisecond."""

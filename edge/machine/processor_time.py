@@ -11,7 +11,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from protocol.wire.spending import Use
+from bitfleet.protocol.wire.spending import Use
 
 _TIMES: Final = slice(11, 15)
 """In /proc/PID/stat, after the program's name: user and system time, of the process and of its ended children."""

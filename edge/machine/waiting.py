@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Self
 
-from edge.storage.files import remove
-from protocol.files.writing import write_atomic
-from protocol.text import printable
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.edge.storage.files import remove
+from bitfleet.protocol.text import printable
 
 READY: Final = "READY=1"
 ALIVE: Final = "WATCHDOG=1"

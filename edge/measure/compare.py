@@ -30,9 +30,9 @@ from math import exp, inf, log, sqrt
 from statistics import fmean, median, variance
 from typing import Final, Self
 
-from edge.measure.document import Document, DocumentError, Measured, Window
-from edge.measure.subject import Facts
-from protocol.costs.backends import CPU
+from bitfleet.edge.measure.document import Document, DocumentError, Measured, Window
+from bitfleet.edge.measure.subject import Facts
+from bitfleet.protocol.costs.backends import CPU
 
 SAME_PROGRAM: Final = 0.03
 YARDSTICK_FACTOR: Final = 2.0

@@ -21,12 +21,12 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Final
 
-from edge.cores import _allowed_cores
-from edge.machine.binaries import installed_version
-from edge.machine.board import board_name, read_optional, read_temperature_c
-from edge.measure._disturbance import cpu_limit
-from edge.meters.base import ADDED_LATER
-from protocol.operators import kernels
+from bitfleet.edge.cores import _allowed_cores
+from bitfleet.edge.machine.binaries import installed_version
+from bitfleet.edge.machine.board import board_name, read_optional, read_temperature_c
+from bitfleet.edge.measure.disturbance import cpu_limit
+from bitfleet.edge.meters.base import ADDED_LATER
+from bitfleet.protocol.operators import kernels
 
 _PI_FLAGS: Final = ("under-voltage", "frequency capped", "throttled", "soft temperature limit")
 _STICKY_SHIFT: Final = 16

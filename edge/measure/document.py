@@ -9,17 +9,17 @@ from statistics import fmean
 from types import NoneType, UnionType
 from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
 
-from edge.measure._disturbance import is_disturbed
-from edge.measure.conditions import Conditions
-from edge.measure.per_call import Baseline, CallEnergy, Latency, WarmUp
-from edge.measure.subject import Facts
-from edge.meters.base import ADDED_LATER, Description
-from protocol.costs._day import Day
-from protocol.costs.backends import CPU
-from protocol.errors import ExpectedError
-from protocol.files.formats import JSON
-from protocol.files.outputs import write_output
-from protocol.wire.messages import EnergySource
+from bitfleet.common.files.formats import JSON
+from bitfleet.common.files.outputs import write_output
+from bitfleet.edge.measure.conditions import Conditions
+from bitfleet.edge.measure.disturbance import is_disturbed
+from bitfleet.edge.measure.per_call import Baseline, CallEnergy, Latency, WarmUp
+from bitfleet.edge.measure.subject import Facts
+from bitfleet.edge.meters.base import ADDED_LATER, Description
+from bitfleet.protocol.costs.backends import CPU
+from bitfleet.protocol.costs.day import Day
+from bitfleet.protocol.errors import ExpectedError
+from bitfleet.protocol.wire.messages import EnergySource
 
 SCHEMA: Final = "bitfleet/measure/1"
 SCHEMA_FILE: Final = Path(__file__).with_name("schema.json")

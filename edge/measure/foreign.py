@@ -13,12 +13,12 @@ from typing import Any, Final, NamedTuple, Self
 import numpy as np
 import numpy.typing as npt
 
-from edge.inference.session import ModelRefused, Pictures, fixed_batch, session_at
-from edge.machine.stopwatch import NS_PER_MS
-from edge.measure.pictures import batches_of, pictures_or_noise
-from edge.measure.subject import Facts, InProcess, Kind, MeasureError
-from protocol.model.architecture import Shape
-from protocol.operators._provenance import FOREIGN, has_changed_graph
+from bitfleet.edge.inference.session import ModelRefused, Pictures, fixed_batch, session_at
+from bitfleet.edge.machine.stopwatch import NS_PER_MS
+from bitfleet.edge.measure.pictures import batches_of, pictures_or_noise
+from bitfleet.edge.measure.subject import Facts, InProcess, Kind, MeasureError
+from bitfleet.protocol.model.architecture import Shape
+from bitfleet.protocol.operators.provenance import FOREIGN, has_changed_graph
 
 USUAL_PIXELS: Final = 224
 """The width and height for a model that takes any."""

@@ -20,23 +20,23 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-from edge.inference.kernel_choice import describe_machine
-from edge.measure._marks import as_judged, occasional_ms
-from edge.measure.document import Document, Measured, from_plain
-from edge.measure.per_call import Latency
-from edge.measure.subject import Kind
-from edge.meters.base import ADDED_LATER, Coverage
-from edge.storage import _shared_file
-from edge.storage._permissions import HISTORY_FILE
-from protocol.cli.os_errors import naming
-from protocol.costs._picture_price import scale_timing
-from protocol.costs.backends import CPU
-from protocol.costs.speed import at_any_size
-from protocol.errors import ProtocolError
-from protocol.model.precision import FP32
-from protocol.operators._provenance import FOREIGN
-from protocol.wire.messages import Cost, EnergySource
-from protocol.wire.schema import to_map
+from bitfleet.common.os_errors import naming
+from bitfleet.edge.inference.kernel_choice import describe_machine
+from bitfleet.edge.measure.document import Document, Measured, from_plain
+from bitfleet.edge.measure.marks import as_judged, occasional_ms
+from bitfleet.edge.measure.per_call import Latency
+from bitfleet.edge.measure.subject import Kind
+from bitfleet.edge.meters.base import ADDED_LATER, Coverage
+from bitfleet.edge.storage import shared_file
+from bitfleet.edge.storage.permissions import HISTORY_FILE
+from bitfleet.protocol.costs.backends import CPU
+from bitfleet.protocol.costs.picture_price import scale_timing
+from bitfleet.protocol.costs.speed import at_any_size
+from bitfleet.protocol.errors import ProtocolError
+from bitfleet.protocol.model.precision import FP32
+from bitfleet.protocol.operators.provenance import FOREIGN
+from bitfleet.protocol.wire.messages import Cost, EnergySource
+from bitfleet.protocol.wire.schema import to_map
 
 SCHEMA: Final = "bitfleet/measured/1"
 IMPLAUSIBLE: Final = 10.0
@@ -119,11 +119,11 @@ def remember(state: Path, new: Iterable[Entry], *, believe: bool = False) -> lis
     `new` must have at most one entry per network and precision. With `believe`, nothing is flagged.
     """
     made = []
-    with naming(state / HISTORY_FILE), _shared_file.writing(state, HISTORY_FILE) as file:
+    with naming(state / HISTORY_FILE), shared_file.writing(state, HISTORY_FILE) as file:
         stored = os.pread(file, MAX_BYTES, 0)
         past = _decode(stored)
         if past is None:
-            with suppress(OSError), _shared_file.writing(state, f"{HISTORY_FILE}.damaged") as copy:
+            with suppress(OSError), shared_file.writing(state, f"{HISTORY_FILE}.damaged") as copy:
                 _overwrite(copy, stored)
             past = []
         for entry in new:
@@ -141,7 +141,7 @@ def remember(state: Path, new: Iterable[Entry], *, believe: bool = False) -> lis
 
 def read_history(state: Path) -> list[Entry]:
     """Every entry, oldest first; none if the file is missing, damaged or unreadable."""
-    with suppress(OSError), _shared_file.reading(state, HISTORY_FILE) as file:
+    with suppress(OSError), shared_file.reading(state, HISTORY_FILE) as file:
         return _decode(os.pread(file, MAX_BYTES, 0)) or []
     return []
 

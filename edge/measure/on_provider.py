@@ -8,11 +8,11 @@ from queue import Empty
 from threading import Event
 from typing import Any, Final, Self
 
-from edge.inference.providers import ProviderFailed
-from edge.machine.stopwatch import MS_PER_S, Calls
-from edge.measure.subject import Facts, MeasureError
-from edge.training.process import TrainerChild
-from edge.training.task import TrainerError
+from bitfleet.edge.inference.providers import ProviderFailed
+from bitfleet.edge.machine.stopwatch import MS_PER_S, Calls
+from bitfleet.edge.measure.subject import Facts, MeasureError
+from bitfleet.edge.training.process import TrainerChild
+from bitfleet.edge.training.task import TrainerError
 
 PATIENCE_S: Final = 900.0
 """TensorRT may take minutes to build an engine."""
@@ -24,7 +24,7 @@ class Trial:
     def __init__(self, provider: str, threads: int, stop: Event | None = None) -> None:
         self._provider = provider
         self._stop = stop or Event()
-        self._child = TrainerChild("edge.measure.trial", {"threads": threads})
+        self._child = TrainerChild("bitfleet.edge.measure.trial", {"threads": threads})
 
     def begin(self, model: Path, data: Path | None, folder: Path | None = None, batch: int = 1) -> float:
         """Build the engine in `folder`, and return its agreement on the pictures in `data`."""

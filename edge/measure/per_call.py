@@ -13,13 +13,13 @@ from typing import Final
 
 import numpy as np
 
-from edge.machine.board import processor, work_mj
-from edge.machine.stopwatch import MS_PER_S, NS_PER_MS, Calls
-from edge.measure.subject import Subject
-from edge.meters.base import ADDED_LATER, Accuracy, Description
-from edge.meters.power import Power, load_of, power_of, seconds_for
-from protocol.costs.boards import idle_watts
-from protocol.wire.messages import EnergySource
+from bitfleet.edge.machine.board import processor, work_mj
+from bitfleet.edge.machine.stopwatch import MS_PER_S, NS_PER_MS, Calls
+from bitfleet.edge.measure.subject import Subject
+from bitfleet.edge.meters.base import ADDED_LATER, Accuracy, Description
+from bitfleet.edge.meters.power import Power, load_of, power_of, seconds_for
+from bitfleet.protocol.costs.boards import idle_watts
+from bitfleet.protocol.wire.messages import EnergySource
 
 STEADY: Final = 0.02
 """Warm-up ends when the medians of the last pieces are within 2 % of each other."""

@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
-from edge.data import DataError
-from edge.data.class_folders import pictures_of
-from edge.data.dataset import NoLabels, _OnlyTestPictures
-from edge.data.load import open_source
-from edge.inference.session import Pictures
-from protocol.model.architecture import Shape
+from bitfleet.datasets import DataError
+from bitfleet.datasets.class_folders import pictures_of
+from bitfleet.datasets.dataset import NoLabels, _OnlyTestPictures
+from bitfleet.datasets.load import open_source
+from bitfleet.edge.inference.session import Pictures
+from bitfleet.protocol.model.architecture import Shape
 
 if TYPE_CHECKING:
-    from edge.data.source import LabelledPictures
+    from bitfleet.datasets.source import LabelledPictures
 
 PICTURES: Final = 8
 
@@ -30,7 +30,7 @@ def pictures_for(shape: Shape, source: Path | None = None) -> Pictures:
 
 def picture_files(source: Path | None) -> Sequence[Path]:
     """Return no files if a source cannot be read, or has all its pictures in one."""
-    from edge.data.source import StoredFiles  # noqa: PLC0415 (it loads Pillow)
+    from bitfleet.datasets.source import StoredFiles  # noqa: PLC0415 (it loads Pillow)
 
     with suppress(DataError, OSError):
         if source and isinstance(pictures := _open_pictures(source).pictures, StoredFiles):
@@ -40,7 +40,7 @@ def picture_files(source: Path | None) -> Sequence[Path]:
 
 def _open_pictures(source: Path) -> "LabelledPictures":
     """A timing needs no labels, so a plain folder counts as one class."""
-    from edge.data.source import LabelledPictures, StoredFiles  # noqa: PLC0415 (it loads Pillow)
+    from bitfleet.datasets.source import LabelledPictures, StoredFiles  # noqa: PLC0415 (it loads Pillow)
 
     try:
         return open_source(source)

@@ -13,7 +13,10 @@ from pathlib import Path
 from typing import Final
 from xml.sax.saxutils import escape
 
-from edge.measure._marks import (
+from bitfleet.common.files.formats import Format, check_ending
+from bitfleet.common.files.outputs import write_output
+from bitfleet.edge.measure.document import Document, Limits, Measured
+from bitfleet.edge.measure.marks import (
     accuracy_of,
     as_judged,
     day_of,
@@ -22,10 +25,7 @@ from edge.measure._marks import (
     model_of,
     occasional_ms,
 )
-from edge.measure.document import Document, Limits, Measured
-from protocol.files.formats import Format, check_ending
-from protocol.files.outputs import write_output
-from protocol.text import printable
+from bitfleet.protocol.text import printable
 
 PLOT: Final = Format("a plot", (".svg", ".png", ".pdf"), needs_ending=True)
 COLOURS: Final = ("#5b6b7b", "#0b6e99", "#c8553d", "#2a9d8f", "#e09f3e", "#7b4b94")

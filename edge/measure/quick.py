@@ -7,18 +7,18 @@ from functools import partial
 from itertools import cycle
 from typing import Final
 
-from edge.inference.session import Pictures
-from edge.machine.board import processor, work_mj
-from edge.machine.stopwatch import MS_PER_S, Calls, repeat
-from edge.measure._disturbance import disturbance
-from edge.measure._pauses import time_after_pause
-from edge.measure.pictures import batches_of
-from edge.meters.above_idle import AboveIdle
-from edge.meters.base import Accuracy, Meter
-from edge.meters.power import load_of, power_of, seconds_for, watch
-from protocol.costs.boards import idle_watts
-from protocol.model.precision import Float32
-from protocol.wire.messages import Cost, EnergySource
+from bitfleet.edge.inference.session import Pictures
+from bitfleet.edge.machine.board import processor, work_mj
+from bitfleet.edge.machine.stopwatch import MS_PER_S, Calls, repeat
+from bitfleet.edge.measure.disturbance import disturbance
+from bitfleet.edge.measure.pauses import time_after_pause
+from bitfleet.edge.measure.pictures import batches_of
+from bitfleet.edge.meters.above_idle import AboveIdle
+from bitfleet.edge.meters.base import Accuracy, Meter
+from bitfleet.edge.meters.power import load_of, power_of, seconds_for, watch
+from bitfleet.protocol.costs.boards import idle_watts
+from bitfleet.protocol.model.precision import Float32
+from bitfleet.protocol.wire.messages import Cost, EnergySource
 
 WARM_UP_RUNS: Final = 5
 RUNS: Final = 50

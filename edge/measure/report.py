@@ -9,9 +9,15 @@ from typing import Final
 
 from rich.console import Group, RenderableType
 
-from edge.measure._answer import answer_of
-from edge.measure._disturbance import MUCH_WAITING, disturbance  # noqa: F401 (a released name)
-from edge.measure._marks import (
+from bitfleet.common.number_formats import plural
+from bitfleet.common.terminal import Table, shown
+from bitfleet.common.text import markdown, markdown_table
+from bitfleet.edge.measure.answer import answer_of
+from bitfleet.edge.measure.compare import Comparison, Verdict, within
+from bitfleet.edge.measure.conditions import Moment
+from bitfleet.edge.measure.disturbance import MUCH_WAITING, disturbance  # noqa: F401 (a released name)
+from bitfleet.edge.measure.document import Document, Limits, Measured
+from bitfleet.edge.measure.marks import (
     accuracy_of,
     as_judged,
     day_of,
@@ -21,17 +27,11 @@ from edge.measure._marks import (
     model_of,
     total_j,
 )
-from edge.measure._whole_picture import describe_picture_figures, picture_figures
-from edge.measure.compare import Comparison, Verdict, within
-from edge.measure.conditions import Moment
-from edge.measure.document import Document, Limits, Measured
-from edge.measure.per_call import CallEnergy
-from edge.meters.power import ROUGH
-from protocol.cli.number_formats import plural
-from protocol.cli.terminal import Table, shown
-from protocol.cli.text import markdown, markdown_table
-from protocol.costs._day import PART_NAMES
-from protocol.wire.messages import EnergySource
+from bitfleet.edge.measure.per_call import CallEnergy
+from bitfleet.edge.measure.whole_picture import describe_picture_figures, picture_figures
+from bitfleet.edge.meters.power import ROUGH
+from bitfleet.protocol.costs.day import PART_NAMES
+from bitfleet.protocol.wire.messages import EnergySource
 
 COLOURS = {Verdict.FASTER: "green", Verdict.SLOWER: "red", Verdict.UNKNOWN: "yellow"}
 _TIMES = ("p50", "p90", "p99", "max", "CPU p50")

@@ -16,13 +16,13 @@ from typing import Final
 
 import numpy as np
 
-from edge.machine.board import work_mj
-from edge.machine.memory import peak_growth_bytes
-from edge.machine.stopwatch import NS_PER_S, Calls, repeat
-from edge.measure._pauses import time_after_pause
-from edge.measure.conditions import conditions, moment, throttled_between
-from edge.measure.document import SCHEMA, Document, Measured, Plan, Window
-from edge.measure.per_call import (
+from bitfleet.edge.machine.board import work_mj
+from bitfleet.edge.machine.memory import peak_growth_bytes
+from bitfleet.edge.machine.stopwatch import NS_PER_S, Calls, repeat
+from bitfleet.edge.measure.conditions import conditions, moment, throttled_between
+from bitfleet.edge.measure.document import SCHEMA, Document, Measured, Plan, Window
+from bitfleet.edge.measure.pauses import time_after_pause
+from bitfleet.edge.measure.per_call import (
     Baseline,
     WarmUp,
     WindowEnergy,
@@ -31,11 +31,11 @@ from edge.measure.per_call import (
     latency_of,
     warm_up,
 )
-from edge.measure.subject import InProcess, Kind, Subject
-from edge.meters.base import Accuracy, Meter
-from edge.meters.power import Power, idle_power, watch
-from protocol.costs.backends import CPU
-from protocol.wire.messages import EnergySource
+from bitfleet.edge.measure.subject import InProcess, Kind, Subject
+from bitfleet.edge.meters.base import Accuracy, Meter
+from bitfleet.edge.meters.power import Power, idle_power, watch
+from bitfleet.protocol.costs.backends import CPU
+from bitfleet.protocol.wire.messages import EnergySource
 
 Tell = Callable[[str], None]
 """Called before every step with its description."""

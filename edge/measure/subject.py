@@ -13,8 +13,8 @@ from pathlib import Path
 from queue import Empty
 from typing import Any, Final, Protocol, Self
 
-from edge.inference.models import read_models
-from edge.inference.session import (
+from bitfleet.edge.inference.models import read_models
+from bitfleet.edge.inference.session import (
     INPUT_NAME,
     OUTPUT_NAME,
     ModelRefused,
@@ -24,18 +24,18 @@ from edge.inference.session import (
     metadata,
     session_of,
 )
-from edge.machine.stopwatch import NS_PER_MS, Calls, repeat
-from edge.measure.pictures import batches_of, pictures_or_noise
-from edge.meters.base import ADDED_LATER
-from edge.training.process import TRAINABLE, TrainerChild
-from edge.training.task import TrainerError
-from protocol import networks
-from protocol.costs.backends import CPU
-from protocol.costs.energy import inference_energy, training_energy_mj
-from protocol.errors import ExpectedError, ProtocolError
-from protocol.model.architecture import Architecture, Shape
-from protocol.model.precision import Precision
-from protocol.operators._provenance import FOREIGN
+from bitfleet.edge.machine.stopwatch import NS_PER_MS, Calls, repeat
+from bitfleet.edge.measure.pictures import batches_of, pictures_or_noise
+from bitfleet.edge.meters.base import ADDED_LATER
+from bitfleet.edge.training.process import TRAINABLE, TrainerChild
+from bitfleet.edge.training.task import TrainerError
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.backends import CPU
+from bitfleet.protocol.costs.energy import inference_energy, training_energy_mj
+from bitfleet.protocol.errors import ExpectedError, ProtocolError
+from bitfleet.protocol.model.architecture import Architecture, Shape
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.operators.provenance import FOREIGN
 
 PATIENCE_S: Final = 600.0
 """Allowed on top of the window length. Small boards run out of memory before a single step takes this long."""
@@ -236,7 +236,7 @@ class TrainingStep:
         began_ns = time.perf_counter_ns()
         facts = self.facts
         try:
-            self._child = TrainerChild("edge.training.stepping", {"threads": self._threads, "nice": 0})
+            self._child = TrainerChild("bitfleet.edge.training.stepping", {"threads": self._threads, "nice": 0})
         except TrainerError as error:
             raise MeasureError(f"{facts.label}: {error}") from error
         try:

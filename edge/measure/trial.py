@@ -16,12 +16,12 @@ from typing import Any, Final
 
 import numpy as np
 
-from edge.data import DataError
-from edge.data.load import open_source
-from edge.inference.providers import NO_DEVICE, TOLERANCE, WRONG_ANSWERS, Engine, ProviderFailed, clause_of
-from edge.inference.session import INPUT_NAME, Pictures
-from edge.machine.stopwatch import repeat
-from edge.training.task import start_child
+from bitfleet.datasets import DataError
+from bitfleet.datasets.load import open_source
+from bitfleet.edge.inference.providers import NO_DEVICE, TOLERANCE, WRONG_ANSWERS, Engine, ProviderFailed, clause_of
+from bitfleet.edge.inference.session import INPUT_NAME, Pictures
+from bitfleet.edge.machine.stopwatch import repeat
+from bitfleet.edge.training.task import start_child
 
 OWN_PICTURES: Final = 100
 SYNTHETIC_PICTURES: Final = 20

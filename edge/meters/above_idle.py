@@ -6,8 +6,8 @@ from dataclasses import replace
 from math import inf
 from typing import Final
 
-from edge.meters.base import Accuracy, Meter, Passive, Reading
-from edge.meters.power import Power, dated, delay_s, idle_power
+from bitfleet.edge.meters.base import Accuracy, Meter, Passive, Reading
+from bitfleet.edge.meters.power import Power, dated, delay_s, idle_power
 
 FRESH_S: Final = 600.0
 """How long measurements share one reading of the idle power."""

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, Protocol, Self
 
-from protocol.wire.messages import EnergySource
+from bitfleet.protocol.wire.messages import EnergySource
 
 ADDED_LATER: Final = {"optional": True}
 """Marks a field that older files of measurements lack."""

@@ -21,10 +21,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from edge.machine.board import DEVICE_TREE
-from edge.meters.base import Absent, Accuracy, Description, Meter, MeterError, ModelledMeter
-from edge.meters.power import dated
-from protocol.cli import urls
+from bitfleet.common import urls
+from bitfleet.edge.machine.board import DEVICE_TREE
+from bitfleet.edge.meters.base import Absent, Accuracy, Description, Meter, MeterError, ModelledMeter
+from bitfleet.edge.meters.power import dated
 
 AUTO: Final = "auto"
 NONE: Final = "none"
@@ -51,7 +51,7 @@ class Host:
         """Return a factory that reads this meter through the sampler if there is one, or else `find`."""
         if self.sampler is None or not self.sampler.is_socket():
             return find
-        from edge.meters.served import ServedMeter
+        from bitfleet.edge.meters.served import ServedMeter
 
         return partial(ServedMeter, spec, self.sampler)
 
@@ -130,21 +130,21 @@ def without_login(spec: str) -> str:
 def _own_meter(name: str, host: Host) -> Meter:
     match name:
         case "jetson":
-            from edge.meters.jetson import find
+            from bitfleet.edge.meters.jetson import find
 
             return find(host.sysfs)
         case "raspberry":
-            from edge.meters.raspberry import find as find_raspberry
+            from bitfleet.edge.meters.raspberry import find as find_raspberry
 
             return find_raspberry(host.device_tree)
-    from edge.meters.rapl import find as find_rapl
+    from bitfleet.edge.meters.rapl import find as find_rapl
 
     return find_rapl(host.sysfs)
 
 
 def _raspberry() -> Meter:
     """Create the meter without checking the board's model, which containers hide."""
-    from edge.meters.raspberry import meter
+    from bitfleet.edge.meters.raspberry import meter
 
     return meter()
 
@@ -152,18 +152,18 @@ def _raspberry() -> Meter:
 def _with_argument(kind: str, argument: str, host: Host) -> Meter:
     match kind:
         case "hwmon":
-            from edge.meters.hwmon import hwmon
+            from bitfleet.edge.meters.hwmon import hwmon
 
             return hwmon(argument, host.sysfs)
         case "shelly" | "tasmota":
-            from edge.meters.plug import plug
+            from bitfleet.edge.meters.plug import plug
 
             return plug(kind, argument)
         case "replay":
-            from edge.meters.replay import replay
+            from bitfleet.edge.meters.replay import replay
 
             return replay(argument)
-    from edge.meters.ina import ina
+    from bitfleet.edge.meters.ina import ina
 
     return ina(kind, argument)
 

@@ -12,9 +12,9 @@ from math import prod
 from pathlib import Path
 from typing import Final
 
-from edge.machine.board import read_optional, read_text
-from edge.meters.base import Absent, Accuracy, Coverage, Description
-from edge.meters.sampled import PowerMeter
+from bitfleet.edge.machine.board import read_optional, read_text
+from bitfleet.edge.meters.base import Absent, Accuracy, Coverage, Description
+from bitfleet.edge.meters.sampled import PowerMeter
 
 RATE_HZ: Final = 10.0
 MAX_MW: Final = 200_000.0

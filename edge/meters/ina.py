@@ -21,8 +21,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from edge.meters.base import Absent, Accuracy, Coverage, Description, MeterError
-from edge.meters.sampled import PowerMeter
+from bitfleet.edge.meters.base import Absent, Accuracy, Coverage, Description, MeterError
+from bitfleet.edge.meters.sampled import PowerMeter
 
 RATE_HZ: Final = 25.0
 SETTLE_S: Final = 0.1

@@ -15,9 +15,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from edge.meters.base import Absent, Accuracy, Coverage, Description, MeterError
-from edge.meters.hwmon import HwmonSensor, Rail, chips, iio_rails, rails
-from edge.meters.sampled import PowerMeter
+from bitfleet.edge.meters.base import Absent, Accuracy, Coverage, Description, MeterError
+from bitfleet.edge.meters.hwmon import HwmonSensor, Rail, chips, iio_rails, rails
+from bitfleet.edge.meters.sampled import PowerMeter
 
 NAME: Final = "jetson"
 BOARDS: Final = {

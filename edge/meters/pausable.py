@@ -3,8 +3,8 @@
 import threading
 from dataclasses import replace
 
-from edge.meters.base import Meter, MeterError, ModelledMeter, Passive, Reading
-from protocol.wire.messages import EnergySource
+from bitfleet.edge.meters.base import Meter, MeterError, ModelledMeter, Passive, Reading
+from bitfleet.protocol.wire.messages import EnergySource
 
 
 class PausableMeter(Passive):

@@ -28,9 +28,9 @@ from urllib.parse import urlsplit
 from paho.mqtt.client import Client, MQTTMessage
 from paho.mqtt.enums import CallbackAPIVersion
 
-from edge.connection.mqtt import Address
-from edge.meters.base import Accuracy, Coverage, Description, MeterError
-from edge.meters.sampled import PowerMeter
+from bitfleet.edge.connection.mqtt import Address
+from bitfleet.edge.meters.base import Accuracy, Coverage, Description, MeterError
+from bitfleet.edge.meters.sampled import PowerMeter
 
 RATE_HZ: Final = 1.0
 ANSWER_S: Final = 1.5

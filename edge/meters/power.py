@@ -15,9 +15,9 @@ from math import hypot, inf, remainder, sqrt
 from statistics import fmean, stdev
 from typing import Final, TypeVar
 
-from edge.machine._cpu_clock import wait_for_idle_clock
-from edge.meters.base import Accuracy, Description, Meter, MeterError, Reading
-from protocol._threads import running_thread
+from bitfleet.common.threads import running_thread
+from bitfleet.edge.machine.cpu_clock import wait_for_idle_clock
+from bitfleet.edge.meters.base import Accuracy, Description, Meter, MeterError, Reading
 
 T = TypeVar("T")
 

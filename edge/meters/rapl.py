@@ -15,10 +15,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from edge.machine.board import read_optional
-from edge.meters.base import Absent, Accuracy, Coverage, Description, MeterError
-from edge.meters.hwmon import read_number
-from edge.meters.sampled import Differences, SampledMeter
+from bitfleet.edge.machine.board import read_optional
+from bitfleet.edge.meters.base import Absent, Accuracy, Coverage, Description, MeterError
+from bitfleet.edge.meters.hwmon import read_number
+from bitfleet.edge.meters.sampled import Differences, SampledMeter
 
 NAME: Final = "rapl"
 RATE_HZ: Final = 1.0

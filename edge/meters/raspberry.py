@@ -17,9 +17,9 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-from edge.machine.board import DEVICE_TREE, board_name
-from edge.meters.base import Absent, Accuracy, Coverage, Description, MeterError
-from edge.meters.sampled import PowerMeter
+from bitfleet.edge.machine.board import DEVICE_TREE, board_name
+from bitfleet.edge.meters.base import Absent, Accuracy, Coverage, Description, MeterError
+from bitfleet.edge.meters.sampled import PowerMeter
 
 NAME: Final = "raspberry"
 COMMAND: Final = ("vcgencmd", "pmic_read_adc")

@@ -13,9 +13,9 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, Self, TypeGuard
 
-from edge.meters.base import Accuracy, Coverage, Description, MeterError, Passive, Reading
-from edge.meters.sampled import MAX_GAP_PERIODS, Trapezoid
-from protocol.cli.text_files import NotText, text_of
+from bitfleet.common.text_files import NotText, text_of
+from bitfleet.edge.meters.base import Accuracy, Coverage, Description, MeterError, Passive, Reading
+from bitfleet.edge.meters.sampled import MAX_GAP_PERIODS, Trapezoid
 
 VERSION: Final = 1
 UNREADABLE: Final = (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Generic, Protocol, Self, TypeVar
 
-from edge.meters.base import Description, MeterError, Passive, Reading
+from bitfleet.edge.meters.base import Description, MeterError, Passive, Reading
 
 Said_contra = TypeVar("Said_contra", contravariant=True)
 

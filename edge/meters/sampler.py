@@ -1,6 +1,6 @@
 """The only process that may access this board's energy meters, started by systemd; `served` describes the protocol.
 
-    python3 -m edge.meters.sampler      serves the socket that it was started with (sd_listen_fds(3))
+    python3 -m bitfleet.edge.meters.sampler      serves the socket that it was started with (sd_listen_fds(3))
 
 It only accepts meters that are wired to the board, never a setting that names a file or a network address.
 """
@@ -12,9 +12,9 @@ from contextlib import suppress
 from socketserver import StreamRequestHandler, ThreadingMixIn, UnixStreamServer
 from typing import Any, Final
 
-from edge.meters.base import Absent, MeterError
-from edge.meters.choose import CHIPS, DIRECT, Find, Host, boards, parse_meter
-from edge.meters.served import describe
+from bitfleet.edge.meters.base import Absent, MeterError
+from bitfleet.edge.meters.choose import CHIPS, DIRECT, Find, Host, boards, parse_meter
+from bitfleet.edge.meters.served import describe
 
 FIRST_SOCKET: Final = 3
 """File descriptor of the first socket from systemd."""

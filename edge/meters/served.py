@@ -13,8 +13,8 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final, Self
 
-from edge.meters.base import Absent, Accuracy, Coverage, Description, MeterError, Passive, Reading
-from edge.storage._permissions import how_to_get_access
+from bitfleet.edge.meters.base import Absent, Accuracy, Coverage, Description, MeterError, Passive, Reading
+from bitfleet.edge.storage.permissions import how_to_get_access
 
 ANSWER_S: Final = 5.0
 """Longer than any sensor takes for a reading."""

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field, replace
 from math import exp
 from typing import Final, Self
 
-from protocol.costs.budget import BURST_S, DAY_S, HOUR_S, LEAST_SHARE, Budget
-from protocol.costs.energy import MJ_PER_J
-from protocol.wire.spending import BudgetUse, Spending
+from bitfleet.protocol.costs.budget import BURST_S, DAY_S, HOUR_S, LEAST_SHARE, Budget
+from bitfleet.protocol.costs.energy import MJ_PER_J
+from bitfleet.protocol.wire.spending import BudgetUse, Spending
 
 LEARNING_FROM: Final = 0.2
 LEARNING_UNTIL: Final = 0.1

@@ -7,8 +7,8 @@ for it, at a power that falls with the credit. So the credit settles where looks
 from math import inf
 from typing import Final
 
-from edge.policy.credit import Credit
-from protocol.costs.budget import LEAST_SHARE
+from bitfleet.edge.policy.credit import Credit
+from bitfleet.protocol.costs.budget import LEAST_SHARE
 
 PACED_BELOW: Final = 0.1
 PACED_UNTIL: Final = 0.2

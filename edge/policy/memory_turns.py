@@ -4,7 +4,7 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Final, Self
 
-from edge.policy.work import LONGEST_PAUSE_S
+from bitfleet.edge.policy.work import LONGEST_PAUSE_S
 
 FOLLOW_UP_S: Final = 10.0
 """A label brings sums, a model and an evaluation. Waiting this long for the next saves swapping for each."""

@@ -3,10 +3,10 @@
 from enum import Enum, auto
 from typing import Final
 
-from edge.policy import payment
-from edge.policy.snapshot import Energy, Tasks
-from protocol.wire.messages import Offer, RoundState
-from protocol.wire.tasks import is_background
+from bitfleet.edge.policy import payment
+from bitfleet.edge.policy.snapshot import Energy, Tasks
+from bitfleet.protocol.wire.messages import Offer, RoundState
+from bitfleet.protocol.wire.tasks import is_background
 
 ACCEPTING: Final = frozenset({"planned", "offered", "collecting", "extended", "starved"})
 """Phases of a round in which an update still counts."""

@@ -3,10 +3,10 @@
 from collections.abc import Iterable
 from enum import Enum, auto
 
-from edge.policy.credit import RESERVE, has_surplus
-from edge.policy.snapshot import Energy, Installed
-from protocol.wire.messages import Cost, ModelOffer, Offer
-from protocol.wire.tasks import is_background, is_tuning
+from bitfleet.edge.policy.credit import RESERVE, has_surplus
+from bitfleet.edge.policy.snapshot import Energy, Installed
+from bitfleet.protocol.wire.messages import Cost, ModelOffer, Offer
+from bitfleet.protocol.wire.tasks import is_background, is_tuning
 
 
 class Payment(Enum):

@@ -3,9 +3,9 @@
 from dataclasses import dataclass, replace
 from typing import Self
 
-from edge.policy.credit import Credit, may_learn
-from protocol.costs.budget import MAINS_J_PER_DAY
-from protocol.wire.messages import Offer
+from bitfleet.edge.policy.credit import Credit, may_learn
+from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
+from bitfleet.protocol.wire.messages import Offer
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,10 +4,10 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Final, Self
 
-from edge.policy import payment
-from edge.policy.credit import has_surplus
-from edge.policy.payment import Payment
-from edge.policy.snapshot import Energy, Foreground, Ready, Run
+from bitfleet.edge.policy import payment
+from bitfleet.edge.policy.credit import has_surplus
+from bitfleet.edge.policy.payment import Payment
+from bitfleet.edge.policy.snapshot import Energy, Foreground, Ready, Run
 
 LAST_SHARE: Final = 0.15
 """A training that its budget has slowed down ends when this share of its time is left, so that its update counts."""

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
-from edge.machine.board import read_optional, read_text
+from bitfleet.edge.machine.board import read_optional, read_text
 
 CLOCK: Final = Path("/sys/class/rtc/rtc0")
 LEAST_S: Final = 30

@@ -4,12 +4,12 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from edge.budget import budget_in_force
-from edge.config import Config
-from edge.machine.board import processor
-from edge.power import gauges, halt, policy, stored
-from edge.power.policy import Level, Supply, Trouble
-from protocol.costs.boards import board_of
+from bitfleet.edge.budget import budget_in_force
+from bitfleet.edge.config import Config
+from bitfleet.edge.machine.board import processor
+from bitfleet.edge.power import gauges, halt, policy, stored
+from bitfleet.edge.power.policy import Level, Supply, Trouble
+from bitfleet.protocol.costs.boards import board_of
 
 FILE: Final = "battery.json"
 SAVE_EVERY_S: Final = 3600.0

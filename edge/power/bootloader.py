@@ -12,7 +12,7 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import Final
 
-from edge.machine.board import board_name
+from bitfleet.edge.machine.board import board_name
 
 SETTING: Final = "POWER_OFF_ON_HALT"
 HALTED_W: Final = 1.4

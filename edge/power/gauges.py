@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from edge.machine.board import read_optional
+from bitfleet.edge.machine.board import read_optional
 
 SUPPLIES: Final = Path("/sys/class/power_supply")
 NUT_PORT: Final = 3493

@@ -6,9 +6,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from edge.config import Config
-from edge.power.policy import OFF_W
-from protocol.files.writing import write_atomic
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.edge.config import Config
+from bitfleet.edge.power.policy import OFF_W
 
 FILE: Final = Path("/run/bitfleet-sleep/halt.json")
 WASTEFUL_W: Final = 1.0

@@ -7,10 +7,10 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Final
 
-from edge.power.gauges import Reading
-from edge.settings.camera import SENSOR_W, WARM_UP_S
-from protocol.costs.boards import Board
-from protocol.costs.budget import DAY_S, J_PER_WH, Budget
+from bitfleet.edge.power.gauges import Reading
+from bitfleet.edge.settings.camera import SENSOR_W, WARM_UP_S
+from bitfleet.protocol.costs.boards import Board
+from bitfleet.protocol.costs.budget import DAY_S, J_PER_WH, Budget
 
 HORIZON_DAYS: Final = 7
 FALLING_PERCENT: Final = 40.0

@@ -3,13 +3,13 @@
 from dataclasses import dataclass
 from typing import Final
 
-from edge.budget import budget_in_force
-from edge.config import Config
-from edge.machine.board import processor
-from edge.power import halt, policy
-from edge.power.battery import off_watts
-from protocol.costs.boards import Board, board_of
-from protocol.costs.budget import J_PER_WH, Budget, idle_j_per_day
+from bitfleet.edge.budget import budget_in_force
+from bitfleet.edge.config import Config
+from bitfleet.edge.machine.board import processor
+from bitfleet.edge.power import halt, policy
+from bitfleet.edge.power.battery import off_watts
+from bitfleet.protocol.costs.boards import Board, board_of
+from bitfleet.protocol.costs.budget import J_PER_WH, Budget, idle_j_per_day
 
 OWN_TIMER: Final = "switch the board off between wakes, and let a timer run the command with --once --sleep 600"
 SLEEP_SETTING: Final = "switch the board off between wakes: sleep_s = 600, or --once --sleep 600 with your own timer"

@@ -15,16 +15,16 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from edge.config import Config, read_config
-from edge.machine.board import DEVICE_TREE, read_optional
-from edge.machine.waiting import READY, RUN_FOLDER, notify
-from edge.power import alarm, bootloader, halt, policy, stored
-from edge.power.battery import Battery
-from edge.power.bootloader import HALTED_W, SETTING, Bootloader, BootloaderError
-from edge.power.halt import Halt
-from edge.settings.checks import ConfigError
-from edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, VISITED_FILE
-from protocol.files.writing import write_atomic
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.edge.config import Config, read_config
+from bitfleet.edge.machine.board import DEVICE_TREE, read_optional
+from bitfleet.edge.machine.waiting import READY, RUN_FOLDER, notify
+from bitfleet.edge.power import alarm, bootloader, halt, policy, stored
+from bitfleet.edge.power.battery import Battery
+from bitfleet.edge.power.bootloader import HALTED_W, SETTING, Bootloader, BootloaderError
+from bitfleet.edge.power.halt import Halt
+from bitfleet.edge.settings.checks import ConfigError
+from bitfleet.edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, VISITED_FILE
 
 log = logging.getLogger(__name__)
 

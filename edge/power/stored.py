@@ -7,8 +7,8 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
-from protocol._stored import from_stored
-from protocol.files.writing import write_atomic
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.protocol.stored import from_stored
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance

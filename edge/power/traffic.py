@@ -7,7 +7,7 @@ from enum import IntEnum
 from pathlib import Path
 from typing import Final
 
-from edge.power import stored
+from bitfleet.edge.power import stored
 
 FILE: Final = "traffic.json"
 HEAD_START: Final = 0.25

@@ -8,9 +8,9 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import Final
 
-from edge.config import Config
-from edge.power import stored, traffic
-from edge.storage.files import remove
+from bitfleet.edge.config import Config
+from bitfleet.edge.power import stored, traffic
+from bitfleet.edge.storage.files import remove
 
 FILE: Final = "wakes.json"
 DONE_VARIABLE: Final = "BITFLEET_DONE"

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any, Final, Self
 from urllib.parse import quote, unquote, urlsplit
 
-from edge.settings.checks import Checks, ConfigError, checked, flag, integer, real, words
-from protocol.classifier.class_names import quoted, simplified
-from protocol.cli.urls import ESCAPES, PIN, broker_parts, split, without_pin
-from protocol.errors import Unsupported
-from protocol.text import printable
+from bitfleet.common.urls import ESCAPES, PIN, broker_parts, split, without_pin
+from bitfleet.edge.settings.checks import Checks, ConfigError, checked, flag, integer, real, words
+from bitfleet.protocol.classifier.class_names import quoted, simplified
+from bitfleet.protocol.errors import Unsupported
+from bitfleet.protocol.text import printable
 
 Box = tuple[float, float, float, float]
 """Left, top, right and bottom, as fractions of the picture."""
@@ -248,7 +248,7 @@ def _source(value: Any) -> str:
 def _network(value: Any) -> str:
     if not _text(value):
         return ""
-    from protocol.networks import PRETRAINED, pretrained_named  # noqa: PLC0415 (it loads NumPy)
+    from bitfleet.protocol.networks import PRETRAINED, pretrained_named  # noqa: PLC0415 (it loads NumPy)
 
     try:
         return pretrained_named(value).name

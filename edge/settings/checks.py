@@ -4,8 +4,8 @@ import math
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final
 
-from protocol.cli.urls import without_secrets
-from protocol.errors import LocalProtocolError, NeedsPerson
+from bitfleet.common.urls import without_secrets
+from bitfleet.protocol.errors import LocalProtocolError, NeedsPerson
 
 Checks = Mapping[str, Callable[[Any], Any]]
 SECRET: Final = frozenset({"source", "command", "mqtt", "post", "run", "when", "camera", "more"})

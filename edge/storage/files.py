@@ -11,9 +11,9 @@ from hashlib import file_digest
 from pathlib import Path
 from typing import Final
 
-from protocol.cli.os_errors import naming, without_locks
-from protocol.errors import ExpectedError
-from protocol.files.writing import sync_path, write_atomic
+from bitfleet.common.files.writing import sync_path, write_atomic
+from bitfleet.common.os_errors import naming, without_locks
+from bitfleet.protocol.errors import ExpectedError
 
 INSTALLED_STATE: Final = Path("/var/lib/bitfleet-edge")
 """The state folder of the service `bitfleet-edge`."""
@@ -31,12 +31,12 @@ MEMBERSHIP_FILE: Final = "membership.json"
 MODELS_FOLDER: Final = "models"
 PAGE_BYTES: Final = 4096
 PUBLIC_FOLDER: Final = "public"
-"""What the agent tells the users of a shared state folder (`_public`)."""
+"""What the agent tells the users of a shared state folder (`public`)."""
 WORK_FOLDER: Final = "work"
 BACKGROUND_FOLDER: Final = f"{WORK_FOLDER}/background"
 """The downloads and the outbox of training in the background."""
 HELD_OUT_FILE: Final = "held_out"
-"""In the work folder: the held-out classifiers of the installed model (`_held_out_files`)."""
+"""In the work folder: the held-out classifiers of the installed model (`held_out_files`)."""
 FLEET_FOLDERS: Final = ("arriving", "downloads", MODELS_FOLDER, "outbox", PUBLIC_FOLDER, "residuals", WORK_FOLDER)
 """Removed when the device leaves the fleet."""
 
@@ -53,7 +53,7 @@ def state_format(state_dir: Path) -> int:
 
 
 def write_public(path: Path, *pieces: bytes | memoryview) -> None:
-    """Like `write_atomic`, for a file that the users of a shared state folder need (`_permissions`)."""
+    """Like `write_atomic`, for a file that the users of a shared state folder need (`permissions`)."""
     write_atomic(path, *pieces, mode=0o644, ignores_umask=True)
 
 

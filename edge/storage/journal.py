@@ -17,16 +17,16 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, Self
 
-from edge.storage.files import set_aside
-from edge.storage.lifecycle import MEMBER, Lifecycle, check_move
-from protocol._stored import from_stored
-from protocol.costs._picture_price import BookedPrice
-from protocol.errors import ProtocolError
-from protocol.files.writing import write_atomic
-from protocol.wire.envelope import Stamp
-from protocol.wire.messages import Backend, Cost, FrameCost, Offer, StageResult
-from protocol.wire.replay import Seen
-from protocol.wire.schema import from_map, to_map
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.edge.storage.files import set_aside
+from bitfleet.edge.storage.lifecycle import MEMBER, Lifecycle, check_move
+from bitfleet.protocol.costs.picture_price import BookedPrice
+from bitfleet.protocol.errors import ProtocolError
+from bitfleet.protocol.stored import from_stored
+from bitfleet.protocol.wire.envelope import Stamp
+from bitfleet.protocol.wire.messages import Backend, Cost, FrameCost, Offer, StageResult
+from bitfleet.protocol.wire.replay import Seen
+from bitfleet.protocol.wire.schema import from_map, to_map
 
 
 class JournalError(Exception):
@@ -86,7 +86,7 @@ class Record:
         done: the last task with a receipt. A late offer for it is ignored.
         sent_bytes: the total since the device joined, like `received_bytes`.
         samples: the number of training pictures at the last count.
-        source: their state at that time, in hex (`edge.data.source.LabelledPictures.state`); empty if there are none.
+        source: their state at that time, in hex (`datasets.source.LabelledPictures.state`); empty if there are none.
         levels: their scale of brightness, as in `Birth`; None until it has been measured.
         folder: identifies the folder in which pictures were last found, to tell an emptied one from a missing share.
         shares: the same for each of its folders that is a link or a mount point, by name.

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from enum import StrEnum
 from typing import Final
 
-from protocol.wire.messages import Status
+from bitfleet.protocol.wire.messages import Status
 
 
 class Lifecycle(StrEnum):

@@ -13,10 +13,10 @@ import re
 from pathlib import Path
 from typing import Final, Self
 
-from edge.storage.files import remove
-from protocol.errors import ProtocolError
-from protocol.files.writing import write_atomic
-from protocol.privacy.sealing import HelperKey
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.edge.storage.files import remove
+from bitfleet.protocol.errors import ProtocolError
+from bitfleet.protocol.privacy.sealing import HelperKey
 
 KEY_FILE: Final = "key"
 LIST_FILE: Final = "opened"

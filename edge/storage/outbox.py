@@ -16,15 +16,15 @@ from typing import Final
 
 import msgpack
 
-from edge.storage import _residual_bytes
-from edge.storage.arrays import DamagedArrays, read_arrays, write_arrays
-from edge.storage.files import remove, set_aside
-from protocol.codec.payload import aged
-from protocol.errors import ProtocolError
-from protocol.files.writing import sync_path, write_atomic
-from protocol.model.architecture import Tensors
-from protocol.wire.messages import Manifest
-from protocol.wire.schema import from_map, to_map
+from bitfleet.common.files.arrays import DamagedArrays, read_arrays, write_arrays
+from bitfleet.common.files.writing import sync_path, write_atomic
+from bitfleet.edge.storage import residual_bytes
+from bitfleet.edge.storage.files import remove, set_aside
+from bitfleet.protocol.codec.payload import aged
+from bitfleet.protocol.errors import ProtocolError
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.wire.messages import Manifest
+from bitfleet.protocol.wire.schema import from_map, to_map
 
 _SUFFIX: Final = ".update"
 _DIGEST_BYTES: Final = 32
@@ -155,7 +155,7 @@ class Residuals:
         """
         try:
             arrays, of = read_arrays(self._committed)
-            tensors = _residual_bytes.decode(arrays)
+            tensors = residual_bytes.decode(arrays)
         except (FileNotFoundError, DamagedArrays, KeyError):
             return {}
         return aged(tensors, round_ - of["round"]) if of["architecture"] == architecture else {}
@@ -163,7 +163,7 @@ class Residuals:
     def propose(self, task: str, architecture: str, round_: int, residual: Tensors, *, in_bytes: bool = False) -> None:
         """Store the residual to use if the update of `task` is accepted. `in_bytes` rounds it to a byte per weight."""
         of = {"architecture": architecture, "round": round_}
-        write_arrays(self._pending(task), _residual_bytes.encode(residual) if in_bytes else residual, of, lasting=True)
+        write_arrays(self._pending(task), residual_bytes.encode(residual) if in_bytes else residual, of, lasting=True)
 
     def promote(self, task: str) -> None:
         """Commit the residual of an accepted update. Idempotent."""

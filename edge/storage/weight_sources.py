@@ -4,7 +4,7 @@ from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 
-from protocol.model.weight_patch import MAX_SOURCES, source_name
+from bitfleet.protocol.model.weight_patch import MAX_SOURCES, source_name
 
 
 def weight_sources(*folders: Path) -> dict[str, Path]:

@@ -5,10 +5,10 @@ from typing import Final
 import numpy as np
 from PIL import Image
 
-from edge.data import Pictures
-from edge.data.dataset import Numbers
-from protocol.classifier.turns import Turn, turned
-from protocol.model.architecture import Shape
+from bitfleet.datasets import Pictures
+from bitfleet.datasets.dataset import Numbers
+from bitfleet.protocol.classifier.flips import Turn, turned
+from bitfleet.protocol.model.architecture import Shape
 
 MAX_SHIFT: Final = 2
 """The augmentation shift in pixels: enough to prevent memorising a few hundred pictures, too small to crop objects."""

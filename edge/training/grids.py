@@ -5,7 +5,7 @@ from enum import IntEnum
 from functools import cache
 from typing import TYPE_CHECKING, Final, Self
 
-from protocol.model.precision import MAX_WEIGHT_CODE, is_mid_rise, max_code
+from bitfleet.protocol.model.precision import MAX_WEIGHT_CODE, is_mid_rise, max_code
 
 if TYPE_CHECKING:
     from torch import Tensor

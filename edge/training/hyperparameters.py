@@ -4,8 +4,8 @@ from collections.abc import Iterable
 from math import sqrt
 from typing import Final
 
-from protocol.model.architecture import LOG_STEPS, PROFILE, Architecture, Role, TensorSpec
-from protocol.model.precision import Precision
+from bitfleet.protocol.model.architecture import LOG_STEPS, PROFILE, Architecture, Role, TensorSpec
+from bitfleet.protocol.model.precision import Precision
 
 MOMENTUM: Final = 0.9
 SQUARES_MOMENTUM: Final = 0.99

@@ -35,10 +35,11 @@ from typing import Any, Final, Self
 import msgpack
 import psutil
 
-from edge.config import TrainerLimits
-from edge.cores import THREAD_BYTES, usable_cores
-from edge.machine.processor_time import Timesheet
-from edge.training.task import (
+from bitfleet.common.installation import child_python_path
+from bitfleet.edge.config import TrainerLimits
+from bitfleet.edge.cores import THREAD_BYTES, usable_cores
+from bitfleet.edge.machine.processor_time import Timesheet
+from bitfleet.edge.training.task import (
     FINISH,
     OUT_OF_MEMORY,
     PAUSE,
@@ -51,12 +52,12 @@ from edge.training.task import (
     TrainingTask,
     Turning,
 )
-from protocol.errors import ProtocolError
-from protocol.model.method import DEFAULT_METHOD, Method
-from protocol.model.precision import OF_AGENTS
-from protocol.wire.messages import StoredSums
-from protocol.wire.schema import to_map
-from protocol.wire.spending import Use
+from bitfleet.protocol.errors import ProtocolError
+from bitfleet.protocol.model.method import DEFAULT_METHOD, Method
+from bitfleet.protocol.model.precision import OF_AGENTS
+from bitfleet.protocol.wire.messages import StoredSums
+from bitfleet.protocol.wire.schema import to_map
+from bitfleet.protocol.wire.spending import Use
 
 TRAINABLE: Final = OF_AGENTS
 """Precisions that both the trainer and the exporter support."""
@@ -83,7 +84,9 @@ _TAIL_LINES: Final = 12
 
 def has_engine() -> bool:
     """Check whether the engine's kernels were compiled. BITFLEET_KERNEL=plain disables them."""
-    return os.environ.get("BITFLEET_KERNEL") != "plain" and find_spec("edge.training.engine._kernels") is not None
+    return (
+        os.environ.get("BITFLEET_KERNEL") != "plain" and find_spec("bitfleet.edge.training.engine._kernels") is not None
+    )
 
 
 def uses_engine(method: str) -> bool:
@@ -123,10 +126,14 @@ class TrainingRequest:
     @property
     def module(self) -> str:
         if self.model is not None:
-            return "edge.classifier.trainer"
+            return "bitfleet.edge.classifier.trainer"
         if self.torch_device:
-            return "edge.training._torch_trainer"
-        return "edge.training.engine.trainer" if uses_engine(self.task.method) else "edge.training.reference.trainer"
+            return "bitfleet.edge.training.torch_trainer"
+        return (
+            "bitfleet.edge.training.engine.trainer"
+            if uses_engine(self.task.method)
+            else "bitfleet.edge.training.reference.trainer"
+        )
 
     def to_json(self) -> str:
         paths = {name: str(getattr(self, name).absolute()) for name in ("base", "data", "result")}
@@ -167,7 +174,7 @@ class FeaturesRequest:
 
     @property
     def module(self) -> str:
-        return "edge.classifier.feature_tasks"
+        return "bitfleet.edge.classifier.feature_tasks"
 
     def to_json(self) -> str:
         paths = {name: str(getattr(self, name).absolute()) for name in ("model", "data", "result")}
@@ -364,7 +371,7 @@ class TrainerChild:
     """
 
     def __init__(self, module: str, options: dict[str, int]) -> None:
-        if module.startswith("edge.training.") and not can_train():
+        if module.startswith("bitfleet.edge.training.") and not can_train():
             raise TrainerError(NO_TRAINER)
         self._answers: queue.Queue[dict[str, Any] | None] = queue.Queue()
         self._tail: deque[str] = deque(maxlen=_TAIL_LINES)
@@ -376,8 +383,6 @@ class TrainerChild:
         self._is_abandoned = False
         self._taken_s = 0.0
         self._writing = threading.Lock()
-        root = str(Path(__file__).resolve().parents[2])
-        paths = [root, *filter(None, [os.environ.get("PYTHONPATH")])]
         self._process = subprocess.Popen(
             [sys.executable, "-P", "-m", module, *(f"--{name}={value}" for name, value in options.items())],
             stdin=subprocess.PIPE,
@@ -386,7 +391,7 @@ class TrainerChild:
             text=True,
             encoding="utf-8",
             errors="replace",
-            env={**os.environ, "PYTHONPATH": os.pathsep.join(paths), "OMP_NUM_THREADS": "1"},
+            env={**os.environ, "PYTHONPATH": child_python_path(), "OMP_NUM_THREADS": "1"},
             # Ctrl-C in a terminal goes to the whole group; the agent decides when its trainer ends.
             start_new_session=True,
         )

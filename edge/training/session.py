@@ -13,10 +13,10 @@ from typing import Final, Protocol
 
 import numpy as np
 
-from edge.data import Dataset, Pictures
-from edge.data.dataset import Labels, Numbers, split_numbers
-from edge.training.augmentation import cropped, flipped, shifted, varied
-from edge.training.task import (
+from bitfleet.datasets import Dataset, Pictures
+from bitfleet.datasets.dataset import Labels, Numbers, split_numbers
+from bitfleet.edge.training.augmentation import cropped, flipped, shifted, varied
+from bitfleet.edge.training.task import (
     SPLIT_SEED,
     Progress,
     Report,
@@ -26,14 +26,14 @@ from edge.training.task import (
     check_fit,
     finishing,
 )
-from protocol import networks
-from protocol.classifier import turns
-from protocol.classifier.feature_sums import HELD_OUT_FOLDS, fold_of
-from protocol.costs.training_memory import MEASURE_BATCH
-from protocol.model._trained_weights import trained_network, trained_part
-from protocol.model.architecture import MOMENTS, Architecture, Norm, Tensors
-from protocol.model.method import Method
-from protocol.model.precision import Float32, parse_several
+from bitfleet.protocol import networks
+from bitfleet.protocol.classifier import flips
+from bitfleet.protocol.classifier.feature_sums import HELD_OUT_FOLDS, fold_of
+from bitfleet.protocol.costs.training_memory import MEASURE_BATCH
+from bitfleet.protocol.model.architecture import MOMENTS, Architecture, Norm, Tensors
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.precision import Float32, parse_several
+from bitfleet.protocol.model.trained_weights import trained_network, trained_part
 
 LONGEST_GRADIENT: Final = 10.0
 """The gradient norm limit with stored moments, which unlike batch statistics do not damp growing weights.
@@ -202,7 +202,7 @@ class _Session:
     def _augmented(self, pictures_NCHW: Pictures, numbers_N: Numbers) -> Pictures:
         """If only the last stage trains, a picture keeps its crop for the whole task, so that other layers run once."""
         if self._method.tune:
-            turns_N = turns.of_pictures(self._task.turns, self._dataset.labels_N[numbers_N], pictures_NCHW.shape)
+            turns_N = flips.of_pictures(self._task.turns, self._dataset.labels_N[numbers_N], pictures_NCHW.shape)
             return flipped(varied(pictures_NCHW, self._rng), turns_N, self._rng)
         if not self._method.last:
             return (cropped if self._method.body else shifted)(pictures_NCHW, self._rng)

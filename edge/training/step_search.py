@@ -9,7 +9,7 @@ from typing import Final
 
 import numpy as np
 
-from protocol.model.precision import MIN_STEP, Float32, activation_range
+from bitfleet.protocol.model.precision import MIN_STEP, Float32, activation_range
 
 _FRACTIONS: Final = tuple(0.95**k for k in range(60))
 """Down to a twentieth of the step that clips nothing: at one bit the best step is near half the largest value."""

@@ -1,4 +1,4 @@
-"""Training steps to be timed: `python -m edge.training.stepping`, the child process of `edge.measure.subject`.
+"""Training steps to be timed: `python -m bitfleet.edge.training.stepping`, the child process of `edge.measure.subject`.
 
 Each request is one JSON line on standard input and is answered with one JSON line:
 
@@ -16,15 +16,15 @@ from typing import Final
 
 import numpy as np
 
-from edge.machine.stopwatch import repeat
-from edge.training.process import has_engine
-from edge.training.session import Learner
-from edge.training.task import TrainerError, TrainingTask, start_child
-from protocol import networks
-from protocol.errors import ProtocolError
-from protocol.model.architecture import Tensors
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
+from bitfleet.edge.machine.stopwatch import repeat
+from bitfleet.edge.training.process import has_engine
+from bitfleet.edge.training.session import Learner
+from bitfleet.edge.training.task import TrainerError, TrainingTask, start_child
+from bitfleet.protocol import networks
+from bitfleet.protocol.errors import ProtocolError
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
 
 LEARNING_RATE: Final = 1e-6
 
@@ -49,13 +49,13 @@ def main() -> None:
 
 
 def _engine_learner(task: TrainingTask, base: Tensors, threads: int) -> Learner:
-    from edge.training.engine.learner import EngineLearner  # noqa: PLC0415 (not built everywhere)
+    from bitfleet.edge.training.engine.learner import EngineLearner  # noqa: PLC0415 (not built everywhere)
 
     return EngineLearner(task, base, threads)
 
 
 def _torch_learner(task: TrainingTask, base: Tensors, threads: int = 0) -> Learner:
-    from edge.training.reference.trainer import TorchLearner, use_threads  # noqa: PLC0415 (not installed everywhere)
+    from bitfleet.edge.training.reference.trainer import TorchLearner, use_threads  # noqa: PLC0415 (not installed everywhere)
 
     if threads:
         use_threads(threads)

@@ -1,4 +1,4 @@
-"""A file of `edge.storage.arrays`, read one tensor at a time, so that a trainer needs no memory for its base model."""
+"""A file of `common.files.arrays`, read one tensor at a time, so that a trainer needs no memory for its base model."""
 
 from collections.abc import Iterator, Mapping
 from typing import BinaryIO
@@ -6,8 +6,8 @@ from typing import BinaryIO
 import msgpack
 import numpy as np
 
-from edge.storage.arrays import DamagedArrays
-from protocol.model.precision import Float32
+from bitfleet.common.files.arrays import DamagedArrays
+from bitfleet.protocol.model.precision import Float32
 
 
 class StoredTensors(Mapping[str, Float32]):

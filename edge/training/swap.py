@@ -17,9 +17,9 @@ from weakref import WeakValueDictionary
 import numpy as np
 import numpy.typing as npt
 
-from edge.machine.memory import memory
-from protocol.cli.heap import release_memory
-from protocol.model.precision import UInt8
+from bitfleet.common.heap import release_memory
+from bitfleet.edge.machine.memory import memory
+from bitfleet.protocol.model.precision import UInt8
 
 BLOCK_BYTES: Final = 4 << 20
 """This much is written at a time. Data that waits for the disk counts towards a memory limit too."""

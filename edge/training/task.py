@@ -22,17 +22,17 @@ from typing import Any, Final, Protocol, TextIO, TypeVar
 
 import numpy as np
 
-from edge.data import DataError, Dataset
-from edge.data.load import open_source
-from edge.storage.arrays import Arrays, DamagedArrays, read_arrays, write_arrays
-from edge.training.stored_tensors import StoredTensors
-from edge.training.swap import SwapFile, allow_swapping
-from protocol import networks
-from protocol.cli.heap import release_memory
-from protocol.errors import ExpectedError, ProtocolError
-from protocol.model.architecture import Architecture, Tensors, TensorSpec
-from protocol.model.method import DEFAULT_METHOD, Method
-from protocol.model.precision import Float32, step_of
+from bitfleet.common.files.arrays import Arrays, DamagedArrays, read_arrays, write_arrays
+from bitfleet.common.heap import release_memory
+from bitfleet.datasets import DataError, Dataset
+from bitfleet.datasets.load import open_source
+from bitfleet.edge.training.stored_tensors import StoredTensors
+from bitfleet.edge.training.swap import SwapFile, allow_swapping
+from bitfleet.protocol import networks
+from bitfleet.protocol.errors import ExpectedError, ProtocolError
+from bitfleet.protocol.model.architecture import Architecture, Tensors, TensorSpec
+from bitfleet.protocol.model.method import DEFAULT_METHOD, Method
+from bitfleet.protocol.model.precision import Float32, step_of
 
 SPLIT_SEED: Final = 0
 """A fixed seed holds out the same pictures in every round, so the model is never trained on them."""
@@ -86,7 +86,7 @@ class TrainingTask:
         augment: whether to shift pictures by a few pixels, which helps with small sets.
         most_steps: if set, training ends after this many batches, even within an epoch.
         rungs: if set, each step trains one of these (`protocol.model.rungs`). They share the outputs equally.
-        turns: by label, the turns that fine-tuning applies at random (`protocol.classifier.turns`).
+        turns: by label, the turns that fine-tuning applies at random (`protocol.classifier.flips`).
         all_folds: whether fine-tuning also uses the validation folds. No offer asks for that.
     """
 
@@ -451,9 +451,9 @@ def _read_pictures(
     Pictures that vanish meanwhile are left out. If that leaves none, as after a renaming, they are listed again.
     """
     # Imported lazily, because the agent does not need Pillow.
-    from edge.data.parallel import on_threads  # noqa: PLC0415
-    from edge.data.remembered import remembering  # noqa: PLC0415
-    from edge.data.source import in_fleet  # noqa: PLC0415
+    from bitfleet.datasets.parallel import on_threads  # noqa: PLC0415
+    from bitfleet.datasets.source import in_fleet  # noqa: PLC0415
+    from bitfleet.edge.training.remembered_pictures import remembering  # noqa: PLC0415
 
     source = Path(request["data"])
     classes = request["classes"]

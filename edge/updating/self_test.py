@@ -1,7 +1,7 @@
 """`python -m edge.updating.self_test MODELS` checks that this agent works on the board. The previous agent runs it.
 
 It runs in a separate process, because a library built for another CPU kills the process that loads it. Later versions
-must keep this interface: exit code 0, or the reason on the last line of standard error.
+must keep this interface: that name in a slot, and exit code 0 or the reason on the last line of standard error.
 """
 
 import sys
@@ -11,13 +11,13 @@ from typing import Final
 
 import numpy as np
 
-from edge.inference.runtime import Runtime
-from edge.inference.session import ModelRefused, session_of
-from protocol.codec.payload import Content, Header, decode, encode
-from protocol.codec.recipe import DEFAULT_RECIPE
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
-from protocol.networks import resnet18
+from bitfleet.edge.inference.runtime import Runtime
+from bitfleet.edge.inference.session import ModelRefused, session_of
+from bitfleet.protocol.codec.payload import Content, Header, decode, encode
+from bitfleet.protocol.codec.recipe import DEFAULT_RECIPE
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import resnet18
 
 PICTURES: Final = 8
 
@@ -46,7 +46,3 @@ def one_batch(models: Path) -> None:
         sys.exit(f"the device's model: {notes[0]}")
     if runtime.current is not None:
         runtime.infer(np.zeros((PICTURES, *runtime.current.network.input_shape), dtype=np.uint8))
-
-
-if __name__ == "__main__":
-    main()

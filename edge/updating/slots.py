@@ -21,11 +21,11 @@ try:
 except ModuleNotFoundError:
     import tarfile
 
-from edge.storage.files import remove
-from protocol._stored import from_stored
-from protocol.errors import Malformed
-from protocol.files.writing import sync_path, write_atomic
-from protocol.wire.slot import SLOT_FILE, Contents
+from bitfleet.common.files.writing import sync_path, write_atomic
+from bitfleet.edge.storage.files import remove
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.stored import from_stored
+from bitfleet.protocol.wire.slot import SLOT_FILE, Contents
 
 BUNDLE_FILE: Final = "bundle.json"
 """Records which bundle a slot holds, and the attempt number."""

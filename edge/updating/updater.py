@@ -13,13 +13,13 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Final
 
-from edge.connection.downloads import DownloadError, Downloads
-from edge.updating.slots import BundleRejected, FailedBundle, Slots, contents_of
-from protocol.cli.text_files import text_of
-from protocol.errors import ProtocolError
-from protocol.wire.messages import REASON, AgentOffer
-from protocol.wire.release import check_release, release_order
-from protocol.wire.signing import VerifyKey
+from bitfleet.common.text_files import text_of
+from bitfleet.edge.connection.downloads import DownloadError, Downloads
+from bitfleet.edge.updating.slots import BundleRejected, FailedBundle, Slots, contents_of
+from bitfleet.protocol.errors import ProtocolError
+from bitfleet.protocol.wire.messages import REASON, AgentOffer
+from bitfleet.protocol.wire.release import check_release, release_order
+from bitfleet.protocol.wire.signing import VerifyKey
 
 SELF_TEST_S: Final = 120.0
 """A Raspberry Pi 3 loads the libraries in ten seconds, or thirty from a slow card."""

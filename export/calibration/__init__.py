@@ -9,6 +9,6 @@
 and once quantized. Below four bits, a fleet uses `refit` instead of steps 3 and 4.
 """
 
-from export.calibration.calibrate import calibrated, calibrated_weights, chosen
+from bitfleet.export.calibration.calibrate import calibrated, calibrated_weights, chosen
 
 __all__ = ["calibrated", "calibrated_weights", "chosen"]

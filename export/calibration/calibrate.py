@@ -21,19 +21,19 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from export.arithmetic import UInt8, dequantize, require_supported, store
-from export.calibration.rounding import rounded_layer, suffices
-from export.calibration.steps import Activations, activations, shared_step
-from export.calibration.walk import Walk
-from export.errors import ExportError
-from export.graph import codings_of, is_signed_recode
-from export.reference.windows import Values, per_channel
-from export.weights import Weights
-from protocol.cli.progress import Progress, ignore
-from protocol.model.architecture import NORM_EPSILON, PROFILE, Architecture, Kind, Layer, Role, Tensors
-from protocol.model.initial import derive_profile
-from protocol.model.precision import FP32, Float32, Precision, activation_range
-from protocol.model.weights import coded_weight, latent_weight
+from bitfleet.common.progress import Progress, ignore
+from bitfleet.export.arithmetic import UInt8, dequantize, require_supported, store
+from bitfleet.export.calibration.rounding import rounded_layer, suffices
+from bitfleet.export.calibration.steps import Activations, activations, shared_step
+from bitfleet.export.calibration.walk import Walk
+from bitfleet.export.errors import ExportError
+from bitfleet.export.graph import codings_of, is_signed_recode
+from bitfleet.export.reference.windows import Values, per_channel
+from bitfleet.export.weights import Weights
+from bitfleet.protocol.model.architecture import NORM_EPSILON, PROFILE, Architecture, Kind, Layer, Role, Tensors
+from bitfleet.protocol.model.initial import derive_profile
+from bitfleet.protocol.model.precision import FP32, Float32, Precision, activation_range
+from bitfleet.protocol.model.weights import coded_weight, latent_weight
 
 PICTURES: Final = 256
 """Each picture gives every layer at least one window, and most layers hundreds. Time grows linearly with the count."""

@@ -17,8 +17,8 @@ from typing import Final
 
 import numpy as np
 
-from export.calibration.rounding import DAMPING, TOGETHER, rounded_by_factor
-from protocol.model.precision import MIN_STEP, Float32, fitted_step, is_mid_rise, max_code, quantize_weight
+from bitfleet.export.calibration.rounding import DAMPING, TOGETHER, rounded_by_factor
+from bitfleet.protocol.model.precision import MIN_STEP, Float32, fitted_step, is_mid_rise, max_code, quantize_weight
 
 SWEEPS: Final = 3
 """Passes of coordinate descent. Few weights change in a further one."""

@@ -15,16 +15,26 @@ from typing import Final
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
-from export import blas
-from export.arithmetic import UInt8
-from export.calibration.least_squares import fitted_levels
-from export.calibration.walk import parts
-from export.graph import codings_of
-from export.reference.windows import Values
-from protocol.cli.progress import Progress, ignore
-from protocol.model.architecture import INPUT, INPUT_STEP, NORM_EPSILON, Architecture, Kind, Layer, Norm, Role, Tensors
-from protocol.model.precision import Float32, Precision
-from protocol.model.weights import coded_weight
+from bitfleet.common.progress import Progress, ignore
+from bitfleet.export import blas
+from bitfleet.export.arithmetic import UInt8
+from bitfleet.export.calibration.least_squares import fitted_levels
+from bitfleet.export.calibration.walk import parts
+from bitfleet.export.graph import codings_of
+from bitfleet.export.reference.windows import Values
+from bitfleet.protocol.model.architecture import (
+    INPUT,
+    INPUT_STEP,
+    NORM_EPSILON,
+    Architecture,
+    Kind,
+    Layer,
+    Norm,
+    Role,
+    Tensors,
+)
+from bitfleet.protocol.model.precision import Float32, Precision
+from bitfleet.protocol.model.weights import coded_weight
 
 HELD_VALUES: Final = 192 * 64 * 24 * 24
 """The limit on one layer's input over all pictures, 28 MB. Larger pictures have more windows, so fewer are needed."""

@@ -19,10 +19,10 @@ from typing import Final
 
 import numpy as np
 
-from export.calibration.walk import parts
-from export.reference.windows import Values, patches
-from protocol.model.architecture import Kind, Layer
-from protocol.model.precision import Float32, quantize_weight
+from bitfleet.export.calibration.walk import parts
+from bitfleet.export.reference.windows import Values, patches
+from bitfleet.protocol.model.architecture import Kind, Layer
+from bitfleet.protocol.model.precision import Float32, quantize_weight
 
 DAMPING: Final = 0.1
 """Added to the diagonal of X·Xᵀ, relative to its mean. A few hundred pictures barely exercise some inputs."""

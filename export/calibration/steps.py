@@ -17,7 +17,7 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from protocol.model.precision import MIN_STEP, activation_range
+from bitfleet.protocol.model.precision import MIN_STEP, activation_range
 
 Values = npt.NDArray[Any]
 Range = tuple[int, int]

@@ -15,8 +15,8 @@ import numpy as np
 import numpy.typing as npt
 from PIL import Image
 
-from export.arithmetic import UInt8
-from protocol.model.architecture import Shape
+from bitfleet.export.arithmetic import UInt8
+from bitfleet.protocol.model.architecture import Shape
 
 Values = npt.NDArray[np.float32]
 

@@ -12,14 +12,23 @@ from typing import Final
 
 import numpy as np
 
-from export import blas
-from export.arithmetic import UInt8
-from export.graph import GroupNorm, Prelu
-from export.reference.networks import normalise_groups, prelu
-from export.reference.windows import Values, columns, features, maxpool, patch_elements, patches, per_channel, planes
-from protocol.cli.progress import Progress, ignore
-from protocol.model.architecture import INPUT, INPUT_STEP, Architecture, Kind, Layer, Norm, Role, Tensors
-from protocol.model.precision import Float32
+from bitfleet.common.progress import Progress, ignore
+from bitfleet.export import blas
+from bitfleet.export.arithmetic import UInt8
+from bitfleet.export.graph import GroupNorm, Prelu
+from bitfleet.export.reference.networks import normalise_groups, prelu
+from bitfleet.export.reference.windows import (
+    Values,
+    columns,
+    features,
+    maxpool,
+    patch_elements,
+    patches,
+    per_channel,
+    planes,
+)
+from bitfleet.protocol.model.architecture import INPUT, INPUT_STEP, Architecture, Kind, Layer, Norm, Role, Tensors
+from bitfleet.protocol.model.precision import Float32
 
 PATCH_ELEMENTS: Final = 1 << 22
 """Values of one layer's patches held at once: 16 MB in float32."""

@@ -5,16 +5,16 @@ from typing import Annotated
 
 import typer
 
-from export.commands.console import JsonOption, save, show
-from export.errors import ExportError
-from export.foreign._importer import recognise_network
-from export.foreign.adopt import adopt
-from export.foreign.checkpoint import read_checkpoint
-from export.foreign.preprocess import EXAMPLE, Preprocessing
-from export.weights import weights_file
-from protocol.cli.spelling import spell
-from protocol.files.formats import WEIGHTS
-from protocol.model.architecture import Shape
+from bitfleet.common.files.formats import WEIGHTS
+from bitfleet.common.spelling import spell
+from bitfleet.export.commands.console import JsonOption, save, show
+from bitfleet.export.errors import ExportError
+from bitfleet.export.foreign.adopt import adopt
+from bitfleet.export.foreign.checkpoint import read_checkpoint
+from bitfleet.export.foreign.importer import recognise_network
+from bitfleet.export.foreign.preprocess import EXAMPLE, Preprocessing
+from bitfleet.export.weights import weights_file
+from bitfleet.protocol.model.architecture import Shape
 
 
 def adopt_checkpoint(

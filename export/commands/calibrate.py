@@ -5,18 +5,18 @@ from typing import Annotated
 
 import typer
 
-from export.arithmetic import UInt8
-from export.calibration import synthetic
-from export.calibration.calibrate import calibrated, calibrated_weights, most_seen
-from export.commands.console import JsonOption, WeightsOption, save, show
-from export.pictures import load_pictures
-from export.weights import Weights, load_weights, weights_file
-from protocol.cli.terminal import progress_bar
-from protocol.files.formats import WEIGHTS
-from protocol.model._rung_names import typed_precision
-from protocol.model.architecture import Architecture, Tensors
-from protocol.model.pooling import roots_of
-from protocol.model.precision import Precision, join
+from bitfleet.common.files.formats import WEIGHTS
+from bitfleet.common.terminal import progress_bar
+from bitfleet.export.arithmetic import UInt8
+from bitfleet.export.calibration import synthetic
+from bitfleet.export.calibration.calibrate import calibrated, calibrated_weights, most_seen
+from bitfleet.export.commands.console import JsonOption, WeightsOption, save, show
+from bitfleet.export.pictures import load_pictures
+from bitfleet.export.weights import Weights, load_weights, weights_file
+from bitfleet.protocol.model.architecture import Architecture, Tensors
+from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.model.precision import Precision, join
+from bitfleet.protocol.model.rung_names import typed_precision
 
 
 def calibration_pictures(source: Path | None, network: Architecture) -> UInt8 | None:

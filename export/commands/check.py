@@ -5,12 +5,15 @@ from typing import Annotated
 
 import typer
 
-from export.bundle import MODEL_FILE, read_bundle
-from export.card import card
-from export.card_facts import from_index
-from export.check import check as check_model
-from export.commands.calibrate import calibration_pictures, tensors_for
-from export.commands.console import (
+from bitfleet.common.files.formats import MARKDOWN
+from bitfleet.common.spelling import spell
+from bitfleet.common.terminal import progress_bar, say_note
+from bitfleet.export.bundle import MODEL_FILE, read_bundle
+from bitfleet.export.card import card
+from bitfleet.export.card_facts import from_index
+from bitfleet.export.check import check as check_model
+from bitfleet.export.commands.calibrate import calibration_pictures, tensors_for
+from bitfleet.export.commands.console import (
     CalibrateOption,
     JsonOption,
     ModelArgument,
@@ -22,17 +25,14 @@ from export.commands.console import (
     save,
     show,
 )
-from export.commands.model import check_facts
-from export.describe import identify
-from export.errors import ExportError
-from export.usage import read_class_names
-from export.weights import load_weights
-from export.writer import parse
-from protocol.cli.spelling import spell
-from protocol.cli.terminal import progress_bar, say_note
-from protocol.files.formats import MARKDOWN
-from protocol.operators._mending import made_valid
-from protocol.wire.signing import VerifyKey
+from bitfleet.export.commands.model import check_facts
+from bitfleet.export.describe import identify
+from bitfleet.export.errors import ExportError
+from bitfleet.export.usage import read_class_names
+from bitfleet.export.weights import load_weights
+from bitfleet.export.writer import parse
+from bitfleet.protocol.operators.mending import made_valid
+from bitfleet.protocol.wire.signing import VerifyKey
 
 
 def check(

@@ -12,15 +12,15 @@ import numpy as np
 import numpy.typing as npt
 import typer
 
-from export.errors import ExportError
-from export.pictures import Pictures, chosen
-from protocol.classifier.accuracy import Accuracy
-from protocol.cli.spelling import spell
-from protocol.cli.terminal import Table, class_table, console, progress_bar, say, say_note
-from protocol.errors import ProtocolError
-from protocol.files.formats import ONNX, Format, check_ending
-from protocol.files.outputs import check_output_folder, make_parent_folder, write_output
-from protocol.model.architecture import Architecture
+from bitfleet.common.files.formats import ONNX, Format, check_ending
+from bitfleet.common.files.outputs import check_output_folder, make_parent_folder, write_output
+from bitfleet.common.spelling import spell
+from bitfleet.common.terminal import Table, class_table, console, progress_bar, say, say_note
+from bitfleet.export.errors import ExportError
+from bitfleet.export.pictures import Pictures, chosen
+from bitfleet.protocol.classifier.accuracy import Accuracy
+from bitfleet.protocol.errors import ProtocolError
+from bitfleet.protocol.model.architecture import Architecture
 
 ModelArgument = Annotated[Path, typer.Argument(metavar="MODEL", help="An exported .onnx file, or a bundle's folder.")]
 WeightsOption = Annotated[

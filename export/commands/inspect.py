@@ -8,22 +8,22 @@ from typing import Annotated, Any, Final
 import typer
 from rich.text import Text
 
-from export.bundle import MODEL_FILE
-from export.commands.console import JsonOption, ModelArgument, PicturesOption, about, pictures_for, show
-from export.compare import Comparison, compare, require_alike
-from export.describe import Description, describe, identify
-from export.errors import ExportError
-from export.prediction import Figure, Measurement, Prediction, predict, read_measured
-from export.usage import read_class_names
-from export.writer import parse, read_metadata
-from protocol.classifier import _regions
-from protocol.classifier.confidence import CENTRES
-from protocol.cli.spelling import spell
-from protocol.cli.terminal import Table, console, say, say_note
-from protocol.costs._inference import Source
-from protocol.model.architecture import Architecture
-from protocol.model.precision import Precision
-from protocol.operators._provenance import has_changed_graph
+from bitfleet.common.spelling import spell
+from bitfleet.common.terminal import Table, console, say, say_note
+from bitfleet.export.bundle import MODEL_FILE
+from bitfleet.export.commands.console import JsonOption, ModelArgument, PicturesOption, about, pictures_for, show
+from bitfleet.export.compare import Comparison, compare, require_alike
+from bitfleet.export.describe import Description, describe, identify
+from bitfleet.export.errors import ExportError
+from bitfleet.export.prediction import Figure, Measurement, Prediction, predict, read_measured
+from bitfleet.export.usage import read_class_names
+from bitfleet.export.writer import parse, read_metadata
+from bitfleet.protocol.classifier import regions
+from bitfleet.protocol.classifier.confidence import CENTRES
+from bitfleet.protocol.costs.inference import Source
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.operators.provenance import has_changed_graph
 
 FLIPS_SHOWN: Final = 10
 
@@ -110,7 +110,7 @@ def _figure_text(figure: Figure | None, unit: str, needs: str = "--measured") ->
 
 
 def _abridged(name: str, value: str) -> str:
-    return f"{len(value):,} characters of data; --json prints them" if name in {CENTRES, _regions.KEY} else value
+    return f"{len(value):,} characters of data; --json prints them" if name in {CENTRES, regions.KEY} else value
 
 
 def _millions(count: int) -> str:

@@ -6,14 +6,18 @@ from typing import Annotated, Any
 
 import typer
 
-from export.arithmetic import UInt8
-from export.batch import ExportJob, export_all
-from export.bundle import MODEL_FILE, write_bundle
-from export.cache import Cache
-from export.card_facts import SYNTHETIC
-from export.check import Export, Report, spare_outputs
-from export.commands.calibrate import calibration_pictures, tensors_for
-from export.commands.console import (
+from bitfleet.common.files.formats import NESTED, ONNX
+from bitfleet.common.spelling import spell
+from bitfleet.common.terminal import progress_bar, say, say_note
+from bitfleet.common.text_files import text_of
+from bitfleet.export.arithmetic import UInt8
+from bitfleet.export.batch import ExportJob, export_all
+from bitfleet.export.bundle import MODEL_FILE, write_bundle
+from bitfleet.export.cache import Cache
+from bitfleet.export.card_facts import SYNTHETIC
+from bitfleet.export.check import Export, Report, spare_outputs
+from bitfleet.export.commands.calibrate import calibration_pictures, tensors_for
+from bitfleet.export.commands.console import (
     CacheOption,
     CalibrateOption,
     ClassNamesOption,
@@ -28,21 +32,17 @@ from export.commands.console import (
     save,
     show,
 )
-from export.commands.target import TargetOption, write_for
-from export.errors import ExportError
-from export.nested import write_nested
-from export.pictures import Pictures, names_of_folders
-from export.weights import Weights, load_weights
-from protocol.cli.spelling import spell
-from protocol.cli.terminal import progress_bar, say, say_note
-from protocol.cli.text_files import text_of
-from protocol.files.formats import NESTED, ONNX
-from protocol.model._rung_names import typed_precision
-from protocol.model.architecture import Architecture
-from protocol.model.nested import Nested, require_nestable
-from protocol.model.precision import Precision, join, parse_several
-from protocol.operators._mending import mended
-from protocol.wire.signing import SigningKey
+from bitfleet.export.commands.target import TargetOption, write_for
+from bitfleet.export.errors import ExportError
+from bitfleet.export.nested import write_nested
+from bitfleet.export.pictures import Pictures, names_of_folders
+from bitfleet.export.weights import Weights, load_weights
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.nested import Nested, require_nestable
+from bitfleet.protocol.model.precision import Precision, join, parse_several
+from bitfleet.protocol.model.rung_names import typed_precision
+from bitfleet.protocol.operators.mending import mended
+from bitfleet.protocol.wire.signing import SigningKey
 
 
 def export_models(

@@ -6,9 +6,9 @@ from typing import Annotated, Any
 
 import typer
 
-from protocol.cli.terminal import progress_bar, say_note
-from protocol.files.outputs import make_parent_folder, write_outputs
-from protocol.targets.forms import TARGETS
+from bitfleet.common.files.outputs import make_parent_folder, write_outputs
+from bitfleet.common.terminal import progress_bar, say_note
+from bitfleet.protocol.targets.forms import TARGETS
 
 
 def _known(target: str) -> str:
@@ -30,7 +30,7 @@ TargetOption = Annotated[
 
 def write_for(target: str, model: bytes, path: Path, pictures: Path | None) -> dict[str, Any]:
     """Write a model for a target to `path`, with its other files next to it. Return the facts to show."""
-    from export.targets import files_for  # noqa: PLC0415 (the aggregator's commands start without ONNX)
+    from bitfleet.export.targets import files_for  # noqa: PLC0415 (the aggregator's commands start without ONNX)
 
     with progress_bar(f"checking for {target}") as progress:
         files, report = files_for(target, model, path, pictures, progress)

@@ -3,9 +3,9 @@
 torch_file, safetensors, npz, onnx_file ──> arrays under torchvision's names ──> names, adopt ──> preprocess
 """
 
-from export.foreign.adopt import Adopted, adopt
-from export.foreign.checkpoint import read_checkpoint
-from export.foreign.found import Checkpoint
-from export.foreign.preprocess import Preprocessing
+from bitfleet.export.foreign.adopt import Adopted, adopt
+from bitfleet.export.foreign.checkpoint import read_checkpoint
+from bitfleet.export.foreign.found import Checkpoint
+from bitfleet.export.foreign.preprocess import Preprocessing
 
 __all__ = ["Adopted", "Checkpoint", "Preprocessing", "adopt", "read_checkpoint"]

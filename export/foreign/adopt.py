@@ -12,18 +12,18 @@ from typing import Final
 
 import numpy as np
 
-from export.errors import ExportError
-from export.foreign.found import Arrays, Checkpoint, shape_in_words
-from export.foreign.names import Places, find_networks, foreign_name, module_of, network_at, plain
-from export.foreign.preprocess import Border, Preprocessing
-from export.passes import float_numbers
-from export.weights import Weights
-from protocol.errors import RemoteProtocolError
-from protocol.model.architecture import Architecture, Role, Shape, Tensors
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import FP32, Float32
-from protocol.networks import resnet18
-from protocol.networks.builder import CLASSIFIER
+from bitfleet.export.errors import ExportError
+from bitfleet.export.foreign.found import Arrays, Checkpoint, shape_in_words
+from bitfleet.export.foreign.names import Places, find_networks, foreign_name, module_of, network_at, plain
+from bitfleet.export.foreign.preprocess import Border, Preprocessing
+from bitfleet.export.passes import float_numbers
+from bitfleet.export.weights import Weights
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.model.architecture import Architecture, Role, Shape, Tensors
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import FP32, Float32
+from bitfleet.protocol.networks import resnet18
+from bitfleet.protocol.networks.builder import CLASSIFIER
 
 SEED: Final = 0
 """A fixed seed for new classifiers makes the output reproducible."""

@@ -22,10 +22,10 @@ import numpy as np
 import numpy.typing as npt
 from numpy.lib.npyio import NpzFile
 
-from export.errors import ExportError
-from export.foreign.found import Checkpoint, _require_size, widened
-from export.foreign.onnx_file import read_onnx
-from export.foreign.torch_file import _DAMAGE, read_torch
+from bitfleet.export.errors import ExportError
+from bitfleet.export.foreign.found import Checkpoint, _require_size, widened
+from bitfleet.export.foreign.onnx_file import read_onnx
+from bitfleet.export.foreign.torch_file import _DAMAGE, read_torch
 
 MAX_HEADER_BYTES: Final = 8 << 20
 """The safetensors header of a ResNet18 has 15 kB."""

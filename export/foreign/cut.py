@@ -12,19 +12,19 @@ from typing import Final
 
 import numpy as np
 
-from export.errors import ExportError
-from export.foreign.adopt import as_float32
-from export.foreign.found import Arrays, shape_in_words
-from export.foreign.names import OF_NORM
-from export.foreign.preprocess import Preprocessing
-from export.passes import float_numbers
-from export.weights import Weights
-from protocol.errors import RemoteProtocolError
-from protocol.model.architecture import Architecture, Role, Shape
-from protocol.model.precision import FP32, Float32
-from protocol.networks.mobilenet import MOBILENET_V2, _with_layout
-from protocol.networks.pretrained import PretrainedNetwork
-from protocol.networks.spec import MAX_WIDTH, MIN_WIDTH, Family
+from bitfleet.export.errors import ExportError
+from bitfleet.export.foreign.adopt import as_float32
+from bitfleet.export.foreign.found import Arrays, shape_in_words
+from bitfleet.export.foreign.names import OF_NORM
+from bitfleet.export.foreign.preprocess import Preprocessing
+from bitfleet.export.passes import float_numbers
+from bitfleet.export.weights import Weights
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.model.architecture import Architecture, Role, Shape
+from bitfleet.protocol.model.precision import FP32, Float32
+from bitfleet.protocol.networks.mobilenet import MOBILENET_V2, _with_layout
+from bitfleet.protocol.networks.pretrained import PretrainedNetwork
+from bitfleet.protocol.networks.spec import MAX_WIDTH, MIN_WIDTH, Family
 
 _CONV_AXES: Final = 4
 _STEM: Final = "conv_stem.weight"

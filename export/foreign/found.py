@@ -7,8 +7,8 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from export.errors import ExportError
-from protocol.model.architecture import Shape
+from bitfleet.export.errors import ExportError
+from bitfleet.protocol.model.architecture import Shape
 
 Arrays = Mapping[str, npt.NDArray[Any]]
 """Arrays by the names their file gives them."""

@@ -23,9 +23,9 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from export.errors import ExportError
-from export.foreign.found import Arrays, shape_in_words
-from protocol.model.architecture import Architecture, Layer, Role, TensorSpec
+from bitfleet.export.errors import ExportError
+from bitfleet.export.foreign.found import Arrays, shape_in_words
+from bitfleet.protocol.model.architecture import Architecture, Layer, Role, TensorSpec
 
 WRAPPERS: Final = ("state_dict", "model_state_dict", "model")
 """Keys under which training scripts keep the weights that they trained; they are preferred in this order."""

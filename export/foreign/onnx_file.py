@@ -21,10 +21,10 @@ import numpy as np
 import numpy.typing as npt
 from onnx import ModelProto, NodeProto, TensorProto, helper, numpy_helper
 
-from export.errors import ExportError
-from export.foreign.found import Checkpoint, _require_size
-from export.writer import parse
-from protocol.model.architecture import NORM_EPSILON, Shape
+from bitfleet.export.errors import ExportError
+from bitfleet.export.foreign.found import Checkpoint, _require_size
+from bitfleet.export.writer import parse
+from bitfleet.protocol.model.architecture import NORM_EPSILON, Shape
 
 DEFAULTS: Final[dict[str, Any]] = {
     "strides": [1, 1],

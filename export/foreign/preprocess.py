@@ -21,10 +21,10 @@ from typing import Final, Self
 import numpy as np
 import numpy.typing as npt
 
-from export.errors import ExportError
-from export.reference.windows import columns, patches, planes
-from protocol.model.architecture import NORM_EPSILON, Layer
-from protocol.model.precision import Float32
+from bitfleet.export.errors import ExportError
+from bitfleet.export.reference.windows import columns, patches, planes
+from bitfleet.protocol.model.architecture import NORM_EPSILON, Layer
+from bitfleet.protocol.model.precision import Float32
 
 Float64 = npt.NDArray[np.float64]
 

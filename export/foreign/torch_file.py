@@ -23,8 +23,8 @@ from typing import Any, Final, Self
 import numpy as np
 import numpy.typing as npt
 
-from export.errors import ExportError
-from export.foreign.found import Checkpoint, _require_size, widened
+from bitfleet.export.errors import ExportError
+from bitfleet.export.foreign.found import Checkpoint, _require_size, widened
 
 MAX_ELEMENTS: Final = 1 << 26
 """The size limit of one tensor. The largest in a ResNet18 at width 4 has 38 million elements."""

@@ -7,11 +7,11 @@ The ONNX checker runs after each pass. `attach_metadata` is called separately at
 the result of checking the finished graph.
 """
 
-from export.graph import float_numbers, integer_numbers
-from export.passes.float_arithmetic import float_model
-from export.passes.integer_arithmetic import integer_model
-from protocol.model.architecture import Architecture, Tensors
-from protocol.model.precision import Precision
+from bitfleet.export.graph import float_numbers, integer_numbers
+from bitfleet.export.passes.float_arithmetic import float_model
+from bitfleet.export.passes.integer_arithmetic import integer_model
+from bitfleet.protocol.model.architecture import Architecture, Tensors
+from bitfleet.protocol.model.precision import Precision
 
 __all__ = ["float_model", "float_numbers", "integer_model", "integer_numbers", "to_onnx"]
 

@@ -19,11 +19,11 @@ from typing import Any, Final
 import numpy as np
 from onnx import AttributeProto, FunctionProto, NodeProto, TensorProto, helper, numpy_helper
 
-from export.arithmetic import MAX_STORED, Int32, recode
-from export.graph import FoldedInteger, Graph
-from export.writer import OPSET
-from protocol import operators
-from protocol.model.architecture import INPUT, Kind, Layer
+from bitfleet.export.arithmetic import MAX_STORED, Int32, recode
+from bitfleet.export.graph import FoldedInteger, Graph
+from bitfleet.export.writer import OPSET
+from bitfleet.protocol import operators
+from bitfleet.protocol.model.architecture import INPUT, Kind, Layer
 
 LARGEST_KERNEL: Final = 7
 LARGEST_WINDOW: Final = 65_535

@@ -24,18 +24,18 @@ import numpy as np
 import numpy.typing as npt
 from onnx import ModelProto, TensorProto
 
-from export.arithmetic import Coding, cell_multipliers, multiplier, pixels, pool_multiplier, root_table
-from export.graph import FoldedInteger, Graph, GroupNorm
-from export.passes import binary
-from export.passes._transformer import write_transformer
-from export.passes.binary import BINARY_CONV, BINARY_RESIDUAL
-from export.passes.pieces import by_cell, exact_sums, flat, group_norm, grouped_window, prelu, window
-from export.writer import Writer, check_valid, pack_weights, serialize, valid_file, value_name
-from protocol.model._transformer import Transformer
-from protocol.model.architecture import Kind, Layer
-from protocol.model.grids import grid_of
-from protocol.model.pooling import cells
-from protocol.operators._mending import weight_zeros
+from bitfleet.export.arithmetic import Coding, cell_multipliers, multiplier, pixels, pool_multiplier, root_table
+from bitfleet.export.graph import FoldedInteger, Graph, GroupNorm
+from bitfleet.export.passes import binary
+from bitfleet.export.passes.binary import BINARY_CONV, BINARY_RESIDUAL
+from bitfleet.export.passes.pieces import by_cell, exact_sums, flat, group_norm, grouped_window, prelu, window
+from bitfleet.export.passes.transformer import write_transformer
+from bitfleet.export.writer import Writer, check_valid, pack_weights, serialize, valid_file, value_name
+from bitfleet.protocol.model.architecture import Kind, Layer
+from bitfleet.protocol.model.grids import grid_of
+from bitfleet.protocol.model.pooling import cells
+from bitfleet.protocol.model.transformer import Transformer
+from bitfleet.protocol.operators.mending import weight_zeros
 
 
 def integer_arithmetic(graph: Graph[FoldedInteger]) -> ModelProto:

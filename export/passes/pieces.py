@@ -9,11 +9,11 @@ Should it ever happen, `export.check` rejects the model.
 import numpy as np
 from onnx import TensorProto
 
-from export.arithmetic import MAX_STORED, Coding
-from export.graph import FoldedInteger, GroupNorm, Prelu
-from export.writer import Writer
-from protocol.model.architecture import NORM_EPSILON, Layer
-from protocol.model.precision import Float32
+from bitfleet.export.arithmetic import MAX_STORED, Coding
+from bitfleet.export.graph import FoldedInteger, GroupNorm, Prelu
+from bitfleet.export.writer import Writer
+from bitfleet.protocol.model.architecture import NORM_EPSILON, Layer
+from bitfleet.protocol.model.precision import Float32
 
 EXACT_IN_FLOAT32 = 1 << 24
 """float32 represents all integers below this exactly."""

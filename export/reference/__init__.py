@@ -1,8 +1,8 @@
 """A simple, slow NumPy implementation of the network, against which exported models are checked."""
 
-from export.reference.networks import FloatNetwork, IntegerNetwork
-from protocol.model.architecture import Architecture, Tensors
-from protocol.model.precision import Precision
+from bitfleet.export.reference.networks import FloatNetwork, IntegerNetwork
+from bitfleet.protocol.model.architecture import Architecture, Tensors
+from bitfleet.protocol.model.precision import Precision
 
 __all__ = ["FloatNetwork", "IntegerNetwork", "Reference", "reference_of"]
 

@@ -11,8 +11,8 @@ import numpy as np
 import numpy.typing as npt
 from numpy.lib.stride_tricks import sliding_window_view
 
-from protocol.model.architecture import Kind, Layer
-from protocol.model.pooling import cell_weights
+from bitfleet.protocol.model.architecture import Kind, Layer
+from bitfleet.protocol.model.pooling import cell_weights
 
 Values = npt.NDArray[Any]
 

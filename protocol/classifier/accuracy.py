@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from math import sqrt
 from typing import Final, Self
 
-from protocol.classifier.class_names import quoted
-from protocol.wire.messages import HeldBack
+from bitfleet.protocol.classifier.class_names import quoted
+from bitfleet.protocol.wire.messages import HeldBack
 
 CONFUSIONS_SHOWN: Final = 3
 APPLIES_TO: Final = {HeldBack.DAYS.value: "on other days", HeldBack.OBJECTS.value: "on other objects or sites"}

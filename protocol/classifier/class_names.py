@@ -13,8 +13,8 @@ from functools import lru_cache
 from typing import Final
 from unicodedata import category, normalize
 
-from protocol.text import printable
-from protocol.wire.messages import MAX_CLASS_NAME, MAX_CLASSES
+from bitfleet.protocol.text import printable
+from bitfleet.protocol.wire.messages import MAX_CLASS_NAME, MAX_CLASSES
 
 MAX_BYTES: Final = 50_000
 """The limit on the packed size of all names. A message holds 65,536 bytes. The numbers 0 to 9999 fit."""

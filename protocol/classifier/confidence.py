@@ -4,7 +4,7 @@
 Calibration of Modern Neural Networks", ICML 2017, arXiv 1706.04599. Each device fits it on groups of pictures that it
 holds back, and the fleet uses their mean.
 
-**Unknown** pictures often get a high softmax, so they are recognized by their features (`_regions`).
+**Unknown** pictures often get a high softmax, so they are recognized by their features (`regions`).
 
 **Centres** are the weaker test of earlier releases, whose agents still get them with new files: unknown
 pictures are further from every class's mean than labelled pictures are from their own. Fine-tuning pulls the classes
@@ -22,11 +22,11 @@ from typing import Final, Self
 import numpy as np
 import numpy.typing as npt
 
-from protocol.classifier import _regions, ridge
-from protocol.classifier.feature_sums import COARSENESS_BITS, MAX_SCALE, FeatureSums, Int64
-from protocol.classifier.ridge import SHARPNESS, Dual, Float64
-from protocol.model.precision import UInt8
-from protocol.networks import DEFAULT_NETWORK, pretrained_of
+from bitfleet.protocol.classifier import regions, ridge
+from bitfleet.protocol.classifier.feature_sums import COARSENESS_BITS, MAX_SCALE, FeatureSums, Int64
+from bitfleet.protocol.classifier.ridge import SHARPNESS, Dual, Float64
+from bitfleet.protocol.model.precision import UInt8
+from bitfleet.protocol.networks import DEFAULT_NETWORK, pretrained_of
 
 UNKNOWN: Final = "unknown"
 """The answer for a picture that resembles no class."""
@@ -188,17 +188,17 @@ def encode(
     `noise_NI` are the codes of the network `spec` for `aggregator.models.noise`. Without them, there are only centres.
     """
     scale = sums.scale or usual_scale(len(sums.labels))
-    centres = Centres.of(sums, roots, None if noise_NI is None else noise_NI[: _regions.OF_RANDOM_PIXELS])
+    centres = Centres.of(sums, roots, None if noise_NI is None else noise_NI[: regions.OF_RANDOM_PIXELS])
     rule = centres.facts() if centres else {}
     if centres and noise_NI is not None:
         region = region_for(sums, roots, noise_NI, spec, is_fine_tuned=is_fine_tuned)
-        rule[_regions.KEY] = _regions.encode([region])
+        rule[regions.KEY] = regions.encode([region])
     return json.dumps({SCALE: f"{scale:.1f}"} | rule | dict(more or {})).encode()
 
 
-def region_for(sums: FeatureSums, roots: int, noise_NI: UInt8, spec: str, *, is_fine_tuned: bool) -> _regions.Region:
+def region_for(sums: FeatureSums, roots: int, noise_NI: UInt8, spec: str, *, is_fine_tuned: bool) -> regions.Region:
     noise_share = (pretrained_of(spec) or DEFAULT_NETWORK).noise_share
-    return _regions.Region.of(sums, roots, noise_NI, noise_share, is_fine_tuned=is_fine_tuned)
+    return regions.Region.of(sums, roots, noise_NI, noise_share, is_fine_tuned=is_fine_tuned)
 
 
 def decode(data: bytes) -> dict[str, str]:

@@ -6,11 +6,11 @@ from typing import Final
 
 import numpy as np
 
-from protocol.classifier import ridge
-from protocol.classifier.feature_sums import COARSENESS_BITS, FeatureSums
-from protocol.classifier.held_out import HeldOut
-from protocol.classifier.ridge import LEAST_CLASSES, NO_MATTER, Float64
-from protocol.classifier.rows import Rows, regress
+from bitfleet.protocol.classifier import ridge
+from bitfleet.protocol.classifier.feature_sums import COARSENESS_BITS, FeatureSums
+from bitfleet.protocol.classifier.held_out import HeldOut
+from bitfleet.protocol.classifier.ridge import LEAST_CLASSES, NO_MATTER, Float64
+from bitfleet.protocol.classifier.rows import Rows, regress
 
 MOST_SITES: Final = 6
 """How many devices are left out in turn. Each takes a tenth of a second."""

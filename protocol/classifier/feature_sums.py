@@ -29,11 +29,11 @@ import msgpack
 import numpy as np
 import numpy.typing as npt
 
-from protocol.errors import Incomplete, LocalProtocolError, Malformed, RemoteProtocolError, Unsupported
-from protocol.model.precision import UInt8
-from protocol.wire.messages import MAX_CLASSES, MAX_PAYLOAD_BYTES
-from protocol.wire.reader import Reader
-from protocol.wire.schema import Blob, Int, Record, Sequence, from_map, key, to_map, unpack_map
+from bitfleet.protocol.errors import Incomplete, LocalProtocolError, Malformed, RemoteProtocolError, Unsupported
+from bitfleet.protocol.model.precision import UInt8
+from bitfleet.protocol.wire.messages import MAX_CLASSES, MAX_PAYLOAD_BYTES
+from bitfleet.protocol.wire.reader import Reader
+from bitfleet.protocol.wire.schema import Blob, Int, Record, Sequence, from_map, key, to_map, unpack_map
 
 Int64 = npt.NDArray[np.int64]
 
@@ -84,7 +84,7 @@ class SumsHeader:
         model_labelled_bytes: the size of the sums that follow these.
         turned: how many pictures have turned copies in the sums (`turns`).
         unturned: how many the device has left for a later task to turn.
-        digest: identifies their numbers, if a patch may start from them (`_sums_patch`).
+        digest: identifies their numbers, if a patch may start from them (`sums_patch`).
     """
 
     backbone: bytes = key(1, Blob(32))

@@ -5,9 +5,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Final, Self
 
-from protocol.classifier._change import Change, judge_change
-from protocol.classifier.accuracy import APPLIES_TO, Claim
-from protocol.wire.messages import Stage, StageResult
+from bitfleet.protocol.classifier.accuracy import APPLIES_TO, Claim
+from bitfleet.protocol.classifier.change import Change, judge_change
+from bitfleet.protocol.wire.messages import Stage, StageResult
 
 TITLES: Final = {"alone": "alone", "fleet": "with the fleet", "fine_tuned": "fine-tuned"}
 FEW_GROUPS: Final = 2

@@ -18,11 +18,11 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS, MAX_INPUTS, Int64
-from protocol.errors import Malformed, Unsupported
-from protocol.model.precision import Float32
-from protocol.wire.messages import MAX_CLASSES
-from protocol.wire.reader import Reader, finite
+from bitfleet.protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS, MAX_INPUTS, Int64
+from bitfleet.protocol.errors import Malformed, Unsupported
+from bitfleet.protocol.model.precision import Float32
+from bitfleet.protocol.wire.messages import MAX_CLASSES
+from bitfleet.protocol.wire.reader import Reader, finite
 
 MAGIC: Final = b"BFHO"
 VERSION: Final = 1

@@ -14,11 +14,11 @@ from typing import Final
 
 import numpy as np
 
-from protocol.classifier import ridge
-from protocol.classifier.feature_sums import COARSENESS_BITS, FeatureSums, Int64, coarse
-from protocol.classifier.held_out import CORRECTION
-from protocol.classifier.ridge import SHARPNESS, Float64
-from protocol.model.precision import UInt8
+from bitfleet.protocol.classifier import ridge
+from bitfleet.protocol.classifier.feature_sums import COARSENESS_BITS, FeatureSums, Int64, coarse
+from bitfleet.protocol.classifier.held_out import CORRECTION
+from bitfleet.protocol.classifier.ridge import SHARPNESS, Float64
+from bitfleet.protocol.model.precision import UInt8
 
 CAPABILITY: Final = "model-labelled"
 """A device that can label its unlabelled pictures with a teacher lists this among its codecs."""

@@ -7,7 +7,7 @@ fleet solves one column for each class anyway, so a question's classifier is a s
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from protocol.classifier.class_names import simplified
+from bitfleet.protocol.classifier.class_names import simplified
 
 SEPARATOR: Final = " = "
 """Every file system allows it in a folder's name."""

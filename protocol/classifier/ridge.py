@@ -35,8 +35,8 @@ from typing import Any, Final, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from protocol.classifier.feature_sums import COARSENESS_BITS, FOLDS, FeatureSums
-from protocol.classifier.held_out import HeldOut
+from bitfleet.protocol.classifier.feature_sums import COARSENESS_BITS, FOLDS, FeatureSums
+from bitfleet.protocol.classifier.held_out import HeldOut
 
 RIDGE: Final = 0.1
 NEARNESS: Final = 3.0
@@ -151,7 +151,7 @@ def contradicting(
     """Return the suspects whose labels clearly conflict with the other devices', worst first.
 
     These are always fewer than half of all devices: with two devices, either could be the wrong one. A fleet also
-    considers which labels came first, so the aggregator uses `protocol.classifier._sides` instead.
+    considers which labels came first, so the aggregator uses `protocol.classifier.sides` instead.
 
     Args:
         total: the feature sums of all devices.
@@ -160,7 +160,7 @@ def contradicting(
         load: loads one device's feature sums, so that they need not all stay in memory.
         roots: as in `solve`.
     """
-    from protocol.classifier._conflicts import Examiner  # noqa: PLC0415 (it is built on this module)
+    from bitfleet.protocol.classifier.conflicts import Examiner  # noqa: PLC0415 (it is built on this module)
 
     examiner = Examiner(roots)
 

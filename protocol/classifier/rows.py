@@ -11,9 +11,9 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from protocol.classifier import ridge
-from protocol.classifier.feature_sums import COARSENESS_BITS, Int64
-from protocol.classifier.ridge import Float64
+from bitfleet.protocol.classifier import ridge
+from bitfleet.protocol.classifier.feature_sums import COARSENESS_BITS, Int64
+from bitfleet.protocol.classifier.ridge import Float64
 
 
 @dataclass(frozen=True)

@@ -13,10 +13,10 @@ from typing import Protocol, runtime_checkable
 
 import numpy as np
 
-from protocol.codec.coded import Coded
-from protocol.codec.run import RunLayout
-from protocol.model.precision import Float32, UInt8
-from protocol.wire.reader import Reader
+from bitfleet.protocol.codec.coded import Coded
+from bitfleet.protocol.codec.run import RunLayout
+from bitfleet.protocol.model.precision import Float32, UInt8
+from bitfleet.protocol.wire.reader import Reader
 
 
 class TensorCodec(Protocol):

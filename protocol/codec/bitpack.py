@@ -13,9 +13,9 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from protocol.errors import LocalProtocolError, Malformed
-from protocol.model.precision import Float32, UInt8
-from protocol.wire.reader import Reader
+from bitfleet.protocol.errors import LocalProtocolError, Malformed
+from bitfleet.protocol.model.precision import Float32, UInt8
+from bitfleet.protocol.wire.reader import Reader
 
 _BYTES: Final = np.unpackbits(np.arange(256, dtype=np.uint8)[:, None], axis=1, bitorder="little")
 """The bits of every byte."""

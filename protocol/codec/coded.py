@@ -9,9 +9,9 @@ from typing import Final, Protocol
 
 import numpy as np
 
-from protocol.codec.bitpack import choose
-from protocol.codec.rotation import blocks, scaled_back, signs
-from protocol.model.precision import Float32, UInt8
+from bitfleet.protocol.codec.bitpack import choose
+from bitfleet.protocol.codec.rotation import blocks, scaled_back, signs
+from bitfleet.protocol.model.precision import Float32, UInt8
 
 _BLOCK: Final = 1 << 16
 _ONES = np.array([-1, 1], dtype=np.float32)

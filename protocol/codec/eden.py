@@ -23,14 +23,14 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from protocol.codec.base import Coder
-from protocol.codec.bitpack import Bitpack, read_packed
-from protocol.codec.coded import Coded, Dense, RotatedSigns
-from protocol.codec.rotation import blocks, padded_size, rotated, scaled_back, signs, stream
-from protocol.codec.run import RunLayout
-from protocol.errors import Malformed
-from protocol.model.precision import Float32, UInt8
-from protocol.wire.reader import Reader
+from bitfleet.protocol.codec.base import Coder
+from bitfleet.protocol.codec.bitpack import Bitpack, read_packed
+from bitfleet.protocol.codec.coded import Coded, Dense, RotatedSigns
+from bitfleet.protocol.codec.rotation import blocks, padded_size, rotated, scaled_back, signs, stream
+from bitfleet.protocol.codec.run import RunLayout
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.model.precision import Float32, UInt8
+from bitfleet.protocol.wire.reader import Reader
 
 _POSITIVE: Final = {
     1: (0.7979,),

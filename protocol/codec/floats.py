@@ -12,10 +12,10 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from protocol.codec.coded import Dense, Raw, largest_of
-from protocol.errors import Malformed, Refusal
-from protocol.model.precision import Float32, Int8
-from protocol.wire.reader import Reader, finite
+from bitfleet.protocol.codec.coded import Dense, Raw, largest_of
+from bitfleet.protocol.errors import Malformed, Refusal
+from bitfleet.protocol.model.precision import Float32, Int8
+from bitfleet.protocol.wire.reader import Reader, finite
 
 Float16 = npt.NDArray[np.float16]
 Sizes = npt.NDArray[np.int64]

@@ -18,11 +18,11 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from protocol.codec.bitpack import pack, unpack
-from protocol.codec.varint import read_varint, varint
-from protocol.errors import Malformed
-from protocol.model.precision import UInt8
-from protocol.wire.reader import Reader
+from bitfleet.protocol.codec.bitpack import pack, unpack
+from bitfleet.protocol.codec.varint import read_varint, varint
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.model.precision import UInt8
+from bitfleet.protocol.wire.reader import Reader
 
 Int64 = npt.NDArray[np.int64]
 

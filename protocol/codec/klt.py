@@ -27,12 +27,12 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from protocol.codec.coded import Dense
-from protocol.codec.range_coder import Model, packed, require_end, words_of
-from protocol.codec.range_queue import fastest_decoder, fastest_encoder
-from protocol.errors import Malformed
-from protocol.model.precision import Float32
-from protocol.wire.reader import Reader, finite
+from bitfleet.protocol.codec.coded import Dense
+from bitfleet.protocol.codec.range_coder import Model, packed, require_end, words_of
+from bitfleet.protocol.codec.range_queue import fastest_decoder, fastest_encoder
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.model.precision import Float32
+from bitfleet.protocol.wire.reader import Reader, finite
 
 Float64 = npt.NDArray[np.float64]
 

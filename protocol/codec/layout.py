@@ -16,14 +16,14 @@ from typing import Final
 import msgpack
 import numpy as np
 
-from protocol import networks
-from protocol.codec.floats import Sizes
-from protocol.codec.recipe import Recipe
-from protocol.errors import Malformed, Unsupported
-from protocol.model.architecture import MOMENTS, Architecture, Role, TensorSpec
-from protocol.model.precision import FP32, Precision, join, parse_several
-from protocol.wire.reader import Reader
-from protocol.wire.schema import Choice, Int, Text, from_map, key, to_map, unpack_map
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.floats import Sizes
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.errors import Malformed, Unsupported
+from bitfleet.protocol.model.architecture import MOMENTS, Architecture, Role, TensorSpec
+from bitfleet.protocol.model.precision import FP32, Precision, join, parse_several
+from bitfleet.protocol.wire.reader import Reader
+from bitfleet.protocol.wire.schema import Choice, Int, Text, from_map, key, to_map, unpack_map
 
 MAGIC: Final = b"BF"
 VERSION: Final = 1

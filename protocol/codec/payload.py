@@ -33,10 +33,9 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from protocol.codec._plugin import PluginCodec
-from protocol.codec.base import RowCodec, RunCodec, StepCodec, TensorCodec
-from protocol.codec.coded import Coded, Dense
-from protocol.codec.layout import (
+from bitfleet.protocol.codec.base import RowCodec, RunCodec, StepCodec, TensorCodec
+from bitfleet.protocol.codec.coded import Coded, Dense
+from bitfleet.protocol.codec.layout import (
     MAGIC,
     MAX_HEADER_BYTES,
     MAX_PICTURES,
@@ -53,15 +52,16 @@ from protocol.codec.layout import (
     header_seed,
     read_header,
 )
-from protocol.codec.recipe import Recipe
-from protocol.codec.rotation import stream
-from protocol.codec.run import RunLayout, SignRun
-from protocol.codec.sparse import thinned
-from protocol.codec.together import Grouped
-from protocol.errors import LocalProtocolError, Malformed, RemoteProtocolError
-from protocol.model.architecture import Role, Tensors, TensorSpec
-from protocol.model.precision import Float32
-from protocol.wire.reader import Reader
+from bitfleet.protocol.codec.plugin import PluginCodec
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.codec.rotation import stream
+from bitfleet.protocol.codec.run import RunLayout, SignRun
+from bitfleet.protocol.codec.sparse import thinned
+from bitfleet.protocol.codec.together import Grouped
+from bitfleet.protocol.errors import LocalProtocolError, Malformed, RemoteProtocolError
+from bitfleet.protocol.model.architecture import Role, Tensors, TensorSpec
+from bitfleet.protocol.model.precision import Float32
+from bitfleet.protocol.wire.reader import Reader
 
 __all__ = [
     "MAGIC",

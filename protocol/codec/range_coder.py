@@ -45,11 +45,19 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from protocol.codec.range_queue import PRECISION, Decoder, Encoder, Int64, UInt32, fastest_decoder, fastest_encoder
-from protocol.codec.varint import read_varint, varint
-from protocol.errors import Malformed
-from protocol.model.precision import UInt8
-from protocol.wire.reader import Reader
+from bitfleet.protocol.codec.range_queue import (
+    PRECISION,
+    Decoder,
+    Encoder,
+    Int64,
+    UInt32,
+    fastest_decoder,
+    fastest_encoder,
+)
+from bitfleet.protocol.codec.varint import read_varint, varint
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.model.precision import UInt8
+from bitfleet.protocol.wire.reader import Reader
 
 _FIRST: Final = 1 << 4
 _LARGEST: Final = 1 << 16

@@ -13,29 +13,29 @@ A recipe lists its stages in encoding order, joined by `+`:
 `stc:p` is `topk:p+sign`. Examples: `fp32`, `uniform:4+rc`, `step:0.002+rc`, `ef+sign`, `eden:1`, `ef+stc:0.0025`,
 `ef+global+stc:0.0025+context`, `ef+klt:0.02`, `fedzip:z=0.2,k=3`.
 
-`plugin:NAME` is a user's codec (`protocol._plugins`), alone or after `ef`. It is parsed even where it is not installed.
+`plugin:NAME` is a user's codec (`protocol.plugins`), alone or after `ef`. It is parsed even where it is not installed.
 """
 
 import re
 from dataclasses import dataclass, replace
 from typing import Final, Self
 
-from protocol import _plugins
-from protocol.codec._plugin import PluginCodec
-from protocol.codec.base import Coder, TensorCodec
-from protocol.codec.bitpack import Bitpack
-from protocol.codec.eden import Eden
-from protocol.codec.floats import Half, Plain
-from protocol.codec.golomb import Golomb
-from protocol.codec.huffman import Huffman
-from protocol.codec.klt import Klt
-from protocol.codec.range_coder import ContextCoder, RangeCoder
-from protocol.codec.sign import Sign, StochasticSign
-from protocol.codec.sparse import Clusters, Sparse
-from protocol.codec.step import Step
-from protocol.codec.together import Floats, GroupCodec, Halves, Ranges
-from protocol.codec.uniform import Uniform
-from protocol.errors import Unsupported
+from bitfleet.protocol import plugins
+from bitfleet.protocol.codec.base import Coder, TensorCodec
+from bitfleet.protocol.codec.bitpack import Bitpack
+from bitfleet.protocol.codec.eden import Eden
+from bitfleet.protocol.codec.floats import Half, Plain
+from bitfleet.protocol.codec.golomb import Golomb
+from bitfleet.protocol.codec.huffman import Huffman
+from bitfleet.protocol.codec.klt import Klt
+from bitfleet.protocol.codec.plugin import PluginCodec
+from bitfleet.protocol.codec.range_coder import ContextCoder, RangeCoder
+from bitfleet.protocol.codec.sign import Sign, StochasticSign
+from bitfleet.protocol.codec.sparse import Clusters, Sparse
+from bitfleet.protocol.codec.step import Step
+from bitfleet.protocol.codec.together import Floats, GroupCodec, Halves, Ranges
+from bitfleet.protocol.codec.uniform import Uniform
+from bitfleet.protocol.errors import Unsupported
 
 DEFAULT_RECIPE: Final = "ef+sign"
 
@@ -70,7 +70,7 @@ _LONG_FORM: Final = re.compile(
     rf"(:(?P<rate>{_NUMBER})|:z=(?P<share>{_NUMBER}),k=(?P<clusters>\d{{1,2}}))?"
     r"(\+(?P<coder>huffman|rc|context))?"
 )
-_PLUGIN_FORM: Final = re.compile(rf"((?P<feedback>ef)\+)?(?P<plugin>{_plugins.SETTING.pattern})")
+_PLUGIN_FORM: Final = re.compile(rf"((?P<feedback>ef)\+)?(?P<plugin>{plugins.SETTING.pattern})")
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +132,7 @@ class Recipe:
     @property
     def is_plugin(self) -> bool:
         """Whether `quantizer` names a user's codec."""
-        return self.quantizer.startswith(_plugins.PREFIX)
+        return self.quantizer.startswith(plugins.PREFIX)
 
     @property
     def is_sparse(self) -> bool:

@@ -22,8 +22,8 @@ from typing import Final, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from protocol.codec.bitpack import choose
-from protocol.model.precision import Float32
+from bitfleet.protocol.codec.bitpack import choose
+from bitfleet.protocol.model.precision import Float32
 
 Floats = TypeVar("Floats", Float32, npt.NDArray[np.float64])
 UInt64 = npt.NDArray[np.uint64]

@@ -12,10 +12,10 @@ from typing import Final, Self
 import numpy as np
 import numpy.typing as npt
 
-from protocol.codec.coded import Coded, RotatedSigns, Signs
-from protocol.codec.rotation import blocks
-from protocol.model.precision import Float32, UInt8
-from protocol.wire.reader import Reader
+from bitfleet.protocol.codec.coded import Coded, RotatedSigns, Signs
+from bitfleet.protocol.codec.rotation import blocks
+from bitfleet.protocol.model.precision import Float32, UInt8
+from bitfleet.protocol.wire.reader import Reader
 
 Places = npt.NDArray[np.int64]
 

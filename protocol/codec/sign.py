@@ -19,13 +19,13 @@ from typing import Final
 
 import numpy as np
 
-from protocol.codec.bitpack import read_packed
-from protocol.codec.coded import Signs
-from protocol.codec.run import RunLayout
-from protocol.codec.uniform import drawn
-from protocol.errors import Malformed
-from protocol.model.precision import Float32
-from protocol.wire.reader import Reader
+from bitfleet.protocol.codec.bitpack import read_packed
+from bitfleet.protocol.codec.coded import Signs
+from bitfleet.protocol.codec.run import RunLayout
+from bitfleet.protocol.codec.uniform import drawn
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.model.precision import Float32
+from bitfleet.protocol.wire.reader import Reader
 
 _MAX_SCALE: Final = float(np.finfo(np.float32).max)
 _BLOCK: Final = 1 << 14

@@ -29,12 +29,12 @@ from typing import Final
 
 import numpy as np
 
-from protocol.codec.base import Coder, TensorCodec
-from protocol.codec.coded import Dense
-from protocol.codec.golomb import Golomb
-from protocol.codec.range_coder import ContextCoder
-from protocol.model.precision import Float32, UInt8
-from protocol.wire.reader import Reader
+from bitfleet.protocol.codec.base import Coder, TensorCodec
+from bitfleet.protocol.codec.coded import Dense
+from bitfleet.protocol.codec.golomb import Golomb
+from bitfleet.protocol.codec.range_coder import ContextCoder
+from bitfleet.protocol.model.precision import Float32, UInt8
+from bitfleet.protocol.wire.reader import Reader
 
 LLOYD_STEPS: Final = 4
 

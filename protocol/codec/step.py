@@ -23,13 +23,13 @@ from typing import Final
 
 import numpy as np
 
-from protocol.codec.base import Coder
-from protocol.codec.bitpack import Bitpack
-from protocol.codec.coded import Dense
-from protocol.codec.uniform import drawn
-from protocol.errors import Malformed
-from protocol.model.precision import Float32
-from protocol.wire.reader import Reader, finite
+from bitfleet.protocol.codec.base import Coder
+from bitfleet.protocol.codec.bitpack import Bitpack
+from bitfleet.protocol.codec.coded import Dense
+from bitfleet.protocol.codec.uniform import drawn
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.model.precision import Float32
+from bitfleet.protocol.wire.reader import Reader, finite
 
 FARTHEST: Final = 1 << 24
 """The largest magnitude of a level. Above it, float32 cannot represent every integer."""

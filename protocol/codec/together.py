@@ -14,12 +14,12 @@ from typing import Protocol
 import numpy as np
 import numpy.typing as npt
 
-from protocol.codec.coded import Coded, Dense
-from protocol.codec.floats import Sizes, exponents_of, from_halves, to_halves
-from protocol.codec.uniform import drawn
-from protocol.errors import Malformed
-from protocol.model.precision import Float32, UInt8
-from protocol.wire.reader import Reader
+from bitfleet.protocol.codec.coded import Coded, Dense
+from bitfleet.protocol.codec.floats import Sizes, exponents_of, from_halves, to_halves
+from bitfleet.protocol.codec.uniform import drawn
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.model.precision import Float32, UInt8
+from bitfleet.protocol.wire.reader import Reader
 
 _TOP = 255
 

@@ -14,12 +14,12 @@ from typing import Final
 
 import numpy as np
 
-from protocol.codec.base import Coder
-from protocol.codec.bitpack import Bitpack
-from protocol.codec.coded import Dense
-from protocol.errors import Malformed
-from protocol.model.precision import Float32
-from protocol.wire.reader import Reader
+from bitfleet.protocol.codec.base import Coder
+from bitfleet.protocol.codec.bitpack import Bitpack
+from bitfleet.protocol.codec.coded import Dense
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.model.precision import Float32
+from bitfleet.protocol.wire.reader import Reader
 
 _BLOCK: Final = 1 << 14
 _NARROW: Final = 1e-30

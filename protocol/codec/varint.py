@@ -1,7 +1,7 @@
 """Variable-length integers (LEB128): seven bits per byte, lowest first, with the top bit set if more bytes follow."""
 
-from protocol.errors import Malformed
-from protocol.wire.reader import Reader
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.wire.reader import Reader
 
 
 def varint(number: int) -> bytes:

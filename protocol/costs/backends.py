@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from math import inf
 from typing import Final, NamedTuple
 
-from protocol.wire.messages import Backend, EnergySource
+from bitfleet.protocol.wire.messages import Backend, EnergySource
 
 CPU: Final = "cpu"
 PROVIDERS: Final = (CPU, "tensorrt", "cuda", "openvino-gpu", "openvino-npu", "openvino")

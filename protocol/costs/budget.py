@@ -12,7 +12,7 @@ import re
 from dataclasses import dataclass
 from typing import Final, Self
 
-from protocol.costs.boards import OTHER, board_of
+from bitfleet.protocol.costs.boards import OTHER, board_of
 
 HOUR_S: Final = 3600.0
 DAY_S: Final = 86_400.0

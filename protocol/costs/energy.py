@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from math import prod
 from typing import Final
 
-from protocol.model.architecture import Architecture, Layer
-from protocol.model.precision import Precision
+from bitfleet.protocol.model.architecture import Architecture, Layer
+from bitfleet.protocol.model.precision import Precision
 
 FP32_MULTIPLY_ADD_PJ: Final = 3.7 + 0.9
 INT8_MULTIPLY_ADD_PJ: Final = 0.2 + 0.03

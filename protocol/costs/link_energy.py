@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Final, Protocol
 
-from protocol.costs.channel import Channel
+from bitfleet.protocol.costs.channel import Channel
 
 CELL: Final = "cell"
 _BITS: Final = 8

@@ -5,14 +5,14 @@ from collections.abc import Mapping
 from math import prod
 from typing import Final, TypeVar
 
-from protocol.costs.boards import Board
-from protocol.model.architecture import Architecture
-from protocol.model.precision import Precision
-from protocol.model.rungs import Resized, network_of, precision_of
-from protocol.networks import DEFAULT_NETWORK, pretrained_of
-from protocol.networks.pretrained import InferenceCost
-from protocol.operators import speeds_up
-from protocol.operators.library import NARROWEST, narrowest
+from bitfleet.protocol.costs.boards import Board
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.model.rungs import Resized, network_of, precision_of
+from bitfleet.protocol.networks import DEFAULT_NETWORK, pretrained_of
+from bitfleet.protocol.networks.pretrained import InferenceCost
+from bitfleet.protocol.operators import speeds_up
+from bitfleet.protocol.operators.library import NARROWEST, narrowest
 
 _T = TypeVar("_T")
 

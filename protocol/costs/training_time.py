@@ -3,11 +3,11 @@
 from math import prod
 from typing import Final
 
-from protocol.costs.boards import Board
-from protocol.costs.energy import TRAINING_PASSES
-from protocol.costs.speed import FLOAT
-from protocol.model.architecture import Architecture
-from protocol.networks import DEFAULT_NETWORK, pretrained_of
+from bitfleet.protocol.costs.boards import Board
+from bitfleet.protocol.costs.energy import TRAINING_PASSES
+from bitfleet.protocol.costs.speed import FLOAT
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.networks import DEFAULT_NETWORK, pretrained_of
 
 _PYTORCH_INFERENCES: Final = {"cortex-a53": 17.0, "cortex-a72": 17.0, "cortex-a76": 25.0, "cortex-a78": 25.0}
 """How many 8-bit inferences on one core take the energy of training on one picture in PyTorch.

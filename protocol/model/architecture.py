@@ -21,8 +21,8 @@ from hashlib import sha256
 from math import gcd, inf, log, prod
 from typing import Final, Self
 
-from protocol.model.levels import Levels
-from protocol.model.precision import Float32, Precision
+from bitfleet.protocol.model.levels import Levels
+from bitfleet.protocol.model.precision import Float32, Precision
 
 Shape = tuple[int, ...]
 Tensors = dict[str, Float32]
@@ -142,7 +142,7 @@ class Layer:
     al., "ReActNet", ECCV 2020, arXiv 2003.03488). LINEAR reads its input as one row, channel by channel. FEATURES
     joins the square root of each channel's mean of its first input with the means of its second input over a grid
     (`protocol.model.pooling`), channel by channel, and applies a ReLU. TRANSFORMER is a whole backbone
-    (`protocol.model._transformer`).
+    (`protocol.model.transformer`).
 
     Attributes:
         name: unique, dotted as in PyTorch.

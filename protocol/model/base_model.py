@@ -16,10 +16,10 @@ from dataclasses import replace
 
 import numpy as np
 
-from protocol.codec.payload import Content, Header, Payload, decode, encode
-from protocol.errors import LocalProtocolError, Malformed
-from protocol.model._trained_weights import centres_of, trained_part
-from protocol.wire.messages import Step
+from bitfleet.protocol.codec.payload import Content, Header, Payload, decode, encode
+from bitfleet.protocol.errors import LocalProtocolError, Malformed
+from bitfleet.protocol.model.trained_weights import centres_of, trained_part
+from bitfleet.protocol.wire.messages import Step
 
 
 def state_of(whole: bytes) -> bytes:

@@ -6,9 +6,9 @@ from typing import Final
 
 import numpy as np
 
-from protocol.codec import bitpack
-from protocol.model.architecture import Architecture, Layer
-from protocol.model.precision import EVERY_INT8, Int8, Precision, UInt8, is_mid_rise, max_code, replaced
+from bitfleet.protocol.codec import bitpack
+from bitfleet.protocol.model.architecture import Architecture, Layer
+from bitfleet.protocol.model.precision import EVERY_INT8, Int8, Precision, UInt8, is_mid_rise, max_code, replaced
 
 PLANES: Final = {1: (1,), 2: (2,), 3: (2, 1), 4: (4,), 5: (4, 1), 6: (4, 2), 7: (4, 2, 1), 8: (8,)}
 """Widths of the planes of a code, lowest bits first; each divides a byte."""

@@ -9,9 +9,9 @@ from typing import Final
 
 import numpy as np
 
-from protocol.model.architecture import PROFILE, Architecture, Role, Tensors, TensorSpec
-from protocol.model.precision import FP32, MAX_WEIGHT_CODE, Float32, Precision, activation_range, fitted_step
-from protocol.model.weights import latent_weight
+from bitfleet.protocol.model.architecture import PROFILE, Architecture, Role, Tensors, TensorSpec
+from bitfleet.protocol.model.precision import FP32, MAX_WEIGHT_CODE, Float32, Precision, activation_range, fitted_step
+from bitfleet.protocol.model.weights import latent_weight
 
 INITIAL_REACH: Final = 6.0
 """The largest activation that the initial steps cover. Normalised activations rarely exceed six standard deviations."""

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple, Self
 
-from protocol.errors import Malformed
+from bitfleet.protocol.errors import Malformed
 
 CAPABILITY: Final = "levels"
 """A device that reads pictures by an architecture's `levels` lists this among its codecs."""

@@ -20,7 +20,7 @@ layer and the classifier. It holds out two folds of pictures to evaluate the res
 (`protocol.classifier.feature_sums`). Aggregators of earlier releases ask for `+body` or `+last` (only the last stage)
 instead, with SGD and random crops.
 
-`+centres` trains only the centre of each filter (`protocol.model._trained_weights`). In an offer, a method without it
+`+centres` trains only the centre of each filter (`protocol.model.trained_weights`). In an offer, a method without it
 trains all weights. In a job's settings the fleet then chooses, unless the method ends in `+all`.
 """
 
@@ -28,8 +28,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Self
 
-from protocol.errors import Unsupported
-from protocol.model.precision import FP32, Precision
+from bitfleet.protocol.errors import Unsupported
+from bitfleet.protocol.model.precision import FP32, Precision
 
 METHODS: Final = ("fp32", "qat", "oqfl", "apqn", "mqat", "fbq")
 DEFAULT_METHOD: Final = "oqfl"

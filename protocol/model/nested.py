@@ -23,14 +23,14 @@ from typing import Final
 
 import numpy as np
 
-from protocol import networks
-from protocol.codec import bitpack
-from protocol.errors import Malformed, Unsupported
-from protocol.model.architecture import Architecture, Kind, Layer
-from protocol.model.grids import grid_of
-from protocol.model.precision import Int8, Precision, join, parse_several
-from protocol.model.weights import leading_bits, require_nested
-from protocol.wire.reader import Reader
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec import bitpack
+from bitfleet.protocol.errors import Malformed, Unsupported
+from bitfleet.protocol.model.architecture import Architecture, Kind, Layer
+from bitfleet.protocol.model.grids import grid_of
+from bitfleet.protocol.model.precision import Int8, Precision, join, parse_several
+from bitfleet.protocol.model.weights import leading_bits, require_nested
+from bitfleet.protocol.wire.reader import Reader
 
 MAGIC: Final = b"BFN"
 VERSION: Final = 2

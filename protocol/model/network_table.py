@@ -3,8 +3,8 @@
 from collections.abc import Iterable
 from typing import Any
 
-from protocol.model.architecture import Architecture, TensorSpec
-from protocol.model.precision import Precision
+from bitfleet.protocol.model.architecture import Architecture, TensorSpec
+from bitfleet.protocol.model.precision import Precision
 
 
 def network_table(network: Architecture, precisions: Iterable[Precision]) -> dict[str, Any]:

@@ -13,9 +13,9 @@ from typing import Final
 
 import numpy as np
 
-from protocol.codec.varint import read_varint, varint
-from protocol.errors import Malformed, Unsupported
-from protocol.wire.reader import Reader
+from bitfleet.protocol.codec.varint import read_varint, varint
+from bitfleet.protocol.errors import Malformed, Unsupported
+from bitfleet.protocol.wire.reader import Reader
 
 MAGIC: Final = b"BFPT"
 VERSION: Final = 1

@@ -8,9 +8,9 @@ from typing import Final
 
 import numpy as np
 
-from protocol.model._transformer import Transformer
-from protocol.model.architecture import Architecture, Kind, Shape
-from protocol.model.precision import Float32
+from bitfleet.protocol.model.architecture import Architecture, Kind, Shape
+from bitfleet.protocol.model.precision import Float32
+from bitfleet.protocol.model.transformer import Transformer
 
 GRID: Final = 4
 """Cells along each side. They tell where in the picture something is, which a mean over all pixels cannot."""

@@ -17,7 +17,7 @@ from typing import Final, Self
 import numpy as np
 import numpy.typing as npt
 
-from protocol.errors import Malformed, Unsupported
+from bitfleet.protocol.errors import Malformed, Unsupported
 
 Float32 = npt.NDArray[np.float32]
 Int8 = npt.NDArray[np.int8]

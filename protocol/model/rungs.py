@@ -3,11 +3,11 @@
 from dataclasses import dataclass, replace
 from typing import Final
 
-from protocol import networks
-from protocol.errors import Unsupported
-from protocol.model.architecture import Architecture
-from protocol.model.precision import Precision
-from protocol.networks.spec import MAX_EDGE, MIN_EDGE
+from bitfleet.protocol import networks
+from bitfleet.protocol.errors import Unsupported
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks.spec import MAX_EDGE, MIN_EDGE
 
 CAPABILITY: Final = "rungs"
 """A device that runs and scores rungs, and knows `resnet18-layout`, lists this among its codecs."""

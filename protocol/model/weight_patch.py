@@ -20,14 +20,14 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from protocol.codec import bitpack
-from protocol.codec.rotation import stream
-from protocol.codec.varint import read_varint, varint
-from protocol.errors import Malformed, Unsupported
-from protocol.model.precision import Int8, UInt8
-from protocol.operators import onnx_file
-from protocol.operators.onnx_file import Tensor
-from protocol.wire.reader import Reader
+from bitfleet.protocol.codec import bitpack
+from bitfleet.protocol.codec.rotation import stream
+from bitfleet.protocol.codec.varint import read_varint, varint
+from bitfleet.protocol.errors import Malformed, Unsupported
+from bitfleet.protocol.model.precision import Int8, UInt8
+from bitfleet.protocol.operators import onnx_file
+from bitfleet.protocol.operators.onnx_file import Tensor
+from bitfleet.protocol.wire.reader import Reader
 
 MAGIC: Final = b"BFWP"
 VERSION: Final = 1

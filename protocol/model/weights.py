@@ -21,9 +21,9 @@ from typing import Final
 
 import numpy as np
 
-from protocol.errors import Unsupported
-from protocol.model.architecture import Architecture, Layer, Role, Tensors
-from protocol.model.precision import (
+from bitfleet.protocol.errors import Unsupported
+from bitfleet.protocol.model.architecture import Architecture, Layer, Role, Tensors
+from bitfleet.protocol.model.precision import (
     EVERY_INT8,
     MAX_WEIGHT_CODE,
     Float32,

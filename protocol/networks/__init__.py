@@ -5,11 +5,11 @@ A spec is `<family>:` and comma-separated values in fixed order: `width`, then `
 `resnet18:width=0.25,stem=3x3,input=1x32x32,classes=10`.
 """
 
-from protocol.networks.catalogue import DEFAULT_NETWORK, PRETRAINED, pretrained_named, pretrained_of
-from protocol.networks.mobilenet import mobilenetv2_layout
-from protocol.networks.resnet import binary18, resnet18, resnet18_8, resnet18_layout
-from protocol.networks.sequential import cnn4, fedzip_cnn, mobile, mobile8, vgg_small
-from protocol.networks.spec import FAMILIES, parse, variant, with_levels
+from bitfleet.protocol.networks.catalogue import DEFAULT_NETWORK, PRETRAINED, pretrained_named, pretrained_of
+from bitfleet.protocol.networks.mobilenet import mobilenetv2_layout
+from bitfleet.protocol.networks.resnet import binary18, resnet18, resnet18_8, resnet18_layout
+from bitfleet.protocol.networks.sequential import cnn4, fedzip_cnn, mobile, mobile8, vgg_small
+from bitfleet.protocol.networks.spec import FAMILIES, parse, variant, with_levels
 
 __all__ = [
     "DEFAULT_NETWORK",

@@ -2,9 +2,9 @@
 
 from typing import Final
 
-from protocol.model._transformer import FEATURES_PER_CHANNEL, Transformer
-from protocol.model.architecture import INPUT, Kind, Layer, Shape
-from protocol.model.pooling import GRID
+from bitfleet.protocol.model.architecture import INPUT, Kind, Layer, Shape
+from bitfleet.protocol.model.pooling import GRID
+from bitfleet.protocol.model.transformer import FEATURES_PER_CHANNEL, Transformer
 
 POOL: Final = "pool"
 CLASSIFIER: Final = "classifier"

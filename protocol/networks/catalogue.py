@@ -3,11 +3,11 @@
 from collections.abc import Mapping
 from typing import Final
 
-from protocol.errors import Unsupported
-from protocol.networks._dinov2 import DINOV2
-from protocol.networks.mobilenet import MOBILENET_V2
-from protocol.networks.pretrained import PretrainedNetwork
-from protocol.networks.resnet import RESNET18
+from bitfleet.protocol.errors import Unsupported
+from bitfleet.protocol.networks.dinov2 import DINOV2
+from bitfleet.protocol.networks.mobilenet import MOBILENET_V2
+from bitfleet.protocol.networks.pretrained import PretrainedNetwork
+from bitfleet.protocol.networks.resnet import RESNET18
 
 DEFAULT_NETWORK: Final = RESNET18
 PRETRAINED: Final[Mapping[str, PretrainedNetwork]] = {each.name: each for each in (RESNET18, MOBILENET_V2, DINOV2)}

@@ -9,10 +9,10 @@ sets only the bits of the pointwise weights, which are nine tenths of all.
 from collections.abc import Callable
 from typing import Final
 
-from protocol.model.architecture import INPUT
-from protocol.networks.builder import Builder, scaled
-from protocol.networks.pretrained import InferenceCost, Likeness, PretrainedNetwork, Source, TrainingCost
-from protocol.networks.spec import Family, Options, register
+from bitfleet.protocol.model.architecture import INPUT
+from bitfleet.protocol.networks.builder import Builder, scaled
+from bitfleet.protocol.networks.pretrained import InferenceCost, Likeness, PretrainedNetwork, Source, TrainingCost
+from bitfleet.protocol.networks.spec import Family, Options, register
 
 STEM_CHANNELS: Final = 32
 FIRST_CHANNELS: Final = 16

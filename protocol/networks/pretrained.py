@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from protocol.networks.spec import Family
+from bitfleet.protocol.networks.spec import Family
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +97,7 @@ class PretrainedNetwork:
         likeness: the camera's thresholds.
         inference_cost: its speed on each board.
         training_cost: its speed in fine-tuning; None if it is frozen.
-        noise_share: the least limit for `unknown`, as a share of noise's residual (`protocol.classifier._regions`).
+        noise_share: the least limit for `unknown`, as a share of noise's residual (`protocol.classifier.regions`).
             Most views of another fixed camera are within it, and most unrelated photographs are not.
         earlier_ladder: that of earlier releases, if it differs. A fleet that has stored it gets `ladder`.
     """

@@ -3,9 +3,9 @@
 from functools import partial
 from typing import Final
 
-from protocol.model.architecture import INPUT
-from protocol.networks.builder import Builder, scaled
-from protocol.networks.spec import Family, Options, register
+from bitfleet.protocol.model.architecture import INPUT
+from bitfleet.protocol.networks.builder import Builder, scaled
+from bitfleet.protocol.networks.spec import Family, Options, register
 
 BLOCKS: Final = ((64, 1), (128, 2), (128, 1), (256, 2), (256, 1), (512, 2), (512, 1))
 """Channels at full width and stride: MobileNet's first blocks, without its five repeated blocks."""

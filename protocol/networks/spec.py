@@ -7,10 +7,10 @@ from difflib import get_close_matches
 from functools import lru_cache
 from typing import Final
 
-from protocol.errors import Malformed, Unsupported
-from protocol.model.architecture import Architecture, Kind, Layer, Norm, Shape
-from protocol.model.levels import PATTERN, Levels
-from protocol.networks.builder import Builder
+from bitfleet.protocol.errors import Malformed, Unsupported
+from bitfleet.protocol.model.architecture import Architecture, Kind, Layer, Norm, Shape
+from bitfleet.protocol.model.levels import PATTERN, Levels
+from bitfleet.protocol.networks.builder import Builder
 
 MIN_WIDTH: Final = 0.01
 MAX_WIDTH: Final = 4.0
@@ -20,7 +20,7 @@ MAX_EDGE: Final = 1024
 MAX_INPUT_CHANNELS: Final = 16
 """These limits bound the memory a peer can make us allocate. 16 times the size of ResNet18 is too large for a Pi."""
 _CENTRES_OPTION: Final = ",filters=centres"
-"""Ends the spec of the network that has only the centres of another's filters (`protocol.model._trained_weights`)."""
+"""Ends the spec of the network that has only the centres of another's filters (`protocol.model.trained_weights`)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,7 @@ Binary convolutions are custom operators. A model that uses one also defines it 
 All other quantized convolutions are stored as standard operators and replaced with our kernels at load time.
 """
 
-from protocol.operators.library import Operators, kernels, operators, register, speeds_up
+from bitfleet.protocol.operators.library import Operators, kernels, operators, register, speeds_up
 
 BINARY_CONV = "BinaryConv"
 BINARY_RESIDUAL = "BinaryResidual"

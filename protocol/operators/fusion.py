@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable
 from itertools import pairwise
 from typing import Final
 
-from protocol.operators.onnx_file import INT4, INT8, INT64, UINT8, Model, Node, Tensor, attribute, with_suffix
+from bitfleet.protocol.operators.onnx_file import INT4, INT8, INT64, UINT8, Model, Node, Tensor, attribute, with_suffix
 
 DOMAIN: Final = "bitfleet.fused"
 QUANTIZED_CONV: Final = "QuantizedConv"

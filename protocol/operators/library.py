@@ -8,15 +8,15 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any, Final
 
-from protocol import networks
-from protocol.errors import ProtocolError
-from protocol.model.architecture import Architecture, Kind
-from protocol.model.precision import Precision
-from protocol.operators.fusion import fused
-from protocol.operators.onnx_file import metadata
+from bitfleet.protocol import networks
+from bitfleet.protocol.errors import ProtocolError
+from bitfleet.protocol.model.architecture import Architecture, Kind
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.operators.fusion import fused
+from bitfleet.protocol.operators.onnx_file import metadata
 
-BINARY: Final = "protocol.operators._binary"
-QUANTIZED: Final = "protocol.operators._quantized"
+BINARY: Final = "bitfleet.protocol.operators._binary"
+QUANTIZED: Final = "bitfleet.protocol.operators._quantized"
 
 _OURS: Final = b"\x12\x08bitfleet"
 """The producer's name, near the start of a file that `export.writer` wrote."""

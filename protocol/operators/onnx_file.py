@@ -14,8 +14,8 @@ from typing import Any, Final, Self
 import numpy as np
 import numpy.typing as npt
 
-from protocol.codec.varint import varint
-from protocol.model.precision import Precision
+from bitfleet.protocol.codec.varint import varint
+from bitfleet.protocol.model.precision import Precision
 
 Bytes = bytes | memoryview
 

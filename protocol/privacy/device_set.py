@@ -12,10 +12,10 @@ from typing import Final
 
 import msgpack
 
-from protocol.errors import RemoteProtocolError
-from protocol.privacy.masks import MAX_BITS, Lanes
-from protocol.privacy.sealing import HelperKey, Origin, check_boxes
-from protocol.wire.messages import (
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.privacy.masks import MAX_BITS, Lanes
+from bitfleet.protocol.privacy.sealing import HelperKey, Origin, check_boxes
+from bitfleet.protocol.wire.messages import (
     DIGEST,
     HELPER_KEY_BYTES,
     MAX_HELPERS,
@@ -26,8 +26,8 @@ from protocol.wire.messages import (
     SEED_BOX_BYTES,
     TASK,
 )
-from protocol.wire.schema import Blob, Int, Record, Sequence, Text, from_map, key, to_map, unpack_map
-from protocol.wire.signing import KEY_BYTES, VerifyKey
+from bitfleet.protocol.wire.schema import Blob, Int, Record, Sequence, Text, from_map, key, to_map, unpack_map
+from bitfleet.protocol.wire.signing import KEY_BYTES, VerifyKey
 
 MAX_DEVICES: Final = (1 << 16) - 1
 MAX_SET_BYTES: Final = 1 << 26

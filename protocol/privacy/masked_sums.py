@@ -13,8 +13,8 @@ from typing import Final
 
 import numpy as np
 
-from protocol.classifier import feature_sums
-from protocol.classifier.feature_sums import (
+from bitfleet.protocol.classifier import feature_sums
+from bitfleet.protocol.classifier.feature_sums import (
     FOLDS,
     MAX_FEATURE,
     MAX_INPUTS,
@@ -23,12 +23,12 @@ from protocol.classifier.feature_sums import (
     require_possible,
     symmetric,
 )
-from protocol.errors import Malformed
-from protocol.privacy.masks import Lanes, masked_numbers, seeds_of
-from protocol.privacy.sealing import Origin, seal_seeds
-from protocol.wire.messages import MAX_CLASSES, Helper
-from protocol.wire.schema import Blob, Int, from_map, key, to_map
-from protocol.wire.signing import SigningKey
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.privacy.masks import Lanes, masked_numbers, seeds_of
+from bitfleet.protocol.privacy.sealing import Origin, seal_seeds
+from bitfleet.protocol.wire.messages import MAX_CLASSES, Helper
+from bitfleet.protocol.wire.schema import Blob, Int, from_map, key, to_map
+from bitfleet.protocol.wire.signing import SigningKey
 
 CAPABILITY: Final = "masked-sums"
 """Devices and helpers that support masked feature sums list this among their codecs."""

@@ -2,13 +2,13 @@
 
 from collections.abc import Sequence
 
-from protocol.codec.payload import VOTED, Header, header_bytes, read_header
-from protocol.errors import Malformed
-from protocol.model.precision import UInt8
-from protocol.privacy.masks import Lanes, masked, seeds_of
-from protocol.privacy.sealing import Origin, seal_seeds
-from protocol.wire.messages import Helper
-from protocol.wire.signing import SigningKey
+from bitfleet.protocol.codec.payload import VOTED, Header, header_bytes, read_header
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.model.precision import UInt8
+from bitfleet.protocol.privacy.masks import Lanes, masked, seeds_of
+from bitfleet.protocol.privacy.sealing import Origin, seal_seeds
+from bitfleet.protocol.wire.messages import Helper
+from bitfleet.protocol.wire.signing import SigningKey
 
 
 def mask(

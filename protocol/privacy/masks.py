@@ -21,7 +21,7 @@ import numpy as np
 import numpy.typing as npt
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
-from protocol.errors import LocalProtocolError, Malformed
+from bitfleet.protocol.errors import LocalProtocolError, Malformed
 
 Words = npt.NDArray[np.uint64]
 UInt8 = npt.NDArray[np.uint8]

@@ -20,10 +20,10 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from protocol.errors import Forged, Malformed
-from protocol.privacy.masks import SEED_BYTES
-from protocol.wire.messages import HELPER_KEY_BYTES, SEED_BOX_BYTES, Helper
-from protocol.wire.signing import SIGNATURE_BYTES, SigningKey, VerifyKey, length_prefixed
+from bitfleet.protocol.errors import Forged, Malformed
+from bitfleet.protocol.privacy.masks import SEED_BYTES
+from bitfleet.protocol.wire.messages import HELPER_KEY_BYTES, SEED_BOX_BYTES, Helper
+from bitfleet.protocol.wire.signing import SIGNATURE_BYTES, SigningKey, VerifyKey, length_prefixed
 
 _SEED: Final = b"bitfleet/1 seed"
 _ORIGIN: Final = b"bitfleet/1 masked"

@@ -10,9 +10,9 @@ from hashlib import sha256
 
 import msgpack
 
-from protocol.codec.layout import layout_of_head, layout_of_shared
-from protocol.model.architecture import Tensors
-from protocol.wire.messages import Offer
+from bitfleet.protocol.codec.layout import layout_of_head, layout_of_shared
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.wire.messages import Offer
 
 
 def terms_of(offer: Offer, base: Tensors) -> bytes:

@@ -17,11 +17,11 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from protocol.codec.bitpack import packed_bytes, read_packed
-from protocol.codec.payload import VOTED, Header, header_bytes, read_header
-from protocol.errors import LocalProtocolError, Malformed
-from protocol.model.architecture import Tensors
-from protocol.model.precision import Float32, UInt8
+from bitfleet.protocol.codec.bitpack import packed_bytes, read_packed
+from bitfleet.protocol.codec.payload import VOTED, Header, header_bytes, read_header
+from bitfleet.protocol.errors import LocalProtocolError, Malformed
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.model.precision import Float32, UInt8
 
 RECIPE: Final = "stosign"
 """The recipe in the header of votes. It is the only one that draws a random bit for every value."""

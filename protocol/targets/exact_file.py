@@ -7,12 +7,12 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from protocol import networks
-from protocol.model.architecture import INPUT, INPUT_STEP, Kind, Layer
-from protocol.model.pooling import cells
-from protocol.model.precision import Precision
-from protocol.operators import onnx_file
-from protocol.operators._mending import WEIGHT_ZERO
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.architecture import INPUT, INPUT_STEP, Kind, Layer
+from bitfleet.protocol.model.pooling import cells
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.operators import onnx_file
+from bitfleet.protocol.operators.mending import WEIGHT_ZERO
 
 Array = npt.NDArray[Any]
 PREFIX: Final = "bitfleet."

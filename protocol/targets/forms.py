@@ -15,12 +15,12 @@ from typing import Any, Final
 
 import numpy as np
 
-from protocol.errors import ProtocolError
-from protocol.model.architecture import INPUT, INPUT_STEP, Kind, Layer, Norm
-from protocol.model.pooling import cell_weights
-from protocol.model.precision import MAX_BIAS
-from protocol.operators.onnx_file import FLOAT, UINT8, Node, Tensor, attribute, declared, new_model
-from protocol.targets.exact_file import PREFIX, Array, ExactFile, Inexpressible
+from bitfleet.protocol.errors import ProtocolError
+from bitfleet.protocol.model.architecture import INPUT, INPUT_STEP, Kind, Layer, Norm
+from bitfleet.protocol.model.pooling import cell_weights
+from bitfleet.protocol.model.precision import MAX_BIAS
+from bitfleet.protocol.operators.onnx_file import FLOAT, UINT8, Node, Tensor, attribute, declared, new_model
+from bitfleet.protocol.targets.exact_file import PREFIX, Array, ExactFile, Inexpressible
 
 OPSET: Final = 13
 """The first with a scale for each channel."""

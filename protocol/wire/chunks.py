@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator
 from hashlib import sha256
 from typing import Final
 
-from protocol.errors import LocalProtocolError, Malformed, Refusal, RemoteProtocolError
-from protocol.wire.messages import MAX_CHUNKS, MAX_PAYLOAD_BYTES
+from bitfleet.protocol.errors import LocalProtocolError, Malformed, Refusal, RemoteProtocolError
+from bitfleet.protocol.wire.messages import MAX_CHUNKS, MAX_PAYLOAD_BYTES
 
 DEFAULT_CHUNK_BYTES: Final = 64 * 1024
 """Throughput is flat above 16 kB, brokers cap packets at 128 kB to 2 MB, and small pieces resume cheaply."""

@@ -8,7 +8,7 @@ import base64
 from hashlib import sha256
 from typing import Final
 
-from protocol.wire.signing import length_prefixed
+from bitfleet.protocol.wire.signing import length_prefixed
 
 TOKEN_MARK: Final = "bf1"  # noqa: S105 (a prefix)
 PROOF: Final = b"bitfleet/1 certificate"

@@ -14,10 +14,10 @@ from typing import Any, Final
 
 import msgpack
 
-from protocol.errors import Forged, Incomplete, Malformed, Refusal, RemoteProtocolError, Unsupported
-from protocol.wire.messages import NUMBERS, TYPES, Message
-from protocol.wire.schema import Int, Text, from_map, key, to_map, unpack_map
-from protocol.wire.signing import SIGNATURE_BYTES, SigningKey, VerifyKey, length_prefixed
+from bitfleet.protocol.errors import Forged, Incomplete, Malformed, Refusal, RemoteProtocolError, Unsupported
+from bitfleet.protocol.wire.messages import NUMBERS, TYPES, Message
+from bitfleet.protocol.wire.schema import Int, Text, from_map, key, to_map, unpack_map
+from bitfleet.protocol.wire.signing import SIGNATURE_BYTES, SigningKey, VerifyKey, length_prefixed
 
 WIRE_VERSION: Final = 1
 DOMAIN: Final = b"bitfleet/1"

@@ -6,9 +6,9 @@ pi-hall 3d4017c3e843895a92b70aa74d1b7ebc9c982ccf2ec4968cc0cd55f12af4660c
 from dataclasses import dataclass
 from typing import Self
 
-from protocol.errors import LocalProtocolError, ProtocolError
-from protocol.wire.signing import VerifyKey
-from protocol.wire.topics import check_name
+from bitfleet.protocol.errors import LocalProtocolError, ProtocolError
+from bitfleet.protocol.wire.signing import VerifyKey
+from bitfleet.protocol.wire.topics import check_name
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from protocol.errors import Forged, Malformed
-from protocol.wire.signing import KEY_BYTES, SIGNATURE_BYTES, SigningKey, VerifyKey
+from bitfleet.protocol.errors import Forged, Malformed
+from bitfleet.protocol.wire.signing import KEY_BYTES, SIGNATURE_BYTES, SigningKey, VerifyKey
 
 BEACON_PORT: Final = 8700
 MAX_BEACON_BYTES: Final = 512

@@ -9,9 +9,9 @@ from enum import StrEnum
 from hashlib import sha256
 from typing import Any, Final
 
-from protocol.errors import Refusal
-from protocol.wire.schema import Blob, Choice, Flag, Int, Real, Record, Sequence, Text, key
-from protocol.wire.spending import NO_BUDGET, NOTHING, BudgetUse, Spending
+from bitfleet.protocol.errors import Refusal
+from bitfleet.protocol.wire.schema import Blob, Choice, Flag, Int, Real, Record, Sequence, Text, key
+from bitfleet.protocol.wire.spending import NO_BUDGET, NOTHING, BudgetUse, Spending
 
 BUDGET = Text(64)
 """The text of a `protocol.costs.budget.Budget`."""

@@ -7,8 +7,8 @@ from typing import Any, TypeVar
 import numpy as np
 import numpy.typing as npt
 
-from protocol.errors import Incomplete, Malformed, Refusal
-from protocol.model.precision import Float32
+from bitfleet.protocol.errors import Incomplete, Malformed, Refusal
+from bitfleet.protocol.model.precision import Float32
 
 Floats = TypeVar("Floats", bound=npt.NDArray[np.floating[Any]])
 

@@ -7,8 +7,8 @@ it. A compromised aggregator can at worst offer old releases, which devices reje
 import re
 from typing import Final
 
-from protocol.errors import Malformed
-from protocol.wire.signing import SigningKey, VerifyKey
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.wire.signing import SigningKey, VerifyKey
 
 DOMAIN: Final = b"bitfleet/1 agent"
 _RELEASE: Final = re.compile(r"\d{1,9}(\.\d{1,9})*", re.ASCII)

@@ -8,9 +8,9 @@ newest `session` wins.
 from collections.abc import Mapping
 from typing import Final
 
-from protocol.errors import Replayed
-from protocol.wire.envelope import Envelope, Stamp
-from protocol.wire.messages import GUARDED_BY_SESSION, NUMBERS
+from bitfleet.protocol.errors import Replayed
+from bitfleet.protocol.wire.envelope import Envelope, Stamp
+from bitfleet.protocol.wire.messages import GUARDED_BY_SESSION, NUMBERS
 
 Seen = Mapping[int, Stamp]
 """The newest stamp of one sender by message type number."""

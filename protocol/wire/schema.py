@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 import msgpack
 
-from protocol.errors import LocalProtocolError, Malformed, ProtocolError
+from bitfleet.protocol.errors import LocalProtocolError, Malformed, ProtocolError
 
 T = TypeVar("T")
 

@@ -7,7 +7,7 @@ from importlib import import_module
 from secrets import token_bytes
 from typing import Final, Self
 
-from protocol.errors import Forged, Malformed
+from bitfleet.protocol.errors import Forged, Malformed
 
 SIGNATURE_BYTES: Final = 64
 KEY_BYTES: Final = 32

@@ -5,8 +5,8 @@ import re
 from dataclasses import dataclass, fields
 from typing import Final, Self
 
-from protocol.errors import Malformed
-from protocol.wire.release import release_order
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.wire.release import release_order
 
 SLOT_FILE: Final = "slot.json"
 _WORD: Final = re.compile(r"[0-9A-Za-z.+-]{1,32}", re.ASCII)

@@ -4,7 +4,7 @@ from dataclasses import dataclass, fields
 from enum import StrEnum
 from typing import Final, Self
 
-from protocol.wire.schema import Real, Text, key
+from bitfleet.protocol.wire.schema import Real, Text, key
 
 _AMOUNT: Final = Real(0, 1e15)
 

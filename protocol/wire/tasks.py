@@ -3,11 +3,11 @@
 from enum import Enum, auto
 from typing import Final
 
-from protocol.codec.payload import Content
-from protocol.errors import RemoteProtocolError
-from protocol.model._trained_weights import trained_network
-from protocol.model.method import Method
-from protocol.wire.messages import Offer
+from bitfleet.protocol.codec.payload import Content
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.trained_weights import trained_network
+from bitfleet.protocol.wire.messages import Offer
 
 BACKGROUND: Final = "background"
 """Among `Birth.codecs`: the device supports `Offer.background`."""

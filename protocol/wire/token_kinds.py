@@ -6,7 +6,7 @@ A join token lets a device join the fleet. A user's or administrator's token gra
 import re
 from typing import Final
 
-from protocol.wire.enrolment import TOKEN_MARK
+from bitfleet.protocol.wire.enrolment import TOKEN_MARK
 
 _USER: Final = re.compile(r"[A-Za-z0-9_-]{43}")
 """32 random bytes in base64url; the secret of a join token has 24."""

@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from protocol.errors import LocalProtocolError, Malformed
-from protocol.wire.envelope import AGGREGATOR
-from protocol.wire.messages import MAX_CHUNKS
+from bitfleet.protocol.errors import LocalProtocolError, Malformed
+from bitfleet.protocol.wire.envelope import AGGREGATOR
+from bitfleet.protocol.wire.messages import MAX_CHUNKS
 
 _SEGMENT = re.compile(r"[a-z0-9-]{1,64}", re.ASCII)
 _DIGEST = re.compile(r"[0-9a-f]{64}", re.ASCII)

@@ -11,14 +11,12 @@ The names in `__all__` are public. They are loaded on first use, so that command
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
-from bitfleet._own_packages import hiding_file as _hiding_file
-from bitfleet._own_packages import is_agent_only as _is_agent_only
+from bitfleet.common.installation import is_agent_only as _is_agent_only
+from bitfleet.pickled_names import resolve_pickled_names as _resolve_pickled_names
 
 if TYPE_CHECKING:
-    from bitfleet._comparing import compare
-    from bitfleet._results import ClientResult, Results, RoundResult, SystemResult
-    from bitfleet._simulating import simulate
     from bitfleet.client import Device, Fleet, Status, connect
+    from bitfleet.comparing import compare
     from bitfleet.errors import Error
     from bitfleet.evaluation import ClassResult, Evaluation, Prediction
     from bitfleet.installed import DeviceModel, device
@@ -36,6 +34,8 @@ if TYPE_CHECKING:
         Training,
         load,
     )
+    from bitfleet.results import ClientResult, Results, RoundResult, SystemResult
+    from bitfleet.simulating import simulate
 
 __all__ = [
     "Accuracy",
@@ -72,9 +72,9 @@ __all__ = [
     "simulate",
 ]
 _MODULES: Final = {
-    "_comparing": ("local-fleet", {"compare"}),
-    "_results": ("local-fleet", {"ClientResult", "Results", "RoundResult", "SystemResult"}),
-    "_simulating": ("local-fleet", {"simulate"}),
+    "comparing": ("local-fleet", {"compare"}),
+    "results": ("local-fleet", {"ClientResult", "Results", "RoundResult", "SystemResult"}),
+    "simulating": ("local-fleet", {"simulate"}),
     "client": ("aggregator", {"Device", "Fleet", "Status", "connect"}),
     "errors": ("edge", {"Error"}),
     "evaluation": ("edge", {"ClassResult", "Evaluation", "Prediction"}),
@@ -100,18 +100,11 @@ _MODULES: Final = {
 """Each module's extra, and its public names."""
 
 
-def _require_own(*packages: str) -> None:
-    if problem := _hiding_file(*packages):
-        raise ImportError(problem)
-
-
 def _load(name: str) -> object:
-    from protocol.cli.entry import lacking  # noqa: PLC0415 (only after the check above)
+    from bitfleet.common.entry import lacking  # noqa: PLC0415 (a service starts without it)
 
     for module, (extra, names) in _MODULES.items():
         if name in names:
-            if extra != "edge":  # running a model needs no exporter
-                _require_own("export")
             try:
                 return getattr(import_module(f"bitfleet.{module}"), name)
             except ModuleNotFoundError as error:
@@ -125,7 +118,7 @@ def __dir__() -> list[str]:
     return __all__
 
 
-_require_own("protocol", "edge", "aggregator")
+_resolve_pickled_names()
 if not TYPE_CHECKING:  # type checkers would accept any name
     __getattr__ = _load
     if _is_agent_only():  # `help` and `import *` load every name

@@ -3,9 +3,8 @@
 import sys
 from importlib import import_module
 
-from bitfleet._own_packages import hiding_file
-from edge.cli import run_agent_command, service_command
-from protocol.cli.entry import starting
+from bitfleet.common.entry import starting
+from bitfleet.edge.cli import run_agent_command, service_command
 
 
 def main() -> None:
@@ -14,8 +13,6 @@ def main() -> None:
             "error: flash needs Linux or macOS. On Windows, write the card with Raspberry Pi Imager, and get its files"
             " from 'Add a Raspberry Pi' on the aggregator's web page"
         )
-    if problem := hiding_file("export"):
-        sys.exit(f"error: {problem}")
     if service := service_command(sys.argv[1:]):
         with starting("bitfleet run", "edge"):
             run_agent_command(service)

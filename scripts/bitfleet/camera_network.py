@@ -5,11 +5,11 @@ import sys
 from hashlib import sha256
 from pathlib import Path
 
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.edge.storage.files import remove
 from bitfleet.errors import Error, as_error
+from bitfleet.export.writer import attach_metadata
 from bitfleet.learning import new_network
-from edge.storage.files import remove
-from export.writer import attach_metadata
-from protocol.files.writing import write_atomic
 
 
 def main(folder: Path, name: str = "") -> None:

@@ -11,14 +11,14 @@ from typing import Annotated, Any, Final
 import typer
 from typer.main import get_command
 
-from bitfleet._own_packages import is_agent_only
-from bitfleet.commands._research import set_research_apart
+from bitfleet.commands.research import set_research_apart
 from bitfleet.commands.table import COMMANDS, OF_THE_AGENT, Entry, with_noun
+from bitfleet.common.encoding import replace_unprintable
+from bitfleet.common.entry import fail, importing, starting
+from bitfleet.common.installation import is_agent_only
+from bitfleet.common.spelling import PROGRAM, places, spell
+from bitfleet.edge.cli import run_agent_command
 from bitfleet.errors import Error, as_error
-from edge.cli import run_agent_command
-from protocol.cli.encoding import replace_unprintable
-from protocol.cli.entry import fail, importing, starting
-from protocol.cli.spelling import PROGRAM, places, spell
 
 HELP: Final = "Federated learning for Raspberry Pis and Jetsons: one image classifier, as ONNX, within energy budgets."
 _SETTINGS: Final[dict[str, Any]] = {
@@ -146,7 +146,7 @@ def command_of(entry: Entry, word: str = "") -> Any:
 def _with_groups(command: Callable[..., None]) -> Callable[..., None]:
     if is_agent_only():
         return command  # the agent's commands have no groups of options
-    from aggregator.commands.option_groups import with_groups
+    from bitfleet.aggregator.commands.option_groups import with_groups
 
     return with_groups(command)
 

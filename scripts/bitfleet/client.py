@@ -5,11 +5,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from aggregator.api.client import Client, find
-from aggregator.commands.console import device_path, query
-from aggregator.storage.state_dir import likely_state_dir
+from bitfleet.aggregator.api.client import Client, find
+from bitfleet.aggregator.commands.console import device_path, query
+from bitfleet.aggregator.storage.state_dir import likely_state_dir
 from bitfleet.errors import Error, as_error
-from protocol.costs.budget import MAINS_J_PER_DAY, Budget
+from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY, Budget
 
 if TYPE_CHECKING:
     from bitfleet.model import Model

@@ -3,11 +3,9 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from bitfleet._own_packages import hiding_file, is_agent_only
-from protocol.cli.os_errors import describe
-from protocol.errors import ExpectedError
-
-__all__ = ["Error", "as_error", "hiding_file"]
+from bitfleet.common.installation import is_agent_only
+from bitfleet.common.os_errors import describe
+from bitfleet.protocol.errors import ExpectedError
 
 
 class Error(ExpectedError):
@@ -35,6 +33,6 @@ def _message_of(error: Exception) -> str:
         return f"not enough memory: {error}"
     if is_agent_only():
         return describe(error) if isinstance(error, OSError) else ""
-    from aggregator.errors import sentence, storage_failure  # noqa: PLC0415 (the agent's package lacks it)
+    from bitfleet.aggregator.errors import sentence, storage_failure  # noqa: PLC0415 (the agent's package lacks it)
 
     return sentence(error) if isinstance(error, OSError) else storage_failure(error)

@@ -9,12 +9,12 @@ from typing import Any
 
 import numpy as np
 
-from protocol.classifier import accuracy
-from protocol.classifier._linear import UNKNOWN_ANSWER, Counts, count_results
-from protocol.classifier.confidence import UNKNOWN
-from protocol.cli._tables import csv_text
-from protocol.cli.number_formats import percent
-from protocol.text import printable
+from bitfleet.common.number_formats import percent
+from bitfleet.common.tables import csv_text
+from bitfleet.protocol.classifier import accuracy
+from bitfleet.protocol.classifier.confidence import UNKNOWN
+from bitfleet.protocol.classifier.linear import UNKNOWN_ANSWER, Counts, count_results
+from bitfleet.protocol.text import printable
 
 
 @dataclass(frozen=True)

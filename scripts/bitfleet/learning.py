@@ -8,43 +8,43 @@ from functools import partial
 from numbers import Real
 from pathlib import Path
 
-from aggregator.errors import StartError
-from aggregator.models import backbone, versions
-from aggregator.models._timing_files import FITTED_INPUTS  # noqa: F401 (a released name)
-from aggregator.pretrained._own_model import OwnModel
+from bitfleet.aggregator.errors import StartError
+from bitfleet.aggregator.models import backbone, versions
+from bitfleet.aggregator.models.timing_files import FITTED_INPUTS  # noqa: F401 (a released name)
+from bitfleet.aggregator.pretrained.own_model import OwnModel
+from bitfleet.common.files.cache import delete_expired
+from bitfleet.datasets.dataset import DataError
+from bitfleet.datasets.load import open_source
+from bitfleet.datasets.source import LabelledPictures, StoredFiles
+from bitfleet.datasets.source_levels import LevelsFinder, files_of
+from bitfleet.edge.daemon.birth import abilities
+from bitfleet.edge.daemon.pictures import TRY_S
+from bitfleet.edge.training.process import NO_TRAINER, can_train
 from bitfleet.errors import Error, as_error
-from bitfleet.local import _start_model
-from bitfleet.local._fleets import (
+from bitfleet.export.blas import one_thread
+from bitfleet.local import start_model
+from bitfleet.local.attempt import Attempt, Request, best_of, results_of
+from bitfleet.local.fleets import (
     FULL_BYTES,  # noqa: F401 (a released name)
     LocalFleets,
     fleet_folder,
     fleet_settings,
 )
-from bitfleet.local._search import USUAL_MINUTES, Search, networks_to_try
-from bitfleet.local.attempt import Attempt, Request, best_of, results_of
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.rung_costs import PREDICTED  # noqa: F401 (a released name)
 from bitfleet.local.rung_maker import DOING, NoFit  # noqa: F401 (a released name)
+from bitfleet.local.search import USUAL_MINUTES, Search, networks_to_try
 from bitfleet.local.stand_in import BIRTH
 from bitfleet.local.steps import Steps
 from bitfleet.model import Model, OnProgress, StrPath, path_of
+from bitfleet.protocol.classifier.class_names import listed, quoted, same_names, sendable
+from bitfleet.protocol.classifier.unsorted import is_ambiguous, is_left_unlabelled
+from bitfleet.protocol.costs.boards import SHORT_NAMES
+from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
+from bitfleet.protocol.networks import PRETRAINED, pretrained_named
+from bitfleet.protocol.wire.messages import Birth, ClassSource
+from bitfleet.protocol.wire.tasks import REMEMBERS_FOLDS
 from bitfleet.selection import Splits, open_splits
-from edge.daemon.birth import abilities
-from edge.daemon.pictures import TRY_S
-from edge.data.dataset import DataError
-from edge.data.load import open_source
-from edge.data.source import LabelledPictures, StoredFiles
-from edge.data.source_levels import LevelsFinder, files_of
-from edge.training.process import NO_TRAINER, can_train
-from export.blas import one_thread
-from protocol.classifier._unsorted import is_ambiguous, is_left_unlabelled
-from protocol.classifier.class_names import listed, quoted, same_names, sendable
-from protocol.costs.boards import SHORT_NAMES
-from protocol.costs.budget import MAINS_J_PER_DAY
-from protocol.files.cache import delete_expired
-from protocol.networks import PRETRAINED, pretrained_named
-from protocol.wire.messages import Birth, ClassSource
-from protocol.wire.tasks import REMEMBERS_FOLDS
 
 log = logging.getLogger("bitfleet")
 
@@ -126,10 +126,10 @@ def learn(
         birth = replace(birth, inferences_per_day=inferences)
         classes = _classes_to_learn(birth.classes, known, steps)
         if own:
-            _start_model.require_fit(own, named, train=train)
-            _start_model.warn(own, birth, steps, compares=best or train)
+            start_model.require_fit(own, named, train=train)
+            start_model.warn(own, birth, steps, compares=best or train)
             named = None
-            rung = rung if rung or budget or max_ms else _start_model.own_rung(own)
+            rung = rung if rung or budget or max_ms else start_model.own_rung(own)
         files = source.pictures.paths if isinstance(source.pictures, StoredFiles) else ()
         request = Request(data, _test_split(data, classes), replace(birth, classes=classes), board, rung, files=files)
         fleets = LocalFleets(request, path_of(start) if start else None, flips, steps, stack, classes)

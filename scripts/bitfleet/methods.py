@@ -13,12 +13,12 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from bitfleet import _codec_checks
+from bitfleet import codec_checks
 from bitfleet.errors import Error, as_error
-from protocol._plugins import Kind, Plugin, RoundInfo
-from protocol.codec.base import RowCodec, TensorCodec
-from protocol.codec.recipe import Recipe
-from protocol.wire.reader import Reader
+from bitfleet.protocol.codec.base import RowCodec, TensorCodec
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.plugins import Kind, Plugin, RoundInfo
+from bitfleet.protocol.wire.reader import Reader
 
 __all__ = ["BitPolicy", "Codec", "MergeRule", "RoundInfo", "check_codec"]
 
@@ -60,7 +60,7 @@ class MergeRule(ABC):
     @staticmethod
     def builtin(name: str) -> "MergeRule":
         """Return the rule of a `merge` setting, such as `median`."""
-        from bitfleet._builtin_methods import BuiltinRule  # noqa: PLC0415
+        from bitfleet.builtin_methods import BuiltinRule  # noqa: PLC0415
 
         return BuiltinRule(name)
 
@@ -75,7 +75,7 @@ class BitPolicy(ABC):
     @staticmethod
     def builtin(name: str) -> "BitPolicy":
         """Return the policy of a `rates` setting: `feddq`, `adaquantfl` or `dadaquant`."""
-        from bitfleet._builtin_methods import BuiltinPolicy  # noqa: PLC0415
+        from bitfleet.builtin_methods import BuiltinPolicy  # noqa: PLC0415
 
         return BuiltinPolicy(name)
 
@@ -84,7 +84,7 @@ def check_codec(codec: Codec) -> None:
     """Test a codec against the contract of the built-in ones, and raise `Error` at the first rule that it breaks."""
     name = codec.__name__ if isinstance(codec, type) else type(codec).__name__
     with as_error():
-        _codec_checks.check(Plugin.create(Kind.CODEC, name, codec))
+        codec_checks.check(Plugin.create(Kind.CODEC, name, codec))
 
 
 @dataclass

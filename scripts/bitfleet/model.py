@@ -15,41 +15,41 @@ import numpy as np
 import numpy.typing as npt
 from PIL import Image
 
-from bitfleet._own_packages import is_agent_only
-from bitfleet._to_torch import torch_module
-from bitfleet._training_pictures import count_learned
-from bitfleet.errors import Error, as_error, hiding_file
+from bitfleet.common.entry import lacking
+from bitfleet.common.files.formats import HTML, ONNX, check_ending
+from bitfleet.common.files.outputs import open_output, write_output, write_outputs
+from bitfleet.common.installation import is_agent_only
+from bitfleet.datasets.brightness import eight_bit_pixels
+from bitfleet.datasets.dataset import DataError
+from bitfleet.datasets.fast_fit import fit_pixels_fast
+from bitfleet.datasets.picture_file import read_image, read_picture, require_usable_shape
+from bitfleet.edge.inference import answers
+from bitfleet.edge.inference.answers import Classifier, Skipped
+from bitfleet.edge.inference.heat_maps import HeatMapper, draw, read_for_drawing
+from bitfleet.edge.inference.models import from_bytes, read_models
+from bitfleet.edge.inference.runtime import Serving
+from bitfleet.edge.inference.session import metadata
+from bitfleet.edge.inference.sources import Item, Read
+from bitfleet.edge.measure.pictures import pictures_for
+from bitfleet.edge.measure.quick import measure_pictures
+from bitfleet.edge.meters.choose import AUTO, open_meter
+from bitfleet.errors import Error, as_error
 from bitfleet.evaluation import Evaluation, Prediction
+from bitfleet.protocol.classifier.class_names import listed
+from bitfleet.protocol.classifier.learned import LEARNED_ACCURACY
+from bitfleet.protocol.costs.ranges import as_range
+from bitfleet.protocol.model.architecture import Shape, levels_of
+from bitfleet.protocol.model.rung_names import network_name
+from bitfleet.protocol.model.rungs import parse_rung, precision_of
+from bitfleet.protocol.networks import PRETRAINED
+from bitfleet.protocol.operators.mending import mended
 from bitfleet.selection import Splits, evaluate_split, open_splits
-from edge.data._fast_fit import fit_pixels_fast
-from edge.data.brightness import eight_bit_pixels
-from edge.data.dataset import DataError
-from edge.data.picture_file import read_image, read_picture, require_usable_shape
-from edge.inference import answers
-from edge.inference._heat_maps import HeatMapper, draw, read_for_drawing
-from edge.inference.answers import Classifier, Skipped
-from edge.inference.models import from_bytes, read_models
-from edge.inference.runtime import Serving
-from edge.inference.session import metadata
-from edge.inference.sources import Item, Read
-from edge.measure.pictures import pictures_for
-from edge.measure.quick import measure_pictures
-from edge.meters.choose import AUTO, open_meter
-from protocol.classifier._learned import LEARNED_ACCURACY
-from protocol.classifier.class_names import listed
-from protocol.cli.entry import lacking
-from protocol.costs._ranges import as_range
-from protocol.files.formats import HTML, ONNX, check_ending
-from protocol.files.outputs import open_output, write_output, write_outputs
-from protocol.model._rung_names import network_name
-from protocol.model.architecture import Shape, levels_of
-from protocol.model.rungs import parse_rung, precision_of
-from protocol.networks import PRETRAINED
-from protocol.operators._mending import mended
+from bitfleet.to_torch import torch_module
+from bitfleet.training_pictures import count_learned
 
 if TYPE_CHECKING:
-    from bitfleet._torch_module import TorchClassifier
-    from edge.training.reference._module import TorchClassifier as UnfoldedClassifier
+    from bitfleet.edge.training.reference.module import TorchClassifier as UnfoldedClassifier
+    from bitfleet.torch_module import TorchClassifier
 
 StrPath: TypeAlias = str | PathLike[str]
 Picture: TypeAlias = StrPath | bytes | bytearray | Image.Image | npt.NDArray[Any]
@@ -406,8 +406,8 @@ def load(path: StrPath, *, threads: int = 1) -> Model:
         model = Model(onnx, threads=threads)
     except Error as error:
         raise Error(f"model {path}: {error}") from error
-    if model.accuracy is None and not (is_agent_only() or hiding_file("export")):
-        from export.card_facts import from_index  # noqa: PLC0415 (a user's export.py may hide the package)
+    if model.accuracy is None and not is_agent_only():
+        from bitfleet.export.card_facts import from_index  # noqa: PLC0415 (the agent's package lacks it)
 
         model.accuracy = _stated_accuracy(from_index(path_of(path).parent, onnx))
     return model
@@ -466,10 +466,8 @@ def _from_record(record: Mapping[str, Any]) -> Accuracy:
 
 
 def _for_target(onnx: bytes, path: Path, target: str, pictures: StrPath | None) -> Exported:
-    if problem := hiding_file("export"):
-        raise Error(problem)
     try:
-        from export.targets import files_for  # noqa: PLC0415 (the extra `edge` has no ONNX)
+        from bitfleet.export.targets import files_for  # noqa: PLC0415 (the extra `edge` has no ONNX)
     except ModuleNotFoundError as error:
         raise Error(lacking(error, "a target", "export") or str(error)) from error
     if path.is_dir():

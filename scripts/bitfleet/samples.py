@@ -9,8 +9,8 @@ import numpy as np
 import numpy.typing as npt
 from PIL import Image
 
-from edge.data import Dataset, load
-from protocol.files.outputs import open_output
+from bitfleet.common.files.outputs import open_output
+from bitfleet.datasets import Dataset, load
 
 SHAPE = (1, 32, 32)
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
@@ -51,7 +51,7 @@ class Fleet:
 def gather(source: str, devices: int, *, alpha: float, seed: int) -> Fleet:
     """Load pictures and split them among `devices` devices.
 
-    `source` is `auto`, `digits`, `fashion-mnist`, or a path that `edge.data.load` understands. Each class is split by a
+    `source` is `auto`, `digits`, `fashion-mnist`, or a path that `datasets.load` understands. Each class is split by a
     Dirichlet distribution; a smaller `alpha` is more uneven.
     """
     name, data = _load(source)

@@ -9,18 +9,18 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from bitfleet.common.number_formats import plural
+from bitfleet.common.progress import ignore
+from bitfleet.datasets.dataset import DataError, Numbers, _OnlyTestPictures
+from bitfleet.datasets.fit import Colours
+from bitfleet.datasets.load import open_source
+from bitfleet.datasets.picture_file import read_picture
+from bitfleet.datasets.source import LabelledPictures, Stored, StoredFiles
+from bitfleet.edge.inference.sources import Item
 from bitfleet.evaluation import Evaluation, Prediction
-from edge.data.dataset import DataError, Numbers, _OnlyTestPictures
-from edge.data.fit import Colours
-from edge.data.load import open_source
-from edge.data.picture_file import read_picture
-from edge.data.source import LabelledPictures, Stored, StoredFiles
-from edge.inference.sources import Item
-from protocol.classifier.class_names import listed, match, positions, quoted
-from protocol.cli.number_formats import plural
-from protocol.cli.progress import ignore
-from protocol.model.architecture import InputShape, Shape
-from protocol.model.levels import Levels
+from bitfleet.protocol.classifier.class_names import listed, match, positions, quoted
+from bitfleet.protocol.model.architecture import InputShape, Shape
+from bitfleet.protocol.model.levels import Levels
 
 THUMBNAIL: Final = (3, 24, 24)
 COPY_RMS: Final = 1.0

@@ -27,7 +27,7 @@ esac
 environment() {
     unset PYTHONDONTWRITEBYTECODE # otherwise each of our many processes would recompile all sources
     local extras=$1 venv=${BITFLEET_VENV:-.venv} lock=$LOCKS/environment.txt state warning='' torch=''
-    state=$(find aggregator edge protocol -name '*.[ch]' | LC_ALL=C sort | xargs cat pyproject.toml "$lock" | checksum)
+    state=$(find aggregator edge protocol scripts/bitfleet/datasets -name '*.[ch]' | LC_ALL=C sort | xargs cat pyproject.toml "$lock" | checksum)
     PYTHON="$venv/bin/python"
     if is_ready "$venv/bitfleet-$extras-$state"; then
         return
@@ -49,7 +49,7 @@ environment() {
     fi
     say "installing bitfleet with the extras of '$extras' (about a minute, once)"
     install_locked "$lock" --editable ".[$extras]" ${torch:+"$torch"} || install_unlocked --editable ".[$extras]"
-    for module in edge.commands.app,bitfleet.cli,bitfleet.demo.cli aggregator.service edge.training.reference.trainer; do
+    for module in bitfleet.{edge.commands.agent,cli,demo.cli,aggregator.service,edge.training.reference.trainer}; do
         "$PYTHON" -c "import $module" 2>/dev/null & # compiles what most commands use
     done | heartbeat
     printf %s "$warning" >"$venv/bitfleet-$extras-$state"

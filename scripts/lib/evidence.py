@@ -13,9 +13,10 @@ from pathlib import Path
 from statistics import fmean, median, quantiles
 from typing import Final, Self, TypeVar
 
+from rich.table import Table as RichTable
+
 from bitfleet.machine.description import machine
 from bitfleet.package import source
-from rich.table import Table as RichTable
 
 DIGITS: Final = 4
 """The default number of decimals in documents."""

@@ -21,10 +21,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from bitfleet.machine.extension import in_checkout
 from fuzzing.targets import TARGETS
 from rich.console import Console
 from rich.table import Table
+
+from bitfleet.machine.extension import in_checkout
 
 CHILD: Final = Path(__file__).parent / "fuzzing" / "child.py"
 ROOT: Final = Path(__file__).parent.parent.parent
@@ -81,7 +82,7 @@ def fuzz(target: str, options: argparse.Namespace, corpus: Path) -> Outcome:
     run = subprocess.run(
         command,
         cwd=ROOT,
-        env={"PYTHONPATH": f"{ROOT}:{CHILD.parent.parent}", "OMP_NUM_THREADS": "1", "PATH": ""},
+        env={"PYTHONPATH": f"{ROOT}/scripts:{CHILD.parent.parent}", "OMP_NUM_THREADS": "1", "PATH": ""},
         stderr=subprocess.STDOUT,
         stdout=subprocess.PIPE,
         text=True,

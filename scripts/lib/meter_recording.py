@@ -4,10 +4,10 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from edge.meters.base import MeterError
-from edge.meters.choose import DIRECT, parse_meter
-from edge.meters.replay import Sample
-from edge.meters.sampled import PowerMeter, Sensor
+from bitfleet.edge.meters.base import MeterError
+from bitfleet.edge.meters.choose import DIRECT, parse_meter
+from bitfleet.edge.meters.replay import Sample
+from bitfleet.edge.meters.sampled import PowerMeter, Sensor
 
 DIGITS: Final = 6
 """Rounds times to microseconds and power to nanowatts, which is finer than any supported clock or sensor."""

@@ -27,14 +27,14 @@ from meter_recording import power_sensor, record
 from rich.console import Console
 from rich.progress import Progress
 
-from edge.machine.binaries import installed_version
-from edge.machine.board import processor
-from edge.meters.base import MeterError
-from edge.meters.choose import AUTO
-from edge.meters.replay import Header, Sample, to_lines
-from edge.meters.sampled import Sensor
-from protocol.cli.terminal import say
-from protocol.files.writing import write_atomic
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.common.terminal import say
+from bitfleet.edge.machine.binaries import installed_version
+from bitfleet.edge.machine.board import processor
+from bitfleet.edge.meters.base import MeterError
+from bitfleet.edge.meters.choose import AUTO
+from bitfleet.edge.meters.replay import Header, Sample, to_lines
+from bitfleet.edge.meters.sampled import Sensor
 
 
 def record_meter(

@@ -14,6 +14,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
+from cameras.home import Home
+from PIL import Image
+from playwright.sync_api import FloatRect, Locator, Page, ViewportSize, sync_playwright
+
 import bitfleet
 from bitfleet.demo.cli import deal_pictures
 from bitfleet.demo.ladder_fleet import INFERENCES_PER_DAY, Ladder, LadderFleet
@@ -22,9 +26,6 @@ from bitfleet.local.processes import Children, ProcessFleet
 from bitfleet.machine import installed
 from bitfleet.package.source import ROOT
 from bitfleet.samples import TRAIN_PER_CLASS, write_samples
-from cameras.home import Home
-from PIL import Image
-from playwright.sync_api import FloatRect, Locator, Page, ViewportSize, sync_playwright
 
 PICTURES: Final = ROOT / "docs" / "page"
 WINDOW: Final = ViewportSize(width=1200, height=900)

@@ -12,12 +12,12 @@ from support.fleets.fleet import JOB, Fleet, Opener
 from support.fleets.leaf_tree import Tree
 from support.servers.programs import needs
 
-from aggregator.leaves import client, registry
-from aggregator.settings import initial_model
-from aggregator.settings.job import Job
-from aggregator.storage.state_dir import DATABASE
-from aggregator.storage.store import Store
-from export.calibration import synthetic
+from bitfleet.aggregator.leaves import client, registry
+from bitfleet.aggregator.settings import initial_model
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.state_dir import DATABASE
+from bitfleet.aggregator.storage.store import Store
+from bitfleet.export.calibration import synthetic
 
 
 @pytest.fixture(scope="session")

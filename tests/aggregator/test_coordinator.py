@@ -21,18 +21,26 @@ from support.fleets.fleet import Fleet
 from support.inputs.bundles import small_bundle
 from support.servers.mqtt_client import eventually
 
-from aggregator.context import FleetContext
-from aggregator.coordinator import BATCH, POLL_INTERVAL_S, PREFETCH_ABOVE, SEND_BATCH, Busy, Coordinator, is_disk_full
-from aggregator.members import rollout
-from aggregator.members.stages import Plan
-from aggregator.mqtt.broker import BrokerUrl
-from aggregator.mqtt.connection import Connection, Link, Received, Sent
-from aggregator.storage import outbox
-from aggregator.storage.blobs import Blobs
-from aggregator.storage.tables import MAIN, Device, RefusalCount, Trial
-from aggregator.uplink import handlers
-from protocol.wire.messages import Need
-from protocol.wire.signing import SigningKey
+from bitfleet.aggregator.context import FleetContext
+from bitfleet.aggregator.coordinator import (
+    BATCH,
+    POLL_INTERVAL_S,
+    PREFETCH_ABOVE,
+    SEND_BATCH,
+    Busy,
+    Coordinator,
+    is_disk_full,
+)
+from bitfleet.aggregator.members import rollout
+from bitfleet.aggregator.members.stages import Plan
+from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.aggregator.mqtt.connection import Connection, Link, Received, Sent
+from bitfleet.aggregator.storage import outbox
+from bitfleet.aggregator.storage.blobs import Blobs
+from bitfleet.aggregator.storage.tables import MAIN, Device, RefusalCount, Trial
+from bitfleet.aggregator.uplink import handlers
+from bitfleet.protocol.wire.messages import Need
+from bitfleet.protocol.wire.signing import SigningKey
 
 
 @contextmanager
@@ -119,8 +127,8 @@ def test_a_command_does_not_wait_for_a_whole_batch_of_slow_messages(
         for topic in topics:
             inbox.put(Received(topic, b"", acknowledge=partial(happened.append, f"acknowledged {topic}")))
 
-    monkeypatch.setattr("aggregator.coordinator.MESSAGES_S", 0.0)
-    monkeypatch.setattr("aggregator.uplink.handlers.on_message", on_message)
+    monkeypatch.setattr("bitfleet.aggregator.coordinator.MESSAGES_S", 0.0)
+    monkeypatch.setattr("bitfleet.aggregator.uplink.handlers.on_message", on_message)
     with coordinating(fleet, inbox) as coordinator:
         coordinator.submit(flood)
         eventually(lambda: len(happened) == 2 * len(topics) + 1, "all messages")
@@ -242,7 +250,7 @@ def test_a_message_that_breaks_a_handler_is_logged_with_its_topic(
     def broken(*_: Any) -> None:
         raise ValueError("a bug")
 
-    monkeypatch.setattr("aggregator.uplink.handlers.on_message", broken)
+    monkeypatch.setattr("bitfleet.aggregator.uplink.handlers.on_message", broken)
     with coordinating(fleet) as coordinator:
         coordinator._inbox.put(Received("bitfleet/v1/test/d/pi-7/birth", b""))
         assert coordinator.submit(lambda: "still there") == "still there"
@@ -251,15 +259,15 @@ def test_a_message_that_breaks_a_handler_is_logged_with_its_topic(
 
 
 CALLS = (
-    "aggregator.uplink.handlers.add_chunk",
-    "aggregator.uplink.handlers.prefetch",
-    "aggregator.coordinator.Link.settle",
-    "aggregator.coordinator.Link.publish",
-    "aggregator.storage.outbox.pending",
-    "aggregator.storage.store.Store.together",
-    "aggregator.members.rollout.advance",
-    "aggregator.rounds.advance",
-    "aggregator.coordinator.Coordinator._rest_s",
+    "bitfleet.aggregator.uplink.handlers.add_chunk",
+    "bitfleet.aggregator.uplink.handlers.prefetch",
+    "bitfleet.aggregator.coordinator.Link.settle",
+    "bitfleet.aggregator.coordinator.Link.publish",
+    "bitfleet.aggregator.storage.outbox.pending",
+    "bitfleet.aggregator.storage.store.Store.together",
+    "bitfleet.aggregator.members.rollout.advance",
+    "bitfleet.aggregator.rounds.advance",
+    "bitfleet.aggregator.coordinator.Coordinator._rest_s",
 )
 
 
@@ -267,8 +275,8 @@ CALLS = (
 def test_no_failing_call_ends_the_coordinator(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every message is still acknowledged, since the broker limits the number of unacknowledged ones."""
     monkeypatch.setattr(Link, "connected", True)
-    monkeypatch.setattr("aggregator.coordinator.ROLL_OUT_S", 0.0)
-    monkeypatch.setattr("aggregator.coordinator.FIRST_PAUSE_S", 0.01)
+    monkeypatch.setattr("bitfleet.aggregator.coordinator.ROLL_OUT_S", 0.0)
+    monkeypatch.setattr("bitfleet.aggregator.coordinator.FIRST_PAUSE_S", 0.01)
     acknowledged: list[int] = []
     inbox: Queue[Any] = Queue()
     (device,) = fleet.join("pi-1")
@@ -350,7 +358,7 @@ def test_an_idle_coordinator_does_not_query_the_database(fleet: Fleet) -> None:
 
 
 def test_an_idle_job_is_stepped_again_only_for_a_table_that_it_has_read(fleet: Fleet, monkeypatch) -> None:
-    monkeypatch.setattr("aggregator.coordinator.POLL_INTERVAL_S", 3600.0)
+    monkeypatch.setattr("bitfleet.aggregator.coordinator.POLL_INTERVAL_S", 3600.0)
     coordinator = Coordinator(fleet.shared, None, Queue())
     while coordinator._step(fleet.context):
         pass

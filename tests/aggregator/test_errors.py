@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from aggregator.errors import AggregatorError, sentence
-from aggregator.storage.state_dir import StateDirError, locked, unusable
+from bitfleet.aggregator.errors import AggregatorError, sentence
+from bitfleet.aggregator.storage.state_dir import StateDirError, locked, unusable
 
 OTHER = 65534
 """A user that every system has, called nobody on most."""

@@ -9,11 +9,11 @@ from sqlalchemy import delete, func, select
 from support.fleets.api_contexts import ADMIN, api_context_of, client_of, run_command
 from support.fleets.fleet import JOB, Fleet, Opener
 
-from aggregator import rounds
-from aggregator.api import fleet_commands
-from aggregator.storage.store import Store
-from aggregator.storage.tables import MAIN, InJob, Model, Outgoing, Pause, Round, RoundState, Task
-from protocol.wire.messages import ModelOffer, Offer
+from bitfleet.aggregator import rounds
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.storage.store import Store
+from bitfleet.aggregator.storage.tables import MAIN, InJob, Model, Outgoing, Pause, Round, RoundState, Task
+from bitfleet.protocol.wire.messages import ModelOffer, Offer
 
 NIGHT = replace(JOB, groups=("cellar",), rounds=2, seed=5)
 

@@ -25,20 +25,20 @@ from support.servers.brokers import url_in
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 
-from aggregator import coordinator
-from aggregator.addresses import ports
-from aggregator.config import Config, ConfigError, load
-from aggregator.models.versions import JobMismatch
-from aggregator.security.secret_files import admin_token
-from aggregator.service import Service, _free_ports, load_hold_out, next_boot, open_service
-from aggregator.storage import state_dir
-from aggregator.storage.databases import StoreError
-from aggregator.storage.state_dir import StateDirError, locked
-from aggregator.storage.store import Store
-from protocol.wire.envelope import open_envelope
-from protocol.wire.messages import RoundState, ServerState
-from protocol.wire.signing import VerifyKey
-from protocol.wire.topics import Topics
+from bitfleet.aggregator import coordinator
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.config import Config, ConfigError, load
+from bitfleet.aggregator.models.versions import JobMismatch
+from bitfleet.aggregator.security.secret_files import admin_token
+from bitfleet.aggregator.service import Service, _free_ports, load_hold_out, next_boot, open_service
+from bitfleet.aggregator.storage import state_dir
+from bitfleet.aggregator.storage.databases import StoreError
+from bitfleet.aggregator.storage.state_dir import StateDirError, locked
+from bitfleet.aggregator.storage.store import Store
+from bitfleet.protocol.wire.envelope import open_envelope
+from bitfleet.protocol.wire.messages import RoundState, ServerState
+from bitfleet.protocol.wire.signing import VerifyKey
+from bitfleet.protocol.wire.topics import Topics
 
 ROOT = Path(__file__).parents[2]
 TOPICS = Topics("test")
@@ -422,7 +422,7 @@ def test_status_shows_a_coordinator_that_lags(tmp_path: Path, monkeypatch: pytes
 
         def block() -> None:
             with service.api.fleet.store.transaction():
-                monkeypatch.setattr("aggregator.health._aggregator.LAG_S", 1.0)
+                monkeypatch.setattr("bitfleet.aggregator.health.aggregator.LAG_S", 1.0)
                 may_go_on.wait(60)
 
         command = threading.Thread(target=service.coordinator.submit, args=(block, 120))
@@ -440,7 +440,7 @@ def test_changed_test_pictures_are_noticed(tmp_path: Path, monkeypatch: pytest.M
         (folder / str(label)).mkdir(parents=True, exist_ok=True)
         Image.new("L", (8, 8), label).save(folder / str(label) / name)
 
-    monkeypatch.setattr("aggregator._hold_out_watch.LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr("bitfleet.aggregator.hold_out_watch.LOOK_EVERY_S", 0.01)
     folder = tmp_path / "test"
     for label in range(SHALLOW.classes):
         add_picture(label, "first.png")
@@ -457,7 +457,7 @@ def test_changed_test_pictures_are_noticed(tmp_path: Path, monkeypatch: pytest.M
 
 @pytest.mark.processes
 def test_test_pictures_are_read_again_with_new_levels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("aggregator._hold_out_watch.LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr("bitfleet.aggregator.hold_out_watch.LOOK_EVERY_S", 0.01)
     for label in range(SHALLOW.classes):
         (tmp_path / "test" / str(label)).mkdir(parents=True)
         Image.new("I;16", (8, 8), 800).save(tmp_path / "test" / str(label) / "dark.png")

@@ -11,23 +11,23 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from aggregator import starting
-from aggregator.assembly import assemble_fleet
-from aggregator.config import Config, ConfigError
-from aggregator.settings.job import Job
-from aggregator.storage.backup import back_up, restore
-from aggregator.storage.tables import Applicant
-from export.weights import Weights, weights_file
-from protocol import networks
-from protocol.cli.progress import ignore
-from protocol.files.remembered import MEMORY_FILE, SettingsError
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import FP32
+from bitfleet.aggregator import starting
+from bitfleet.aggregator.assembly import assemble_fleet
+from bitfleet.aggregator.config import Config, ConfigError
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.backup import back_up, restore
+from bitfleet.aggregator.storage.tables import Applicant
+from bitfleet.common.files.remembered import MEMORY_FILE, SettingsError
+from bitfleet.common.progress import ignore
+from bitfleet.export.weights import Weights, weights_file
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import FP32
 
 NETWORK = "cnn4:width=0.25,input=1x28x28,classes=2"
 SERVE = """
 import contextlib, json, pathlib, pickle, sys
-from aggregator.commands.serve import run
+from bitfleet.aggregator.commands.serve import run
 
 def alongside(service, data):
     pathlib.Path(sys.argv[1]).write_bytes(pickle.dumps((service.config, data)))

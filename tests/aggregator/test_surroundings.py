@@ -23,18 +23,18 @@ from support.servers.brokers import home_broker, url_in
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 
-from aggregator.addresses import ports
-from aggregator.config import Config
-from aggregator.mqtt.broker import BrokerUrl, Guard, open_broker, protocol_level
-from aggregator.mqtt.presence import FleetNameTaken
-from aggregator.mqtt.supervisor import Child, ChildError
-from aggregator.security.keyring import REVOKED, Keyring
-from aggregator.service import Service, open_service
-from protocol.errors import Forged
-from protocol.wire.envelope import AGGREGATOR, Stamp, open_envelope, seal
-from protocol.wire.messages import ServerState
-from protocol.wire.signing import SigningKey
-from protocol.wire.topics import Topics
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.config import Config
+from bitfleet.aggregator.mqtt.broker import BrokerUrl, Guard, open_broker, protocol_level
+from bitfleet.aggregator.mqtt.presence import FleetNameTaken
+from bitfleet.aggregator.mqtt.supervisor import Child, ChildError
+from bitfleet.aggregator.security.keyring import REVOKED, Keyring
+from bitfleet.aggregator.service import Service, open_service
+from bitfleet.protocol.errors import Forged
+from bitfleet.protocol.wire.envelope import AGGREGATOR, Stamp, open_envelope, seal
+from bitfleet.protocol.wire.messages import ServerState
+from bitfleet.protocol.wire.signing import SigningKey
+from bitfleet.protocol.wire.topics import Topics
 
 pytestmark = needs_mosquitto
 

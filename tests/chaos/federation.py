@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from bitfleet.local.processes import NOTHING
-from bitfleet.samples import load_digits
 from fleets.mortal import NO_SCHEDULES, MortalFleet, Schedules
 from fleets.plain_job import PLAIN_JOB
 from sqlalchemy import select
 
-from aggregator.storage.tables import Model, Round, RoundState, Update
+from bitfleet.aggregator.storage.tables import Model, Round, RoundState, Update
+from bitfleet.local.processes import NOTHING
+from bitfleet.samples import load_digits
 
 DEVICES = ("pi-0", "pi-1")
 PICTURES = 24

@@ -13,8 +13,8 @@ from federation import DEVICES, STRAIGHT, Federation
 from fleets.mortal import AGGREGATOR
 from support.servers.programs import needs
 
-from aggregator.storage.tables import RoundState
-from edge.storage.lifecycle import Lifecycle
+from bitfleet.aggregator.storage.tables import RoundState
+from bitfleet.edge.storage.lifecycle import Lifecycle
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -107,5 +107,7 @@ def _broker_of(parent: int) -> int:
     found = subprocess.run(
         ["ps", "-o", "pid=,args=", "--ppid", str(parent)], capture_output=True, text=True, check=True
     )
-    (line,) = [line for line in found.stdout.splitlines() if "mosquitto" in line or "aggregator.mqtt.embedded" in line]
+    (line,) = [
+        line for line in found.stdout.splitlines() if "mosquitto" in line or "bitfleet.aggregator.mqtt.embedded" in line
+    ]
     return int(line.split()[0])

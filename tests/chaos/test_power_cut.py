@@ -8,13 +8,13 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from bitfleet.local.processes import AggregatorApi
 from support.servers.mqtt_client import eventually
 from support.servers.programs import needs_mosquitto
 from virtual.agent import name_of
 from virtual.local_fleet import LocalFleet
 
-from protocol.wire.messages import TELEMETRY_S
+from bitfleet.local.processes import AggregatorApi
+from bitfleet.protocol.wire.messages import TELEMETRY_S
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(400), needs_mosquitto]
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-from protocol.model.precision import Float32
+from bitfleet.protocol.model.precision import Float32
 
 CLIENT = Path(__file__).parent / "client"
 NO_LEAKS = {"ASAN_OPTIONS": "detect_leaks=0"}

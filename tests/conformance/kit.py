@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from protocol.model.precision import Float32, UInt8
+from bitfleet.protocol.model.precision import Float32, UInt8
 
 FOLDER = Path(__file__).parent / "v1"
 

@@ -26,20 +26,20 @@ from support.servers.mqtt_client import eventually
 from support.servers.programs import HEADERS, needs, needs_mosquitto
 from test_vectors import body_of
 
-from aggregator.mqtt.broker import BrokerUrl
-from edge.classifier.trainer import Extractor
-from edge.connection.trust import Trust
-from edge.joining.join import join as edge_join
-from protocol.codec.floats import Half
-from protocol.codec.payload import Content, decode
-from protocol.errors import RemoteProtocolError
-from protocol.model.precision import Precision
-from protocol.wire.enrolment import split_token
-from protocol.wire.envelope import DOMAIN, open_envelope
-from protocol.wire.messages import TYPES, Birth, Decline, DeclineReason, Manifest, State, Status
-from protocol.wire.schema import from_map
-from protocol.wire.signing import SigningKey, VerifyKey
-from protocol.wire.topics import Topics
+from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.edge.classifier.trainer import Extractor
+from bitfleet.edge.connection.trust import Trust
+from bitfleet.edge.joining.join import join as edge_join
+from bitfleet.protocol.codec.floats import Half
+from bitfleet.protocol.codec.payload import Content, decode
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.wire.enrolment import split_token
+from bitfleet.protocol.wire.envelope import DOMAIN, open_envelope
+from bitfleet.protocol.wire.messages import TYPES, Birth, Decline, DeclineReason, Manifest, State, Status
+from bitfleet.protocol.wire.schema import from_map
+from bitfleet.protocol.wire.signing import SigningKey, VerifyKey
+from bitfleet.protocol.wire.topics import Topics
 
 pytestmark = pytest.mark.processes
 SANITIZED = "-O0 -fsanitize=address,undefined -fno-sanitize-recover=all -DCHUNK_BYTES=256"

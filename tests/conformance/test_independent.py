@@ -28,8 +28,8 @@ from kit import (
 )
 from test_vectors import CODEC_FILES, CODER_FILES
 
-from protocol.classifier import feature_sums
-from protocol.codec.payload import decode
+from bitfleet.protocol.classifier import feature_sums
+from bitfleet.protocol.codec.payload import decode
 
 TABLES = tables()
 

@@ -4,9 +4,9 @@ import independent
 import pytest
 from kit import Vector, every, vectors, vectors_of_all
 
-from protocol.classifier import _held_out_patch, _sums_patch, feature_sums
-from protocol.classifier.feature_sums import FeatureSums
-from protocol.errors import Incomplete, RemoteProtocolError
+from bitfleet.protocol.classifier import feature_sums, held_out_patch, sums_patch
+from bitfleet.protocol.classifier.feature_sums import FeatureSums
+from bitfleet.protocol.errors import Incomplete, RemoteProtocolError
 
 FEATURES = 6
 
@@ -17,7 +17,7 @@ def base_and_patch(vector: Vector) -> tuple[bytes, bytes]:
 
 def our_sums(base: bytes, patch: bytes) -> independent.Sums:
     earlier = feature_sums.decode(base)[1] if base else FeatureSums.none(FEATURES)
-    header, sums = _sums_patch.apply(earlier, [_sums_patch.read(patch)])
+    header, sums = sums_patch.apply(earlier, [sums_patch.read(patch)])
     return independent.Sums.read(feature_sums.encode_with_header(header, sums))
 
 
@@ -27,7 +27,7 @@ def their_sums(base: bytes, patch: bytes) -> independent.Sums:
 
 
 def our_classifiers(base: bytes, patch: bytes) -> bytes:
-    return _held_out_patch.apply(base, patch, 1000)
+    return held_out_patch.apply(base, patch, 1000)
 
 
 def require_rejected(ours, theirs, vector: Vector) -> None:

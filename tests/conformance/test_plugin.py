@@ -8,10 +8,10 @@ import pytest
 from kit import Vector, floats_of, label, vectors
 from support.inputs.plugins import registered
 
-from protocol._plugins import Kind
-from protocol.codec.recipe import Recipe
-from protocol.errors import RemoteProtocolError
-from protocol.wire.reader import Reader
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.plugins import Kind
+from bitfleet.protocol.wire.reader import Reader
 
 VECTORS = vectors("2-tensors/plugin.json")
 INT8 = SimpleNamespace(

@@ -9,10 +9,10 @@ import signed
 from kit import Vector, facts, label, vectors, vectors_of_all
 from test_vectors import body_of
 
-from protocol.errors import Forged
-from protocol.wire.enrolment import join_bytes
-from protocol.wire.release import check_release, sign_release
-from protocol.wire.signing import SigningKey, VerifyKey
+from bitfleet.protocol.errors import Forged
+from bitfleet.protocol.wire.enrolment import join_bytes
+from bitfleet.protocol.wire.release import check_release, sign_release
+from bitfleet.protocol.wire.signing import SigningKey, VerifyKey
 
 MESSAGES = facts("4-messages/messages.json")
 RELEASE_KEY = bytes.fromhex(facts("4-messages/releases.json")["public_key"])

@@ -29,38 +29,38 @@ from kit import (
 )
 from PIL import Image
 
-from edge.data.fit import fit_picture
-from protocol.classifier import feature_sums, held_out
-from protocol.classifier.class_names import match
-from protocol.classifier.feature_sums import FeatureSums, fold_of
-from protocol.codec.base import Coder
-from protocol.codec.bitpack import Bitpack
-from protocol.codec.golomb import Golomb
-from protocol.codec.huffman import Huffman
-from protocol.codec.payload import Header, decode, encode
-from protocol.codec.range_coder import RangeCoder
-from protocol.codec.recipe import Recipe
-from protocol.codec.rotation import blocks, signs, stream, unrotated
-from protocol.codec.together import Floats, GroupCodec, Halves, Ranges
-from protocol.codec.varint import read_varint, varint
-from protocol.errors import Refusal, RemoteProtocolError, Replayed
-from protocol.model import weight_patch
-from protocol.model.architecture import Architecture, InputShape
-from protocol.model.base_model import apply_step
-from protocol.model.precision import Precision
-from protocol.networks import parse
-from protocol.privacy import masked_sums, votes
-from protocol.privacy.device_set import DeviceSet, SetRefused, open_seeds
-from protocol.privacy.masks import Lanes, MaskedSum, masked, sum_of_masks
-from protocol.privacy.sealing import HelperKey, Origin, check_boxes, check_helper, introduce
-from protocol.privacy.terms import terms_of_sums
-from protocol.wire.chunks import chunk_count, from_bitmap, to_bitmap
-from protocol.wire.envelope import Envelope, Stamp, only, open_envelope, seal
-from protocol.wire.messages import TYPES, Helper, Offer
-from protocol.wire.reader import Reader
-from protocol.wire.replay import NOTHING_SEEN, admit
-from protocol.wire.schema import from_map, to_map
-from protocol.wire.signing import SigningKey, VerifyKey
+from bitfleet.datasets.fit import fit_picture
+from bitfleet.protocol.classifier import feature_sums, held_out
+from bitfleet.protocol.classifier.class_names import match
+from bitfleet.protocol.classifier.feature_sums import FeatureSums, fold_of
+from bitfleet.protocol.codec.base import Coder
+from bitfleet.protocol.codec.bitpack import Bitpack
+from bitfleet.protocol.codec.golomb import Golomb
+from bitfleet.protocol.codec.huffman import Huffman
+from bitfleet.protocol.codec.payload import Header, decode, encode
+from bitfleet.protocol.codec.range_coder import RangeCoder
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.codec.rotation import blocks, signs, stream, unrotated
+from bitfleet.protocol.codec.together import Floats, GroupCodec, Halves, Ranges
+from bitfleet.protocol.codec.varint import read_varint, varint
+from bitfleet.protocol.errors import Refusal, RemoteProtocolError, Replayed
+from bitfleet.protocol.model import weight_patch
+from bitfleet.protocol.model.architecture import Architecture, InputShape
+from bitfleet.protocol.model.base_model import apply_step
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import parse
+from bitfleet.protocol.privacy import masked_sums, votes
+from bitfleet.protocol.privacy.device_set import DeviceSet, SetRefused, open_seeds
+from bitfleet.protocol.privacy.masks import Lanes, MaskedSum, masked, sum_of_masks
+from bitfleet.protocol.privacy.sealing import HelperKey, Origin, check_boxes, check_helper, introduce
+from bitfleet.protocol.privacy.terms import terms_of_sums
+from bitfleet.protocol.wire.chunks import chunk_count, from_bitmap, to_bitmap
+from bitfleet.protocol.wire.envelope import Envelope, Stamp, only, open_envelope, seal
+from bitfleet.protocol.wire.messages import TYPES, Helper, Offer
+from bitfleet.protocol.wire.reader import Reader
+from bitfleet.protocol.wire.replay import NOTHING_SEEN, admit
+from bitfleet.protocol.wire.schema import from_map, to_map
+from bitfleet.protocol.wire.signing import SigningKey, VerifyKey
 
 CODERS: dict[str, Coder] = {"bitpack": Bitpack(), "golomb": Golomb(), "huffman": Huffman(), "rc": RangeCoder()}
 CODER_FILES = [f"1-coders/{name}.json" for name in CODERS]

@@ -18,9 +18,6 @@ from pathlib import Path
 import httpx
 import psutil
 import pytest
-from bitfleet.machine.extension import modules
-from bitfleet.package import slot
-from bitfleet.package.source import ROOT
 from playwright.sync_api import expect
 from release import app, fleet, programs, supervisor, wheel
 from release.containers import Container, private_network
@@ -31,7 +28,10 @@ from support.servers.ingress_proxy import PATH, ingress
 from support.servers.mqtt_client import MqttClient
 from support.servers.programs import needs
 
-from aggregator.mqtt.broker import BrokerUrl
+from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.machine.extension import modules
+from bitfleet.package import slot
+from bitfleet.package.source import ROOT
 
 pytestmark = [
     pytest.mark.processes,
@@ -124,7 +124,7 @@ def test_images_have_the_command_and_the_agents_has_no_aggregator(aggregator: Im
 def test_nothing_that_is_needed_was_left_out_of_the_aggregator(aggregator: Image):
     program = """
 import importlib, pkgutil, aggregator, apprise, huggingface_hub.file_download, psycopg, scipy.optimize
-for module in pkgutil.walk_packages(aggregator.__path__, "aggregator."):
+for module in pkgutil.walk_packages(aggregator.__path__, "bitfleet.aggregator."):
     importlib.import_module(module.name)
 print(scipy.optimize.milp([1], integrality=[1]).success, apprise.Apprise().add("ntfy://topic"), psycopg.pq.__impl__)
 """

@@ -13,10 +13,11 @@ from pathlib import Path
 from typing import Final, Self
 
 import trees
-from bitfleet.machine.debian_archive import RELEASE, mirror
-from bitfleet.package import debian, slot
 from release.images import NATIVE
 from support.servers.programs import needs
+
+from bitfleet.machine.debian_archive import RELEASE, mirror
+from bitfleet.package import debian, slot
 
 PACKAGES: Final = "python3,python3-numpy,python3-pil,libstdc++6,systemd,sudo,passwd,login"
 ENVIRONMENT: Final = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LANG": "C.UTF-8"}

@@ -10,14 +10,14 @@ from typing import Any, Final, Self
 
 import numpy as np
 import urllib3
-from bitfleet.local.processes import Child
-from bitfleet.samples import handwritten
 from fleets.plain_job import PLAIN_JOB
 from samples.narrow import quantized
 
-from protocol import networks
-from protocol.codec.payload import Content, Header, encode
-from protocol.model.precision import Precision
+from bitfleet.local.processes import Child
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.payload import Content, Header, encode
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.samples import handwritten
 
 NETWORK: Final = "resnet18:width=0.0625,stem=3x3,input=1x8x8,classes=10"
 PRECISION: Final = "W4A8"

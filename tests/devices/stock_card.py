@@ -13,12 +13,12 @@ from shutil import copyfile, rmtree
 from typing import ClassVar, Final
 from zlib import crc32
 
+from board import MEMORY_MB, Board
+
+from bitfleet.aggregator.addresses import ports
 from bitfleet.flash.pi_os import MEMORY_LIMITS
 from bitfleet.image.build import ROOT_START, finish
 from bitfleet.machine.debian_archive import RELEASE, mirror
-from board import MEMORY_MB, Board
-
-from aggregator.addresses import ports
 
 PACKAGES: Final = (
     "systemd-sysv,udev,dbus,kmod,iproute2,linux-image-cloud-arm64,python3,libstdc++6,ca-certificates,tzdata,"

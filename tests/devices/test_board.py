@@ -13,10 +13,6 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
-from bitfleet.flash.pi_os import give
-from bitfleet.flash.wifi import FILE, WiFi
-from bitfleet.image.build import ROOT_START
-from bitfleet.package.source import ROOT
 from board import HOST, Board, RaspberryPi3
 from evidence import Figure, write
 from remote_aggregator import RemoteAggregator, pictures
@@ -24,9 +20,13 @@ from support.inputs.device_folders import DIES, RELEASE_KEY, bundle, write_slot
 from support.servers.mqtt_client import eventually
 from support.servers.programs import needs
 
-from edge.first_boot.boot_file import BootFile
-from edge.updating.slots import SILENT
-from protocol.wire.release import sign_release
+from bitfleet.edge.first_boot.boot_file import BootFile
+from bitfleet.edge.updating.slots import SILENT
+from bitfleet.flash.pi_os import give
+from bitfleet.flash.wifi import FILE, WiFi
+from bitfleet.image.build import ROOT_START
+from bitfleet.package.source import ROOT
+from bitfleet.protocol.wire.release import sign_release
 
 pytestmark = [pytest.mark.devices, pytest.mark.timeout(5400)]
 DEVICE = "pi-attic"

@@ -15,14 +15,14 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
-from bitfleet.machine.debian_archive import RELEASE, mirror
-from bitfleet.package import debian, slot
-from bitfleet.package.wheels import TARGETS
 from board import HOST, Board
 from support.commands.flash_command import flash
 from support.servers.programs import needs
 
-from aggregator.addresses import ports
+from bitfleet.aggregator.addresses import ports
+from bitfleet.machine.debian_archive import RELEASE, mirror
+from bitfleet.package import debian, slot
+from bitfleet.package.wheels import TARGETS
 
 pytestmark = [pytest.mark.devices, pytest.mark.timeout(3600)]
 SYSTEM = Path("~/.cache/bitfleet/tested-pc.img").expanduser()

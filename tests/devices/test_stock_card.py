@@ -13,8 +13,6 @@ from pathlib import Path
 
 import pytest
 import stock_card
-from bitfleet.flash import agent_package
-from bitfleet.samples import handwritten
 from board import HOST
 from card_page import card_page
 from PIL import Image
@@ -23,6 +21,9 @@ from stock_card import StockBoard, write_card
 from support.commands.flash_command import flash
 from support.servers.programs import needs
 from tutorial import Tutorial, check_answers, check_privacy, check_reports
+
+from bitfleet.flash import agent_package
+from bitfleet.samples import handwritten
 
 pytestmark = [pytest.mark.devices, pytest.mark.timeout(5400)]
 DEVICE = "pi-kitchen"

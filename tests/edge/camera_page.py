@@ -5,11 +5,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from bitfleet.local.processes import Children
 from camera_support import install, picture
 from cameras.home import PHONE, Home
 from cameras.network_camera import NetworkCamera
 from playwright.sync_api import Browser, Page
+
+from bitfleet.local.processes import Children
 
 
 @contextmanager

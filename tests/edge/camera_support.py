@@ -13,14 +13,14 @@ from cameras.scenes import jpeg
 from PIL import Image
 from support.inputs.photographs import photographs
 
-from edge.camera.confirmation import Confirmation, Unconfirmed
-from edge.camera.learning import RELOAD_S, Learner
-from edge.camera.library import Library
-from edge.inference.runtime import ModelSlot, Runtime
-from export.check import export_model
-from protocol import networks
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
+from bitfleet.edge.camera.confirmation import Confirmation, Unconfirmed
+from bitfleet.edge.camera.learning import RELOAD_S, Learner
+from bitfleet.edge.camera.library import Library
+from bitfleet.edge.inference.runtime import ModelSlot, Runtime
+from bitfleet.export.check import export_model
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
 
 SPEC = "resnet18:width=0.125,stem=3x3,input=3x16x16,classes=4"
 COLOURS = {"red": (220, 30, 30), "green": (30, 200, 30), "blue": (30, 30, 220)}

@@ -15,14 +15,14 @@ from support.commands.edge_support import (
 )
 from support.servers.mqtt_client import eventually
 
-from edge.config import Config
-from edge.daemon.assembly import assembled, open_journal
-from edge.daemon.loop import Agent
-from edge.daemon.uploader import Revoked
-from edge.joining.membership import device_key
-from edge.joining.provisioning import Provisioner
-from edge.storage.lifecycle import Lifecycle
-from edge.storage.outbox import Outbox
+from bitfleet.edge.config import Config
+from bitfleet.edge.daemon.assembly import assembled, open_journal
+from bitfleet.edge.daemon.loop import Agent
+from bitfleet.edge.daemon.uploader import Revoked
+from bitfleet.edge.joining.membership import device_key
+from bitfleet.edge.joining.provisioning import Provisioner
+from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.storage.outbox import Outbox
 
 
 class Killed(BaseException):

@@ -11,23 +11,23 @@ from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 
-import bitfleet.cli
-import bitfleet.commands.with_model  # noqa: F401 (what `main` would import under the limit)
 import numpy as np
 import urllib3
-from bitfleet.__main__ import main
 
-from edge.config import Config
-from edge.connection.downloads import Downloads
-from edge.daemon.backends import Backends
-from edge.daemon.context import Models
-from edge.daemon.model_update import ModelUpdate
-from edge.inference.runtime import Runtime
-from edge.inference.session import ModelRefused
-from edge.meters.base import ModelledMeter
-from edge.storage.journal import Journal
-from protocol import networks
-from protocol.wire.messages import ModelOffer
+import bitfleet.cli
+import bitfleet.commands.with_model  # noqa: F401 (what `main` would import under the limit)
+from bitfleet.__main__ import main
+from bitfleet.edge.config import Config
+from bitfleet.edge.connection.downloads import Downloads
+from bitfleet.edge.daemon.backends import Backends
+from bitfleet.edge.daemon.context import Models
+from bitfleet.edge.daemon.model_update import ModelUpdate
+from bitfleet.edge.inference.runtime import Runtime
+from bitfleet.edge.inference.session import ModelRefused
+from bitfleet.edge.meters.base import ModelledMeter
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.protocol import networks
+from bitfleet.protocol.wire.messages import ModelOffer
 
 UNLIMITED = (resource.RLIM_INFINITY, resource.RLIM_INFINITY)
 
@@ -74,7 +74,7 @@ if sys.argv[2] == "install":
     install(int(sys.argv[1]), Path(sys.argv[3]), sys.argv[4])
 else:
     for module in (
-        "aggregator.commands.option_groups",
+        "bitfleet.aggregator.commands.option_groups",
         "rich.progress",
         "onnxruntime",
     ):  # the limit is for the model and the pictures

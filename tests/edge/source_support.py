@@ -11,9 +11,9 @@ from PIL import Image
 from support.servers.mqtt_client import eventually
 from support.servers.programs import RTSP_SERVER, needs
 
-from edge.camera.sources import choose, feed, folder, program, snapshot, stream
-from edge.camera.sources.feed import Feed
-from edge.settings.camera import CameraConfig
+from bitfleet.edge.camera.sources import choose, feed, folder, program, snapshot, stream
+from bitfleet.edge.camera.sources.feed import Feed
+from bitfleet.edge.settings.camera import CameraConfig
 
 
 def be_impatient(monkeypatch: pytest.MonkeyPatch) -> None:

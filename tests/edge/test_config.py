@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from edge.config import Config, default_device, read_config
-from edge.settings.checks import ConfigError
-from protocol.cli.hours import Hours
-from protocol.cli.urls import without_secrets
-from protocol.wire.topics import check_name
+from bitfleet.common.hours import Hours
+from bitfleet.common.urls import without_secrets
+from bitfleet.edge.config import Config, default_device, read_config
+from bitfleet.edge.settings.checks import ConfigError
+from bitfleet.protocol.wire.topics import check_name
 
 
 def test_without_settings_there_are_defaults() -> None:

@@ -10,11 +10,11 @@ import pytest
 from PIL import Image
 from support.commands.edge_support import export
 
-from edge.classifier.feature_cache import features_of
-from edge.classifier.feature_model import FeatureModel
-from edge.cores import usable_cores, when_warm
-from edge.data import parallel
-from edge.data.source import open_folder
+from bitfleet.datasets import parallel
+from bitfleet.datasets.source import open_folder
+from bitfleet.edge.classifier.feature_cache import features_of
+from bitfleet.edge.classifier.feature_model import FeatureModel
+from bitfleet.edge.cores import usable_cores, when_warm
 
 
 @pytest.mark.parametrize(
@@ -76,5 +76,5 @@ def test_pictures_are_decoded_together_only_if_they_fit(pictures: Path, monkeypa
 
 def test_a_warm_board_starts_work_on_one_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     for temperature_c, threads in ((None, 4), (70, 4), (77, 1)):
-        monkeypatch.setattr("edge.cores.read_temperature_c", lambda found=temperature_c: found)
+        monkeypatch.setattr("bitfleet.edge.cores.read_temperature_c", lambda found=temperature_c: found)
         assert when_warm(4, 80) == threads

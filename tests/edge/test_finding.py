@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 from support.commands.edge_command import ENVIRONMENT, edge
 
-from edge import _finding
-from edge._finding import find_settings, installed_settings, installed_state
-from edge.commands.settings import settings_of
-from edge.config import default_state_dir
-from edge.storage._permissions import Access
-from edge.storage.files import CAMERA_PICTURES, MEMBERSHIP_FILE
+from bitfleet.edge import finding
+from bitfleet.edge.commands.settings import settings_of
+from bitfleet.edge.config import default_state_dir
+from bitfleet.edge.finding import find_settings, installed_settings, installed_state
+from bitfleet.edge.storage.files import CAMERA_PICTURES, MEMBERSHIP_FILE
+from bitfleet.edge.storage.permissions import Access
 
 
 @pytest.fixture(autouse=True)
@@ -43,7 +43,7 @@ def test_what_a_failed_attempt_to_join_or_a_camera_has_left_is_no_agent() -> Non
 
 
 def test_a_user_takes_only_harmless_and_valid_settings_from_the_agent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_finding, "access_to", lambda _: Access.USER)
+    monkeypatch.setattr(finding, "access_to", lambda _: Access.USER)
     published = {"threads": 2, "provider": "of a newer agent", "battery_command": ["id"], "data": "/no/such/folder"}
     (installed_state() / "public").mkdir()
     (installed_state() / "public/settings.json").write_text(json.dumps(published))

@@ -8,13 +8,13 @@ from support.commands.edge_command import edge
 from support.fleets.real_fleet import agent, config_of, running, token_of, write_pictures
 from support.servers.mqtt_client import eventually
 
-from edge._finding import find_settings
-from edge.commands.settings import start_of
-from edge.daemon.pictures import NO_FOLDER
-from edge.storage.files import CAMERA_FOLDER, JOURNAL_FILE
-from edge.storage.journal import read_record
-from protocol.files.remembered import MEMORY_FILE
-from protocol.wire.messages import NO_PICTURES
+from bitfleet.common.files.remembered import MEMORY_FILE
+from bitfleet.edge.commands.settings import start_of
+from bitfleet.edge.daemon.pictures import NO_FOLDER
+from bitfleet.edge.finding import find_settings
+from bitfleet.edge.storage.files import CAMERA_FOLDER, JOURNAL_FILE
+from bitfleet.edge.storage.journal import read_record
+from bitfleet.protocol.wire.messages import NO_PICTURES
 
 
 @pytest.fixture(autouse=True)

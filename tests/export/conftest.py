@@ -5,16 +5,16 @@ from collections.abc import Callable
 import numpy as np
 import numpy.typing as npt
 import pytest
-from bitfleet.__main__ import main
-from bitfleet.samples import load_digits
 
-from export.calibration import synthetic
-from export.check import export_model
-from protocol import networks
-from protocol.model.architecture import INPUT, LOG_STEPS, Architecture, Kind, Layer, Role, Tensors
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision, activation_range
-from protocol.networks import resnet18
+from bitfleet.__main__ import main
+from bitfleet.export.calibration import synthetic
+from bitfleet.export.check import export_model
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.architecture import INPUT, LOG_STEPS, Architecture, Kind, Layer, Role, Tensors
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision, activation_range
+from bitfleet.protocol.networks import resnet18
+from bitfleet.samples import load_digits
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Run = Callable[..., tuple[int, str, str]]

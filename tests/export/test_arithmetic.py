@@ -5,11 +5,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from export import arithmetic
-from export.arithmetic import plain_coding
-from export.errors import ExportError
-from protocol.model.architecture import Architecture
-from protocol.model.precision import Precision
+from bitfleet.export import arithmetic
+from bitfleet.export.arithmetic import plain_coding
+from bitfleet.export.errors import ExportError
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.precision import Precision
 
 UNIT = np.float32(1)
 UNSIGNED, SIGNED = plain_coding(UNIT, 8, signed=False), plain_coding(UNIT, 8, signed=True)

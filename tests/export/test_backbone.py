@@ -5,12 +5,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from aggregator.merge.global_model import GlobalModel
-from aggregator.models import backbone
-from export._backbone import LabelledFeatures, compute_features, export_backbone, replace_classifier
-from export.batch import ExportJob
-from export.errors import CheckFailed
-from protocol.model.precision import Precision
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.models import backbone
+from bitfleet.export.backbone import LabelledFeatures, compute_features, export_backbone, replace_classifier
+from bitfleet.export.batch import ExportJob
+from bitfleet.export.errors import CheckFailed
+from bitfleet.protocol.model.precision import Precision
 
 NETWORK = "resnet18-layout:width=0.0625,stem=3x3,input=1x16x16,classes=4"
 

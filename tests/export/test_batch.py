@@ -19,13 +19,13 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from support.inputs.strategies import SMALL, random_tensors
 
-from export.batch import ExportJob, export_all
-from export.cache import DIGEST_BYTES, Cache
-from export.check import Export
-from export.errors import ExportError
-from export.workers import run_all, run_one
-from protocol.model.precision import Precision
-from protocol.networks import resnet18
+from bitfleet.export.batch import ExportJob, export_all
+from bitfleet.export.cache import DIGEST_BYTES, Cache
+from bitfleet.export.check import Export
+from bitfleet.export.errors import ExportError
+from bitfleet.export.workers import run_all, run_one
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import resnet18
 
 ROOT = Path(__file__).parents[2]
 FIVE = ("fp32", "W8A8", "W4A8", "W2A8", "W1A8")
@@ -278,8 +278,8 @@ from pathlib import Path
 sys.path.insert(0, "tests/export")
 sys.path.insert(0, "tests")
 from test_batch import FIVE, job
-from export.batch import export_all
-from export.cache import Cache
+from bitfleet.export.batch import export_all
+from bitfleet.export.cache import Cache
 
 def progress(done, _):
     print(done, flush=True)
@@ -300,7 +300,7 @@ def test_an_interrupted_batch_ends_immediately_and_leaves_complete_entries(
 ) -> None:
     (tmp_path / "program.py").write_text(INTERRUPTED)
     cache = tmp_path / "cache"
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    environment = {**os.environ, "PYTHONPATH": str(ROOT / "scripts")}
     with subprocess.Popen(
         [sys.executable, tmp_path / "program.py", cache],
         cwd=ROOT,

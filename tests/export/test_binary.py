@@ -9,19 +9,19 @@ import onnxruntime
 import pytest
 from onnx import ModelProto, numpy_helper
 
-from export import ort
-from export.check import check
-from export.errors import CheckFailed, ExportError
-from export.passes import binary, integer_numbers, to_onnx
-from export.reference import IntegerNetwork
-from export.writer import LOGITS, parse, serialize
-from protocol import operators
-from protocol.model.architecture import INPUT, Architecture, Kind, Norm, Tensors
-from protocol.model.precision import Precision
-from protocol.networks import binary18, cnn4, mobile, resnet18
-from protocol.networks.builder import Builder
+from bitfleet.export import ort
+from bitfleet.export.check import check
+from bitfleet.export.errors import CheckFailed, ExportError
+from bitfleet.export.passes import binary, integer_numbers, to_onnx
+from bitfleet.export.reference import IntegerNetwork
+from bitfleet.export.writer import LOGITS, parse, serialize
+from bitfleet.protocol import operators
+from bitfleet.protocol.model.architecture import INPUT, Architecture, Kind, Norm, Tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import binary18, cnn4, mobile, resnet18
+from bitfleet.protocol.networks.builder import Builder
 
-_binary = pytest.importorskip("protocol.operators._binary", reason="no C compiler was there at installation")
+_binary = pytest.importorskip("bitfleet.protocol.operators._binary", reason="no C compiler was there at installation")
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Pictures = npt.NDArray[np.uint8]

@@ -10,7 +10,7 @@ import numpy.typing as npt
 import onnx
 import pytest
 
-from export.bundle import (
+from bitfleet.export.bundle import (
     CARD_FILE,
     MANIFEST_FILE,
     MAX_CLASSES_TOLD,
@@ -21,13 +21,13 @@ from export.bundle import (
     read_bundle,
     write_bundle,
 )
-from export.card import card, class_accuracy
-from export.errors import BundleError, ExportError
-from export.writer import read_metadata
-from protocol.model.architecture import Architecture, Tensors
-from protocol.model.precision import Precision
-from protocol.networks import resnet18
-from protocol.wire.signing import SigningKey
+from bitfleet.export.card import card, class_accuracy
+from bitfleet.export.errors import BundleError, ExportError
+from bitfleet.export.writer import read_metadata
+from bitfleet.protocol.model.architecture import Architecture, Tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import resnet18
+from bitfleet.protocol.wire.signing import SigningKey
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Digits = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]

@@ -13,15 +13,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.inputs.strategies import SMALL, random_tensors
 
-from export.card import card, class_accuracy, licence
-from export.check import export_model
-from export.errors import ExportError
-from export.passes import to_onnx
-from export.writer import attach_metadata
-from protocol.model.architecture import Architecture, Tensors
-from protocol.model.precision import Precision
-from protocol.networks import binary18, parse
-from protocol.text import printable
+from bitfleet.export.card import card, class_accuracy, licence
+from bitfleet.export.check import export_model
+from bitfleet.export.errors import ExportError
+from bitfleet.export.passes import to_onnx
+from bitfleet.export.writer import attach_metadata
+from bitfleet.protocol.model.architecture import Architecture, Tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import binary18, parse
+from bitfleet.protocol.text import printable
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Digits = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]

@@ -12,12 +12,12 @@ from hypothesis import strategies as st
 from onnx import ModelProto, TensorProto, helper, numpy_helper
 from support.inputs.strategies import SMALL, random_tensors
 
-from export.check import check
-from export.errors import CheckFailed, ExportError
-from export.passes import to_onnx
-from export.writer import attach_metadata, parse, read_metadata, serialize
-from protocol.model.architecture import Architecture, Tensors
-from protocol.model.precision import FP32, Precision
+from bitfleet.export.check import check
+from bitfleet.export.errors import CheckFailed, ExportError
+from bitfleet.export.passes import to_onnx
+from bitfleet.export.writer import attach_metadata, parse, read_metadata, serialize
+from bitfleet.protocol.model.architecture import Architecture, Tensors
+from bitfleet.protocol.model.precision import FP32, Precision
 
 pytestmark = pytest.mark.quick
 

@@ -11,19 +11,19 @@ import onnx
 import pytest
 from PIL import Image
 
-from export.batch import ExportJob
-from export.bundle import read_bundle
-from export.check import Export
-from export.errors import CheckFailed
-from export.passes import to_onnx
-from export.writer import attach_metadata, read_metadata
-from protocol.classifier.confidence import CENTRES
-from protocol.cli.spelling import spell
-from protocol.codec.payload import Content, Header, encode
-from protocol.model.architecture import Architecture, Tensors
-from protocol.model.precision import FP32, Precision
-from protocol.networks import cnn4, resnet18
-from protocol.wire.signing import SigningKey
+from bitfleet.common.spelling import spell
+from bitfleet.export.batch import ExportJob
+from bitfleet.export.bundle import read_bundle
+from bitfleet.export.check import Export
+from bitfleet.export.errors import CheckFailed
+from bitfleet.export.passes import to_onnx
+from bitfleet.export.writer import attach_metadata, read_metadata
+from bitfleet.protocol.classifier.confidence import CENTRES
+from bitfleet.protocol.codec.payload import Content, Header, encode
+from bitfleet.protocol.model.architecture import Architecture, Tensors
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.networks import cnn4, resnet18
+from bitfleet.protocol.wire.signing import SigningKey
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Digits = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]
@@ -331,7 +331,7 @@ def test_two_exports_are_compared_as_text_and_as_json(run: Run, weights: Write, 
 @pytest.fixture
 def _one_process(monkeypatch: pytest.MonkeyPatch) -> None:
     """Starting processes takes longer than these small exports; test_batch.py covers them."""
-    monkeypatch.setattr("export.batch.cores", lambda: 1)
+    monkeypatch.setattr("bitfleet.export.batch.cores", lambda: 1)
 
 
 @pytest.mark.scenario

@@ -6,14 +6,14 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from export import ort
-from export.check import export_model
-from export.compare import compare, require_alike
-from export.errors import ExportError
-from export.writer import LOGITS
-from protocol.model.architecture import Architecture, Tensors
-from protocol.model.precision import FP32, Precision
-from protocol.networks import resnet18
+from bitfleet.export import ort
+from bitfleet.export.check import export_model
+from bitfleet.export.compare import compare, require_alike
+from bitfleet.export.errors import ExportError
+from bitfleet.export.writer import LOGITS
+from bitfleet.protocol.model.architecture import Architecture, Tensors
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.networks import resnet18
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Digits = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]

@@ -3,7 +3,7 @@
 import pytest
 from converters import CONVERTERS, converted
 
-from export.targets import exact_answers, files_for, likeness
+from bitfleet.export.targets import exact_answers, files_for, likeness
 
 pytestmark = pytest.mark.converters
 LAYOUT = "resnet18-layout:width=0.5,stem=7x7,input=3x96x96,classes=10,zero=114"

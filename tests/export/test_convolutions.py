@@ -8,20 +8,22 @@ import onnx
 import onnxruntime
 import pytest
 
-from export import ort
-from export.check import check
-from export.passes import to_onnx
-from export.reference import IntegerNetwork
-from export.writer import LOGITS, attach_metadata
-from protocol import operators
-from protocol.model.architecture import Architecture, Tensors
-from protocol.model.precision import Precision
-from protocol.networks import cnn4, mobile, parse, resnet18
-from protocol.operators.fusion import fused
-from protocol.operators.library import is_faster
-from protocol.operators.onnx_file import UINT8, metadata, with_output
+from bitfleet.export import ort
+from bitfleet.export.check import check
+from bitfleet.export.passes import to_onnx
+from bitfleet.export.reference import IntegerNetwork
+from bitfleet.export.writer import LOGITS, attach_metadata
+from bitfleet.protocol import operators
+from bitfleet.protocol.model.architecture import Architecture, Tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import cnn4, mobile, parse, resnet18
+from bitfleet.protocol.operators.fusion import fused
+from bitfleet.protocol.operators.library import is_faster
+from bitfleet.protocol.operators.onnx_file import UINT8, metadata, with_output
 
-_quantized = pytest.importorskip("protocol.operators._quantized", reason="no C compiler was there at installation")
+_quantized = pytest.importorskip(
+    "bitfleet.protocol.operators._quantized", reason="no C compiler was there at installation"
+)
 if not _quantized.paths():
     pytest.skip("we have no kernels for this processor", allow_module_level=True)
 

@@ -4,13 +4,13 @@ from collections.abc import Callable
 
 import pytest
 
-from export.describe import Description, describe
-from export.passes import to_onnx
-from export.writer import attach_metadata
-from protocol.costs.energy import bops
-from protocol.model.architecture import Architecture, Tensors
-from protocol.model.precision import Precision
-from protocol.networks import binary18, resnet18
+from bitfleet.export.describe import Description, describe
+from bitfleet.export.passes import to_onnx
+from bitfleet.export.writer import attach_metadata
+from bitfleet.protocol.costs.energy import bops
+from bitfleet.protocol.model.architecture import Architecture, Tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import binary18, resnet18
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Describe = Callable[[Architecture, str], Description]

@@ -10,17 +10,17 @@ from samples.foreign_dinov2 import Dinov2
 from support.inputs.foreign_networks import write_dinov2
 from support.inputs.photographs import photographs
 
-from aggregator.pretrained.network import load
-from edge.classifier.feature_model import Extractor
-from edge.data.picture_file import read_picture
-from export._backbone import export_backbone, replace_classifier
-from export.batch import ExportJob
-from export.card import card
-from export.check import check
-from export.errors import CheckFailed, ExportError
-from protocol.model.precision import FP32, Precision
-from protocol.networks import variant
-from protocol.targets import Form, Inexpressible, rewritten
+from bitfleet.aggregator.pretrained.network import load
+from bitfleet.datasets.picture_file import read_picture
+from bitfleet.edge.classifier.feature_model import Extractor
+from bitfleet.export.backbone import export_backbone, replace_classifier
+from bitfleet.export.batch import ExportJob
+from bitfleet.export.card import card
+from bitfleet.export.check import check
+from bitfleet.export.errors import CheckFailed, ExportError
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.networks import variant
+from bitfleet.protocol.targets import Form, Inexpressible, rewritten
 
 W8A8 = Precision(8, 8)
 CHANNELS = 192

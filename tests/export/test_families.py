@@ -8,14 +8,14 @@ import pytest
 from onnx import helper
 from support.inputs.strategies import TRAINABLE_FAMILIES, usual_stem
 
-from export import writer
-from export.check import check
-from export.passes import to_onnx
-from export.reference import FloatNetwork, IntegerNetwork, reference_of
-from protocol.model.architecture import INPUT, Architecture, Kind, Layer, Norm, Tensors
-from protocol.model.precision import FP32, Precision
-from protocol.networks import FAMILIES, cnn4, parse
-from protocol.networks.builder import Builder
+from bitfleet.export import writer
+from bitfleet.export.check import check
+from bitfleet.export.passes import to_onnx
+from bitfleet.export.reference import FloatNetwork, IntegerNetwork, reference_of
+from bitfleet.protocol.model.architecture import INPUT, Architecture, Kind, Layer, Norm, Tensors
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.networks import FAMILIES, cnn4, parse
+from bitfleet.protocol.networks.builder import Builder
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Digits = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]

@@ -5,12 +5,12 @@ import onnx
 import pytest
 from onnx import numpy_helper
 
-from edge.inference.session import session_of, verified_session
-from export import ort
-from export.targets import answers, exact_answers
-from export.writer import check_valid, parse, read_metadata
-from protocol import networks
-from protocol.targets import Form, Inexpressible, rewritten
+from bitfleet.edge.inference.session import session_of, verified_session
+from bitfleet.export import ort
+from bitfleet.export.targets import answers, exact_answers
+from bitfleet.export.writer import check_valid, parse, read_metadata
+from bitfleet.protocol import networks
+from bitfleet.protocol.targets import Form, Inexpressible, rewritten
 
 LAYOUT = "resnet18-layout:width=0.125,stem=7x7,input=3x96x80,classes=10,zero=114"
 MOBILENET = "mobilenetv2-layout:width=0.25,input=3x64x80,classes=10,zero=114"

@@ -6,11 +6,11 @@ from typing import Any
 import numpy as np
 import pytest
 
-from export.errors import ExportError
-from export.graph import BatchNorm, Bias, GroupNorm, build
-from protocol.model.architecture import INPUT, Architecture, Norm, Tensors
-from protocol.model.precision import FP32, Precision
-from protocol.networks import binary18, cnn4
+from bitfleet.export.errors import ExportError
+from bitfleet.export.graph import BatchNorm, Bias, GroupNorm, build
+from bitfleet.protocol.model.architecture import INPUT, Architecture, Norm, Tensors
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.networks import binary18, cnn4
 
 pytestmark = pytest.mark.quick
 

@@ -11,14 +11,14 @@ import onnx
 import pytest
 from onnx import TensorProto, numpy_helper
 
-from export import ort
-from export.passes import integer_numbers, to_onnx
-from export.passes.integer_arithmetic import integer_arithmetic
-from export.reference import FloatNetwork, IntegerNetwork
-from export.writer import LOGITS, OPSET, pack_weights, parse, serialize
-from protocol.model.architecture import Architecture, Tensors
-from protocol.model.precision import FP32, Precision
-from protocol.networks import resnet18
+from bitfleet.export import ort
+from bitfleet.export.passes import integer_numbers, to_onnx
+from bitfleet.export.passes.integer_arithmetic import integer_arithmetic
+from bitfleet.export.reference import FloatNetwork, IntegerNetwork
+from bitfleet.export.writer import LOGITS, OPSET, pack_weights, parse, serialize
+from bitfleet.protocol.model.architecture import Architecture, Tensors
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.networks import resnet18
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Pictures = npt.NDArray[np.uint8]

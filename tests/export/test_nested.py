@@ -11,14 +11,14 @@ from hypothesis import strategies as st
 from support.contracts.hostile import MULTIPLE, SLACK_BYTES, peak_bytes
 from support.inputs.strategies import TRAINABLE_FAMILIES, usual_stem
 
-from export.errors import ExportError
-from export.nested import write_nested
-from export.passes import to_onnx
-from protocol.errors import ProtocolError, RemoteProtocolError
-from protocol.model.architecture import Architecture, Tensors
-from protocol.model.nested import Nested
-from protocol.model.precision import Precision, parse_several
-from protocol.networks import cnn4, parse, resnet18
+from bitfleet.export.errors import ExportError
+from bitfleet.export.nested import write_nested
+from bitfleet.export.passes import to_onnx
+from bitfleet.protocol.errors import ProtocolError, RemoteProtocolError
+from bitfleet.protocol.model.architecture import Architecture, Tensors
+from bitfleet.protocol.model.nested import Nested
+from bitfleet.protocol.model.precision import Precision, parse_several
+from bitfleet.protocol.networks import cnn4, parse, resnet18
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Write = Callable[[Architecture, str], bytes]

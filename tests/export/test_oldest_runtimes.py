@@ -13,11 +13,11 @@ import pytest
 from support.commands.documents import rows, section
 from support.servers.programs import skip_outside_ci
 
-from export.check import export_model
-from export.reference import reference_of
-from export.usage import runtimes
-from protocol.model.architecture import Architecture, Tensors
-from protocol.model.precision import Precision
+from bitfleet.export.check import export_model
+from bitfleet.export.reference import reference_of
+from bitfleet.export.usage import runtimes
+from bitfleet.protocol.model.architecture import Architecture, Tensors
+from bitfleet.protocol.model.precision import Precision
 
 FOLDER = Path(sys.prefix) / "onnxruntime"
 INSTALL = f"{sys.executable} -m pip install --no-deps --target {FOLDER}/{{0}} onnxruntime=={{0}}"

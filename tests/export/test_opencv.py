@@ -12,8 +12,8 @@ import pytest
 from support.commands.documents import blocks
 from support.servers.programs import skip_outside_ci
 
-from export import ort
-from export.writer import LOGITS
+from bitfleet.export import ort
+from bitfleet.export.writer import LOGITS
 
 FOLDER = Path(sys.prefix) / "opencv"
 INSTALL = f"{sys.executable} -m pip install --no-deps --target {FOLDER} 'opencv-python-headless>=5.1,<6'"

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-import export
-from export import ort
-from export.errors import ExportError
-from export.passes import to_onnx
-from protocol.model.architecture import Architecture, Tensors
-from protocol.model.precision import FP32, Precision
+from bitfleet import export
+from bitfleet.export import ort
+from bitfleet.export.errors import ExportError
+from bitfleet.export.passes import to_onnx
+from bitfleet.protocol.model.architecture import Architecture, Tensors
+from bitfleet.protocol.model.precision import FP32, Precision
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 
@@ -27,9 +27,9 @@ class Spy:
             print(os.environ.get("ORT_DISABLE_TELEMETRY"))
 os.environ.pop("ORT_DISABLE_TELEMETRY", None)
 sys.meta_path.insert(0, Spy())
-import export.commands.check
+import bitfleet.export.commands.check
 """
-    root = Path(export.__file__).parents[1]
+    root = Path(export.__file__).parents[2]
     ran = subprocess.run([sys.executable, "-c", spy], cwd=root, capture_output=True, text=True, check=True, timeout=120)
     assert ran.stdout.split() == ["1"]
 

@@ -7,9 +7,9 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from export.arithmetic import multiplier, requantize
-from export.errors import ExportError
-from export.graph import (
+from bitfleet.export.arithmetic import multiplier, requantize
+from bitfleet.export.errors import ExportError
+from bitfleet.export.graph import (
     MAX_BIAS,
     BatchNorm,
     Coded,
@@ -22,10 +22,10 @@ from export.graph import (
     fold_integer,
     quantize_weights,
 )
-from protocol.model.architecture import NORM_EPSILON, Architecture, Norm, Role, Tensors
-from protocol.model.precision import FP32, Precision, code_book
-from protocol.model.weights import coded_weight, standardized
-from protocol.networks import cnn4
+from bitfleet.protocol.model.architecture import NORM_EPSILON, Architecture, Norm, Role, Tensors
+from bitfleet.protocol.model.precision import FP32, Precision, code_book
+from bitfleet.protocol.model.weights import coded_weight, standardized
+from bitfleet.protocol.networks import cnn4
 
 pytestmark = pytest.mark.quick
 

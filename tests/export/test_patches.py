@@ -4,10 +4,10 @@ from hashlib import sha256
 
 import pytest
 
-from export.passes import to_onnx
-from protocol import networks
-from protocol.model import patch
-from protocol.model.precision import Precision
+from bitfleet.export.passes import to_onnx
+from bitfleet.protocol import networks
+from bitfleet.protocol.model import patch
+from bitfleet.protocol.model.precision import Precision
 
 
 @pytest.mark.parametrize("precision", [Precision(8, 8), Precision(4, 8)], ids=str)

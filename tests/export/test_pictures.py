@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from aggregator.config import ConfigError
-from aggregator.service import load_hold_out
-from edge.data import load
-from export.pictures import load_pictures
-from protocol import networks
-from protocol.model.architecture import Architecture
+from bitfleet.aggregator.config import ConfigError
+from bitfleet.aggregator.service import load_hold_out
+from bitfleet.datasets import load
+from bitfleet.export.pictures import load_pictures
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.architecture import Architecture
 
 NETWORK = networks.parse("cnn4:width=0.25,input=3x16x16,classes=3")
 GREY = networks.parse("cnn4:width=0.25,input=1x16x16,classes=3")

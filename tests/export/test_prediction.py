@@ -14,20 +14,20 @@ from support.commands.edge_command import edge
 from support.inputs.measure_support import document, measured
 from support.inputs.strategies import SMALL, random_tensors
 
-from edge.board_check.synthetic import NETWORK
-from edge.measure.document import Document, Measured
-from edge.measure.per_call import CallEnergy
-from export.check import export_model
-from export.errors import ExportError
-from export.prediction import Figure, Measurement, predict, read_measured
-from protocol import networks
-from protocol.costs._inference import Source
-from protocol.costs.energy import bops, inference_energy
-from protocol.costs.speed import relative_time
-from protocol.model.precision import FP32, Precision
-from protocol.model.rungs import network_of, parse_rung, precision_of
-from protocol.networks import cnn4, resnet18
-from protocol.wire.messages import EnergySource
+from bitfleet.edge.board_check.synthetic import NETWORK
+from bitfleet.edge.measure.document import Document, Measured
+from bitfleet.edge.measure.per_call import CallEnergy
+from bitfleet.export.check import export_model
+from bitfleet.export.errors import ExportError
+from bitfleet.export.prediction import Figure, Measurement, predict, read_measured
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.energy import bops, inference_energy
+from bitfleet.protocol.costs.inference import Source
+from bitfleet.protocol.costs.speed import relative_time
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.model.rungs import network_of, parse_rung, precision_of
+from bitfleet.protocol.networks import cnn4, resnet18
+from bitfleet.protocol.wire.messages import EnergySource
 
 Run = Callable[..., tuple[int, str, str]]
 W8A8, W4A8, W1A8 = Precision(8, 8), Precision(4, 8), Precision(1, 8)

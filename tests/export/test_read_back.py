@@ -3,19 +3,19 @@
 import numpy as np
 import pytest
 
-from export import ort
-from export._positions import positions_from, resize_positions
-from export._read_back import at_eight_bits, read_back
-from export.errors import ExportError
-from export.graph import float_numbers, integer_numbers
-from export.passes import integer_model
-from export.passes.float_arithmetic import float_model
-from export.weights import Weights
-from export.writer import LOGITS, attach_metadata
-from protocol import networks
-from protocol.model.architecture import Role
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
+from bitfleet.export import ort
+from bitfleet.export.errors import ExportError
+from bitfleet.export.graph import float_numbers, integer_numbers
+from bitfleet.export.passes import integer_model
+from bitfleet.export.passes.float_arithmetic import float_model
+from bitfleet.export.positions import positions_from, resize_positions
+from bitfleet.export.read_back import at_eight_bits, read_back
+from bitfleet.export.weights import Weights
+from bitfleet.export.writer import LOGITS, attach_metadata
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.architecture import Role
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
 
 RESNET = "resnet18:width=0.0625,stem=3x3,input=3x16x16,classes=4"
 CNN = "cnn4:width=0.25,input=1x8x8,classes=4"

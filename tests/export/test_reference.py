@@ -6,11 +6,11 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from export.passes import integer_numbers
-from export.reference import FloatNetwork, IntegerNetwork
-from protocol.model.architecture import Architecture, Layer, Tensors
-from protocol.model.precision import FP32, Precision
-from protocol.networks import resnet18
+from bitfleet.export.passes import integer_numbers
+from bitfleet.export.reference import FloatNetwork, IntegerNetwork
+from bitfleet.protocol.model.architecture import Architecture, Layer, Tensors
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.networks import resnet18
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Values = npt.NDArray[np.int64]

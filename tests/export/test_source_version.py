@@ -12,9 +12,9 @@ import pytest
 from packaging.version import Version
 from support.servers.programs import needs
 
-from aggregator import health
-from aggregator.health.facts import FleetFacts, GroupFacts
-from protocol.wire.release import release_of, release_order
+from bitfleet.aggregator import health
+from bitfleet.aggregator.health.facts import FleetFacts, GroupFacts
+from bitfleet.protocol.wire.release import release_of, release_order
 
 ROOT = Path(__file__).parents[2]
 SHOW = "import runpy; print(runpy.run_path('export/source_version.py')['version']())"

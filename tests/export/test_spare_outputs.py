@@ -8,20 +8,20 @@ import numpy.typing as npt
 import pytest
 from PIL import Image
 
-from aggregator.service import load_hold_out
-from edge.inference.answers import Answer, Classifier
-from edge.inference.runtime import ModelSlot, Serving
-from edge.inference.session import session_of, verified_session
-from edge.inference.sources import stored
-from export import ort
-from export.card import card
-from export.check import export_model
-from export.compare import compare
-from export.errors import CheckFailed, ExportError
-from export.writer import parse
-from protocol.model.architecture import Architecture, Tensors
-from protocol.model.precision import FP32, Precision
-from protocol.networks import resnet18
+from bitfleet.aggregator.service import load_hold_out
+from bitfleet.edge.inference.answers import Answer, Classifier
+from bitfleet.edge.inference.runtime import ModelSlot, Serving
+from bitfleet.edge.inference.session import session_of, verified_session
+from bitfleet.edge.inference.sources import stored
+from bitfleet.export import ort
+from bitfleet.export.card import card
+from bitfleet.export.check import export_model
+from bitfleet.export.compare import compare
+from bitfleet.export.errors import CheckFailed, ExportError
+from bitfleet.export.writer import parse
+from bitfleet.protocol.model.architecture import Architecture, Tensors
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.networks import resnet18
 
 W8A8 = Precision(8, 8)
 NETWORK = resnet18(width=0.0625, input_shape=(1, 32, 32), classes=12)

@@ -4,21 +4,21 @@ import json
 from hashlib import sha256
 from pathlib import Path
 
-import bitfleet
 import numpy as np
 import pytest
-from bitfleet.cli import main
 from support.fleets.stored_archives import COMPATIBILITY
 
-from export import targets
-from export.check import export_model
-from export.weights import Weights, weights_file
-from export.writer import attach_metadata, check_valid, parse, read_metadata
-from protocol import networks
-from protocol.classifier.confidence import Centres
-from protocol.model.precision import Precision
-from protocol.targets import rewritten
-from protocol.targets.forms import TARGETS
+import bitfleet
+from bitfleet.cli import main
+from bitfleet.export import targets
+from bitfleet.export.check import export_model
+from bitfleet.export.weights import Weights, weights_file
+from bitfleet.export.writer import attach_metadata, check_valid, parse, read_metadata
+from bitfleet.protocol import networks
+from bitfleet.protocol.classifier.confidence import Centres
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.targets import rewritten
+from bitfleet.protocol.targets.forms import TARGETS
 
 SPEC = "resnet18-layout:width=0.125,stem=7x7,input=3x48x64,classes=4,zero=114"
 NETWORK, W8A8 = networks.parse(SPEC), Precision(8, 8)
@@ -28,7 +28,7 @@ NETWORK, W8A8 = networks.parse(SPEC), Precision(8, 8)
 def pictures(exported, tmp_path, monkeypatch):
     """Work in a folder with a model and its pictures, on a machine without a fleet."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("aggregator.storage.state_dir.running", list)
+    monkeypatch.setattr("bitfleet.aggregator.storage.state_dir.running", list)
     for name, value in {"HOME": tmp_path, "XDG_STATE_HOME": tmp_path, "COLUMNS": 300}.items():
         monkeypatch.setenv(name, str(value))
     model, pictures = exported(SPEC, "W8A8")

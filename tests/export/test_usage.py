@@ -10,14 +10,14 @@ import pytest
 from PIL import Image
 from support.commands.documents import blocks
 
-from edge.data.fit import MAX_PADDING
-from edge.data.picture_file import read_picture
-from export.card import card
-from export.check import export_model
-from export.reference import reference_of
-from protocol.model.architecture import Architecture, Tensors
-from protocol.model.precision import FP32, Precision
-from protocol.networks import resnet18
+from bitfleet.datasets.fit import MAX_PADDING
+from bitfleet.datasets.picture_file import read_picture
+from bitfleet.export.card import card
+from bitfleet.export.check import export_model
+from bitfleet.export.reference import reference_of
+from bitfleet.protocol.model.architecture import Architecture, Tensors
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.networks import resnet18
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 

@@ -11,15 +11,15 @@ from onnx import helper, numpy_helper
 from onnx.reference import ReferenceEvaluator
 from support.fleets.stored_archives import COMPATIBILITY
 
-from export._shapes import shape_faults
-from export.calibration import synthetic
-from export.describe import describe
-from export.errors import ExportError
-from export.writer import attach_metadata, check_valid, parse, read_metadata
-from protocol.classifier._unknown import without_centres
-from protocol.model.precision import OF_AGENTS
-from protocol.operators._mending import mended
-from protocol.targets.exact_file import ExactFile
+from bitfleet.export.calibration import synthetic
+from bitfleet.export.describe import describe
+from bitfleet.export.errors import ExportError
+from bitfleet.export.shapes import shape_faults
+from bitfleet.export.writer import attach_metadata, check_valid, parse, read_metadata
+from bitfleet.protocol.classifier.unknown import without_centres
+from bitfleet.protocol.model.precision import OF_AGENTS
+from bitfleet.protocol.operators.mending import mended
+from bitfleet.protocol.targets.exact_file import ExactFile
 
 NARROW = "resnet18:width=0.0625,stem=3x3,input=1x32x32,classes=10"
 STORED = {

@@ -5,11 +5,11 @@ from collections.abc import Callable
 import numpy as np
 import pytest
 
-from export.errors import ExportError
-from export.weights import Weights
-from protocol.model.architecture import PROFILE, Architecture, Tensors
-from protocol.model.precision import FP32, Precision, parse_several
-from protocol.networks import cnn4
+from bitfleet.export.errors import ExportError
+from bitfleet.export.weights import Weights
+from bitfleet.protocol.model.architecture import PROFILE, Architecture, Tensors
+from bitfleet.protocol.model.precision import FP32, Precision, parse_several
+from bitfleet.protocol.networks import cnn4
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Make = Callable[[str], Weights]

@@ -10,19 +10,19 @@ from pathlib import Path
 from typing import NamedTuple
 from unittest.mock import patch
 
-from bitfleet.local.stand_in import key_of
 from histories.pictures import LEFTOVER_FILES, Folder, Picture
 from histories.shortcuts import Memo
 
-from edge.config import Config
-from edge.daemon.classes import announced
-from edge.daemon.pictures import OwnPictures, withdraw
-from edge.daemon.tasks import STEPS, Site
-from edge.data._stamps import STAMP_BYTES
-from edge.storage.journal import Journal, Record
-from edge.training.task import read_result
-from protocol.wire.messages import REASON, Fault, Offer
-from protocol.wire.tasks import TaskKind, kind_of
+from bitfleet.datasets.stamps import STAMP_BYTES
+from bitfleet.edge.config import Config
+from bitfleet.edge.daemon.classes import announced
+from bitfleet.edge.daemon.pictures import OwnPictures, withdraw
+from bitfleet.edge.daemon.tasks import STEPS, Site
+from bitfleet.edge.storage.journal import Journal, Record
+from bitfleet.edge.training.task import read_result
+from bitfleet.local.stand_in import key_of
+from bitfleet.protocol.wire.messages import REASON, Fault, Offer
+from bitfleet.protocol.wire.tasks import TaskKind, kind_of
 
 BY_COMMAND = "by-command"
 """The owner has run `bitfleet agent withdraw`."""
@@ -55,7 +55,7 @@ def _steady_stamp(path: Path | str, _: set[int]) -> bytes:
     return blake2b(f"{path} {found.st_size} {found.st_mtime_ns}".encode(), digest_size=STAMP_BYTES).digest()
 
 
-_STEADY_STAMPS = patch("edge.data._stamps._stamp", _steady_stamp)
+_STEADY_STAMPS = patch("bitfleet.datasets.stamps._stamp", _steady_stamp)
 
 
 class AgentCode:

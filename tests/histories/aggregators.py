@@ -4,24 +4,24 @@ from functools import partial
 from operator import call
 from typing import TYPE_CHECKING
 
-from bitfleet.local.stepper import Stepper
 from histories.pictures import PIXELS
 from histories.violation import Code, Violation
 from sqlalchemy import text
 from support.fleets.fleet import SERVER_KEY, assemble
 from support.fleets.leaf_tree import LEAF_URL
 
-from aggregator import health
-from aggregator.assembly import connect_to_leaves, connect_to_root
-from aggregator.context import JobContext
-from aggregator.devices import liveness
-from aggregator.health import Problem
-from aggregator.leaves.exchange import Exchange
-from aggregator.leaves.registry import Leaves
-from aggregator.settings import defaults
-from aggregator.settings.job import Job
-from aggregator.storage.blobs import BlobError
-from aggregator.upkeep import repair
+from bitfleet.aggregator import health
+from bitfleet.aggregator.assembly import connect_to_leaves, connect_to_root
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.devices import liveness
+from bitfleet.aggregator.health import Problem
+from bitfleet.aggregator.leaves.exchange import Exchange
+from bitfleet.aggregator.leaves.registry import Leaves
+from bitfleet.aggregator.maintenance import repair
+from bitfleet.aggregator.settings import defaults
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.blobs import BlobError
+from bitfleet.local.stepper import Stepper
 
 if TYPE_CHECKING:
     from histories.world import World

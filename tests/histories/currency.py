@@ -10,12 +10,12 @@ from histories.model_files import ModelFile
 from histories.violation import Code, Violation
 from histories.world import World
 
-from aggregator.context import JobContext
-from aggregator.ladder import freshness
-from aggregator.ladder.turns.decisions import plan_of
-from aggregator.models import exports, versions
-from aggregator.storage.blobs import BlobError, BlobReader
-from aggregator.storage.tables import Export
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import freshness
+from bitfleet.aggregator.ladder.flips.decisions import plan_of
+from bitfleet.aggregator.models import exports, versions
+from bitfleet.aggregator.storage.blobs import BlobError, BlobReader
+from bitfleet.aggregator.storage.tables import Export
 
 
 def check_current(world: World) -> None:

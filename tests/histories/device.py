@@ -7,7 +7,6 @@ from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import TYPE_CHECKING
 
-from bitfleet.local.stand_in import BIRTH, key_of, manifest_of
 from histories.agent_code import Disk, Scanned
 from histories.aggregators import ENERGY_MJ
 from histories.model_files import ModelFile
@@ -16,21 +15,22 @@ from histories.power import Power
 from histories.spending import DAY_S, INSTALL_J, TASK_J, TRAINING_INFERENCES, Expense, Expenses
 from support.fleets.fleet import TOPICS
 
-from aggregator.context import FleetContext
-from aggregator.storage.blobs import BlobError
-from aggregator.storage.tables import MAIN
-from aggregator.uplink import handlers
-from edge.daemon.birth import abilities
-from edge.daemon.training_tasks import NEW_CLASSES_S, RETRY_AFTER_S
-from edge.policy import offers, payment, work
-from edge.policy.offers import Admission
-from edge.policy.payment import Payment
-from edge.policy.snapshot import Installed, Run, Tasks
-from edge.policy.work import Course
-from edge.training.task import TrainerError
-from protocol.wire.chunks import chunk_at, chunk_count
-from protocol.wire.envelope import Stamp, seal
-from protocol.wire.messages import (
+from bitfleet.aggregator.context import FleetContext
+from bitfleet.aggregator.storage.blobs import BlobError
+from bitfleet.aggregator.storage.tables import MAIN
+from bitfleet.aggregator.uplink import handlers
+from bitfleet.edge.daemon.birth import abilities
+from bitfleet.edge.daemon.training_tasks import NEW_CLASSES_S, RETRY_AFTER_S
+from bitfleet.edge.policy import offers, payment, work
+from bitfleet.edge.policy.offers import Admission
+from bitfleet.edge.policy.payment import Payment
+from bitfleet.edge.policy.snapshot import Installed, Run, Tasks
+from bitfleet.edge.policy.work import Course
+from bitfleet.edge.training.task import TrainerError
+from bitfleet.local.stand_in import BIRTH, key_of, manifest_of
+from bitfleet.protocol.wire.chunks import chunk_at, chunk_count
+from bitfleet.protocol.wire.envelope import Stamp, seal
+from bitfleet.protocol.wire.messages import (
     TELEMETRY_S,
     Birth,
     Cost,
@@ -47,8 +47,8 @@ from protocol.wire.messages import (
     Status,
     Telemetry,
 )
-from protocol.wire.spending import Use
-from protocol.wire.tasks import ENDS_EARLY, KEEPS_BUDGET, VALIDATION_ACCURACY, TaskKind, is_background, kind_of
+from bitfleet.protocol.wire.spending import Use
+from bitfleet.protocol.wire.tasks import ENDS_EARLY, KEEPS_BUDGET, VALIDATION_ACCURACY, TaskKind, is_background, kind_of
 
 if TYPE_CHECKING:
     from histories.world import World

@@ -13,13 +13,13 @@ from support.fleets.mask_helpers import answer_all, with_helpers
 from support.fleets.solved_fleet import SOLVED, has, joined, ready, round_of
 from support.inputs.strategies import random_tensors
 
-from aggregator.api import fleet_commands
-from aggregator.settings.job import Job
-from aggregator.settings.private import Private
-from edge.daemon.voting import vote
-from protocol.model.architecture import Norm
-from protocol.model.precision import parse_several
-from protocol.networks import cnn4
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.settings.private import Private
+from bitfleet.edge.daemon.voting import vote
+from bitfleet.protocol.model.architecture import Norm
+from bitfleet.protocol.model.precision import parse_several
+from bitfleet.protocol.networks import cnn4
 
 FINE_TUNE = "; ".join(["wait 700"] * 4)
 WITH_BUDGETS = (
@@ -45,7 +45,7 @@ def _play(steps: str) -> None:
 
 @contextmanager
 def _scripted(folder: Path, job: Job) -> Iterator[Fleet]:
-    with shortcuts.installed(), patch("edge.daemon.voting.urandom", random.Random(0).randbytes):
+    with shortcuts.installed(), patch("bitfleet.edge.daemon.voting.urandom", random.Random(0).randbytes):
         shortcuts.ids.seed(0)
         fleet = Fleet(folder, job)
         try:

@@ -16,13 +16,13 @@ from histories.returning import Returns
 from histories.violation import Code, Violation
 from sqlalchemy import select
 
-from aggregator.api import device_changes, queries
-from aggregator.api.bulk_schemas import SetBudget
-from aggregator.api.ladder import ladder_view
-from aggregator.health import Kind, Problem
-from aggregator.policy.reasons import LEAF
-from aggregator.storage.tables import MAIN, DeviceSums
-from protocol.wire.messages import Offer
+from bitfleet.aggregator.api import device_changes, queries
+from bitfleet.aggregator.api.bulk_schemas import SetBudget
+from bitfleet.aggregator.api.ladder import ladder_view
+from bitfleet.aggregator.health import Kind, Problem
+from bitfleet.aggregator.policy.reasons import LEAF
+from bitfleet.aggregator.storage.tables import MAIN, DeviceSums
+from bitfleet.protocol.wire.messages import Offer
 
 if TYPE_CHECKING:
     from histories.world import World

@@ -19,14 +19,14 @@ import pytest
 from histories.pictures import Picture, batch_of
 from histories.shortcuts import Memo
 
-from aggregator.rounds.kinds import solve
-from edge.inference.session import INPUT_NAME, OUTPUT_NAME, session_of
-from protocol import networks
-from protocol.classifier import feature_sums, held_out
-from protocol.classifier._held_out_patch import on_grid
-from protocol.classifier.feature_sums import FeatureSums
-from protocol.operators import onnx_file
-from protocol.wire.messages import ModelOffer, Offer
+from bitfleet.aggregator.rounds.kinds import solve
+from bitfleet.edge.inference.session import INPUT_NAME, OUTPUT_NAME, session_of
+from bitfleet.protocol import networks
+from bitfleet.protocol.classifier import feature_sums, held_out
+from bitfleet.protocol.classifier.feature_sums import FeatureSums
+from bitfleet.protocol.classifier.held_out_patch import on_grid
+from bitfleet.protocol.operators import onnx_file
+from bitfleet.protocol.wire.messages import ModelOffer, Offer
 
 Labelled = dict[Picture, tuple[int, int]]
 """Each picture's label and flips."""

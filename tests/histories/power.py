@@ -4,12 +4,12 @@ from dataclasses import dataclass, field, replace
 
 from histories.spending import DAY_S, WAITING_J_PER_DAY
 
-from edge.budget import limit_of
-from edge.policy.credit import Credit
-from edge.policy.snapshot import Energy
-from protocol.costs.budget import MAINS, Budget
-from protocol.wire.messages import ModelOffer
-from protocol.wire.spending import NOTHING, Spending, Use
+from bitfleet.edge.budget import limit_of
+from bitfleet.edge.policy.credit import Credit
+from bitfleet.edge.policy.snapshot import Energy
+from bitfleet.protocol.costs.budget import MAINS, Budget
+from bitfleet.protocol.wire.messages import ModelOffer
+from bitfleet.protocol.wire.spending import NOTHING, Spending, Use
 
 
 @dataclass

@@ -17,11 +17,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
-from bitfleet.local.stepper import Receiver, Stepper
 from histories.fixed import HISTORIES
 
-from aggregator.context import FleetContext
-from protocol.wire.messages import Classes, Message, ModelOffer, Offer, RoundState
+from bitfleet.aggregator.context import FleetContext
+from bitfleet.local.stepper import Receiver, Stepper
+from bitfleet.protocol.wire.messages import Classes, Message, ModelOffer, Offer, RoundState
 
 FOLDER = Path(__file__).parents[2] / "build" / "replay"
 DECISIONS = (Offer, ModelOffer, RoundState, Classes)

@@ -12,7 +12,7 @@ from histories.spending import DAY_S
 from histories.violation import Code, Violation
 from sqlalchemy import select
 
-from aggregator.storage.tables import Model
+from bitfleet.aggregator.storage.tables import Model
 
 if TYPE_CHECKING:
     from histories.world import World

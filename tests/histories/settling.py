@@ -6,8 +6,8 @@ from histories.device import DECLINED, TRAINING_S, Device
 from histories.violation import Code, Violation
 from histories.world import World
 
-from aggregator.health import Kind
-from aggregator.storage.tables import MAIN
+from bitfleet.aggregator.health import Kind
+from bitfleet.aggregator.storage.tables import MAIN
 
 MINUTE_S = 60.0
 HOUR_S = 3600.0

@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
-from aggregator.models import calibrating, quantizing
-from aggregator.storage.blobs import BlobReader
-from aggregator.storage.databases import sqlite
-from export.calibration import synthetic
-from protocol.costs import budget
+from bitfleet.aggregator.models import calibrating, quantizing
+from bitfleet.aggregator.storage.blobs import BlobReader
+from bitfleet.aggregator.storage.databases import sqlite
+from bitfleet.export.calibration import synthetic
+from bitfleet.protocol.costs import budget
 
 ids = random.Random()
 """Stands in for the system's randomness. Each history seeds it."""

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from histories.violation import Code, Violation
 
-from protocol.wire.spending import Use
+from bitfleet.protocol.wire.spending import Use
 
 WAITING_J_PER_DAY = 1.0
 INSTALL_J = 0.1

@@ -7,7 +7,6 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import combinations, permutations, product
 
-from bitfleet.local.stand_in import key_of
 from histories import currency, settling
 from histories.agent_code import BY_COMMAND
 from histories.aggregators import ENERGY_MJ, JOB, LEAVES, NETWORK, OTHER_NETWORK, ROOT
@@ -18,17 +17,18 @@ from histories.violation import Code, Violation
 from histories.world import World
 from sqlalchemy import select
 
-from aggregator import classes, rounds
-from aggregator.api import added_jobs, export_plan, fleet_commands, models
-from aggregator.api.export_plan import ExportState
-from aggregator.context import FleetContext, JobContext
-from aggregator.errors import CommandRefused
-from aggregator.ladder import requests
-from aggregator.members import joining
-from aggregator.merge.global_model import GlobalModel
-from aggregator.models.export_order import Order
-from aggregator.rounds import new_features
-from aggregator.storage.tables import MAIN, Model
+from bitfleet.aggregator import classes, rounds
+from bitfleet.aggregator.api import added_jobs, export_plan, fleet_commands, models
+from bitfleet.aggregator.api.export_plan import ExportState
+from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.ladder import requests
+from bitfleet.aggregator.members import joining
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.models.export_order import Order
+from bitfleet.aggregator.rounds import new_features
+from bitfleet.aggregator.storage.tables import MAIN, Model
+from bitfleet.local.stand_in import key_of
 
 NAMES = ("oak", "fir", "yew", "teak", "lime", "plum")
 MOST_MEMBERS = 4

@@ -21,12 +21,12 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_sta
 from support.commands.documents import ROOT
 from support.servers.programs import needs
 
-from aggregator.ladder import _kept_backbones, freshness
-from aggregator.ladder.sums import inputs
-from aggregator.models import versions
-from aggregator.policy.coverage import covers
-from aggregator.policy.freshness import Change, Freshness
-from edge.policy.work import Course
+from bitfleet.aggregator.ladder import freshness, kept_backbones
+from bitfleet.aggregator.ladder.sums import inputs
+from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.policy.coverage import covers
+from bitfleet.aggregator.policy.freshness import Change, Freshness
+from bitfleet.edge.policy.work import Course
 
 REGRESSIONS = {
     "unlabelled pictures keep no sums": "start trained; delete fir everything but-unlabelled; settle together",
@@ -169,7 +169,7 @@ def test_a_history_that_once_broke_a_guarantee_keeps_it(shop: Workshop, name: st
 def test_a_broken_rule_of_the_agent_breaks_a_guarantee(shop: Workshop, function: str, monkeypatch) -> None:
     answer, text, code = BROKEN_RULES[function]
     assert history.replay(shop, text).detail == ""
-    monkeypatch.setattr(f"edge.policy.{function}", lambda *_, **__: answer)
+    monkeypatch.setattr(f"bitfleet.edge.policy.{function}", lambda *_, **__: answer)
     assert history.replay(shop, text).code == code
 
 
@@ -202,7 +202,7 @@ def test_a_root_waits_for_a_leaf_that_has_lost_its_last_device(shop: Workshop) -
 def test_keeping_backbones_for_another_time_breaks_a_guarantee(
     shop: Workshop, monkeypatch, kept_s: float, pause: str, code: Code
 ) -> None:
-    monkeypatch.setattr(_kept_backbones, "KEPT_S", kept_s)
+    monkeypatch.setattr(kept_backbones, "KEPT_S", kept_s)
     text = f"start trained; vanish all all; {pause}; come-back all; settle together"
     assert history.replay(shop, text).code == code
 

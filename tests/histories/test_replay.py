@@ -11,11 +11,11 @@ from support.servers.programs import needs
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 PLANTED = {
-    "pretrained": "patch('aggregator.rounds.kinds.tune.RATE', 0.151)",
-    "masked": "patch('protocol.classifier.ridge.RIDGE', 0.11)",
-    "from-scratch": "patch('aggregator.rounds.kinds.train._learning_rate', return_value=0.09)",
-    "private": "patch('aggregator.privacy.accountant.step_for', return_value=0.31)",
-    "leaves": "patch('protocol.classifier.ridge.SHARPNESS', 12.5)",
+    "pretrained": "patch('bitfleet.aggregator.rounds.kinds.tune.RATE', 0.151)",
+    "masked": "patch('bitfleet.protocol.classifier.ridge.RIDGE', 0.11)",
+    "from-scratch": "patch('bitfleet.aggregator.rounds.kinds.train._learning_rate', return_value=0.09)",
+    "private": "patch('bitfleet.aggregator.privacy.accountant.step_for', return_value=0.31)",
+    "leaves": "patch('bitfleet.protocol.classifier.ridge.SHARPNESS', 12.5)",
 }
 PROGRAM = """
 from contextlib import nullcontext
@@ -27,7 +27,7 @@ with {change}:
 
 
 def replayed(*options, change="nullcontext()", hash_seed="0") -> subprocess.CompletedProcess[str]:
-    search_path = os.pathsep.join(map(str, (ROOT, ROOT / "tests", ROOT / "scripts" / "lib")))
+    search_path = os.pathsep.join(map(str, (ROOT / "scripts", ROOT / "tests", ROOT / "scripts" / "lib")))
     environment = os.environ | {"PYTHONPATH": search_path, "PYTHONHASHSEED": hash_seed, "BITFLEET_CACHE": "off"}
     command = [sys.executable, "-P", "-c", PROGRAM.format(change=change), *map(str, options)]
     return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)

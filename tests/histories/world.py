@@ -8,7 +8,6 @@ from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
 
-from bitfleet.local.stepper import Clock
 from histories import aggregators
 from histories.agent_code import AgentCode
 from histories.aggregators import JOB, LEAVES, ROOT, Aggregator, SharedExchange
@@ -18,13 +17,14 @@ from histories.model_files import ModelFile, Provenance, facts_of
 from histories.pictures import Picture
 from histories.violation import Code, Violation
 
-from aggregator.api import fleet_commands
-from aggregator.devices import liveness
-from aggregator.health import CHECK_EVERY_S, Problem
-from aggregator.storage.blobs import BlobError
-from aggregator.storage.tables import MAIN
-from protocol.classifier._sums_upload import SumsUpload
-from protocol.wire.messages import TELEMETRY_S, Message, ModelOffer, Offer, RoundState
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.devices import liveness
+from bitfleet.aggregator.health import CHECK_EVERY_S, Problem
+from bitfleet.aggregator.storage.blobs import BlobError
+from bitfleet.aggregator.storage.tables import MAIN
+from bitfleet.local.stepper import Clock
+from bitfleet.protocol.classifier.sums_upload import SumsUpload
+from bitfleet.protocol.wire.messages import TELEMETRY_S, Message, ModelOffer, Offer, RoundState
 
 FIRST_TICK_S = 4.0
 TICK_GROWTH = 16

@@ -20,7 +20,7 @@ def test_a_budget_for_inference_excludes_nobody_and_one_for_training_says_so(
         (tmp_path / name).mkdir()
         write_digits(tmp_path / name / "digits.npz")
     config = config_of(tmp_path, broker="auto", tls="off", job={"rounds": 3, "recipe": "ef+sign"})
-    caplog.set_level("INFO", "aggregator.rounds.eligibility")
+    caplog.set_level("INFO", "bitfleet.aggregator.rounds.eligibility")
     with running(config) as (service, http):
 
         def arguments(name: str, *limit: str) -> list[str | Path]:

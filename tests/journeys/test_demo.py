@@ -13,17 +13,17 @@ from pathlib import Path
 import numpy as np
 import psutil
 import pytest
+from support.commands.documents import blocks, pattern_of
+from support.inputs.foreign_networks import replace_default_network
+from support.inputs.photographs import SUBJECTS, photographs
+
 from bitfleet import load
 from bitfleet.demo import cli
 from bitfleet.demo.ladder_fleet import INFERENCES_PER_DAY, Ladder, LadderFleet, reading_j
 from bitfleet.demo.photo_demo import described
 from bitfleet.local.photo_fleet import need_of
+from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
 from bitfleet.samples import handwritten
-from support.commands.documents import blocks, pattern_of
-from support.inputs.foreign_networks import replace_default_network
-from support.inputs.photographs import SUBJECTS, photographs
-
-from protocol.costs.budget import MAINS_J_PER_DAY
 
 DEMO = Path(cli.__file__)
 FIXED_COSTS = """
@@ -32,16 +32,16 @@ import sys
 if "run" in sys.orig_argv:
     from dataclasses import replace
 
-    from edge.daemon.backends import Backends
-    from edge.machine.board import work_mj
-    from edge.measure import _reading
+    from bitfleet.edge.daemon.backends import Backends
+    from bitfleet.edge.machine.board import work_mj
+    from bitfleet.edge.measure import reading as reading_module
 
     def on_cpu(self, slot, path, threads):
         energy_mj = {96: 20.0, 64: 9.0, 32: 3.0}[slot.network.input_shape[-1]]
         return replace(self._backend(slot, "cpu"), threads=threads, latency_ms=energy_mj / 8, energy_mj=energy_mj)
 
     Backends._on_cpu = on_cpu
-    _reading.time_reading = lambda files, shape: 1000 / work_mj(1)
+    reading_module.time_reading = lambda files, shape: 1000 / work_mj(1)
 """
 """A sitecustomize.py with which agents report the same costs however busy the machine is."""
 

@@ -10,24 +10,24 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-import bitfleet
 import numpy as np
 import pytest
-from bitfleet.local.photo_fleet import PhotoFleet
-from bitfleet.local.processes import bitfleet_command
 from compatibility import vectors
 from support.commands.documents import blocks
 from support.inputs.cards import PI_OS, card, listing, package
 from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 
-from aggregator.mqtt.broker import AGGREGATOR_URL
-from edge.config import Config
-from edge.first_boot.boot_file import BootFile
-from edge.joining._sharing import fleet_contact
-from edge.measure._ladder import NoLadder, ladder_of_fleet
-from edge.measure.document import read_document
-from protocol.codec import payload
+import bitfleet
+from bitfleet.aggregator.mqtt.broker import AGGREGATOR_URL
+from bitfleet.edge.config import Config
+from bitfleet.edge.first_boot.boot_file import BootFile
+from bitfleet.edge.joining.sharing import fleet_contact
+from bitfleet.edge.measure.document import read_document
+from bitfleet.edge.measure.ladder import NoLadder, ladder_of_fleet
+from bitfleet.local.photo_fleet import PhotoFleet
+from bitfleet.local.processes import bitfleet_command
+from bitfleet.protocol.codec import payload
 
 pytestmark = [pytest.mark.processes, pytest.mark.journey, pytest.mark.fresh_interpreter, pytest.mark.timeout(600)]
 SUBJECTS = {"door": ("person", "flower"), "yard": ("flower", "pagoda")}

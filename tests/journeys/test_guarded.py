@@ -13,15 +13,15 @@ from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 from typer.testing import CliRunner
 
-from aggregator.mqtt.broker import BrokerError, BrokerUrl
-from edge.connection.trust import Trust
-from edge.joining.join import join
-from edge.joining.membership import load_membership
-from protocol.wire.enrolment import join_bytes, split_token
-from protocol.wire.envelope import Stamp, seal
-from protocol.wire.messages import Telemetry
-from protocol.wire.signing import SigningKey
-from protocol.wire.topics import Topics
+from bitfleet.aggregator.mqtt.broker import BrokerError, BrokerUrl
+from bitfleet.edge.connection.trust import Trust
+from bitfleet.edge.joining.join import join
+from bitfleet.edge.joining.membership import load_membership
+from bitfleet.protocol.wire.enrolment import join_bytes, split_token
+from bitfleet.protocol.wire.envelope import Stamp, seal
+from bitfleet.protocol.wire.messages import Telemetry
+from bitfleet.protocol.wire.signing import SigningKey
+from bitfleet.protocol.wire.topics import Topics
 
 pytestmark = needs_mosquitto
 

@@ -12,17 +12,17 @@ import time
 from pathlib import Path
 
 import pytest
-from bitfleet.flash.boot_partition import find
-from bitfleet.local.photo_fleet import link
-from bitfleet.machine.extension import modules
-from bitfleet.package import source
 from support.commands.documents import blocks
 from support.inputs.cards import PI_OS, card, listing, package
 from support.inputs.foreign_networks import replace_default_network
 from support.inputs.photographs import photographs
 from support.servers.programs import needs
 
-from export.source_version import INSTALLED
+from bitfleet.export.source_version import INSTALLED
+from bitfleet.flash.boot_partition import find
+from bitfleet.local.photo_fleet import link
+from bitfleet.machine.extension import modules
+from bitfleet.package import source
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(1200)]
 VERSION = "9.9.9"
@@ -30,7 +30,7 @@ QUICKLY = {"PIP_NO_COMPILE": "0", "PIP_DISABLE_PIP_VERSION_CHECK": "1"}
 """pip reads any value of PIP_NO_COMPILE as that of `compile`."""
 IMPORTS_THE_FLEET = """
 import importlib, pkgutil, sklearn.datasets
-for package in map(importlib.import_module, ("aggregator", "bitfleet.demo")):
+for package in map(importlib.import_module, ("bitfleet.aggregator", "bitfleet.demo")):
     for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
         importlib.import_module(module.name)
 """

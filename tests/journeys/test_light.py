@@ -16,16 +16,16 @@ from support.servers.aedes import aedes
 from support.servers.mqtt_client import eventually
 from support.servers.programs import HEADERS, needs
 
-from aggregator.merge import PartialSum
-from aggregator.merge.global_model import GlobalModel
-from aggregator.tasks import classifier_only
-from edge.classifier.trainer import Extractor
-from protocol.codec.payload import Content, read
-from protocol.model.precision import Precision
-from protocol.wire.topics import Topics
+from bitfleet.aggregator.merge import PartialSum
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.tasks import classifier_only
+from bitfleet.edge.classifier.trainer import Extractor
+from bitfleet.protocol.codec.payload import Content, read
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.wire.topics import Topics
 
 pytestmark = pytest.mark.processes
-WITHOUT_TORCH = "import sys\nsys.modules['torch'] = sys.modules['edge.training.engine._kernels'] = None\n"
+WITHOUT_TORCH = "import sys\nsys.modules['torch'] = sys.modules['bitfleet.edge.training.engine._kernels'] = None\n"
 """A `sitecustomize` that hides PyTorch and the compiled training engine from an agent and its children."""
 
 

@@ -9,7 +9,7 @@ from support.servers.programs import needs_mosquitto
 from virtual import accountant, ledger
 from virtual.local_fleet import LocalFleet
 
-from aggregator.storage.state_dir import DATABASE
+from bitfleet.aggregator.storage.state_dir import DATABASE
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, needs_mosquitto]
 

@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 import psutil
 import pytest
-from bitfleet.local.processes import AggregatorApi, Children
 from fleets.plain_job import PLAIN_JOB
 from support.commands.edge_support import write_digits
 from support.inputs.photographs import photographs
@@ -19,19 +18,20 @@ from support.servers.brokers import url_in
 from support.servers.mqtt_client import MqttClient, eventually
 from urllib3.exceptions import HTTPError
 
-from aggregator.storage.blobs import BlobReader
-from aggregator.storage.state_dir import BLOBS, DATABASE
-from edge.joining.membership import KEY_FILE, device_key
-from edge.storage.opened_rounds import OpenedRounds
-from protocol.classifier import feature_sums
-from protocol.codec.payload import Content, Header, encode
-from protocol.model.precision import FP32
-from protocol.networks import resnet18
-from protocol.privacy import masked_sums
-from protocol.privacy.device_set import DeviceSet, open_seeds
-from protocol.privacy.masked_update import read
-from protocol.privacy.masks import MaskedSum, sum_of_masks
-from protocol.wire.identity import Identity
+from bitfleet.aggregator.storage.blobs import BlobReader
+from bitfleet.aggregator.storage.state_dir import BLOBS, DATABASE
+from bitfleet.edge.joining.membership import KEY_FILE, device_key
+from bitfleet.edge.storage.opened_rounds import OpenedRounds
+from bitfleet.local.processes import AggregatorApi, Children
+from bitfleet.protocol.classifier import feature_sums
+from bitfleet.protocol.codec.payload import Content, Header, encode
+from bitfleet.protocol.model.precision import FP32
+from bitfleet.protocol.networks import resnet18
+from bitfleet.protocol.privacy import masked_sums
+from bitfleet.protocol.privacy.device_set import DeviceSet, open_seeds
+from bitfleet.protocol.privacy.masked_update import read
+from bitfleet.protocol.privacy.masks import MaskedSum, sum_of_masks
+from bitfleet.protocol.wire.identity import Identity
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 DEVICES = ("attic", "cellar", "kitchen")

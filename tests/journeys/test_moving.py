@@ -14,25 +14,25 @@ from support.fleets.real_fleet import agent, config_of, running, token_of
 from support.servers.mqtt_client import eventually
 from support.servers.programs import needs, needs_mosquitto
 
-from aggregator.addresses import ports
-from aggregator.storage.backup import back_up, restore
-from edge.config import Config
-from edge.joining.join import TokenRefused
-from edge.joining.locator import Locator, Moved
-from edge.joining.membership import Membership, device_key, load_membership
-from protocol.cli.progress import ignore
-from protocol.errors import RemoteProtocolError
-from protocol.wire.locating import decode_beacon, encode_beacon, prove_identity
-from protocol.wire.signing import SigningKey
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.storage.backup import back_up, restore
+from bitfleet.common.progress import ignore
+from bitfleet.edge.config import Config
+from bitfleet.edge.joining.join import TokenRefused
+from bitfleet.edge.joining.locator import Locator, Moved
+from bitfleet.edge.joining.membership import Membership, device_key, load_membership
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.wire.locating import decode_beacon, encode_beacon, prove_identity
+from bitfleet.protocol.wire.signing import SigningKey
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, needs_mosquitto]
 
 KEY = SigningKey(bytes(32))
 IN_NAMESPACE = """
 import subprocess
-from aggregator.addresses import beacon
-from edge.joining.locator import Beacons
-from protocol.wire.signing import SigningKey
+from bitfleet.aggregator.addresses import beacon
+from bitfleet.edge.joining.locator import Beacons
+from bitfleet.protocol.wire.signing import SigningKey
 from time import sleep
 
 def ip(*commands):

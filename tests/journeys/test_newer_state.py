@@ -5,15 +5,15 @@ import sqlite3
 from contextlib import closing
 from hashlib import sha256
 
-import bitfleet
 import pytest
 from support.fleets.stored_archives import serve, unpack
 
-from aggregator.storage.state_dir import DATABASE
-from aggregator.storage.tables import SCHEMA
-from edge.inference.runtime import SLOTS_FILE
-from edge.storage import journal
-from edge.storage.files import JOURNAL_FILE, MODELS_FOLDER
+import bitfleet
+from bitfleet.aggregator.storage.state_dir import DATABASE
+from bitfleet.aggregator.storage.tables import SCHEMA
+from bitfleet.edge.inference.runtime import SLOTS_FILE
+from bitfleet.edge.storage import journal
+from bitfleet.edge.storage.files import JOURNAL_FILE, MODELS_FOLDER
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 LATER = {"of_a_later_release": 1}

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from bitfleet.local.photo_fleet import PhotoFleet, infer
-from bitfleet.local.processes import bitfleet_command
 from PIL import Image
 from support.inputs.photographs import photographs
+
+from bitfleet.local.photo_fleet import PhotoFleet, infer
+from bitfleet.local.processes import bitfleet_command
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(400)]
 JOB = {"precisions": ["W8A8"], "gather_s": 0, "flips": "none", "training_share": 0}

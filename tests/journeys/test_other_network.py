@@ -8,26 +8,26 @@ from contextlib import ExitStack
 from functools import cache
 from pathlib import Path
 
-import bitfleet
 import pytest
-from bitfleet.local.photo_fleet import link
 from support.fleets.real_fleet import agent, running, token_of
 from support.inputs.foreign_networks import write_all_networks, write_network
 from support.inputs.photographs import photographs
 from support.servers.mqtt_client import eventually
 
-from aggregator.config import Config, load
-from edge.inference.runtime import SLOTS_FILE, model_path, read_slots
-from edge.storage.files import MODELS_FOLDER
-from protocol.networks import DEFAULT_NETWORK
+import bitfleet
+from bitfleet.aggregator.config import Config, load
+from bitfleet.edge.inference.runtime import SLOTS_FILE, model_path, read_slots
+from bitfleet.edge.storage.files import MODELS_FOLDER
+from bitfleet.local.photo_fleet import link
+from bitfleet.protocol.networks import DEFAULT_NETWORK
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 BITFLEET = Path(sys.executable).with_name("bitfleet")
 PICTURES = {"door": ("flower", "pagoda"), "yard": ("flower", "person")}
 KILLED = """
 import os, sys
-from aggregator.commands.serve import run
-from aggregator.rounds import new_features
+from bitfleet.aggregator.commands.serve import run
+from bitfleet.aggregator.rounds import new_features
 setattr(new_features, sys.argv[1], lambda *_: os.kill(os.getpid(), 9))
 run(None, {"state_dir": "fleet", "job": {"network": "mobilenetv2"}})
 """

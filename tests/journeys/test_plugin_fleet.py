@@ -10,10 +10,10 @@ from support.fleets.real_fleet import agent, running, token_of
 from support.inputs.plugins import install, on_path
 from support.servers.mqtt_client import eventually
 
-from aggregator.config import load
-from aggregator.storage.tables import Task, Update
-from aggregator.tasks import offer_of
-from protocol.wire.tasks import is_tuning
+from bitfleet.aggregator.config import load
+from bitfleet.aggregator.storage.tables import Task, Update
+from bitfleet.aggregator.tasks import offer_of
+from bitfleet.protocol.wire.tasks import is_tuning
 
 pytestmark = pytest.mark.processes
 ENTRY_POINTS = "[bitfleet.codecs]\nternary = ternary:Ternary\n"

@@ -10,14 +10,14 @@ from sqlalchemy import select
 from support.fleets.real_fleet import agent, running, token_of
 from support.servers.mqtt_client import eventually
 
-from aggregator.config import load
-from aggregator.storage.tables import Round, Task, Update
-from aggregator.tasks import offer_of
-from aggregator.tasks.planning import terms_of
-from protocol import networks
-from protocol.codec.recipe import Recipe
-from protocol.wire.messages import Offer
-from protocol.wire.tasks import is_tuning
+from bitfleet.aggregator.config import load
+from bitfleet.aggregator.storage.tables import Round, Task, Update
+from bitfleet.aggregator.tasks import offer_of
+from bitfleet.aggregator.tasks.planning import terms_of
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.wire.messages import Offer
+from bitfleet.protocol.wire.tasks import is_tuning
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 ROUNDS = 2

@@ -17,12 +17,12 @@ from support.servers.mqtt_client import eventually
 from support.servers.programs import needs_mosquitto
 from typer.testing import CliRunner
 
-from aggregator.security.secret_files import admin_token
-from aggregator.storage.history import DAY_S
-from aggregator.storage.state_dir import read_endpoint
-from aggregator.storage.tables import Certificate
-from protocol.wire.envelope import Stamp, seal
-from protocol.wire.messages import Decline, DeclineReason, Offer, Telemetry
+from bitfleet.aggregator.security.secret_files import admin_token
+from bitfleet.aggregator.storage.history import DAY_S
+from bitfleet.aggregator.storage.state_dir import read_endpoint
+from bitfleet.aggregator.storage.tables import Certificate
+from bitfleet.protocol.wire.envelope import Stamp, seal
+from bitfleet.protocol.wire.messages import Decline, DeclineReason, Offer, Telemetry
 
 pytestmark = [pytest.mark.processes, needs_mosquitto]
 

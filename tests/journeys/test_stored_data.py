@@ -14,11 +14,9 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-import bitfleet
 import httpx
 import numpy as np
 import pytest
-from bitfleet.local.processes import Children
 from cameras.network_camera import NetworkCamera
 from fleets.stored_fleet import DEVICES, NETWORK, make
 from PIL import Image
@@ -42,28 +40,30 @@ from support.fleets.stored_archives import (
 from support.servers.mqtt_client import eventually
 from typer.testing import CliRunner
 
-from aggregator.api.accounts import account_views
-from aggregator.config import load
-from aggregator.context import JobContext
-from aggregator.ladder import requests
-from aggregator.models import scores
-from aggregator.settings.stored_jobs import stored_jobs
-from aggregator.storage.backup import tarfile
-from aggregator.storage.tables import CALIBRATION, MAIN, Device, Round, Task
-from aggregator.tasks import offer_of
-from edge.budget import read_offered
-from edge.config import read_config
-from edge.inference import kernel_choice
-from edge.inference.session import identify, metadata, session_of, verified_session
-from edge.machine.account import Account, _newest
-from edge.power import traffic, wakes
-from edge.power.battery import Battery
-from protocol.classifier import turns
-from protocol.codec.payload import read
-from protocol.costs.budget import MAINS_J_PER_DAY
-from protocol.costs.energy import MJ_PER_J
-from protocol.model import weight_patch
-from protocol.wire.messages import Offer
+import bitfleet
+from bitfleet.aggregator.api.accounts import account_views
+from bitfleet.aggregator.config import load
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import requests
+from bitfleet.aggregator.models import scores
+from bitfleet.aggregator.settings.stored_jobs import stored_jobs
+from bitfleet.aggregator.storage.backup import tarfile
+from bitfleet.aggregator.storage.tables import CALIBRATION, MAIN, Device, Round, Task
+from bitfleet.aggregator.tasks import offer_of
+from bitfleet.edge.budget import read_offered
+from bitfleet.edge.config import read_config
+from bitfleet.edge.inference import kernel_choice
+from bitfleet.edge.inference.session import identify, metadata, session_of, verified_session
+from bitfleet.edge.machine.account import Account, _newest
+from bitfleet.edge.power import traffic, wakes
+from bitfleet.edge.power.battery import Battery
+from bitfleet.local.processes import Children
+from bitfleet.protocol.classifier import flips as flip_rules
+from bitfleet.protocol.codec.payload import read
+from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
+from bitfleet.protocol.costs.energy import MJ_PER_J
+from bitfleet.protocol.model import weight_patch
+from bitfleet.protocol.wire.messages import Offer
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -150,7 +150,7 @@ def test_a_fleet_continues_with_the_settings_that_it_had(stored: Path) -> None:
 def test_a_pretrained_fleet_and_its_camera_go_on_learning(
     tmp_path: Path, features: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("aggregator.ladder.sums.wanted_sums.PACE_S", 1.0)
+    monkeypatch.setattr("bitfleet.aggregator.ladder.sums.wanted_sums.PACE_S", 1.0)
     expected = unpack("bbac9d40/pretrained.tar.xz", tmp_path)
     assert answers(tmp_path / "probe", "--state", tmp_path / "door") == expected["answers"]
     job = {"features": "layout"} if features == "layout" else {}
@@ -373,7 +373,7 @@ def test_devices_keep_their_credits_and_the_flips_in_their_models(tmp_path: Path
         assert credit.limit.j_per_day == pytest.approx(stored_credit["j_per_day"])
         assert credit.left_j == pytest.approx(stored_credit["left_j"], abs=0.001)
     for name, flips in expected["turns by label in model files"].items():
-        assert turns.in_facts(current_metadata(tmp_path / name)) == tuple(map(int, flips))
+        assert flip_rules.in_facts(current_metadata(tmp_path / name)) == tuple(map(int, flips))
 
 
 def test_a_fleet_keeps_the_accuracies_and_inputs_of_its_versions(tmp_path: Path) -> None:

@@ -6,7 +6,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import bitfleet
 import numpy as np
 import pytest
 from support.fleets.real_fleet import agent, running
@@ -22,12 +21,13 @@ from support.fleets.stored_archives import (
 )
 from support.servers.mqtt_client import eventually
 
-from aggregator.config import load
-from edge.classifier import _fold_sums
-from edge.measure.document import read_document
-from edge.measure.history import read_history
-from edge.storage.arrays import read_arrays
-from edge.storage.outbox import Residuals
+import bitfleet
+from bitfleet.aggregator.config import load
+from bitfleet.common.files.arrays import read_arrays
+from bitfleet.edge.classifier import fold_sums
+from bitfleet.edge.measure.document import read_document
+from bitfleet.edge.measure.history import read_history
+from bitfleet.edge.storage.outbox import Residuals
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 DEVICES = {"gate": "gate-pictures", "pond": "pond.npz"}
@@ -84,7 +84,7 @@ def test_the_metered_device_keeps_its_residual(orchard: Path, expected: dict[str
 def test_the_large_device_keeps_its_sums_and_measurements(orchard: Path, expected: dict[str, Any]) -> None:
     for name, pictures in expected["pictures in the stored sums of pond"].items():
         file = orchard / "pond" / "work" / name
-        is_stored_N, _ = _fold_sums._read(file, read_arrays(file)[0]["keys"])
+        is_stored_N, _ = fold_sums._read(file, read_arrays(file)[0]["keys"])
         assert is_stored_N.sum() == pictures
     measured = {entry.cost.precision: entry.latency_ms for entry in read_history(orchard / "pond")}
     assert {rung: measured[rung] for rung in expected["measured ms of pond"]} == expected["measured ms of pond"]

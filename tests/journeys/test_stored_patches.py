@@ -7,7 +7,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import bitfleet
 import pytest
 from support.commands.edge_command import ENVIRONMENT
 from support.fleets.stored_archives import (
@@ -21,6 +20,8 @@ from support.fleets.stored_archives import (
     use_free_ports,
 )
 from support.servers.mqtt_client import eventually
+
+import bitfleet
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

@@ -5,7 +5,6 @@ import re
 import shutil
 import stat
 
-import bitfleet
 import httpx
 import pytest
 import torch
@@ -19,6 +18,8 @@ from support.fleets.stored_archives import (
     unpack,
 )
 from support.servers.mqtt_client import eventually
+
+import bitfleet
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

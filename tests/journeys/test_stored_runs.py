@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import bitfleet
 import httpx
 import pytest
 from support.fleets.stored_archives import (
@@ -20,6 +19,8 @@ from support.fleets.stored_archives import (
     unpack,
 )
 from support.servers.mqtt_client import eventually
+
+import bitfleet
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

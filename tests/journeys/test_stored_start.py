@@ -3,7 +3,6 @@
 import shutil
 from pathlib import Path
 
-import bitfleet
 import pytest
 from support.fleets.real_fleet import running
 from support.fleets.stored_archives import (
@@ -18,7 +17,8 @@ from support.fleets.stored_archives import (
 )
 from support.servers.mqtt_client import eventually
 
-from aggregator.config import load
+import bitfleet
+from bitfleet.aggregator.config import load
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

@@ -21,7 +21,7 @@ from support.fleets.stored_archives import current_slot, pictures_by_class, read
 from support.servers.mqtt_client import eventually
 from support.servers.programs import needs, skip_outside_ci
 
-from aggregator.storage.tables import SCHEMA
+from bitfleet.aggregator.storage.tables import SCHEMA
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -44,8 +44,8 @@ VARYING_PROBLEMS = {
     *("offline", "too-few-devices", "starved", "helper", "work-waits", "out-of-date"),
 }
 """These depend on the machine, or on how long the device `pond` has been absent."""
-PRINT_SCHEMA = "from aggregator.storage.tables import SCHEMA; print(SCHEMA, end='')"
-PRINT_MACHINE = "from edge.inference.kernel_choice import describe_machine; print(describe_machine(), end='')"
+PRINT_SCHEMA = "from bitfleet.aggregator.storage.tables import SCHEMA; print(SCHEMA, end='')"
+PRINT_MACHINE = "from bitfleet.edge.inference.kernel_choice import describe_machine; print(describe_machine(), end='')"
 
 
 @dataclass(frozen=True)

@@ -4,26 +4,26 @@ import os
 import subprocess
 from pathlib import Path
 
-import bitfleet
 import numpy as np
 import onnx
 import pytest
-from bitfleet.local.photo_fleet import link
-from bitfleet.local.processes import bitfleet_command
 from support.fleets.real_fleet import agent, running, token_of
 from support.fleets.stored_archives import serve, unpack
 from support.inputs.foreign_networks import write_all_networks
 from support.inputs.photographs import photographs
 from support.servers.mqtt_client import eventually
 
-from aggregator.config import load
-from export._shapes import shape_faults
-from protocol.codec.payload import Content, Header, encode
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import OF_AGENTS, Precision
-from protocol.networks import PRETRAINED, parse
-from protocol.targets.forms import TARGETS
-from protocol.wire.signing import SigningKey
+import bitfleet
+from bitfleet.aggregator.config import load
+from bitfleet.export.shapes import shape_faults
+from bitfleet.local.photo_fleet import link
+from bitfleet.local.processes import bitfleet_command
+from bitfleet.protocol.codec.payload import Content, Header, encode
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import OF_AGENTS, Precision
+from bitfleet.protocol.networks import PRETRAINED, parse
+from bitfleet.protocol.targets.forms import TARGETS
+from bitfleet.protocol.wire.signing import SigningKey
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 OUT = Path("out")

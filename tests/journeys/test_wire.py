@@ -10,11 +10,11 @@ from support.servers.brokers import url_in
 from support.servers.mqtt_client import MqttClient
 from support.servers.programs import needs
 
-from aggregator.uplink import handlers
-from protocol.wire.chunks import DEFAULT_CHUNK_BYTES
-from protocol.wire.envelope import Stamp, seal
-from protocol.wire.messages import State, Status
-from protocol.wire.topics import Topics
+from bitfleet.aggregator.uplink import handlers
+from bitfleet.protocol.wire.chunks import DEFAULT_CHUNK_BYTES
+from bitfleet.protocol.wire.envelope import Stamp, seal
+from bitfleet.protocol.wire.messages import State, Status
+from bitfleet.protocol.wire.topics import Topics
 
 ROOT = "bitfleet/v1/chaos"
 

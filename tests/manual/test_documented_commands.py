@@ -25,11 +25,11 @@ from support.inputs.bundles import small_bundle
 from support.inputs.foreign_networks import lively, write_network
 from support.servers.programs import needs
 
-from edge.config import default_device
-from export.weights import Weights, weights_file
-from protocol import networks
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
+from bitfleet.edge.config import default_device
+from bitfleet.export.weights import Weights, weights_file
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
 
 pytestmark = pytest.mark.timeout(600)
 

@@ -7,8 +7,8 @@ from pathlib import Path
 from support.commands.documents import ROOT, rows, section
 from support.fleets.fleet import Fleet
 
-from aggregator.health import Kind
-from aggregator.monitoring.metrics import Metrics
+from bitfleet.aggregator.health import Kind
+from bitfleet.aggregator.monitoring.metrics import Metrics
 
 PREFIX = "bitfleet_"
 

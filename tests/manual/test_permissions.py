@@ -14,13 +14,13 @@ from support.inputs.bundles import small_bundle
 from support.servers.certificates import certificate_rejected
 from support.servers.programs import needs_mosquitto
 
-from aggregator.mqtt.broker import BrokerUrl
-from aggregator.security.roles import GIVEN
+from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.aggregator.security.roles import GIVEN
+from bitfleet.edge.connection.trust import FLEET, Trust
+from bitfleet.edge.joining.join import Pending, join
+from bitfleet.protocol.wire.enrolment import join_bytes, split_token
+from bitfleet.protocol.wire.signing import SigningKey
 from docs import http_api, permissions
-from edge.connection.trust import FLEET, Trust
-from edge.joining.join import Pending, join
-from protocol.wire.enrolment import join_bytes, split_token
-from protocol.wire.signing import SigningKey
 
 pytestmark = pytest.mark.processes
 NOTHING = {"name": "ghost", "number": "99", "task": "none", "version": "99", "token": "none", "digest": "0" * 64}

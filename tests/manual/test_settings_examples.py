@@ -10,21 +10,21 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from bitfleet.cli import command_of
-from bitfleet.commands.table import COMMANDS
 from support.commands.documents import PAGES, Block, blocks, commands
 from support.commands.reader import take_pictures
 from support.inputs.foreign_networks import write_network
 
-from aggregator.commands.serve import JobOptions, ServiceOptions, overrides_of
-from aggregator.config import Config, load
-from aggregator.errors import AggregatorError
-from aggregator.monitoring.recipients import recipients_of
-from aggregator.pretrained.network import CONFIG, DEFAULT_CONFIG
-from aggregator.service import open_service
-from aggregator.settings import initial_model
-from edge.config import read_config
-from edge.first_boot.boot_file import BootFile
+from bitfleet.aggregator.commands.serve import JobOptions, ServiceOptions, overrides_of
+from bitfleet.aggregator.config import Config, load
+from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.aggregator.monitoring.recipients import recipients_of
+from bitfleet.aggregator.pretrained.network import CONFIG, DEFAULT_CONFIG
+from bitfleet.aggregator.service import open_service
+from bitfleet.aggregator.settings import initial_model
+from bitfleet.cli import command_of
+from bitfleet.commands.table import COMMANDS
+from bitfleet.edge.config import read_config
+from bitfleet.edge.first_boot.boot_file import BootFile
 
 pytestmark = pytest.mark.filterwarnings("ignore:'imghdr' is deprecated")
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 from support.commands.documents import PAGES, Block, blocks, rows, section
 
-from aggregator import config as aggregator
-from edge import config as edge
-from edge.settings.camera import CameraConfig
-from protocol.cli._entry_points import GROUPS
+from bitfleet.aggregator import config as aggregator
+from bitfleet.common.entry_points import GROUPS
+from bitfleet.edge import config as edge
+from bitfleet.edge.settings.camera import CameraConfig
 
 PAGE = "docs/reference/settings.md"
 NETWORK = 'architecture = "cnn4:width=0.5,input=1x28x28,classes=10"\n'

@@ -3,17 +3,17 @@
 from base64 import b64encode
 from pathlib import Path
 
-import bitfleet
 import numpy as np
 import pytest
-from bitfleet.local.photo_fleet import link
 from PIL import Image
 from support.commands.documents import blocks
 from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 
-from edge.data.fit import fit_picture
-from export.calibration import synthetic
+import bitfleet
+from bitfleet.datasets.fit import fit_picture
+from bitfleet.export.calibration import synthetic
+from bitfleet.local.photo_fleet import link
 
 
 def program(page: str, file: str) -> str:

@@ -8,8 +8,8 @@ import pytest
 from support.commands.advice import advised, objection
 from support.commands.documents import PAGES, ROOT, commands, rows, section
 
-from export import source_version
-from protocol.wire.release import release_of
+from bitfleet.export import source_version
+from bitfleet.protocol.wire.release import release_of
 
 PAGE = "docs/guides/upgrade.md"
 

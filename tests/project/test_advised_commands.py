@@ -6,12 +6,12 @@ from collections.abc import Iterator
 from functools import cache
 
 import pytest
-from bitfleet import cli
-from bitfleet.commands.table import OF_THE_AGENT
 from support.commands.advice import VALUE, WORDS, advised, objection, older_commands
 from support.commands.documents import ROOT
 
-from protocol.cli.spelling import spell
+from bitfleet import cli
+from bitfleet.commands.table import OF_THE_AGENT
+from bitfleet.common.spelling import spell
 
 PACKAGES = ("aggregator", "edge", "export", "protocol", "scripts/bitfleet")
 PAGES = {".html", ".j2", ".js", ".json", ".toml"}

@@ -7,10 +7,6 @@ from typing import Any
 
 import pytest
 import yaml
-from bitfleet.demo import launch
-from bitfleet.flash import FlashError
-from bitfleet.flash.pi_os import network_config
-from bitfleet.flash.wifi import WiFi
 from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 from markdown_it import MarkdownIt
@@ -22,17 +18,21 @@ from support.inputs.strategies import SMALL, random_tensors
 from typer import Typer
 from typer.testing import CliRunner
 
-from edge.commands.app import _report
-from edge.commands.doctor import check_data
-from edge.config import read_config
-from edge.daemon.pictures import OwnPictures
-from edge.first_boot.boot_file import BootFile
-from edge.settings.checks import ConfigError
-from edge.storage.journal import Journal
-from export.passes import to_onnx
-from export.writer import attach_metadata
-from protocol.cli.text import OneLine, markdown
-from protocol.model.precision import Precision
+from bitfleet.common.text import OneLine, markdown
+from bitfleet.demo import launch
+from bitfleet.edge.commands.agent import _report
+from bitfleet.edge.commands.doctor import check_data
+from bitfleet.edge.config import read_config
+from bitfleet.edge.daemon.pictures import OwnPictures
+from bitfleet.edge.first_boot.boot_file import BootFile
+from bitfleet.edge.settings.checks import ConfigError
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.export.passes import to_onnx
+from bitfleet.export.writer import attach_metadata
+from bitfleet.flash import FlashError
+from bitfleet.flash.pi_os import network_config
+from bitfleet.flash.wifi import WiFi
+from bitfleet.protocol.model.precision import Precision
 
 EXAMPLES = settings(max_examples=6, derandomize=True, database=None, phases=[Phase.explicit, Phase.generate])
 W8A8 = Precision(8, 8)
@@ -109,7 +109,7 @@ def test_names_of_pictures_and_classes_are_text(
     assert [name for name in names if name != picture and not is_shown(name, drawn.getvalue())] == []
 
     written = io.StringIO()
-    handler, log = logging.StreamHandler(written), logging.getLogger("edge.daemon.pictures")
+    handler, log = logging.StreamHandler(written), logging.getLogger("bitfleet.edge.daemon.pictures")
     handler.setFormatter(OneLine("%(levelname)s %(message)s"))
     log.addHandler(handler)
     own = OwnPictures(config, Journal.open(folder / "journal")[0], {})

@@ -12,8 +12,6 @@ from typing import Any
 
 import pytest
 import urllib3
-from bitfleet.cli import command_of
-from bitfleet.commands.table import COMMANDS
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 from nicegui import ui
@@ -27,23 +25,25 @@ from support.fleets.fleet import JOB, TOPICS, Fleet, ScriptedDevice
 from support.inputs.foreign import TEXTS, is_harmless, is_shown, own_colours_removed
 from typer.testing import CliRunner
 
-from aggregator.api import device_schemas, members, models
-from aggregator.api.app import build_app, serve_http
-from aggregator.api.client import Client
-from aggregator.api.context import ApiContext
-from aggregator.dashboard.install import PAGES
-from aggregator.dashboard.live import PageContext
-from aggregator.dashboard.sessions import Sessions
-from aggregator.dashboard.virtual_dom import Branch, drawn
-from aggregator.members import rollout
-from aggregator.members.stages import Plan
-from aggregator.monitoring import logs
-from aggregator.monitoring.home_assistant import HomeAssistant
-from aggregator.monitoring.metrics import Metrics
-from aggregator.storage.feed import watch_changes
-from protocol.wire.messages import AgentOffer, Birth, Decline, DeclineReason, Offer, Telemetry
-from protocol.wire.schema import Text
-from protocol.wire.slot import Contents
+from bitfleet.aggregator.api import device_schemas, members, models
+from bitfleet.aggregator.api.app import build_app, serve_http
+from bitfleet.aggregator.api.client import Client
+from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.dashboard.install import PAGES
+from bitfleet.aggregator.dashboard.live import PageContext
+from bitfleet.aggregator.dashboard.sessions import Sessions
+from bitfleet.aggregator.dashboard.virtual_dom import Branch, drawn
+from bitfleet.aggregator.members import rollout
+from bitfleet.aggregator.members.stages import Plan
+from bitfleet.aggregator.monitoring import logs
+from bitfleet.aggregator.monitoring.home_assistant import HomeAssistant
+from bitfleet.aggregator.monitoring.metrics import Metrics
+from bitfleet.aggregator.storage.feed import watch_changes
+from bitfleet.cli import command_of
+from bitfleet.commands.table import COMMANDS
+from bitfleet.protocol.wire.messages import AgentOffer, Birth, Decline, DeclineReason, Offer, Telemetry
+from bitfleet.protocol.wire.schema import Text
+from bitfleet.protocol.wire.slot import Contents
 
 EXAMPLES = settings(max_examples=4, derandomize=True, database=None, phases=[Phase.generate])
 """Each example fills every field and reads every output, so a few are enough."""

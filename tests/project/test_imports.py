@@ -1,5 +1,6 @@
 """import-linter enforces the direction of imports. A broken contract prints its reason."""
 
+import re
 import subprocess
 import sys
 import tomllib
@@ -11,14 +12,18 @@ pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[2]
 LINT = "from importlinter.cli import lint_imports_command; lint_imports_command()"
 WRONG = (
-    ("protocol", "edge"),
-    ("export", "aggregator"),
-    ("edge", "aggregator"),
-    ("edge", "export"),
-    ("aggregator", "edge"),
-    ("aggregator", "bitfleet"),
-    ("protocol", "socket"),
-    ("aggregator", "torch"),
+    ("bitfleet.protocol", "bitfleet.edge"),
+    ("bitfleet.protocol", "bitfleet.common"),
+    ("bitfleet.common", "bitfleet.datasets"),
+    ("bitfleet.datasets", "bitfleet.edge"),
+    ("bitfleet.export", "bitfleet.edge"),
+    ("bitfleet.export", "bitfleet.aggregator"),
+    ("bitfleet.edge", "bitfleet.aggregator"),
+    ("bitfleet.edge", "bitfleet.export"),
+    ("bitfleet.aggregator", "bitfleet.edge"),
+    ("bitfleet.aggregator", "bitfleet.model"),
+    ("bitfleet.protocol", "socket"),
+    ("bitfleet.aggregator", "torch"),
 )
 """Importers, and what they must not import."""
 
@@ -35,22 +40,20 @@ def test_imports_point_down() -> None:
 
 def test_imports_that_point_up_are_caught(tmp_path: Path) -> None:
     """The contracts themselves, on bare packages with wrong imports planted."""
-    for package in ("protocol", "export", "edge", "aggregator", "bitfleet"):
-        (tmp_path / package).mkdir()
-        (tmp_path / package / "__init__.py").write_text("")
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
-    sources = [module for contract in contracts for module in contract.get("source_modules", ())]
-    forbidden = [module for contract in contracts for module in contract.get("forbidden_modules", ()) if "." in module]
-    protected = [module for contract in contracts for module in contract.get("protected_modules", ())]
-    for module in (*sources, *forbidden, *protected):
-        folder = tmp_path.joinpath(*module.split("."))
-        folder.mkdir(parents=True, exist_ok=True)
-        for package in (folder, folder.parent):
-            if package != tmp_path:
-                (package / "__init__.py").touch()
+    layers = [f"bitfleet.{name}" for name in re.findall(r"\w+", " ".join(contracts[0]["layers"]))]
+    named = [
+        module for each in contracts for key in ("source", "forbidden") for module in each.get(f"{key}_modules", ())
+    ]
+    for module in (*layers, *named):
+        if module.startswith("bitfleet"):
+            package = Path(*module.split("."))
+            (tmp_path / package).mkdir(parents=True, exist_ok=True)
+            for folder in (package, *package.parents[:-1]):
+                (tmp_path / folder / "__init__.py").touch()
     assert lint(tmp_path).returncode == 0
     for importer, imported in WRONG:
-        with (tmp_path / importer / "__init__.py").open("a") as file:
+        with tmp_path.joinpath(*importer.split("."), "__init__.py").open("a") as file:
             file.write(f"import {imported}\n")
     result = lint(tmp_path)
     assert result.returncode == 1
@@ -67,14 +70,15 @@ def test_a_query_to_a_running_aggregator_loads_no_server_and_no_solver() -> None
 
 
 def test_a_service_does_not_load_the_solver_until_it_is_needed() -> None:
-    loads = "import sys, aggregator.service; print(*sys.modules)"
+    loads = "import sys, bitfleet.aggregator.service; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", loads], cwd=ROOT, capture_output=True, text=True, check=True)
     assert "scipy" not in loaded.stdout.split()
 
 
 def test_an_agent_does_not_load_the_libraries_of_interactive_commands() -> None:
     """It needs none of these while it is idle, which is most of the time."""
-    loads = "import sys, bitfleet.__main__, edge.commands.settings, edge.daemon.service; print(*sys.modules)"
+    modules = "bitfleet.__main__, bitfleet.edge.commands.settings, bitfleet.edge.daemon.service"
+    loads = f"import sys, {modules}; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", loads], cwd=ROOT, capture_output=True, text=True, check=True)
     assert {"typer", "rich", "PIL", "cryptography.x509", "onnxruntime", "torch"}.isdisjoint(loaded.stdout.split())
 
@@ -82,6 +86,6 @@ def test_an_agent_does_not_load_the_libraries_of_interactive_commands() -> None:
 def test_a_trainer_does_not_load_torchs_compiler() -> None:
     """torch loads its compiler as soon as one of its optimizers takes a step."""
     step = "step_of('resnet18:width=0.0625,stem=3x3,input=1x8x8,classes=10', 'W4A8', 8)()"
-    loads = f"import sys; from edge.training.stepping import step_of; {step}; print(*sys.modules)"
+    loads = f"import sys; from bitfleet.edge.training.stepping import step_of; {step}; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", loads], cwd=ROOT, capture_output=True, text=True, check=True)
     assert {"torch._dynamo", "torch._inductor", "sympy"}.isdisjoint(loaded.stdout.split())

@@ -7,13 +7,14 @@ from pathlib import Path
 
 import pytest
 import uv_install
-from bitfleet.local import processes
-from bitfleet.local.photo_fleet import PhotoFleet, link
-from bitfleet.package.slot import requirements
 from packaging.requirements import Requirement
 from support.commands.documents import ROOT
 from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
+
+from bitfleet.local import processes
+from bitfleet.local.photo_fleet import PhotoFleet, link
+from bitfleet.package.slot import requirements
 
 EXTRAS = ("local-fleet", "camera", "postgres", "notify")
 """All that users run, except PyTorch and the tools that build the agent's package."""
@@ -44,7 +45,7 @@ def install_oldest(folder: Path) -> Path:
 @pytest.mark.fresh_interpreter
 def test_the_oldest_libraries_learn_and_run_a_fleet_with_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     python = install_oldest(tmp_path / "venv")
-    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(map(str, (ROOT, ROOT / "scripts"))))
+    monkeypatch.setenv("PYTHONPATH", str(ROOT / "scripts"))
     monkeypatch.setattr(processes, "bitfleet_command", lambda *words: [str(python), "-m", "bitfleet", *words])
 
     def run(*arguments: str | Path) -> str:

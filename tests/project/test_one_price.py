@@ -5,36 +5,36 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from bitfleet.local import rung_costs
-from bitfleet.local.attempt import _fits
-from bitfleet.local.stand_in import BIRTH
-from bitfleet.model import Measurement, Rung
 from PIL import Image
 from support.inputs.measure_support import document as measured_document
 from support.inputs.measure_support import measured
 
-from aggregator.allocation import allowance, rungs
-from aggregator.allocation.options import Common, Member, options_of
-from aggregator.api._timing_routes import listing_for
-from aggregator.models.export_order import Order
-from aggregator.storage.records import DeviceInfo
-from aggregator.storage.tables import Device
-from edge.board_check.synthetic import NETWORK, RUNGS
-from edge.measure import document
-from edge.measure._ladder import ladder_of_listing
-from edge.measure._marks import Mark, marks_of
-from edge.measure._whole_picture import with_reading
-from export import prediction
-from protocol import networks
-from protocol.costs._inference import predict_reading
-from protocol.costs._limits import Limits
-from protocol.costs.boards import board_of
-from protocol.costs.budget import Budget
-from protocol.model.rungs import network_of, parse_rung, precision_of
-from protocol.wire._ladder import LadderListing, TimingFile
-from protocol.wire.messages import FrameCost
-from protocol.wire.schema import from_map, to_map
-from protocol.wire.tasks import KEEPS_BUDGET
+from bitfleet.aggregator.allocation import allowance, rungs
+from bitfleet.aggregator.allocation.options import Common, Member, options_of
+from bitfleet.aggregator.api.timing_routes import listing_for
+from bitfleet.aggregator.models.export_order import Order
+from bitfleet.aggregator.storage.records import DeviceInfo
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.edge.board_check.synthetic import NETWORK, RUNGS
+from bitfleet.edge.measure import document
+from bitfleet.edge.measure.ladder import ladder_of_listing
+from bitfleet.edge.measure.marks import Mark, marks_of
+from bitfleet.edge.measure.whole_picture import with_reading
+from bitfleet.export import prediction
+from bitfleet.local import rung_costs
+from bitfleet.local.attempt import _fits
+from bitfleet.local.stand_in import BIRTH
+from bitfleet.model import Measurement, Rung
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.boards import board_of
+from bitfleet.protocol.costs.budget import Budget
+from bitfleet.protocol.costs.inference import predict_reading
+from bitfleet.protocol.costs.limits import Limits
+from bitfleet.protocol.model.rungs import network_of, parse_rung, precision_of
+from bitfleet.protocol.wire.ladder import LadderListing, TimingFile
+from bitfleet.protocol.wire.messages import FrameCost
+from bitfleet.protocol.wire.schema import from_map, to_map
+from bitfleet.protocol.wire.tasks import KEEPS_BUDGET
 
 RESNET = networks.parse(NETWORK)
 LADDER = tuple(map(parse_rung, RUNGS))

@@ -1,4 +1,4 @@
-"""Whatever a user names is written by `protocol.files.outputs`, so that all outputs behave alike."""
+"""Whatever a user names is written by `common.files.outputs`, so that all outputs behave alike."""
 
 import ast
 import re
@@ -28,12 +28,12 @@ WRITERS = re.compile(
 OPENERS = re.compile(r"open|fdopen|ZipFile")
 NO_OUTPUTS = {
     "aggregator/storage/backup.py:_write": "an archive inside an output",
-    "edge/commands/infer.py:_ignore_broken_pipe": "/dev/null",
+    "edge/commands/classify.py:_ignore_broken_pipe": "/dev/null",
     "edge/measure/history.py:_overwrite": "the state folder",
     "export/cache_folder.py:write_entry": "a cache",
-    "scripts/bitfleet/_comparing.py:_samples": "a simulation's input",
+    "scripts/bitfleet/comparing.py:_samples": "a simulation's input",
     "scripts/bitfleet/camera_network.py:main": "the state folder",
-    "scripts/bitfleet/commands/_pick.py:_default_network": "a temporary folder",
+    "scripts/bitfleet/commands/pick.py:_default_network": "a temporary folder",
     "scripts/bitfleet/commands/service.py:install": "a unit of systemd",
     "scripts/bitfleet/demo/ladder_fleet.py:resized_network": "the demo's input",
     "scripts/bitfleet/flash/boot_partition.py:write": "a card",
@@ -84,7 +84,9 @@ def direct_writers(source: str) -> Iterator[str]:
 def test_no_command_has_a_writer_of_its_own() -> None:
     files = {file for pattern in FACING_USERS for file in ROOT.glob(pattern)}
     found = {f"{file.relative_to(ROOT)}:{name}" for file in files for name in direct_writers(file.read_text())}
-    assert found == NO_OUTPUTS.keys(), "write outputs with protocol.files.outputs, and list other files in NO_OUTPUTS"
+    assert found == NO_OUTPUTS.keys(), (
+        "write outputs with bitfleet.common.files.outputs, and list other files in NO_OUTPUTS"
+    )
 
 
 @pytest.mark.parametrize(

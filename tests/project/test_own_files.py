@@ -9,10 +9,10 @@ import pytest
 from support.inputs.strategies import SMALL, random_tensors
 from support.servers.brokers import logins_in
 
-from aggregator.mqtt.broker import embedded_command
-from edge.training.process import TrainerChild
-from export.batch import ExportJob, export_all
-from protocol.model.precision import Precision
+from bitfleet.aggregator.mqtt.broker import embedded_command
+from bitfleet.edge.training.process import TrainerChild
+from bitfleet.export.batch import ExportJob, export_all
+from bitfleet.protocol.model.precision import Precision
 
 pytestmark = [pytest.mark.processes, pytest.mark.fresh_interpreter]
 
@@ -27,7 +27,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_a_trainer_starts() -> None:
-    child = TrainerChild("edge.classifier.trainer", {"memory-bytes": 0, "threads": 1, "nice": 0})
+    child = TrainerChild("bitfleet.edge.classifier.trainer", {"memory-bytes": 0, "threads": 1, "nice": 0})
     child.stop()
     assert child._process.returncode == 0, child._tail
 

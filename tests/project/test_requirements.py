@@ -3,10 +3,11 @@
 import re
 
 import pytest
-from bitfleet.commands.table import COMMANDS
-from bitfleet.package.slot import TOOLS, requirements
 from packaging.requirements import Requirement
 from support.commands.documents import ROOT, commands
+
+from bitfleet.commands.table import COMMANDS
+from bitfleet.package.slot import TOOLS, requirements
 
 
 @pytest.mark.parametrize("page", ["README.md", "docs/guides/install.md"])

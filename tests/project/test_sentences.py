@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from aggregator.policy import reasons
-from aggregator.rounds import absence, gate
-from aggregator.rounds.paths import leaves
-from protocol.classifier.accuracy import NOT_KNOWN
-from protocol.wire.messages import NEEDS_OPERATOR
+from bitfleet.aggregator.policy import reasons
+from bitfleet.aggregator.rounds import absence, gate
+from bitfleet.aggregator.rounds.paths import leaves
+from bitfleet.protocol.classifier.accuracy import NOT_KNOWN
+from bitfleet.protocol.wire.messages import NEEDS_OPERATOR
 
 pytestmark = pytest.mark.quick
 

@@ -5,9 +5,10 @@ import subprocess
 import sys
 from pathlib import Path
 
-import bitfleet
 import pytest
 from compatibility import surface
+
+import bitfleet
 
 ROOT = Path(__file__).parents[2]
 pytestmark = pytest.mark.timeout(600)  # it imports every command

@@ -21,22 +21,22 @@ from sqlalchemy import create_engine
 from support.inputs.strategies import SMALL
 from support.servers.programs import needs
 
-from aggregator.api import problems
-from aggregator.api.time_zones import local_zone, zone_of
-from aggregator.errors import DISK_FULL, NO_DATABASE, storage_failure
-from aggregator.storage.store import Store
-from edge.config import read_config
-from edge.data import DataError
-from edge.data.load import load
-from edge.data.memory_limit import usable_memory_bytes
-from edge.joining.join import join_command
-from edge.meters.base import Absent
-from edge.meters.hwmon import HwmonSensor
-from edge.settings.checks import ConfigError
-from export.errors import ExportError
-from export.foreign.torch_file import read_torch
-from export.pictures import load_pictures
-from protocol.files.writing import write_atomic
+from bitfleet.aggregator.api import problems
+from bitfleet.aggregator.api.time_zones import local_zone, zone_of
+from bitfleet.aggregator.errors import DISK_FULL, NO_DATABASE, storage_failure
+from bitfleet.aggregator.storage.store import Store
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.datasets import DataError
+from bitfleet.datasets.load import load
+from bitfleet.datasets.memory_limit import usable_memory_bytes
+from bitfleet.edge.config import read_config
+from bitfleet.edge.joining.join import join_command
+from bitfleet.edge.meters.base import Absent
+from bitfleet.edge.meters.hwmon import HwmonSensor
+from bitfleet.edge.settings.checks import ConfigError
+from bitfleet.export.errors import ExportError
+from bitfleet.export.foreign.torch_file import read_torch
+from bitfleet.export.pictures import load_pictures
 
 BERLIN = Path("/usr/share/zoneinfo/Europe/Berlin")
 

@@ -8,26 +8,26 @@ from pathlib import Path
 
 import pytest
 
-from edge.storage.temporary import temporary_folder
+from bitfleet.edge.storage.temporary import temporary_folder
 
 pytestmark = pytest.mark.processes
 PRINTING = """
-from protocol.cli.entry import starting
-from protocol.cli.terminal import say
+from bitfleet.common.entry import starting
+from bitfleet.common.terminal import say
 with starting("bitfleet", "all"):
     print("≤ Bär")
     say("— 猫")
 """
 ENCODING = """
 import sys
-from protocol.cli.entry import starting
+from bitfleet.common.entry import starting
 with starting("bitfleet", "all"):
     sys.argv[2].encode()
 """
 WORKING = """
 import signal, sys
 from bitfleet.cli import reporting
-from edge.storage.temporary import temporary_folder
+from bitfleet.edge.storage.temporary import temporary_folder
 def work():
     with temporary_folder() as folder:
         (folder / "model").touch()

@@ -8,12 +8,12 @@ from support.commands.flash_command import AGGREGATOR, flash
 from support.fleets.fleet import Fleet
 from typer.testing import CliRunner
 
-from aggregator.api import users
-from aggregator.api.client import find
-from aggregator.members import joining
-from edge.commands.options import Token
-from protocol.wire.enrolment import join_token
-from protocol.wire.token_kinds import is_join_token, is_user_token
+from bitfleet.aggregator.api import users
+from bitfleet.aggregator.api.client import find
+from bitfleet.aggregator.members import joining
+from bitfleet.edge.commands.options import Token
+from bitfleet.protocol.wire.enrolment import join_token
+from bitfleet.protocol.wire.token_kinds import is_join_token, is_user_token
 
 USERS, JOIN = "u" * 43, join_token("j" * 32, "f" * 43)
 app = typer.Typer()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from aggregator.storage.records import (
+from bitfleet.aggregator.storage.records import (
     Alternative,
     DeviceChoice,
     DeviceInfo,
@@ -17,8 +17,8 @@ from aggregator.storage.records import (
     NeverReportedError,
     Record,
 )
-from aggregator.storage.tables import Device
-from protocol.wire.messages import Birth, Telemetry
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.protocol.wire.messages import Birth, Telemetry
 
 pytestmark = pytest.mark.quick
 
@@ -45,7 +45,7 @@ def test_only_storage_reads_a_json_column_by_key() -> None:
         source = path.read_text()
         lines = [number for number, line in enumerate(source.splitlines(), 1) if BY_KEY.search(line)]
         found += [f"{path}:{number}" for number in (*lines, *aliases(source))]
-    assert found == [], "use Device.info, report or choice, RoundTerms, or aggregator.storage.columns"
+    assert found == [], "use Device.info, report or choice, RoundTerms, or bitfleet.aggregator.storage.columns"
 
 
 @pytest.mark.parametrize(("record", "message"), [(DeviceInfo, Birth), (DeviceReport, Telemetry)])

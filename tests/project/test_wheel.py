@@ -9,10 +9,10 @@ import pytest
 pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[2]
 PROJECT = """
-from setuptools import Distribution
+import setuptools
+from distutils.core import run_setup
 
-project = Distribution({"script_name": "setup.py"})
-project.parse_config_files()
+project = run_setup("setup.py", stop_after="config")
 """
 TAG = f"""{PROJECT}
 wheel = project.get_command_obj("bdist_wheel")
@@ -41,4 +41,5 @@ def test_it_has_every_file_of_the_packages() -> None:
 
     packages = "aggregator", "edge", "export", "protocol", "scripts/bitfleet"
     tracked = listed("git", "ls-files", *packages, ":!*/.git*", ":!*/.shellcheckrc")
+    tracked -= {f"scripts/bitfleet/{package}" for package in packages}  # links
     assert tracked - listed(sys.executable, "-c", FILES) == set()

@@ -8,19 +8,19 @@ import sysconfig
 from pathlib import Path
 
 import pytest
+
+from bitfleet.aggregator import health
+from bitfleet.aggregator.health.facts import DeviceFacts, FleetFacts
+from bitfleet.edge.machine.kernels import COST, cost_of_missing_kernels
 from bitfleet.machine import extension
+from bitfleet.package.slot import copy_agent
+from bitfleet.protocol.wire.messages import Fault
 
-from aggregator import health
-from aggregator.health.facts import DeviceFacts, FleetFacts
-from edge.machine.kernels import COST, cost_of_missing_kernels
-from protocol.wire.messages import Fault
-
-ROOT = Path(__file__).parents[2]
 MACH_O = bytes.fromhex("cffaedfe")
 DOCTOR = """
 import sys
 sys.path.append(sys.argv[1])  # the libraries, but not the installed bitfleet
-from edge.commands.doctor import check_runtime
+from bitfleet.edge.commands.doctor import check_runtime
 print(*(getattr(check_runtime(), name) for name in ("verdict", "detail", "advice")))
 """
 
@@ -28,8 +28,7 @@ print(*(getattr(check_runtime(), name) for name in ("verdict", "detail", "advice
 @pytest.mark.processes
 def test_doctor_says_what_missing_kernels_cost(tmp_path: Path):
     assert cost_of_missing_kernels() == ""
-    for package in ("edge", "protocol"):
-        shutil.copytree(ROOT / package, tmp_path / package, ignore=shutil.ignore_patterns("*.so"))
+    copy_agent(tmp_path)
     said = subprocess.check_output(
         [sys.executable, "-S", "-c", DOCTOR, sysconfig.get_path("purelib")], cwd=tmp_path, text=True
     )
@@ -37,7 +36,7 @@ def test_doctor_says_what_missing_kernels_cost(tmp_path: Path):
 
 
 def test_a_single_extension_that_was_not_built_is_reported(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setitem(sys.modules, "protocol.operators._quantized", None)
+    monkeypatch.setitem(sys.modules, "bitfleet.protocol.operators._quantized", None)
     assert cost_of_missing_kernels() == "8-bit models take up to twice as long, and fewer bits save no time"
 
 

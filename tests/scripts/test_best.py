@@ -7,23 +7,23 @@ from math import inf
 from pathlib import Path
 from types import SimpleNamespace
 
-import bitfleet
 import pytest
-from bitfleet.commands import _best_model
-from bitfleet.commands.learn import learn
-from bitfleet.local import _search
-from bitfleet.local._search_costs import SearchCosts
-from bitfleet.local._search_rules import choose_result, worth_fine_tuning
-from bitfleet.local.photo_fleet import link
-from bitfleet.model import Measurement, NetworkResult
 from support.inputs.foreign_networks import write_all_networks
 from support.inputs.photographs import photographs
 
-from aggregator.pretrained.network import Repository, Unreachable
-from export.weights import Weights, weights_file
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import FP32
-from protocol.networks import PRETRAINED, parse
+import bitfleet
+from bitfleet.aggregator.pretrained.network import Repository, Unreachable
+from bitfleet.commands import best_model
+from bitfleet.commands.learn import learn
+from bitfleet.export.weights import Weights, weights_file
+from bitfleet.local import search as search_module
+from bitfleet.local.photo_fleet import link
+from bitfleet.local.search_costs import SearchCosts
+from bitfleet.local.search_rules import choose_result, worth_fine_tuning
+from bitfleet.model import Measurement, NetworkResult
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import FP32
+from bitfleet.protocol.networks import PRETRAINED, parse
 
 KINDS = ("flower", "pagoda", "person")
 COSTS = {"resnet18": 10, "mobilenetv2": 1, "dinov2": 60}
@@ -101,7 +101,7 @@ def test_an_early_end_keeps_the_best_so_far(message, caplog, monkeypatch) -> Non
         if step == "trying DINOv2":
             if message == "interrupted":
                 raise KeyboardInterrupt
-            monkeypatch.setattr(_search, "time", SimpleNamespace(monotonic=lambda: inf))
+            monkeypatch.setattr(search_module, "time", SimpleNamespace(monotonic=lambda: inf))
 
     model = search(progress=end)
     assert [tried.network for tried in model.networks] == ["resnet18", "mobilenetv2"]
@@ -147,7 +147,7 @@ def test_what_cannot_be_done_is_rejected(options, message) -> None:
 @pytest.mark.scenario
 @pytest.mark.parametrize("has_user", [False, True])
 def test_the_command_leads_to_the_search(has_user, tmp_path, monkeypatch, capsys) -> None:
-    monkeypatch.setattr(_best_model, "_has_user", lambda: has_user)
+    monkeypatch.setattr(best_model, "_has_user", lambda: has_user)
     monkeypatch.setattr("sys.stdin", StringIO("y\n"))
     learn(Path("five"), out=tmp_path / "my model.onnx", board="pi5", network="mobilenetv2")
     said = " ".join(capsys.readouterr().out.split())

@@ -3,28 +3,28 @@
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 import sysconfig
 from pathlib import Path
 
-import bitfleet
 import pytest
-from bitfleet.cli import main, reporting
-from bitfleet.commands.table import AGENT_FILES, COMMANDS, OF_THE_AGENT
-from bitfleet.errors import as_error
 from support.commands.documents import ROOT
 from support.commands.helped import helped
 
-from aggregator.errors import AggregatorError
-from edge.cli import run_agent_command
-from edge.data import DataError
-from edge.joining.join import JoinError
-from export.errors import ExportError
-from protocol.cli.entry import how_to_install
-from protocol.cli.spelling import places, spell
-from protocol.errors import Malformed
+import bitfleet
+from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.cli import main, reporting
+from bitfleet.commands.table import COMMANDS, OF_THE_AGENT
+from bitfleet.common.entry import how_to_install
+from bitfleet.common.spelling import places, spell
+from bitfleet.datasets import DataError
+from bitfleet.edge.cli import run_agent_command
+from bitfleet.edge.joining.join import JoinError
+from bitfleet.errors import as_error
+from bitfleet.export.errors import ExportError
+from bitfleet.package.slot import copy_agent
+from bitfleet.protocol.errors import Malformed
 
 BITFLEET = Path(sys.executable).with_name("bitfleet")
 
@@ -73,14 +73,14 @@ def test_an_extra_is_installed_from_where_bitfleet_came(origin, requirement, tmp
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("name", ["export.py", "protocol.py", "edge/__init__.py"])
-def test_a_users_module_does_not_disturb_the_command_and_is_named_on_import(name: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["export.py", "protocol.py", "aggregator.py", "edge/__init__.py"])
+def test_a_users_module_may_have_the_name_of_one_of_our_folders(name: str, tmp_path: Path) -> None:
     (tmp_path / name).parent.mkdir(exist_ok=True)
-    (tmp_path / name).write_text("raise SystemExit('it was run')")
-    assert subprocess.run([BITFLEET, "learn", "--help"], cwd=tmp_path, capture_output=True, check=False).returncode == 0
-    ran = python("-c", "import bitfleet; print(bitfleet.load.__name__); bitfleet.learn", cwd=tmp_path)
-    assert f"ImportError: {tmp_path / name} hides" in ran.stderr
-    assert ran.stdout == ("load\n" if name == "export.py" else "")
+    (tmp_path / name).write_text("WHOSE = 'mine'")
+    module = Path(name).parts[0].removesuffix(".py")
+    code = f"import bitfleet, {module}; print(bitfleet.learn.__name__, bitfleet.load.__name__, {module}.WHOSE)"
+    ran = python("-c", code, cwd=tmp_path)
+    assert ran.stdout == "learn load mine\n", ran.stderr
 
 
 def test_the_page_lists_exactly_the_public_names() -> None:
@@ -157,11 +157,7 @@ def test_the_exporters_commands_need_only_its_extra() -> None:
 
 @pytest.mark.processes
 def test_the_agents_package_has_its_commands_and_says_where_the_others_are(tmp_path: Path) -> None:
-    for package in ("edge", "protocol"):
-        (tmp_path / package).symlink_to(ROOT / package)
-    for file in AGENT_FILES:
-        (tmp_path / "bitfleet" / file).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(ROOT / "scripts" / "bitfleet" / file, tmp_path / "bitfleet" / file)
+    copy_agent(tmp_path)
     path = os.pathsep.join([str(tmp_path), sysconfig.get_path("purelib")])
     environment = {"PYTHONPATH": path, "HOME": str(tmp_path), "COLUMNS": "200"}
 

@@ -9,18 +9,18 @@ from typing import Any
 
 import numpy as np
 import pytest
-from bitfleet.commands.compare import compare
-from bitfleet.samples import handwritten
-from bitfleet.simulation import SimulationError, comparison
-from bitfleet.simulation._chart import chart
-from bitfleet.simulation._summary import SystemResult
-from bitfleet.simulation.comparison import chance_note, network_for
-from bitfleet.simulation.partition import load_both
-from bitfleet.simulation.pretrained_comparison import systems_for
 from PIL import Image
 from reproduce.published import quick
 
-from protocol.model.precision import Precision
+from bitfleet.commands.compare import compare
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.samples import handwritten
+from bitfleet.simulation import SimulationError, comparison
+from bitfleet.simulation.chart import chart
+from bitfleet.simulation.comparison import chance_note, network_for
+from bitfleet.simulation.partition import load_both
+from bitfleet.simulation.pretrained_comparison import systems_for
+from bitfleet.simulation.summary import SystemResult
 
 
 @pytest.fixture(scope="module")

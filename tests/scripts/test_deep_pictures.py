@@ -4,21 +4,21 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-import bitfleet
 import numpy as np
 import pytest
-from bitfleet.learning import birth_of
-from bitfleet.local._fleets import fleet_settings
-from bitfleet.local.in_process import Aggregator
-from bitfleet.local.lone_device import LoneDevice
 from PIL import Image
 from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 
-from aggregator.storage.tables import TOP_RUNG
-from export._read_back import exported_facts
-from export.card import card
-from protocol.classifier._metadata import facts_in
+import bitfleet
+from bitfleet.aggregator.storage.tables import TOP_RUNG
+from bitfleet.export.card import card
+from bitfleet.export.read_back import exported_facts
+from bitfleet.learning import birth_of
+from bitfleet.local.fleets import fleet_settings
+from bitfleet.local.in_process import Aggregator
+from bitfleet.local.lone_device import LoneDevice
+from bitfleet.protocol.classifier.metadata import facts_in
 
 pytestmark = pytest.mark.scenario
 QUICK = {"board": "pi5", "flips": "none", "rung": "W8A8"}

@@ -6,14 +6,14 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from PIL import Image
+
+from bitfleet.datasets import DataError
 from bitfleet.demo import results
 from bitfleet.demo.dealing import count, dealt
 from bitfleet.evaluation import Evaluation, Prediction
 from bitfleet.local.photo_fleet import Photographs
 from bitfleet.local.processes import ProcessFleet
-from PIL import Image
-
-from edge.data import DataError
 
 SITES = ("attic", "barn", "cellar", "door")
 

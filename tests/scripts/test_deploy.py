@@ -9,9 +9,9 @@ import pytest
 import yaml
 from support.servers.programs import needs
 
-from aggregator.config import ENVIRONMENT, Config, load
-from edge.cli import VARIABLES
-from protocol.cli.urls import BROKER_PORTS
+from bitfleet.aggregator.config import ENVIRONMENT, Config, load
+from bitfleet.common.urls import BROKER_PORTS
+from bitfleet.edge.cli import VARIABLES
 
 DEPLOY = Path(__file__).parents[2] / "scripts" / "deploy"
 

@@ -4,16 +4,16 @@ import subprocess
 import sys
 from pathlib import Path
 
-import bitfleet
 import numpy as np
 import pytest
 from PIL import Image
 from support.commands.documents import blocks
 from support.commands.edge_support import export, slot_of
 
-from edge.config import default_state_dir
-from edge.inference.runtime import Runtime
-from edge.machine.account import Account
+import bitfleet
+from bitfleet.edge.config import default_state_dir
+from bitfleet.edge.inference.runtime import Runtime
+from bitfleet.edge.machine.account import Account
 
 PICTURE = np.arange(32 * 32, dtype=np.uint8).reshape(32, 32)
 

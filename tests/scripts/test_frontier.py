@@ -5,7 +5,7 @@ from bench.learning_figures import by_set_in
 from docs.benchmarks import RECORDS
 from evidence import read
 
-from protocol.networks import DEFAULT_NETWORK
+from bitfleet.protocol.networks import DEFAULT_NETWORK
 
 
 def points(kind, *rows):

@@ -9,45 +9,46 @@ from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-import bitfleet
 import numpy as np
 import pytest
-from bitfleet.commands._model_file import ModelFile
+from support.fleets.stored_archives import COMPATIBILITY, unpack
+from support.inputs.foreign_networks import write_dinov2, write_network
+from support.inputs.photographs import photographs
+
+import bitfleet
+from bitfleet.aggregator import classes, config, health
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.config import ConfigError
+from bitfleet.aggregator.ladder.training import schedule
+from bitfleet.aggregator.ladder.training.rungs import ROUNDS
+from bitfleet.aggregator.models import evaluation, versions
+from bitfleet.aggregator.models.versions import JobMismatch
+from bitfleet.aggregator.policy import candidates
+from bitfleet.aggregator.policy.accuracy import Basis
+from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.rounds.kinds import tune
+from bitfleet.aggregator.storage.backup import tarfile
+from bitfleet.aggregator.storage.tables import TOP_RUNG, Device, Export
 from bitfleet.commands.learn import learn
+from bitfleet.commands.model_file import ModelFile
+from bitfleet.edge.classifier.feature_model import Extractor
+from bitfleet.edge.daemon.birth import abilities
+from bitfleet.edge.training.engine import trainer
+from bitfleet.export.read_back import exported_facts
+from bitfleet.export.writer import attach_metadata
 from bitfleet.learning import birth_of
-from bitfleet.local import _search, task_costs
-from bitfleet.local._fleets import fleet_settings
+from bitfleet.local import search as search_module
+from bitfleet.local import task_costs
+from bitfleet.local.fleets import fleet_settings
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
 from bitfleet.local.photo_fleet import link
 from bitfleet.local.stand_in import BIRTH
 from bitfleet.model import Model
-from support.fleets.stored_archives import COMPATIBILITY, unpack
-from support.inputs.foreign_networks import write_dinov2, write_network
-from support.inputs.photographs import photographs
-
-from aggregator import classes, config, health
-from aggregator.api import fleet_commands
-from aggregator.config import ConfigError
-from aggregator.ladder.training import schedule
-from aggregator.ladder.training.rungs import ROUNDS
-from aggregator.models import evaluation, versions
-from aggregator.models.versions import JobMismatch
-from aggregator.policy import candidates
-from aggregator.policy.accuracy import Basis
-from aggregator.policy.reasons import Why
-from aggregator.rounds.kinds import tune
-from aggregator.storage.backup import tarfile
-from aggregator.storage.tables import TOP_RUNG, Device, Export
-from edge.classifier.feature_model import Extractor
-from edge.daemon.birth import abilities
-from edge.training.engine import trainer
-from export._read_back import exported_facts
-from export.writer import attach_metadata
-from protocol.classifier._learned import LearnedFrom
-from protocol.classifier._linear import LinearClassifier
-from protocol.classifier._noise import noise_pictures
-from protocol.wire.tasks import TaskKind, kind_of
+from bitfleet.protocol.classifier.learned import LearnedFrom
+from bitfleet.protocol.classifier.linear import LinearClassifier
+from bitfleet.protocol.classifier.noise import noise_pictures
+from bitfleet.protocol.wire.tasks import TaskKind, kind_of
 
 pytestmark = pytest.mark.scenario
 KINDS = ("flower", "pagoda", "person")
@@ -229,7 +230,7 @@ def test_learn_goes_on_with_the_same_features(network, home, tmp_path) -> None:
 
 
 def test_a_start_is_fine_tuned_further(home, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(_search.SearchCosts, "samples", 160)
+    monkeypatch.setattr(search_module.SearchCosts, "samples", 160)
     model = bitfleet.learn(mixed_pictures(tmp_path), start=home / "model.onnx", best=True, minutes=600, **QUICK)
     losses = model.trainings[-1].losses
     assert losses[-1] < losses[0]
@@ -340,7 +341,7 @@ def test_known_test_pictures_get_the_same_predictions_without_the_backbone(home,
 
 
 def test_a_search_goes_on_where_it_was_interrupted(home, work, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(_search.SearchCosts, "samples", 160)
+    monkeypatch.setattr(search_module.SearchCosts, "samples", 160)
     data = mixed_pictures(tmp_path / "pictures")
 
     def interrupt(*_) -> None:

@@ -5,19 +5,19 @@ import pickle
 from dataclasses import replace
 from pathlib import Path
 
-import bitfleet
 import numpy as np
 import pytest
 from PIL import Image
 
-from edge.commands.infer import infer
-from edge.inference._heat_maps import HeatMapper
-from edge.inference.models import from_bytes
-from edge.inference.session import PersonalClassifier
-from export.check import export_model
-from protocol import networks
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import FP32, Precision
+import bitfleet
+from bitfleet.edge.commands.classify import infer
+from bitfleet.edge.inference.heat_maps import HeatMapper
+from bitfleet.edge.inference.models import from_bytes
+from bitfleet.edge.inference.session import PersonalClassifier
+from bitfleet.export.check import export_model
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import FP32, Precision
 
 pytestmark = pytest.mark.scenario
 RESNET = "resnet18-layout:width=0.125,stem=7x7,input=3x64x96,classes=3"

@@ -3,15 +3,15 @@
 from pathlib import Path
 
 import pytest
-from bitfleet.local._ladder_files import ladder_files
 from support.commands.edge_support import SPEC
 from support.inputs.foreign_networks import write_all_networks
 
-from aggregator.errors import StartError
-from aggregator.pretrained.layout import layout_spec
-from edge.measure._ladder import NoLadder
-from edge.measure.subject import ModelFile
-from protocol.networks import PRETRAINED
+from bitfleet.aggregator.errors import StartError
+from bitfleet.aggregator.pretrained.layout import layout_spec
+from bitfleet.edge.measure.ladder import NoLadder
+from bitfleet.edge.measure.subject import ModelFile
+from bitfleet.local.ladder_files import ladder_files
+from bitfleet.protocol.networks import PRETRAINED
 
 
 @pytest.fixture(scope="module")
@@ -43,7 +43,7 @@ def test_only_damaged_files_need_the_network_again(tmp_path: Path, monkeypatch: 
     files = ladder_files("", tmp_path)
     whole = files["W8A8"].read_bytes()
     with monkeypatch.context() as offline:
-        offline.setattr("bitfleet.local._fleets.fleet_settings", unreachable)
+        offline.setattr("bitfleet.local.fleets.fleet_settings", unreachable)
         assert ladder_files("", tmp_path) == files
         files["W8A8"].write_bytes(whole[:100])
         with pytest.raises(NoLadder, match="the hub cannot be reached"):

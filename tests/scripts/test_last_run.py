@@ -1,19 +1,19 @@
 """The last run of `learn --best`, and what `learn` says about fine-tuning if there are test pictures."""
 
-import bitfleet
 import pytest
-from bitfleet.local import _last_run
-from bitfleet.local._search_costs import SearchCosts
-from bitfleet.local.lone_device import LoneDevice
-from bitfleet.local.photo_fleet import link
 from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 
-from aggregator.policy import candidates
-from aggregator.policy.candidates import Outcome
-from edge.training import session
-from edge.training.task import TrainerError
-from protocol.operators import onnx_file
+import bitfleet
+from bitfleet.aggregator.policy import candidates
+from bitfleet.aggregator.policy.candidates import Outcome
+from bitfleet.edge.training import session
+from bitfleet.edge.training.task import TrainerError
+from bitfleet.local import last_run
+from bitfleet.local.lone_device import LoneDevice
+from bitfleet.local.photo_fleet import link
+from bitfleet.local.search_costs import SearchCosts
+from bitfleet.protocol.operators import onnx_file
 
 pytestmark = pytest.mark.scenario
 KINDS = ("flower", "pagoda", "person")
@@ -60,7 +60,7 @@ def test_it_trains_on_all_pictures_and_keeps_the_validation_from_before(home, tm
     monkeypatch.setattr(session._Session, "run", counting)
     model, (_, validated, _) = search(home, "set/train")
     assert trained_on[0] < PICTURES
-    assert trained_on[-_last_run.ROUNDS :] == [PICTURES] * _last_run.ROUNDS
+    assert trained_on[-last_run.ROUNDS :] == [PICTURES] * last_run.ROUNDS
     assert backbone_of(model, tmp_path) != backbone_of(validated, tmp_path)
     assert model.accuracy == validated.accuracy
     assert [training.after for training in model.trainings] == [training.after for training in validated.trainings]

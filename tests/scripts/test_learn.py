@@ -13,16 +13,11 @@ from functools import partial
 from pathlib import Path
 from threading import Thread
 
-import bitfleet
 import httpx
 import numpy as np
 import onnx
 import psutil
 import pytest
-from bitfleet.local import rung_costs
-from bitfleet.local._fleets import fleet_settings
-from bitfleet.local.in_process import Aggregator
-from bitfleet.local.photo_fleet import link
 from PIL import Image
 from playwright.sync_api import expect
 from support.inputs.foreign_networks import write_network
@@ -31,9 +26,14 @@ from support.servers.chromium import chromium
 from support.servers.mqtt_client import eventually
 from support.servers.programs import needs, needs_mosquitto
 
-from edge.measure import _disturbance
-from export.writer import attach_metadata
-from protocol.operators.onnx_file import without_metadata
+import bitfleet
+from bitfleet.edge.measure import disturbance
+from bitfleet.export.writer import attach_metadata
+from bitfleet.local import rung_costs
+from bitfleet.local.fleets import fleet_settings
+from bitfleet.local.in_process import Aggregator
+from bitfleet.local.photo_fleet import link
+from bitfleet.protocol.operators.onnx_file import without_metadata
 
 pytestmark = pytest.mark.timeout(400)
 BITFLEET = Path(sys.executable).with_name("bitfleet")
@@ -277,10 +277,10 @@ def test_timings_are_cached_unless_disturbed_or_a_limit_depends_on_them(home: Pa
     steps = []
     with closing(Aggregator(fleet_settings(home / "timed", home / "small"))) as fleet:
         measure = partial(rung_costs.measured, fleet.context, home / "pictures", 3)
-        monkeypatch.setattr(_disturbance, "MUCH_WAITING", -1)
+        monkeypatch.setattr(disturbance, "MUCH_WAITING", -1)
         assert all(rung.cost.disturbance for rung in measure(lambda _: None, refresh=False).values())
         assert "the times are estimated from processor time" in caplog.text
-        monkeypatch.setattr(_disturbance, "MUCH_WAITING", 1)
+        monkeypatch.setattr(disturbance, "MUCH_WAITING", 1)
         first = measure(lambda _: None, refresh=False)
         assert not any(rung.cost.disturbance for rung in first.values())
         assert measure(steps.append, refresh=False) == first

@@ -12,10 +12,8 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import bitfleet
 import numpy as np
 import pytest
-from bitfleet.local.photo_fleet import link
 from PIL import Image
 from scipy.stats import binomtest
 from sklearn.metrics import accuracy_score, confusion_matrix, precision_recall_fscore_support
@@ -23,9 +21,11 @@ from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import park, photographs
 from support.servers.chromium import chromium
 
-from export.calibration import synthetic
-from export.card import card
-from protocol.operators import onnx_file
+import bitfleet
+from bitfleet.export.calibration import synthetic
+from bitfleet.export.card import card
+from bitfleet.local.photo_fleet import link
+from bitfleet.protocol.operators import onnx_file
 
 KINDS = ("flower", "pagoda", "person")
 HOSTILE = "=1+1<img src=x onerror=alert(1)>.png"

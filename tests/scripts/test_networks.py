@@ -5,31 +5,31 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
-import bitfleet
 import pytest
+from support.inputs.foreign_networks import write_all_networks
+from support.inputs.photographs import photographs
+
+import bitfleet
+from bitfleet.aggregator import config, health
+from bitfleet.aggregator.allocation.options import memory_bytes
+from bitfleet.aggregator.api import added_jobs
+from bitfleet.aggregator.commands.export_rung import stored_job
+from bitfleet.aggregator.devices import MODEL_MEMORY
+from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.ladder.requests import request_rung
+from bitfleet.aggregator.models import card_facts, versions
+from bitfleet.aggregator.rounds import roll_back
+from bitfleet.aggregator.settings.job import TOP
+from bitfleet.aggregator.storage import outbox
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.common.spelling import NETWORKS
 from bitfleet.learning import birth_of
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
 from bitfleet.local.photo_fleet import link
-from support.inputs.foreign_networks import write_all_networks
-from support.inputs.photographs import photographs
-
-from aggregator import config, health
-from aggregator.allocation.options import memory_bytes
-from aggregator.api import added_jobs
-from aggregator.commands.export_rung import stored_job
-from aggregator.devices import MODEL_MEMORY
-from aggregator.errors import CommandRefused
-from aggregator.ladder.requests import request_rung
-from aggregator.models import card_facts, versions
-from aggregator.rounds import roll_back
-from aggregator.settings.job import TOP
-from aggregator.storage import outbox
-from aggregator.storage.tables import Device
-from protocol.cli.spelling import NETWORKS
-from protocol.model.rungs import LISTED_FAMILIES
-from protocol.networks import PRETRAINED, parse
-from protocol.wire.messages import Cost, EnergySource, ModelOffer
+from bitfleet.protocol.model.rungs import LISTED_FAMILIES
+from bitfleet.protocol.networks import PRETRAINED, parse
+from bitfleet.protocol.wire.messages import Cost, EnergySource, ModelOffer
 
 RESNET, MOBILENET, _ = (Path(each.source.repository) for each in PRETRAINED.values())
 PICTURES = {"a": ("flower", "pagoda"), "b": ("flower", "person")}

@@ -2,25 +2,25 @@
 
 from contextlib import closing
 
-import bitfleet
 import numpy as np
 import pytest
-from bitfleet.learning import birth_of
-from bitfleet.local._fleets import fleet_settings
-from bitfleet.local.in_process import Aggregator
-from bitfleet.local.lone_device import LoneDevice
 from PIL import Image
 from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 
-from aggregator.service import load_hold_out
-from aggregator.storage.tables import TOP_RUNG
-from edge.camera.learning import Learner
-from edge.camera.library import Library
-from edge.data.picture_file import read_picture
-from edge.inference.runtime import Runtime
-from protocol.classifier._linear import Counts, count_results
-from protocol.classifier.questions import split
+import bitfleet
+from bitfleet.aggregator.service import load_hold_out
+from bitfleet.aggregator.storage.tables import TOP_RUNG
+from bitfleet.datasets.picture_file import read_picture
+from bitfleet.edge.camera.learning import Learner
+from bitfleet.edge.camera.library import Library
+from bitfleet.edge.inference.runtime import Runtime
+from bitfleet.learning import birth_of
+from bitfleet.local.fleets import fleet_settings
+from bitfleet.local.in_process import Aggregator
+from bitfleet.local.lone_device import LoneDevice
+from bitfleet.protocol.classifier.linear import Counts, count_results
+from bitfleet.protocol.classifier.questions import split
 
 pytestmark = pytest.mark.scenario
 LABELS = {

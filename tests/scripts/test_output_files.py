@@ -6,14 +6,14 @@ import subprocess
 import sys
 from pathlib import Path
 
-import bitfleet
 import pytest
-from bitfleet.local.photo_fleet import link
 from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 
-from export.calibration import synthetic
-from protocol.files.outputs import open_output
+import bitfleet
+from bitfleet.common.files.outputs import open_output
+from bitfleet.export.calibration import synthetic
+from bitfleet.local.photo_fleet import link
 
 pytestmark = pytest.mark.processes
 BITFLEET = Path(sys.executable).with_name("bitfleet")

@@ -3,17 +3,17 @@
 import json
 from pathlib import Path
 
-import bitfleet
 import numpy as np
 import pytest
 import typer
-from bitfleet.commands._pick import pick
-from bitfleet.local.photo_fleet import link
 from support.inputs.foreign_networks import replace_default_network, write_network
 from support.inputs.photographs import photographs
 from typer.testing import CliRunner, Result
 
-from edge.camera._picking import worth_labelling
+import bitfleet
+from bitfleet.commands.pick import pick
+from bitfleet.edge.camera.picking import worth_labelling
+from bitfleet.local.photo_fleet import link
 
 KINDS = ("flower", "pagoda", "person")
 NONE_NI = np.empty((0, 8), np.float32)

@@ -3,10 +3,10 @@
 import io
 import time
 
-from bitfleet.local import status_line
 from rich.console import Console
 
-from protocol.cli.progress import ProgressLog, StepTimer
+from bitfleet.common.progress import ProgressLog, StepTimer
+from bitfleet.local import status_line
 
 
 def test_the_time_left_follows_from_the_speed_of_the_step() -> None:

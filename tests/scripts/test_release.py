@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 import yaml
-from bitfleet.package.wheels import PackageError
 from release import app, documents
 from support.servers.programs import needs
 
-from protocol.wire.signing import SigningKey
+from bitfleet.package.wheels import PackageError
+from bitfleet.protocol.wire.signing import SigningKey
 
 CHANGELOG = (
     "# Changelog\n\n## 0.3.0, not released yet\n\nNext.\n\n## 0.2.0, 7 January 2027\n\n### Models\n\n- Faster.\n"

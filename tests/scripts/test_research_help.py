@@ -1,11 +1,12 @@
 """Commands and options for research come last in `--help`, in their own section."""
 
 import pytest
-from bitfleet import cli
-from bitfleet.commands import _research
-from bitfleet.commands._research import RESEARCH
 
-WORDS = {"": "compare simulate", **_research._VERBS, **_research._OPTIONS}
+from bitfleet import cli
+from bitfleet.commands import research
+from bitfleet.commands.research import RESEARCH
+
+WORDS = {"": "compare simulate", **research._VERBS, **research._OPTIONS}
 
 
 @pytest.mark.scenario

@@ -1,12 +1,12 @@
 """What users saved with the `to_torch()` of earlier releases still opens. Those releases wrote the files."""
 
-import bitfleet
 import pytest
 import torch
 from support.fleets.stored_archives import COMPATIBILITY
 from torch import fx
 
-from aggregator.storage.backup import tarfile
+import bitfleet
+from bitfleet.aggregator.storage.backup import tarfile
 
 pytestmark = [
     pytest.mark.scenario,

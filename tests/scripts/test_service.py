@@ -6,9 +6,10 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.servers.programs import needs
+
 from bitfleet import Error
 from bitfleet.commands import service
-from support.servers.programs import needs
 
 ODD = '--data=/srv/50% of "my" $HOME\\pictures'
 

@@ -8,11 +8,11 @@ from bench import sets
 from bench.learning_runs import Run
 from bench.learning_site_models import SiteModels
 from bench.learning_site_trials import TRIALS, Setting, Site, SiteSet
-from bitfleet.local.photo_fleet import link
 from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 
-from edge.data import DataError
+from bitfleet.datasets import DataError
+from bitfleet.local.photo_fleet import link
 
 SITE = Site("door", np.arange(60), np.arange(60, 90))
 FEATURES_AI = np.random.default_rng(0).normal(size=(90, 8)).astype(np.float32)

@@ -4,18 +4,18 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-import bitfleet
 import pytest
-from bitfleet.commands._model_file import ModelFile
-from bitfleet.local.photo_fleet import link
 from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 
-from export.calibration import synthetic
-from export.commands.console import save
-from export.writer import attach_metadata
-from protocol.classifier._metadata import facts_in
-from protocol.classifier.confidence import SCALE, usual_scale
+import bitfleet
+from bitfleet.commands.model_file import ModelFile
+from bitfleet.export.calibration import synthetic
+from bitfleet.export.commands.console import save
+from bitfleet.export.writer import attach_metadata
+from bitfleet.local.photo_fleet import link
+from bitfleet.protocol.classifier.confidence import SCALE, usual_scale
+from bitfleet.protocol.classifier.metadata import facts_in
 
 pytestmark = pytest.mark.scenario
 KINDS = ("flower", "pagoda", "person")

@@ -6,26 +6,26 @@ import pickle
 import sys
 from functools import cache
 
-import bitfleet
 import numpy as np
 import pytest
 import torch
-from bitfleet._to_torch import torch_module
 from PIL import Image
 from safetensors.torch import load, save
 from support.fleets.stored_archives import unpack
 from support.inputs.photographs import photographs
 from torch import fx, nn
 
-from export import ort
-from export._read_back import read_back
-from export.batch import ExportJob
-from export.calibration.calibrate import stepped
-from export.weights import Weights
-from export.writer import LOGITS
-from protocol import networks
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import FP32, Precision
+import bitfleet
+from bitfleet.export import ort
+from bitfleet.export.batch import ExportJob
+from bitfleet.export.calibration.calibrate import stepped
+from bitfleet.export.read_back import read_back
+from bitfleet.export.weights import Weights
+from bitfleet.export.writer import LOGITS
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.to_torch import torch_module
 
 RESNET = "resnet18-layout:width=0.0625,stem=7x7,input=3x32x32,classes=3,zero=114"
 MOBILENET = "mobilenetv2-layout:width=0.25,input=3x32x32,classes=3,zero=114,crop=90"
@@ -289,7 +289,7 @@ def test_the_module_can_be_trained_copied_and_saved(model):
 
 @pytest.mark.scenario
 def test_a_missing_pytorch_is_named_with_its_extra(model, monkeypatch):
-    monkeypatch.delitem(sys.modules, "bitfleet._torch_module", raising=False)
+    monkeypatch.delitem(sys.modules, "bitfleet.torch_module", raising=False)
     monkeypatch.setitem(sys.modules, "torch", None)
     with pytest.raises(bitfleet.Error, match=r"needs the extra 'edge-train' \(torch is not installed\)"):
         model.to_torch()

@@ -8,19 +8,19 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from math import inf
 
-from aggregator import devices, ladder
-from aggregator.context import JobContext
-from aggregator.ladder.sums import collected_sums
-from aggregator.models import scores, versions
-from aggregator.policy import coverage, urgency
-from aggregator.policy.coverage import Pictures
-from aggregator.policy.training import LEAST_HELD_BACK
-from aggregator.policy.urgency import BudgetedDevice, Target, Urgency
-from aggregator.storage.job_state import stored_devices, stored_models, stored_sums
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Model
-from aggregator.tasks.planning import Work
-from protocol.model.rungs import needs_training, parse_rung
+from bitfleet.aggregator import devices, ladder
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder.sums import collected_sums
+from bitfleet.aggregator.models import scores, versions
+from bitfleet.aggregator.policy import coverage, urgency
+from bitfleet.aggregator.policy.coverage import Pictures
+from bitfleet.aggregator.policy.training import LEAST_HELD_BACK
+from bitfleet.aggregator.policy.urgency import BudgetedDevice, Target, Urgency
+from bitfleet.aggregator.storage.job_state import stored_devices, stored_models, stored_sums
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Model
+from bitfleet.aggregator.tasks.planning import Work
+from bitfleet.protocol.model.rungs import needs_training, parse_rung
 
 
 def members(session: JobSession) -> dict[str, BudgetedDevice]:

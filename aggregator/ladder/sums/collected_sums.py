@@ -6,25 +6,25 @@ from contextlib import suppress
 from dataclasses import replace
 from hashlib import sha256
 
-from aggregator import classes, ladder
-from aggregator.classes.growing import GrowingList
-from aggregator.classes.naming import _hides_classes
-from aggregator.context import JobContext
-from aggregator.models import versions
-from aggregator.models.features import feature_shape
-from aggregator.storage import entries
-from aggregator.storage.blobs import BlobError
-from aggregator.storage.entries import _ACCEPTED_LABELS
-from aggregator.storage.job_state import stored_sums
-from aggregator.storage.queries import once_per_reading
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, Device, DeviceSums, LeafSum, Model, Task, Update
-from aggregator.tasks import offer_of
-from protocol.classifier import feature_sums
-from protocol.classifier._sums_upload import SumsUpload
-from protocol.classifier.feature_sums import FeatureSums, SumsHeader
-from protocol.errors import Malformed, RemoteProtocolError
-from protocol.wire.messages import NO_PICTURES
+from bitfleet.aggregator import classes, ladder
+from bitfleet.aggregator.classes.growing import GrowingList
+from bitfleet.aggregator.classes.naming import _hides_classes
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.models.features import feature_shape
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.blobs import BlobError
+from bitfleet.aggregator.storage.entries import _ACCEPTED_LABELS
+from bitfleet.aggregator.storage.job_state import stored_sums
+from bitfleet.aggregator.storage.queries import once_per_reading
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import TOP_RUNG, Device, DeviceSums, LeafSum, Model, Task, Update
+from bitfleet.aggregator.tasks import offer_of
+from bitfleet.protocol.classifier import feature_sums
+from bitfleet.protocol.classifier.feature_sums import FeatureSums, SumsHeader
+from bitfleet.protocol.classifier.sums_upload import SumsUpload
+from bitfleet.protocol.errors import Malformed, RemoteProtocolError
+from bitfleet.protocol.wire.messages import NO_PICTURES
 
 
 def fingerprint(session: JobSession, digests: Iterable[str]) -> str:
@@ -82,7 +82,7 @@ def count_labels(context: JobContext) -> None:
             return
         total = Counter[str]()
         for row in stored_sums.all_sums(session):
-            with suppress(BlobError, RemoteProtocolError):  # `aggregator.upkeep.repair` asks for them again
+            with suppress(BlobError, RemoteProtocolError):  # `aggregator.maintenance.repair` asks for them again
                 row.labels = row.labels or _labels(feature_sums.read_header(context.fleet.blobs.get(row.digest))[0])
             if row.backbone == top.backbone and not row.doubt:
                 total.update(row.labels)
@@ -183,7 +183,7 @@ def keep(session: JobSession, context: JobContext, received: Update | LeafSum, d
 
 
 def _keep_accepted(learned: DeviceSums, new: DeviceSums) -> None:
-    """Keep the sums that were learned until the new ones have passed their check (`_accepted_sums`)."""
+    """Keep the sums that were learned until the new ones have passed their check (`accepted_sums`)."""
     new.accepted_digest = learned.digest
     new.accepted_plain_digest = learned.plain_digest
     new.accepted_turns = learned.turns if learned.turned else ""

@@ -3,11 +3,11 @@
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
-from aggregator import classes, ladder
-from aggregator.ladder.sums import collected_sums
-from aggregator.policy.freshness import Freshness, Inputs, Present, assess
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Model
+from bitfleet.aggregator import classes, ladder
+from bitfleet.aggregator.ladder.sums import collected_sums
+from bitfleet.aggregator.policy.freshness import Freshness, Inputs, Present, assess
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Model
 
 NO_SUMS: Final = "none"
 """The fingerprint of no sums."""

@@ -8,22 +8,22 @@ from functools import reduce
 from operator import add
 from typing import Final
 
-from aggregator import ladder
-from aggregator.budgets import training_budget
-from aggregator.context import JobContext
-from aggregator.ladder.sums import budgeted, collected_sums
-from aggregator.models import backbone, versions
-from aggregator.storage import entries
-from aggregator.storage.job_state import stored_models
-from aggregator.storage.records import DeviceReport
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Model
-from aggregator.tasks.view import Part
-from protocol.classifier import feature_sums, model_labelled
-from protocol.classifier.feature_sums import FeatureSums
-from protocol.errors import Malformed
-from protocol.model.pooling import roots_of
-from protocol.wire.messages import Teacher
+from bitfleet.aggregator import ladder
+from bitfleet.aggregator.budgets import training_budget
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder.sums import budgeted, collected_sums
+from bitfleet.aggregator.models import backbone, versions
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.job_state import stored_models
+from bitfleet.aggregator.storage.records import DeviceReport
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Model
+from bitfleet.aggregator.tasks.view import Part
+from bitfleet.protocol.classifier import feature_sums, model_labelled
+from bitfleet.protocol.classifier.feature_sums import FeatureSums
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.wire.messages import Teacher
 
 MOST_DEVICES: Final = 8
 """The unlabelled pictures of more devices would add little, and each doubles the size of a device's sums."""

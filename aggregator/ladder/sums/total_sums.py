@@ -12,20 +12,20 @@ from functools import lru_cache, partial, reduce
 from operator import add, sub
 from typing import Final
 
-from aggregator.context import JobContext
-from aggregator.ladder.sums import _accepted_sums, _label_check
-from aggregator.models.features import feature_shape
-from aggregator.policy._objections import Objection
-from aggregator.storage.blobs import BlobError
-from aggregator.storage.job_state import stored_sums
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import DeviceSums
-from aggregator.tasks.view import Part
-from protocol.classifier import feature_sums
-from protocol.classifier._conflicts import Conflict, Examiner, HoldOutCodes
-from protocol.classifier._sides import PAIR, Sides
-from protocol.classifier.feature_sums import FeatureSums
-from protocol.model.rungs import DEFAULT_RUNG_COUNT
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder.sums import accepted_sums, label_check
+from bitfleet.aggregator.models.features import feature_shape
+from bitfleet.aggregator.policy.objections import Objection
+from bitfleet.aggregator.storage.blobs import BlobError
+from bitfleet.aggregator.storage.job_state import stored_sums
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import DeviceSums
+from bitfleet.aggregator.tasks.view import Part
+from bitfleet.protocol.classifier import feature_sums
+from bitfleet.protocol.classifier.conflicts import Conflict, Examiner, HoldOutCodes
+from bitfleet.protocol.classifier.feature_sums import FeatureSums
+from bitfleet.protocol.classifier.sides import PAIR, Sides
+from bitfleet.protocol.model.rungs import DEFAULT_RUNG_COUNT
 
 CONTRADICTS: Final = "its labels contradict those of the other devices"
 STALE_SHARE: Final = 0.25
@@ -60,8 +60,8 @@ def trusted(
         BlobError: sums are missing or damaged.
     """
     with context.store.reading() as session:
-        history = _label_check.read_history(session, backbone)
-        questions = _label_check.questions_by_label(session)
+        history = label_check.read_history(session, backbone)
+        questions = label_check.questions_by_label(session)
     suspects = _to_check(parts) | dict.fromkeys(filter(history.needs_review, parts))
     read_sums = lru_cache(PAIR)(partial(read, context))  # new sums are added to the total, and then judged
     sides = Sides(
@@ -86,12 +86,12 @@ def _substitute(context: JobContext, backbone: str, sides: Sides[Part], learned:
     """Return a sender's accepted sums, unless they have deleted pictures, or conflict with what is learned now."""
     with context.store.reading() as session:
         row = session.get(DeviceSums, (part.device, part.leaf, backbone))
-    if row is None or not (substitute := _accepted_sums.substitute_for(part, row)):
+    if row is None or not (substitute := accepted_sums.substitute_for(part, row)):
         return None
     if part not in learned.verdicts:  # they were checked with its last verdict
         return substitute if context.fleet.blobs.is_intact(substitute.digest) else None
     with suppress(BlobError):
-        is_complete = _accepted_sums.has_all_accepted_pictures(row, partial(read, context))
+        is_complete = accepted_sums.has_all_accepted_pictures(row, partial(read, context))
         if is_complete and sides.admits(substitute, part, learned.sums):
             return substitute
     return None
@@ -118,7 +118,7 @@ def note_verdicts(session: JobSession, context: JobContext, backbone: str, found
     replaced = [(part.device, part.leaf, part.digest) for part in judged if _sender(part) not in substituted]
     stored_sums.drop_accepted(session, backbone, replaced)
     unchecked = {_sender(part) for part in found.all_parts if part not in found.verdicts}
-    _label_check.store_objections(session, backbone, _objections(found, context.fleet.clock()), unchecked)
+    label_check.store_objections(session, backbone, _objections(found, context.fleet.clock()), unchecked)
 
 
 def _objections(found: Trusted, now: float) -> Iterator[Objection]:
@@ -130,7 +130,7 @@ def _objections(found: Trusted, now: float) -> Iterator[Objection]:
 
 
 def _sender(part: Part) -> str:
-    return _label_check.sender_of(part.device, part.leaf)
+    return label_check.sender_of(part.device, part.leaf)
 
 
 def read(context: JobContext, digest: str) -> FeatureSums:

@@ -7,25 +7,25 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Final
 
-from aggregator import classes, devices, tasks
-from aggregator.context import JobContext
-from aggregator.ladder import stages
-from aggregator.ladder.stages import Stage
-from aggregator.ladder.sums import _accepted_sums, budgeted, collected_sums, inputs, wanted_turns
-from aggregator.ladder.sums.inputs import NO_SUMS
-from aggregator.leaves.registry import AWAY_S
-from aggregator.merge import MAX_UPDATES
-from aggregator.models import backbone, versions
-from aggregator.policy.coverage import MissingData, gap_of
-from aggregator.policy.reasons import LEAF
-from aggregator.storage.entries import _START_CLASSIFIERS
-from aggregator.storage.job_state import stored_devices, stored_rounds, stored_sums, stored_tasks
-from aggregator.storage.job_state.stored_tasks import OpenTask
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Model
-from aggregator.tasks.view import FleetView
-from protocol.classifier import feature_sums
-from protocol.classifier.class_names import match
+from bitfleet.aggregator import classes, devices, tasks
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import stages
+from bitfleet.aggregator.ladder.stages import Stage
+from bitfleet.aggregator.ladder.sums import accepted_sums, budgeted, collected_sums, inputs, wanted_flips
+from bitfleet.aggregator.ladder.sums.inputs import NO_SUMS
+from bitfleet.aggregator.leaves.registry import AWAY_S
+from bitfleet.aggregator.merge import MAX_UPDATES
+from bitfleet.aggregator.models import backbone, versions
+from bitfleet.aggregator.policy.coverage import MissingData, gap_of
+from bitfleet.aggregator.policy.reasons import LEAF
+from bitfleet.aggregator.storage.entries import _START_CLASSIFIERS
+from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_sums, stored_tasks
+from bitfleet.aggregator.storage.job_state.stored_tasks import OpenTask
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Model
+from bitfleet.aggregator.tasks.view import FleetView
+from bitfleet.protocol.classifier import feature_sums
+from bitfleet.protocol.classifier.class_names import match
 
 WAIT_S: Final = 120.0
 """How long a round waits for devices that report no progress. Late sums still count."""
@@ -88,7 +88,7 @@ def _positions(own: str, names: tuple[str, ...]) -> frozenset[int]:
 
 def to_ask(session: JobSession, context: JobContext, model: Model) -> set[str]:
     """Name the devices whose sums are outdated or have forbidden turns, and that are not computing new ones."""
-    due = outdated_devices(session, model) | wanted_turns.with_forbidden(session, context, model)
+    due = outdated_devices(session, model) | wanted_flips.with_forbidden(session, context, model)
     return due and _knowing_network(session, context, model, due) - computing(session, context, model)
 
 
@@ -157,7 +157,7 @@ def gap(session: JobSession, context: JobContext, model: Model) -> MissingData:
     if model.backbone == top.backbone:
         return MissingData()
     released = session.once(versions.released).get(model.rung) if model.on_trial else None
-    if released and (lost := _accepted_sums.lost_by_replacing(session, released, model.backbone)).classes:
+    if released and (lost := accepted_sums.lost_by_replacing(session, released, model.backbone)).classes:
         return lost
     by_name = collected_sums.naming(session)
     missing = {
@@ -183,7 +183,7 @@ def of_absent(session: JobSession, context: JobContext, model: Model) -> dict[st
 def gone(session: JobSession, context: JobContext) -> MissingData:
     """Return what any new backbone would lack, because devices are held back, were revoked or have long been away."""
     top = versions.current(session)
-    if (lost := _accepted_sums.lost_by_replacing(session, top)).classes:
+    if (lost := accepted_sums.lost_by_replacing(session, top)).classes:
         return lost
     seen_before = (context.fleet.clock() - GONE_S) // PACE_S * PACE_S  # rounded, so that the answer can be reused
     absent = stored_sums.learned_from_absent(session, top.backbone, seen_before)
@@ -222,7 +222,7 @@ def senders(view: FleetView, model: Model) -> list[Device]:
 
 def turners(view: FleetView, model: Model, most: int = MAX_UPDATES) -> list[Device]:
     """Select the devices that are asked for a released version's sums only because of turns."""
-    due = wanted_turns.lagging(view.session, view.context, model)
+    due = wanted_flips.lagging(view.session, view.context, model)
     if not due:
         return []
     due -= without_current_sums(view.session, model) | computing(view.session, view.context, model)

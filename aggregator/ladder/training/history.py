@@ -8,20 +8,20 @@ from typing import Final
 
 from pydantic import BaseModel, Field
 
-from aggregator import ladder
-from aggregator.context import JobContext
-from aggregator.ladder.training import paused_training
-from aggregator.models import evaluation, versions
-from aggregator.policy.accuracy import Basis, ModelAccuracy
-from aggregator.policy.candidates import Outcome
-from aggregator.policy.reasons import Ending
-from aggregator.storage import training_log
-from aggregator.storage.job_state import stored_models, stored_rounds, stored_tasks
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, LeafSum, Model, Round, RoundCode, RoundState
-from aggregator.storage.training_log import Entry, Validation
-from aggregator.tasks.planning import terms_of
-from protocol.classifier._change import Change, judge_change
+from bitfleet.aggregator import ladder
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder.training import paused_training
+from bitfleet.aggregator.models import evaluation, versions
+from bitfleet.aggregator.policy.accuracy import Basis, ModelAccuracy
+from bitfleet.aggregator.policy.candidates import Outcome
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.storage import training_log
+from bitfleet.aggregator.storage.job_state import stored_models, stored_rounds, stored_tasks
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import TOP_RUNG, LeafSum, Model, Round, RoundCode, RoundState
+from bitfleet.aggregator.storage.training_log import Entry, Validation
+from bitfleet.aggregator.tasks.planning import terms_of
+from bitfleet.protocol.classifier.change import Change, judge_change
 
 MOST: Final = 10
 """A few trainings of each rung."""

@@ -8,22 +8,22 @@ from dataclasses import replace
 
 import msgpack
 
-from aggregator import ladder
-from aggregator.budgets import training_limit
-from aggregator.context import JobContext
-from aggregator.leaves.messages import TrainingProgress
-from aggregator.models import versions
-from aggregator.policy.reasons import Ending
-from aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
-from aggregator.storage.job_state.stored_tasks import OpenTask
-from aggregator.storage.queries import once_per_reading
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import FINISHED, Device, Model, Round, RoundCode, RoundState, Task
-from aggregator.tasks import cancel, offer_of, planning, was_put_off
-from aggregator.tasks.planning import terms_of
-from aggregator.tasks.view import Rejection
-from protocol.wire.messages import Status
-from protocol.wire.schema import to_map
+from bitfleet.aggregator import ladder
+from bitfleet.aggregator.budgets import training_limit
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.leaves.messages import TrainingProgress
+from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
+from bitfleet.aggregator.storage.job_state.stored_tasks import OpenTask
+from bitfleet.aggregator.storage.queries import once_per_reading
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import FINISHED, Device, Model, Round, RoundCode, RoundState, Task
+from bitfleet.aggregator.tasks import cancel, offer_of, planning, was_put_off
+from bitfleet.aggregator.tasks.planning import terms_of
+from bitfleet.aggregator.tasks.view import Rejection
+from bitfleet.protocol.wire.messages import Status
+from bitfleet.protocol.wire.schema import to_map
 
 
 def newest(session: JobSession) -> Round | None:

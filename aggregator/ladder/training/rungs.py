@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from protocol.model.rungs import needs_training, parse_rung
+from bitfleet.protocol.model.rungs import needs_training, parse_rung
 
 ROUNDS: Final = 4
 """The rounds of one training."""

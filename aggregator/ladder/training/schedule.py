@@ -4,15 +4,15 @@ from dataclasses import dataclass, replace
 from math import ceil, cos, pi
 from typing import Final
 
-from aggregator.ladder.training.rungs import ROUNDS, rounds_in_earlier_releases
-from aggregator.leaves.messages import RoundTerms
-from aggregator.models import backbone, versions
-from aggregator.policy._runs import Kind, Run
-from aggregator.settings.job import Job
-from aggregator.storage.job_state import stored_rounds
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, Model, Round
-from aggregator.tasks.planning import terms_of
+from bitfleet.aggregator.ladder.training.rungs import ROUNDS, rounds_in_earlier_releases
+from bitfleet.aggregator.leaves.messages import RoundTerms
+from bitfleet.aggregator.models import backbone, versions
+from bitfleet.aggregator.policy.runs import Kind, Run
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.job_state import stored_rounds
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import TOP_RUNG, Model, Round
+from bitfleet.aggregator.tasks.planning import terms_of
 
 LEAST_PASSES: Final = 80
 """Pictures per device and round. With fewer, an update would hardly be worth its bytes."""

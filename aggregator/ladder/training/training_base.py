@@ -2,15 +2,15 @@
 
 from typing import Final
 
-from aggregator.context import JobContext
-from aggregator.models import base_models
-from aggregator.models.base_models import BaseModel
-from aggregator.settings.downlink import Downlink
-from aggregator.storage.job_state import stored_rounds
-from aggregator.storage.tables import Model, Round
-from aggregator.tasks.planning import seed_of, terms_of
-from protocol import networks
-from protocol.codec.recipe import Recipe
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.models import base_models
+from bitfleet.aggregator.models.base_models import BaseModel
+from bitfleet.aggregator.settings.downlink import Downlink
+from bitfleet.aggregator.storage.job_state import stored_rounds
+from bitfleet.aggregator.storage.tables import Model, Round
+from bitfleet.aggregator.tasks.planning import seed_of, terms_of
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.recipe import Recipe
 
 FIRST: Final = Recipe.parse("ef+uniform:8")
 """Rounded to nearest and without an entropy coder, the first step follows from the rung's file by a weight patch."""

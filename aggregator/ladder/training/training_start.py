@@ -11,21 +11,21 @@ from typing import Final
 
 import numpy as np
 
-from aggregator import classes, ladder
-from aggregator.context import JobContext
-from aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
-from aggregator.models import backbone, versions
-from aggregator.models.trainable import trainable
-from aggregator.settings.job import TOP
-from aggregator.storage.tables import Model
-from protocol.classifier import held_out
-from protocol.classifier.feature_sums import Int64
-from protocol.classifier.ridge import SHARPNESS
-from protocol.model.architecture import Role
-from protocol.model.initial import derive_profile
-from protocol.model.precision import Float32, Precision
-from protocol.model.rungs import Resized, parse_rung, precision_of
-from protocol.wire.messages import MAX_CLASSES
+from bitfleet.aggregator import classes, ladder
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
+from bitfleet.aggregator.models import backbone, versions
+from bitfleet.aggregator.models.trainable import trainable
+from bitfleet.aggregator.settings.job import TOP
+from bitfleet.aggregator.storage.tables import Model
+from bitfleet.protocol.classifier import held_out
+from bitfleet.protocol.classifier.feature_sums import Int64
+from bitfleet.protocol.classifier.ridge import SHARPNESS
+from bitfleet.protocol.model.architecture import Role
+from bitfleet.protocol.model.initial import derive_profile
+from bitfleet.protocol.model.precision import Float32, Precision
+from bitfleet.protocol.model.rungs import Resized, parse_rung, precision_of
+from bitfleet.protocol.wire.messages import MAX_CLASSES
 
 LOGIT_SCALE: Final = 3.0
 """Times √classes, this scale of the classifier's scores gives probabilities that match its accuracy."""

@@ -8,24 +8,25 @@ from enum import StrEnum
 from functools import partial
 from typing import Final
 
-from aggregator import _draft, devices
-from aggregator.budgets import _centres, training_cost, training_limit
-from aggregator.budgets.training_budget import Account
-from aggregator.context import JobContext
-from aggregator.ladder.training import schedule
-from aggregator.merge import MAX_UPDATES
-from aggregator.settings.job import Job
-from aggregator.storage import entries
-from aggregator.storage.job_state import stored_devices, stored_sums
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, Device
-from aggregator.tasks.view import FleetView, Step
-from protocol.model._rung_names import RungNamer
-from protocol.model.method import TUNE as CAPABILITY
-from protocol.model.method import Method
-from protocol.model.precision import Precision
-from protocol.model.rungs import network_of, parse_rung, precision_of
-from protocol.wire.tasks import ENDS_EARLY, SHARED
+from bitfleet.aggregator import devices, draft
+from bitfleet.aggregator.budgets import training_cost, training_limit
+from bitfleet.aggregator.budgets.centres import all_support_centres, wants_centres
+from bitfleet.aggregator.budgets.training_budget import Account
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder.training import schedule
+from bitfleet.aggregator.merge import MAX_UPDATES
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.job_state import stored_devices, stored_sums
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import TOP_RUNG, Device
+from bitfleet.aggregator.tasks.view import FleetView, Step
+from bitfleet.protocol.model.method import TUNE as CAPABILITY
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.model.rung_names import RungNamer
+from bitfleet.protocol.model.rungs import network_of, parse_rung, precision_of
+from bitfleet.protocol.wire.tasks import ENDS_EARLY, SHARED
 
 _FEW: Final = 32
 _AMPLE: Final = 4
@@ -197,14 +198,14 @@ def trains_centres(session: JobSession, context: JobContext, step: Step, method_
     job = context.job
     ladders = [each for name, each in context.leaf_ladders().items() if name in step.leaves]
     leaves_support = all(step.rung in each.supporting_centres for each in ladders)
-    if not (leaves_support and _centres.all_support_centres(step.devices)):
+    if not (leaves_support and all_support_centres(step.devices)):
         return False
     if not method_before:
         at_leaves = any(step.rung in each.constrained for each in ladders)
         has_limits = at_leaves or is_constrained(session, context, step.devices)
-        return _centres.wants_centres(job, step.rung, is_constrained=has_limits)
+        return wants_centres(job, step.rung, is_constrained=has_limits)
     lacks_memory = any(why_unable(job, row, step.rung, centres=False) for row in step.devices)
-    is_allowed = _centres.wants_centres(job, step.rung, is_constrained=True)
+    is_allowed = wants_centres(job, step.rung, is_constrained=True)
     return is_allowed and (lacks_memory or Method.parse(method_before).centres)
 
 
@@ -217,9 +218,9 @@ def why_unable(job: Job, device: Device, rung: str, *, centres: bool | None = No
     is_shared = rung == TOP_RUNG and len(job.sharing_rungs) > 1
     if is_shared and SHARED not in device.info.codecs:
         return "its agent is too old to fine-tune several rungs together"
-    supports_centres = _centres.all_support_centres([device])
+    supports_centres = all_support_centres([device])
     if centres is None:
-        centres = supports_centres and _centres.wants_centres(job, rung, is_constrained=False)
+        centres = supports_centres and wants_centres(job, rung, is_constrained=False)
     if centres and not supports_centres:
         return "its agent is too old to fine-tune only the centres of filters"
     precisions = distinct_precisions(map(str, job.sharing_rungs) if is_shared else [rung])
@@ -272,9 +273,9 @@ def current_team(view: FleetView, rung: str) -> Team:
 
 def _team_of_eligible(view: FleetView, rung: str) -> Team:
     """A plan that takes several turns chooses once, and then only leaves out the devices that have gone."""
-    able = _draft.once((_able, rung), lambda: _able(view, view.once(eligible), rung))
-    _draft.end_turn_if_long(after="the able devices")
-    chosen = _draft.once((Team, rung), partial(choose, view, able, rung))
+    able = draft.once((_able, rung), lambda: _able(view, view.once(eligible), rung))
+    draft.end_turn_if_long(after="the able devices")
+    chosen = draft.once((Team, rung), partial(choose, view, able, rung))
     names = view.names_there.difference(stored_devices.quarantined_names(view.session))
     return replace(chosen, devices=[row for row in chosen.devices if row.id in names])
 

@@ -5,7 +5,7 @@
 See `rules` and `clipping` for what each rule tolerates and costs, and `Merging` for the syntax of the setting.
 """
 
-from aggregator.merge.robust.rules import EXPECTED, MEAN, Merging
-from aggregator.merge.robust.settling import Entry, MergeResult, merge_robustly
+from bitfleet.aggregator.merge.robust.rules import EXPECTED, MEAN, Merging
+from bitfleet.aggregator.merge.robust.settling import Entry, MergeResult, merge_robustly
 
 __all__ = ["EXPECTED", "MEAN", "Entry", "MergeResult", "Merging", "merge_robustly"]

@@ -14,10 +14,10 @@ from math import hypot
 
 import numpy as np
 
-from aggregator.merge.fixed_point import Float64
-from protocol.codec.coded import Coded, Dense, RotatedSigns, Signs
-from protocol.codec.payload import CodedPayload
-from protocol.codec.together import Grouped, Ranged
+from bitfleet.aggregator.merge.fixed_point import Float64
+from bitfleet.protocol.codec.coded import Coded, Dense, RotatedSigns, Signs
+from bitfleet.protocol.codec.payload import CodedPayload
+from bitfleet.protocol.codec.together import Grouped, Ranged
 
 
 def norm_of(update: CodedPayload) -> float:

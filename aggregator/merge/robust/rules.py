@@ -23,11 +23,11 @@ from typing import Final, Protocol, Self
 
 import numpy as np
 
-from aggregator.merge import MergeError
-from aggregator.merge.fixed_point import Float64
-from protocol import _plugins
-from protocol.codec.recipe import Recipe
-from protocol.model.precision import Float32
+from bitfleet.aggregator.merge import MergeError
+from bitfleet.aggregator.merge.fixed_point import Float64
+from bitfleet.protocol import plugins
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.model.precision import Float32
 
 _TOLERANCE: Final = 1e-9
 """Tolerance for products such as 0.29 · 100, which fall just below an integer in floating point."""
@@ -191,7 +191,7 @@ class Merging:
 
     @property
     def is_plugin(self) -> bool:
-        return self.rule.startswith(_plugins.PREFIX)
+        return self.rule.startswith(plugins.PREFIX)
 
     @property
     def why_single(self) -> str:
@@ -233,7 +233,7 @@ class Merging:
 
 
 def _rule(text: str) -> tuple[str, float]:
-    if _plugins.SETTING.fullmatch(text):
+    if plugins.SETTING.fullmatch(text):
         return text, 0.0
     name, colon, number = text.partition(":")
     amount = _number(number)

@@ -25,20 +25,20 @@ from typing import Final, Self
 
 import numpy as np
 
-from aggregator.merge import MergeError, PartialSum
-from aggregator.merge.fixed_point import Float64
-from aggregator.merge.global_model import GlobalModel
-from aggregator.merge.partial_sum import split_tensors
-from aggregator.merge.robust import clipping
-from aggregator.merge.robust.rules import MEAN, Coordinates, Merging, Selection
-from protocol import _plugins
-from protocol._plugins import Kind, PluginError
-from protocol.codec.bitpack import choose
-from protocol.codec.coded import Coded, Dense, Raw, Signs
-from protocol.codec.layout import Segment, layout_of, layout_of_head
-from protocol.codec.payload import CodedPayload, Content, read
-from protocol.model.architecture import Tensors
-from protocol.model.precision import FP32, Float32, Precision, UInt8
+from bitfleet.aggregator.merge import MergeError, PartialSum
+from bitfleet.aggregator.merge.fixed_point import Float64
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.merge.partial_sum import split_tensors
+from bitfleet.aggregator.merge.robust import clipping
+from bitfleet.aggregator.merge.robust.rules import MEAN, Coordinates, Merging, Selection
+from bitfleet.protocol import plugins
+from bitfleet.protocol.codec.bitpack import choose
+from bitfleet.protocol.codec.coded import Coded, Dense, Raw, Signs
+from bitfleet.protocol.codec.layout import Segment, layout_of, layout_of_head
+from bitfleet.protocol.codec.payload import CodedPayload, Content, read
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.model.precision import FP32, Float32, Precision, UInt8
+from bitfleet.protocol.plugins import Kind, PluginError
 
 SLICE_BYTES: Final = 1 << 23
 """Size of a float32 slice across all devices. A rule needs several times as much memory."""
@@ -359,7 +359,7 @@ class _Work:
         updates_KN = self._spool.matrix(list(bases), self._factors_K)
         pictures_K = np.array([self._entries[index].samples for index in self.sharing], dtype=np.int64)
         try:
-            rule = _plugins.find(Kind.MERGE_RULE, self._merging.rule)
+            rule = plugins.find(Kind.MERGE_RULE, self._merging.rule)
             delta_N = rule.array("merge", updates_KN.shape[1:], updates_KN, pictures_K).astype(np.float64)
             if (peak := np.abs(delta_N).max()) > _LARGEST_CHANGE:
                 raise rule.error(f"merge returned a change of {peak:g}: expected at most {_LARGEST_CHANGE:g}")

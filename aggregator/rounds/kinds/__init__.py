@@ -8,20 +8,20 @@ from collections.abc import Mapping
 from dataclasses import fields
 from typing import Any, Final
 
-from aggregator.leaves.messages import RoundTerms
-from aggregator.rates import FIXED
-from aggregator.rounds.kinds.base import RoundKind
-from aggregator.rounds.kinds.calibrate import CALIBRATE
-from aggregator.rounds.kinds.masked_solve import MASKED_SOLVE
-from aggregator.rounds.kinds.score import SCORE
-from aggregator.rounds.kinds.solve import SOLVE
-from aggregator.rounds.kinds.train import TRAIN
-from aggregator.rounds.kinds.tune import TUNE
-from aggregator.rounds.kinds.vote import VOTE
-from aggregator.settings.job import Job
-from aggregator.storage.tables import Round, RoundCode
-from aggregator.tasks.view import Step
-from protocol.model.method import Method
+from bitfleet.aggregator.leaves.messages import RoundTerms
+from bitfleet.aggregator.rates import FIXED
+from bitfleet.aggregator.rounds.kinds.base import RoundKind
+from bitfleet.aggregator.rounds.kinds.calibrate import CALIBRATE
+from bitfleet.aggregator.rounds.kinds.masked_solve import MASKED_SOLVE
+from bitfleet.aggregator.rounds.kinds.score import SCORE
+from bitfleet.aggregator.rounds.kinds.solve import SOLVE
+from bitfleet.aggregator.rounds.kinds.train import TRAIN
+from bitfleet.aggregator.rounds.kinds.tune import TUNE
+from bitfleet.aggregator.rounds.kinds.vote import VOTE
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.tables import Round, RoundCode
+from bitfleet.aggregator.tasks.view import Step
+from bitfleet.protocol.model.method import Method
 
 SHARED: Final = frozenset(
     {"architecture", "classifier", "classes", "groups", "private", "helpers", "seed", "rounds", "hours", "gather_s"}

@@ -7,18 +7,18 @@ from typing import ClassVar, NamedTuple
 
 from sqlalchemy import ColumnElement, false
 
-from aggregator import devices
-from aggregator.context import JobContext
-from aggregator.leaves.messages import RoundTerms
-from aggregator.merge import MergeError
-from aggregator.settings.job import Job
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, RoundState, Update
-from aggregator.tasks.planning import Work
-from aggregator.tasks.view import Due, FleetView, Part, Rejection, Step
-from protocol.model.precision import parse_several
-from protocol.privacy.masks import Lanes, MaskedSum
-from protocol.wire.messages import Manifest, Offer
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.leaves.messages import RoundTerms
+from bitfleet.aggregator.merge import MergeError
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, RoundState, Update
+from bitfleet.aggregator.tasks.planning import Work
+from bitfleet.aggregator.tasks.view import Due, FleetView, Part, Rejection, Step
+from bitfleet.protocol.model.precision import parse_several
+from bitfleet.protocol.privacy.masks import Lanes, MaskedSum
+from bitfleet.protocol.wire.messages import Manifest, Offer
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,12 +3,12 @@
 from dataclasses import replace
 from typing import Final
 
-from aggregator.context import JobContext
-from aggregator.leaves.messages import RoundTerms
-from aggregator.rounds.kinds.train import Train
-from aggregator.settings.job import Job
-from aggregator.storage.tables import CALIBRATION, Round, RoundCode
-from aggregator.tasks.view import Step
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.leaves.messages import RoundTerms
+from bitfleet.aggregator.rounds.kinds.train import Train
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.tables import CALIBRATION, Round, RoundCode
+from bitfleet.aggregator.tasks.view import Step
 
 
 class Calibrate(Train):

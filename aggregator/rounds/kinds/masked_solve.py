@@ -10,32 +10,32 @@ from functools import cached_property
 from hashlib import sha256
 from typing import Final
 
-from aggregator import classes, devices
-from aggregator.classes.naming import _hides_classes
-from aggregator.context import JobContext
-from aggregator.ladder import next_network
-from aggregator.ladder.sums import collected_sums, wanted_sums
-from aggregator.merge import MAX_UPDATES
-from aggregator.models import versions
-from aggregator.models.features import feature_shape
-from aggregator.rounds.kinds.base import Checked, Tally
-from aggregator.rounds.kinds.solve import FeatureTotal, Solve
-from aggregator.settings.job import Job
-from aggregator.storage import entries
-from aggregator.storage.job_state import stored_rounds, stored_sums, stored_tasks
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import MASKED, Device, DeviceSums, LeafSum, Model, Round, RoundState, Update
-from aggregator.tasks import offer_of, tasks_of
-from aggregator.tasks.planning import terms_of
-from aggregator.tasks.view import Due, FleetView, Part, Rejection, Step
-from protocol import networks
-from protocol.classifier.feature_sums import FeatureSums
-from protocol.cli.number_formats import plural
-from protocol.errors import Malformed
-from protocol.privacy import masked_sums
-from protocol.privacy.masked_sums import MaskedSumsHeader
-from protocol.privacy.masks import Lanes, MaskedSum
-from protocol.wire.messages import Manifest, Offer
+from bitfleet.aggregator import classes, devices
+from bitfleet.aggregator.classes.naming import _hides_classes
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import next_network
+from bitfleet.aggregator.ladder.sums import collected_sums, wanted_sums
+from bitfleet.aggregator.merge import MAX_UPDATES
+from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.models.features import feature_shape
+from bitfleet.aggregator.rounds.kinds.base import Checked, Tally
+from bitfleet.aggregator.rounds.kinds.solve import FeatureTotal, Solve
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.job_state import stored_rounds, stored_sums, stored_tasks
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import MASKED, Device, DeviceSums, LeafSum, Model, Round, RoundState, Update
+from bitfleet.aggregator.tasks import offer_of, tasks_of
+from bitfleet.aggregator.tasks.planning import terms_of
+from bitfleet.aggregator.tasks.view import Due, FleetView, Part, Rejection, Step
+from bitfleet.common.number_formats import plural
+from bitfleet.protocol import networks
+from bitfleet.protocol.classifier.feature_sums import FeatureSums
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.privacy import masked_sums
+from bitfleet.protocol.privacy.masked_sums import MaskedSumsHeader
+from bitfleet.protocol.privacy.masks import Lanes, MaskedSum
+from bitfleet.protocol.wire.messages import Manifest, Offer
 
 
 class MaskedTotal(FeatureTotal):

@@ -11,38 +11,39 @@ from typing import Final
 
 from pydantic import TypeAdapter
 
-from aggregator import ladder
-from aggregator.context import JobContext
-from aggregator.ladder import assignment, candidates, stages, version_state, wanted_scores
-from aggregator.ladder.sums import budgeted, wanted_sums
-from aggregator.ladder.training import schedule
-from aggregator.ladder.turns.decisions import plan_of
-from aggregator.leaves.messages import RoundTerms
-from aggregator.models import backbone, scores, stored_accuracy, versions
-from aggregator.models.scores import DeviceScore
-from aggregator.policy.candidates import Judgement, Outcome, outcome_of
-from aggregator.policy.pretrained import can_release, judgement
-from aggregator.policy.reasons import Ending
-from aggregator.policy.snapshot import Comparison
-from aggregator.rounds import committing
-from aggregator.rounds.kinds import solve
-from aggregator.rounds.kinds.base import Checked, Collect, RoundKind, Sum, Tally
-from aggregator.rounds.kinds.solve import SOLVE
-from aggregator.rounds.moves import move
-from aggregator.settings.job import Job
-from aggregator.storage import columns, training_log
-from aggregator.storage.job_state import stored_devices, stored_tasks
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Task
-from aggregator.storage.training_log import Validation
-from aggregator.tasks import mark_missed, tasks_of, was_put_off
-from aggregator.tasks.planning import Work, terms_of
-from aggregator.tasks.view import FleetView, Part, Rejection, Step
-from protocol.classifier import _grouping, held_out
-from protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
-from protocol.errors import Malformed
-from protocol.model.rungs import needs_training, parse_rung
-from protocol.wire.messages import Manifest, Offer
+from bitfleet.aggregator import ladder
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import assignment, candidates, stages, version_state, wanted_scores
+from bitfleet.aggregator.ladder.flips.decisions import plan_of
+from bitfleet.aggregator.ladder.sums import budgeted, wanted_sums
+from bitfleet.aggregator.ladder.training import schedule
+from bitfleet.aggregator.leaves.messages import RoundTerms
+from bitfleet.aggregator.models import backbone, scores, stored_accuracy, versions
+from bitfleet.aggregator.models.scores import DeviceScore
+from bitfleet.aggregator.policy.candidates import Judgement, Outcome, outcome_of
+from bitfleet.aggregator.policy.pretrained import can_release, judgement
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.policy.snapshot import Comparison
+from bitfleet.aggregator.rounds import committing
+from bitfleet.aggregator.rounds.kinds import solve
+from bitfleet.aggregator.rounds.kinds.base import Checked, Collect, RoundKind, Sum, Tally
+from bitfleet.aggregator.rounds.kinds.solve import SOLVE
+from bitfleet.aggregator.rounds.moves import move
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage import columns, training_log
+from bitfleet.aggregator.storage.job_state import stored_devices, stored_tasks
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Task
+from bitfleet.aggregator.storage.training_log import Validation
+from bitfleet.aggregator.tasks import mark_missed, tasks_of, was_put_off
+from bitfleet.aggregator.tasks.planning import Work, terms_of
+from bitfleet.aggregator.tasks.view import FleetView, Part, Rejection, Step
+from bitfleet.protocol.classifier import held_out
+from bitfleet.protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
+from bitfleet.protocol.classifier.grouping import decode_with_score
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.model.rungs import needs_training, parse_rung
+from bitfleet.protocol.wire.messages import Manifest, Offer
 
 _OF_LEAF: Final = TypeAdapter(dict[str, str])
 
@@ -58,7 +59,7 @@ class Scores(Sum):
 
     def add(self, update: Part) -> None:
         self.parts.append(update)
-        score, grouping = _grouping.decode_with_score(self.read(update.digest))
+        score, grouping = decode_with_score(self.read(update.digest))
         measured = DeviceScore(score, *self._tasks[update.task], grouping=grouping)
         if measured.version >= self.by_device.get(update.device, measured).version:
             self.by_device[update.device] = measured
@@ -140,7 +141,7 @@ class Score(RoundKind):
         return stored_tasks.is_score_for(terms_of(current).scored)
 
     def check(self, context: JobContext, offer: Offer, manifest: Manifest, data: bytes) -> Checked:  # noqa: ARG002
-        if (pictures := _grouping.decode_with_score(data)[0].pictures) > manifest.samples:
+        if (pictures := decode_with_score(data)[0].pictures) > manifest.samples:
             raise Malformed(f"score of {pictures} pictures: the manifest says {manifest.samples}")
         return Checked(len(data))
 

@@ -17,54 +17,54 @@ from itertools import zip_longest
 from operator import or_
 from typing import Final, NamedTuple
 
-from aggregator import classes, ladder
-from aggregator.context import JobContext
-from aggregator.ladder import _inherited, candidates, next_network, version_state
-from aggregator.ladder.sums import (
-    _patches,
+from bitfleet.aggregator import classes, ladder
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import candidates, inherited, next_network, version_state
+from bitfleet.aggregator.ladder.sums import (
     budgeted,
     collected_sums,
     inputs,
+    patches,
     teaching,
     total_sums,
+    wanted_flips,
     wanted_sums,
-    wanted_turns,
 )
-from aggregator.ladder.sums.inputs import NO_SUMS
-from aggregator.ladder.sums.total_sums import Combine, Trusted
-from aggregator.ladder.sums.wanted_sums import WAIT_S
-from aggregator.leaves.messages import RoundTerms
-from aggregator.models import _test_features, backbone, version_files, versions
-from aggregator.models.base_models import BaseModel
-from aggregator.models.features import feature_scale, feature_shape
-from aggregator.policy.pretrained import can_release
-from aggregator.policy.reasons import Ending
-from aggregator.pretrained import credit
-from aggregator.rounds import committing, gate
-from aggregator.rounds.kinds.base import Checked, Collect, RoundKind, Sum, Tally
-from aggregator.rounds.moves import changed, move
-from aggregator.settings.job import Job
-from aggregator.storage.blobs import BlobError
-from aggregator.storage.job_state import stored_sums, stored_tasks
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
-from aggregator.tasks import planning, was_put_off
-from aggregator.tasks.planning import Work, terms_of
-from aggregator.tasks.view import Due, FleetView, Part, Rejection, Step
-from export.errors import ExportError
-from protocol.classifier import confidence, feature_sums, held_out, model_labelled, ridge, turn_probe
-from protocol.classifier._conflicts import HoldOutCodes
-from protocol.classifier._held_out_patch import on_grid
-from protocol.classifier._learned import LearnedFrom
-from protocol.classifier._start import StartClassifier
-from protocol.classifier.estimates import MOST_SITES, at_new_site
-from protocol.classifier.feature_sums import FeatureSums
-from protocol.classifier.fine_tuning import START_FINE_TUNED
-from protocol.cli.heap import release_memory
-from protocol.cli.number_formats import plural
-from protocol.errors import Malformed
-from protocol.model.precision import FP32, UInt8
-from protocol.wire.messages import Manifest, Offer
+from bitfleet.aggregator.ladder.sums.inputs import NO_SUMS
+from bitfleet.aggregator.ladder.sums.total_sums import Combine, Trusted
+from bitfleet.aggregator.ladder.sums.wanted_sums import WAIT_S
+from bitfleet.aggregator.leaves.messages import RoundTerms
+from bitfleet.aggregator.models import backbone, test_features, version_files, versions
+from bitfleet.aggregator.models.base_models import BaseModel
+from bitfleet.aggregator.models.features import feature_scale, feature_shape
+from bitfleet.aggregator.policy.pretrained import can_release
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.pretrained import credit
+from bitfleet.aggregator.rounds import committing, gate
+from bitfleet.aggregator.rounds.kinds.base import Checked, Collect, RoundKind, Sum, Tally
+from bitfleet.aggregator.rounds.moves import changed, move
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.blobs import BlobError
+from bitfleet.aggregator.storage.job_state import stored_sums, stored_tasks
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
+from bitfleet.aggregator.tasks import planning, was_put_off
+from bitfleet.aggregator.tasks.planning import Work, terms_of
+from bitfleet.aggregator.tasks.view import Due, FleetView, Part, Rejection, Step
+from bitfleet.common.heap import release_memory
+from bitfleet.common.number_formats import plural
+from bitfleet.export.errors import ExportError
+from bitfleet.protocol.classifier import confidence, feature_sums, flip_probe, held_out, model_labelled, ridge
+from bitfleet.protocol.classifier.conflicts import HoldOutCodes
+from bitfleet.protocol.classifier.estimates import MOST_SITES, at_new_site
+from bitfleet.protocol.classifier.feature_sums import FeatureSums
+from bitfleet.protocol.classifier.fine_tuning import START_FINE_TUNED
+from bitfleet.protocol.classifier.held_out_patch import on_grid
+from bitfleet.protocol.classifier.learned import LearnedFrom
+from bitfleet.protocol.classifier.start import StartClassifier
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.model.precision import FP32, UInt8
+from bitfleet.protocol.wire.messages import Manifest, Offer
 
 MANY_SITES: Final = 100
 NEW_SITE_GROWTH: Final = 1.1
@@ -107,7 +107,7 @@ class FeatureTotal(Sum):
         with self.context.store.reading() as session:
             base = session.get_one(Model, self.current.base_version)
         with suppress(ExportError):  # the version's export reports it
-            if found := _test_features.features_for_version(self.context, base):
+            if found := test_features.features_for_version(self.context, base):
                 return HoldOutCodes(found.features_NI, found.labels_N, self.context.job.gate_points / 100)
         return None
 
@@ -212,8 +212,8 @@ class Solve(RoundKind):
             return found
         with context.store.reading() as session:
             found = budgeted.with_flags(found, budgeted.urgency_of_sums(session, base, [row.id for row in rows]))
-            found = _patches.with_stored_sums(session, base.backbone, found)
-            return wanted_turns.with_turns(session, context, base, found, is_turning=terms_of(current).is_turning)
+            found = patches.with_stored_sums(session, base.backbone, found)
+            return wanted_flips.with_turns(session, context, base, found, is_turning=terms_of(current).is_turning)
 
     def deadline(self, job: Job) -> tuple[float, float]:
         return job.deadline_factor, WAIT_S
@@ -226,11 +226,11 @@ class Solve(RoundKind):
         return candidates.why_outdated(context, current)
 
     def check(self, context: JobContext, offer: Offer, manifest: Manifest, data: bytes) -> Checked:
-        data = _patches.whole_upload(context, offer, data)
+        data = patches.whole_upload(context, offer, data)
         header, _ = feature_sums.read_header(data)
         if (pictures := sum(row.pictures for row in header.rows)) != manifest.samples:
             raise Malformed(f"sums over {pictures} pictures: the manifest says {manifest.samples}")
-        turn_probe.found_in(data)
+        flip_probe.found_in(data)
         collected_sums.check_plain(context, data)
         teaching.check(context, offer.teachers, offer.backbone.hex(), data)
         return Checked(4 * header.inputs * (header.inputs + len(header.rows)), to_keep=data)
@@ -308,7 +308,7 @@ class Solve(RoundKind):
             found.sums = terms_of(moved).sums
             found.inputs = inputs.to_record(total.names, solved.labels_K.tolist(), total.flips)
             if start:
-                found.inputs |= _inherited.lacking_record(start, total.names, sums.labels)
+                found.inputs |= inherited.lacking_record(start, total.names, sums.labels)
             found.coverage = collected_sums.coverage_of(session, sums)
             if taught:
                 rung = context.job.rung_name(base.rung)
@@ -322,7 +322,7 @@ class Solve(RoundKind):
         sums = total.sums
         with context.store.reading() as session:
             base = session.get_one(Model, current.base_version)
-            start = _inherited.start_for(session, base, sums)
+            start = inherited.start_for(session, base, sums)
         if len(total.sums.labels) < ridge.LEAST_CLASSES:
             return _Solution(total, start.alone() if start else None, start=start)
         step, noise_NI = feature_scale(context, base)
@@ -411,7 +411,7 @@ def _file_facts(context: JobContext, base: Model, solution: _Solution) -> bytes:
     total = solution.total
     start = solution.start
     with context.store.reading() as session:
-        facts = {**solution.facts, **wanted_turns.facts(session, context, base, total.flips)}
+        facts = {**solution.facts, **wanted_flips.facts(session, context, base, total.flips)}
         pictures = collected_sums.coverage_of(session, total.sums)
         origin = credit.of_backbone(session, base.backbone)
         is_fine_tuned = backbone.is_trained(session, base) or START_FINE_TUNED in origin
@@ -447,7 +447,7 @@ def _drop_unused_classes(context: JobContext, gone: set[int]) -> None:
     """The classes of a start model stay, so that it can return."""
     if gone:
         with context.store.reading() as session:
-            gone = gone.difference(*(start.rows for start in _inherited.start_classifiers(session).values()))
+            gone = gone.difference(*(start.rows for start in inherited.start_classifiers(session).values()))
     classes.drop_unused(context, gone)
 
 

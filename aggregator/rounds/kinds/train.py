@@ -12,34 +12,44 @@ from typing import Any, Final
 
 from sqlalchemy import ColumnElement, false, select
 
-from aggregator import _background, devices
-from aggregator.context import JobContext
-from aggregator.ladder import assignment
-from aggregator.leaves.messages import RoundTerms
-from aggregator.merge import MergeError, learning_rate
-from aggregator.merge.global_model import GlobalModel
-from aggregator.merge.robust import Merging
-from aggregator.models import base_models, exports, release, versions
-from aggregator.models.falls import Drop
-from aggregator.policy.reasons import Ending
-from aggregator.rates import FIXED
-from aggregator.rounds import adaptive_rates, gate
-from aggregator.rounds.kinds import weights
-from aggregator.rounds.kinds.base import Collect, Sum, Tally
-from aggregator.rounds.kinds.weights import WeightKind, WeightSum, base_of
-from aggregator.rounds.moves import ACCEPTING, releasing
-from aggregator.rounds.steps import announced
-from aggregator.settings._plugin_settings import usable_recipe
-from aggregator.settings.downlink import Downlink
-from aggregator.settings.job import SETTLE, Job
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import TOP_RUNG, Device, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
-from aggregator.tasks import at_work, classifier_only, mark_missed, mean_loss, offer_of, trains_everything
-from aggregator.tasks.planning import Coding, Work, seed_of, terms_of
-from aggregator.tasks.view import Due, FleetView, Rejection, Step
-from protocol.codec.recipe import Recipe
-from protocol.model.method import STORED, Method
-from protocol.model.precision import Precision, join, parse_several
+from bitfleet.aggregator import background, devices
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import assignment
+from bitfleet.aggregator.leaves.messages import RoundTerms
+from bitfleet.aggregator.merge import MergeError, learning_rate
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.merge.robust import Merging
+from bitfleet.aggregator.models import base_models, exports, release, versions
+from bitfleet.aggregator.models.regressions import Drop
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.rates import FIXED
+from bitfleet.aggregator.rounds import adaptive_rates, gate
+from bitfleet.aggregator.rounds.kinds import weights
+from bitfleet.aggregator.rounds.kinds.base import Collect, Sum, Tally
+from bitfleet.aggregator.rounds.kinds.weights import WeightKind, WeightSum, base_of
+from bitfleet.aggregator.rounds.moves import ACCEPTING, releasing
+from bitfleet.aggregator.rounds.steps import announced
+from bitfleet.aggregator.settings.downlink import Downlink
+from bitfleet.aggregator.settings.job import SETTLE, Job
+from bitfleet.aggregator.settings.plugin_settings import usable_recipe
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import (
+    TOP_RUNG,
+    Device,
+    LeafSum,
+    Model,
+    Round,
+    RoundCode,
+    RoundState,
+    Task,
+    Update,
+)
+from bitfleet.aggregator.tasks import at_work, classifier_only, mark_missed, mean_loss, offer_of, trains_everything
+from bitfleet.aggregator.tasks.planning import Coding, Work, seed_of, terms_of
+from bitfleet.aggregator.tasks.view import Due, FleetView, Rejection, Step
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.model.method import STORED, Method
+from bitfleet.protocol.model.precision import Precision, join, parse_several
 
 
 class Train(WeightKind):
@@ -177,7 +187,7 @@ class Train(WeightKind):
             return total, *_without_harm(total, total.model(), collect)
 
         if Merging.parse(context.job.merge).is_plugin or gate.uses_hold_out(context):  # either may take any time
-            total, merged, harm = _background.result_of(context, _background.Lane.WEIGHTS, current.number, merge)
+            total, merged, harm = background.result_of(context, background.Lane.WEIGHTS, current.number, merge)
         else:
             total, merged, harm = merge()
         weights.propose(context, total, *weights.stepped(context, current, total.base, merged), harm)

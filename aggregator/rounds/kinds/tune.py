@@ -14,49 +14,49 @@ from math import log
 from statistics import median_low
 from typing import Any, Final
 
-from aggregator import _background, _draft, classes
-from aggregator.budgets import _sparse_coding, round_bits, training_cost, training_limit
-from aggregator.context import JobContext
-from aggregator.ladder import candidates, few_bits
-from aggregator.ladder.training import (
-    _workload,
+from bitfleet.aggregator import background, classes, draft
+from bitfleet.aggregator.budgets import round_bits, sparse_coding, training_cost, training_limit
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import candidates, few_bits
+from bitfleet.aggregator.ladder.flips.decisions import plan_of
+from bitfleet.aggregator.ladder.training import (
     paused_training,
     schedule,
     training_base,
     training_start,
     training_team,
+    workload,
 )
-from aggregator.ladder.training.schedule import Schedule
-from aggregator.ladder.turns.decisions import plan_of
-from aggregator.leaves.messages import RoundTerms
-from aggregator.merge._trained_part import part_of, with_part
-from aggregator.merge.global_model import GlobalModel
-from aggregator.merge.robust import Merging
-from aggregator.models import backbone, versions
-from aggregator.policy._runs import SECOND_LENGTH, Kind, Result, next_run, rate_factor
-from aggregator.policy.reasons import Ending
-from aggregator.rates import FIXED
-from aggregator.rates.base import BudgetError
-from aggregator.rounds import adaptive_rates, committing
-from aggregator.rounds.kinds import weights
-from aggregator.rounds.kinds.base import Collect, Tally
-from aggregator.rounds.kinds.weights import WeightKind, WeightSum
-from aggregator.rounds.steps import announced
-from aggregator.settings.job import Job
-from aggregator.storage import columns
-from aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Update
-from aggregator.tasks.planning import Coding, Work, terms_of
-from aggregator.tasks.view import FleetView, Rejection, Step
-from protocol import _plugins, networks
-from protocol.codec.recipe import Recipe
-from protocol.model._trained_weights import trained_network
-from protocol.model.architecture import Architecture
-from protocol.model.method import Method
-from protocol.model.precision import join
-from protocol.model.rungs import parse_rung
-from protocol.wire.tasks import BACKGROUND, ENDS_EARLY
+from bitfleet.aggregator.ladder.training.schedule import Schedule
+from bitfleet.aggregator.leaves.messages import RoundTerms
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.merge.robust import Merging
+from bitfleet.aggregator.merge.trained_part import part_of, with_part
+from bitfleet.aggregator.models import backbone, versions
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.policy.runs import SECOND_LENGTH, Kind, Result, next_run, rate_factor
+from bitfleet.aggregator.rates import FIXED
+from bitfleet.aggregator.rates.base import BudgetError
+from bitfleet.aggregator.rounds import adaptive_rates, committing
+from bitfleet.aggregator.rounds.kinds import weights
+from bitfleet.aggregator.rounds.kinds.base import Collect, Tally
+from bitfleet.aggregator.rounds.kinds.weights import WeightKind, WeightSum
+from bitfleet.aggregator.rounds.steps import announced
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Update
+from bitfleet.aggregator.tasks.planning import Coding, Work, terms_of
+from bitfleet.aggregator.tasks.view import FleetView, Rejection, Step
+from bitfleet.protocol import networks, plugins
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.precision import join
+from bitfleet.protocol.model.rungs import parse_rung
+from bitfleet.protocol.model.trained_weights import trained_network
+from bitfleet.protocol.wire.tasks import BACKGROUND, ENDS_EARLY
 
 RATE: Final = 0.15
 """Adam's rate for a `learning_rate` of 1, as a fraction of the weights' range."""
@@ -158,7 +158,7 @@ class Tune(WeightKind):
         with context.store.reading() as session:
             turns = plan_of(session, context).allowed
             accounts = training_cost.accounts(session, context, rows)
-            steps = _workload.steps_by_device(session, context, terms, rows, accounts)
+            steps = workload.steps_by_device(session, context, terms, rows, accounts)
         share = schedule.usual_passes(job, len(rows))
         optional = training_cost.not_waited_for(job, rows, terms.rung, accounts, share)
         coding = Coding.of(job, number, current.coding)
@@ -233,7 +233,7 @@ class Tune(WeightKind):
             part = backbone.with_frozen(part, total.base, terms.method)
             return total, with_part(context.models.read(terms.start), part), memory
 
-        weights.propose(context, *_background.result_of(context, _background.Lane.WEIGHTS, current.number, merge))
+        weights.propose(context, *background.result_of(context, background.Lane.WEIGHTS, current.number, merge))
         return None
 
     def commit(self, context: JobContext, current: Round, base: Model) -> None:
@@ -248,10 +248,10 @@ class Tune(WeightKind):
 TUNE: Final = Tune()
 
 
-def _hanging_plugin(job: Job) -> _plugins.Plugin | None:
+def _hanging_plugin(job: Job) -> plugins.Plugin | None:
     """Return the job's merge rule or bit policy, if it hangs. No device should train for such a round."""
-    own = {(_plugins.Kind.MERGE_RULE, Merging.parse(job.merge).rule), (_plugins.Kind.BIT_POLICY, job.rates)}
-    return next((plugin for plugin in _plugins.hanging() if (plugin.kind, plugin.name) in own), None)
+    own = {(plugins.Kind.MERGE_RULE, Merging.parse(job.merge).rule), (plugins.Kind.BIT_POLICY, job.rates)}
+    return next((plugin for plugin in plugins.hanging() if (plugin.kind, plugin.name) in own), None)
 
 
 def _coding(context: JobContext, current: Round, step: Step, place: Schedule) -> dict[str, Any]:
@@ -266,14 +266,14 @@ def _coding(context: JobContext, current: Round, step: Step, place: Schedule) ->
         return adaptive_rates.decide(context, current.number, start, step.devices, names, among_others=True)
     with context.store.reading() as session:
         accounts = training_cost.accounts(session, context, step.devices)
-        steps = _workload.steps_by_device(session, context, terms, step.devices, accounts)
-    _draft.end_turn_if_long(after="the steps")
+        steps = workload.steps_by_device(session, context, terms, step.devices, accounts)
+    draft.end_turn_if_long(after="the steps")
     rounds_left = place.rounds - place.done
     passes = {name: count * job.batch for name, count in steps.items()}
     chosen = training_cost.bits_of(job, step.devices, step.rung, accounts, passes, rounds_left)
     coding = round_bits.coding(job, chosen)
-    if not Method.parse(terms.method).centres and _sparse_coding.should_send_sparse(job, step.devices):
-        return _sparse_coding.with_sparse_recipes(coding, job, step.rung, context.models.read(terms.start))
+    if not Method.parse(terms.method).centres and sparse_coding.should_send_sparse(job, step.devices):
+        return sparse_coding.with_sparse_recipes(coding, job, step.rung, context.models.read(terms.start))
     return coding
 
 

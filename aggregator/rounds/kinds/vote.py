@@ -3,27 +3,27 @@
 from dataclasses import asdict
 from typing import Any, Final
 
-from aggregator.context import JobContext
-from aggregator.merge import MergeError
-from aggregator.merge.global_model import GlobalModel
-from aggregator.merge.vote_sum import VoteSum
-from aggregator.privacy import accountant
-from aggregator.privacy.accountant import Noise
-from aggregator.rounds.kinds import weights
-from aggregator.rounds.kinds.base import Checked, Collect, Sum
-from aggregator.rounds.kinds.train import Train
-from aggregator.settings.job import Job
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Round, RoundCode
-from aggregator.tasks import classifier_only
-from aggregator.tasks.view import Part, Step
-from protocol.cli.number_formats import plural
-from protocol.codec.payload import Content, Header, fp32_bytes
-from protocol.model.initial import derive_profile
-from protocol.model.precision import FP32
-from protocol.privacy import masked_update, votes
-from protocol.privacy.masks import Lanes, MaskedSum, lane_bits
-from protocol.wire.messages import Manifest, Offer
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.merge import MergeError
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.merge.vote_sum import VoteSum
+from bitfleet.aggregator.privacy import accountant
+from bitfleet.aggregator.privacy.accountant import Noise
+from bitfleet.aggregator.rounds.kinds import weights
+from bitfleet.aggregator.rounds.kinds.base import Checked, Collect, Sum
+from bitfleet.aggregator.rounds.kinds.train import Train
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Round, RoundCode
+from bitfleet.aggregator.tasks import classifier_only
+from bitfleet.aggregator.tasks.view import Part, Step
+from bitfleet.common.number_formats import plural
+from bitfleet.protocol.codec.payload import Content, Header, fp32_bytes
+from bitfleet.protocol.model.initial import derive_profile
+from bitfleet.protocol.model.precision import FP32
+from bitfleet.protocol.privacy import masked_update, votes
+from bitfleet.protocol.privacy.masks import Lanes, MaskedSum, lane_bits
+from bitfleet.protocol.wire.messages import Manifest, Offer
 
 
 class Votes(Sum):

@@ -6,31 +6,31 @@ from typing import Final
 
 import numpy as np
 
-from aggregator.budgets import _sparse_coding
-from aggregator.context import JobContext
-from aggregator.leaves.messages import RoundTerms
-from aggregator.merge import MergeError, PartialSum, check_headroom, optimizers
-from aggregator.merge.global_model import GlobalModel
-from aggregator.merge.robust import Entry, Merging, merge_robustly
-from aggregator.merge.robust.clipping import whole_norm
-from aggregator.merge.serialization import from_bytes, to_bytes
-from aggregator.models.falls import Drop
-from aggregator.rates.base import BudgetError, Reach
-from aggregator.rounds import adaptive_rates, gate
-from aggregator.rounds.kinds.base import Checked, RoundKind, Sum
-from aggregator.rounds.moves import move
-from aggregator.settings.job import Job
-from aggregator.storage.blobs import BlobError
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Model, Round, RoundState, Update
-from aggregator.tasks import classifier_only, quarantine
-from aggregator.tasks.view import Part
-from protocol import _plugins
-from protocol.codec.payload import CodedPayload, Content, Header, fp32_bytes, read, read_header
-from protocol.codec.recipe import Recipe
-from protocol.errors import Malformed, Refusal, RemoteProtocolError
-from protocol.wire.messages import Manifest, Offer
-from protocol.wire.tasks import content_of, update_architecture
+from bitfleet.aggregator.budgets import sparse_coding
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.leaves.messages import RoundTerms
+from bitfleet.aggregator.merge import MergeError, PartialSum, check_headroom, optimizers
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.merge.robust import Entry, Merging, merge_robustly
+from bitfleet.aggregator.merge.robust.clipping import whole_norm
+from bitfleet.aggregator.merge.serialization import from_bytes, to_bytes
+from bitfleet.aggregator.models.regressions import Drop
+from bitfleet.aggregator.rates.base import BudgetError, Reach
+from bitfleet.aggregator.rounds import adaptive_rates, gate
+from bitfleet.aggregator.rounds.kinds.base import Checked, RoundKind, Sum
+from bitfleet.aggregator.rounds.moves import move
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.blobs import BlobError
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundState, Update
+from bitfleet.aggregator.tasks import classifier_only, quarantine
+from bitfleet.aggregator.tasks.view import Part
+from bitfleet.protocol import plugins
+from bitfleet.protocol.codec.payload import CodedPayload, Content, Header, fp32_bytes, read, read_header
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.errors import Malformed, Refusal, RemoteProtocolError
+from bitfleet.protocol.wire.messages import Manifest, Offer
+from bitfleet.protocol.wire.tasks import content_of, update_architecture
 
 SETTINGS: Final = frozenset(
     {"method", "epochs", "batch", "learning_rate", "recipe", "downlink", "rates", "per_round", "fleet_uplink_bytes"}
@@ -64,7 +64,7 @@ class WeightSum(Sum):
             payload = read(self.read(update.digest))
             self._total.add(payload, update.samples)
             self._measure(payload)
-            if Recipe.parse(payload.header.recipe).quantizer == _sparse_coding.QUANTIZER:
+            if Recipe.parse(payload.header.recipe).quantizer == sparse_coding.QUANTIZER:
                 self._sparse.add(update.task)
             if payload.header.content is Content.HEAD:
                 self._alone.add(update.task)
@@ -152,7 +152,7 @@ class WeightKind(RoundKind):
 def require_merge_rule(job: Job) -> None:
     """Raise BudgetError, which pauses the job, if its rule is a missing plug-in. The mean might be unsafe instead."""
     merging = Merging.parse(job.merge)
-    if merging.is_plugin and (problem := _plugins.why_missing(_plugins.Kind.MERGE_RULE, merging.rule)):
+    if merging.is_plugin and (problem := plugins.why_missing(plugins.Kind.MERGE_RULE, merging.rule)):
         raise BudgetError(problem)
 
 

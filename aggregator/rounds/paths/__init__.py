@@ -1,7 +1,7 @@
 """The ways in which updates reach a sum: directly, under masks, or through leaf aggregators. Each takes any `Sum`."""
 
-from aggregator.rounds.kinds.base import Sum
-from aggregator.rounds.paths import direct, leaves, masked
+from bitfleet.aggregator.rounds.kinds.base import Sum
+from bitfleet.aggregator.rounds.paths import direct, leaves, masked
 
 
 def collect(total: Sum) -> None:

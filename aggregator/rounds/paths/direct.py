@@ -4,14 +4,14 @@ from math import sqrt
 
 from sqlalchemy import ColumnElement, select
 
-from aggregator.ladder.sums import wanted_turns
-from aggregator.rounds import kinds
-from aggregator.settings.job import Job
-from aggregator.storage.job_state import stored_sums
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, Model, Round, RoundCode, Task, Update
-from aggregator.tasks import offer_of
-from aggregator.tasks.view import Part
+from bitfleet.aggregator.ladder.sums import wanted_flips
+from bitfleet.aggregator.rounds import kinds
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.job_state import stored_sums
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, Task, Update
+from bitfleet.aggregator.tasks import offer_of
+from bitfleet.aggregator.tasks.view import Part
 
 
 def parts(session: JobSession, current: Round) -> list[Part]:
@@ -27,7 +27,7 @@ def parts(session: JobSession, current: Round) -> list[Part]:
                 doubt=row.doubt,
                 received_at=row.received_at,
                 checked_at=row.checked_at,
-                flips=wanted_turns.flips_in(row),
+                flips=wanted_flips.flips_in(row),
             )
             for row in stored_sums.usable_sums(session, backbone)
         ]

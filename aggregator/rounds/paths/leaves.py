@@ -10,28 +10,28 @@ from typing import Final
 
 from sqlalchemy import ColumnElement, select, update
 
-from aggregator import classes, ladder
-from aggregator.context import FleetContext, JobContext
-from aggregator.ladder.training import paused_training
-from aggregator.leaves.exchange import ExchangeError
-from aggregator.leaves.messages import JobState, ModelFile, RootRound, RoundTerms, SumNote, Version
-from aggregator.leaves.registry import SumRejected
-from aggregator.models import backbone, forgotten, scores, versions
-from aggregator.models.exports import kept_of
-from aggregator.rounds import kinds
-from aggregator.rounds.kinds.base import RoundKind
-from aggregator.rounds.moves import ACCEPTING, FAILED, MADE
-from aggregator.settings import shared_job
-from aggregator.settings.job import Job
-from aggregator.storage.job_state import stored_rounds
-from aggregator.storage.job_state.stored_rounds import IS_TUNING
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import LeafSum, Model, Round, RoundCode, RoundState
-from aggregator.tasks import newest_round, note_put_off_at_leaf
-from aggregator.tasks.planning import terms_of
-from aggregator.tasks.view import FleetView, Part
-from protocol.codec.recipe import Recipe
-from protocol.errors import RemoteProtocolError
+from bitfleet.aggregator import classes, ladder
+from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.ladder.training import paused_training
+from bitfleet.aggregator.leaves.exchange import ExchangeError
+from bitfleet.aggregator.leaves.messages import JobState, ModelFile, RootRound, RoundTerms, SumNote, Version
+from bitfleet.aggregator.leaves.registry import SumRejected
+from bitfleet.aggregator.models import backbone, forgotten, scores, versions
+from bitfleet.aggregator.models.exports import kept_of
+from bitfleet.aggregator.rounds import kinds
+from bitfleet.aggregator.rounds.kinds.base import RoundKind
+from bitfleet.aggregator.rounds.moves import ACCEPTING, FAILED, MADE
+from bitfleet.aggregator.settings import shared_job
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.job_state import stored_rounds
+from bitfleet.aggregator.storage.job_state.stored_rounds import IS_TUNING
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import LeafSum, Model, Round, RoundCode, RoundState
+from bitfleet.aggregator.tasks import newest_round, note_put_off_at_leaf
+from bitfleet.aggregator.tasks.planning import terms_of
+from bitfleet.aggregator.tasks.view import FleetView, Part
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.errors import RemoteProtocolError
 
 STALENESS: Final = 3
 """How many versions a sum may lag. A calibration round and an aborted round may lie between two training rounds."""

@@ -17,24 +17,24 @@ from typing import Any, Final, Self
 import msgpack
 from sqlalchemy import select, update
 
-from aggregator.context import FleetContext, JobContext
-from aggregator.privacy.accountant import values_of
-from aggregator.rounds import kinds
-from aggregator.rounds.failing import abort
-from aggregator.rounds.kinds.base import Sum
-from aggregator.rounds.moves import move
-from aggregator.settings.job import Job
-from aggregator.storage import outbox
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import FINISHED, Device, MaskSum, Round, RoundState, Task, TaskState, Update
-from aggregator.tasks import offer_of, quarantine
-from protocol.codec.payload import decode
-from protocol.privacy.device_set import DeviceSet, Member
-from protocol.privacy.masks import Lanes, MaskedSum
-from protocol.privacy.terms import terms_of, terms_of_sums
-from protocol.wire.messages import Helper, MaskRequest, Status
-from protocol.wire.schema import to_map
-from protocol.wire.tasks import TaskKind, kind_of
+from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.privacy.accountant import values_of
+from bitfleet.aggregator.rounds import kinds
+from bitfleet.aggregator.rounds.failing import abort
+from bitfleet.aggregator.rounds.kinds.base import Sum
+from bitfleet.aggregator.rounds.moves import move
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage import outbox
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import FINISHED, Device, MaskSum, Round, RoundState, Task, TaskState, Update
+from bitfleet.aggregator.tasks import offer_of, quarantine
+from bitfleet.protocol.codec.payload import decode
+from bitfleet.protocol.privacy.device_set import DeviceSet, Member
+from bitfleet.protocol.privacy.masks import Lanes, MaskedSum
+from bitfleet.protocol.privacy.terms import terms_of, terms_of_sums
+from bitfleet.protocol.wire.messages import Helper, MaskRequest, Status
+from bitfleet.protocol.wire.schema import to_map
+from bitfleet.protocol.wire.tasks import TaskKind, kind_of
 
 USUAL_S: Final = 60.0
 """An online helper responds within this time, unless it is training."""

@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from aggregator.storage.databases.base import Database, DatabaseTaken, StoreError, is_disk_full
-from aggregator.storage.databases.postgres import Postgres
-from aggregator.storage.databases.sqlite import SqliteFile
+from bitfleet.aggregator.storage.databases.base import Database, DatabaseTaken, StoreError, is_disk_full
+from bitfleet.aggregator.storage.databases.postgres import Postgres
+from bitfleet.aggregator.storage.databases.sqlite import SqliteFile
 
 __all__ = ["Database", "DatabaseTaken", "StoreError", "is_disk_full", "open_database"]
 

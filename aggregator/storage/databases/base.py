@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from sqlalchemy import Connection, Engine, Table
 from sqlalchemy.exc import OperationalError
 
-from aggregator.errors import FULL, AggregatorError
+from bitfleet.aggregator.errors import FULL, AggregatorError
 
 
 class StoreError(AggregatorError):

@@ -11,9 +11,9 @@ from sqlalchemy import URL, Connection, Engine, Table, create_engine, event, fun
 from sqlalchemy.exc import ArgumentError, DBAPIError
 from sqlalchemy.pool import NullPool
 
-from aggregator.storage.databases.base import Database, DatabaseTaken, StoreError
-from aggregator.storage.tables import BOOT, KeyValue
-from protocol.cli.entry import how_to_install
+from bitfleet.aggregator.storage.databases.base import Database, DatabaseTaken, StoreError
+from bitfleet.aggregator.storage.tables import BOOT, KeyValue
+from bitfleet.common.entry import how_to_install
 
 DRIVER: Final = "postgresql+psycopg"
 SCHEMES: Final = frozenset({"postgresql", DRIVER})
@@ -249,7 +249,7 @@ class Postgres(Database):
         """The server checks its files itself."""
 
     def upgrade(self, have: str) -> str:
-        from aggregator.storage.migrations import upgrade  # noqa: PLC0415 (seldom needed, and slow to load)
+        from bitfleet.aggregator.storage.migrations import upgrade  # noqa: PLC0415 (seldom needed, and slow to load)
 
         with self.writing() as connection:
             upgrade(connection, have)

@@ -8,7 +8,7 @@ from pydantic_core import from_json  # much faster than the standard library's
 from sqlalchemy import URL, Engine, create_engine, event, text
 from sqlalchemy.pool import NullPool
 
-from aggregator.storage.databases.base import Database, StoreError
+from bitfleet.aggregator.storage.databases.base import Database, StoreError
 
 
 class SqliteFile(Database):
@@ -37,7 +37,7 @@ class SqliteFile(Database):
 
     def upgrade(self, have: str) -> str:
         """Migrate a copy, which then replaces the file."""
-        from aggregator.storage.migrations import replace_by_upgraded  # noqa: PLC0415 (seldom needed, and slow to load)
+        from bitfleet.aggregator.storage.migrations import replace_by_upgraded  # noqa: PLC0415 (seldom needed, and slow to load)
 
         self.engine.dispose()
         return f"{replace_by_upgraded(self._path, have)} contains the old database"

@@ -5,12 +5,12 @@ from typing import Final
 
 from sqlalchemy import ColumnElement, Select, exists, func, select
 
-from aggregator.policy.urgency import BudgetedDevice
-from aggregator.storage import columns
-from aggregator.storage.queries import OWN_JOB, as_dict, as_first, as_rows, as_set
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, DeviceSums, Export
-from protocol.wire.messages import Status
+from bitfleet.aggregator.policy.urgency import BudgetedDevice
+from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.queries import OWN_JOB, as_dict, as_first, as_rows, as_set
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, DeviceSums, Export
+from bitfleet.protocol.wire.messages import Status
 
 _IS_ONLINE: Final = Device.status == Status.ONLINE.value
 _IS_OFFLINE: Final = Device.status == Status.OFFLINE.value

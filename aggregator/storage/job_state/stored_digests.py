@@ -1,15 +1,15 @@
-"""The digests of the files that rows refer to, from which `aggregator.upkeep.retention` decides what stays."""
+"""The digests of the files that rows refer to, from which `aggregator.maintenance.retention` decides what stays."""
 
 from collections.abc import Collection, Sequence
 from typing import Final
 
 from sqlalchemy import Select, bindparam, select
 
-from aggregator.storage import columns
-from aggregator.storage.job_state.stored_tasks import OPEN_TASKS
-from aggregator.storage.queries import as_list, as_rows
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import (
+from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.job_state.stored_tasks import OPEN_TASKS
+from bitfleet.aggregator.storage.queries import as_list, as_rows
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import (
     MASKED,
     Bundle,
     Device,

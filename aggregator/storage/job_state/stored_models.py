@@ -4,9 +4,9 @@ from collections.abc import Collection
 
 from sqlalchemy import Select, delete, func, select
 
-from aggregator.storage.queries import OWN_JOB, as_first, as_list, once_per_reading
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import BackboneScores, DeviceSums, Export, Model, QuantizedBackbone
+from bitfleet.aggregator.storage.queries import OWN_JOB, as_first, as_list, once_per_reading
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import BackboneScores, DeviceSums, Export, Model, QuantizedBackbone
 
 
 @as_list

@@ -6,11 +6,11 @@ from typing import Final
 
 from sqlalchemy import ColumnElement, Select, case, select, update
 
-from aggregator.policy.reasons import Ending
-from aggregator.storage import columns
-from aggregator.storage.queries import as_dict, as_first, as_list, as_rows, as_set
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import BaseStep, Model, Round, RoundCode, RoundState
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.queries import as_dict, as_first, as_list, as_rows, as_set
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import BaseStep, Model, Round, RoundCode, RoundState
 
 IS_TUNING: Final = Round.kind == RoundCode.TUNE
 _NEWEST_FIRST: Final = Round.number.desc()

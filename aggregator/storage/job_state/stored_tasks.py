@@ -5,15 +5,15 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import Row, Select, case, exists, func, select, update
 
-from aggregator.storage import columns
-from aggregator.storage.job_state.stored_devices import IS_MEMBER, has_capability
-from aggregator.storage.job_state.stored_rounds import IS_TUNING
-from aggregator.storage.queries import as_dict, as_list, as_rows, as_set, once_per_reading
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Device, LeafSum, PrunedUpdates, Round, RoundCode, Task, TaskState, Update
-from protocol.errors import Refusal
-from protocol.wire.messages import EnergySource
-from protocol.wire.tasks import BACKGROUND, ENDS_EARLY, SAVING_ENERGY, VALIDATION_ACCURACY
+from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.job_state.stored_devices import IS_MEMBER, has_capability
+from bitfleet.aggregator.storage.job_state.stored_rounds import IS_TUNING
+from bitfleet.aggregator.storage.queries import as_dict, as_list, as_rows, as_set, once_per_reading
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, LeafSum, PrunedUpdates, Round, RoundCode, Task, TaskState, Update
+from bitfleet.protocol.errors import Refusal
+from bitfleet.protocol.wire.messages import EnergySource
+from bitfleet.protocol.wire.tasks import BACKGROUND, ENDS_EARLY, SAVING_ENERGY, VALIDATION_ACCURACY
 
 OPEN_TASKS: Final = frozenset({TaskState.OFFERED, TaskState.UPLOADING})
 _TUNING: Final = select(Round.number).where(IS_TUNING)

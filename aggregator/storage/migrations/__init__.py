@@ -17,7 +17,7 @@ from alembic.runtime.environment import EnvironmentContext
 from alembic.script import ScriptDirectory
 from sqlalchemy import URL, Connection, create_engine
 
-from protocol.files.writing import sync_path
+from bitfleet.common.files.writing import sync_path
 
 
 def upgrade(connection: Connection, have: str) -> None:

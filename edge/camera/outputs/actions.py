@@ -12,12 +12,12 @@ from contextlib import suppress
 from tempfile import NamedTemporaryFile
 from typing import Final
 
-from edge.camera.http_client import post
-from edge.camera.outputs.states import State, Subject
-from edge.camera.reasons import CameraError, LoginRejected
-from edge.settings.camera import Rule, program_name
-from protocol.classifier.class_names import quoted, simplified
-from protocol.classifier.confidence import UNKNOWN
+from bitfleet.edge.camera.http_client import post
+from bitfleet.edge.camera.outputs.states import State, Subject
+from bitfleet.edge.camera.reasons import CameraError, LoginRejected
+from bitfleet.edge.settings.camera import Rule, program_name
+from bitfleet.protocol.classifier.class_names import quoted, simplified
+from bitfleet.protocol.classifier.confidence import UNKNOWN
 
 POST_S: Final = 5.0
 RUN_S: Final = 30.0

@@ -9,12 +9,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from edge.camera.outputs.discovery import Topics
-from edge.camera.outputs.home_assistant import HomeAssistant, new_sender
-from edge.camera.outputs.states import State
-from edge.connection.mqtt import Address
-from edge.settings.camera import CameraConfig
-from protocol.files.writing import write_atomic
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.edge.camera.outputs.discovery import Topics
+from bitfleet.edge.camera.outputs.home_assistant import HomeAssistant, new_sender
+from bitfleet.edge.camera.outputs.states import State
+from bitfleet.edge.connection.mqtt import Address
+from bitfleet.edge.settings.camera import CameraConfig
 
 FILE: Final = "announced.json"
 GIVE_UP_S: Final = 600.0

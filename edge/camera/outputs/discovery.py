@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any, Final
 
-from edge.camera.outputs.states import State, Subject
-from protocol.classifier.class_names import simplified
-from protocol.classifier.confidence import UNKNOWN
+from bitfleet.edge.camera.outputs.states import State, Subject
+from bitfleet.protocol.classifier.class_names import simplified
+from bitfleet.protocol.classifier.confidence import UNKNOWN
 
 EXPIRY_S: Final = 45
 _TAKEN: Final = {"None": "none", "unavailable": "unavailable (class)"}

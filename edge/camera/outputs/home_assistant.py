@@ -18,12 +18,12 @@ from typing import Any, Final
 
 from paho.mqtt.client import MQTTMessage
 
-from edge.camera.mqtt_client import client_for
-from edge.camera.outputs.discovery import Entities, Topics, entities_of, seen_message, visit_message
-from edge.camera.outputs.states import State
-from edge.camera.reasons import reason_for
-from edge.connection.mqtt import Address
-from protocol.classifier.class_names import quoted
+from bitfleet.edge.camera.mqtt_client import client_for
+from bitfleet.edge.camera.outputs.discovery import Entities, Topics, entities_of, seen_message, visit_message
+from bitfleet.edge.camera.outputs.states import State
+from bitfleet.edge.camera.reasons import reason_for
+from bitfleet.edge.connection.mqtt import Address
+from bitfleet.protocol.classifier.class_names import quoted
 
 KEEP_ALIVE_S: Final = 20
 REPEAT_S: Final = 10.0

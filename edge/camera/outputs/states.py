@@ -4,8 +4,8 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any
 
-from edge.camera.names import Names
-from edge.camera.smoothing import Answer
+from bitfleet.edge.camera.names import Names
+from bitfleet.edge.camera.smoothing import Answer
 
 
 @dataclass(frozen=True, slots=True)

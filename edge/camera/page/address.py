@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from edge.settings.camera import CameraConfig
-from protocol.cli.spelling import spell
-from protocol.files.writing import write_atomic
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.common.spelling import spell
+from bitfleet.edge.settings.camera import CameraConfig
 
 CERTIFICATE_FILE: Final = "page.pem"
 HOME_DOMAINS: Final = ("", ".local", ".lan", ".home.arpa", ".internal")

@@ -3,12 +3,12 @@
 from functools import cache
 from math import ceil
 
-from edge.camera.pace import Pace
-from edge.machine.board import processor
-from edge.policy.credit import Credit
-from protocol.cli.number_formats import plural
-from protocol.costs.boards import idle_watts
-from protocol.costs.budget import DAY_S, HOUR_S, J_PER_WH, LEAST_LOOKS, idle_j_per_day, smallest_budget_j
+from bitfleet.common.number_formats import plural
+from bitfleet.edge.camera.pace import Pace
+from bitfleet.edge.machine.board import processor
+from bitfleet.edge.policy.credit import Credit
+from bitfleet.protocol.costs.boards import idle_watts
+from bitfleet.protocol.costs.budget import DAY_S, HOUR_S, J_PER_WH, LEAST_LOOKS, idle_j_per_day, smallest_budget_j
 
 
 def notes(pace: Pace, every_s: float) -> list[str]:

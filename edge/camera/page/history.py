@@ -6,13 +6,13 @@ from typing import Final
 
 from PIL import Image
 
-from edge.camera.camera import Camera
-from edge.camera.keeping import QUALITY, jpeg_of
-from edge.camera.page.labelling import chosen_name, labelled, stored
-from edge.camera.page.request import VISITS, Json, Request
-from edge.camera.visits import Visit
-from edge.camera.watching import cut
-from protocol.classifier.class_names import simplified
+from bitfleet.edge.camera.camera import Camera
+from bitfleet.edge.camera.page.labelling import chosen_name, labelled, stored
+from bitfleet.edge.camera.page.request import VISITS, Json, Request
+from bitfleet.edge.camera.sampling import QUALITY, jpeg_of
+from bitfleet.edge.camera.visits import Visit
+from bitfleet.edge.camera.watching import cut
+from bitfleet.protocol.classifier.class_names import simplified
 
 AT_ONCE: Final = 20
 

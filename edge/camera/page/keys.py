@@ -7,7 +7,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
-from protocol.files.writing import write_atomic
+from bitfleet.common.files.writing import write_atomic
 
 KEY_BYTES: Final = 16
 MAX_KEYS: Final = 50

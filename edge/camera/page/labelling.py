@@ -6,16 +6,16 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from edge.camera import editing
-from edge.camera.library import Picture, class_name
-from edge.camera.page import views
-from edge.camera.page.request import Json, Request, path_of
-from edge.camera.page.rows import rows_of
-from edge.camera.same_picture import find_same, in_several_classes, with_copies
-from protocol.classifier.class_names import listed, quoted
-from protocol.classifier.questions import split
-from protocol.cli.number_formats import plural
-from protocol.text import printable
+from bitfleet.common.number_formats import plural
+from bitfleet.edge.camera import editing
+from bitfleet.edge.camera.library import Picture, class_name
+from bitfleet.edge.camera.page import views
+from bitfleet.edge.camera.page.request import Json, Request, path_of
+from bitfleet.edge.camera.page.rows import rows_of
+from bitfleet.edge.camera.same_picture import find_same, in_several_classes, with_copies
+from bitfleet.protocol.classifier.class_names import listed, quoted
+from bitfleet.protocol.classifier.questions import split
+from bitfleet.protocol.text import printable
 
 GALLERY: Final = 48
 """How many pictures of a class are loaded at a time."""

@@ -6,12 +6,12 @@ from math import ceil
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
-from edge.camera._full_size import at_full_size
-from edge.camera.keeping import QUALITY, jpeg_of
-from edge.camera.view import View
-from edge.camera.watching import cut
-from edge.camera.zoom import within
-from edge.settings.camera import ALL, Region
+from bitfleet.edge.camera.full_size import at_full_size
+from bitfleet.edge.camera.sampling import QUALITY, jpeg_of
+from bitfleet.edge.camera.view import View
+from bitfleet.edge.camera.watching import cut
+from bitfleet.edge.camera.zoom import within
+from bitfleet.edge.settings.camera import ALL, Region
 
 LIVE: Final = "live"
 LIVE_SIDE: Final = 800

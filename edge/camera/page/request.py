@@ -7,13 +7,13 @@ from urllib.parse import quote, unquote
 
 from PIL import Image
 
-from edge.camera.camera import Camera
-from edge.camera.confirmation import Confirmation
-from edge.camera.keeping import jpeg_of
-from edge.camera.library import Picture
-from edge.camera.page.live import LIVE, LiveFrames, live_path
-from edge.camera.watching import SIDE
-from edge.data.picture_file import read_picture
+from bitfleet.datasets.picture_file import read_picture
+from bitfleet.edge.camera.camera import Camera
+from bitfleet.edge.camera.confirmation import Confirmation
+from bitfleet.edge.camera.library import Picture
+from bitfleet.edge.camera.page.live import LIVE, LiveFrames, live_path
+from bitfleet.edge.camera.sampling import jpeg_of
+from bitfleet.edge.camera.watching import SIDE
 
 Json = dict[str, Any]
 

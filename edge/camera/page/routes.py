@@ -5,14 +5,14 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from edge.camera.editing import pictures_of
-from edge.camera.page import budget, history, labelling, setup, undo
-from edge.camera.page.live import live_path
-from edge.camera.page.request import Json, Request
-from edge.camera.view import View
-from protocol.classifier.class_names import simplified
-from protocol.cli.urls import without_login
-from protocol.text import printable
+from bitfleet.common.urls import without_login
+from bitfleet.edge.camera.editing import pictures_of
+from bitfleet.edge.camera.page import budget, history, labelling, setup, undo
+from bitfleet.edge.camera.page.live import live_path
+from bitfleet.edge.camera.page.request import Json, Request
+from bitfleet.edge.camera.view import View
+from bitfleet.protocol.classifier.class_names import simplified
+from bitfleet.protocol.text import printable
 
 MAX_CLASSES_SHOWN: Final = 40
 """The fleet may know hundreds of classes. The others can be typed."""

@@ -6,13 +6,13 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from edge.camera.learning import Learner
-from edge.camera.library import Picture
-from edge.camera.similarity import appearance, groups
-from edge.camera.smoothing import SURE
-from edge.data.groups import VISIT_PICTURES
-from protocol.classifier.feature_sums import Int64
-from protocol.model.precision import Float32
+from bitfleet.datasets.groups import VISIT_PICTURES
+from bitfleet.edge.camera.learning import Learner
+from bitfleet.edge.camera.library import Picture
+from bitfleet.edge.camera.similarity import appearance, groups
+from bitfleet.edge.camera.smoothing import SURE
+from bitfleet.protocol.classifier.feature_sums import Int64
+from bitfleet.protocol.model.precision import Float32
 
 AT_ONCE: Final = 200
 PER_ROW: Final = 10

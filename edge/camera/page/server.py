@@ -23,16 +23,16 @@ from socketserver import ThreadingTCPServer
 from typing import Any, Final
 from urllib.parse import parse_qsl
 
-from edge.camera.camera import Camera
-from edge.camera.confirmation import Unconfirmed
-from edge.camera.library import NoSpace
-from edge.camera.page.address import CERTIFICATE_FILE, address_of, host_name, is_own
-from edge.camera.page.keys import Keys, digest_of
-from edge.camera.page.live import LiveFrames
-from edge.camera.page.request import Request, is_picture, jpeg_at
-from edge.camera.page.routes import ROUTES
-from edge.data import DataError
-from protocol.wire.spending import Use
+from bitfleet.datasets import DataError
+from bitfleet.edge.camera.camera import Camera
+from bitfleet.edge.camera.confirmation import Unconfirmed
+from bitfleet.edge.camera.library import NoSpace
+from bitfleet.edge.camera.page.address import CERTIFICATE_FILE, address_of, host_name, is_own
+from bitfleet.edge.camera.page.keys import Keys, digest_of
+from bitfleet.edge.camera.page.live import LiveFrames
+from bitfleet.edge.camera.page.request import Request, is_picture, jpeg_at
+from bitfleet.edge.camera.page.routes import ROUTES
+from bitfleet.protocol.wire.spending import Use
 
 log = logging.getLogger(__name__)
 

@@ -4,13 +4,13 @@ from dataclasses import asdict
 from functools import partial
 from typing import Any
 
-from edge.camera import editing
-from edge.camera.page.request import Json, Request
-from edge.settings.camera import NAMED, broker, regions
-from edge.settings.checks import ConfigError
-from protocol.classifier.class_names import quoted
-from protocol.cli.number_formats import plural
-from protocol.cli.urls import without_login
+from bitfleet.common.number_formats import plural
+from bitfleet.common.urls import without_login
+from bitfleet.edge.camera import editing
+from bitfleet.edge.camera.page.request import Json, Request
+from bitfleet.edge.settings.camera import NAMED, broker, regions
+from bitfleet.edge.settings.checks import ConfigError
+from bitfleet.protocol.classifier.class_names import quoted
 
 
 def _choose(request: Request, key: str, value: Any) -> None:

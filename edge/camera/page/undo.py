@@ -2,10 +2,10 @@
 
 from collections import defaultdict
 
-from edge.camera.page.history import set_label
-from edge.camera.page.request import Json, Request, name_in
-from protocol.classifier.class_names import quoted
-from protocol.cli.number_formats import plural
+from bitfleet.common.number_formats import plural
+from bitfleet.edge.camera.page.history import set_label
+from bitfleet.edge.camera.page.request import Json, Request, name_in
+from bitfleet.protocol.classifier.class_names import quoted
 
 
 def undo(request: Request) -> Json:

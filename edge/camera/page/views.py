@@ -5,14 +5,14 @@ from collections.abc import Callable, Sequence
 from html import escape
 from typing import Final
 
-from edge.camera.library import Picture
-from edge.camera.page.rows import Row
-from edge.camera.review import Confusion, Review
-from protocol.classifier._linear import UNKNOWN_ANSWER, UNSURE_ANSWER
-from protocol.classifier.accuracy import NOT_KNOWN, Accuracy
-from protocol.classifier.class_names import listed, quoted
-from protocol.cli.number_formats import plural
-from protocol.text import printable
+from bitfleet.common.number_formats import plural
+from bitfleet.edge.camera.library import Picture
+from bitfleet.edge.camera.page.rows import Row
+from bitfleet.edge.camera.review import Confusion, Review
+from bitfleet.protocol.classifier.accuracy import NOT_KNOWN, Accuracy
+from bitfleet.protocol.classifier.class_names import listed, quoted
+from bitfleet.protocol.classifier.linear import UNKNOWN_ANSWER, UNSURE_ANSWER
+from bitfleet.protocol.text import printable
 
 UrlOf = Callable[[Picture], str]
 

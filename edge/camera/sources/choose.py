@@ -9,12 +9,12 @@ from urllib.parse import urlsplit
 
 from PIL.Image import Transpose
 
-from edge.camera.reasons import CameraError
-from edge.camera.sources import pi, program, snapshot, stream, topic, usb
-from edge.camera.sources.folder import Folder
-from edge.camera.sources.frames import Frames, Source
-from edge.inference.sources import FrameFormat
-from edge.settings.camera import HTTP, MQTT, NAMED, CameraConfig
+from bitfleet.edge.camera.reasons import CameraError
+from bitfleet.edge.camera.sources import pi, program, snapshot, stream, topic, usb
+from bitfleet.edge.camera.sources.folder import Folder
+from bitfleet.edge.camera.sources.frames import Frames, Source
+from bitfleet.edge.inference.sources import FrameFormat
+from bitfleet.edge.settings.camera import HTTP, MQTT, NAMED, CameraConfig
 
 ROTATIONS: Final = {90: Transpose.ROTATE_270, 180: Transpose.ROTATE_180, 270: Transpose.ROTATE_90}
 """Pillow turns anticlockwise."""

@@ -12,13 +12,13 @@ from typing import Final, Self
 
 from PIL import Image
 
-from edge.camera._full_size import FULL_SIZE, at_full_size
-from edge.camera.reasons import CameraError, LoginRejected
-from edge.camera.sources.frames import FIRST_FRAME_S, KEY_FRAMES, DamagedFrame, Frame, Patience, Source
-from edge.camera.sources.scale import Scale
-from edge.data._crop import Size
-from edge.data._orientation import turned_size
-from protocol._threads import running_thread
+from bitfleet.common.threads import running_thread
+from bitfleet.datasets.crop import Size
+from bitfleet.datasets.orientation import turned_size
+from bitfleet.edge.camera.full_size import FULL_SIZE, at_full_size
+from bitfleet.edge.camera.reasons import CameraError, LoginRejected
+from bitfleet.edge.camera.sources.frames import FIRST_FRAME_S, KEY_FRAMES, DamagedFrame, Frame, Patience, Source
+from bitfleet.edge.camera.sources.scale import Scale
 
 log = logging.getLogger(__name__)
 

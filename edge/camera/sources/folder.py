@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Final
 from zlib import crc32
 
-from edge.camera.reasons import CameraError
-from edge.camera.sources._seen_files import Seen, SeenFiles, Version
-from edge.camera.sources.frames import MAX_BYTES, Frames, decode
-from edge.data.class_folders import PICTURES, files_below
-from protocol.cli.number_formats import plural
+from bitfleet.common.number_formats import plural
+from bitfleet.datasets.class_folders import PICTURES, files_below
+from bitfleet.edge.camera.reasons import CameraError
+from bitfleet.edge.camera.sources.frames import MAX_BYTES, Frames, decode
+from bitfleet.edge.camera.sources.seen_files import Seen, SeenFiles, Version
 
 log = logging.getLogger(__name__)
 

@@ -9,12 +9,12 @@ from typing import Final, Protocol
 from PIL import Image, ImageOps, UnidentifiedImageError
 from PIL.JpegImagePlugin import JpegImageFile
 
-from edge.camera.sources.jpeg import open_ended
-from edge.data._crop import Size
-from edge.data._fast_fit import shrink
-from edge.data._jpeg import draft, load_pixels
-from edge.data._orientation import pop_orientation, turned_size
-from edge.data.brightness import is_deep
+from bitfleet.datasets.brightness import is_deep
+from bitfleet.datasets.crop import Size
+from bitfleet.datasets.fast_fit import shrink
+from bitfleet.datasets.jpeg import draft, load_pixels
+from bitfleet.datasets.orientation import pop_orientation, turned_size
+from bitfleet.edge.camera.sources.jpeg import open_ended
 
 STALL_S: Final = 5.0
 """How long a fast source may be silent before it is closed and opened again."""

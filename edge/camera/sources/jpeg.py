@@ -6,7 +6,7 @@ Cameras get the boundaries, lengths and content types of Motion JPEG wrong in ev
 import re
 from typing import Final
 
-from edge.data._jpeg import is_arithmetic
+from bitfleet.datasets.jpeg import is_arithmetic
 
 START: Final = b"\xff\xd8\xff"
 _START_OF_IMAGE = 0xD8

@@ -13,13 +13,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from edge.camera.sources.frames import STALL_S
-from edge.camera.sources.program import BOARD_FORMAT
-from edge.data.captures import FROM_CAMERA
-from edge.data.class_folders import NEW_PICTURES
-from edge.inference.sources import FrameFormat
-from edge.settings.camera import ALL, CameraConfig
-from protocol.files.writing import write_atomic
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.datasets.captures import FROM_CAMERA
+from bitfleet.datasets.class_folders import NEW_PICTURES
+from bitfleet.edge.camera.sources.frames import STALL_S
+from bitfleet.edge.camera.sources.program import BOARD_FORMAT
+from bitfleet.edge.inference.sources import FrameFormat
+from bitfleet.edge.settings.camera import ALL, CameraConfig
 
 log = logging.getLogger(__name__)
 

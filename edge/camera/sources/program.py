@@ -12,11 +12,11 @@ from glob import glob
 from pathlib import Path
 from typing import IO, Final
 
-from edge.camera.reasons import CameraError, error_for, reason_for
-from edge.camera.sources.frames import STALL_S, Frames, Patience
-from edge.inference.sources import FrameFormat
-from edge.machine.processor_time import keeping_descendants_time
-from edge.settings.camera import program_name
+from bitfleet.edge.camera.reasons import CameraError, error_for, reason_for
+from bitfleet.edge.camera.sources.frames import STALL_S, Frames, Patience
+from bitfleet.edge.inference.sources import FrameFormat
+from bitfleet.edge.machine.processor_time import keeping_descendants_time
+from bitfleet.edge.settings.camera import program_name
 
 BOARD_FORMAT: Final = FrameFormat(640, 480, "yuv420p")
 """Rows of 640 bytes need no padding on any board."""

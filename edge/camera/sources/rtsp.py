@@ -13,12 +13,12 @@ from contextlib import ExitStack, contextmanager, suppress
 from typing import Final
 from urllib.parse import urlsplit
 
-from edge.camera.http_client import PIECE_BYTES, host_of
-from edge.camera.login import Challenge, Login, algorithm_of, challenges_in
-from edge.camera.reasons import REJECTED, CameraError, error_for, reason_for
-from edge.camera.sources.frames import FIRST_FRAME_S, STALL_S
-from edge.camera.tls import context_for
-from protocol.cli.urls import without_pin
+from bitfleet.common.urls import without_pin
+from bitfleet.edge.camera.http_client import PIECE_BYTES, host_of
+from bitfleet.edge.camera.login import Challenge, Login, algorithm_of, challenges_in
+from bitfleet.edge.camera.reasons import REJECTED, CameraError, error_for, reason_for
+from bitfleet.edge.camera.sources.frames import FIRST_FRAME_S, STALL_S
+from bitfleet.edge.camera.tls import context_for
 
 PORTS: Final = {"rtsp": 554, "rtsps": 322}
 LONGEST_LOGIN: Final = 127

@@ -6,10 +6,10 @@ from pathlib import Path
 
 from PIL import Image
 
-from edge.data.brightness import is_deep, levels_for, to_eight_bits
-from protocol.errors import Malformed
-from protocol.files.writing import write_atomic
-from protocol.model.levels import Levels, covering
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.datasets.brightness import is_deep, levels_for, to_eight_bits
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.model.levels import Levels, covering
 
 log = logging.getLogger(__name__)
 

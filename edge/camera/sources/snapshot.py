@@ -5,11 +5,11 @@ import time
 from functools import partial
 from typing import Final
 
-from edge.camera import http_client
-from edge.camera.http_client import Response
-from edge.camera.reasons import CameraError
-from edge.camera.sources import jpeg, stream
-from edge.camera.sources.frames import FIRST_FRAME_S, MAX_BYTES, STALL_S, Frames, Patience, decode
+from bitfleet.edge.camera import http_client
+from bitfleet.edge.camera.http_client import Response
+from bitfleet.edge.camera.reasons import CameraError
+from bitfleet.edge.camera.sources import jpeg, stream
+from bitfleet.edge.camera.sources.frames import FIRST_FRAME_S, MAX_BYTES, STALL_S, Frames, Patience, decode
 
 HEAD_BYTES: Final = 1024
 """The headers of a part of Motion JPEG end within this many bytes."""

@@ -6,13 +6,13 @@ from functools import partial
 from importlib.util import find_spec
 from typing import Any, Final
 
-from edge.camera import http_client
-from edge.camera.http_client import Response, host_of
-from edge.camera.reasons import CameraError, error_for, reason_for
-from edge.camera.sources import rtsp
-from edge.camera.sources.frames import FIRST_FRAME_S, STALL_S, Frames
-from edge.machine.waiting import request_pyav
-from protocol.cli.urls import without_pin
+from bitfleet.common.urls import without_pin
+from bitfleet.edge.camera import http_client
+from bitfleet.edge.camera.http_client import Response, host_of
+from bitfleet.edge.camera.reasons import CameraError, error_for, reason_for
+from bitfleet.edge.camera.sources import rtsp
+from bitfleet.edge.camera.sources.frames import FIRST_FRAME_S, STALL_S, Frames
+from bitfleet.edge.machine.waiting import request_pyav
 
 OPTIONS: Final = {"analyzeduration": "1000000"}
 RTSP_OPTIONS: Final = {
@@ -103,7 +103,7 @@ class _Body:
 def _frames(file: Any, name: str, options: dict[str, str], *, decode_all: bool, **more: Any) -> Frames:
     import av  # noqa: PLC0415 (optional, and takes 15 MB)
 
-    from edge.camera.sources.video import Video  # noqa: PLC0415 (the same)
+    from bitfleet.edge.camera.sources.video import Video  # noqa: PLC0415 (the same)
 
     opened = None
     try:

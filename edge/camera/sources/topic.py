@@ -9,11 +9,11 @@ from zlib import crc32
 from paho.mqtt.client import MQTTMessage
 from paho.mqtt.enums import MQTTErrorCode
 
-from edge.camera.mqtt_client import client_for
-from edge.camera.reasons import CameraError, LoginRejected, reason_for
-from edge.camera.sources.frames import MAX_BYTES, Frames, decode
-from edge.connection.mqtt import Address
-from protocol.cli.urls import without_pin
+from bitfleet.common.urls import without_pin
+from bitfleet.edge.camera.mqtt_client import client_for
+from bitfleet.edge.camera.reasons import CameraError, LoginRejected, reason_for
+from bitfleet.edge.camera.sources.frames import MAX_BYTES, Frames, decode
+from bitfleet.edge.connection.mqtt import Address
 
 KEEP_ALIVE_S: Final = 4
 """A dead connection is noticed within twice this time."""

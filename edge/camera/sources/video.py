@@ -17,9 +17,9 @@ from av.video.reformatter import VideoReformatter
 from av.video.stream import VideoStream
 from PIL import Image
 
-from edge.camera.changes import SIDE, Changes
-from edge.camera.sources.frames import KEY_FRAMES, Frame, decode
-from edge.data._crop import Size
+from bitfleet.datasets.crop import Size
+from bitfleet.edge.camera.changes import SIDE, Changes
+from bitfleet.edge.camera.sources.frames import KEY_FRAMES, Frame, decode
 
 AWAKE_S: Final = 8.0
 """After a change, all frames are decoded for this long."""

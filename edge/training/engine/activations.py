@@ -9,13 +9,13 @@ from typing import Self
 
 import numpy as np
 
-from edge.training.engine.model import Profile
-from edge.training.engine.weights import Gradients
-from edge.training.engine.workspace import Float64, Values
-from edge.training.hyperparameters import ROOT_EPSILON
-from protocol.model.architecture import Architecture, Kind, Layer, Role
-from protocol.model.pooling import cell_weights
-from protocol.model.precision import Float32, UInt8, activation_range, step_of
+from bitfleet.edge.training.engine.model import Profile
+from bitfleet.edge.training.engine.weights import Gradients
+from bitfleet.edge.training.engine.workspace import Float64, Values
+from bitfleet.edge.training.hyperparameters import ROOT_EPSILON
+from bitfleet.protocol.model.architecture import Architecture, Kind, Layer, Role
+from bitfleet.protocol.model.pooling import cell_weights
+from bitfleet.protocol.model.precision import Float32, UInt8, activation_range, step_of
 
 
 @dataclass(frozen=True, slots=True)

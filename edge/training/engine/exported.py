@@ -4,15 +4,15 @@ from dataclasses import replace
 
 import numpy as np
 
-from edge.training.engine.activations import Quantizer
-from edge.training.engine.model import Profile
-from edge.training.engine.network import Pass
-from edge.training.engine.weights import Weight
-from edge.training.engine.workspace import Float64, Values, Workspace
-from protocol.costs.training_memory import Buffer, layout
-from protocol.model.architecture import NORM_EPSILON, Kind, Layer, Norm, Role
-from protocol.model.pooling import cells
-from protocol.model.precision import MAX_BIAS, Float32
+from bitfleet.edge.training.engine.activations import Quantizer
+from bitfleet.edge.training.engine.model import Profile
+from bitfleet.edge.training.engine.network import Pass
+from bitfleet.edge.training.engine.weights import Weight
+from bitfleet.edge.training.engine.workspace import Float64, Values, Workspace
+from bitfleet.protocol.costs.training_memory import Buffer, layout
+from bitfleet.protocol.model.architecture import NORM_EPSILON, Kind, Layer, Norm, Role
+from bitfleet.protocol.model.pooling import cells
+from bitfleet.protocol.model.precision import MAX_BIAS, Float32
 
 
 class ExportedPass(Pass):

@@ -11,9 +11,9 @@ from tempfile import TemporaryFile
 
 import numpy as np
 
-from edge.data import Pictures
-from edge.data.remembered import FREE_FACTOR
-from edge.training.engine.workspace import Outputs
+from bitfleet.datasets import Pictures
+from bitfleet.edge.training.engine.workspace import Outputs
+from bitfleet.edge.training.remembered_pictures import FREE_FACTOR
 
 
 class FrozenOutputs:

@@ -4,15 +4,15 @@ from math import prod
 
 import numpy as np
 
-from edge.training.engine.model import PANEL, Model, Profile
-from edge.training.engine.network import Watch
-from edge.training.engine.optimizer import Penalty, power_sums
-from edge.training.engine.weights import Weight
-from edge.training.engine.workspace import Workspace
-from edge.training.hyperparameters import AVERAGING, STRENGTH, UNIFORM_KURTOSIS
-from edge.training.step_search import best_step, best_step_and_zero
-from protocol.model.architecture import Kind, Layer, Role
-from protocol.model.precision import MIN_STEP, Float32, activation_range, max_code
+from bitfleet.edge.training.engine.model import PANEL, Model, Profile
+from bitfleet.edge.training.engine.network import Watch
+from bitfleet.edge.training.engine.optimizer import Penalty, power_sums
+from bitfleet.edge.training.engine.weights import Weight
+from bitfleet.edge.training.engine.workspace import Workspace
+from bitfleet.edge.training.hyperparameters import AVERAGING, STRENGTH, UNIFORM_KURTOSIS
+from bitfleet.edge.training.step_search import best_step, best_step_and_zero
+from bitfleet.protocol.model.architecture import Kind, Layer, Role
+from bitfleet.protocol.model.precision import MIN_STEP, Float32, activation_range, max_code
 
 
 def step_search(profile: Profile) -> Watch:

@@ -6,14 +6,14 @@ from typing import Final
 
 import numpy as np
 
-from edge.training.engine.workspace import pages
-from edge.training.task import TrainerError, check_step, tensor_for
-from protocol.model._trained_weights import centres_of, is_trained
-from protocol.model.architecture import LOG_STEPS, Architecture, Kind, Layer, Norm, Role, Tensors
-from protocol.model.method import DEFAULT_METHOD, Method
-from protocol.model.precision import Float32, Precision
-from protocol.model.rungs import network_of, precision_of
-from protocol.model.weights import require_nested
+from bitfleet.edge.training.engine.workspace import pages
+from bitfleet.edge.training.task import TrainerError, check_step, tensor_for
+from bitfleet.protocol.model.architecture import LOG_STEPS, Architecture, Kind, Layer, Norm, Role, Tensors
+from bitfleet.protocol.model.method import DEFAULT_METHOD, Method
+from bitfleet.protocol.model.precision import Float32, Precision
+from bitfleet.protocol.model.rungs import network_of, precision_of
+from bitfleet.protocol.model.trained_weights import centres_of, is_trained
+from bitfleet.protocol.model.weights import require_nested
 
 PANEL: Final = 16
 _ALL_WEIGHTS: Final = Method(DEFAULT_METHOD)

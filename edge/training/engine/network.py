@@ -10,17 +10,17 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from edge.data import Pictures
-from edge.training.engine import _kernels
-from edge.training.engine.activations import Features, Quantizer, Signs, prelu, prelu_back
-from edge.training.engine.model import Profile, filter_shape
-from edge.training.engine.normalisation import Scaling, over_batch, over_groups, sums_of
-from edge.training.engine.weights import Gradients, Weight
-from edge.training.engine.workspace import Buffers, Epilogue, Float64, Outputs, Values, Window, Workspace
-from edge.training.task import TrainerError
-from protocol.costs.training_memory import Buffer, Layout, takes_signs
-from protocol.model.architecture import INPUT, INPUT_STEP, NORM_EPSILON, Kind, Layer, Norm, Role
-from protocol.model.precision import Float32, step_of
+from bitfleet.datasets import Pictures
+from bitfleet.edge.training.engine import _kernels
+from bitfleet.edge.training.engine.activations import Features, Quantizer, Signs, prelu, prelu_back
+from bitfleet.edge.training.engine.model import Profile, filter_shape
+from bitfleet.edge.training.engine.normalisation import Scaling, over_batch, over_groups, sums_of
+from bitfleet.edge.training.engine.weights import Gradients, Weight
+from bitfleet.edge.training.engine.workspace import Buffers, Epilogue, Float64, Outputs, Values, Window, Workspace
+from bitfleet.edge.training.task import TrainerError
+from bitfleet.protocol.costs.training_memory import Buffer, Layout, takes_signs
+from bitfleet.protocol.model.architecture import INPUT, INPUT_STEP, NORM_EPSILON, Kind, Layer, Norm, Role
+from bitfleet.protocol.model.precision import Float32, step_of
 
 Watch = Callable[[Layer, Float32], None]
 """Is shown a layer's activations float32[pictures, pixels, channels] before they are quantized, and may set steps."""

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from edge.training.engine import _kernels
-from edge.training.engine.workspace import Float64, Workspace
-from protocol.model.precision import Float32
+from bitfleet.edge.training.engine import _kernels
+from bitfleet.edge.training.engine.workspace import Float64, Workspace
+from bitfleet.protocol.model.precision import Float32
 
 Average = Callable[[Float64], Float64]
 """Averages numbers [pictures, channels] over those that share their statistics. The result may have one row."""

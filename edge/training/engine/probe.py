@@ -5,8 +5,8 @@ from typing import Final
 
 import numpy as np
 
-from edge.training.engine import _kernels
-from edge.training.engine.workspace import Values, room_for
+from bitfleet.edge.training.engine import _kernels
+from bitfleet.edge.training.engine.workspace import Values, room_for
 
 PICTURES: Final = 4
 SIDE: Final = 16

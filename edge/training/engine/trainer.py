@@ -1,18 +1,18 @@
-"""Local training with the engine. `python -m edge.training.engine.trainer` is the agent's trainer process."""
+"""Local training with the engine. `python -m bitfleet.edge.training.engine.trainer` is the agent's trainer process."""
 
 import resource
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from edge.data import Dataset
-from edge.data.memory_limit import usable_memory_bytes
-from edge.training.engine.learner import EngineLearner
-from edge.training.session import train_with
-from edge.training.task import Progress, TrainerError, TrainingResult, TrainingTask, Work, answer_with, serve
-from protocol import networks
-from protocol.costs.training_memory import AGENT_BYTES, peak_bytes
-from protocol.model.method import Method
-from protocol.model.precision import Float32, parse_several
+from bitfleet.datasets import Dataset
+from bitfleet.datasets.memory_limit import usable_memory_bytes
+from bitfleet.edge.training.engine.learner import EngineLearner
+from bitfleet.edge.training.session import train_with
+from bitfleet.edge.training.task import Progress, TrainerError, TrainingResult, TrainingTask, Work, answer_with, serve
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.training_memory import AGENT_BYTES, peak_bytes
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.precision import Float32, parse_several
 
 
 def train(

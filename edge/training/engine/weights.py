@@ -8,14 +8,14 @@ from math import sqrt
 
 import numpy as np
 
-from edge.training.engine import _kernels
-from edge.training.engine.model import PANEL, Profile, padded
-from edge.training.engine.normalisation import Scaling, sums_of
-from edge.training.engine.workspace import Epilogue, Float64, Values, Window, Workspace
-from edge.training.grids import Grid
-from protocol.model.architecture import Layer, Role
-from protocol.model.precision import MIN_STEP, Float32, max_code, step_of
-from protocol.model.weights import STANDARD_EPSILON
+from bitfleet.edge.training.engine import _kernels
+from bitfleet.edge.training.engine.model import PANEL, Profile, padded
+from bitfleet.edge.training.engine.normalisation import Scaling, sums_of
+from bitfleet.edge.training.engine.workspace import Epilogue, Float64, Values, Window, Workspace
+from bitfleet.edge.training.grids import Grid
+from bitfleet.protocol.model.architecture import Layer, Role
+from bitfleet.protocol.model.precision import MIN_STEP, Float32, max_code, step_of
+from bitfleet.protocol.model.weights import STANDARD_EPSILON
 
 Gradients = Iterator[tuple[str, Float32 | Float64]]
 """Gradients by the name of their tensor."""

@@ -7,11 +7,11 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from edge.training.engine import _kernels
-from edge.training.swap import allow_swapping
-from protocol.costs.training_memory import Buffer, Layout
-from protocol.model.architecture import Architecture
-from protocol.model.precision import Float32, UInt8
+from bitfleet.edge.training.engine import _kernels
+from bitfleet.edge.training.swap import allow_swapping
+from bitfleet.protocol.costs.training_memory import Buffer, Layout
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.precision import Float32, UInt8
 
 Float64 = npt.NDArray[np.float64]
 Window = tuple[int, int, int, int, int, int, int, int, int, bool]

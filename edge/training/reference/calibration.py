@@ -3,10 +3,10 @@
 import torch
 from torch import Tensor
 
-from edge.training.reference.network import Network
-from edge.training.step_search import best_step, best_step_and_zero
-from protocol.model.architecture import Kind, Layer, Role
-from protocol.model.precision import MIN_STEP
+from bitfleet.edge.training.reference.network import Network
+from bitfleet.edge.training.step_search import best_step, best_step_and_zero
+from bitfleet.protocol.model.architecture import Kind, Layer, Role
+from bitfleet.protocol.model.precision import MIN_STEP
 
 
 class StepSearch:

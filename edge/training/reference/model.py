@@ -6,10 +6,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from edge.training.reference.network import Network, trained
-from protocol.model.architecture import Architecture, Tensors
-from protocol.model.precision import Float32, Precision
-from protocol.model.rungs import network_of, precision_of
+from bitfleet.edge.training.reference.network import Network, trained
+from bitfleet.protocol.model.architecture import Architecture, Tensors
+from bitfleet.protocol.model.precision import Float32, Precision
+from bitfleet.protocol.model.rungs import network_of, precision_of
 
 
 class Model:

@@ -15,8 +15,8 @@ from torch import Tensor
 from torch.autograd import Function
 from torch.nn import functional
 
-from edge.training.hyperparameters import ROOT_EPSILON
-from edge.training.reference.quantizers import (
+from bitfleet.edge.training.hyperparameters import ROOT_EPSILON
+from bitfleet.edge.training.reference.quantizers import (
     nested_weight,
     quantize_activation,
     quantize_relu6,
@@ -27,8 +27,8 @@ from edge.training.reference.quantizers import (
     step_of,
     unit_of,
 )
-from edge.training.task import check_step, tensor_for
-from protocol.model.architecture import (
+from bitfleet.edge.training.task import check_step, tensor_for
+from bitfleet.protocol.model.architecture import (
     INPUT,
     INPUT_STEP,
     LOG_STEPS,
@@ -42,9 +42,9 @@ from protocol.model.architecture import (
     Tensors,
     TensorSpec,
 )
-from protocol.model.pooling import GRID
-from protocol.model.precision import Float32, Precision, max_code
-from protocol.model.weights import require_nested
+from bitfleet.protocol.model.pooling import GRID
+from bitfleet.protocol.model.precision import Float32, Precision, max_code
+from bitfleet.protocol.model.weights import require_nested
 
 Normalise = Callable[[Layer, Tensor], Tensor]
 """Batch-normalises float32[N, C, H, W], like `Network.by_batch` or `Network.by_moments`. GroupNorm does not use it."""

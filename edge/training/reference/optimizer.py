@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.nn.utils.clip_grad import clip_grad_norm_
 from torch.optim.sgd import sgd
 
-from edge.training.hyperparameters import (
+from bitfleet.edge.training.hyperparameters import (
     ADAM_EPSILON,
     GROUPS,
     MOMENTUM,
@@ -28,9 +28,9 @@ from edge.training.hyperparameters import (
     group_of,
     relative_rate,
 )
-from edge.training.reference.model import Model
-from protocol.model._trained_weights import centres_of, trained_part
-from protocol.model.architecture import Role
+from bitfleet.edge.training.reference.model import Model
+from bitfleet.protocol.model.architecture import Role
+from bitfleet.protocol.model.trained_weights import centres_of, trained_part
 
 __all__ = ["MOMENTUM", "STEP_RATE", "WEIGHT_DECAY", "Adam", "Group", "Optimizer", "optimizer_for"]
 

@@ -1,6 +1,6 @@
 """Local training with PyTorch: the engine's reference, and its substitute for other methods, devices and GPUs.
 
-Results are reproducible with one thread. `python -m edge.training.reference.trainer` is a trainer process
+Results are reproducible with one thread. `python -m bitfleet.edge.training.reference.trainer` is a trainer process
 (`edge.training.process`).
 """
 
@@ -15,25 +15,31 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from edge.data import Dataset, Pictures
-from edge.data.dataset import Labels
-from edge.training._rungs import outputs_of, rungs_of
-from edge.training.augmentation import MAX_SHIFT, SMALLEST_CROP, cropped, resized, shifted
-from edge.training.reference.blas import prefer_openblas
-from edge.training.reference.calibration import StepSearch
-from edge.training.reference.methods import method_for
-from edge.training.reference.methods.algorithms import Term
-from edge.training.reference.model import Model
-from edge.training.reference.network import Network
-from edge.training.reference.optimizer import Adam, Optimizer, optimizer_for
-from edge.training.session import LONGEST_GRADIENT, LONGEST_TUNING_GRADIENT, Score, longest_gradient, train_with
-from edge.training.task import Progress, TrainingResult, TrainingTask, Work, answer_with, serve
-from protocol import networks
-from protocol.costs.training_memory import MEASURE_BATCH
-from protocol.model._trained_weights import trained_network, trained_part
-from protocol.model.architecture import Layer, Role, Tensors
-from protocol.model.method import Method
-from protocol.model.precision import Float32, parse_several
+from bitfleet.datasets import Dataset, Pictures
+from bitfleet.datasets.dataset import Labels
+from bitfleet.edge.training.augmentation import MAX_SHIFT, SMALLEST_CROP, cropped, resized, shifted
+from bitfleet.edge.training.reference.blas import prefer_openblas
+from bitfleet.edge.training.reference.calibration import StepSearch
+from bitfleet.edge.training.reference.methods import method_for
+from bitfleet.edge.training.reference.methods.algorithms import Term
+from bitfleet.edge.training.reference.model import Model
+from bitfleet.edge.training.reference.network import Network
+from bitfleet.edge.training.reference.optimizer import Adam, Optimizer, optimizer_for
+from bitfleet.edge.training.rungs import outputs_of, rungs_of
+from bitfleet.edge.training.session import (
+    LONGEST_GRADIENT,
+    LONGEST_TUNING_GRADIENT,
+    Score,
+    longest_gradient,
+    train_with,
+)
+from bitfleet.edge.training.task import Progress, TrainingResult, TrainingTask, Work, answer_with, serve
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.training_memory import MEASURE_BATCH
+from bitfleet.protocol.model.architecture import Layer, Role, Tensors
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.precision import Float32, parse_several
+from bitfleet.protocol.model.trained_weights import trained_network, trained_part
 
 __all__ = [
     "LONGEST_GRADIENT",

@@ -1,4 +1,4 @@
-/* The Python modules `protocol.operators._binary` and `_quantized`: ONNX Runtime loads the same files through
+/* The Python modules `bitfleet.protocol.operators._binary` and `_quantized`: ONNX Runtime loads the same files through
  * `RegisterCustomOps`. */
 
 #define Py_LIMITED_API 0x030b0000
@@ -89,7 +89,7 @@ static PyMethodDef methods[] = {
 
 static struct PyModuleDef definition = {
     PyModuleDef_HEAD_INIT,
-    .m_name = "protocol.operators",
+    .m_name = "bitfleet.protocol.operators",
     .m_doc = "Compiled operators for ONNX Runtime.",
     .m_size = 0,
     .m_methods = methods,

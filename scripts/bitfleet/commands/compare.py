@@ -8,8 +8,11 @@ import matplotlib as mpl  # noqa: F401 (a missing extra is reported before hours
 import typer
 
 import bitfleet
-from bitfleet._comparing import PUBLISHED, FromScratch
-from bitfleet.commands._warnings import warnings_shown
+from bitfleet.commands.warnings import warnings_shown
+from bitfleet.common.files.formats import JSON
+from bitfleet.common.tables import EXCEL_WITHOUT_TABLE
+from bitfleet.common.terminal import console, say
+from bitfleet.comparing import PUBLISHED, FromScratch
 from bitfleet.simulation import SimulationError, comparison
 from bitfleet.simulation.cli import (
     FOLDER,
@@ -23,9 +26,6 @@ from bitfleet.simulation.cli import (
     write_file,
     write_rounds,
 )
-from protocol.cli._tables import EXCEL_WITHOUT_TABLE
-from protocol.cli.terminal import console, say
-from protocol.files.formats import JSON
 
 OWN: Final = "Your own system: options as for simulate; a method may be FILE.py:CLASS"
 FLEET: Final = "The simulated fleet"

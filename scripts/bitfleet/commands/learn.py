@@ -10,28 +10,28 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from aggregator.pretrained._own_model import OwnModel
 from bitfleet import learning
-from bitfleet.commands import _best_model
-from bitfleet.commands._model_file import ModelFile
-from bitfleet.commands._warnings import warnings_shown
+from bitfleet.aggregator.pretrained.own_model import OwnModel
+from bitfleet.commands import best_model
+from bitfleet.commands.model_file import ModelFile
+from bitfleet.commands.warnings import warnings_shown
+from bitfleet.common.files.formats import HTML, ONNX
+from bitfleet.common.files.outputs import LEARNED, check_output
+from bitfleet.common.spelling import NETWORKS, spell
+from bitfleet.common.terminal import Table, console, say
+from bitfleet.datasets.load import open_source
+from bitfleet.datasets.source import LabelledPictures
 from bitfleet.errors import Error, as_error
-from bitfleet.local._search import USUAL_MINUTES
+from bitfleet.export.read_back import exported_facts
 from bitfleet.local.rung_costs import PREDICTED
+from bitfleet.local.search import USUAL_MINUTES
 from bitfleet.local.status_line import status_line
 from bitfleet.model import Model, OnProgress, load, path_of
-from edge.data.load import open_source
-from edge.data.source import LabelledPictures
-from export._read_back import exported_facts
-from protocol.classifier._learned import losses
-from protocol.classifier._metadata import PREFIX
-from protocol.cli.spelling import NETWORKS, spell
-from protocol.cli.terminal import Table, console, say
-from protocol.costs._inference import daily_j
-from protocol.costs._ranges import as_range
-from protocol.costs.boards import SHORT_NAMES
-from protocol.files.formats import HTML, ONNX
-from protocol.files.outputs import LEARNED, check_output
+from bitfleet.protocol.classifier.learned import losses
+from bitfleet.protocol.classifier.metadata import PREFIX
+from bitfleet.protocol.costs.boards import SHORT_NAMES
+from bitfleet.protocol.costs.inference import daily_j
+from bitfleet.protocol.costs.ranges import as_range
 
 SUSPECTS_SHOWN: Final = 10
 
@@ -129,19 +129,19 @@ def learn(
             _print_json(model, file, others)
             return model
         if best:
-            console().print(_best_model.table_of_tried(model))
+            console().print(best_model.table_of_tried(model))
         else:
             _print_rungs(model, inferences)
         _print_result(model, file, others, report, board)
         if best or train or starts_from_export:
-            line = _best_model.serve_line(file, pictures, has_test_pictures=model.evaluation is not None)
+            line = best_model.serve_line(file, pictures, has_test_pictures=model.evaluation is not None)
             say(line, label="for a fleet")
         return model
 
     model = make_model(best=best, minutes=minutes, rung=rung, all_rungs=all_rungs, train=train)
     if not (best or rung or all_rungs or train or as_json or starts_from_export):
         typed = options | {"inferences": budget and inferences, "out": out, "report": report}
-        if _best_model.offer_search(model, pictures, len(source.pictures), typed):
+        if best_model.offer_search(model, pictures, len(source.pictures), typed):
             make_model(best=True)
 
 

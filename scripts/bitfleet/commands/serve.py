@@ -13,21 +13,21 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from aggregator.api.client import Client, ClientError, find
-from aggregator.commands.invitation import invitation, url_for_devices
-from aggregator.commands.serve import ConfigOption, JobOptions, ServiceOptions, overrides_of, run
-from aggregator.mqtt import exit_with_parent
-from aggregator.storage.state_dir import LOCAL_AGENT
+from bitfleet.aggregator.api.client import Client, ClientError, find
+from bitfleet.aggregator.commands.invitation import invitation, url_for_devices
+from bitfleet.aggregator.commands.serve import ConfigOption, JobOptions, ServiceOptions, overrides_of, run
+from bitfleet.aggregator.mqtt import exit_with_parent
+from bitfleet.aggregator.storage.state_dir import LOCAL_AGENT
+from bitfleet.common.installation import is_container_image
+from bitfleet.common.spelling import spell
+from bitfleet.common.start_options import DefaultsOption, UnsetOption
+from bitfleet.common.terminal import say
+from bitfleet.common.threads import running_thread
 from bitfleet.errors import Error
-from protocol._threads import running_thread
-from protocol.cli.entry import is_container_image
-from protocol.cli.spelling import spell
-from protocol.cli.start_options import DefaultsOption, UnsetOption
-from protocol.cli.terminal import say
 
 if TYPE_CHECKING:
-    from aggregator.members.cards import CardMaker
-    from aggregator.service import Service
+    from bitfleet.aggregator.members.cards import CardMaker
+    from bitfleet.aggregator.service import Service
 
 DataOption = Annotated[Path | None, typer.Option(help="Also run an agent here, on this folder of pictures.")]
 PackageOption = Annotated[
@@ -81,7 +81,7 @@ def _card_maker(package: Path | None) -> "CardMaker | None":
 
 
 def check_pictures(data: Path) -> None:
-    from edge.data.load import open_source
+    from bitfleet.datasets.load import open_source
 
     open_source(data)
 

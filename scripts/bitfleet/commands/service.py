@@ -12,12 +12,12 @@ from typing import Annotated, Final
 
 import typer
 
-from aggregator.commands.serve import ConfigOption
-from aggregator.storage.state_dir import default_state_dir, running
+from bitfleet.aggregator.commands.serve import ConfigOption
+from bitfleet.aggregator.storage.state_dir import default_state_dir, running
 from bitfleet.commands.serve import DataOption, check_pictures
+from bitfleet.common.spelling import spell
+from bitfleet.common.terminal import say
 from bitfleet.errors import Error
-from protocol.cli.spelling import spell
-from protocol.cli.terminal import say
 
 NAME: Final = "bitfleet.service"
 TEMPLATE: Final = Path(__file__).parents[1] / "aggregator.service"
@@ -53,7 +53,7 @@ def install(
     Example:
         bitfleet service install --lan
     """
-    from aggregator.config import ENVIRONMENT, load, named_state_dir
+    from bitfleet.aggregator.config import ENVIRONMENT, load, named_state_dir
 
     state = _state_dir(named_state_dir(config, os.environ))
     load(config, environment={}, overrides={"state_dir": state})

@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from bitfleet.commands._research import RESEARCH
-from protocol.cli.spelling import places
+from bitfleet.commands.research import RESEARCH
+from bitfleet.common.spelling import places
 
 HERE: Final = "On this machine"
 FLEET: Final = "A fleet"
@@ -38,7 +38,7 @@ def _of(module: str, names: str, **renamed: str) -> dict[str, str]:
     return {command.replace("_", "-"): f"{module}:{function}" for command, function in functions.items()}
 
 
-_A: Final = "aggregator.commands"
+_A: Final = "bitfleet.aggregator.commands"
 _DEVICE: Final = (
     _of(
         f"{_A}.devices", "explain rung logs rename group quarantine release revoke forget cancel_change", list="devices"
@@ -49,11 +49,11 @@ _DEVICE: Final = (
 )
 _MODEL: Final = (
     _of(f"{_A}.models", "request classes restore reset undo accept", list="models")
-    | _of("export.commands.inspect", "", inspect="inspect_model", diff="compare_models")
-    | _of("export.commands.check", "check", card="write_card")
-    | _of("export.commands.model", "nested", build="export_models", slice="cut")
-    | _of("export.commands.adopt", "", adopt="adopt_checkpoint")
-    | _of("export.commands.calibrate", "calibrate")
+    | _of("bitfleet.export.commands.inspect", "", inspect="inspect_model", diff="compare_models")
+    | _of("bitfleet.export.commands.check", "check", card="write_card")
+    | _of("bitfleet.export.commands.model", "nested", build="export_models", slice="cut")
+    | _of("bitfleet.export.commands.adopt", "", adopt="adopt_checkpoint")
+    | _of("bitfleet.export.commands.calibrate", "calibrate")
     | _of(f"{_A}.plan", "mixed")
 )
 _JOB: Final = _of(f"{_A}.jobs", "add remove", list="jobs") | _of(f"{_A}.rounds", "rounds pause resume abort privacy")
@@ -68,8 +68,8 @@ _SERVICE: Final = (
     | _of(f"{_A}.plan", "plan")
 )
 _AGENT: Final = _of(
-    "edge.commands.app", "join leave withdraw doctor meters rollback save_model codecs key first_boot"
-) | _of("edge.commands.camera", "", open="open_page")
+    "bitfleet.edge.commands.agent", "join leave withdraw doctor meters rollback save_model codecs key first_boot"
+) | _of("bitfleet.edge.commands.camera", "", open="open_page")
 
 COMMANDS: Final[Mapping[str, Entry]] = {
     "demo": Entry(
@@ -78,21 +78,21 @@ COMMANDS: Final[Mapping[str, Entry]] = {
     "learn": Entry(
         HERE, "Make an ONNX model from folders of pictures.", "local-fleet", "bitfleet.commands.learn:learn"
     ),
-    "pick": Entry(HERE, "Choose the pictures most worth labelling.", "edge", "bitfleet.commands._pick:pick"),
+    "pick": Entry(HERE, "Choose the pictures most worth labelling.", "edge", "bitfleet.commands.pick:pick"),
     "classify": Entry(HERE, "Classify pictures.", "edge", "bitfleet.commands.with_model:classify"),
     "evaluate": Entry(HERE, "Test a model on labelled pictures.", "edge", "bitfleet.commands.evaluate:evaluate"),
     "measure": Entry(HERE, "Measure a model's latency and energy.", "edge", "bitfleet.commands.with_model:measure"),
     "serve": Entry(
         FLEET, "Run the aggregator, its broker and its page.", "aggregator", "bitfleet.commands.serve:serve"
     ),
-    "run": Entry(FLEET, "Run the agent on a device.", "edge", "edge.commands.app:run"),
-    "camera": Entry(FLEET, "Label and classify a camera's pictures.", "edge", "edge.commands.camera:camera"),
+    "run": Entry(FLEET, "Run the agent on a device.", "edge", "bitfleet.edge.commands.agent:run"),
+    "camera": Entry(FLEET, "Label and classify a camera's pictures.", "edge", "bitfleet.edge.commands.camera:camera"),
     "flash": Entry(FLEET, "Set up SD cards and Jetsons that join the fleet.", "edge", "bitfleet.flash.cli:app"),
     "token": Entry(FLEET, "Create a token for new devices.", "aggregator", f"{_A}.users:token"),
     "open": Entry(FLEET, "Sign in to the web page.", "aggregator", f"{_A}.fleet:open_page"),
     "status": Entry(FLEET, "Show the fleet's health.", "aggregator", f"{_A}.fleet:status"),
     "explain": Entry(FLEET, "Explain why a device runs its model.", "aggregator", f"{_A}.devices:explain"),
-    "doctor": Entry(FLEET, "Check this device, and suggest fixes.", "edge", "edge.commands.app:doctor"),
+    "doctor": Entry(FLEET, "Check this device, and suggest fixes.", "edge", "bitfleet.edge.commands.agent:doctor"),
     "budget": Entry(FLEET, "Limit a device's energy.", "aggregator", f"{_A}.energy:budget"),
     "export": Entry(FLEET, "Write ONNX files for devices, or at any precision.", "aggregator", f"{_A}.export:export"),
     "device": Entry(MORE, "List, group, update and remove devices.", "aggregator", _DEVICE),
@@ -110,26 +110,6 @@ COMMANDS: Final[Mapping[str, Entry]] = {
 
 OF_THE_AGENT: Final = frozenset({"classify", "measure", "run", "camera", "doctor", "agent"})
 """The commands that the agent's package and image have."""
-AGENT_FILES: Final = (
-    "__init__.py",
-    "__main__.py",
-    "_codec_checks.py",
-    "_own_packages.py",
-    "_to_torch.py",
-    "_training_pictures.py",
-    "cli.py",
-    "errors.py",
-    "evaluation.py",
-    "installed.py",
-    "methods.py",
-    "model.py",
-    "selection.py",
-    "commands/__init__.py",
-    "commands/_research.py",
-    "commands/table.py",
-    "commands/with_model.py",
-)
-"""The files of this package that those commands and `bitfleet.device` need."""
 
 _NEED_A_NOUN: Final = frozenset({"list", "add", "remove", "install", "uninstall", "build", "diff"})
 """Alone, these verbs would be ambiguous."""

@@ -7,17 +7,17 @@ from functools import wraps
 from pathlib import Path
 from typing import Any
 
-from bitfleet._own_packages import is_agent_only
-from edge._finding import find_settings, has_installed_agent, is_named_by_environment
-from edge.commands import infer as of_infer
-from edge.commands import measure as of_measure
-from edge.config import default_state_dir
-from edge.inference.runtime import NoModel
-from edge.storage.files import MODELS_FOLDER
-from protocol.cli.entry import lacking
-from protocol.cli.spelling import spell
-from protocol.files.outputs import LEARNED
-from protocol.text import printable
+from bitfleet.common.entry import lacking
+from bitfleet.common.files.outputs import LEARNED
+from bitfleet.common.installation import is_agent_only
+from bitfleet.common.spelling import spell
+from bitfleet.edge.commands import classify as of_infer
+from bitfleet.edge.commands import measure as of_measure
+from bitfleet.edge.config import default_state_dir
+from bitfleet.edge.finding import find_settings, has_installed_agent, is_named_by_environment
+from bitfleet.edge.inference.runtime import NoModel
+from bitfleet.edge.storage.files import MODELS_FOLDER
+from bitfleet.protocol.text import printable
 
 
 @wraps(of_infer.infer)
@@ -43,7 +43,7 @@ measure.command_class = of_measure.MeasureCommand  # type: ignore[attr-defined]
 
 def _what_to_measure(options: dict[str, Any]) -> dict[str, Any]:
     """Return the options that lead to the model in use, and let a whole installation make its ladder."""
-    from edge.commands._measuring_ladder import WithoutFleet, is_exact_model
+    from bitfleet.edge.commands.measuring_ladder import WithoutFleet, is_exact_model
 
     learned = LEARNED if _has_learned_file() and not _names_an_agent(options) else None
     if learned and (is_agent_only() or not is_exact_model(learned)):
@@ -56,10 +56,10 @@ def _what_to_measure(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def _ladder_files(architecture: str, parent: Path) -> Mapping[str, Path]:
-    from edge.measure._ladder import NoLadder
+    from bitfleet.edge.measure.ladder import NoLadder
 
     try:
-        from bitfleet.local._ladder_files import ladder_files
+        from bitfleet.local.ladder_files import ladder_files
 
         return ladder_files(architecture, parent)
     except ModuleNotFoundError as error:
@@ -88,7 +88,7 @@ def _served_state() -> Path | None:
     """Return the folder of the agent of `serve --data`, unless another one of this user's comes first."""
     if is_agent_only() or is_named_by_environment() or (default_state_dir() / MODELS_FOLDER).exists():
         return None
-    from aggregator.storage.state_dir import LOCAL_AGENT, likely_state_dir
+    from bitfleet.aggregator.storage.state_dir import LOCAL_AGENT, likely_state_dir
 
     served = Path(os.environ.get("BITFLEET_STATE") or likely_state_dir()) / LOCAL_AGENT
     return served if served.exists() else None

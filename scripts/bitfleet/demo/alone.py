@@ -6,17 +6,17 @@ from pathlib import Path
 
 import numpy as np
 
+from bitfleet.datasets.dataset import DataError
+from bitfleet.datasets.picture_file import read_picture
+from bitfleet.edge.classifier.feature_model import FeatureModel
 from bitfleet.evaluation import Evaluation
+from bitfleet.export.blas import one_thread
 from bitfleet.local.photo_fleet import Photographs
-from edge.classifier.feature_model import FeatureModel
-from edge.data.dataset import DataError
-from edge.data.picture_file import read_picture
-from export.blas import one_thread
-from protocol.classifier import ridge
-from protocol.classifier._linear import LinearClassifier
-from protocol.classifier.feature_sums import FeatureSums
-from protocol.model.pooling import roots_of
-from protocol.model.precision import UInt8
+from bitfleet.protocol.classifier import ridge
+from bitfleet.protocol.classifier.feature_sums import FeatureSums
+from bitfleet.protocol.classifier.linear import LinearClassifier
+from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.model.precision import UInt8
 
 
 def accuracy_alone(file: Path, own: Photographs, tested: Evaluation) -> float:

@@ -18,25 +18,25 @@ import urllib3
 from rich import box
 from rich.table import Table
 
-from aggregator.errors import StartError
-from aggregator.pretrained import network as pretrained
+from bitfleet.aggregator.errors import StartError
+from bitfleet.aggregator.pretrained import network as pretrained
 from bitfleet.cli import as_script
+from bitfleet.common.files.formats import JSON
+from bitfleet.common.files.outputs import check_output, make_output_folder, write_output
+from bitfleet.datasets import DataError
+from bitfleet.datasets.idx import has_idx
 from bitfleet.demo.dealing import USUAL_ALPHA, Dealt, dealt
 from bitfleet.demo.launch import PREFIX, DemoError, DemoFleet, console, say
 from bitfleet.demo.outcome import evaluate
 from bitfleet.demo.photo_demo import FOR_DIGITS, FOR_PHOTOGRAPHS, photo_demo
 from bitfleet.demo.report import render
+from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.local.status_line import status_line
+from bitfleet.protocol.errors import ProtocolError
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.rung_names import typed_precision
+from bitfleet.protocol.networks import resnet18
 from bitfleet.samples import PACKAGED, SHAPE, gather, write_folders, write_samples
-from edge.data import DataError
-from edge.data.idx import has_idx
-from edge.storage.temporary import temporary_folder
-from protocol.errors import ProtocolError
-from protocol.files.formats import JSON
-from protocol.files.outputs import check_output, make_output_folder, write_output
-from protocol.model._rung_names import typed_precision
-from protocol.model.architecture import Architecture
-from protocol.networks import resnet18
 
 FROM_SCRATCH: Final = frozenset({"scratch", "width", "rounds", "precisions"})
 """Options that imply training from scratch."""

@@ -8,14 +8,14 @@ from typing import Final
 
 import numpy as np
 
+from bitfleet.common.number_formats import plural
+from bitfleet.datasets.dataset import DataError, Numbers
+from bitfleet.datasets.groups import groups_of
+from bitfleet.datasets.labelled_files import LabelledFiles, labelled_files
 from bitfleet.demo.launch import name_of
 from bitfleet.local.photo_fleet import Photographs
+from bitfleet.protocol.wire.messages import HeldBack
 from bitfleet.samples import HELD_OUT, deal
-from edge.data.dataset import DataError, Numbers
-from edge.data.groups import groups_of
-from edge.data.labelled_files import LabelledFiles, labelled_files
-from protocol.cli.number_formats import plural
-from protocol.wire.messages import HeldBack
 
 USUAL_ALPHA: Final = 1.0
 _GROUPS: Final[dict[str, str]] = {HeldBack.OBJECTS: "sites or objects", HeldBack.DAYS: "days"}

@@ -8,18 +8,18 @@ from math import ceil
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from aggregator.pretrained import network as pretrained
-from aggregator.pretrained._model_card import CARD
-from aggregator.storage.records import DeviceChoice
-from aggregator.storage.tables import TOP_RUNG, RoundCode
+from bitfleet.aggregator.pretrained import network as pretrained
+from bitfleet.aggregator.pretrained.model_card import CARD
+from bitfleet.aggregator.storage.records import DeviceChoice
+from bitfleet.aggregator.storage.tables import TOP_RUNG, RoundCode
+from bitfleet.common.files.cache import is_cache_off
+from bitfleet.common.number_formats import plural, size
 from bitfleet.demo.launch import Step, say
+from bitfleet.edge.cores import usable_cores
+from bitfleet.edge.training.process import _NORMAL_PRIORITY
 from bitfleet.local.photo_fleet import PATIENCE_S, POLL_S, TRAINING_S, Json, PhotoFleet
 from bitfleet.local.processes import NOTHING, Child
-from edge.cores import usable_cores
-from edge.training.process import _NORMAL_PRIORITY
-from protocol.cli.number_formats import plural, size
-from protocol.costs._inference import Source, daily_j
-from protocol.files.cache import is_cache_off
+from bitfleet.protocol.costs.inference import Source, daily_j
 
 JOB: Final = {
     "gather_s": 0,
@@ -119,7 +119,7 @@ class LadderFleet(PhotoFleet):
         """The aggregator begins with the lowest rung. Make the others meanwhile; if that fails, it makes them too."""
         if is_cache_off():
             return
-        program = [sys.executable, "-P", "-m", "bitfleet.demo._quantize_ahead"]
+        program = [sys.executable, "-P", "-m", "bitfleet.demo.quantize_ahead"]
         start = self.api.get("/api/v1/models/0")["digest"]
         for rung in list(self._shares)[:-1]:
             command = [*program, str(self.state / "blobs"), start, TOP_RUNG, rung]

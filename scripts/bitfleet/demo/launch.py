@@ -9,13 +9,13 @@ from typing import Any, Final
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
+from bitfleet.common.terminal import shown
+from bitfleet.edge.storage.files import JOURNAL_FILE
+from bitfleet.edge.storage.journal import read_record
 from bitfleet.errors import Error
 from bitfleet.local.processes import ProcessFleet
 from bitfleet.local.status_line import logging_progress
 from bitfleet.samples import Fleet
-from edge.storage.files import JOURNAL_FILE
-from edge.storage.journal import read_record
-from protocol.cli.terminal import shown
 
 INFERENCES_PER_DAY: Final = 1_000_000
 """As for video. With far fewer, most of a budget would go to the agent's waiting."""

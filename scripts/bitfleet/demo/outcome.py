@@ -7,15 +7,15 @@ from typing import Any
 
 import numpy as np
 
-from aggregator.merge.global_model import GlobalModel, base_payload
-from aggregator.storage.tables import CALIBRATION
+from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload
+from bitfleet.aggregator.storage.tables import CALIBRATION
+from bitfleet.common.files.outputs import write_output
 from bitfleet.demo.launch import DemoFleet
+from bitfleet.export.check import check, export_model
+from bitfleet.export.errors import CheckFailed
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.precision import FP32, Precision
 from bitfleet.samples import Fleet
-from export.check import check, export_model
-from export.errors import CheckFailed
-from protocol.files.outputs import write_output
-from protocol.model.architecture import Architecture
-from protocol.model.precision import FP32, Precision
 
 Json = dict[str, Any]
 

@@ -9,25 +9,25 @@ from itertools import cycle
 from pathlib import Path
 from typing import Final
 
-from aggregator.allocation.savings import credited
-from aggregator.policy.reasons import Why
-from aggregator.storage.records import DeviceChoice, Saving
-from aggregator.storage.tables import TOP_RUNG
+from bitfleet.aggregator.allocation.savings import credited
+from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.storage.records import DeviceChoice, Saving
+from bitfleet.aggregator.storage.tables import TOP_RUNG
+from bitfleet.common.files.outputs import write_output
 from bitfleet.demo import results
 from bitfleet.demo.alone import accuracy_alone
 from bitfleet.demo.dealing import Dealt, count
 from bitfleet.demo.ladder_fleet import INFERENCES_PER_DAY, Ladder, LadderFleet
 from bitfleet.demo.launch import PREFIX, DemoError, Step, console, name_of, say
 from bitfleet.demo.results import Row
+from bitfleet.edge.measure.disturbance import present_disturbance
 from bitfleet.errors import Error
 from bitfleet.local.photo_fleet import Json, Photographs, infer, link, need_of
 from bitfleet.local.status_line import status_line
 from bitfleet.model import Model, load
-from edge.measure._disturbance import present_disturbance
-from protocol.classifier.class_names import same_names
-from protocol.files.outputs import write_output
-from protocol.model._rung_names import RungNamer
-from protocol.model.rungs import parse_rung
+from bitfleet.protocol.classifier.class_names import same_names
+from bitfleet.protocol.model.rung_names import RungNamer
+from bitfleet.protocol.model.rungs import parse_rung
 
 FOR_DIGITS: Final = Ladder(96, {"W4A4@64": 0.7, "W1A4@32": 0.27})
 FOR_PHOTOGRAPHS: Final = Ladder(160, {"W4A4@128": 0.85, "W1A4@64": 0.35})

@@ -2,9 +2,9 @@
 
 from typing import Any
 
+from bitfleet.common.number_formats import size
 from bitfleet.report.frame import filled
 from bitfleet.report.plots import COLOURS, GRID, INK, MUTED, inline, page
-from protocol.cli.number_formats import size
 
 
 def render(result: dict[str, Any]) -> str:

@@ -7,13 +7,13 @@ from typing import Final
 from rich import box
 from rich.table import Table
 
+from bitfleet.common.number_formats import plural
 from bitfleet.demo.dealing import Dealt
 from bitfleet.demo.ladder_fleet import INFERENCES_PER_DAY
 from bitfleet.evaluation import Evaluation
 from bitfleet.model import Model
 from bitfleet.report.model import render
 from bitfleet.report.plots import COLOURS, MUTED
-from protocol.cli.number_formats import plural
 
 STAGES: Final = {"alone": MUTED, "with the fleet": COLOURS[0], "fine-tuned": COLOURS[1]}
 HEADERS: Final = (

@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import unquote, urlsplit
 
+from bitfleet.common.files.cache import PACKAGES, hold_entry, working_folder
+from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.flash import FlashError
 from bitfleet.flash.pi_os import check_package
 from bitfleet.package import debian, slot, source
 from bitfleet.package.wheels import TARGETS
-from edge.storage.temporary import temporary_folder
-from protocol.files.cache import PACKAGES, hold_entry, working_folder
-from protocol.wire.signing import VerifyKey
+from bitfleet.protocol.wire.signing import VerifyKey
 
 TARGET: Final = TARGETS["arm64"]
 CHECKSUMS: Final = "SHA256SUMS"

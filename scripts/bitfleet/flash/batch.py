@@ -14,18 +14,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from aggregator.errors import CommandRefused
-from aggregator.members.labels import checked
+from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.members.labels import checked
+from bitfleet.common.files.outputs import make_output_folder, write_outputs
+from bitfleet.common.files.writing import OWNER_ONLY
+from bitfleet.common.spelling import spell
+from bitfleet.common.text_files import IN_EXCEL, NotText, text_of
+from bitfleet.datasets.csv_text import DELIMITERS, numbered_rows
+from bitfleet.edge.first_boot.boot_file import NAME, BootFile
 from bitfleet.flash import FlashError
 from bitfleet.flash.fleet import Fleet
-from edge.data.csv_text import DELIMITERS, numbered_rows
-from edge.first_boot.boot_file import NAME, BootFile
-from protocol.cli.spelling import spell
-from protocol.cli.text_files import IN_EXCEL, NotText, text_of
-from protocol.errors import LocalProtocolError
-from protocol.files.outputs import make_output_folder, write_outputs
-from protocol.files.writing import OWNER_ONLY
-from protocol.wire.topics import check_name
+from bitfleet.protocol.errors import LocalProtocolError
+from bitfleet.protocol.wire.topics import check_name
 
 COLUMNS = ("device", "group")
 GROUP = "group"

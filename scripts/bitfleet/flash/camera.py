@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from typing import Any, Final
 
-from edge.camera.page.address import address_of
-from edge.settings.camera import CameraConfig
+from bitfleet.edge.camera.page.address import address_of
+from bitfleet.edge.settings.camera import CameraConfig
 
 ALL_ADDRESSES: Final = "0.0.0.0"  # noqa: S104 (the owner opens the page on a phone)
 

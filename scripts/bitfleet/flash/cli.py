@@ -24,8 +24,16 @@ from typing import Annotated, Final
 import typer
 from rich.console import Console
 
-from aggregator.commands.option_groups import with_groups
+from bitfleet.aggregator.commands.option_groups import with_groups
 from bitfleet.cli import as_script
+from bitfleet.common.files.cache import PACKAGES, hold_entry, working_folder
+from bitfleet.common.files.formats import DISK_IMAGE, JSON
+from bitfleet.common.files.outputs import check_output, make_parent_folder, open_output, write_output
+from bitfleet.common.terminal import say
+from bitfleet.datasets.label_table import counted
+from bitfleet.edge.config import read_toml
+from bitfleet.edge.first_boot.boot_file import BootFile
+from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.flash import FlashError, agent_package, pictures, power, ssh
 from bitfleet.flash import pi_os as pi
 from bitfleet.flash.batch import WRITTEN, identities, read_cards
@@ -58,15 +66,7 @@ from bitfleet.machine.debian_archive import mirror as own_mirror
 from bitfleet.package import debian, slot
 from bitfleet.package.release_key import read_public
 from bitfleet.package.source import made_at
-from edge.config import read_toml
-from edge.data.label_table import counted
-from edge.first_boot.boot_file import BootFile
-from edge.storage.temporary import temporary_folder
-from protocol.cli.terminal import say
-from protocol.files.cache import PACKAGES, hold_entry, working_folder
-from protocol.files.formats import DISK_IMAGE, JSON
-from protocol.files.outputs import check_output, make_parent_folder, open_output, write_output
-from protocol.text import printable
+from bitfleet.protocol.text import printable
 
 app = typer.Typer(help=__doc__, no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False)
 console = Console(stderr=True)

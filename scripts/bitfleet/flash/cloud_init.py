@@ -5,10 +5,10 @@ from typing import Any
 
 import yaml
 
+from bitfleet.common.text_files import NotText, text_of
 from bitfleet.flash import FlashError
-from bitfleet.flash._login import added_logins
 from bitfleet.flash.boot_partition import BootPartition
-from protocol.cli.text_files import NotText, text_of
+from bitfleet.flash.login import added_logins
 
 
 def read(boot: BootPartition, name: str) -> dict[str, Any]:

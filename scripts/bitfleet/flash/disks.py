@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Self
 
+from bitfleet.common.spelling import spell
 from bitfleet.flash import FlashError
-from protocol.cli.spelling import spell
 
 SECTOR_BYTES: Final = 512
 """The unit of sizes in sysfs, regardless of the disk's own sector size."""

@@ -13,16 +13,16 @@ from pathlib import Path
 from typing import Any, Final
 from zipfile import ZipFile
 
-from aggregator.members.cards import Order, Pictures, ReleaseKey
+from bitfleet.aggregator.members.cards import Order, Pictures, ReleaseKey
+from bitfleet.edge.camera.page.keys import digest_of, new_key
+from bitfleet.edge.first_boot.boot_file import NAME, BootFile
 from bitfleet.errors import as_error
 from bitfleet.flash import agent_package, camera, installer, pi_os
 from bitfleet.flash.fleet import is_isolated
 from bitfleet.flash.time_zones import checked_zone
 from bitfleet.package import debian
 from bitfleet.package.release_key import private_text, read_public
-from edge.camera.page.keys import digest_of, new_key
-from edge.first_boot.boot_file import NAME, BootFile
-from protocol.wire.signing import SigningKey
+from bitfleet.protocol.wire.signing import SigningKey
 
 PACKAGE: Final = "bitfleet-edge.deb"
 """The same for all versions, so that a second download replaces the first."""

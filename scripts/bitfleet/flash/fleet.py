@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import Final, Self
 from urllib.parse import urlsplit
 
-from aggregator.addresses.beacon import interfaces
-from aggregator.api.client import ClientError, find
-from aggregator.commands.invitation import url_for_devices
-from aggregator.storage.state_dir import RELEASE_KEY_FILE, likely_state_dir, read_endpoint
+from bitfleet.aggregator.addresses.beacon import interfaces
+from bitfleet.aggregator.api.client import ClientError, find
+from bitfleet.aggregator.commands.invitation import url_for_devices
+from bitfleet.aggregator.storage.state_dir import RELEASE_KEY_FILE, likely_state_dir, read_endpoint
+from bitfleet.common.urls import is_loopback
 from bitfleet.flash import FlashError
-from protocol.cli.urls import is_loopback
 
 INNER_NETWORK: Final = ip_network("172.16.0.0/12")
 """WSL 2 and Docker take their addresses from here, behind a NAT, unless they share the computer's network."""

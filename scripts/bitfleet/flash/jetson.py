@@ -4,9 +4,9 @@ import base64
 import re
 from pathlib import Path
 
+from bitfleet.edge.first_boot.boot_file import BootFile
 from bitfleet.flash import FlashError
 from bitfleet.package.source import archive
-from edge.first_boot.boot_file import BootFile
 
 
 def check_source(source: str) -> None:

@@ -13,13 +13,13 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
-from edge.data.class_folders import PICTURES
-from edge.data.dataset import DataError
-from edge.data.load import open_source
-from edge.data.picture_file import read_picture
-from edge.data.source import StoredArray, StoredFiles
-from edge.data.unlabelled import unlabelled_files
-from edge.storage.temporary import temporary_folder
+from bitfleet.datasets.class_folders import PICTURES
+from bitfleet.datasets.dataset import DataError
+from bitfleet.datasets.load import open_source
+from bitfleet.datasets.picture_file import read_picture
+from bitfleet.datasets.source import StoredArray, StoredFiles
+from bitfleet.datasets.unlabelled import unlabelled_files
+from bitfleet.edge.storage.temporary import temporary_folder
 
 _TRIAL_SHAPE: Final = (3, 8, 8)
 

@@ -8,17 +8,17 @@ from typing import Annotated, Any, ClassVar
 
 import typer
 
+from bitfleet.common.terminal import say
+from bitfleet.edge.camera.page.keys import digest_of, new_key
+from bitfleet.edge.commands.camera import print_link
+from bitfleet.edge.commands.options import JOIN_TOKEN, join_token
+from bitfleet.edge.config import parse_config, read_toml
+from bitfleet.edge.first_boot.boot_file import BootFile
 from bitfleet.flash import FlashError, camera
 from bitfleet.flash.fleet import Fleet
 from bitfleet.flash.pi_os import Person, read_public_keys
 from bitfleet.flash.wifi import WiFi
-from edge.camera.page.keys import digest_of, new_key
-from edge.commands.camera import print_link
-from edge.commands.options import JOIN_TOKEN, join_token
-from edge.config import parse_config, read_toml
-from edge.first_boot.boot_file import BootFile
-from protocol.cli.terminal import say
-from protocol.text import printable
+from bitfleet.protocol.text import printable
 
 Source = Annotated[Path, typer.Argument(help="An image of a whole card; .xz, .zst and .gz are decompressed.")]
 Reader = Annotated[Path, typer.Argument(help="The card, like /dev/sdb, or a new .img file.")]

@@ -18,13 +18,13 @@ from pathlib import Path
 from secrets import token_hex
 from typing import Any, Final
 
+from bitfleet.common.text_files import NotText, text_of
+from bitfleet.edge.first_boot.boot_file import NAME, BootFile
+from bitfleet.edge.storage.permissions import USERS_GROUP
 from bitfleet.flash import FlashError, cloud_init, installer, time_zones
-from bitfleet.flash._login import GROUPS, with_login, with_upgraded_logins
 from bitfleet.flash.boot_partition import BootPartition
+from bitfleet.flash.login import GROUPS, with_login, with_upgraded_logins
 from bitfleet.flash.wifi import FILE, WiFi
-from edge.first_boot.boot_file import NAME, BootFile
-from edge.storage._permissions import USERS_GROUP
-from protocol.cli.text_files import NotText, text_of
 
 MEMORY_LIMITS: Final = "cgroup_enable=memory"
 """Off by default in Raspberry Pi OS; without it, a trainer that runs out of memory stops the whole board."""

@@ -8,16 +8,16 @@ from pathlib import Path
 from typing import Final
 from zipfile import ZIP_DEFLATED, ZIP_STORED, ZipFile
 
+from bitfleet.datasets.archive import is_archive, unpacked
+from bitfleet.datasets.class_folders import files_below
+from bitfleet.datasets.load import open_source
+from bitfleet.datasets.zip_names import UNSTATED_FILE, unstated_names
+from bitfleet.edge.first_boot.boot_file import BootFile
+from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.flash import FlashError
 from bitfleet.flash.boot_partition import BootPartition, Inside
 from bitfleet.flash.installer import BOARD_FOLDER
 from bitfleet.flash.needed_files import needed_files
-from edge.data.archive import is_archive, unpacked
-from edge.data.class_folders import files_below
-from edge.data.load import open_source
-from edge.data.zip_names import UNSTATED_FILE, unstated_names
-from edge.first_boot.boot_file import BootFile
-from edge.storage.temporary import temporary_folder
 
 FILE: Final = "pictures.zip"
 MOST_BYTES: Final = 500_000_000

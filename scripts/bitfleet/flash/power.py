@@ -4,12 +4,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from edge.config import parse_config
-from edge.power.bootloader import SETTING
-from edge.power.policy import OFF_W
-from edge.power.shortfall import shortfall
-from protocol.cli.terminal import say
-from protocol.costs.boards import board_of
+from bitfleet.common.terminal import say
+from bitfleet.edge.config import parse_config
+from bitfleet.edge.power.bootloader import SETTING
+from bitfleet.edge.power.policy import OFF_W
+from bitfleet.edge.power.shortfall import shortfall
+from bitfleet.protocol.costs.boards import board_of
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.flash import FlashError
-from edge.storage.temporary import temporary_folder
 
 FILE: Final = ".bitfleet-installer"
 """In the user's home folder, for as long as it runs. It holds a join token."""

@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Final
 from uuid import NAMESPACE_URL, uuid5
 
+from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.flash import FlashError
 from bitfleet.flash.boot_partition import SECTOR_BYTES
 from bitfleet.machine import installed
 from bitfleet.machine.debian_archive import RELEASE, Archive
-from edge.storage.temporary import temporary_folder
 
 HERE: Final = Path(__file__).parent
 ARCHITECTURE: Final = "arm64"

@@ -5,27 +5,27 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 
-from aggregator.context import JobContext
-from aggregator.errors import CommandRefused
-from aggregator.ladder import requests
-from aggregator.models.evaluation import Evaluation
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.ladder import requests
+from bitfleet.aggregator.models.evaluation import Evaluation
+from bitfleet.common.spelling import spell
 from bitfleet.errors import Error
-from bitfleet.local._remembering_device import RememberingDevice
-from bitfleet.local._search_rules import WITHIN_LIMIT_SIGMAS, choose_result
 from bitfleet.local.in_process import Aggregator
+from bitfleet.local.remembering_device import RememberingDevice
 from bitfleet.local.rung_costs import PREDICTED, measured, predicted, with_reading
 from bitfleet.local.rung_maker import NoFit, RungMaker
+from bitfleet.local.search_rules import WITHIN_LIMIT_SIGMAS, choose_result
 from bitfleet.local.steps import Steps
 from bitfleet.local.task_costs import TaskCosts
 from bitfleet.model import Measurement, Model, NetworkResult, Rung
+from bitfleet.protocol.costs.inference import daily_j
+from bitfleet.protocol.costs.limits import ENERGY, LATENCY, Limits
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.precision import FP32
+from bitfleet.protocol.model.rung_names import network_name, stored_name
+from bitfleet.protocol.wire.messages import Birth, Cost, EnergySource
 from bitfleet.selection import Splits
-from protocol.cli.spelling import spell
-from protocol.costs._inference import daily_j
-from protocol.costs._limits import ENERGY, LATENCY, Limits
-from protocol.model._rung_names import network_name, stored_name
-from protocol.model.architecture import Architecture
-from protocol.model.precision import FP32
-from protocol.wire.messages import Birth, Cost, EnergySource
 
 
 @dataclass(frozen=True)

@@ -7,23 +7,23 @@ from importlib import import_module
 from itertools import count
 from typing import Protocol
 
-from aggregator.assembly import assemble_fleet
-from aggregator.config import Config
-from aggregator.context import ignore
-from aggregator.ladder.sums.wanted_sums import PACE_S
-from aggregator.members import joining
-from aggregator.models import quantizing, versions
-from aggregator.storage.tables import MAIN, TOP_RUNG, Export, Model
-from aggregator.uplink import handlers
+from bitfleet.aggregator.assembly import assemble_fleet
+from bitfleet.aggregator.config import Config
+from bitfleet.aggregator.context import ignore
+from bitfleet.aggregator.ladder.sums.wanted_sums import PACE_S
+from bitfleet.aggregator.members import joining
+from bitfleet.aggregator.models import quantizing, versions
+from bitfleet.aggregator.storage.tables import MAIN, TOP_RUNG, Export, Model
+from bitfleet.aggregator.uplink import handlers
+from bitfleet.edge.daemon.tasks import STEPS, Encoded, Site
+from bitfleet.edge.training.process import FeaturesRequest, TrainingRequest, threads_for
+from bitfleet.edge.training.task import Report, Send, TrainingResult, read_result
 from bitfleet.local.stand_in import key_of, manifest_of
 from bitfleet.local.stepper import Clock, QuantizingProgress, Stepper
-from edge.daemon.tasks import STEPS, Encoded, Site
-from edge.training.process import FeaturesRequest, TrainingRequest, threads_for
-from edge.training.task import Report, Send, TrainingResult, read_result
-from protocol.wire.chunks import chunk_at, chunk_count
-from protocol.wire.envelope import Stamp, seal
-from protocol.wire.messages import Birth, Message, Offer, State, Status
-from protocol.wire.tasks import kind_of
+from bitfleet.protocol.wire.chunks import chunk_at, chunk_count
+from bitfleet.protocol.wire.envelope import Stamp, seal
+from bitfleet.protocol.wire.messages import Birth, Message, Offer, State, Status
+from bitfleet.protocol.wire.tasks import kind_of
 
 
 class Worker(Protocol):

@@ -5,29 +5,29 @@ from itertools import starmap
 from pathlib import Path
 from typing import Final
 
-from aggregator import classes, health
-from aggregator.classes import fold_orders
-from aggregator.ladder import requests, status
-from aggregator.ladder.activity import RungActivity, of_rungs
-from aggregator.models import evaluation, versions
-from aggregator.storage.job_state import stored_models
-from aggregator.storage.tables import TOP_RUNG, Device, Export, Model
+from bitfleet.aggregator import classes, health
+from bitfleet.aggregator.classes import fold_orders
+from bitfleet.aggregator.ladder import requests, status
+from bitfleet.aggregator.ladder.activity import RungActivity, of_rungs
+from bitfleet.aggregator.models import evaluation, versions
+from bitfleet.aggregator.storage.job_state import stored_models
+from bitfleet.aggregator.storage.tables import TOP_RUNG, Device, Export, Model
+from bitfleet.datasets import fold_order
+from bitfleet.edge.cores import usable_cores
+from bitfleet.edge.daemon.birth import fitting
+from bitfleet.edge.daemon.tasks import BASE_FILE, Encoded, Site, _training_task
+from bitfleet.edge.training.process import FeaturesRequest, TrainingRequest
+from bitfleet.edge.training.task import Report, Send, TrainingResult, write_tensors
 from bitfleet.errors import Error
 from bitfleet.local.in_process import Aggregator, answer, compute
 from bitfleet.local.stand_in import key_of
-from edge.cores import usable_cores
-from edge.daemon.birth import fitting
-from edge.daemon.tasks import BASE_FILE, Encoded, Site, _training_task
-from edge.storage import fold_order
-from edge.training.process import FeaturesRequest, TrainingRequest
-from edge.training.task import Report, Send, TrainingResult, write_tensors
-from protocol import networks
-from protocol.classifier.class_names import sendable
-from protocol.classifier.gain import stages_in
-from protocol.model.architecture import Tensors
-from protocol.wire.messages import Answers, Birth, Offer
-from protocol.wire.schema import MAX_MAP_BYTES
-from protocol.wire.tasks import TaskKind, kind_of, update_architecture
+from bitfleet.protocol import networks
+from bitfleet.protocol.classifier.class_names import sendable
+from bitfleet.protocol.classifier.gain import stages_in
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.wire.messages import Answers, Birth, Offer
+from bitfleet.protocol.wire.schema import MAX_MAP_BYTES
+from bitfleet.protocol.wire.tasks import TaskKind, kind_of, update_architecture
 
 DEFAULT_NAME: Final = "local"
 

@@ -7,7 +7,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from aggregator.storage.records import Alternative, DeviceChoice
+from bitfleet.aggregator.storage.records import Alternative, DeviceChoice
+from bitfleet.datasets.labelled_files import labelled_files
 from bitfleet.local.processes import (
     NOTHING,
     Child,
@@ -17,8 +18,7 @@ from bitfleet.local.processes import (
     configure,
     private_environment,
 )
-from edge.data.labelled_files import labelled_files
-from protocol.costs.budget import MAINS_J_PER_DAY
+from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
 
 PATIENCE_S: Final = 900.0
 """The timeout for one version; the first one may have to download the network."""

@@ -16,8 +16,8 @@ from typing import Any, Final, Self
 import psutil
 import urllib3
 
-from aggregator.api.client import following
-from aggregator.mqtt import exit_with_parent
+from bitfleet.aggregator.api.client import following
+from bitfleet.aggregator.mqtt import exit_with_parent
 from bitfleet.errors import Error
 
 EXIT_WITH_PARENT: Final = Path(exit_with_parent.__file__)

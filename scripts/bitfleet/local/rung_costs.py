@@ -12,26 +12,26 @@ from typing import Final
 
 import numpy as np
 
-from aggregator.context import JobContext
-from aggregator.ladder import requests
-from aggregator.models import backbone, quantizing
-from aggregator.models._timing_files import FITTED_INPUTS, roughly_quantized, with_classes  # noqa: F401 (a released name)
-from aggregator.pretrained import cache
-from aggregator.settings.job import TOP
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder import requests
+from bitfleet.aggregator.models import backbone, quantizing
+from bitfleet.aggregator.models.timing_files import FITTED_INPUTS, roughly_quantized, with_classes  # noqa: F401 (a released name)
+from bitfleet.aggregator.pretrained import cache
+from bitfleet.aggregator.settings.job import TOP
+from bitfleet.edge.inference.kernel_choice import describe_machine
+from bitfleet.edge.machine.board import processor, work_mj
+from bitfleet.edge.machine.stopwatch import MS_PER_S
+from bitfleet.edge.measure.pictures import pictures_or_noise
+from bitfleet.edge.measure.reading import time_reading
+from bitfleet.edge.meters.choose import AUTO, open_meter
 from bitfleet.errors import Error
 from bitfleet.model import Measurement, Model, Rung
-from edge.inference.kernel_choice import describe_machine
-from edge.machine.board import processor, work_mj
-from edge.machine.stopwatch import MS_PER_S
-from edge.measure._reading import time_reading
-from edge.measure.pictures import pictures_or_noise
-from edge.meters.choose import AUTO, open_meter
-from protocol.costs._inference import Inference, Source, predict_on_board, predict_reading
-from protocol.costs.boards import BOARDS, SHORT_NAMES, Board, board_of
-from protocol.model._rung_names import with_pixels
-from protocol.model.architecture import Architecture
-from protocol.model.precision import Precision
-from protocol.model.rungs import network_of, parse_rung, precision_of
+from bitfleet.protocol.costs.boards import BOARDS, SHORT_NAMES, Board, board_of
+from bitfleet.protocol.costs.inference import Inference, Source, predict_on_board, predict_reading
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.model.rung_names import with_pixels
+from bitfleet.protocol.model.rungs import network_of, parse_rung, precision_of
 
 OnStep = Callable[[str], object]
 PREDICTED: Final = "predicted"

@@ -5,32 +5,32 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Final
 
-from aggregator.ladder.training import schedule
-from aggregator.ladder.turns import words as turn_words
-from aggregator.models import evaluation as held_back
-from aggregator.policy._runs import Kind, Run
-from aggregator.policy.reasons import Why
-from aggregator.storage.tables import Export, Round
-from aggregator.storage.tables import Model as Version
-from bitfleet._training_pictures import sample_facts
+from bitfleet.aggregator.ladder.flips import words as turn_words
+from bitfleet.aggregator.ladder.training import schedule
+from bitfleet.aggregator.models import evaluation as held_back
+from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.policy.runs import Kind, Run
+from bitfleet.aggregator.storage.tables import Export, Round
+from bitfleet.aggregator.storage.tables import Model as Version
+from bitfleet.common.number_formats import span
+from bitfleet.datasets.dataset import DataError
+from bitfleet.datasets.load import open_source
+from bitfleet.datasets.source import in_fleet
 from bitfleet.errors import Error
 from bitfleet.evaluation import Evaluation, Prediction
-from bitfleet.local._remembering_device import RememberingDevice
-from bitfleet.local._stated_accuracy import cross_validated, with_test
+from bitfleet.export.writer import attach_metadata
 from bitfleet.local.in_process import Aggregator
+from bitfleet.local.remembering_device import RememberingDevice
+from bitfleet.local.stated_accuracy import cross_validated, with_test
 from bitfleet.local.steps import Steps
 from bitfleet.local.task_costs import TaskCosts
 from bitfleet.model import Accuracy, Model, Training
+from bitfleet.protocol.classifier.learned import LEARNED_ACCURACY, LearnedFrom
+from bitfleet.protocol.classifier.unknown import file_without_centres
+from bitfleet.protocol.wire.messages import Offer
+from bitfleet.protocol.wire.tasks import TaskKind, is_tuning, kind_of
 from bitfleet.selection import Splits
-from edge.data.dataset import DataError
-from edge.data.load import open_source
-from edge.data.source import in_fleet
-from export.writer import attach_metadata
-from protocol.classifier._learned import LEARNED_ACCURACY, LearnedFrom
-from protocol.classifier._unknown import file_without_centres
-from protocol.cli.number_formats import span
-from protocol.wire.messages import Offer
-from protocol.wire.tasks import TaskKind, is_tuning, kind_of
+from bitfleet.training_pictures import sample_facts
 
 DOING: Final = {TaskKind.SUM: "reading the pictures", TaskKind.SCORE: "validating", TaskKind.TUNE: "fine-tuning"}
 

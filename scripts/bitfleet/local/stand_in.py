@@ -3,11 +3,11 @@
 from hashlib import sha256
 from typing import Final
 
-from protocol.codec.recipe import STAGES
-from protocol.privacy import votes
-from protocol.wire.chunks import DEFAULT_CHUNK_BYTES
-from protocol.wire.messages import Birth, EnergySource, Manifest, Offer
-from protocol.wire.signing import SigningKey
+from bitfleet.protocol.codec.recipe import STAGES
+from bitfleet.protocol.privacy import votes
+from bitfleet.protocol.wire.chunks import DEFAULT_CHUNK_BYTES
+from bitfleet.protocol.wire.messages import Birth, EnergySource, Manifest, Offer
+from bitfleet.protocol.wire.signing import SigningKey
 
 PRECISIONS: Final = ("fp32", "W8A8", "W4A8", "W2A8", "W1A8")
 BIRTH: Final = Birth(

@@ -7,10 +7,10 @@ from threading import Event
 
 from rich.console import Console
 
-from protocol._threads import running_thread
-from protocol.cli._spinner import spinner
-from protocol.cli.progress import LINE_EVERY_S, StepTimer
-from protocol.cli.terminal import shown
+from bitfleet.common.progress import LINE_EVERY_S, StepTimer
+from bitfleet.common.spinner import spinner
+from bitfleet.common.terminal import shown
+from bitfleet.common.threads import running_thread
 
 
 @contextmanager

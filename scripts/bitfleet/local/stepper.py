@@ -8,11 +8,11 @@ from typing import Final
 from sqlalchemy import event
 from sqlalchemy.orm import Session
 
-from aggregator.context import FleetContext, JobContext, ignore
-from aggregator.models import quantizing
-from aggregator.stepping import step
-from aggregator.storage import outbox
-from protocol.wire.messages import Message
+from bitfleet.aggregator.context import FleetContext, JobContext, ignore
+from bitfleet.aggregator.models import quantizing
+from bitfleet.aggregator.stepping import step
+from bitfleet.aggregator.storage import outbox
+from bitfleet.protocol.wire.messages import Message
 
 _PROGRESS_S: Final = 0.2
 

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from concurrent.futures import wait
 from typing import Any
 
+from bitfleet.common.threads import call_in_thread
 from bitfleet.model import OnProgress
-from protocol._threads import call_in_thread
 
 log = logging.getLogger("bitfleet")
 

@@ -5,18 +5,18 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Final
 
-from aggregator.api.round_words import MORE_PICTURES, UNPROVEN, accuracy_change, training_state
-from aggregator.context import JobContext
-from aggregator.ladder.training import schedule
-from aggregator.ladder.training.history import TrainingState, TrainingView, recent
-from aggregator.policy._runs import Result, next_run
-from aggregator.storage.tables import Round
+from bitfleet.aggregator.api.round_words import MORE_PICTURES, UNPROVEN, accuracy_change, training_state
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.ladder.training import schedule
+from bitfleet.aggregator.ladder.training.history import TrainingState, TrainingView, recent
+from bitfleet.aggregator.policy.runs import Result, next_run
+from bitfleet.aggregator.storage.tables import Round
+from bitfleet.edge.machine.board import work_mj
 from bitfleet.model import Training
-from edge.machine.board import work_mj
-from protocol.classifier._change import Change
-from protocol.model._rung_names import RungNamer
-from protocol.wire.messages import Offer
-from protocol.wire.tasks import is_tuning
+from bitfleet.protocol.classifier.change import Change
+from bitfleet.protocol.model.rung_names import RungNamer
+from bitfleet.protocol.wire.messages import Offer
+from bitfleet.protocol.wire.tasks import is_tuning
 
 _LEAST_ROUND_S: Final = 1.0
 

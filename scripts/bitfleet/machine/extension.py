@@ -6,16 +6,16 @@ import sys
 from pathlib import Path
 from typing import Any, Final
 
-from bitfleet.package.source import IS_CLONE, OWN, ROOT, project
+from bitfleet.package.source import IS_CLONE, OWN, ROOT, locate, project
 
 NATIVE: Final = ROOT / "protocol" / "operators" / "native"
 SUPPORT: Final = OWN / "package" / "native"
 """What Zig's compiler lacks for our extensions."""
 OLDEST_GLIBC: Final = 17
 """The minor version of the C library of manylinux2014. The extensions run with it, and with all later ones."""
-BINARY: Final = "protocol.operators._binary"
-QUANTIZED: Final = "protocol.operators._quantized"
-ENGINE: Final = "edge.training.engine._kernels"
+BINARY: Final = "bitfleet.protocol.operators._binary"
+QUANTIZED: Final = "bitfleet.protocol.operators._quantized"
+ENGINE: Final = "bitfleet.edge.training.engine._kernels"
 
 
 def in_checkout(*names: str) -> Path:
@@ -28,7 +28,7 @@ def flags(module: str = BINARY) -> list[str]:
 
 
 def sources(module: str = BINARY) -> list[Path]:
-    return [ROOT / name for name in _extension(module)["sources"]]
+    return [locate(name) for name in _extension(module)["sources"]]
 
 
 def modules() -> list[str]:

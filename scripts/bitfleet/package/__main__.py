@@ -19,11 +19,11 @@ from pathlib import Path
 
 from rich.console import Console
 
+from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.package import bundle, debian, slot
-from bitfleet.package._script_locks import write_script_locks
 from bitfleet.package.release_key import make_key, read_private, read_public
+from bitfleet.package.script_locks import write_script_locks
 from bitfleet.package.wheels import TARGETS, PackageError, Target
-from edge.storage.temporary import temporary_folder
 
 
 def main() -> None:

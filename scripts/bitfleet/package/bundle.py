@@ -11,8 +11,8 @@ from typing import Final
 
 from bitfleet.package.source import made_at, version
 from bitfleet.package.wheels import Target
-from protocol.wire.release import sign_release
-from protocol.wire.signing import SigningKey
+from bitfleet.protocol.wire.release import sign_release
+from bitfleet.protocol.wire.signing import SigningKey
 
 SIGNATURE: Final = ".sig"
 """Suffix of the signature's file, which holds 128 hex digits."""

@@ -13,10 +13,10 @@ from pathlib import Path
 from string import Template
 from typing import Final
 
+from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.package.source import ROOT, licence, made_at, version
 from bitfleet.package.wheels import PYTHON, Target
-from edge.storage.temporary import temporary_folder
-from protocol.wire.signing import VerifyKey
+from bitfleet.protocol.wire.signing import VerifyKey
 
 SYSTEM: Final = ROOT / "edge" / "system"
 HOME: Final = "usr/lib/bitfleet-edge"

@@ -11,10 +11,10 @@ import os
 from pathlib import Path
 from typing import Final
 
+from bitfleet.common.text_files import text_of
 from bitfleet.package.wheels import PackageError
-from protocol.cli.text_files import text_of
-from protocol.errors import ProtocolError
-from protocol.wire.signing import KEY_BYTES, SigningKey, VerifyKey
+from bitfleet.protocol.errors import ProtocolError
+from bitfleet.protocol.wire.signing import KEY_BYTES, SigningKey, VerifyKey
 
 PRIVATE: Final = "bitfleet-release-private-key"
 PUBLIC_SUFFIX: Final = ".pub"

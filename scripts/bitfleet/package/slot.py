@@ -1,6 +1,6 @@
 """A slot: a whole agent for one kind of machine, as `edge/system/launch.py` runs it.
 
-    site/          Python's path: bitfleet's own packages, their C extensions, and every library, unpacked from wheels
+    site/          Python's path: the agent's part of bitfleet, its two entry points, and every library
     slot.json      version, architecture, Python and commit
 
 Files that the agent never imports are left out, which saves a sixth.
@@ -16,14 +16,38 @@ from typing import Final
 
 from packaging.requirements import Requirement
 
-from bitfleet.commands.table import AGENT_FILES
+from bitfleet.common.entry import how_to_install
 from bitfleet.machine.extension import compile_into, in_checkout, modules
 from bitfleet.package import libraries
-from bitfleet.package.source import OWN, commit, copy_source, project, version
+from bitfleet.package.source import OWN_IN_CLONE, commit, files, project, version
 from bitfleet.package.wheels import PYTHON, PackageError, Target, pinned
-from protocol.cli.entry import how_to_install
 
-PACKAGES: Final = ("edge", "protocol")
+PACKAGES: Final = ("bitfleet.common", "bitfleet.datasets", "bitfleet.edge", "bitfleet.protocol")
+MODULES: Final = (
+    "__init__.py",
+    "__main__.py",
+    "cli.py",
+    "codec_checks.py",
+    "errors.py",
+    "evaluation.py",
+    "installed.py",
+    "methods.py",
+    "model.py",
+    "pickled_names.py",
+    "selection.py",
+    "to_torch.py",
+    "training_pictures.py",
+    "commands/__init__.py",
+    "commands/research.py",
+    "commands/table.py",
+    "commands/with_model.py",
+)
+"""What the agent's commands and `bitfleet.device` need beside those packages."""
+ENTRY_POINTS: Final = {
+    "edge/cli.py": "bitfleet.__main__",
+    "edge/updating/self_test.py": "bitfleet.edge.updating.self_test",
+}
+"""Part of a slot's format: what the launchers and updaters on boards run, and the module whose `main` each calls."""
 TOOLS: Final = ("ziglang", "uv")
 """The libraries of the extra `package`, which compile for other machines and fetch their wheels."""
 OUTPUT: Final = in_checkout("dist")
@@ -66,10 +90,7 @@ def build(folder: Path, target: Target) -> None:
 def build_own(folder: Path, target: Target) -> None:
     """Add bitfleet's own packages and `slot.json`."""
     site = folder / "site"
-    copy_source(site, *PACKAGES)
-    for name in AGENT_FILES:
-        (site / "bitfleet" / name).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(OWN / name, site / "bitfleet" / name)
+    copy_agent(site)
     for module in modules():
         if module.startswith(PACKAGES):
             compile_for(site, target, module)
@@ -79,6 +100,21 @@ def build_own(folder: Path, target: Target) -> None:
     metadata.parent.mkdir()
     metadata.write_text(f"Metadata-Version: 2.1\nName: bitfleet\nVersion: {version()}\n")
     (folder / "slot.json").write_text(json.dumps(facts, indent=1) + "\n")
+
+
+def copy_agent(site: Path) -> None:
+    """Copy the agent's sources to where Python imports them, and add the entry points."""
+    own = (f"{OWN_IN_CLONE}/{name}" for name in ("common", "datasets", *MODULES))
+    for name, file in files("edge", "protocol", *own):
+        _write(site / "bitfleet" / name.removeprefix(f"{OWN_IN_CLONE}/"), file.read_bytes())
+    for name, module in ENTRY_POINTS.items():
+        _write(site / name, f"from {module} import main\n\nmain()\n".encode())
+        (site / name).with_name("__init__.py").touch()
+
+
+def _write(path: Path, data: bytes) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_bytes(data)
 
 
 def compile_for(site: Path, target: Target, module: str) -> None:

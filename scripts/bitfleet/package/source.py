@@ -12,17 +12,20 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any, Final
 
-import edge
-from export import source_version
+from bitfleet import edge
+from bitfleet.export import source_version
 
 ROOT: Final = Path(edge.__file__).resolve().parents[1]
-"""The folder that holds the packages: a clone, or site-packages."""
+"""The folder that holds `PACKAGES`: a clone, or the installed package."""
 OWN: Final = Path(__file__).resolve().parents[1]
 """The package `bitfleet`, which a clone keeps in scripts."""
-IS_CLONE: Final = OWN.parent != ROOT
+IS_CLONE: Final = OWN != ROOT
 PROJECT: Final = Path(__file__).with_name("project.toml")
 """A link to pyproject.toml, so that wheels have a copy."""
 PACKAGES: Final = ("aggregator", "edge", "export", "protocol")
+OWN_IN_CLONE: Final = "scripts/bitfleet"
+_LINKED: Final = tuple(f"{OWN_IN_CLONE}/{package}/" for package in PACKAGES)
+"""A clone has links here, and an installation has the packages themselves."""
 _BUILT: Final = (".so", ".pyc")
 
 
@@ -38,10 +41,18 @@ def files(*paths: str) -> Iterator[tuple[str, Path]]:
         yield from ((name, ROOT / name) for name in names if (ROOT / name).is_file())  # one may be deleted
         return
     for path in paths:
-        place = {"scripts/bitfleet": OWN, "pyproject.toml": PROJECT}.get(path, ROOT / path)
+        place = locate(path)
         for file in [place] if place.is_file() else sorted(place.rglob("*")):
-            if file.is_file() and file.suffix not in _BUILT:
-                yield Path(path, file.relative_to(place)).as_posix(), file
+            name = Path(path, file.relative_to(place)).as_posix()
+            if file.is_file() and file.suffix not in _BUILT and not name.startswith(_LINKED):
+                yield name, file
+
+
+def locate(name: str) -> Path:
+    """Return where a file or folder of a clone is in this installation."""
+    if name == "pyproject.toml":
+        return PROJECT
+    return OWN / Path(name).relative_to(OWN_IN_CLONE) if name.startswith(OWN_IN_CLONE) else ROOT / name
 
 
 def copy_source(folder: Path, *paths: str) -> None:

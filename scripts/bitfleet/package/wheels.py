@@ -11,7 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-from protocol.errors import ExpectedError
+from bitfleet.protocol.errors import ExpectedError
 
 PYTHON: Final = "3.13"
 """The Python of Debian 13 and Raspberry Pi OS: the package has libraries for it, but no interpreter."""

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from jinja2 import Environment, FileSystemLoader
 
-from protocol.text import printable
+from bitfleet.protocol.text import printable
 
 
 def filled(template: str, /, **values: object) -> str:

@@ -9,16 +9,16 @@ from typing import Final
 
 from PIL import Image
 
+from bitfleet.common.number_formats import percent, span
+from bitfleet.datasets.dataset import DataError
+from bitfleet.datasets.picture_file import read_picture
 from bitfleet.errors import Error
 from bitfleet.evaluation import Evaluation, Prediction
 from bitfleet.model import Model, Rung, Training
+from bitfleet.protocol.costs.ranges import as_range
+from bitfleet.protocol.model.architecture import InputShape
 from bitfleet.report.frame import filled
 from bitfleet.report.plots import COLOURS, INK, inline, page
-from edge.data.dataset import DataError
-from edge.data.picture_file import read_picture
-from protocol.cli.number_formats import percent, span
-from protocol.costs._ranges import as_range
-from protocol.model.architecture import InputShape
 
 SUSPECT_CONFIDENCE: Final = 0.9
 """A model that disagrees with a label this confidently is often right."""

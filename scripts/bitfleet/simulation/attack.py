@@ -18,10 +18,10 @@ from typing import Final, Self
 
 import numpy as np
 
+from bitfleet.datasets import Dataset
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.model.precision import Float32
 from bitfleet.simulation.seeds import generator
-from edge.data import Dataset
-from protocol.model.architecture import Tensors
-from protocol.model.precision import Float32
 
 DEFAULT_AMOUNTS: Final = {"sign-flip": 1.0, "label-flip": 0.0, "nan": 0.0}
 """The default amounts of attacks that do not require one."""

@@ -27,17 +27,17 @@ from typing import Any, Final, Self
 import numpy as np
 from pydantic import TypeAdapter
 
-from aggregator.merge.global_model import GlobalModel, ModelError
-from bitfleet.simulation._fleet_log import FleetResult
+from bitfleet.aggregator.merge.global_model import GlobalModel, ModelError
+from bitfleet.common.files.arrays import DamagedArrays, read_arrays, write_arrays
+from bitfleet.common.files.outputs import write_output
+from bitfleet.edge.storage.files import remove
+from bitfleet.protocol.codec.payload import MAX_AGE_ROUNDS, aged
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.model.precision import Float32
 from bitfleet.simulation.downlink import Chain
+from bitfleet.simulation.fleet_log import FleetResult
 from bitfleet.simulation.rates import Past
 from bitfleet.simulation.setup import Outcome, Setup, SimulationError
-from edge.storage.arrays import DamagedArrays, read_arrays, write_arrays
-from edge.storage.files import remove
-from protocol.codec.payload import MAX_AGE_ROUNDS, aged
-from protocol.files.outputs import write_output
-from protocol.model.architecture import Tensors
-from protocol.model.precision import Float32
 
 _MODEL: Final = "model"
 _STATE: Final = "state"

@@ -24,17 +24,17 @@ import typer
 from rich.console import Console
 
 import bitfleet
-from aggregator.settings.presets import PRESETS
+from bitfleet.aggregator.settings.presets import PRESETS
 from bitfleet.cli import as_script
-from bitfleet.commands._warnings import warnings_shown
+from bitfleet.commands.warnings import warnings_shown
+from bitfleet.common.files.formats import CHART, CSV, JSON, Format, check_ending
+from bitfleet.common.files.outputs import check_output, write_output, write_table
+from bitfleet.common.tables import EXCEL_HELP, EXCEL_WITHOUT_TABLE
+from bitfleet.common.terminal import console, say_note
 from bitfleet.machine.extension import in_checkout
 from bitfleet.simulation import Interrupted, SimulationError
 from bitfleet.simulation.report import plot, table
 from bitfleet.simulation.setup import Tier
-from protocol.cli._tables import EXCEL_HELP, EXCEL_WITHOUT_TABLE
-from protocol.cli.terminal import console, say_note
-from protocol.files.formats import CHART, CSV, JSON, Format, check_ending
-from protocol.files.outputs import check_output, write_output, write_table
 
 FOLDER: Final = in_checkout("simulations")
 CsvOption = Annotated[Path | None, typer.Option("--csv", help="Write a row for each round to this file.")]

@@ -9,17 +9,17 @@ from typing import Any, Final
 
 import numpy as np
 
-from aggregator.settings.presets import PRESETS, Preset
+from bitfleet.aggregator.settings.presets import PRESETS, Preset
+from bitfleet.common.terminal import Table
+from bitfleet.datasets.dataset import Labels
 from bitfleet.model import StrPath
-from bitfleet.simulation._clients import sources_of
-from bitfleet.simulation._pictures import has_colour, some_sides
-from bitfleet.simulation._summary import ClientResult, SystemResult
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.precision import Precision, join
+from bitfleet.simulation.clients import sources_of
 from bitfleet.simulation.partition import class_count
+from bitfleet.simulation.pictures import has_colour, some_sides
 from bitfleet.simulation.setup import SimulationError
-from edge.data.dataset import Labels
-from protocol import networks
-from protocol.cli.terminal import Table
-from protocol.model.precision import Precision, join
+from bitfleet.simulation.summary import ClientResult, SystemResult
 
 PLAIN: Final = "plain averaging"
 DEFAULT: Final = "default"

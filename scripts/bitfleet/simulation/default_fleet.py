@@ -15,46 +15,46 @@ from typing import Any, Final
 
 import numpy as np
 
-from aggregator import classes, config
-from aggregator.merge.robust import Merging
-from aggregator.models import versions
-from aggregator.settings.job import Job
-from aggregator.settings.presets import PRESETS
-from aggregator.storage.tables import TOP_RUNG, Model
+from bitfleet.aggregator import classes, config
+from bitfleet.aggregator.merge.robust import Merging
+from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.settings.presets import PRESETS
+from bitfleet.aggregator.storage.tables import TOP_RUNG, Model
 from bitfleet.demo.ladder_fleet import resized_network
+from bitfleet.edge.classifier.feature_cache import SUFFIX
+from bitfleet.edge.daemon.tasks import Site
+from bitfleet.edge.inference.session import PersonalClassifier
+from bitfleet.edge.storage.temporary import temporary_folder
+from bitfleet.edge.training.process import TRAINABLE, FeaturesRequest
+from bitfleet.edge.training.task import Report, TrainerError
+from bitfleet.export.backbone import compute_features
 from bitfleet.local.in_process import Aggregator, answer, compute
 from bitfleet.local.stand_in import BIRTH, key_of
 from bitfleet.local.steps import Steps
+from bitfleet.protocol.classifier import feature_sums
+from bitfleet.protocol.classifier.class_names import same_names
+from bitfleet.protocol.classifier.linear import LinearClassifier
+from bitfleet.protocol.classifier.test_labels import NO_CLASS
+from bitfleet.protocol.classifier.unsorted import is_ambiguous, is_unsorted
+from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
+from bitfleet.protocol.costs.training_memory import ENGINE
+from bitfleet.protocol.model import rungs, trained_weights
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.model.method import STORED, TUNE
+from bitfleet.protocol.model.precision import OF_AGENTS, UInt8
+from bitfleet.protocol.plugins import codec_stages
+from bitfleet.protocol.wire.messages import Birth, Cost, EnergySource, Offer
+from bitfleet.protocol.wire.tasks import TaskKind, is_tuning, kind_of
 from bitfleet.simulation import checkpoint
-from bitfleet.simulation._clients import is_own
-from bitfleet.simulation._fleet_log import FleetResult
-from bitfleet.simulation._method_copies import CodecState
+from bitfleet.simulation.clients import is_own
 from bitfleet.simulation.evaluation import Marks
 from bitfleet.simulation.fine_tuning import Fleet, settings_of, title_of
+from bitfleet.simulation.fleet_log import FleetResult
+from bitfleet.simulation.method_copies import CodecState
 from bitfleet.simulation.partition import describe_test, gather
 from bitfleet.simulation.pool import Workers
 from bitfleet.simulation.setup import Setup, SimulationError
-from edge.classifier.feature_cache import SUFFIX
-from edge.daemon.tasks import Site
-from edge.inference.session import PersonalClassifier
-from edge.storage.temporary import temporary_folder
-from edge.training.process import TRAINABLE, FeaturesRequest
-from edge.training.task import Report, TrainerError
-from export._backbone import compute_features
-from protocol._plugins import codec_stages
-from protocol.classifier import feature_sums
-from protocol.classifier._linear import LinearClassifier
-from protocol.classifier._test_labels import NO_CLASS
-from protocol.classifier._unsorted import is_ambiguous, is_unsorted
-from protocol.classifier.class_names import same_names
-from protocol.costs.budget import MAINS_J_PER_DAY
-from protocol.costs.training_memory import ENGINE
-from protocol.model import _trained_weights, rungs
-from protocol.model.architecture import Tensors
-from protocol.model.method import STORED, TUNE
-from protocol.model.precision import OF_AGENTS, UInt8
-from protocol.wire.messages import Birth, Cost, EnergySource, Offer
-from protocol.wire.tasks import TaskKind, is_tuning, kind_of
 
 FLEET: Final = "simulation"
 SOURCE: Final = bytes(32)
@@ -135,7 +135,7 @@ def _birth(job: Job, rung: str, samples: int, names: tuple[str, ...]) -> Birth:
             STORED,
             TUNE,
             ENGINE,
-            _trained_weights.CAPABILITY,
+            trained_weights.CAPABILITY,
         ),
         precisions=TRAINABLE,
         costs=tuple(Cost(each, mj, mj, EnergySource.MEASURED) for each, mj in energies_mj.items()),

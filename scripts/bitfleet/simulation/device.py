@@ -8,19 +8,19 @@ results depend neither on the process nor on interruptions.
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from aggregator.privacy.accountant import Noise
-from bitfleet.simulation._method_copies import CodecState
+from bitfleet.aggregator.privacy.accountant import Noise
+from bitfleet.datasets import Dataset
+from bitfleet.edge.training.process import TRAINABLE, uses_engine
+from bitfleet.edge.training.task import TrainingResult, TrainingTask
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.payload import Content, Header, Payload, decode, encode, encode_with_feedback, header_seed
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.privacy import votes
+from bitfleet.simulation.method_copies import CodecState
 from bitfleet.simulation.partition import gather
 from bitfleet.simulation.seeds import generator, seed_of
 from bitfleet.simulation.setup import Setup
-from edge.data import Dataset
-from edge.training.process import TRAINABLE, uses_engine
-from edge.training.task import TrainingResult, TrainingTask
-from protocol import networks
-from protocol.codec.payload import Content, Header, Payload, decode, encode, encode_with_feedback, header_seed
-from protocol.codec.recipe import Recipe
-from protocol.model.architecture import Tensors
-from protocol.privacy import votes
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,10 +137,10 @@ def _train(
         augment=setup.augment,
     )
     if order.processor == "cpu" and uses_engine(task.method) and set(task.precision.split("+")) <= set(TRAINABLE):
-        from edge.training.engine import trainer as engine  # noqa: PLC0415 (not built everywhere)
+        from bitfleet.edge.training.engine import trainer as engine  # noqa: PLC0415 (not built everywhere)
 
         return engine.train(task, base.tensors, pictures, lambda _: None)
-    from edge.training.reference import trainer  # noqa: PLC0415 (takes seconds to load)
+    from bitfleet.edge.training.reference import trainer  # noqa: PLC0415 (takes seconds to load)
 
     trainer.use_threads(1)
     return trainer.train(task, base.tensors, pictures, lambda _: None, device=order.processor)

@@ -5,13 +5,13 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Any, Self
 
-from aggregator.merge.global_model import GlobalModel, base_payload
-from aggregator.settings.downlink import Downlink, next_step
+from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload
+from bitfleet.aggregator.settings.downlink import Downlink, next_step
+from bitfleet.protocol.model.base_model import cheapest, length
+from bitfleet.protocol.model.precision import Precision, join
+from bitfleet.protocol.wire.messages import MAX_STEPS, Step
 from bitfleet.simulation.seeds import seed_of
 from bitfleet.simulation.setup import Setup
-from protocol.model.base_model import cheapest, length
-from protocol.model.precision import Precision, join
-from protocol.wire.messages import MAX_STEPS, Step
 
 
 @dataclass(frozen=True)

@@ -10,20 +10,20 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.datasets.dataset import Pictures
+from bitfleet.export import ort
+from bitfleet.export.arithmetic import require_supported
+from bitfleet.export.check import export_model
+from bitfleet.export.compare import BATCH, logits
+from bitfleet.export.errors import ExportError
+from bitfleet.export.passes import to_onnx
+from bitfleet.export.pictures import synthetic
+from bitfleet.protocol.classifier.linear import LinearClassifier
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.precision import Float32, Precision
 from bitfleet.simulation.partition import gather
 from bitfleet.simulation.setup import Setup, SimulationError
-from edge.data.dataset import Pictures
-from export import ort
-from export.arithmetic import require_supported
-from export.check import export_model
-from export.compare import BATCH, logits
-from export.errors import ExportError
-from export.passes import to_onnx
-from export.pictures import synthetic
-from protocol.classifier._linear import LinearClassifier
-from protocol.model.method import Method
-from protocol.model.precision import Float32, Precision
 
 INTEGER: Final = "integer"
 FLOAT: Final = "float"
@@ -94,8 +94,8 @@ def _of_trainer(
 ) -> Float32:
     import torch  # noqa: PLC0415 (takes seconds to load)
 
-    from edge.training.reference import methods, trainer  # noqa: PLC0415
-    from edge.training.reference.model import Model  # noqa: PLC0415
+    from bitfleet.edge.training.reference import methods, trainer  # noqa: PLC0415
+    from bitfleet.edge.training.reference.model import Model  # noqa: PLC0415
 
     trainer.use_threads(1)
     trained = Model(model.network, (precision,), model.tensors(precision), processor)

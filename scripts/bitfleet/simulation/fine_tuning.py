@@ -4,18 +4,18 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from aggregator import config
-from aggregator.context import ignore
-from aggregator.errors import AggregatorError
-from aggregator.ladder import requests
-from aggregator.storage import tables
-from aggregator.tasks.planning import terms_of
+from bitfleet.aggregator import config
+from bitfleet.aggregator.context import ignore
+from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.aggregator.ladder import requests
+from bitfleet.aggregator.storage import tables
+from bitfleet.aggregator.tasks.planning import terms_of
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.steps import Steps
-from bitfleet.simulation._fleet_log import FleetLog
+from bitfleet.protocol.wire.messages import Offer
+from bitfleet.protocol.wire.tasks import is_tuning, kind_of
+from bitfleet.simulation.fleet_log import FleetLog
 from bitfleet.simulation.setup import SimulationError
-from protocol.wire.messages import Offer
-from protocol.wire.tasks import is_tuning, kind_of
 
 DEVICES: Final = 3
 PIXELS: Final = 96

@@ -12,25 +12,25 @@ from hashlib import sha256
 from queue import SimpleQueue
 from typing import TypeVar
 
-from aggregator.merge import MergeError, PartialSum, check_headroom
-from aggregator.merge.global_model import GlobalModel
-from aggregator.merge.robust import Entry, Merging, merge_robustly
-from aggregator.merge.robust.clipping import whole_norm
-from aggregator.merge.serialization import from_bytes, to_bytes, votes_from_bytes, votes_to_bytes
-from aggregator.merge.vote_sum import VoteSum
-from aggregator.rates import FIXED
-from aggregator.rates.base import Reach
-from aggregator.settings.job import NORM_LIMIT
+from bitfleet.aggregator.merge import MergeError, PartialSum, check_headroom
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.merge.robust import Entry, Merging, merge_robustly
+from bitfleet.aggregator.merge.robust.clipping import whole_norm
+from bitfleet.aggregator.merge.serialization import from_bytes, to_bytes, votes_from_bytes, votes_to_bytes
+from bitfleet.aggregator.merge.vote_sum import VoteSum
+from bitfleet.aggregator.rates import FIXED
+from bitfleet.aggregator.rates.base import Reach
+from bitfleet.aggregator.settings.job import NORM_LIMIT
+from bitfleet.edge.storage.temporary import temporary_folder
+from bitfleet.edge.training.task import TrainerError
+from bitfleet.protocol.codec.layout import layout_of_shared
+from bitfleet.protocol.codec.payload import VOTED, read, read_header
+from bitfleet.protocol.errors import ProtocolError
+from bitfleet.protocol.privacy import votes
 from bitfleet.simulation import device
 from bitfleet.simulation.checkpoint import ResidualFolder
 from bitfleet.simulation.device import Order, Update
 from bitfleet.simulation.setup import Setup, SimulationError
-from edge.storage.temporary import temporary_folder
-from edge.training.task import TrainerError
-from protocol.codec.layout import layout_of_shared
-from protocol.codec.payload import VOTED, read, read_header
-from protocol.errors import ProtocolError
-from protocol.privacy import votes
 
 Delivery = tuple[int, Callable[[], Update]]
 """A device's index, and a function that makes its update."""

@@ -8,12 +8,12 @@ from typing import TypeVar
 
 from pydantic import TypeAdapter, ValidationError
 
-from bitfleet.simulation._arguments import create_folder
+from bitfleet.common.files.outputs import write_output
+from bitfleet.common.version import installed_version
+from bitfleet.datasets import Dataset
+from bitfleet.edge.storage.files import AlreadyRunning, exclusive_lock
+from bitfleet.simulation.arguments import create_folder
 from bitfleet.simulation.setup import SimulationError
-from edge.data import Dataset
-from edge.storage.files import AlreadyRunning, exclusive_lock
-from export.version import installed_version
-from protocol.files.outputs import write_output
 
 T = TypeVar("T")
 

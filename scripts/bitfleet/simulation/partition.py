@@ -7,7 +7,7 @@ for fleets with more devices than pictures. `dirichlet:α` splits each class by 
 With a small α some devices would get nothing. A device with fewer than `MIN_SHARD` pictures (or an equal share, if that
 is less) takes random pictures from the device with the most, until it has enough.
 
-`_clients` has the user's own partitions.
+`clients` has the user's own partitions.
 """
 
 from dataclasses import replace
@@ -18,14 +18,14 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from bitfleet.datasets import DataError, Dataset, split
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.architecture import Shape
 from bitfleet.samples import deal
-from bitfleet.simulation._clients import FOLDERS, DataSplit, is_own, read_clients
-from bitfleet.simulation._pictures import HELD_OUT, SPLIT_SEED, published_test, read_training
+from bitfleet.simulation.clients import FOLDERS, DataSplit, is_own, read_clients
+from bitfleet.simulation.pictures import HELD_OUT, SPLIT_SEED, published_test, read_training
 from bitfleet.simulation.seeds import generator
 from bitfleet.simulation.setup import POOLED, Setup, SimulationError
-from edge.data import DataError, Dataset, split
-from protocol import networks
-from protocol.model.architecture import Shape
 
 MIN_SHARD: Final = 10
 """Enough pictures to compute batch statistics."""
@@ -141,7 +141,7 @@ def with_minimum(parts: tuple[Indices, ...], minimum: int, rng: np.random.Genera
 
 @lru_cache(maxsize=2)
 def load_both(source: str, input_shape: Shape, _inputs: str = "") -> tuple[Dataset, Dataset]:
-    """Load the training set and the test set. A cluster's workers read them again when `_inputs` changes."""
+    """Load the training set and the test set. A cluster's workers read them again when `inputs` changes."""
     data = read_training(source, input_shape)
     test = published_test(source, data)
     return split(data, HELD_OUT, SPLIT_SEED) if test is None else (data, test)

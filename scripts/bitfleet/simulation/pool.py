@@ -13,10 +13,10 @@ from queue import SimpleQueue
 from types import ModuleType
 from typing import Final, ParamSpec, Protocol, TypeVar, cast
 
-from export.blas import one_thread
-from export.workers import worker
+from bitfleet.export.blas import one_thread
+from bitfleet.export.workers import worker
 
-PRELOADED: Final = ["aggregator.context", "export.passes"]
+PRELOADED: Final = ["bitfleet.aggregator.context", "bitfleet.export.passes"]
 """Preloads the slowest imports: SQLAlchemy and ONNX.
 
 The fork server only finds installed modules. None of them may import ONNX Runtime, which cannot be forked.

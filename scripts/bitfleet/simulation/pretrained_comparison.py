@@ -3,11 +3,11 @@
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from aggregator.settings.job import TOP
-from aggregator.settings.presets import Preset
+from bitfleet.aggregator.settings.job import TOP
+from bitfleet.aggregator.settings.presets import Preset
+from bitfleet.protocol.model.precision import Precision, join
+from bitfleet.protocol.model.rungs import needs_training
 from bitfleet.simulation.comparison import DEFAULT, PLAIN, System, preset_of
-from protocol.model.precision import Precision, join
-from protocol.model.rungs import needs_training
 
 SHARED: Final = (TOP, Precision(4, 8))
 """The ends of the range that one training serves. A third rung would make it longer than the other systems'."""

@@ -8,15 +8,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any, Final, Self
 
-from aggregator.rates import FIXED, policy
-from aggregator.rates.base import PolicyInput, Rates, Spreads, from_plain, prices_of, side_bytes, to_plain
-from aggregator.rates.uplink import Fixed
+from bitfleet.aggregator.rates import FIXED, policy
+from bitfleet.aggregator.rates.base import PolicyInput, Rates, Spreads, from_plain, prices_of, side_bytes, to_plain
+from bitfleet.aggregator.rates.uplink import Fixed
+from bitfleet.protocol.costs.channel import FARTHEST_KM, NEAREST_KM, Channel
+from bitfleet.protocol.model.precision import join
 from bitfleet.simulation.downlink import Fetched
 from bitfleet.simulation.partition import gather
 from bitfleet.simulation.seeds import generator
 from bitfleet.simulation.setup import Setup
-from protocol.costs.channel import FARTHEST_KM, NEAREST_KM, Channel
-from protocol.model.precision import join
 
 CHANNEL: Final = Channel()
 

@@ -8,8 +8,8 @@ import numpy as np
 from rich import box
 from rich.table import Table
 
+from bitfleet.protocol import networks
 from bitfleet.simulation.setup import Outcome, Setup, SimulationError
-from protocol import networks
 
 
 def table(outcomes: Sequence[Outcome], label: str) -> Table:

@@ -15,10 +15,16 @@ from typing import Final
 
 import numpy as np
 
-from aggregator.merge import optimizers
-from aggregator.merge.global_model import GlobalModel
-from aggregator.rates.base import BudgetError, spreads_of_model
-from aggregator.rounds.steps import announced
+from bitfleet.aggregator.merge import optimizers
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.rates.base import BudgetError, spreads_of_model
+from bitfleet.aggregator.rounds.steps import announced
+from bitfleet.export.errors import ExportError
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.model.initial import derive_profile
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.precision import MAX_PROFILES, Precision
 from bitfleet.simulation import evaluation
 from bitfleet.simulation.checkpoint import ResidualFolder, State
 from bitfleet.simulation.device import Order
@@ -30,12 +36,6 @@ from bitfleet.simulation.pool import Workers
 from bitfleet.simulation.rates import decide, spent_mj
 from bitfleet.simulation.seeds import generator
 from bitfleet.simulation.setup import Setup, SimulationError
-from export.errors import ExportError
-from protocol import networks
-from protocol.codec.recipe import Recipe
-from protocol.model.initial import derive_profile
-from protocol.model.method import Method
-from protocol.model.precision import MAX_PROFILES, Precision
 
 GROUPS_PER_WORKER: Final = 4
 MAX_GROUP_SIZE: Final = 50

@@ -21,30 +21,30 @@ import numpy as np
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
-from aggregator.context import ignore
-from aggregator.merge.global_model import GlobalModel, ModelError
+from bitfleet.aggregator.context import ignore
+from bitfleet.aggregator.merge.global_model import GlobalModel, ModelError
+from bitfleet.common.number_formats import span
+from bitfleet.common.terminal import shown
+from bitfleet.edge.storage.files import AlreadyRunning, exclusive_lock, set_aside
+from bitfleet.export.blas import one_thread
 from bitfleet.local.status_line import logging_progress
 from bitfleet.local.steps import Steps
 from bitfleet.machine.description import machine, versions
 from bitfleet.model import OnProgress
 from bitfleet.package.source import commit
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.rungs import parse_rung, precision_of
 from bitfleet.simulation import default_fleet, rounds
-from bitfleet.simulation._arguments import create_folder
-from bitfleet.simulation._method_copies import RunMethods, run_methods
+from bitfleet.simulation.arguments import create_folder
 from bitfleet.simulation.checkpoint import CheckpointFolder, State
 from bitfleet.simulation.evaluation import arithmetic_of
+from bitfleet.simulation.method_copies import RunMethods, run_methods
 from bitfleet.simulation.partition import describe_test, device_accuracies
 from bitfleet.simulation.pool import NoWorkers, WorkerPool, Workers
 from bitfleet.simulation.setup import POOLED, Interrupted, Outcome, Setup, SimulationError
-from edge.storage.files import AlreadyRunning, exclusive_lock, set_aside
-from export.blas import one_thread
-from protocol.cli.number_formats import span
-from protocol.cli.terminal import shown
-from protocol.model.method import Method
-from protocol.model.rungs import parse_rung, precision_of
 
 if TYPE_CHECKING:
-    from bitfleet._own_methods import OwnMethods
+    from bitfleet.own_methods import OwnMethods
 
 PACKAGES: Final = ("bitfleet", "numpy", "onnxruntime", "torch")
 T = TypeVar("T")

@@ -13,23 +13,23 @@ from enum import StrEnum
 from functools import cache
 from typing import Any, Final, Self
 
-from aggregator.merge import optimizers
-from aggregator.merge.robust import MEAN, Merging
-from aggregator.privacy.accountant import Noise
-from aggregator.rates import FIXED, policy
-from aggregator.settings.downlink import Downlink
-from aggregator.settings.initial_model import USUAL
-from aggregator.settings.private import Private
+from bitfleet.aggregator.merge import optimizers
+from bitfleet.aggregator.merge.robust import MEAN, Merging
+from bitfleet.aggregator.privacy.accountant import Noise
+from bitfleet.aggregator.rates import FIXED, policy
+from bitfleet.aggregator.settings.downlink import Downlink
+from bitfleet.aggregator.settings.initial_model import USUAL
+from bitfleet.aggregator.settings.private import Private
 from bitfleet.errors import Error
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.layout import layout_of_shared
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.model.architecture import Norm
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.precision import Precision, parse_several
+from bitfleet.protocol.model.rungs import parse_rung
+from bitfleet.protocol.privacy import votes
 from bitfleet.simulation.attack import Attack
-from protocol import networks
-from protocol.codec.layout import layout_of_shared
-from protocol.codec.recipe import Recipe
-from protocol.model.architecture import Norm
-from protocol.model.method import Method
-from protocol.model.precision import Precision, parse_several
-from protocol.model.rungs import parse_rung
-from protocol.privacy import votes
 
 POOLED: Final = -1
 _ADDED_LATER: Final = frozenset(

@@ -24,8 +24,8 @@ from samples.foreign_resnet import DEVIATION, MEAN, logits, normalised, trained
 from samples.narrow import real_pictures
 
 from bench.harness import console, finish, limited, options, scratch
-from edge.data import Dataset
-from protocol.networks import resnet18
+from bitfleet.datasets import Dataset
+from bitfleet.protocol.networks import resnet18
 
 PRECISIONS: Final = ("fp32", "W8A8", "W6A8", "W4A8")
 LIMITS: Final = {"W8A8": at_least(-0.3)}

@@ -25,15 +25,15 @@ from typing import Final
 
 from evidence import Bound, Figure, at_least, measured, typical
 
-from aggregator.allocation import Program
-from aggregator.allocation.accuracy import UNIT, expected
-from aggregator.allocation.options import Common, Member, Option, options_of
-from aggregator.allocation.program import Choice, Groups, brute_force, solve, whole
-from aggregator.allocation.ways import TrainingOption
 from bench.harness import console, finish, in_new_process, options, peak_mb, progress, ratios, timed
-from protocol.costs._limits import Limits
-from protocol.model.precision import Precision
-from protocol.networks import parse
+from bitfleet.aggregator.allocation import Program
+from bitfleet.aggregator.allocation.accuracy import UNIT, expected
+from bitfleet.aggregator.allocation.options import Common, Member, Option, options_of
+from bitfleet.aggregator.allocation.program import Choice, Groups, brute_force, solve, whole
+from bitfleet.aggregator.allocation.training_options import TrainingOption
+from bitfleet.protocol.costs.limits import Limits
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import parse
 
 NETWORK: Final = parse("resnet18:width=1,stem=3x3,input=3x32x32,classes=10")
 PRECISIONS: Final = tuple(Precision(bits, 8) for bits in (8, 6, 4, 3, 2, 1))

@@ -18,14 +18,14 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import Any, Final, NamedTuple
 
-import bitfleet
-from bitfleet.model import NetworkResult
 from evidence import Figure, at_least, at_most, measured
 
+import bitfleet
 from bench.best_seeds import run_with_seed, spread_figures
 from bench.harness import console, finish, limited, options, scratch
 from bench.learning_figures import note_with
-from protocol.cli.terminal import shown
+from bitfleet.common.terminal import shown
+from bitfleet.model import NetworkResult
 
 PACKAGES: Final = ("numpy", "onnxruntime")
 

@@ -8,11 +8,11 @@ from statistics import fmean
 from typing import Final, NamedTuple
 from unittest.mock import patch
 
-import bitfleet
 from evidence import Figure, averaged, measured
 
+import bitfleet
 from bench.harness import console
-from protocol.cli.terminal import shown
+from bitfleet.common.terminal import shown
 
 NETWORK: Final = "mobilenetv2"
 """The one that the whole search fine-tunes. The comparison of networks does not depend on the seed."""

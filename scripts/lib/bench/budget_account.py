@@ -15,15 +15,15 @@ from itertools import cycle
 from pathlib import Path
 from typing import Any, Final
 
-from bitfleet.local.photo_fleet import TRAINING_S, PhotoFleet, Photographs, found_in, infer
 from evidence import Figure, at_most, measured
 from PIL import Image
 from sklearn.datasets import load_digits
 
 from bench.harness import console, scratch
-from edge.machine.account import Account
-from edge.machine.board import processor
-from protocol.costs.boards import board_of
+from bitfleet.edge.machine.account import Account
+from bitfleet.edge.machine.board import processor
+from bitfleet.local.photo_fleet import TRAINING_S, PhotoFleet, Photographs, found_in, infer
+from bitfleet.protocol.costs.boards import board_of
 
 DEVICE: Final = "meter"
 LABELLED: Final = 6

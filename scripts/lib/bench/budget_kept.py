@@ -32,8 +32,6 @@ from pathlib import Path
 from typing import Any, Final
 
 import psutil
-from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in
-from bitfleet.local.processes import Child, bitfleet_command
 from cameras import supervisor
 from cameras.moving_scene import MovingCamera, write_film
 from cameras.network_camera import rtsp_camera
@@ -41,13 +39,15 @@ from evidence import Figure, at_least, at_most, measured
 
 from bench.budget_account import ended_cpu_s, in_turn, some_pictures, write_digits
 from bench.harness import console, progress, scratch
-from edge.inference.runtime import SLOTS_FILE, read_slots
-from edge.machine.account import Account
-from edge.machine.board import processor
-from edge.storage.files import MODELS_FOLDER
-from protocol.costs.boards import board_of
-from protocol.costs.budget import BURST_S, DAY_S, Budget
-from protocol.wire.spending import BudgetUse
+from bitfleet.edge.inference.runtime import SLOTS_FILE, read_slots
+from bitfleet.edge.machine.account import Account
+from bitfleet.edge.machine.board import processor
+from bitfleet.edge.storage.files import MODELS_FOLDER
+from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in
+from bitfleet.local.processes import Child, bitfleet_command
+from bitfleet.protocol.costs.boards import board_of
+from bitfleet.protocol.costs.budget import BURST_S, DAY_S, Budget
+from bitfleet.protocol.wire.spending import BudgetUse
 
 LEAST: Final = 0.8
 LEAST_BY_DEVICE: Final = {"kept.trainer": 0.7}

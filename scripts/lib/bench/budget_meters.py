@@ -25,21 +25,21 @@ from typing import Final
 from unittest.mock import patch
 
 import numpy as np
-from bitfleet.__main__ import main
 from evidence import Figure, at_most, measured
 from paho.mqtt.client import Client
 from paho.mqtt.enums import CallbackAPIVersion
 
 from bench.harness import progress, scratch
-from edge.measure.document import read_document
-from edge.meters.base import Accuracy, Coverage, Description
-from edge.meters.sampled import PowerMeter
-from export.passes import to_onnx
-from export.writer import attach_metadata
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
-from protocol.networks import parse
-from protocol.wire.messages import EnergySource
+from bitfleet.__main__ import main
+from bitfleet.edge.measure.document import read_document
+from bitfleet.edge.meters.base import Accuracy, Coverage, Description
+from bitfleet.edge.meters.sampled import PowerMeter
+from bitfleet.export.passes import to_onnx
+from bitfleet.export.writer import attach_metadata
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import parse
+from bitfleet.protocol.wire.messages import EnergySource
 
 NETWORK: Final = parse("resnet18:width=0.5,stem=3x3,input=3x32x32,classes=10")
 IDLE_W: Final = 3.1
@@ -188,5 +188,5 @@ class Chip:
 
 if __name__ == "__main__":  # the agent's command, with `Chip` in the place of a chip on I2C
     chip = Chip(Path(sys.argv.pop(1)), float(sys.argv.pop(1)))
-    with patch("edge.meters.ina.ina", lambda *_: PowerMeter(chip)):
+    with patch("bitfleet.edge.meters.ina.ina", lambda *_: PowerMeter(chip)):
         main()

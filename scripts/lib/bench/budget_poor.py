@@ -7,12 +7,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs
 from evidence import Figure, at_most, measured
 
-from aggregator.policy.reasons import Why
 from bench.budget_rungs import JOB, QUICK, SMALL_BUDGET_J, pictures_by_device
 from bench.harness import console, scratch
+from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs
 
 POOR: Final = "attic"
 MAX_RATIO: Final = at_most(1.3)

@@ -13,22 +13,22 @@ from typing import Final
 
 from evidence import Figure, at_most, measured, typical
 
-from aggregator.allocation import Decision, Program
-from aggregator.allocation.accuracy import expected
-from aggregator.allocation.options import Common, Member, options_of
 from bench.harness import inference_ms, progress
-from edge.machine.binaries import installed_version
-from edge.machine.board import processor
-from export import ort
-from export.passes import to_onnx
-from export.pictures import synthetic
-from export.writer import LOGITS
-from protocol.costs._limits import Limits
-from protocol.costs.speed import relative_time
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
-from protocol.networks import parse
-from protocol.operators import kernels
+from bitfleet.aggregator.allocation import Decision, Program
+from bitfleet.aggregator.allocation.accuracy import expected
+from bitfleet.aggregator.allocation.options import Common, Member, options_of
+from bitfleet.edge.machine.binaries import installed_version
+from bitfleet.edge.machine.board import processor
+from bitfleet.export import ort
+from bitfleet.export.passes import to_onnx
+from bitfleet.export.pictures import synthetic
+from bitfleet.export.writer import LOGITS
+from bitfleet.protocol.costs.limits import Limits
+from bitfleet.protocol.costs.speed import relative_time
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import parse
+from bitfleet.protocol.operators import kernels
 
 NETWORK: Final = parse("resnet18:width=1,stem=3x3,input=3x32x32,classes=10")
 PRECISIONS: Final = tuple(map(Precision.parse, ("W8A8", "W4A4", "W2A4", "W1A4", "W1A1")))

@@ -14,17 +14,17 @@ from math import ceil
 from pathlib import Path
 from typing import Final
 
-from bitfleet.local.photo_fleet import Json, PhotoFleet, found_in, need_of
-from bitfleet.local.processes import Child
 from evidence import Figure, at_least, at_most, measured
 from PIL import Image
 
 from bench.budget_account import in_turn, some_pictures, write_digits
 from bench.budget_kept import TICK_S, Device, Reading
 from bench.harness import console, scratch
-from edge.machine.account import Account
-from protocol.costs._picture_price import BOOKED
-from protocol.costs.budget import DAY_S
+from bitfleet.edge.machine.account import Account
+from bitfleet.local.photo_fleet import Json, PhotoFleet, found_in, need_of
+from bitfleet.local.processes import Child
+from bitfleet.protocol.costs.budget import DAY_S
+from bitfleet.protocol.costs.picture_price import BOOKED
 
 NAMES: Final = ("door", "attic", "yard")
 JOB: Final = {"medium": "ethernet", "training_share": 0.0, "flips": "none", "gather_s": 5.0}

@@ -10,12 +10,12 @@ from math import ceil
 from pathlib import Path
 from typing import Final
 
-from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in, need_of
 from evidence import Figure, at_most, measured
 
 from bench.budget_account import some_pictures, write_digits
 from bench.harness import console, scratch
-from protocol.model.rungs import parse_rung
+from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in, need_of
+from bitfleet.protocol.model.rungs import parse_rung
 
 NAMES: Final = ("attic", "door", "yard")
 SMALL_BUDGET_J: Final = 3000

@@ -18,19 +18,19 @@ from typing import Final
 from urllib.parse import urlsplit
 
 import numpy as np
-from bitfleet.local.photo_fleet import PhotoFleet
-from bitfleet.local.processes import Child, ProcessFailed, bitfleet_command
 from cameras.journey import Tap
 from evidence import Figure, at_least, at_most, measured, typical
 from PIL import Image, ImageOps
 from sklearn.datasets import load_sample_image
 
 from bench.harness import progress, ratios, scratch, wait
-from edge.camera.view import STILL_S
-from edge.first_boot.boot_file import to_toml
-from edge.inference.runtime import SLOTS_FILE, read_slots
-from edge.power import wakes
-from edge.storage.files import MODELS_FOLDER
+from bitfleet.edge.camera.view import STILL_S
+from bitfleet.edge.first_boot.boot_file import to_toml
+from bitfleet.edge.inference.runtime import SLOTS_FILE, read_slots
+from bitfleet.edge.power import wakes
+from bitfleet.edge.storage.files import MODELS_FOLDER
+from bitfleet.local.photo_fleet import PhotoFleet
+from bitfleet.local.processes import Child, ProcessFailed, bitfleet_command
 
 JOB: Final = {"training_share": 0.0}
 CLASSES: Final = {"day": ("flower", "park"), "night": ("negative", "park")}

@@ -14,14 +14,14 @@ from threading import Event
 from typing import Final
 
 import psutil
-from bitfleet.demo.ladder_fleet import resized_network
-from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs
 from evidence import Figure, measured
 
 from bench.budget_poor import MAX_RATIO, is_fine_tuned
 from bench.budget_rungs import NAMES, QUICK, pictures_by_device
 from bench.harness import console, scratch
-from edge.training.process import _NORMAL_PRIORITY
+from bitfleet.demo.ladder_fleet import resized_network
+from bitfleet.edge.training.process import _NORMAL_PRIORITY
+from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs
 
 SLOW: Final = NAMES[0]
 SLOWER: Final = 5
@@ -34,7 +34,7 @@ import sys
 if "run" in sys.orig_argv:
     from dataclasses import replace
 
-    from edge.daemon.backends import Backends
+    from bitfleet.edge.daemon.backends import Backends
 
     def on_cpu(*arguments, real=Backends._on_cpu):
         timed = real(*arguments)

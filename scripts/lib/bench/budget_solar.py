@@ -15,12 +15,12 @@ from typing import Final
 
 from evidence import Figure, at_least, at_most, measured
 
-from edge.power import policy, wakes
-from edge.power.gauges import Reading
-from edge.power.policy import Level, Supply
-from edge.power.wakes import Outcome, Wakes
-from protocol.costs.boards import board_of
-from protocol.costs.budget import J_PER_WH, Budget
+from bitfleet.edge.power import policy, wakes
+from bitfleet.edge.power.gauges import Reading
+from bitfleet.edge.power.policy import Level, Supply
+from bitfleet.edge.power.wakes import Outcome, Wakes
+from bitfleet.protocol.costs.boards import board_of
+from bitfleet.protocol.costs.budget import J_PER_WH, Budget
 
 BOARD: Final = board_of("Raspberry Pi Zero 2 W")
 BUDGET: Final = Budget.parse("88Wh for 7 days")

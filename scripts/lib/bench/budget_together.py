@@ -12,8 +12,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from bitfleet.local.photo_fleet import TRAINING_S, Json, PhotoFleet, Photographs, found_in
-from bitfleet.model import load
 from evidence import Figure, at_least, at_most, measured
 from PIL import Image
 
@@ -22,13 +20,15 @@ from bench.budget_poor import is_fine_tuned
 from bench.budget_price import FILES, LARGE, MAX_ERROR, PROGRAM, start_program
 from bench.budget_rungs import NAMES, QUICK, pictures_by_device, runs_its_rung, set_budget
 from bench.harness import console, scratch
-from edge.machine.account import Account
-from edge.training.process import _NORMAL_PRIORITY
-from protocol.cli.terminal import shown
-from protocol.costs._picture_price import BOOKED
-from protocol.costs.budget import BURST_S, DAY_S
-from protocol.costs.energy import MJ_PER_J
-from protocol.wire.spending import NOTHING, Spending
+from bitfleet.common.terminal import shown
+from bitfleet.edge.machine.account import Account
+from bitfleet.edge.training.process import _NORMAL_PRIORITY
+from bitfleet.local.photo_fleet import TRAINING_S, Json, PhotoFleet, Photographs, found_in
+from bitfleet.model import load
+from bitfleet.protocol.costs.budget import BURST_S, DAY_S
+from bitfleet.protocol.costs.energy import MJ_PER_J
+from bitfleet.protocol.costs.picture_price import BOOKED
+from bitfleet.protocol.wire.spending import NOTHING, Spending
 
 RUNGS: Final = dict(zip(NAMES, ("W8A8", "W4A4@128", "W1A4@64"), strict=True))
 PICTURES_PER_S: Final = 5

@@ -34,10 +34,6 @@ from typing import Final
 
 import numpy as np
 import psutil
-from bitfleet.learning import new_network
-from bitfleet.local.photo_fleet import PhotoFleet, infer
-from bitfleet.local.processes import Children, cpu_s
-from bitfleet.machine import installed
 from cameras import scenes
 from cameras.home import PHONE, Home
 from cameras.journey import Journey
@@ -49,20 +45,24 @@ from playwright.sync_api import sync_playwright
 
 from bench import camera_trail, video
 from bench.harness import finish, limited, options, progress, scratch
-from edge.camera.classifier import Classifier, Labelled, fit
-from edge.camera.learning import Learner
-from edge.camera.library import Library
-from edge.camera.model import Model
-from edge.camera.page.rows import PER_ROW
-from edge.camera.similarity import appearance, groups
-from edge.camera.smoothing import WINDOW, Smoother
-from edge.camera.watching import SIDE, Watcher
-from edge.data.fit import fit_picture
-from edge.settings.camera import WHOLE
-from protocol.classifier.confidence import UNKNOWN
-from protocol.classifier.feature_sums import FOLDS
-from protocol.classifier.held_out import HeldOut
-from protocol.model.precision import Float32
+from bitfleet.datasets.fit import fit_picture
+from bitfleet.edge.camera.classifier import Classifier, Labelled, fit
+from bitfleet.edge.camera.learning import Learner
+from bitfleet.edge.camera.library import Library
+from bitfleet.edge.camera.model import Model
+from bitfleet.edge.camera.page.rows import PER_ROW
+from bitfleet.edge.camera.similarity import appearance, groups
+from bitfleet.edge.camera.smoothing import WINDOW, Smoother
+from bitfleet.edge.camera.watching import SIDE, Watcher
+from bitfleet.edge.settings.camera import WHOLE
+from bitfleet.learning import new_network
+from bitfleet.local.photo_fleet import PhotoFleet, infer
+from bitfleet.local.processes import Children, cpu_s
+from bitfleet.machine import installed
+from bitfleet.protocol.classifier.confidence import UNKNOWN
+from bitfleet.protocol.classifier.feature_sums import FOLDS
+from bitfleet.protocol.classifier.held_out import HeldOut
+from bitfleet.protocol.model.precision import Float32
 
 PICTURES: Final = 200
 SEEDS: Final = range(3)

@@ -11,8 +11,6 @@ from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
-from bitfleet.local.processes import Children
-from bitfleet.machine import installed
 from cameras.films import encoded
 from cameras.home import PHONE, Home
 from cameras.journey import Journey
@@ -23,16 +21,18 @@ from PIL import Image
 from playwright.sync_api import sync_playwright
 
 from bench import video
-from edge.camera.learning import MAX_LEARNED, RELOAD_S, Learner
-from edge.camera.library import Library
-from edge.camera.network import NETWORK_FOLDER
-from edge.camera.page.rows import rows_of
-from edge.camera.watching import Watcher
-from edge.data.captures import DAY_S
-from edge.settings.camera import Region
-from edge.storage.files import CAMERA_FOLDER
-from protocol.classifier.confidence import UNKNOWN
-from protocol.classifier.questions import qualified
+from bitfleet.datasets.captures import DAY_S
+from bitfleet.edge.camera.learning import MAX_LEARNED, RELOAD_S, Learner
+from bitfleet.edge.camera.library import Library
+from bitfleet.edge.camera.network import NETWORK_FOLDER
+from bitfleet.edge.camera.page.rows import rows_of
+from bitfleet.edge.camera.watching import Watcher
+from bitfleet.edge.settings.camera import Region
+from bitfleet.edge.storage.files import CAMERA_FOLDER
+from bitfleet.local.processes import Children
+from bitfleet.machine import installed
+from bitfleet.protocol.classifier.confidence import UNKNOWN
+from bitfleet.protocol.classifier.questions import qualified
 
 EARLY: Final = 600
 """The owner labels what is kept of this many frames."""

@@ -16,13 +16,13 @@ from statistics import mean
 from typing import Final
 
 import numpy as np
-from bitfleet.local.photo_fleet import Json, PhotoFleet, infer, percent
 from evidence import Figure, at_least, at_most, measured
 from PIL import Image
 
 from bench.harness import console, finish, limited, options, scratch
-from protocol.classifier.confidence import UNKNOWN
-from protocol.cli.terminal import shown
+from bitfleet.common.terminal import shown
+from bitfleet.local.photo_fleet import Json, PhotoFleet, infer, percent
+from bitfleet.protocol.classifier.confidence import UNKNOWN
 
 MAX_GAP: Final = at_most(8)
 SURE: Final = 0.9

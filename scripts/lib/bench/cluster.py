@@ -19,11 +19,11 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
-from bitfleet.simulation import Setup, final_model, run
 from distributed import LocalCluster
 from evidence import Figure, at_least, at_most, measured
 
 from bench.harness import finish, in_new_process, options, progress, resident_peak_mb, scratch
+from bitfleet.simulation import Setup, final_model, run
 
 FLEETS: Final = (100, 1_000, 10_000)
 MAX_GROWTH: Final = at_most(1.2)

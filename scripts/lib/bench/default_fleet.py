@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any, Final
 
 import psutil
-from bitfleet.local.processes import AggregatorApi, configure, cpu_s
 from fleets import postgres
 from prometheus_client.parser import text_string_to_metric_families
 from sqlalchemy import func, insert, select
@@ -15,12 +14,13 @@ from virtual.agent import name_of
 from virtual.local_fleet import LocalFleet
 from virtual.summing import CLASSES, KINDS, PICTURES, source_of, sums_of
 
-from aggregator.storage import columns, entries
-from aggregator.storage.blobs import Blobs
-from aggregator.storage.state_dir import BLOBS, DATABASE
-from aggregator.storage.store import JobSession, Store, StoreReader
-from aggregator.storage.tables import FINISHED, MAIN, Device, DeviceSums, Export, Model, Round, RoundCode
 from bench.harness import resident_peak_mb
+from bitfleet.aggregator.storage import columns, entries
+from bitfleet.aggregator.storage.blobs import Blobs
+from bitfleet.aggregator.storage.state_dir import BLOBS, DATABASE
+from bitfleet.aggregator.storage.store import JobSession, Store, StoreReader
+from bitfleet.aggregator.storage.tables import FINISHED, MAIN, Device, DeviceSums, Export, Model, Round, RoundCode
+from bitfleet.local.processes import AggregatorApi, configure, cpu_s
 
 LEAVES: Final = 2
 WITHIN_S: Final = 3600.0

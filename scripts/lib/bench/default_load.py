@@ -16,20 +16,20 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Final
 
-from bitfleet.local.processes import AggregatorApi, AggregatorApiError
 from evidence import Bound, Figure, at_least, at_most, measured
 from sqlalchemy import func, select
 from virtual import board
 from virtual.local_fleet import GROUP
 from virtual.summing import PICTURES
 
-from aggregator.ladder.sums.wanted_sums import DEVICE_PACE_S, LEAST_PACE_S
-from aggregator.ladder.training.rungs import ROUNDS
-from aggregator.storage import columns
-from aggregator.storage.history import HOUR_S
-from aggregator.storage.tables import Device, Model, Round, RoundCode, Update
 from bench.default_fleet import LEAVES, WITHIN_S, Fleet, running
 from bench.harness import console, scratch
+from bitfleet.aggregator.ladder.sums.wanted_sums import DEVICE_PACE_S, LEAST_PACE_S
+from bitfleet.aggregator.ladder.training.rungs import ROUNDS
+from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.history import HOUR_S
+from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, Update
+from bitfleet.local.processes import AggregatorApi, AggregatorApiError
 
 FOUNDERS: Final = 30
 """Devices of each aggregator that send their own sums, and make the rungs."""

@@ -22,22 +22,22 @@ import numpy as np
 from evidence import Figure, at_least, at_most, typical
 from PIL import Image
 
-from aggregator.pretrained.layout import layout_spec
 from bench.harness import progress, ratios, scratch
-from edge.classifier import feature_tasks
-from edge.inference.runtime import ModelSlot, Runtime
-from edge.inference.session import session_of
-from edge.storage.files import MODELS_FOLDER
-from edge.training.engine.learner import EngineLearner
-from edge.training.process import FeaturesRequest
-from edge.training.task import TrainingTask, read_result
-from export.calibration import synthetic
-from export.check import export_model
-from export.workers import worker
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
-from protocol.model.rungs import network_of, parse_rung, precision_of
-from protocol.networks import parse
+from bitfleet.aggregator.pretrained.layout import layout_spec
+from bitfleet.edge.classifier import feature_tasks
+from bitfleet.edge.inference.runtime import ModelSlot, Runtime
+from bitfleet.edge.inference.session import session_of
+from bitfleet.edge.storage.files import MODELS_FOLDER
+from bitfleet.edge.training.engine.learner import EngineLearner
+from bitfleet.edge.training.process import FeaturesRequest
+from bitfleet.edge.training.task import TrainingTask, read_result
+from bitfleet.export.calibration import synthetic
+from bitfleet.export.check import export_model
+from bitfleet.export.workers import worker
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.model.rungs import network_of, parse_rung, precision_of
+from bitfleet.protocol.networks import parse
 
 NETWORK: Final = layout_spec("resnet18:width=1,stem=7x7,input=3x224x224,classes=10")
 CLASSES: Final = tuple("abcdefghij")

@@ -13,27 +13,27 @@ from pathlib import Path
 from statistics import fmean, median
 from typing import Final
 
-import bitfleet
 import numpy as np
 import psutil
-from bitfleet.local.photo_fleet import PhotoFleet, found_in
 from boards.emulator import prepare_emulator, run_emulated
 from evidence import Figure, at_least, at_most, measured
 
+import bitfleet
 from bench import frontier_probes
 from bench.dinov2_peer import quantized_by_onnxruntime
 from bench.harness import finish, inference_ms, limited, options, progress, ratios, scratch
 from bench.learning_figures import note_with
-from edge.classifier.feature_model import FeatureModel
-from edge.data.picture_file import read_picture
-from export import ort
-from export.writer import PICTURES
-from protocol.classifier import ridge
-from protocol.classifier._linear import LinearClassifier
-from protocol.classifier.feature_sums import FeatureSums, Int64
-from protocol.model.pooling import roots_of
-from protocol.model.precision import UInt8
-from protocol.networks._dinov2 import DINOV2
+from bitfleet.datasets.picture_file import read_picture
+from bitfleet.edge.classifier.feature_model import FeatureModel
+from bitfleet.export import ort
+from bitfleet.export.writer import PICTURES
+from bitfleet.local.photo_fleet import PhotoFleet, found_in
+from bitfleet.protocol.classifier import ridge
+from bitfleet.protocol.classifier.feature_sums import FeatureSums, Int64
+from bitfleet.protocol.classifier.linear import LinearClassifier
+from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.model.precision import UInt8
+from bitfleet.protocol.networks.dinov2 import DINOV2
 
 DEVICES: Final = 3
 REPEATS: Final = 21

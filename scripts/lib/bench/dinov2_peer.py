@@ -6,11 +6,11 @@ from pathlib import Path
 import torch
 from samples.foreign_dinov2 import Dinov2
 
-from aggregator.pretrained.network import pinned_weights
-from edge.inference.session import runtime
-from export.foreign.checkpoint import read_checkpoint
-from export.writer import PICTURES
-from protocol.networks._dinov2 import DINOV2
+from bitfleet.aggregator.pretrained.network import pinned_weights
+from bitfleet.edge.inference.session import runtime
+from bitfleet.export.foreign.checkpoint import read_checkpoint
+from bitfleet.export.writer import PICTURES
+from bitfleet.protocol.networks.dinov2 import DINOV2
 
 
 def quantized_by_onnxruntime(folder: Path) -> bytes:

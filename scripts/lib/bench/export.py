@@ -25,16 +25,16 @@ from evidence import Bound, Figure, at_most, measured
 from samples.narrow import CALIBRATION, SPECS, quantized, real_pictures
 
 from bench.harness import finish, in_new_process, limited, options, progress, scratch, timed
-from export import ort
-from export.check import check
-from export.nested import write_nested
-from export.passes import to_onnx
-from export.pictures import synthetic
-from export.writer import LOGITS
-from protocol import networks
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision, UInt8
-from protocol.networks import resnet18
+from bitfleet.export import ort
+from bitfleet.export.check import check
+from bitfleet.export.nested import write_nested
+from bitfleet.export.passes import to_onnx
+from bitfleet.export.pictures import synthetic
+from bitfleet.export.writer import LOGITS
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision, UInt8
+from bitfleet.protocol.networks import resnet18
 
 NESTED: Final = "nested"
 FILES: Final = ("fp32", "W8A8", "W6A8", "W5A8", "W4A8", "W4A4", "W3A8", "W2A8", "W2A2", "W1A8", "W1A1")

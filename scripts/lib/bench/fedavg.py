@@ -21,14 +21,14 @@ from pathlib import Path
 from statistics import fmean
 from typing import Final
 
-from bitfleet.model import Model
 from evidence import Figure, averaged, measured, typical
 
 from bench import fedavg_fleet, fedavg_flower, runtimes
 from bench.fedavg_flower import ROUNDS, Inputs, Recipe
 from bench.fedavg_runs import MB, Outcome, PictureSet, kept
 from bench.harness import console, finish, inference_ms, options, scratch
-from edge.data import DataError, load
+from bitfleet.datasets import DataError, load
+from bitfleet.model import Model
 
 RATES: Final = (1e-3, 3e-4)
 SAMPLES: Final = (8640,)

@@ -5,11 +5,10 @@ from statistics import fmean
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from bitfleet.local.photo_fleet import TRAINING_S
-
-from aggregator.storage.tables import TOP_RUNG, RoundCode
 from bench.fedavg_runs import MB, RUNG, Costs, Outcome, PictureSet, Usage
 from bench.traffic_fleet import UNREACHABLE_MS, CountedFleet
+from bitfleet.aggregator.storage.tables import TOP_RUNG, RoundCode
+from bitfleet.local.photo_fleet import TRAINING_S
 
 JOB: Final = {"precisions": [TOP_RUNG, RUNG], "training_share": 1.0}
 """A default fleet would also offer other rungs, and rest between two runs."""

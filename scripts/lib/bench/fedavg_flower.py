@@ -10,25 +10,25 @@ from typing import Final, Self
 
 import numpy as np
 import torch
-from bitfleet.local.photo_fleet import link
-from bitfleet.model import Model
 from flower import fleet
 from flower.resnet18 import BATCH, Plan, ResNet18
 
-from aggregator.pretrained.network import pinned_weights
 from bench import runtimes
 from bench.fedavg_runs import MB, RUNG, Costs, Outcome, PictureSet, Usage
 from bench.learning_fleet import file_of_fleet
 from bench.learning_runs import Run
 from bench.turns import Player
-from edge.classifier.feature_model import FeatureModel
-from edge.data import Dataset, load
-from export.foreign.checkpoint import read_checkpoint
-from export.writer import LOGITS, PICTURES
-from protocol.classifier import turns
-from protocol.files.writing import write_atomic
-from protocol.model.architecture import Shape, Tensors, crop_of
-from protocol.networks import DEFAULT_NETWORK
+from bitfleet.aggregator.pretrained.network import pinned_weights
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.datasets import Dataset, load
+from bitfleet.edge.classifier.feature_model import FeatureModel
+from bitfleet.export.foreign.checkpoint import read_checkpoint
+from bitfleet.export.writer import LOGITS, PICTURES
+from bitfleet.local.photo_fleet import link
+from bitfleet.model import Model
+from bitfleet.protocol.classifier import flips
+from bitfleet.protocol.model.architecture import Shape, Tensors, crop_of
+from bitfleet.protocol.networks import DEFAULT_NETWORK
 
 ROUNDS: Final = 6
 
@@ -60,7 +60,7 @@ class Inputs:
             write_atomic(file, onnx)
         model = FeatureModel(file)
         classes = Model(file.read_bytes()).classes
-        return cls(list(classes), list(turns.in_facts(model.facts)), model.network.input_shape)
+        return cls(list(classes), list(flips.in_facts(model.facts)), model.network.input_shape)
 
     def read(self, folder: Path) -> Dataset:
         return load(folder, input_shape=self.shape, classes=tuple(self.classes))

@@ -10,13 +10,13 @@ from statistics import fmean
 from typing import Final, Self
 
 import psutil
-from bitfleet.local.photo_fleet import Photographs, found_in
 from pydantic import TypeAdapter
 
 from bench.harness import console, resident_peak_mb
 from bench.learning_pictures import photographs_of
 from bench.learning_runs import Run
-from protocol.files.writing import write_atomic
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.local.photo_fleet import Photographs, found_in
 
 RUNG: Final = "W4A4@96"
 MB: Final = 1e6

@@ -39,23 +39,23 @@ from typing import Any, Final
 
 import numpy as np
 import psutil
-from bitfleet.local.processes import cpu_s
-from bitfleet.samples import FASHION_MNIST, SHAPE, Fleet, gather
 from evidence import Figure, at_least, at_most, averaged, measured
 from flower.fleet import play
 from virtual.local_fleet import LocalFleet
 
-from aggregator.merge.global_model import GlobalModel
-from aggregator.storage.state_dir import DATABASE
 from bench.harness import console, finish, limited, options, scratch
 from bench.turns import Player, take_turns
-from edge.data import Dataset, load
-from edge.training.reference.trainer import train
-from edge.training.task import TrainingTask
-from protocol import networks
-from protocol.costs.energy import MOMENT_PICTURES
-from protocol.model.architecture import MOMENTS, Tensors
-from protocol.model.precision import FP32
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.storage.state_dir import DATABASE
+from bitfleet.datasets import Dataset, load
+from bitfleet.edge.training.reference.trainer import train
+from bitfleet.edge.training.task import TrainingTask
+from bitfleet.local.processes import cpu_s
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.energy import MOMENT_PICTURES
+from bitfleet.protocol.model.architecture import MOMENTS, Tensors
+from bitfleet.protocol.model.precision import FP32
+from bitfleet.samples import FASHION_MNIST, SHAPE, Fleet, gather
 
 LAST: Final = 10
 TEST_PICTURES: Final = 4000
@@ -177,7 +177,7 @@ def _plan(job: Job, folder: Path, device: int, file: Path, names: Sequence[str])
     specs = networks.parse(job.architecture).tensors(FP32)
     task = TrainingTask(job.architecture, "fp32", job.epochs, BATCH, LEARNING_RATE, 0, moment_pictures=MOMENT_PICTURES)
     plan = {
-        "trainer": [sys.executable, "-m", "edge.training.reference.trainer"],
+        "trainer": [sys.executable, "-m", "bitfleet.edge.training.reference.trainer"],
         "task": {name: value for name, value in asdict(task).items() if name != "seed"},
         "learning_rate_decay": DECAY,
         "device": device,

@@ -22,13 +22,13 @@ from statistics import median
 from typing import Final
 
 import psutil
-from bitfleet.local.processes import ProcessFleet, cpu_s
 from evidence import Figure, at_most, measured
 
 from bench.harness import finish, in_new_process, limited, options, progress, resident_peak_mb, scratch, timed, wait
 from bench.sizes import CLASSES, write_small_pictures
-from edge.data import DataError
-from edge.data.load import open_source
+from bitfleet.datasets import DataError
+from bitfleet.datasets.load import open_source
+from bitfleet.local.processes import ProcessFleet, cpu_s
 
 NETWORK: Final = "resnet18:width=0.25,stem=3x3,input=1x32x32,classes=10"
 DEVICE: Final = "watcher"

@@ -24,8 +24,6 @@ from typing import Final
 
 import evidence
 import numpy as np
-from bitfleet.local.photo_fleet import found_in
-from bitfleet.report import plots
 from evidence import Figure, at_least, measured
 from matplotlib.figure import Figure as Chart
 from PIL import Image
@@ -37,11 +35,13 @@ from bench.harness import finish, inference_ms, limited, options, progress, rati
 from bench.learning_figures import by_set_in, note_with
 from bench.learning_fleet import outcome_of
 from bench.learning_runs import Run, start_of
-from edge.data.fit import fit_picture
-from export import ort
-from export.writer import PICTURES
-from protocol.files.writing import write_atomic
-from protocol.networks import PRETRAINED
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.datasets.fit import fit_picture
+from bitfleet.export import ort
+from bitfleet.export.writer import PICTURES
+from bitfleet.local.photo_fleet import found_in
+from bitfleet.protocol.networks import PRETRAINED
+from bitfleet.report import plots
 
 PIXELS: Final = (64, 96, 128, 160, 224)
 REPEATS: Final = 31

@@ -11,10 +11,10 @@ from typing import Any, Final
 import numpy as np
 from onnx import NodeProto, TensorProto, helper, numpy_helper
 
-from aggregator.pretrained.network import DEFAULT_CONFIG, WEIGHTS, Repository
-from export.foreign.checkpoint import read_checkpoint
-from export.foreign.found import Arrays
-from export.writer import PICTURES
+from bitfleet.aggregator.pretrained.network import DEFAULT_CONFIG, WEIGHTS, Repository
+from bitfleet.export.foreign.checkpoint import read_checkpoint
+from bitfleet.export.foreign.found import Arrays
+from bitfleet.export.writer import PICTURES
 
 _NORM: Final = ("weight", "bias", "running_mean", "running_var")
 _CUT_STRIDE: Final = 32

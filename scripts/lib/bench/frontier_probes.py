@@ -9,21 +9,21 @@ from pathlib import Path
 from typing import Final
 
 import numpy as np
-from bitfleet.local.photo_fleet import found_in
 from PIL import Image
 
-from aggregator.pretrained.layout import PICTURES as SYNTHETIC_PICTURES
 from bench.frontier_peers import Peer, onnx_of
-from edge.data.fit import fit_picture
-from export import ort
-from export.calibration import synthetic
-from export.writer import PICTURES
-from protocol.classifier.feature_sums import Int64
-from protocol.classifier.ridge import LAYOUT_RIDGE, layout_ridge
-from protocol.classifier.turns import Turn, turned
-from protocol.model.pooling import cell_weights
-from protocol.model.precision import Float32, UInt8
-from protocol.networks.builder import LAYOUT_CHANNELS
+from bitfleet.aggregator.pretrained.layout import PICTURES as SYNTHETIC_PICTURES
+from bitfleet.datasets.fit import fit_picture
+from bitfleet.export import ort
+from bitfleet.export.calibration import synthetic
+from bitfleet.export.writer import PICTURES
+from bitfleet.local.photo_fleet import found_in
+from bitfleet.protocol.classifier.feature_sums import Int64
+from bitfleet.protocol.classifier.flips import Turn, turned
+from bitfleet.protocol.classifier.ridge import LAYOUT_RIDGE, layout_ridge
+from bitfleet.protocol.model.pooling import cell_weights
+from bitfleet.protocol.model.precision import Float32, UInt8
+from bitfleet.protocol.networks.builder import LAYOUT_CHANNELS
 
 STRENGTHS: Final = (0.1, 0.3, 1.0, 3.0, 10.0)
 """Multiples of the fleet's ridge penalty."""

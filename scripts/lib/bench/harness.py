@@ -16,10 +16,11 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from bitfleet.package.source import ROOT
 from evidence import Figure, figure_table, write
 from rich.console import Console, RenderableType
 from rich.progress import track
+
+from bitfleet.package.source import ROOT
 
 T = TypeVar("T")
 

@@ -12,17 +12,17 @@ from pathlib import Path
 from statistics import mean
 from typing import Final
 
-import bitfleet
 import numpy as np
 from evidence import Figure, at_least, at_most, measured
 from numpy.lib.stride_tricks import sliding_window_view
 from PIL import Image
 
+import bitfleet
 from bench.harness import finish, limited, options, scratch
-from edge.data.class_folders import pictures_of
-from edge.data.picture_file import read_picture
-from protocol.model.precision import UInt8
-from protocol.networks import PRETRAINED
+from bitfleet.datasets.class_folders import pictures_of
+from bitfleet.datasets.picture_file import read_picture
+from bitfleet.protocol.model.precision import UInt8
+from bitfleet.protocol.networks import PRETRAINED
 
 SQUARES_ACROSS: Final = 4
 MAX_ERROR: Final = at_most(0.001)

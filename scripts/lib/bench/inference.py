@@ -28,31 +28,31 @@ from statistics import median
 from typing import Final
 
 import numpy as np
-from bitfleet.machine.description import machine
 from evidence import Bound, Figure, Table, at_least, figure_table, typical
 from PIL import Image
 from sklearn.datasets import load_sample_images
 
-from aggregator.pretrained.layout import with_layout
-from aggregator.pretrained.network import DEFAULT, load
 from bench import device_path, runtimes
 from bench.harness import console, finish, inference_ms, limited, options, progress, ratios, scratch
 from bench.runtimes import Infer, Pictures
-from export import ort
-from export.calibration import synthetic as scenes
-from export.calibration.calibrate import calibrated, stepped
-from export.passes import integer_numbers, to_onnx
-from export.pictures import synthetic
-from export.weights import Weights
-from export.writer import attach_metadata
-from protocol.model.architecture import Architecture, Tensors
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
-from protocol.networks import parse, variant
-from protocol.networks.builder import CLASSIFIER, LAYOUT
-from protocol.networks.mobilenet import MOBILENET_V2
-from protocol.operators.onnx_file import UINT8, with_output
-from protocol.targets import Form, rewritten
+from bitfleet.aggregator.pretrained.layout import with_layout
+from bitfleet.aggregator.pretrained.network import DEFAULT, load
+from bitfleet.export import ort
+from bitfleet.export.calibration import synthetic as scenes
+from bitfleet.export.calibration.calibrate import calibrated, stepped
+from bitfleet.export.passes import integer_numbers, to_onnx
+from bitfleet.export.pictures import synthetic
+from bitfleet.export.weights import Weights
+from bitfleet.export.writer import attach_metadata
+from bitfleet.machine.description import machine
+from bitfleet.protocol.model.architecture import Architecture, Tensors
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import parse, variant
+from bitfleet.protocol.networks.builder import CLASSIFIER, LAYOUT
+from bitfleet.protocol.networks.mobilenet import MOBILENET_V2
+from bitfleet.protocol.operators.onnx_file import UINT8, with_output
+from bitfleet.protocol.targets import Form, rewritten
 
 PARTS: Final = ("pretrained", "mobilenet", "precisions", "start", "threads")
 REPEATS: Final = 30

@@ -10,26 +10,26 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from bitfleet.local.stepper import Stepper
 from virtual.agent import Outgoing, VirtualAgent, name_of
 from virtual.ledger import Ledger
 
-from aggregator import rounds
-from aggregator.assembly import assemble_fleet
-from aggregator.config import Config
-from aggregator.context import JobContext
-from aggregator.coordinator import BATCH
-from aggregator.members.joining import create_token, join
-from aggregator.models import versions
-from aggregator.settings.job import Job
-from aggregator.storage.tables import MAIN
-from aggregator.uplink import handlers
 from bench.harness import scratch, timed
 from bench.merge_round import PRECISION, base_of
-from protocol.codec.recipe import DEFAULT_RECIPE
-from protocol.model.precision import Precision
-from protocol.wire.messages import Message, Need, Offer, Receipt
-from protocol.wire.topics import Topics
+from bitfleet.aggregator import rounds
+from bitfleet.aggregator.assembly import assemble_fleet
+from bitfleet.aggregator.config import Config
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.coordinator import BATCH
+from bitfleet.aggregator.members.joining import create_token, join
+from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.tables import MAIN
+from bitfleet.aggregator.uplink import handlers
+from bitfleet.local.stepper import Stepper
+from bitfleet.protocol.codec.recipe import DEFAULT_RECIPE
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.wire.messages import Message, Need, Offer, Receipt
+from bitfleet.protocol.wire.topics import Topics
 
 FLEET: Final = Topics("cost")
 REPORTS: Final = 8

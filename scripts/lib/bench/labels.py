@@ -19,16 +19,16 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-from bitfleet.local.photo_fleet import POLL_S, PhotoFleet, Photographs, found_in, need_of
 from evidence import Figure, at_least, at_most, measured
 from sqlalchemy import Select, select
 
-from aggregator.policy.reasons import Ending
-from aggregator.storage.state_dir import DATABASE
-from aggregator.storage.store import StoreReader
-from aggregator.storage.tables import MAIN, Model, Round, RoundCode, Task, TaskState, Update
 from bench.harness import console, finish, limited, options, scratch
-from protocol.cli.terminal import shown
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.storage.state_dir import DATABASE
+from bitfleet.aggregator.storage.store import StoreReader
+from bitfleet.aggregator.storage.tables import MAIN, Model, Round, RoundCode, Task, TaskState, Update
+from bitfleet.common.terminal import shown
+from bitfleet.local.photo_fleet import POLL_S, PhotoFleet, Photographs, found_in, need_of
 
 DEVICES: Final = ("a", "b", "c")
 BUDGET_SHARE: Final = 0.5

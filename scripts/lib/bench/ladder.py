@@ -26,17 +26,17 @@ from statistics import fmean
 from typing import Final
 
 import psutil
-from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in, need_of
 from evidence import Bound, Figure, at_most, measured
 
-from aggregator.allocation import options as allocation
-from aggregator.models.falls import Drop, Rating
-from aggregator.storage.records import DeviceChoice
 from bench import ladder_memory, ladder_start
 from bench.harness import console, finish, limited, options, resident_peak_mb, scratch
-from edge.machine.board import processor
-from protocol.cli.terminal import shown
-from protocol.costs.budget import predicted_waiting_j
+from bitfleet.aggregator.allocation import options as allocation
+from bitfleet.aggregator.models.regressions import Drop, Rating
+from bitfleet.aggregator.storage.records import DeviceChoice
+from bitfleet.common.terminal import shown
+from bitfleet.edge.machine.board import processor
+from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in, need_of
+from bitfleet.protocol.costs.budget import predicted_waiting_j
 
 PARTS: Final = ("budgets", "start", "tuning", "memory")
 DEVICES: Final = ("a", "b", "c")

@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import psutil
-from bitfleet.local.photo_fleet import TRAINING_S, PhotoFleet, Photographs, found_in
-from bitfleet.local.processes import Child
 from evidence import Bound, Figure, at_most, measured
 
 from bench.budget_poor import is_fine_tuned
-from edge.data.memory_limit import control_groups
-from edge.machine.memory import MEGABYTE
+from bitfleet.datasets.memory_limit import control_groups
+from bitfleet.edge.machine.memory import MEGABYTE
+from bitfleet.local.photo_fleet import TRAINING_S, PhotoFleet, Photographs, found_in
+from bitfleet.local.processes import Child
 
 LIMIT_MB: Final = 291
 CODE_MB: Final = 20
@@ -105,7 +105,7 @@ def _join(fleet: PhotoFleet, group: MemoryGroup, photographs: Photographs) -> Ch
 def _is_training(agent: Child) -> bool:
     with suppress(psutil.Error):
         children = psutil.Process(agent.pid).children()
-        trainers = (child for child in children if "edge.training.engine.trainer" in child.cmdline())
+        trainers = (child for child in children if "bitfleet.edge.training.engine.trainer" in child.cmdline())
         return any(trainer.memory_info().rss > TRAINING_MB * MEGABYTE for trainer in trainers)
     return False
 

@@ -6,16 +6,16 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import psutil
-from bitfleet.local.photo_fleet import TRAINING_S, PhotoFleet, found_in
-from bitfleet.local.processes import Child
 from evidence import Figure, at_most, measured
 
-from aggregator.policy.reasons import Why
-from aggregator.storage.tables import TOP_RUNG
 from bench.harness import console
-from edge.inference.runtime import SLOTS_FILE, model_path, read_slots
-from edge.storage.files import MODELS_FOLDER
-from protocol.operators import onnx_file
+from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.storage.tables import TOP_RUNG
+from bitfleet.edge.inference.runtime import SLOTS_FILE, model_path, read_slots
+from bitfleet.edge.storage.files import MODELS_FOLDER
+from bitfleet.local.photo_fleet import TRAINING_S, PhotoFleet, found_in
+from bitfleet.local.processes import Child
+from bitfleet.protocol.operators import onnx_file
 
 INFERENCES: Final = 864_000
 WRITTEN_MB: Final = at_most(100)

@@ -17,14 +17,14 @@ from statistics import median
 from typing import Final, NamedTuple
 
 import numpy as np
-from bitfleet.demo.ladder_fleet import resized_network
-from bitfleet.local.photo_fleet import Photographs, found_in
 from evidence import Figure, at_most, measured
 from PIL import Image
 
 from bench.harness import finish, limited, options, progress, scratch, timed
-from edge.classifier.feature_model import FeatureModel
-from edge.data.picture_file import read_picture
+from bitfleet.datasets.picture_file import read_picture
+from bitfleet.demo.ladder_fleet import resized_network
+from bitfleet.edge.classifier.feature_model import FeatureModel
+from bitfleet.local.photo_fleet import Photographs, found_in
 
 FEW: Final = 8
 SOME: Final = 300

@@ -37,7 +37,6 @@ from pathlib import Path
 from typing import Any, Final
 
 import evidence
-from bitfleet.package import source
 from evidence import Figure
 
 from bench import learning_figures, learning_making, learning_runs, learning_sites, learning_unequal
@@ -46,10 +45,11 @@ from bench.learning_fleet import outcome_of
 from bench.learning_pictures import CASES, has_sites
 from bench.learning_runs import Outcome, Run, start_of
 from bench.learning_site_trials import TRIALS
-from edge.cores import usable_cores
-from edge.data import DataError
-from protocol.cli.terminal import shown
-from protocol.networks import DEFAULT_NETWORK, PRETRAINED
+from bitfleet.common.terminal import shown
+from bitfleet.datasets import DataError
+from bitfleet.edge.cores import usable_cores
+from bitfleet.package import source
+from bitfleet.protocol.networks import DEFAULT_NETWORK, PRETRAINED
 
 NOT_BY_SITE: Final = ("metered", "case", "devices", "per_class", "split", "against", "making", "workers")
 """The options that --by-site has no use for."""

@@ -10,10 +10,10 @@ from typing import Final
 from evidence import Bound, Figure, at_least, at_most, measured
 from scipy.special import stdtrit
 
-from aggregator.budgets._centres import wants_centres
-from aggregator.config import usual_job
 from bench.learning_runs import Outcome, Run, Score
-from protocol.networks import DEFAULT_NETWORK
+from bitfleet.aggregator.budgets.centres import wants_centres
+from bitfleet.aggregator.config import usual_job
+from bitfleet.protocol.networks import DEFAULT_NETWORK
 
 MOST_BITS: Final = {"resnet18": at_most(1.1), "mobilenetv2": at_most(1.9)}
 """Per trained weight of an update. Values per channel take more than one bit, and MobileNetV2 has many channels."""

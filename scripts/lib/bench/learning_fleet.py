@@ -11,7 +11,25 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
+from onnx import load_from_string
+from sqlalchemy import select
+from sqlalchemy.orm import Session
+
+from bench import learning_runs
+from bench.learning_pictures import deal, score
+from bench.learning_runs import Outcome, Run, Score
+from bitfleet.aggregator import config
+from bitfleet.aggregator.models import scores
+from bitfleet.aggregator.pretrained import cache
+from bitfleet.aggregator.settings.job import TOP
+from bitfleet.aggregator.storage import tables
+from bitfleet.aggregator.storage.tables import Round
+from bitfleet.aggregator.tasks.planning import terms_of
+from bitfleet.common.files.writing import write_atomic
 from bitfleet.demo.ladder_fleet import resized_network
+from bitfleet.edge.classifier import feature_cache
+from bitfleet.edge.storage.files import CAMERA_FOLDER
+from bitfleet.export.blas import one_thread
 from bitfleet.learning import birth_of
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
@@ -19,30 +37,12 @@ from bitfleet.local.photo_fleet import Photographs
 from bitfleet.local.steps import Steps
 from bitfleet.model import Model
 from bitfleet.package import source
+from bitfleet.protocol import networks
+from bitfleet.protocol.classifier import flips
+from bitfleet.protocol.classifier.difference import SCORE_SPREAD
+from bitfleet.protocol.wire.messages import Cost, EnergySource, Offer
+from bitfleet.protocol.wire.tasks import is_tuning, update_architecture
 from bitfleet.simulation.fine_tuning import Fleet
-from onnx import load_from_string
-from sqlalchemy import select
-from sqlalchemy.orm import Session
-
-from aggregator import config
-from aggregator.models import scores
-from aggregator.pretrained import cache
-from aggregator.settings.job import TOP
-from aggregator.storage import tables
-from aggregator.storage.tables import Round
-from aggregator.tasks.planning import terms_of
-from bench import learning_runs
-from bench.learning_pictures import deal, score
-from bench.learning_runs import Outcome, Run, Score
-from edge.classifier import feature_cache
-from edge.storage.files import CAMERA_FOLDER
-from export.blas import one_thread
-from protocol import networks
-from protocol.classifier import turns
-from protocol.classifier._difference import SCORE_SPREAD
-from protocol.files.writing import write_atomic
-from protocol.wire.messages import Cost, EnergySource, Offer
-from protocol.wire.tasks import is_tuning, update_architecture
 
 METERED_MB: Final = 10_000.0
 """A month's limit that is too high to affect the choice of rungs."""
@@ -138,7 +138,7 @@ def _features_folder(run: Run, shared: Path) -> Path:
 
 def _turns_in(onnx: bytes) -> dict[str, int]:
     facts = {each.key: each.value for each in load_from_string(onnx).metadata_props}
-    return dict(zip(Model(onnx).classes, turns.in_facts(facts), strict=False))
+    return dict(zip(Model(onnx).classes, flips.in_facts(facts), strict=False))
 
 
 def _share_features(folder: Path, features: Path) -> None:

@@ -11,15 +11,15 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from bitfleet.local.in_process import Aggregator
 from evidence import Figure, at_most, measured
 
-from aggregator import config
-from aggregator.models import backbone, calibrating
-from export.workers import run_one
-from protocol.cli.progress import Progress, ignore
-from protocol.files.cache import OFF, VARIABLE
-from protocol.model.rungs import at_four_bits, needs_training, parse_rung
+from bitfleet.aggregator import config
+from bitfleet.aggregator.models import backbone, calibrating
+from bitfleet.common.files.cache import OFF, VARIABLE
+from bitfleet.common.progress import Progress, ignore
+from bitfleet.export.workers import run_one
+from bitfleet.local.in_process import Aggregator
+from bitfleet.protocol.model.rungs import at_four_bits, needs_training, parse_rung
 
 MOST_S: Final = at_most(35)
 MOST_MB: Final = at_most(520)

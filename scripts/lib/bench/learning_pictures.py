@@ -9,11 +9,11 @@ from statistics import fmean
 from typing import Final
 
 import numpy as np
-from bitfleet.local.photo_fleet import Photographs, found_in, link
-from bitfleet.model import Answer, Model
 
 from bench.learning_runs import Run, Score
 from bench.sets import SOURCES
+from bitfleet.local.photo_fleet import Photographs, found_in, link
+from bitfleet.model import Answer, Model
 
 CASES: Final = ("even", "sites", "disjoint")
 NOISE_PICTURES: Final = 8

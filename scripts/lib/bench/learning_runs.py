@@ -9,9 +9,9 @@ from typing import Any, Final
 
 from pydantic import TypeAdapter
 
-from protocol.files.writing import write_atomic
-from protocol.networks import DEFAULT_NETWORK, PRETRAINED
-from protocol.networks.pretrained import PretrainedNetwork
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.protocol.networks import DEFAULT_NETWORK, PRETRAINED
+from bitfleet.protocol.networks.pretrained import PretrainedNetwork
 
 
 def start_of(network: PretrainedNetwork) -> Path | None:

@@ -18,22 +18,22 @@ import numpy as np
 from bench.learning_fleet import file_of_fleet
 from bench.learning_runs import Run
 from bench.learning_site_trials import Site, SiteSet, Trial
-from edge.classifier._own_classifier import OwnLearner
-from edge.classifier.evaluation import choose_classifier
-from edge.classifier.feature_cache import Features
-from edge.classifier.feature_model import FeatureModel
-from edge.data import DataError
-from edge.data.groups import Groups, groups_of
-from edge.data.picture_file import read_picture
-from protocol.classifier import confidence, ridge
-from protocol.classifier._linear import LinearClassifier
-from protocol.classifier._noise import noise_pictures as pictures_of_noise
-from protocol.classifier._site import MOST_UNLABELLED
-from protocol.classifier._site_file import for_stored_features
-from protocol.classifier.feature_sums import FeatureSums, Int64
-from protocol.files.writing import write_atomic
-from protocol.model.pooling import roots_of
-from protocol.model.precision import Float32, UInt8
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.datasets import DataError
+from bitfleet.datasets.groups import Groups, groups_of
+from bitfleet.datasets.picture_file import read_picture
+from bitfleet.edge.classifier.evaluation import choose_classifier
+from bitfleet.edge.classifier.feature_cache import Features
+from bitfleet.edge.classifier.feature_model import FeatureModel
+from bitfleet.edge.classifier.own_classifier import OwnLearner
+from bitfleet.protocol.classifier import confidence, ridge
+from bitfleet.protocol.classifier.feature_sums import FeatureSums, Int64
+from bitfleet.protocol.classifier.linear import LinearClassifier
+from bitfleet.protocol.classifier.noise import noise_pictures as pictures_of_noise
+from bitfleet.protocol.classifier.site import MOST_UNLABELLED
+from bitfleet.protocol.classifier.site_file import for_stored_features
+from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.model.precision import Float32, UInt8
 
 
 @dataclass(frozen=True)

@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import Final, Self
 
 import numpy as np
-from bitfleet.local.photo_fleet import Photographs
 
-from edge.camera._picking import worth_labelling
-from edge.data import DataError
-from edge.data.labelled_files import labelled_files
-from protocol.classifier.feature_sums import Int64
-from protocol.model.precision import Float32
+from bitfleet.datasets import DataError
+from bitfleet.datasets.labelled_files import labelled_files
+from bitfleet.edge.camera.picking import worth_labelling
+from bitfleet.local.photo_fleet import Photographs
+from bitfleet.protocol.classifier.feature_sums import Int64
+from bitfleet.protocol.model.precision import Float32
 
 COUNTS: Final = (5, 15, 40)
 """The numbers of labels between none and all."""

@@ -15,7 +15,6 @@ from pathlib import Path
 from statistics import fmean
 from typing import Final
 
-from bitfleet.report import plots
 from evidence import Figure, at_least, measured
 
 from bench.harness import console, finish, limited, scratch
@@ -23,6 +22,7 @@ from bench.learning_figures import note_with
 from bench.learning_runs import Run
 from bench.learning_site_models import SiteModels, SiteScore
 from bench.learning_site_trials import COUNTS, TRIALS, Setting, SiteSet
+from bitfleet.report import plots
 
 MOST_LOSS: Final = at_least(-3)
 """The points that a device may lose: on a set against being alone, and in hard trials against the common file."""

@@ -21,30 +21,30 @@ from typing import Final
 
 import numpy as np
 import psutil
-from bitfleet.local.processes import AggregatorApi, Child, Children
-from bitfleet.simulation.partition import parts_of
-from bitfleet.simulation.seeds import seed_of
 from evidence import Bound, Figure, at_most, measured
 from samples.narrow import real_pictures
 
-from aggregator.context import noise
-from aggregator.merge import PartialSum
-from aggregator.merge.global_model import GlobalModel
-from aggregator.tasks import classifier_only
 from bench.harness import console, finish, limited, options
-from edge.classifier.feature_model import Extractor
-from edge.classifier.trainer import train as train_classifier
-from edge.data import Dataset
-from edge.inference.session import session_of
-from edge.training.reference.trainer import train
-from edge.training.task import TrainingResult, TrainingTask
-from export.check import export_model
-from export.writer import LOGITS, PICTURES
-from protocol import networks
-from protocol.codec.payload import Content, Header, encode, encode_with_feedback, read
-from protocol.codec.recipe import DEFAULT_RECIPE
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
+from bitfleet.aggregator.context import noise
+from bitfleet.aggregator.merge import PartialSum
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.tasks import classifier_only
+from bitfleet.datasets import Dataset
+from bitfleet.edge.classifier.feature_model import Extractor
+from bitfleet.edge.classifier.trainer import train as train_classifier
+from bitfleet.edge.inference.session import session_of
+from bitfleet.edge.training.reference.trainer import train
+from bitfleet.edge.training.task import TrainingResult, TrainingTask
+from bitfleet.export.check import export_model
+from bitfleet.export.writer import LOGITS, PICTURES
+from bitfleet.local.processes import AggregatorApi, Child, Children
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.payload import Content, Header, encode, encode_with_feedback, read
+from bitfleet.protocol.codec.recipe import DEFAULT_RECIPE
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.simulation.partition import parts_of
+from bitfleet.simulation.seeds import seed_of
 
 NETWORK: Final = "cnn4:width=1,input=1x28x28,classes=10"
 AGENT_NETWORK: Final = "resnet18:width=0.25,stem=3x3,input=1x32x32,classes=10"
@@ -60,7 +60,9 @@ QUICK_ROUNDS: Final = 3
 MIN_GAIN: Final = Bound(">", 0)
 MAX_MB: Final = at_most(160)
 """A board with 512 MB has about 400 for programs."""
-WITHOUT_TORCH: Final = "import sys\nsys.modules['torch'] = sys.modules['edge.training.engine._kernels'] = None\n"
+WITHOUT_TORCH: Final = (
+    "import sys\nsys.modules['torch'] = sys.modules['bitfleet.edge.training.engine._kernels'] = None\n"
+)
 
 PRECISION: Final = Precision(8, 8)
 BATCH: Final = 500

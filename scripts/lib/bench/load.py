@@ -30,8 +30,6 @@ from statistics import median
 from typing import Any, Final
 
 import psutil
-from bitfleet.local.processes import AggregatorApiError, cpu_s
-from bitfleet.report.plots import svg
 from evidence import Figure, at_least, at_most, measured
 from matplotlib.figure import Figure as Plot
 from rich.status import Status as StatusLine
@@ -39,15 +37,17 @@ from sqlalchemy import func, select
 from virtual import accountant, ledger
 from virtual.local_fleet import NETWORK, LocalFleet
 
-from aggregator.merge import MAX_UPDATES
-from aggregator.storage.state_dir import DATABASE
-from aggregator.storage.store import StoreReader
-from aggregator.storage.tables import MAIN, Device, Outgoing
-from aggregator.tasks import newest_round
 from bench import default_load
 from bench.harness import console, finish, options, scratch
 from bench.journal_cost import Cost, journal_cost
-from protocol.wire.messages import Status
+from bitfleet.aggregator.merge import MAX_UPDATES
+from bitfleet.aggregator.storage.state_dir import DATABASE
+from bitfleet.aggregator.storage.store import StoreReader
+from bitfleet.aggregator.storage.tables import MAIN, Device, Outgoing
+from bitfleet.aggregator.tasks import newest_round
+from bitfleet.local.processes import AggregatorApiError, cpu_s
+from bitfleet.protocol.wire.messages import Status
+from bitfleet.report.plots import svg
 
 WHOLE: Final = "resnet18:width=1,stem=3x3,input=3x32x32,classes=10"
 NARROW: Final = "resnet18:width=0.125,stem=3x3,input=3x32x32,classes=10"

@@ -17,17 +17,17 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-import bitfleet
 import numpy as np
 import onnxruntime
 from evidence import Figure, at_most, measured
 
+import bitfleet
 from bench.harness import finish, limited, options, progress, scratch
-from edge.measure._ladder import file_of
-from edge.measure.document import Document, read_document
-from edge.measure.subject import ModelFile
-from protocol.files.cache import LADDERS, working_folder
-from protocol.networks import DEFAULT_NETWORK
+from bitfleet.common.files.cache import LADDERS, working_folder
+from bitfleet.edge.measure.document import Document, read_document
+from bitfleet.edge.measure.ladder import file_of
+from bitfleet.edge.measure.subject import ModelFile
+from bitfleet.protocol.networks import DEFAULT_NETWORK
 
 BITFLEET: Final = (sys.executable, "-Pm", "bitfleet")
 LOOP_S: Final = 0.5

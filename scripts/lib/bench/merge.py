@@ -24,13 +24,13 @@ import numpy as np
 from evidence import Figure, at_least, at_most, measured, typical
 from flower.fleet import Rounds
 
-from aggregator.merge.global_model import GlobalModel
-from aggregator.merge.kernel import GROUP, chosen
 from bench.harness import console, finish, options, progress, ratios, timed
 from bench.merge_round import PICTURES, PRECISION, base_of, cost, merged
 from bench.real_update import FULL_WIDTH, NARROW, RealUpdate, make
-from protocol.codec.payload import Content, Header, decode, encode
-from protocol.model.architecture import Role, Tensors
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.merge.kernel import GROUP, chosen
+from bitfleet.protocol.codec.payload import Content, Header, decode, encode
+from bitfleet.protocol.model.architecture import Role, Tensors
 
 UPDATES: Final = 1000
 """Updates per bitfleet round (at most 1,024). The cost of finishing the round is spread over them."""

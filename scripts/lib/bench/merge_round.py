@@ -8,12 +8,12 @@ from itertools import cycle, islice
 from pathlib import Path
 from typing import Final
 
-from aggregator.merge import PartialSum
-from aggregator.merge.global_model import GlobalModel
-from aggregator.merge.robust import Entry, Merging, merge_robustly
 from bench.harness import in_new_process, peak_mb, scratch, timed
-from protocol.codec.payload import read
-from protocol.model.precision import Precision
+from bitfleet.aggregator.merge import PartialSum
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.merge.robust import Entry, Merging, merge_robustly
+from bitfleet.protocol.codec.payload import read
+from bitfleet.protocol.model.precision import Precision
 
 PRECISION: Final = "W4A8"
 PICTURES: Final = 500

@@ -23,16 +23,16 @@ import numpy as np
 from evidence import Figure, at_least, at_most, measured
 
 from bench.harness import finish, limited, options, progress, scratch
-from edge.classifier.feature_cache import features_of
-from edge.classifier.feature_model import FeatureModel
-from edge.data.load import open_source
-from protocol.classifier import ridge
-from protocol.classifier._conflicts import Examiner, HoldOutCodes
-from protocol.classifier._linear import LinearClassifier
-from protocol.classifier._sides import Sides, Standing, Verdicts
-from protocol.classifier.feature_sums import FeatureSums, Int64
-from protocol.model.pooling import roots_of
-from protocol.model.precision import UInt8
+from bitfleet.datasets.load import open_source
+from bitfleet.edge.classifier.feature_cache import features_of
+from bitfleet.edge.classifier.feature_model import FeatureModel
+from bitfleet.protocol.classifier import ridge
+from bitfleet.protocol.classifier.conflicts import Examiner, HoldOutCodes
+from bitfleet.protocol.classifier.feature_sums import FeatureSums, Int64
+from bitfleet.protocol.classifier.linear import LinearClassifier
+from bitfleet.protocol.classifier.sides import Sides, Standing, Verdicts
+from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.model.precision import UInt8
 
 SEVEN: Final = ("goods", "fruit", "trail", "waste", "bees", "meters", "parking")
 FOURTEEN: Final = (*SEVEN, "tiles", "solar", "catflap", "pcb", "screws", "dice", "cards")

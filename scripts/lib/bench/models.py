@@ -16,24 +16,24 @@ from statistics import fmean, median
 from typing import Final
 
 import numpy as np
-from bitfleet.model import Model
 from evidence import Figure, at_most, measured, typical
 
 from bench.harness import finish, in_new_process, inference_ms, options, peak_mb, progress, ratios, scratch
 from bench.models_fleet import Files, learned
-from edge.board_check.synthetic import NETWORK, RUNGS
-from edge.inference.models import from_bytes
-from edge.inference.session import runtime
-from edge.machine.board import work_mj
-from edge.machine.stopwatch import MS_PER_S
-from edge.measure.pictures import batches_of, pictures_for
-from protocol import networks
-from protocol.classifier import _held_out_patch
-from protocol.costs.boards import BOARDS, SHORT_NAMES
-from protocol.costs.speed import predicted_ms, relative_time
-from protocol.model import patch
-from protocol.model.rungs import parse_rung
-from protocol.operators import kernels
+from bitfleet.edge.board_check.synthetic import NETWORK, RUNGS
+from bitfleet.edge.inference.models import from_bytes
+from bitfleet.edge.inference.session import runtime
+from bitfleet.edge.machine.board import work_mj
+from bitfleet.edge.machine.stopwatch import MS_PER_S
+from bitfleet.edge.measure.pictures import batches_of, pictures_for
+from bitfleet.model import Model
+from bitfleet.protocol import networks
+from bitfleet.protocol.classifier import held_out_patch
+from bitfleet.protocol.costs.boards import BOARDS, SHORT_NAMES
+from bitfleet.protocol.costs.speed import predicted_ms, relative_time
+from bitfleet.protocol.model import patch
+from bitfleet.protocol.model.rungs import parse_rung
+from bitfleet.protocol.operators import kernels
 
 PREDICTED_BOARDS: Final = ("pi-zero-2", "pi4", "pi5")
 OTHER_RUNGS: Final = ("W8A8@128", "W8A8@96", "W8A8@64", "W2A4@96")
@@ -112,7 +112,7 @@ def _inference(onnx: bytes, pictures: Path) -> Callable[[], object]:
 
 def _new_classifier(rung: str, before: Files, after: Files) -> Figure:
     patch_bytes = len(patch.make(before.onnx, sha256(before.onnx).digest(), after.onnx))
-    held_out = _held_out_patch.make(before.held_out, after.held_out) or after.held_out
+    held_out = held_out_patch.make(before.held_out, after.held_out) or after.held_out
     note = f"a patch of {patch_bytes} bytes, and that of the held-out classifiers"
     return measured(f"{rung}.new_classifier", (patch_bytes + len(held_out)) / 1e6, "MB", note=note)
 

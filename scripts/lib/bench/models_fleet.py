@@ -6,13 +6,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from bitfleet.aggregator import config
+from bitfleet.aggregator.settings.job import TOP
 from bitfleet.demo.ladder_fleet import resized_network
 from bitfleet.learning import birth_of
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
-
-from aggregator import config
-from aggregator.settings.job import TOP
 
 
 @dataclass(frozen=True)

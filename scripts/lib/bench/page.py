@@ -26,19 +26,18 @@ from statistics import median
 from typing import Any, Final
 
 import psutil
-from bitfleet.local.processes import AggregatorApi, ProcessFleet, cpu_s
-from bitfleet.local.stand_in import BIRTH, PRECISIONS
 from evidence import Figure, at_most, measured, read
 from playwright.sync_api import Page, sync_playwright
 from sqlalchemy import insert, select
 from virtual.agent import name_of
 from virtual.local_fleet import NETWORK, LocalFleet
 
-from aggregator.classes import ClassList
-from aggregator.storage import entries, history
-from aggregator.storage.state_dir import DATABASE
-from aggregator.storage.store import Store
-from aggregator.storage.tables import (
+from bench.harness import console, finish, limited, options, progress, scratch, wait
+from bitfleet.aggregator.classes import ClassList
+from bitfleet.aggregator.storage import entries, history
+from bitfleet.aggregator.storage.state_dir import DATABASE
+from bitfleet.aggregator.storage.store import Store
+from bitfleet.aggregator.storage.tables import (
     MAIN,
     Device,
     Energy,
@@ -51,9 +50,10 @@ from aggregator.storage.tables import (
     TaskState,
     Update,
 )
-from bench.harness import console, finish, limited, options, progress, scratch, wait
-from export.version import installed_version
-from protocol.wire.messages import TELEMETRY_S
+from bitfleet.common.version import installed_version
+from bitfleet.local.processes import AggregatorApi, ProcessFleet, cpu_s
+from bitfleet.local.stand_in import BIRTH, PRECISIONS
+from bitfleet.protocol.wire.messages import TELEMETRY_S
 
 MAX_SHOWN_S: Final = at_most(1)
 MAX_CORE_PERCENT: Final = at_most(5)

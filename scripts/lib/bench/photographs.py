@@ -27,14 +27,14 @@ from typing import Final
 
 import numpy as np
 import psutil
-from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in, percent, tested
-from bitfleet.local.processes import Child, cpu_s
 from evidence import Bound, Figure, at_least, at_most, measured
 from PIL import Image, ImageOps
 
-from aggregator.merge.global_model import GlobalModel
 from bench.harness import console, finish, limited, options, scratch
-from protocol.cli.terminal import shown
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.common.terminal import shown
+from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in, percent, tested
+from bitfleet.local.processes import Child, cpu_s
 
 BEST: Final = "W8A8"
 MIN_RIGHT: Final = at_least(88)

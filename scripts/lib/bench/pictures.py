@@ -23,7 +23,6 @@ from typing import Any, Final
 
 import cv2
 import numpy as np
-from bitfleet.model import Model
 from evidence import Bound, Figure, at_most, measured, typical
 from PIL import Image
 
@@ -31,10 +30,11 @@ from bench import runtimes
 from bench.harness import finish, limited, options, progress, ratios, scratch, timed
 from bench.models_fleet import learned
 from bench.pictures_accuracy import accuracy_figures
-from edge.board_check.synthetic import RUNGS
-from edge.data.class_folders import pictures_of
-from edge.data.picture_file import read_picture
-from protocol.model.precision import UInt8
+from bitfleet.datasets.class_folders import pictures_of
+from bitfleet.datasets.picture_file import read_picture
+from bitfleet.edge.board_check.synthetic import RUNGS
+from bitfleet.model import Model
+from bitfleet.protocol.model.precision import UInt8
 
 PARTS: Final = ("time", "accuracy")
 SIZES: Final = {"480p": (640, 480), "720p": (1280, 720), "1080p": (1920, 1080), "12MP": (4056, 3040)}

@@ -6,17 +6,17 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-import bitfleet
 import numpy as np
 import numpy.typing as npt
 from evidence import Bound, Figure, at_least, measured
 from PIL import Image
 
+import bitfleet
 from bench.harness import console
-from edge.data.class_folders import pictures_of
-from edge.data.picture_file import read_picture
-from edge.inference.models import from_bytes
-from protocol.classifier.confidence import UNKNOWN
+from bitfleet.datasets.class_folders import pictures_of
+from bitfleet.datasets.picture_file import read_picture
+from bitfleet.edge.inference.models import from_bytes
+from bitfleet.protocol.classifier.confidence import UNKNOWN
 
 MODELS: Final = {"W4A4@96": ("W4A4@96", False), "W4A4@96 fine-tuned": ("W4A4@96", True), "W8A8@224": ("W8A8", False)}
 """Each model's rung, and whether it is fine-tuned."""

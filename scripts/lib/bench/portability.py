@@ -26,16 +26,16 @@ from statistics import fmean
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-import bitfleet
 import numpy as np
 import numpy.typing as npt
 from evidence import Figure, at_least, averaged, measured, typical
 
+import bitfleet
 from bench import runtimes
 from bench.harness import finish, inference_ms, limited, of_the_tests, options, progress, ratios
 from bench.runtimes import Pictures
-from export.pictures import MAX_PICTURES, load_pictures
-from protocol.targets.exact_file import ExactFile
+from bitfleet.export.pictures import MAX_PICTURES, load_pictures
+from bitfleet.protocol.targets.exact_file import ExactFile
 
 Logits = Callable[[Pictures], Any]
 """Computes the logits of one picture, uint8[H, W, C]."""

@@ -26,15 +26,15 @@ from evidence import Figure, at_most, measured, typical
 from flower.fleet import Rounds
 
 from bench.harness import finish, options, progress, ratios, timed
-from protocol.codec.payload import Content, Header
-from protocol.model.architecture import Tensors
-from protocol.privacy.masked_update import mask
-from protocol.privacy.masks import SEED_BYTES, lane_bits
-from protocol.privacy.sealing import HelperKey, Origin, introduce
-from protocol.privacy.votes import BYTES_PER_VOTE, RECIPE, draw, leanings
-from protocol.wire.envelope import Stamp, seal
-from protocol.wire.messages import EnergySource, Manifest
-from protocol.wire.signing import SigningKey
+from bitfleet.protocol.codec.payload import Content, Header
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.privacy.masked_update import mask
+from bitfleet.protocol.privacy.masks import SEED_BYTES, lane_bits
+from bitfleet.protocol.privacy.sealing import HelperKey, Origin, introduce
+from bitfleet.protocol.privacy.votes import BYTES_PER_VOTE, RECIPE, draw, leanings
+from bitfleet.protocol.wire.envelope import Stamp, seal
+from bitfleet.protocol.wire.messages import EnergySource, Manifest
+from bitfleet.protocol.wire.signing import SigningKey
 
 ARCHITECTURE: Final = "resnet18:width={},stem=3x3,input=3x32x32,classes=10"
 DEVICES: Final = (10, 100, 1000)

@@ -2,15 +2,14 @@
 
 from dataclasses import dataclass
 
+from bitfleet.datasets import Dataset
+from bitfleet.edge.training.reference.trainer import train
+from bitfleet.edge.training.task import TrainingTask
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
 from bitfleet.samples import SHAPE, gather
-
-from edge.data import Dataset
-from edge.training.reference.trainer import train
-from edge.training.task import TrainingTask
-from protocol import networks
-from protocol.model.architecture import Tensors
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
 
 PRECISION = "W4A8"
 FULL_WIDTH = f"resnet18:width=1,stem=3x3,input={'x'.join(map(str, SHAPE))},classes=10"

@@ -16,22 +16,22 @@ from pathlib import Path
 from statistics import fmean
 from typing import Final
 
+from evidence import Figure, measured
+from matplotlib.figure import Figure as Chart
+from pydantic import TypeAdapter
+
+from bench.harness import console, finish, options, scratch
+from bench.learning_fleet import _settings
+from bench.learning_pictures import _site_of
+from bench.learning_runs import Run
+from bitfleet.aggregator.models import evaluation
+from bitfleet.common.terminal import shown
+from bitfleet.export.blas import one_thread
 from bitfleet.learning import birth_of
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
 from bitfleet.model import Model
 from bitfleet.report import plots
-from evidence import Figure, measured
-from matplotlib.figure import Figure as Chart
-from pydantic import TypeAdapter
-
-from aggregator.models import evaluation
-from bench.harness import console, finish, options, scratch
-from bench.learning_fleet import _settings
-from bench.learning_pictures import _site_of
-from bench.learning_runs import Run
-from export.blas import one_thread
-from protocol.cli.terminal import shown
 
 RUNG: Final = "W4A4@96"
 SAMPLES: Final = 960

@@ -21,19 +21,19 @@ from statistics import fmean
 from typing import Final
 
 import numpy as np
-from bitfleet.machine.extension import in_checkout
-from bitfleet.simulation import Outcome, Setup, forget, run
 from evidence import Figure, Table, at_most, averaged, figure_table, measured
 from reproduce.plots import Series, curves_beside
 from virtual.agent import invented_tensors
 
-from aggregator.merge.robust import MEAN
 from bench.harness import finish, limited, options
 from bench.merge_round import PRECISION, cost
-from protocol import networks
-from protocol.codec.payload import Content, Header, encode
-from protocol.codec.recipe import DEFAULT_RECIPE
-from protocol.model.precision import Precision
+from bitfleet.aggregator.merge.robust import MEAN
+from bitfleet.machine.extension import in_checkout
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.payload import Content, Header, encode
+from bitfleet.protocol.codec.recipe import DEFAULT_RECIPE
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.simulation import Outcome, Setup, forget, run
 
 FOLDER: Final = in_checkout("simulations")
 RULES: Final = (MEAN, "clip:median", "median", "trimmed:0.3", "krum:0.3", "multi-krum:0.3")

@@ -12,11 +12,11 @@ import numpy as np
 import numpy.typing as npt
 
 from bench.harness import scratch
-from export import ort
-from export.graph import FoldedInteger, Graph
-from export.pictures import synthetic
-from export.writer import LOGITS, PICTURES
-from protocol.model.architecture import INPUT, Architecture, Kind, Layer
+from bitfleet.export import ort
+from bitfleet.export.graph import FoldedInteger, Graph
+from bitfleet.export.pictures import synthetic
+from bitfleet.export.writer import LOGITS, PICTURES
+from bitfleet.protocol.model.architecture import INPUT, Architecture, Kind, Layer
 
 Pictures = npt.NDArray[np.uint8]
 Infer = Callable[[Pictures], Any]

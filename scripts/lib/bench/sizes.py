@@ -23,19 +23,19 @@ from pathlib import Path
 from typing import Final
 
 import numpy as np
-from bitfleet.local.processes import ProcessFleet
 from evidence import Figure, Table, at_most, measured
 from PIL import Image
 
 from bench.harness import finish, limited, options, peak_mb, progress, scratch, timed
-from edge.data import load
-from edge.inference.sources import stored
-from export.commands.calibrate import calibration_pictures, tensors_for
-from export.pictures import load_pictures
-from export.weights import Weights
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import FP32, Precision
-from protocol.networks import resnet18
+from bitfleet.datasets import load
+from bitfleet.edge.inference.sources import stored
+from bitfleet.export.commands.calibrate import calibration_pictures, tensors_for
+from bitfleet.export.pictures import load_pictures
+from bitfleet.export.weights import Weights
+from bitfleet.local.processes import ProcessFleet
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.networks import resnet18
 
 NETWORK: Final = resnet18(width=0.25, input_shape=(3, 32, 32))
 COUNTS: Final = (1_000, 10_000, 100_000)

@@ -26,12 +26,12 @@ from random import Random
 from statistics import mean
 from typing import Any, Final
 
-import bitfleet
 from evidence import Figure, at_least, at_most, measured
 
+import bitfleet
 from bench.harness import finish, limited, options, progress, scratch
 from bench.mistakes import SEVEN
-from edge.data.class_folders import pictures_of
+from bitfleet.datasets.class_folders import pictures_of
 
 LOOP_SETS: Final = ("trail", "waste", "meters")
 CARDS: Final = 3

@@ -17,16 +17,16 @@ from evidence import at_least, measured
 
 from bench.harness import finish, limited, options, progress, scratch
 from bench.unknown import Trial, codes_of, run_backbone
-from edge.classifier._own_classifier import OwnLearner
-from edge.classifier.evaluation import choose_classifier
-from edge.classifier.feature_cache import Features, sums_of
-from edge.classifier.feature_model import FeatureModel
-from protocol.classifier import confidence, ridge
-from protocol.classifier._linear import LinearClassifier
-from protocol.classifier._noise import noise_pictures
-from protocol.classifier._site_file import for_stored_features
-from protocol.classifier._start import StartClassifier
-from protocol.model.pooling import roots_of
+from bitfleet.edge.classifier.evaluation import choose_classifier
+from bitfleet.edge.classifier.feature_cache import Features, sums_of
+from bitfleet.edge.classifier.feature_model import FeatureModel
+from bitfleet.edge.classifier.own_classifier import OwnLearner
+from bitfleet.protocol.classifier import confidence, ridge
+from bitfleet.protocol.classifier.linear import LinearClassifier
+from bitfleet.protocol.classifier.noise import noise_pictures
+from bitfleet.protocol.classifier.site_file import for_stored_features
+from bitfleet.protocol.classifier.start import StartClassifier
+from bitfleet.protocol.model.pooling import roots_of
 
 START_PICTURES: Final = 20
 NEW_PICTURES: Final = 5

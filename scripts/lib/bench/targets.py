@@ -14,16 +14,16 @@ from pathlib import Path
 from statistics import fmean
 from typing import Final
 
-import bitfleet
 import numpy as np
 from converters import CONVERTERS, converted
 from evidence import at_least, measured
 
+import bitfleet
 from bench.harness import finish, limited, options, progress, scratch
-from export.pictures import MAX_PICTURES, load_pictures
-from export.targets import answers, exact_answers, likeness
-from protocol.targets.exact_file import ExactFile
-from protocol.targets.forms import FEATURES, TARGETS, rewritten
+from bitfleet.export.pictures import MAX_PICTURES, load_pictures
+from bitfleet.export.targets import answers, exact_answers, likeness
+from bitfleet.protocol.targets.exact_file import ExactFile
+from bitfleet.protocol.targets.forms import FEATURES, TARGETS, rewritten
 
 QUICK_PICTURES: Final = 20
 LEAST_AGREEMENT: Final = {"tensorrt": 98.5, "openvino": 99, "rknn": 95.5}

@@ -17,18 +17,18 @@ from pathlib import Path
 from statistics import fmean
 from typing import Final
 
-from bitfleet.demo.ladder_fleet import resized_network
-from bitfleet.local.photo_fleet import found_in
-from bitfleet.model import load
 from evidence import Bound, Figure, at_most, averaged, measured
 
-from aggregator.storage.tables import TOP_RUNG
 from bench import traffic_label
 from bench.harness import console, finish, limited, options, scratch
 from bench.learning_fleet import METERED_MB
 from bench.traffic_fleet import UNREACHABLE_MS, CountedFleet
 from bench.traffic_kinds import Kind, Traffic
-from protocol.wire.messages import Offer
+from bitfleet.aggregator.storage.tables import TOP_RUNG
+from bitfleet.demo.ladder_fleet import resized_network
+from bitfleet.local.photo_fleet import found_in
+from bitfleet.model import load
+from bitfleet.protocol.wire.messages import Offer
 
 DEVICES: Final = ("first", "second", "third")
 JOB: Final = {

@@ -4,8 +4,8 @@ from collections import Counter
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from protocol.wire.messages import ModelOffer, Offer
-from protocol.wire.tasks import TaskKind, kind_of
+from bitfleet.protocol.wire.messages import ModelOffer, Offer
+from bitfleet.protocol.wire.tasks import TaskKind, kind_of
 
 
 class Kind(StrEnum):

@@ -8,13 +8,13 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from bitfleet.local.photo_fleet import PATIENCE_S, Photographs
 from evidence import Figure, at_most, averaged
 from PIL import Image
 
 from bench.ladder_start import process_usage
 from bench.traffic_fleet import UNREACHABLE_MS, CountedFleet
 from bench.traffic_kinds import Kind
+from bitfleet.local.photo_fleet import PATIENCE_S, Photographs
 
 LABELLER: Final = "labeller"
 OTHER: Final = "other"

@@ -14,18 +14,18 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from bitfleet.demo.ladder_fleet import resized_network
-from bitfleet.local.photo_fleet import TRAINING_S, Json, PhotoFleet
-from bitfleet.model import Model
 from evidence import Figure, averaged
 
-from aggregator.storage.tables import RoundCode
 from bench.harness import console, finish, options, scratch
 from bench.learning_figures import paired
 from bench.learning_pictures import photographs_of, score
 from bench.learning_runs import Run
-from edge.config import ENGINE, TORCH_DEVICES, read_config
-from edge.training._preference import Outcome, last_choice
+from bitfleet.aggregator.storage.tables import RoundCode
+from bitfleet.demo.ladder_fleet import resized_network
+from bitfleet.edge.config import ENGINE, TORCH_DEVICES, read_config
+from bitfleet.edge.training.preference import Outcome, last_choice
+from bitfleet.local.photo_fleet import TRAINING_S, Json, PhotoFleet
+from bitfleet.model import Model
 
 PIXELS: Final = 96
 RUNGS: Final = ("W8A8", "W4A4")

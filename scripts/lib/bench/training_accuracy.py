@@ -11,22 +11,22 @@ from statistics import fmean
 from typing import Final
 
 import numpy as np
-from bitfleet.simulation.seeds import seed_of
 from evidence import Figure, at_most, measured
 from samples.narrow import real_pictures
 
-from aggregator.merge import PartialSum, learning_rate
-from aggregator.merge.global_model import GlobalModel
-from aggregator.settings.defaults import NEW_FLEET
 from bench.harness import progress
-from edge.data import Dataset
-from edge.training.engine import trainer as in_engine
-from edge.training.reference import trainer as in_torch
-from edge.training.task import Progress, TrainingResult, TrainingTask
-from protocol import networks
-from protocol.codec.payload import Content, Header, encode, read
-from protocol.model.architecture import Tensors
-from protocol.model.precision import parse_several
+from bitfleet.aggregator.merge import PartialSum, learning_rate
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.settings.defaults import NEW_FLEET
+from bitfleet.datasets import Dataset
+from bitfleet.edge.training.engine import trainer as in_engine
+from bitfleet.edge.training.reference import trainer as in_torch
+from bitfleet.edge.training.task import Progress, TrainingResult, TrainingTask
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.payload import Content, Header, encode, read
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.model.precision import parse_several
+from bitfleet.simulation.seeds import seed_of
 
 DEVICES: Final = 2
 PICTURES: Final = 160

@@ -7,18 +7,18 @@ from statistics import median
 from typing import Final
 
 import psutil
-from bitfleet.local.photo_fleet import PhotoFleet, found_in
 from evidence import Figure, measured, typical
 
 from bench.harness import console, ratios, resident_peak_mb, scratch
 from bench.training_steps import BASELINE, Row, measure
 from bench.training_tasks import CLASSES, MAX_MB, picture_folder
-from protocol import networks
-from protocol.cli.terminal import shown
-from protocol.costs.training_memory import peak_bytes
-from protocol.model.method import Method
-from protocol.model.precision import Precision
-from protocol.networks.mobilenet import MOBILENET_V2
+from bitfleet.common.terminal import shown
+from bitfleet.local.photo_fleet import PhotoFleet, found_in
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.training_memory import peak_bytes
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks.mobilenet import MOBILENET_V2
 
 SPEC: Final = f"mobilenetv2-layout:width=1,input=3x{{0}}x{{0}},classes={CLASSES},zero=114"
 RESNET: Final = f"resnet18-layout:width=1,stem=7x7,input=3x{{0}}x{{0}},classes={CLASSES},zero=114"
@@ -76,7 +76,7 @@ def _device_mb() -> tuple[float, float]:
                     own = agent.cmdline()  # until a new child has its own, it shows the agent's memory
                     children = [each for each in agent.children(recursive=True) if each.cmdline() != own]
                     together_mb.append(sum(each.memory_info().rss for each in (agent, *children)) / 1e6)
-                    trainers = (each for each in children if "edge.training.engine.trainer" in each.cmdline())
+                    trainers = (each for each in children if "bitfleet.edge.training.engine.trainer" in each.cmdline())
                     trainer_mb.extend(resident_peak_mb(each.pid) for each in trainers)
                 time.sleep(SAMPLE_S)
             return any(each["loss"] for each in fleet.api.every("/api/v1/updates"))

@@ -16,19 +16,19 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from bench.harness import progress
-from edge.inference.session import session_of
-from edge.training.engine.learner import EngineLearner
-from edge.training.hyperparameters import MOMENTUM, ROOT_EPSILON
-from edge.training.reference.trainer import TorchLearner
-from edge.training.task import TrainingTask
-from export.passes import to_onnx
-from export.writer import LOGITS, PICTURES
-from protocol import networks
-from protocol.model.architecture import INPUT, INPUT_STEP, NORM_EPSILON, Architecture, Kind, Layer
-from protocol.model.initial import initial_tensors
-from protocol.model.method import Method
-from protocol.model.pooling import GRID
-from protocol.model.precision import Precision
+from bitfleet.edge.inference.session import session_of
+from bitfleet.edge.training.engine.learner import EngineLearner
+from bitfleet.edge.training.hyperparameters import MOMENTUM, ROOT_EPSILON
+from bitfleet.edge.training.reference.trainer import TorchLearner
+from bitfleet.edge.training.task import TrainingTask
+from bitfleet.export.passes import to_onnx
+from bitfleet.export.writer import LOGITS, PICTURES
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.architecture import INPUT, INPUT_STEP, NORM_EPSILON, Architecture, Kind, Layer
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.pooling import GRID
+from bitfleet.protocol.model.precision import Precision
 
 LEARNING_RATE: Final = 0.01
 TUNING_RATE: Final = 1e-4

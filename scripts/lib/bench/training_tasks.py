@@ -14,19 +14,19 @@ import psutil
 from evidence import Figure, at_most, measured
 from PIL import Image
 
-from aggregator.settings.defaults import NEW_FLEET
 from bench.harness import progress, ratios, scratch
-from edge.config import TrainerLimits
-from edge.training.process import Trainer, TrainingRequest
-from edge.training.task import TrainingTask, read_result, write_tensors
-from protocol import networks
-from protocol.codec.payload import Content, Header, decode, encode, encode_with_feedback
-from protocol.costs.energy import MOMENT_PICTURES
-from protocol.costs.training_memory import peak_bytes
-from protocol.model.architecture import Tensors
-from protocol.model.initial import initial_tensors
-from protocol.model.method import Method
-from protocol.model.precision import FP32, Precision
+from bitfleet.aggregator.settings.defaults import NEW_FLEET
+from bitfleet.edge.config import TrainerLimits
+from bitfleet.edge.training.process import Trainer, TrainingRequest
+from bitfleet.edge.training.task import TrainingTask, read_result, write_tensors
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.payload import Content, Header, decode, encode, encode_with_feedback
+from bitfleet.protocol.costs.energy import MOMENT_PICTURES
+from bitfleet.protocol.costs.training_memory import peak_bytes
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.precision import FP32, Precision
 
 CLASSES: Final = 10
 SMALL: Final = f"resnet18:width={{}},stem=3x3,input=3x32x32,classes={CLASSES}"
@@ -109,7 +109,7 @@ def cost_of(case: Case, *, engine: bool) -> Cost:
     request = TrainingRequest(task, folder / "base.msgpack", data, folder / "result.msgpack", CLASSES)
     began_s = time.process_time()
     write_tensors(request.base, decode(sent).tensors)
-    with patch("edge.training.process.has_engine", lambda: engine), Trainer(TrainerLimits(nice=0)) as trainer:
+    with patch("bitfleet.edge.training.process.has_engine", lambda: engine), Trainer(TrainerLimits(nice=0)) as trainer:
         result = read_result(trainer.run(request, lambda _: None, timeout_s=3600))
         (child,) = (each for each in psutil.Process().children() if request.module in each.cmdline())
         child_s = sum(child.cpu_times()[:2])

@@ -20,27 +20,27 @@ from statistics import fmean, median
 from typing import Final, NamedTuple
 from unittest.mock import patch
 
-import bitfleet
 import numpy as np
 from evidence import Bound, Figure, at_least, at_most, measured
 
-from aggregator.policy import candidates, training
-from aggregator.policy._runs import Run
-from aggregator.policy.reasons import Wait
-from aggregator.policy.snapshot import RungState, Snapshot, Version
+import bitfleet
 from bench.best_seeds import training_seed
 from bench.harness import finish, limited, options, progress, scratch
 from bench.sets import SITE_SOURCES, SOURCES
-from edge.classifier._fold_sums import total_sums
-from edge.classifier.feature_cache import Features, features_of
-from edge.classifier.feature_model import FeatureModel
-from edge.data.load import open_source
-from edge.inference.session import session_of, verified_session, with_features
-from export.writer import attach_metadata
-from protocol.classifier import _regions, _unknown, confidence
-from protocol.classifier._noise import noise_pictures
-from protocol.model.pooling import roots_of
-from protocol.model.precision import UInt8
+from bitfleet.aggregator.policy import candidates, training
+from bitfleet.aggregator.policy.reasons import Wait
+from bitfleet.aggregator.policy.runs import Run
+from bitfleet.aggregator.policy.snapshot import RungState, Snapshot, Version
+from bitfleet.datasets.load import open_source
+from bitfleet.edge.classifier.feature_cache import Features, features_of
+from bitfleet.edge.classifier.feature_model import FeatureModel
+from bitfleet.edge.classifier.fold_sums import total_sums
+from bitfleet.edge.inference.session import session_of, verified_session, with_features
+from bitfleet.export.writer import attach_metadata
+from bitfleet.protocol.classifier import confidence, regions, unknown
+from bitfleet.protocol.classifier.noise import noise_pictures
+from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.model.precision import UInt8
 
 PRETRAINED: Final = ("resnet18:W8A8", "resnet18:W4A4@96", "mobilenetv2:W8A8", "dinov2:W8A8")
 CHOSEN_ON: Final = frozenset({"goods", "fruit", "trail", "waste", "bees", "meters", "parking"})
@@ -132,7 +132,7 @@ class Trial:
             facts = self._facts(model, name, for_limit_NI)
             own_NI = codes_of(self.features(model, self._part(name, "test")))
             shown = (own_NI, codes_of(others)[sources_N != _source_of(name)], noise_NI)
-            results.append(Result(name, facts, _shares(_unknown.parse(facts), shown)))
+            results.append(Result(name, facts, _shares(unknown.parse(facts), shown)))
         return results
 
     def _part(self, name: str, part: str) -> Path:
@@ -196,7 +196,7 @@ def run_backbone(model: FeatureModel, pictures_NCHW: UInt8) -> UInt8:
     return np.concatenate([model.extractor.stored(each[None]) for each in pictures_NCHW]).astype(np.uint8)
 
 
-def _shares(rule: _unknown.Rule | None, shown: Sequence[UInt8]) -> Shares:
+def _shares(rule: unknown.Rule | None, shown: Sequence[UInt8]) -> Shares:
     return Shares(*(100 * float(rule.strangers(codes_NI).mean()) if rule else 0.0 for codes_NI in shown))
 
 
@@ -218,7 +218,7 @@ def _figures(title: str, results: Sequence[Result]) -> Iterator[Figure]:
         digits=1,
     )
     yield _mean(f"{title}.noise", {each.name: each.shares.noise for each in results})
-    size_kb = max(len(each.facts.get(_regions.KEY, "")) for each in results) / 1000
+    size_kb = max(len(each.facts.get(regions.KEY, "")) for each in results) / 1000
     yield measured(f"{title}.size", size_kb, "kB", at_most(40), "more in a file", digits=1)
 
 
@@ -229,7 +229,7 @@ def _mean(name: str, by_set: Mapping[str, float], bound: Bound | None = None) ->
 
 def _added_time(model: FeatureModel, facts: Mapping[str, str]) -> Figure:
     """Time single pictures with and without the rule, in turns."""
-    data = attach_metadata(model.path.read_bytes(), _unknown.entries(facts))
+    data = attach_metadata(model.path.read_bytes(), unknown.entries(facts))
     with_rule = verified_session(session_of(with_features(data)), model.network)
     sessions = (with_rule, replace(with_rule, centres=None))
     picture_1CHW = noise_pictures(model.network.input_shape)[-1:]

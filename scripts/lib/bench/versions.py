@@ -30,13 +30,13 @@ from statistics import median
 from typing import Final, TextIO, cast
 
 import psutil
-from bitfleet.local.photo_fleet import Photographs, found_in
-from bitfleet.local.processes import Child, Children, ProcessFleet
-from bitfleet.package.source import ROOT
 from evidence import Figure, at_most, measured
 from PIL import Image
 
 from bench.harness import finish, limited, options, progress, scratch
+from bitfleet.local.photo_fleet import Photographs, found_in
+from bitfleet.local.processes import Child, Children, ProcessFleet
+from bitfleet.package.source import ROOT
 
 PARTS: Final = ("path", "pictures", "age", "size")
 TEST_PICTURES: Final = (0, 300, 3_000)

@@ -26,24 +26,24 @@ from typing import Any, Final
 from zlib import crc32
 
 import numpy as np
+from sqlalchemy import select
+
+from bitfleet.aggregator.context import ignore
+from bitfleet.aggregator.storage.state_dir import DATABASE
+from bitfleet.aggregator.uplink import handlers
+from bitfleet.datasets.load import open_source
+from bitfleet.edge.classifier.feature_cache import cache_in
+from bitfleet.edge.classifier.feature_model import FeatureModel
+from bitfleet.edge.config import Config
+from bitfleet.edge.daemon.pictures import FolderWatch, OwnPictures
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.edge.training.process import FeaturesRequest
 from bitfleet.learning import new_network
 from bitfleet.local.in_process import compute
 from bitfleet.local.photo_fleet import found_in
-from sqlalchemy import select
-
-from aggregator.context import ignore
-from aggregator.storage.state_dir import DATABASE
-from aggregator.uplink import handlers
-from edge.classifier.feature_cache import cache_in
-from edge.classifier.feature_model import FeatureModel
-from edge.config import Config
-from edge.daemon.pictures import FolderWatch, OwnPictures
-from edge.data.load import open_source
-from edge.storage.journal import Journal
-from edge.training.process import FeaturesRequest
-from protocol.classifier import feature_sums, held_out, ridge
-from protocol.model.pooling import roots_of
-from protocol.wire.messages import Answers, Birth
+from bitfleet.protocol.classifier import feature_sums, held_out, ridge
+from bitfleet.protocol.model.pooling import roots_of
+from bitfleet.protocol.wire.messages import Answers, Birth
 
 PICTURES: Final = 20_000
 VERSIONS: Final = 10_000

@@ -22,10 +22,10 @@ from cameras.films import encoded
 from evidence import Figure, at_most, measured
 from PIL import Image
 
-from edge.camera.sources.choose import source_of
-from edge.camera.sources.feed import Feed
-from edge.camera.sources.video import AWAKE_S
-from edge.settings.camera import CameraConfig
+from bitfleet.edge.camera.sources.choose import source_of
+from bitfleet.edge.camera.sources.feed import Feed
+from bitfleet.edge.camera.sources.video import AWAKE_S
+from bitfleet.edge.settings.camera import CameraConfig
 
 SIZE = (1920, 1080)
 RATE = 25

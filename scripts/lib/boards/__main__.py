@@ -28,14 +28,14 @@ from evidence import Bound, Figure, measured
 from rich.table import Table
 from samples.narrow import CALIBRATION, SPECS, quantized, real_pictures
 
+from bitfleet.edge.inference.session import identify, metadata, session_of
+from bitfleet.edge.measure.pictures import pictures_for
+from bitfleet.export.passes import to_onnx
+from bitfleet.export.reference import IntegerNetwork
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.precision import Precision
 from boards import count, speed, training_speed
 from boards.emulator import BOARDS, output_of, prepare_emulator, run_emulated
-from edge.inference.session import identify, metadata, session_of
-from edge.measure.pictures import pictures_for
-from export.passes import to_onnx
-from export.reference import IntegerNetwork
-from protocol import networks
-from protocol.model.precision import Precision
 
 PROCESSORS: Final = {
     "cortex-a53": "Raspberry Pi 3",

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from bench.harness import console
+
 from bitfleet.machine.debian_archive import RELEASE, Archive, mirror
 from bitfleet.package import slot
 from bitfleet.package.source import ROOT

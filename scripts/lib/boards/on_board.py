@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from protocol import operators
+from bitfleet.protocol import operators
 
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"
 

@@ -12,8 +12,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from bitfleet.machine.extension import QUANTIZED, flags, sources
 from evidence import Figure, measured
+
+from bitfleet.machine.extension import QUANTIZED, flags, sources
 
 COMPILER: Final = "aarch64-linux-gnu-gcc"
 LIKE_A76: Final = "neoverse-n1"

@@ -8,13 +8,13 @@ import json
 import numpy as np
 import torch
 
-from edge.data import Dataset
-from edge.training.engine.trainer import train as train_with_engine
-from edge.training.reference.trainer import train
-from edge.training.task import TrainingTask
-from protocol import networks
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
+from bitfleet.datasets import Dataset
+from bitfleet.edge.training.engine.trainer import train as train_with_engine
+from bitfleet.edge.training.reference.trainer import train
+from bitfleet.edge.training.task import TrainingTask
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
 
 NETWORK = "resnet18:width=0.0625,stem=3x3,input=1x16x16,classes=2"
 PICTURES = 8

@@ -4,14 +4,14 @@ from collections.abc import Iterator
 from math import ceil, prod
 from typing import Final
 
-from bitfleet.machine.extension import ENGINE, flags, sources
 from evidence import Figure, measured
 
+from bitfleet.machine.extension import ENGINE, flags, sources
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.training_memory import trained_owners
+from bitfleet.protocol.model.architecture import Layer
+from bitfleet.protocol.model.method import Method
 from boards.speed import assembly, count, cycles, loops
-from protocol import networks
-from protocol.costs.training_memory import trained_owners
-from protocol.model.architecture import Layer
-from protocol.model.method import Method
 
 HERTZ: Final = {"cortex-a53": 1.0e9, "cortex-a72": 1.8e9, "cortex-a76": 2.4e9}
 """Of a Raspberry Pi Zero 2 W, 4 and 5."""

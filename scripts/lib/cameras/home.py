@@ -11,18 +11,18 @@ from urllib.parse import unquote
 
 import numpy as np
 import urllib3
-from bitfleet.local.processes import Children, bitfleet_command
 from PIL import Image
 from playwright.sync_api import Page, ViewportSize
 
+from bitfleet.datasets.class_folders import NEW_PICTURES
+from bitfleet.edge.camera import status
+from bitfleet.edge.camera.changes import SETTLE_S
+from bitfleet.edge.camera.sampling import jpeg_of
+from bitfleet.edge.first_boot.boot_file import to_toml
+from bitfleet.local.processes import Children, bitfleet_command
+from bitfleet.protocol.model.precision import Float32
 from cameras.network_camera import NetworkCamera
 from cameras.scenes import Scene, jpeg
-from edge.camera import status
-from edge.camera.changes import SETTLE_S
-from edge.camera.keeping import jpeg_of
-from edge.data.class_folders import NEW_PICTURES
-from edge.first_boot.boot_file import to_toml
-from protocol.model.precision import Float32
 
 PHONE: Final = ViewportSize(width=412, height=800)
 WITHIN_S: Final = 120.0

@@ -12,7 +12,6 @@ from typing import Any, Final, Self
 from urllib.parse import urlsplit
 
 from bitfleet.local.photo_fleet import PhotoFleet
-
 from cameras.home import Home
 from cameras.network_camera import NetworkCamera
 from cameras.scenes import NOBODY, Scenes

@@ -40,7 +40,9 @@ VARYING_KEYS: Final = (
 """What is inside these depends on the close calls of a newly learned model, or on the installed libraries."""
 DIGESTS: Final = re.compile(r"[0-9a-f]{64}|(?<=_heat_)[a-z]{8}")
 """The SHA-256 of a file, and the tag of a heat map, which comes from its picture's absolute path."""
-_OPEN_STORE: Final = "import sys, pathlib, aggregator.storage.store as s; s.Store(pathlib.Path(sys.argv[1])).close()"
+_OPEN_STORE: Final = (
+    "import sys, pathlib, bitfleet.aggregator.storage.store as s; s.Store(pathlib.Path(sys.argv[1])).close()"
+)
 
 Observation = dict[str, Any]
 Record = dict[str, list[Observation]]

@@ -12,16 +12,16 @@ from typing import Any
 
 import numpy as np
 
-from protocol.classifier import feature_sums, held_out
-from protocol.classifier.feature_sums import FOLDS, FeatureSums
-from protocol.classifier.held_out import HeldOut
-from protocol.codec.payload import Content, Header, Payload, decode, encode
-from protocol.codec.recipe import DEFAULT_RECIPE
-from protocol.model.architecture import Architecture, Role, Tensors
-from protocol.model.precision import Precision
-from protocol.networks import resnet18
-from protocol.wire.envelope import Stamp, seal
-from protocol.wire.messages import (
+from bitfleet.protocol.classifier import feature_sums, held_out
+from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums
+from bitfleet.protocol.classifier.held_out import HeldOut
+from bitfleet.protocol.codec.payload import Content, Header, Payload, decode, encode
+from bitfleet.protocol.codec.recipe import DEFAULT_RECIPE
+from bitfleet.protocol.model.architecture import Architecture, Role, Tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import resnet18
+from bitfleet.protocol.wire.envelope import Stamp, seal
+from bitfleet.protocol.wire.messages import (
     AgentOffer,
     Birth,
     Classes,
@@ -45,8 +45,8 @@ from protocol.wire.messages import (
     Status,
     Telemetry,
 )
-from protocol.wire.release import sign_release
-from protocol.wire.signing import SigningKey
+from bitfleet.protocol.wire.release import sign_release
+from bitfleet.protocol.wire.signing import SigningKey
 
 FOLDER = Path(__file__).parents[3] / "tests" / "golden" / "v1"
 NETWORK = resnet18(width=0.0625, input_shape=(1, 8, 8), classes=3)

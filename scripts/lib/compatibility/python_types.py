@@ -17,9 +17,7 @@ from typing import Final
 
 import bitfleet
 
-import protocol
-
-PAGE: Final = Path(protocol.__file__).parents[1] / "docs" / "reference" / "python.md"
+PAGE: Final = Path(bitfleet.__file__).parents[2] / "docs" / "reference" / "python.md"
 VARYING: Final = frozenset({"cost", "suspect_labels", "mistakes"})
 """What is inside these depends on the machine's meters, or on close calls."""
 

@@ -7,8 +7,6 @@ from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[3]
-PACKAGES: Final = ("protocol", "export", "edge", "aggregator", "bitfleet")
-_PRINT_FILES: Final = "import sys; print(*(__import__(name).__file__ for name in sys.argv[1:]), sep='\\n')"
 
 
 def short_name(commit: str) -> str:
@@ -28,20 +26,19 @@ def check_out(commit: str, folder: Path) -> dict[str, str]:
 def environment_of(checkout: Path) -> dict[str, str]:
     """Return the environment in which Python imports a checkout's code, even if another checkout is installed."""
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
-    if _foreign_files(environment, checkout):
+    if not _imported_file(environment).is_relative_to(checkout.resolve()):
         environment["PYTHONSAFEPATH"] = "1"  # also avoids the tests' fork server, which has imported the installed code
-    search_path = (checkout, checkout / "scripts", checkout / "scripts" / "lib")
+    search_path = [checkout / "scripts", checkout / "scripts" / "lib"]
+    if not (checkout / "scripts" / "bitfleet" / "edge").exists():
+        search_path.append(checkout)  # the top folders of this commit are packages of their own
     environment["PYTHONPATH"] = os.pathsep.join(map(str, search_path))
-    if files := _foreign_files(environment, checkout):
-        raise ImportError(f"Python imports {files[0]}: expected the code in {checkout}")
+    if not (file := _imported_file(environment)).is_relative_to(checkout.resolve()):
+        raise ImportError(f"Python imports {file}: expected the code in {checkout}")
     return environment
 
 
-def _foreign_files(environment: dict[str, str], checkout: Path) -> list[str]:
-    """Return the files of our packages that Python would import from elsewhere."""
-    homes = {checkout.resolve(), checkout.resolve() / "scripts"}
-    files = run_python(environment, _PRINT_FILES, *PACKAGES).splitlines()
-    return [file for file in files if Path(file).resolve().parents[1] not in homes]
+def _imported_file(environment: dict[str, str]) -> Path:
+    return Path(run_python(environment, "import bitfleet; print(bitfleet.__file__, end='')")).resolve()
 
 
 def run_python(environment: dict[str, str], code: str, *arguments: str | Path) -> str:

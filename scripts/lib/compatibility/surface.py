@@ -20,7 +20,6 @@ from typing import Any, Final
 
 import typer
 
-ROOT: Final = Path(__file__).parents[3]
 NETWORK: Final = "cnn4:width=0.25,input=1x28x28,classes=10"
 
 Surface = dict[str, dict[str, Any]]
@@ -83,7 +82,7 @@ def _missing_commands(earlier: dict[str, list[str]]) -> Iterator[str]:
 
 def routes() -> dict[str, dict[str, Any]]:
     """Return the parameters and response fields of every route, by method and path."""
-    from aggregator.api.app import build_app  # noqa: PLC0415
+    from bitfleet.aggregator.api.app import build_app  # noqa: PLC0415
 
     alone: Any = SimpleNamespace(fleet=SimpleNamespace(leaves=None, root=None))  # only requests need more
     description = build_app(alone).openapi()
@@ -122,9 +121,9 @@ def _missing_routes(earlier: dict[str, dict[str, Any]]) -> Iterator[str]:
 
 def settings() -> dict[str, dict[str, Any]]:
     """Return each setting with its default, if that default can be written in a settings file."""
-    from aggregator.config import Config  # noqa: PLC0415
-    from aggregator.settings.job import Job  # noqa: PLC0415
-    from edge.config import Config as EdgeConfig  # noqa: PLC0415
+    from bitfleet.aggregator.config import Config  # noqa: PLC0415
+    from bitfleet.aggregator.settings.job import Job  # noqa: PLC0415
+    from bitfleet.edge.config import Config as EdgeConfig  # noqa: PLC0415
 
     def defaults(config: type[Any]) -> dict[str, Any]:
         found = {field.name: _plain(field.default) for field in fields(config) if field.default is not MISSING}
@@ -140,8 +139,8 @@ def _plain(value: Any) -> Any:
 
 
 def _missing_settings(earlier: dict[str, dict[str, Any]]) -> Iterator[str]:
-    from aggregator.config import load  # noqa: PLC0415
-    from edge.config import read_config  # noqa: PLC0415
+    from bitfleet.aggregator.config import load  # noqa: PLC0415
+    from bitfleet.edge.config import read_config  # noqa: PLC0415
 
     job = f'[job]\narchitecture = "{NETWORK}"\n'
     with tempfile.TemporaryDirectory() as folder:
@@ -221,7 +220,6 @@ def _lacks(what: str, earlier: Iterable[str], now: Iterable[str]) -> Iterator[st
 
 if __name__ == "__main__":
     warnings.simplefilter("ignore")
-    sys.path.insert(0, str(ROOT))
     for file in map(Path, sys.argv[1:]):
         for line in missing(json.loads(file.read_text(encoding="utf-8"))):
             print(f"{file}: {line}")

@@ -17,21 +17,19 @@ from typing import Any, Final, TypeVar
 
 import numpy as np
 
-from compatibility import golden
-from compatibility.golden import write_missing
-from protocol import networks
-from protocol.classifier import feature_sums
-from protocol.codec import payload
-from protocol.codec.payload import Content, Header, decode, encode
-from protocol.errors import Refusal
-from protocol.model._trained_weights import centres_of
-from protocol.model.architecture import Norm
-from protocol.model.network_table import network_table
-from protocol.model.precision import Precision, parse_several
-from protocol.networks import FAMILIES, cnn4
-from protocol.privacy import masked_sums
-from protocol.wire import envelope
-from protocol.wire.messages import (
+from bitfleet.protocol import networks
+from bitfleet.protocol.classifier import feature_sums
+from bitfleet.protocol.codec import payload
+from bitfleet.protocol.codec.payload import Content, Header, decode, encode
+from bitfleet.protocol.errors import Refusal
+from bitfleet.protocol.model.architecture import Norm
+from bitfleet.protocol.model.network_table import network_table
+from bitfleet.protocol.model.precision import Precision, parse_several
+from bitfleet.protocol.model.trained_weights import centres_of
+from bitfleet.protocol.networks import FAMILIES, cnn4
+from bitfleet.protocol.privacy import masked_sums
+from bitfleet.protocol.wire import envelope
+from bitfleet.protocol.wire.messages import (
     GUARDED_BY_SESSION,
     NUMBERS,
     TYPES,
@@ -41,7 +39,9 @@ from protocol.wire.messages import (
     Message,
     ModelOffer,
 )
-from protocol.wire.schema import Blob, Choice, Flag, Int, Kind, Real, Record, Sequence, Text, to_map
+from bitfleet.protocol.wire.schema import Blob, Choice, Flag, Int, Kind, Real, Record, Sequence, Text, to_map
+from compatibility import golden
+from compatibility.golden import write_missing
 
 Vector = dict[str, Any]
 Files = Mapping[str, Callable[[], Vector | bytes]]

@@ -11,7 +11,6 @@ from argparse import ArgumentParser, RawDescriptionHelpFormatter
 from itertools import chain
 
 from bitfleet.package.source import ROOT
-
 from docs import benchmarks, reference, site
 
 

@@ -13,18 +13,18 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from bench.sets import ALL_SOURCES
-from bitfleet.package.source import ROOT
 from evidence import Figure, read
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
+from bitfleet.edge.board_check.synthetic import NETWORK, RUNGS
+from bitfleet.package.source import ROOT
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.boards import BOARDS, SHORT_NAMES, board_of
+from bitfleet.protocol.costs.ranges import Span, predicted_range_ms
+from bitfleet.protocol.model.rung_names import with_pixels
+from bitfleet.protocol.model.rungs import parse_rung, precision_of
 from docs import ladder_chart
 from docs.markdown import MANUAL, filled
-from edge.board_check.synthetic import NETWORK, RUNGS
-from protocol import networks
-from protocol.costs._ranges import Span, predicted_range_ms
-from protocol.costs.boards import BOARDS, SHORT_NAMES, board_of
-from protocol.model._rung_names import with_pixels
-from protocol.model.rungs import parse_rung, precision_of
 
 TEMPLATES: Final = Path(__file__).with_name("benchmark_pages")
 RECORDS: Final = MANUAL / "results" / "bench"

@@ -9,14 +9,14 @@ from itertools import groupby
 from textwrap import dedent
 from typing import Any, Final, NamedTuple
 
-from bitfleet.cli import command_of
-from bitfleet.commands.table import COMMANDS, OF_THE_AGENT
 from rich.text import Text
 
-from aggregator.config import Config
-from aggregator.settings.job import Job
+from bitfleet.aggregator.config import Config
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.cli import command_of
+from bitfleet.commands.table import COMMANDS, OF_THE_AGENT
+from bitfleet.common.spelling import spell
 from docs.markdown import prose, table
-from protocol.cli.spelling import spell
 
 COMMON: Final[Mapping[str, Mapping[str, tuple[str, ...]]]] = {
     "fleet-options": {"status": ("--state", "--url", "--job")},

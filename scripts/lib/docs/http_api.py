@@ -3,8 +3,8 @@
 from fastapi.openapi.utils import get_openapi
 from fastapi.routing import APIRoute
 
-from aggregator.api.app import ROUTERS
-from aggregator.security.roles import least
+from bitfleet.aggregator.api.app import ROUTERS
+from bitfleet.aggregator.security.roles import least
 from docs.markdown import prose, table
 
 

@@ -2,9 +2,9 @@
 
 from typing import Final
 
-from aggregator.security.roles import ANONYMOUS, GIVEN, LEAST, Actor, Role
+from bitfleet.aggregator.security.roles import ANONYMOUS, GIVEN, LEAST, Actor, Role
+from bitfleet.protocol.wire.rights import DEVICE_RIGHTS
 from docs.markdown import table
-from protocol.wire.rights import DEVICE_RIGHTS
 
 DEVICES: Final = ("member", "pending device", "revoked device")
 """The states of a device, which never has a user's token."""

@@ -4,7 +4,6 @@ import inspect
 from collections.abc import Callable
 
 import bitfleet
-
 from docs.markdown import prose, table
 
 

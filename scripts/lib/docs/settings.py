@@ -7,13 +7,13 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Any, Final
 
-from aggregator import config as aggregator
-from aggregator.rounds import kinds
-from aggregator.settings import defaults
-from aggregator.settings.job import Job
+from bitfleet.aggregator import config as aggregator
+from bitfleet.aggregator.rounds import kinds
+from bitfleet.aggregator.settings import defaults
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.edge import config as edge
+from bitfleet.edge.settings.camera import CameraConfig
 from docs.markdown import table
-from edge import config as edge
-from edge.settings.camera import CameraConfig
 
 NO_EFFECT: Final = "no effect"
 

@@ -13,7 +13,6 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from bitfleet.package.source import ROOT
-
 from docs.markdown import MANUAL
 
 OUTPUT: Final = ROOT / "build" / "site"

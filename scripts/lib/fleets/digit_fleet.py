@@ -10,18 +10,18 @@ from pathlib import Path
 from typing import Final
 
 import numpy as np
-from bitfleet.samples import load_digits
 from PIL import Image
 from sqlalchemy import select
 
-from aggregator.ladder.training.rungs import ROUNDS
-from aggregator.policy.reasons import Ending
-from aggregator.storage.tables import TOP_RUNG, Device, Export, Model, Round, RoundCode, Update
+from bitfleet.aggregator.ladder.training.rungs import ROUNDS
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.storage.tables import TOP_RUNG, Device, Export, Model, Round, RoundCode, Update
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.payload import Content, Header, encode
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import FP32
+from bitfleet.samples import load_digits
 from fleets.mortal import MortalFleet, Schedules
-from protocol import networks
-from protocol.codec.payload import Content, Header, encode
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import FP32
 
 NETWORK: Final = "cnn4:width=0.25,input=1x8x8,classes=10"
 DEVICES: Final = ("pi-0", "pi-1")

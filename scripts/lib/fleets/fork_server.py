@@ -20,9 +20,9 @@ from io import TextIOWrapper
 from pathlib import Path
 from typing import Final, NoReturn
 
-from aggregator.mqtt.exit_with_parent import PR_SET_PDEATHSIG
+from bitfleet.aggregator.mqtt.exit_with_parent import PR_SET_PDEATHSIG
+from bitfleet.common.entry import importing
 from fleets.launcher import Launcher, Request
-from protocol.cli.entry import importing
 
 PRELOADED: Final = (
     "bitfleet.cli",
@@ -30,14 +30,14 @@ PRELOADED: Final = (
     "bitfleet.commands.with_model",
     "bitfleet.flash.download",
     "bitfleet.learning",
-    "aggregator.dashboard",
-    "aggregator.mqtt.embedded",
-    "aggregator.service",
-    "edge.classifier.feature_tasks",
-    "edge.commands.app",
-    "edge.daemon.service",
-    "edge.training.engine.trainer",
-    "export.commands.check",
+    "bitfleet.aggregator.dashboard",
+    "bitfleet.aggregator.mqtt.embedded",
+    "bitfleet.aggregator.service",
+    "bitfleet.edge.classifier.feature_tasks",
+    "bitfleet.edge.commands.agent",
+    "bitfleet.edge.daemon.service",
+    "bitfleet.edge.training.engine.trainer",
+    "bitfleet.export.commands.check",
     *("scipy.optimize", "sqlalchemy.dialects.sqlite", "typer.rich_utils"),
 )
 """None of them may start a thread, or keep a variable that is missing from `launcher.READ_AT_STARTUP`."""

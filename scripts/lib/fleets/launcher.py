@@ -23,13 +23,12 @@ from pathlib import Path
 from typing import Any, Final
 from unittest.mock import patch
 
+from bitfleet.aggregator.mqtt import exit_with_parent
 from bitfleet.local.processes import Child
-
-from aggregator.mqtt import exit_with_parent
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 LIBRARY: Final = ROOT / "scripts" / "lib"
-PACKAGES: Final = frozenset({"aggregator", "bitfleet", "edge", "export", "fleets", "virtual"})
+PACKAGES: Final = frozenset({"bitfleet", "fleets", "virtual"})
 READ_AT_STARTUP: Final = re.compile(
     r"PYTHON(?!PATH|DONTWRITE)|LD_|GLIBC_|MALLOC_|OMP_|OPENBLAS_|LANG|LC_|TZ|FORCE_COLOR|BITFLEET_KERNEL"
 )

@@ -21,23 +21,23 @@ from typing import Any, Final
 from unittest.mock import patch
 
 import psutil
-from bitfleet.local.processes import NOTHING, Child, Children, ProcessFleet
 from urllib3 import PoolManager
 
-from aggregator.config import load
-from aggregator.service import open_service
-from aggregator.storage.state_dir import DATABASE
-from aggregator.storage.store import StoreReader
-from aggregator.storage.tables import MAIN, Model, Round, RoundState
-from edge.config import read_config
-from edge.daemon.assembly import assembled, open_journal
-from edge.daemon.context import BackgroundLane
-from edge.daemon.loop import Agent
-from edge.joining.membership import device_key
-from edge.joining.provisioning import Provisioner
-from edge.storage.lifecycle import Lifecycle
+from bitfleet.aggregator.config import load
+from bitfleet.aggregator.service import open_service
+from bitfleet.aggregator.storage.state_dir import DATABASE
+from bitfleet.aggregator.storage.store import StoreReader
+from bitfleet.aggregator.storage.tables import MAIN, Model, Round, RoundState
+from bitfleet.edge.config import read_config
+from bitfleet.edge.daemon.assembly import assembled, open_journal
+from bitfleet.edge.daemon.context import BackgroundLane
+from bitfleet.edge.daemon.loop import Agent
+from bitfleet.edge.joining.membership import device_key
+from bitfleet.edge.joining.provisioning import Provisioner
+from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.local.processes import NOTHING, Child, Children, ProcessFleet
+from bitfleet.protocol.wire.tasks import kind_of
 from fleets.launcher import LIBRARY, ForkedChild
-from protocol.wire.tasks import kind_of
 
 AGGREGATOR: Final = "aggregator"
 STOP: Final = ":stop"
@@ -133,7 +133,7 @@ class _Mortals(Children):
         self._schedules = schedules
         self.by_name = dict[str, Mortal]()
 
-    def start(self, name: str, program: str, *arguments: str, environment: Mapping[str, str] = NOTHING) -> Child:  # noqa: ARG002
+    def start(self, name: str, *arguments: str, environment: Mapping[str, str] = NOTHING) -> Child:  # noqa: ARG002
         self.by_name[name] = Mortal(name, arguments[-1], self._logs / f"{name}.log", self._schedules.get(name, ()))
         return self.add(self.by_name[name])
 

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import psycopg
+
 from bitfleet.machine import installed
 
 READY_WITHIN_S: Final = 30.0

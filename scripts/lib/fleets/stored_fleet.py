@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 import numpy as np
+
 from bitfleet.local.processes import AggregatorApi, Children, bitfleet_command
 from bitfleet.samples import handwritten
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from flwr.client import NumPyClient, start_client
 
-from edge.storage.arrays import read_arrays, write_arrays
+from bitfleet.common.files.arrays import read_arrays, write_arrays
 
 
 class Trained(NumPyClient):  # type: ignore[misc]  # Flower lives in another environment

@@ -14,10 +14,10 @@ from typing import Any, Final, Self
 import numpy as np
 import psutil
 from bench.turns import Player
-from bitfleet.package.source import ROOT
 
-from aggregator.addresses.ports import free_port
-from protocol.model.architecture import Tensors
+from bitfleet.aggregator.addresses.ports import free_port
+from bitfleet.package.source import ROOT
+from bitfleet.protocol.model.architecture import Tensors
 
 HOST: Final = "127.0.0.1"
 ENVIRONMENT: Final = "BITFLEET_FLOWER"

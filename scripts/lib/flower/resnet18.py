@@ -13,12 +13,12 @@ from samples.foreign_resnet import ResNet
 from torch import Tensor, nn
 from torch.nn import functional
 
-from edge.data import load
-from edge.data.dataset import Numbers
-from edge.training.augmentation import flipped, varied
-from protocol.classifier import turns
-from protocol.model.architecture import InputShape, Tensors
-from protocol.networks import DEFAULT_NETWORK
+from bitfleet.datasets import load
+from bitfleet.datasets.dataset import Numbers
+from bitfleet.edge.training.augmentation import flipped, varied
+from bitfleet.protocol.classifier import flips
+from bitfleet.protocol.model.architecture import InputShape, Tensors
+from bitfleet.protocol.networks import DEFAULT_NETWORK
 
 BATCH: Final = 16
 CLASSIFIER_RATE: Final = 3e-3
@@ -107,7 +107,7 @@ class Trainer:
 
     def _augmented(self, numbers_B: Numbers) -> Tensor:
         pictures_BCHW = varied(self.dataset.pictures_NCHW[numbers_B], self._rng)
-        flips_B = turns.of_pictures(self._plan.flips, self.dataset.labels_N[numbers_B], pictures_BCHW.shape)
+        flips_B = flips.of_pictures(self._plan.flips, self.dataset.labels_N[numbers_B], pictures_BCHW.shape)
         return torch.tensor(flipped(pictures_BCHW, flips_B, self._rng)).contiguous(memory_format=torch.channels_last)
 
     def _shuffled(self) -> Iterator[int]:

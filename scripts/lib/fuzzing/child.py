@@ -7,7 +7,7 @@ import sys
 
 import atheris
 
-with atheris.instrument_imports(include=["protocol", "aggregator.merge"]):
+with atheris.instrument_imports(include=["bitfleet.protocol", "bitfleet.aggregator.merge"]):
     from fuzzing.targets import TARGETS
 
 

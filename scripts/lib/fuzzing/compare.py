@@ -11,8 +11,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from protocol.errors import RemoteProtocolError
-from protocol.wire.reader import Reader
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.wire.reader import Reader
 
 KIT: Final = Path(__file__).parent.parent.parent.parent / "tests" / "conformance"
 T = TypeVar("T")

@@ -12,10 +12,36 @@ from zlib import crc32
 import numpy as np
 from compatibility import golden
 
-from aggregator.merge import MergeError, PartialSum
-from aggregator.merge.global_model import GlobalModel
-from aggregator.merge.serialization import from_bytes, to_bytes, votes_from_bytes, votes_to_bytes
-from aggregator.merge.vote_sum import VoteSum
+from bitfleet.aggregator.merge import MergeError, PartialSum
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.merge.serialization import from_bytes, to_bytes, votes_from_bytes, votes_to_bytes
+from bitfleet.aggregator.merge.vote_sum import VoteSum
+from bitfleet.protocol.classifier import feature_sums, flip_probe, grouping, held_out, held_out_patch, sums_patch
+from bitfleet.protocol.classifier.grouping import Grouping
+from bitfleet.protocol.classifier.sums_upload import SumsUpload
+from bitfleet.protocol.codec.base import Coder
+from bitfleet.protocol.codec.bitpack import Bitpack
+from bitfleet.protocol.codec.golomb import Golomb
+from bitfleet.protocol.codec.huffman import Huffman
+from bitfleet.protocol.codec.layout import layout_of_head
+from bitfleet.protocol.codec.payload import Content, Header, decode, encode, read, read_header
+from bitfleet.protocol.codec.range_coder import RangeCoder
+from bitfleet.protocol.codec.range_queue import PlainDecoder, PlainEncoder
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.codec.rotation import padded_size
+from bitfleet.protocol.codec.varint import read_varint, varint
+from bitfleet.protocol.model import patch, weight_patch
+from bitfleet.protocol.model.precision import Precision, join, parse_several
+from bitfleet.protocol.networks import parse
+from bitfleet.protocol.operators import onnx_file
+from bitfleet.protocol.privacy import masked_sums
+from bitfleet.protocol.privacy.device_set import DeviceSet, SetRefused, open_seeds
+from bitfleet.protocol.privacy.sealing import HelperKey
+from bitfleet.protocol.wire.chunks import Assembly, chunk_count, from_bitmap, to_bitmap
+from bitfleet.protocol.wire.envelope import DOMAIN, Stamp, open_envelope, seal
+from bitfleet.protocol.wire.messages import MAX_CHUNKS, MAX_PAYLOAD_BYTES
+from bitfleet.protocol.wire.replay import NOTHING_SEEN, admit
+from bitfleet.protocol.wire.topics import Topics
 from fuzzing.compare import (
     Disagreement,
     Target,
@@ -28,32 +54,6 @@ from fuzzing.compare import (
     require_same,
     whole,
 )
-from protocol.classifier import _grouping, _held_out_patch, _sums_patch, feature_sums, held_out, turn_probe
-from protocol.classifier._grouping import Grouping
-from protocol.classifier._sums_upload import SumsUpload
-from protocol.codec.base import Coder
-from protocol.codec.bitpack import Bitpack
-from protocol.codec.golomb import Golomb
-from protocol.codec.huffman import Huffman
-from protocol.codec.layout import layout_of_head
-from protocol.codec.payload import Content, Header, decode, encode, read, read_header
-from protocol.codec.range_coder import RangeCoder
-from protocol.codec.range_queue import PlainDecoder, PlainEncoder
-from protocol.codec.recipe import Recipe
-from protocol.codec.rotation import padded_size
-from protocol.codec.varint import read_varint, varint
-from protocol.model import patch, weight_patch
-from protocol.model.precision import Precision, join, parse_several
-from protocol.networks import parse
-from protocol.operators import onnx_file
-from protocol.privacy import masked_sums
-from protocol.privacy.device_set import DeviceSet, SetRefused, open_seeds
-from protocol.privacy.sealing import HelperKey
-from protocol.wire.chunks import Assembly, chunk_count, from_bitmap, to_bitmap
-from protocol.wire.envelope import DOMAIN, Stamp, open_envelope, seal
-from protocol.wire.messages import MAX_CHUNKS, MAX_PAYLOAD_BYTES
-from protocol.wire.replay import NOTHING_SEEN, admit
-from protocol.wire.topics import Topics
 
 MAX_SEED: Final = 20_000
 """Bytes of the largest seed; fuzzing makes no progress with larger ones."""
@@ -312,8 +312,8 @@ def sums_seeds() -> Iterator[bytes]:
 
 
 def run_probe(data: bytes) -> None:
-    if cells := outcome(lambda: turn_probe.found_in(data)):
-        require_same(turn_probe.encode(turn_probe.total(cells)), turn_probe.encode(cells), "cells of a probe")
+    if cells := outcome(lambda: flip_probe.found_in(data)):
+        require_same(flip_probe.encode(flip_probe.total(cells)), flip_probe.encode(cells), "cells of a probe")
 
 
 def probe_seeds() -> Iterator[bytes]:
@@ -321,8 +321,8 @@ def probe_seeds() -> Iterator[bytes]:
         codes_NVI = np.arange(12 * count, dtype=np.uint8).reshape(count, 4, 3)
         labels_N = np.arange(count) % 3
         sums = feature_sums.FeatureSums.of(codes_NVI[:, 0], labels_N, np.arange(count))
-        cells = turn_probe.total(map(turn_probe.of_picture, codes_NVI, labels_N.tolist(), range(count)))
-        yield feature_sums.encode(sums, bytes(32), bytes(32), probe=turn_probe.encode(cells))
+        cells = flip_probe.total(map(flip_probe.of_picture, codes_NVI, labels_N.tolist(), range(count)))
+        yield feature_sums.encode(sums, bytes(32), bytes(32), probe=flip_probe.encode(cells))
 
 
 def run_masked_sums(data: bytes) -> None:
@@ -346,12 +346,12 @@ def run_held_out(data: bytes) -> None:
 def run_score(data: bytes) -> None:
     if (score := outcome(lambda: held_out.decode_score(data))) is not None:
         require_same(held_out.encode_score(score), data, "score round trip")
-    outcome(lambda: _grouping.decode_with_score(data))
+    outcome(lambda: grouping.decode_with_score(data))
 
 
 def score_seeds() -> Iterator[bytes]:
     yield from (held_out.encode_score(held_out.Score(8**at, 7**at, 2**at, 1.5**at)) for at in range(8))
-    yield held_out.encode_score(held_out.Score(8, 7)) + _grouping.encode(Grouping("days", 2, 5))
+    yield held_out.encode_score(held_out.Score(8, 7)) + grouping.encode(Grouping("days", 2, 5))
 
 
 def held_out_seeds() -> Iterator[bytes]:
@@ -408,18 +408,18 @@ def _base_in(file: str) -> bytes:
 
 def run_sums_patch(data: bytes) -> None:
     outcome(lambda: SumsUpload.split(data).to_bytes())
-    for each in _as_is_and_compressed(data, _sums_patch.MAGIC):
-        if read_patch := outcome(partial(_sums_patch.read, each)):
+    for each in _as_is_and_compressed(data, sums_patch.MAGIC):
+        if read_patch := outcome(partial(sums_patch.read, each)):
             base = _base_in("patches-of-sums")
-            ours = outcome(partial(_sums_patch.apply, feature_sums.read(base)[1], [read_patch]))
+            ours = outcome(partial(sums_patch.apply, feature_sums.read(base)[1], [read_patch]))
             theirs = other(partial(independent.Sums.read(base).patched, each))
-            require_same(ours and _sums_patch.digest_of(ours[1]), theirs and theirs.digest(), "patched sums")
+            require_same(ours and sums_patch.digest_of(ours[1]), theirs and theirs.digest(), "patched sums")
 
 
 def run_held_out_patch(data: bytes) -> None:
     base = _base_in("patches-of-held-out")
-    for each in _as_is_and_compressed(data, _held_out_patch.MAGIC):
-        if ours := outcome(partial(_held_out_patch.apply, base, each, 4096)):
+    for each in _as_is_and_compressed(data, held_out_patch.MAGIC):
+        if ours := outcome(partial(held_out_patch.apply, base, each, 4096)):
             require_same(ours, independent.patched_held_out(base, each), "patched classifiers")
 
 

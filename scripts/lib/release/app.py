@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Final
 
 from bitfleet.package.source import ROOT, copy_source
-
 from release.images import CONTAINERFILE
 
 FOLDER: Final = "bitfleet"

@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
-from bitfleet.package.wheels import PackageError
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from packaging.utils import canonicalize_name
 
-from protocol.wire.release import release_of
-from protocol.wire.signing import SigningKey
+from bitfleet.package.wheels import PackageError
+from bitfleet.protocol.wire.release import release_of
+from bitfleet.protocol.wire.signing import SigningKey
 from release.programs import run
 
 CHECKSUMS: Final = "SHA256SUMS"

@@ -10,13 +10,13 @@ from typing import Any, Final, TypeVar
 
 import numpy as np
 import urllib3
-from bitfleet.package.wheels import PackageError
 from PIL import Image as Picture
 
-from export.weights import Weights, weights_file
-from protocol import networks
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
+from bitfleet.export.weights import Weights, weights_file
+from bitfleet.package.wheels import PackageError
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
 from release.containers import Container, Running
 from release.images import Image
 

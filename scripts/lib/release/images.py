@@ -17,7 +17,6 @@ from typing import Any, Final
 from bitfleet.machine.debian_archive import RELEASE
 from bitfleet.package.source import ROOT
 from bitfleet.package.wheels import TARGETS, Target, pip_settings
-
 from release.programs import run
 
 CONTAINERFILE: Final = ROOT / "scripts/deploy/Containerfile"

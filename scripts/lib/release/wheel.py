@@ -10,12 +10,11 @@ from hashlib import sha256
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from bitfleet.export.source_version import INSTALLED
 from bitfleet.machine.extension import OLDEST_GLIBC, modules
 from bitfleet.package.slot import compile_for
 from bitfleet.package.source import ROOT, copy_source, made_at
 from bitfleet.package.wheels import Target
-
-from export.source_version import INSTALLED
 from release.programs import run
 
 

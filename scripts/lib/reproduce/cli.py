@@ -9,16 +9,16 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from rich.console import Console
+from rich.table import Table
+
+from bitfleet.common.terminal import shown
 from bitfleet.machine.extension import in_checkout
 from bitfleet.simulation.checkpoint import CheckpointFolder
 from bitfleet.simulation.pool import WorkerPool
 from bitfleet.simulation.run import final_model
 from bitfleet.simulation.run import run as simulate
 from bitfleet.simulation.setup import SimulationError
-from rich.console import Console
-from rich.table import Table
-
-from protocol.cli.terminal import shown
 from reproduce.results import Results, RunTable, StoredRun
 from reproduce.run import Run, quick
 from reproduce.study import SEEDS, Examine, Study, write_report

@@ -11,12 +11,12 @@ from typing import Any, Final
 import numpy as np
 from evidence import Table, at_least, at_most
 
-from aggregator.merge.global_model import GlobalModel
-from export.passes import to_onnx
-from protocol.codec.payload import Content, Header, encode
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import FP32, Precision
-from protocol.networks import resnet18
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.export.passes import to_onnx
+from bitfleet.protocol.codec.payload import Content, Header, encode
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.networks import resnet18
 from reproduce import plots
 from reproduce.figures import Gap, LargestDrop, PerSeed, Range, Spec, examined, fact, gap_limits, link_bits
 from reproduce.latents import level_counts, most_levels

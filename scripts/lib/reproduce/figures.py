@@ -11,10 +11,10 @@ from itertools import combinations
 from statistics import fmean
 from typing import Any, Protocol
 
-from bitfleet.simulation.report import bits_per_parameter
-from bitfleet.simulation.setup import Outcome
 from evidence import Bound, Figure, at_least, averaged, measured
 
+from bitfleet.simulation.report import bits_per_parameter
+from bitfleet.simulation.setup import Outcome
 from reproduce.results import Cell, Results
 
 Numbers = Callable[[Results], Sequence[float]]

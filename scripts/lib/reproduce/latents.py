@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import numpy as np
 
-from aggregator.merge.global_model import GlobalModel
-from protocol.model.architecture import Architecture, Kind, Layer, Role
-from protocol.model.precision import Float32, Precision, max_code
-from protocol.model.weights import coded_weight, latent_weight
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.protocol.model.architecture import Architecture, Kind, Layer, Role
+from bitfleet.protocol.model.precision import Float32, Precision, max_code
+from bitfleet.protocol.model.weights import coded_weight, latent_weight
 
 Counts = dict[str, int]
 """The number of weights at each level. A level is a decimal from −1 to 1, as a string because it is a JSON key."""

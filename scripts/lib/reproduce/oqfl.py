@@ -10,10 +10,10 @@ from typing import Any, Final
 
 from evidence import Bound, Table, at_least
 
-from aggregator.merge.global_model import GlobalModel
-from protocol.costs.energy import bops
-from protocol.model.precision import FP32, Precision
-from protocol.networks import resnet18
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.protocol.costs.energy import bops
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.networks import resnet18
 from reproduce import plots, post_training
 from reproduce.figures import Gap, PerSeed, Spec, examined, fact, gap_limits
 from reproduce.results import Cell, Results

@@ -10,8 +10,9 @@ from statistics import fmean
 from typing import Any, Final
 
 import numpy as np
-from bitfleet.report.plots import GRID, INK, MUTED, page, style, svg
 from matplotlib.figure import Figure
+
+from bitfleet.report.plots import GRID, INK, MUTED, page, style, svg
 
 COLOURS: Final = ("#5b6b7b", "#0b6e99", "#c8553d", "#2a9d8f", "#e09f3e", "#7b4b94")
 SIZE: Final = (6.4, 3.8)

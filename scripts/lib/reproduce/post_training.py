@@ -11,21 +11,21 @@ from typing import Any, Final
 
 import numpy as np
 import torch
+
+from bitfleet.aggregator.merge import PartialSum
+from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload
+from bitfleet.edge.training.reference.model import Model
+from bitfleet.export import ort
+from bitfleet.export.passes import to_onnx
+from bitfleet.export.reference import IntegerNetwork
+from bitfleet.export.writer import LOGITS
+from bitfleet.protocol.codec.payload import read
+from bitfleet.protocol.model.precision import FP32, Precision
 from bitfleet.simulation import device, evaluation
 from bitfleet.simulation.device import Order
 from bitfleet.simulation.partition import gather
 from bitfleet.simulation.rounds import sampled
 from bitfleet.simulation.setup import Setup
-
-from aggregator.merge import PartialSum
-from aggregator.merge.global_model import GlobalModel, base_payload
-from edge.training.reference.model import Model
-from export import ort
-from export.passes import to_onnx
-from export.reference import IntegerNetwork
-from export.writer import LOGITS
-from protocol.codec.payload import read
-from protocol.model.precision import FP32, Precision
 from reproduce.latents import only
 
 PROCESSOR: Final = "cpu"

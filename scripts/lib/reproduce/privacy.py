@@ -19,10 +19,10 @@ from statistics import fmean
 from typing import Final
 
 import evidence
-from bitfleet.simulation.run import run
-from bitfleet.simulation.setup import Setup
 from evidence import Figure, Table, at_least, measured
 
+from bitfleet.simulation.run import run
+from bitfleet.simulation.setup import Setup
 from reproduce import private_classifier, reconstruction
 from reproduce.cli import FOLDER, RESULTS, numbers, some_of
 from reproduce.study import PACKAGES, SEEDS

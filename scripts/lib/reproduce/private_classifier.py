@@ -10,23 +10,23 @@ from math import ceil
 from typing import Final
 
 import numpy as np
+
+from bitfleet.aggregator.merge.learning_rate import of_known_length
+from bitfleet.aggregator.merge.vote_sum import VoteSum
+from bitfleet.aggregator.privacy.accountant import Noise
+from bitfleet.aggregator.settings.private import Private
+from bitfleet.edge.classifier.feature_model import Extractor
+from bitfleet.edge.classifier.trainer import MOMENTUM, WEIGHT_DECAY, Labels, judge, with_one
+from bitfleet.edge.training.reference.trainer import train
+from bitfleet.edge.training.task import TrainingTask
+from bitfleet.export.check import export_model
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.layout import layout_of_head
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import FP32, Float32
+from bitfleet.protocol.privacy import votes
 from bitfleet.simulation.partition import load_both
 from bitfleet.simulation.seeds import generator
-
-from aggregator.merge.learning_rate import of_known_length
-from aggregator.merge.vote_sum import VoteSum
-from aggregator.privacy.accountant import Noise
-from aggregator.settings.private import Private
-from edge.classifier.feature_model import Extractor
-from edge.classifier.trainer import MOMENTUM, WEIGHT_DECAY, Labels, judge, with_one
-from edge.training.reference.trainer import train
-from edge.training.task import TrainingTask
-from export.check import export_model
-from protocol import networks
-from protocol.codec.layout import layout_of_head
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import FP32, Float32
-from protocol.privacy import votes
 
 NETWORK: Final = "cnn4:width=0.5,input=1x28x28,classes=10,norm=group"
 PUBLIC: Final = 10_000

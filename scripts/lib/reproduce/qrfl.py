@@ -11,11 +11,11 @@ from typing import Any, Final
 
 from evidence import Bound, Table, at_least, at_most
 
-from aggregator.merge.global_model import GlobalModel
-from export.nested import write_nested
-from export.passes import to_onnx
-from protocol.model.nested import Nested
-from protocol.model.precision import Precision, join
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.export.nested import write_nested
+from bitfleet.export.passes import to_onnx
+from bitfleet.protocol.model.nested import Nested
+from bitfleet.protocol.model.precision import Precision, join
 from reproduce import plots, post_training
 from reproduce.figures import Gap, PerSeed, Spec, examined, gap_limits
 from reproduce.latents import kurtoses, power_of_two, times, with_steps

@@ -15,14 +15,14 @@ from typing import Final
 
 import numpy as np
 import torch
-from bitfleet.simulation.partition import load_both
 from PIL import Image
 from torch import Tensor, nn
 from torch.nn import functional
 
-from aggregator.privacy.accountant import Noise
-from aggregator.settings.private import Private
-from protocol.privacy import votes
+from bitfleet.aggregator.privacy.accountant import Noise
+from bitfleet.aggregator.settings.private import Private
+from bitfleet.protocol.privacy import votes
+from bitfleet.simulation.partition import load_both
 
 DATA: Final = "fashion-mnist"
 SHOWN: Final = (0, 1, 4)

@@ -11,9 +11,8 @@ from math import inf
 from pathlib import Path
 from typing import Any, Final
 
+from bitfleet.common.files.writing import write_atomic
 from bitfleet.simulation.setup import Outcome
-
-from protocol.files.writing import write_atomic
 from reproduce.run import Run
 
 FINAL: Final = "final "

@@ -6,11 +6,11 @@ from functools import cache
 from typing import Any, Final
 
 import torch
+
+from bitfleet.edge.machine.stopwatch import repeat
+from bitfleet.edge.training.stepping import step_of
 from bitfleet.simulation.setup import TIERS as SIMULATED_TIERS
 from bitfleet.simulation.setup import Setup
-
-from edge.machine.stopwatch import repeat
-from edge.training.stepping import step_of
 
 CNN4: Final = "cnn4:width=1,input=1x28x28,classes=10"
 NESTED_CNN4: Final = f"{CNN4},codes=nested"

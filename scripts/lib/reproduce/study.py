@@ -8,7 +8,7 @@ from typing import Any, Final
 import evidence
 from evidence import Figure, Table, figure_table
 
-from aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.merge.global_model import GlobalModel
 from reproduce.figures import Spec, evaluate
 from reproduce.results import Results
 from reproduce.run import Run

@@ -6,7 +6,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from export.foreign.preprocess import IMAGENET
+from bitfleet.export.foreign.preprocess import IMAGENET
 
 
 class Dinov2(nn.Module):

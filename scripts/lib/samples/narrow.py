@@ -2,16 +2,15 @@
 
 from typing import Final
 
+from bitfleet.datasets import Dataset
+from bitfleet.export.arithmetic import UInt8
+from bitfleet.export.calibration import calibrated
+from bitfleet.export.weights import Weights
+from bitfleet.protocol.model.architecture import PROFILE, Architecture, Kind, Tensors
+from bitfleet.protocol.model.initial import derive_profile, initial_tensors
+from bitfleet.protocol.model.precision import FP32, Precision
 from bitfleet.samples import FASHION_MNIST
 from bitfleet.simulation.partition import load_both
-
-from edge.data import Dataset
-from export.arithmetic import UInt8
-from export.calibration import calibrated
-from export.weights import Weights
-from protocol.model.architecture import PROFILE, Architecture, Kind, Tensors
-from protocol.model.initial import derive_profile, initial_tensors
-from protocol.model.precision import FP32, Precision
 
 CALIBRATION: Final = 128
 SPECS: Final = {

@@ -21,15 +21,15 @@ from typing import Any, Final
 
 from sqlalchemy import Select, select
 
-from aggregator.merge import PartialSum
-from aggregator.merge.global_model import GlobalModel
-from aggregator.storage.blobs import BlobReader
-from aggregator.storage.state_dir import BLOBS, DATABASE
-from aggregator.storage.store import StoreReader
-from aggregator.storage.tables import MAIN, Model, Update
-from protocol.codec.payload import read as read_payload
-from protocol.errors import Refusal
-from protocol.wire.messages import Outcome
+from bitfleet.aggregator.merge import PartialSum
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.storage.blobs import BlobReader
+from bitfleet.aggregator.storage.state_dir import BLOBS, DATABASE
+from bitfleet.aggregator.storage.store import StoreReader
+from bitfleet.aggregator.storage.tables import MAIN, Model, Update
+from bitfleet.protocol.codec.payload import read as read_payload
+from bitfleet.protocol.errors import Refusal
+from bitfleet.protocol.wire.messages import Outcome
 from virtual.ledger import Event
 
 NEVER: Final = "no receipt"

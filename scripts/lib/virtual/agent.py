@@ -10,17 +10,17 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 import numpy as np
-from bitfleet.local.stand_in import BIRTH, key_of, manifest_of
 
-from edge.storage.lifecycle import Lifecycle
-from protocol import networks
-from protocol.codec.payload import Content, Header, encode
-from protocol.model.architecture import Architecture, Role, Tensors
-from protocol.model.precision import Precision, parse_several
-from protocol.privacy import votes
-from protocol.wire.chunks import UNASKED_BYTES, chunk_at, chunk_count, from_bitmap
-from protocol.wire.envelope import Stamp, open_envelope, seal
-from protocol.wire.messages import (
+from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.local.stand_in import BIRTH, key_of, manifest_of
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.payload import Content, Header, encode
+from bitfleet.protocol.model.architecture import Architecture, Role, Tensors
+from bitfleet.protocol.model.precision import Precision, parse_several
+from bitfleet.protocol.privacy import votes
+from bitfleet.protocol.wire.chunks import UNASKED_BYTES, chunk_at, chunk_count, from_bitmap
+from bitfleet.protocol.wire.envelope import Stamp, open_envelope, seal
+from bitfleet.protocol.wire.messages import (
     TELEMETRY_S,
     Birth,
     Manifest,
@@ -35,9 +35,9 @@ from protocol.wire.messages import (
     Status,
     Telemetry,
 )
-from protocol.wire.signing import VerifyKey
-from protocol.wire.tasks import update_architecture
-from protocol.wire.topics import Topics
+from bitfleet.protocol.wire.signing import VerifyKey
+from bitfleet.protocol.wire.tasks import update_architecture
+from bitfleet.protocol.wire.topics import Topics
 from virtual.ledger import Ledger
 
 REPEAT_AFTER_S: Final = 2.0

@@ -6,13 +6,13 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import Final
 
-from protocol import networks
-from protocol.costs._inference import Inference, daily_j, predict_on_board
-from protocol.costs.boards import SHORT_NAMES, board_of
-from protocol.costs.budget import predicted_waiting_j
-from protocol.model.rungs import parse_rung
-from protocol.wire.messages import Cost, EnergySource
-from protocol.wire.spending import BudgetUse, Spending
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.boards import SHORT_NAMES, board_of
+from bitfleet.protocol.costs.budget import predicted_waiting_j
+from bitfleet.protocol.costs.inference import Inference, daily_j, predict_on_board
+from bitfleet.protocol.model.rungs import parse_rung
+from bitfleet.protocol.wire.messages import Cost, EnergySource
+from bitfleet.protocol.wire.spending import BudgetUse, Spending
 
 MODEL: Final = "pi4"
 PROCESSOR, KERNELS = SHORT_NAMES[MODEL]

@@ -31,9 +31,9 @@ from typing import Final
 
 import urllib3
 
-from aggregator.mqtt.broker import BrokerUrl
-from protocol.wire.signing import VerifyKey
-from protocol.wire.topics import Topics
+from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.protocol.wire.signing import VerifyKey
+from bitfleet.protocol.wire.topics import Topics
 from virtual.agent import VirtualAgent, name_of
 from virtual.ledger import Ledger
 from virtual.member import Bases, Member

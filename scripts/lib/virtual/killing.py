@@ -15,22 +15,22 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from bitfleet.local.processes import Child, bitfleet_command, configure
 from fleets import postgres
 from fleets.digit_fleet import DEVICES, DigitFleet
 from fleets.launcher import ForkedChild
 from sqlalchemy import select
 
-from aggregator.addresses.ports import quiet_port
-from aggregator.mqtt.broker import open_broker
-from aggregator.security.logins import Logins
-from aggregator.storage.databases import StoreError
-from aggregator.storage.state_dir import DATABASE
-from aggregator.storage.store import StoreReader
-from aggregator.storage.tables import Model
-from aggregator.tasks import newest_round
-from protocol.wire.signing import SigningKey
-from protocol.wire.topics import Topics
+from bitfleet.aggregator.addresses.ports import quiet_port
+from bitfleet.aggregator.mqtt.broker import open_broker
+from bitfleet.aggregator.security.logins import Logins
+from bitfleet.aggregator.storage.databases import StoreError
+from bitfleet.aggregator.storage.state_dir import DATABASE
+from bitfleet.aggregator.storage.store import StoreReader
+from bitfleet.aggregator.storage.tables import Model
+from bitfleet.aggregator.tasks import newest_round
+from bitfleet.local.processes import Child, bitfleet_command, configure
+from bitfleet.protocol.wire.signing import SigningKey
+from bitfleet.protocol.wire.topics import Topics
 from virtual import accountant, ledger
 from virtual.local_fleet import FLEET, NETWORK, LocalFleet
 

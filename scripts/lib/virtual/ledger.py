@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TextIO
 
-from protocol.wire.messages import Manifest, Offer, Receipt
+from bitfleet.protocol.wire.messages import Manifest, Offer, Receipt
 
 
 class Ledger:

@@ -13,15 +13,15 @@ from pathlib import Path
 from typing import Any, Final
 
 import psutil
-from bitfleet.local.processes import EXIT_WITH_PARENT, NOTHING, ProcessFailed, ProcessFleet
-from bitfleet.local.stand_in import key_of
 from fleets.plain_job import PLAIN_JOB
 from sqlalchemy import insert
 
-from aggregator.mqtt.broker import AGGREGATOR_URL
-from aggregator.storage.state_dir import DATABASE
-from aggregator.storage.store import Store
-from aggregator.storage.tables import Device
+from bitfleet.aggregator.mqtt.broker import AGGREGATOR_URL
+from bitfleet.aggregator.storage.state_dir import DATABASE
+from bitfleet.aggregator.storage.store import Store
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.local.processes import EXIT_WITH_PARENT, NOTHING, ProcessFailed, ProcessFleet
+from bitfleet.local.stand_in import key_of
 from virtual.agent import name_of
 from virtual.crowd import Plan
 

@@ -15,9 +15,9 @@ import paho.mqtt.client as mqtt
 import urllib3
 from paho.mqtt.enums import CallbackAPIVersion
 
-from aggregator.mqtt.broker import BrokerUrl
-from protocol.errors import RemoteProtocolError
-from protocol.wire.messages import Offer
+from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.wire.messages import Offer
 from virtual.agent import Outgoing, VirtualAgent
 
 BROADCAST_WAIT_S: Final = 2.0

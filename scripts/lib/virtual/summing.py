@@ -8,15 +8,25 @@ from typing import Final
 
 import numpy as np
 
-from edge.daemon.birth import abilities
-from edge.training.process import TRAINABLE
-from protocol.classifier import _grouping, feature_sums, model_labelled, turns
-from protocol.classifier.feature_sums import FOLDS, FeatureSums
-from protocol.classifier.held_out import Score, encode_score
-from protocol.costs._picture_price import BOOKED
-from protocol.model.rungs import parse_rung
-from protocol.wire.messages import Answers, Birth, HeldBack, Message, ModelOffer, Offer, Stage, StageResult, Telemetry
-from protocol.wire.tasks import ENDS_EARLY, KEEPS_BUDGET, REMEMBERS_FOLDS
+from bitfleet.edge.daemon.birth import abilities
+from bitfleet.edge.training.process import TRAINABLE
+from bitfleet.protocol.classifier import feature_sums, flips, grouping, model_labelled
+from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums
+from bitfleet.protocol.classifier.held_out import Score, encode_score
+from bitfleet.protocol.costs.picture_price import BOOKED
+from bitfleet.protocol.model.rungs import parse_rung
+from bitfleet.protocol.wire.messages import (
+    Answers,
+    Birth,
+    HeldBack,
+    Message,
+    ModelOffer,
+    Offer,
+    Stage,
+    StageResult,
+    Telemetry,
+)
+from bitfleet.protocol.wire.tasks import ENDS_EARLY, KEEPS_BUDGET, REMEMBERS_FOLDS
 from virtual.agent import Outgoing, VirtualAgent, update_for
 from virtual.board import KERNELS, PICTURES_PER_DAY, PROCESSOR, READING_MJ, Board
 
@@ -27,7 +37,7 @@ RIGHT_WITHOUT_BITS: Final = 78
 PRICE_RISE: Final = 1.05
 KINDS: Final = 20
 """Devices share this many sets of pictures, because 10,000 different sums would take an hour to make."""
-_GROUPING: Final = _grouping.Grouping(HeldBack.DAYS.value, 10, _grouping.class_bits(range(len(CLASSES))))
+_GROUPING: Final = grouping.Grouping(HeldBack.DAYS.value, 10, grouping.class_bits(range(len(CLASSES))))
 _ANSWERS: Final = tuple(
     Answers(at, (at + off) % len(CLASSES), count) for at in range(len(CLASSES)) for off, count in ((0, 9), (1, 1))
 )
@@ -118,7 +128,7 @@ class SummingAgent(VirtualAgent):
     def payload_for(self, offer: Offer) -> bytes:
         if offer.held_out:
             score = _score_at(offer.precision)
-            return encode_score(score) + (_grouping.encode(_GROUPING) if offer.folds else b"")
+            return encode_score(score) + (grouping.encode(_GROUPING) if offer.folds else b"")
         if offer.features:
             return sums_of(self.kind, offer.backbone)
         return _shared_update(replace(offer, task="0" * len(offer.task), nonce=bytes(len(offer.nonce)), seed=0))
@@ -167,6 +177,6 @@ class SummingAgent(VirtualAgent):
 @cache
 def _codecs() -> tuple[str, ...]:
     """What a real agent lists, apart from work that needs real pictures."""
-    unable = turns.CAPABILITY, model_labelled.CAPABILITY
+    unable = flips.CAPABILITY, model_labelled.CAPABILITY
     able = (each for each in abilities()["codecs"] if each not in unable)
     return *able, KEEPS_BUDGET, ENDS_EARLY, REMEMBERS_FOLDS, BOOKED

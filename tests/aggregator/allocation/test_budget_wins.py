@@ -10,14 +10,14 @@ from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 from support.fleets.shared_starts import built_once
 
-from aggregator import health
-from aggregator.allocation import advice
-from aggregator.api import device_changes, progress
-from aggregator.api.bulk_schemas import ChangeAnswer, SetBudget
-from aggregator.health import Kind, Problem
-from aggregator.ladder.requests import request_rung
-from aggregator.models.calibrating import quantize
-from protocol.wire.messages import Cost, EnergySource
+from bitfleet.aggregator import health
+from bitfleet.aggregator.allocation import advice
+from bitfleet.aggregator.api import device_changes, progress
+from bitfleet.aggregator.api.bulk_schemas import ChangeAnswer, SetBudget
+from bitfleet.aggregator.health import Kind, Problem
+from bitfleet.aggregator.ladder.requests import request_rung
+from bitfleet.aggregator.models.calibrating import quantize
+from bitfleet.protocol.wire.messages import Cost, EnergySource
 
 pytestmark = pytest.mark.scenario
 
@@ -138,7 +138,7 @@ def test_the_status_says_which_rung_is_being_made_and_how_far_that_is(open_fleet
     ladder = open_ladder(open_fleet, (96, 92, 70))
     is_halfway = Event()
     may_finish = Event()
-    monkeypatch.setattr("aggregator.models.calibrating.quantize", halfway)
+    monkeypatch.setattr("bitfleet.aggregator.models.calibrating.quantize", halfway)
     set_budget(ladder, WAITING_J + 60)
     ladder.fleet.run()
     assert is_halfway.wait(60)

@@ -9,18 +9,18 @@ from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.shared_starts import built_once
 
-from aggregator import health
-from aggregator.allocation import advice
-from aggregator.allocation._reasons import Code
-from aggregator.api import device_changes
-from aggregator.api.bulk_schemas import ChangeAnswer, SetRung
-from aggregator.commands.export import _over_limits
-from aggregator.errors import CommandRefused
-from aggregator.health import Kind
-from aggregator.ladder import in_demand
-from aggregator.storage.tables import MAIN
-from protocol.model import rungs
-from protocol.model.rungs import parse_rung
+from bitfleet.aggregator import health
+from bitfleet.aggregator.allocation import advice
+from bitfleet.aggregator.allocation.reasons import Code
+from bitfleet.aggregator.api import device_changes
+from bitfleet.aggregator.api.bulk_schemas import ChangeAnswer, SetRung
+from bitfleet.aggregator.commands.export import _over_limits
+from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.health import Kind
+from bitfleet.aggregator.ladder import in_demand
+from bitfleet.aggregator.storage.tables import MAIN
+from bitfleet.protocol.model import rungs
+from bitfleet.protocol.model.rungs import parse_rung
 
 pytestmark = pytest.mark.scenario
 
@@ -200,7 +200,7 @@ def test_a_device_that_can_no_longer_run_its_fixed_rung_gets_another_and_says_so
 @pytest.mark.parametrize("is_large", [False, True])
 def test_a_limit_of_the_fleet_is_shared_by_the_other_devices(open_fleet: Opener, monkeypatch, is_large: bool) -> None:
     if is_large:
-        monkeypatch.setattr("aggregator.devices.PORTION", 1)
+        monkeypatch.setattr("bitfleet.aggregator.devices.PORTION", 1)
     ladder = Ladder.of(open_fleet, dict(RIGHT), "ab", training_share=0.0, fleet_j_per_day=150.0)
     ladder.rest()
     for name, other in ("ab", "ba"):

@@ -2,8 +2,8 @@
 
 import pytest
 
-from aggregator.allocation.options import filter_measurements
-from protocol.wire.messages import Cost, EnergySource
+from bitfleet.aggregator.allocation.options import filter_measurements
+from bitfleet.protocol.wire.messages import Cost, EnergySource
 
 
 def measured(energy_mj: float, precision: str = "W4A8") -> Cost:

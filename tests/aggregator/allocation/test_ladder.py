@@ -10,25 +10,25 @@ from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.shared_starts import built_once
 
-from aggregator.allocation.objections import UNMEASURED, Blocked, Objection
-from aggregator.api import progress, queries
-from aggregator.api.ladder import ladder_view
-from aggregator.commands.devices import explanation
-from aggregator.dashboard import charts
-from aggregator.dashboard import device as device_page
-from aggregator.dashboard.ladder import chart
-from aggregator.dashboard.virtual_dom import drawn
-from aggregator.ladder.requests import request_rung
-from aggregator.ladder.status import RungStatus, credited, objections_for
-from aggregator.models import evaluation
-from aggregator.models.falls import Rating
-from aggregator.models.handout import Selection, hand_out
-from aggregator.rounds import closing
-from aggregator.storage.tables import Model
-from protocol.classifier import feature_sums
-from protocol.classifier._unknown import file_without_centres
-from protocol.cli.progress import ignore
-from protocol.wire.messages import Answers, Backend, Cost, EnergySource, Offer, Telemetry
+from bitfleet.aggregator.allocation.objections import UNMEASURED, Blocked, Objection
+from bitfleet.aggregator.api import progress, queries
+from bitfleet.aggregator.api.ladder import ladder_view
+from bitfleet.aggregator.commands.devices import explanation
+from bitfleet.aggregator.dashboard import charts
+from bitfleet.aggregator.dashboard import device as device_page
+from bitfleet.aggregator.dashboard.ladder import chart
+from bitfleet.aggregator.dashboard.virtual_dom import drawn
+from bitfleet.aggregator.ladder.requests import request_rung
+from bitfleet.aggregator.ladder.status import RungStatus, credited, objections_for
+from bitfleet.aggregator.models import evaluation
+from bitfleet.aggregator.models.export_set import Selection, hand_out
+from bitfleet.aggregator.models.regressions import Rating
+from bitfleet.aggregator.rounds import closing
+from bitfleet.aggregator.storage.tables import Model
+from bitfleet.common.progress import ignore
+from bitfleet.protocol.classifier import feature_sums
+from bitfleet.protocol.classifier.unknown import file_without_centres
+from bitfleet.protocol.wire.messages import Answers, Backend, Cost, EnergySource, Offer, Telemetry
 
 RIGHT = {"W8A8": (90, 90), "W4A4": (86, 86), "W1A4": (50, 50)}
 

@@ -5,10 +5,10 @@ from itertools import product
 import pytest
 from support.inputs.strategies import SMALL
 
-from aggregator.allocation.mixed import Plan, plan
-from aggregator.allocation.program import Infeasible
-from protocol.costs.energy import bops, model_bytes
-from protocol.model.precision import Precision
+from bitfleet.aggregator.allocation.mixed import Plan, plan
+from bitfleet.aggregator.allocation.program import Infeasible
+from bitfleet.protocol.costs.energy import bops, model_bytes
+from bitfleet.protocol.model.precision import Precision
 
 WIDTHS = (8, 4, 2)
 FREE = [layer.name for layer in SMALL.layers if layer.weight_shape is not None and not layer.pinned]

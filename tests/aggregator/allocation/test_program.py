@@ -6,7 +6,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aggregator.allocation.program import PARTS, Choice, Groups, Infeasible, Table, brute_force, parts, solve, whole
+from bitfleet.aggregator.allocation.program import (
+    PARTS,
+    Choice,
+    Groups,
+    Infeasible,
+    Table,
+    brute_force,
+    parts,
+    solve,
+    whole,
+)
 
 TAGS = ("W8A8", "W4A8", "W1A8")
 

@@ -10,17 +10,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.inputs.strategies import SMALL
 
-from aggregator.allocation import BestThatFits, Decision, Policy, Program
-from aggregator.allocation._wording import FLEET_ENERGY
-from aggregator.allocation.accuracy import UNIT, beaten, expected
-from aggregator.allocation.limits import EQUAL
-from aggregator.allocation.options import Common, Member, Previous, options_of
-from aggregator.allocation.ways import TrainingOption
-from protocol.costs._day import Day, Part
-from protocol.costs._limits import Limits
-from protocol.costs.boards import board_of
-from protocol.model.precision import Precision
-from protocol.networks import parse
+from bitfleet.aggregator.allocation import BestThatFits, Decision, Policy, Program
+from bitfleet.aggregator.allocation.accuracy import UNIT, beaten, expected
+from bitfleet.aggregator.allocation.limits import EQUAL
+from bitfleet.aggregator.allocation.options import Common, Member, Previous, options_of
+from bitfleet.aggregator.allocation.training_options import TrainingOption
+from bitfleet.aggregator.allocation.wording import FLEET_ENERGY
+from bitfleet.protocol.costs.boards import board_of
+from bitfleet.protocol.costs.day import Day, Part
+from bitfleet.protocol.costs.limits import Limits
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import parse
 
 ALL = tuple(Precision.parse(name) for name in ("W8A8", "W4A8", "W2A8", "W1A8"))
 DAILY = 75_000

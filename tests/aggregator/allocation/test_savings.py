@@ -3,19 +3,19 @@
 import pytest
 from support.inputs.strategies import random_tensors
 
-from aggregator.allocation.options import Common, Member
-from aggregator.allocation.rungs import expected
-from aggregator.allocation.savings import credited, savings
-from aggregator.dashboard.words import bits_and_pixels
-from aggregator.settings.defaults import of_new
-from aggregator.settings.job import TOP
-from aggregator.storage.records import DeviceChoice
-from edge.board_check.synthetic import NETWORK
-from export.passes import to_onnx
-from protocol import networks
-from protocol.costs.boards import BOARDS, SHORT_NAMES
-from protocol.costs.speed import predicted_ms
-from protocol.model.rungs import parse_rung
+from bitfleet.aggregator.allocation.options import Common, Member
+from bitfleet.aggregator.allocation.rungs import expected
+from bitfleet.aggregator.allocation.savings import credited, savings
+from bitfleet.aggregator.dashboard.words import bits_and_pixels
+from bitfleet.aggregator.settings.defaults import of_new
+from bitfleet.aggregator.settings.job import TOP
+from bitfleet.aggregator.storage.records import DeviceChoice
+from bitfleet.edge.board_check.synthetic import NETWORK
+from bitfleet.export.passes import to_onnx
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.boards import BOARDS, SHORT_NAMES
+from bitfleet.protocol.costs.speed import predicted_ms
+from bitfleet.protocol.model.rungs import parse_rung
 
 DEFAULT = networks.parse(NETWORK)
 RUNGS = tuple(map(parse_rung, of_new(solves=True, starts=True, network=DEFAULT)["precisions"]))

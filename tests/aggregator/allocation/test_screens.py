@@ -10,22 +10,22 @@ from rich.console import Console
 from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
 
-from aggregator import health
-from aggregator.allocation import allowance
-from aggregator.allocation._reasons import Code, Reason
-from aggregator.allocation._wording import FLEET_ENERGY, FLEET_UPLINK, describe
-from aggregator.allocation.objections import NEVER_TRAINED
-from aggregator.api import device_changes, queries
-from aggregator.api.bulk_schemas import SetBudget, SetRung
-from aggregator.commands import fleet as status_command
-from aggregator.commands.devices import explanation
-from aggregator.dashboard._day import show_day
-from aggregator.dashboard.virtual_dom import drawn
-from aggregator.health import Kind
-from protocol.costs._limits import DOWNLOADS, ENERGY, LATENCY, MEMORY
-from protocol.costs.budget import DAY_S, MAINS_J_PER_DAY
-from protocol.wire.messages import FrameCost, Telemetry
-from protocol.wire.spending import BudgetUse, Spending
+from bitfleet.aggregator import health
+from bitfleet.aggregator.allocation import allowance
+from bitfleet.aggregator.allocation.objections import NEVER_TRAINED
+from bitfleet.aggregator.allocation.reasons import Code, Reason
+from bitfleet.aggregator.allocation.wording import FLEET_ENERGY, FLEET_UPLINK, describe
+from bitfleet.aggregator.api import device_changes, queries
+from bitfleet.aggregator.api.bulk_schemas import SetBudget, SetRung
+from bitfleet.aggregator.commands import fleet as status_command
+from bitfleet.aggregator.commands.devices import explanation
+from bitfleet.aggregator.dashboard.day import show_day
+from bitfleet.aggregator.dashboard.virtual_dom import drawn
+from bitfleet.aggregator.health import Kind
+from bitfleet.protocol.costs.budget import DAY_S, MAINS_J_PER_DAY
+from bitfleet.protocol.costs.limits import DOWNLOADS, ENERGY, LATENCY, MEMORY
+from bitfleet.protocol.wire.messages import FrameCost, Telemetry
+from bitfleet.protocol.wire.spending import BudgetUse, Spending
 
 RIGHT = {"W8A8": (96,), "W4A4": (92,), "W1A4": (70,)}
 NAME = re.compile(r"W\dA\d(@\d+)?")

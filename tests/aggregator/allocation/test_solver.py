@@ -6,11 +6,11 @@ import sys
 import numpy as np
 import pytest
 
-from aggregator.allocation.solver import milp
+from bitfleet.aggregator.allocation.solver import milp
 
 PRINTS = """
 import ctypes
-from aggregator.allocation import solver
+from bitfleet.aggregator.allocation import solver
 with solver._notes_to_stderr():
     ctypes.CDLL(None).puts(b"a note of HiGHS")
 print("[1, 2]")

@@ -4,16 +4,16 @@ import pytest
 from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 
-from aggregator import health
-from aggregator.allocation import advice
-from aggregator.allocation._pins import LONGEST_WAIT_S
-from aggregator.allocation._reasons import Code
-from aggregator.api import progress
-from aggregator.health import Kind
-from aggregator.ladder.requests import request_rung
-from aggregator.ladder.training.training_team import LeftOut, record_left_out
-from protocol.costs.budget import Budget
-from protocol.wire.messages import Telemetry
+from bitfleet.aggregator import health
+from bitfleet.aggregator.allocation import advice
+from bitfleet.aggregator.allocation.pins import LONGEST_WAIT_S
+from bitfleet.aggregator.allocation.reasons import Code
+from bitfleet.aggregator.api import progress
+from bitfleet.aggregator.health import Kind
+from bitfleet.aggregator.ladder.requests import request_rung
+from bitfleet.aggregator.ladder.training.training_team import LeftOut, record_left_out
+from bitfleet.protocol.costs.budget import Budget
+from bitfleet.protocol.wire.messages import Telemetry
 
 pytestmark = pytest.mark.scenario
 

@@ -5,14 +5,14 @@ from dataclasses import fields
 import pytest
 from support.inputs.foreign_networks import write_network
 
-from aggregator import config
-from aggregator.api import added_jobs, fleet_commands
-from aggregator.errors import CommandRefused
-from aggregator.members import joining
-from aggregator.service import open_service
-from aggregator.settings.inheritance import OF_THE_SITE, OWN, inherit
-from aggregator.settings.job import Job
-from aggregator.storage.tables import Device
+from bitfleet.aggregator import config
+from bitfleet.aggregator.api import added_jobs, fleet_commands
+from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.members import joining
+from bitfleet.aggregator.service import open_service
+from bitfleet.aggregator.settings.inheritance import OF_THE_SITE, OWN, inherit
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.tables import Device
 
 
 @pytest.fixture

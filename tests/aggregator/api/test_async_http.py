@@ -12,7 +12,7 @@ import pytest
 from support.commands.edge_support import reply, serving
 from support.servers.mqtt_client import eventually
 
-from aggregator.api.async_http import AsyncRequest
+from bitfleet.aggregator.api.async_http import AsyncRequest
 
 TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 HANG_S = 30.0

@@ -16,10 +16,10 @@ from sqlalchemy import select
 from support.fleets.api_contexts import ADMIN, TOKEN, api_context_of, client_of, is_problem, run_command
 from support.fleets.fleet import JOB, Fleet, Opener
 
-from aggregator.api import device_changes, fleet_commands, users
-from aggregator.api.bulk_schemas import SetBudget
-from aggregator.errors import CommandRefused
-from aggregator.storage.tables import Applicant, Audit, Device, Export, Outgoing
+from bitfleet.aggregator.api import device_changes, fleet_commands, users
+from bitfleet.aggregator.api.bulk_schemas import SetBudget
+from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.storage.tables import Applicant, Audit, Device, Export, Outgoing
 
 ACCURACIES = {"W8A8": 0.986, "W4A8": 0.95, "W2A8": 0.8, "W1A8": 0.117}
 

@@ -13,13 +13,13 @@ from support.fleets.fleet import JOB, TOPICS, Fleet, Opener
 from support.inputs.schema_4 import downgrade
 from support.inputs.strategies import SMALL
 
-from aggregator.api.history import HistoryView, Step, history_view
-from aggregator.budgets import energy_ledger
-from aggregator.storage import history
-from aggregator.storage.history import DAY_S, HOUR_S
-from aggregator.storage.state_dir import DATABASE
-from aggregator.storage.tables import Energy, History, HistoryDay, Update
-from protocol.wire.messages import EnergySource, Purpose, Spent, Telemetry
+from bitfleet.aggregator.api.history import HistoryView, Step, history_view
+from bitfleet.aggregator.budgets import energy_ledger
+from bitfleet.aggregator.storage import history
+from bitfleet.aggregator.storage.history import DAY_S, HOUR_S
+from bitfleet.aggregator.storage.state_dir import DATABASE
+from bitfleet.aggregator.storage.tables import Energy, History, HistoryDay, Update
+from bitfleet.protocol.wire.messages import EnergySource, Purpose, Spent, Telemetry
 
 MIDNIGHT = datetime(2027, 1, 4, tzinfo=UTC).timestamp()
 """The start of a Monday in winter."""

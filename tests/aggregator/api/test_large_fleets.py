@@ -11,17 +11,17 @@ from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import LADDER, Ladder
 from support.fleets.solved_fleet import problems, ready
 
-from aggregator import devices
-from aggregator.allocation import allowance
-from aggregator.api import _large_changes, summaries
-from aggregator.api.context import ApiContext
-from aggregator.coordinator import Busy
-from aggregator.errors import CommandRefused
-from aggregator.health import Kind
-from aggregator.ladder import assignment
-from aggregator.security.roles import Actor, Role
-from aggregator.storage import audit, entries
-from aggregator.storage.tables import Audit, Device
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.allocation import allowance
+from bitfleet.aggregator.api import large_changes, summaries
+from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.coordinator import Busy
+from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.health import Kind
+from bitfleet.aggregator.ladder import assignment
+from bitfleet.aggregator.security.roles import Actor, Role
+from bitfleet.aggregator.storage import audit, entries
+from bitfleet.aggregator.storage.tables import Audit, Device
 
 pytestmark = pytest.mark.scenario
 
@@ -108,7 +108,7 @@ def test_an_interrupted_change_is_completed(open_fleet: Opener, monkeypatch, req
     with client_of(restarted) as http:
         other = http.put("/api/v1/devices/e/budget", json={"joules_per_day": 30}, headers=ADMIN)
         is_problem(other, 409, "an earlier change has yet to reach 3 devices")
-    assert [_large_changes.resume(restarted) for _ in range(3)] == [True, True, False]
+    assert [large_changes.resume(restarted) for _ in range(3)] == [True, True, False]
     assert (budgets(ladder), outcome(ladder, "set_budget")) == ([60] * 5, "done")
 
 
@@ -129,7 +129,7 @@ def test_a_change_that_is_rejected_half_way_is_a_problem_until_it_is_repeated(la
             audit.set_outcome(session, pending.audit_id, audit.DONE)
             entries.PENDING_CHANGE.put(session, replace(pending, audit_id=0), entries.FLEET)
     ladder.fleet.devices["c"].say_birth(precisions=("W8A8",))
-    assert not _large_changes.resume(restarted)
+    assert not large_changes.resume(restarted)
     assert outcome(ladder, "set_rung").startswith("incomplete for 3 devices: c cannot run")
     assert problems(ladder.fleet)[INCOMPLETE].summary.startswith("A change of the rung has not reached 3 devices: c")
     with client_of(restarted) as http:
@@ -143,11 +143,11 @@ def test_a_change_that_is_rejected_half_way_is_a_problem_until_it_is_repeated(la
 def test_a_change_that_keeps_failing_is_reported_and_then_given_up(ladder: Ladder, monkeypatch) -> None:
     restarted = interrupted(ladder, LOWER)
     monkeypatch.setattr(allowance, "set_budget", Mock(side_effect=ZeroDivisionError))
-    for _ in range(_large_changes.MOST_FAILURES):
+    for _ in range(large_changes.MOST_FAILURES):
         with pytest.raises(ZeroDivisionError):
-            _large_changes.resume(restarted)
+            large_changes.resume(restarted)
         assert "ZeroDivisionError" in problems(ladder.fleet)[INCOMPLETE].summary
-    assert not _large_changes.resume(restarted)
+    assert not large_changes.resume(restarted)
     with client_of(restarted) as http:
         assert "It has not reached 3 devices: c, d, e" in run_command(http, "cancel-change")
         is_problem(http.post("/api/v1/bulk/cancel", headers=ADMIN), 409, "nothing to cancel")
@@ -160,7 +160,7 @@ def test_a_running_change_that_is_cancelled_says_so(ladder: Ladder) -> None:
 
     def submit(run, patience_s=0.0):
         if next(commands) == 2:
-            _large_changes.cancel(api_context_of(ladder.fleet).serving(Actor("ann", Role.OPERATOR)))
+            large_changes.cancel(api_context_of(ladder.fleet).serving(Actor("ann", Role.OPERATOR)))
         return run()
 
     with client_of(api_context_of(ladder.fleet, submit=submit)) as http:
@@ -172,8 +172,8 @@ def test_a_running_change_that_is_cancelled_says_so(ladder: Ladder) -> None:
 def test_only_an_administrator_cancels_a_removal(ladder: Ladder) -> None:
     restarted = interrupted(ladder, {"devices": NAMES}, "revoke")
     with pytest.raises(CommandRefused, match="requires the admin role"):
-        _large_changes.cancel(restarted.serving(Actor("ann", Role.OPERATOR)))
-    assert _large_changes.cancel(restarted.serving(Actor("bob", Role.ADMIN))) == ["c", "d", "e"]
+        large_changes.cancel(restarted.serving(Actor("ann", Role.OPERATOR)))
+    assert large_changes.cancel(restarted.serving(Actor("bob", Role.ADMIN))) == ["c", "d", "e"]
 
 
 def test_a_brief_status_has_the_totals_and_the_devices_with_problems(ladder: Ladder, monkeypatch) -> None:

@@ -12,9 +12,9 @@ from rich.console import Console
 from support.fleets.api_contexts import ADMIN, TOKEN, api_context_of, client_of, is_problem
 from support.fleets.fleet import Fleet
 
-from aggregator.api.client import Client, ClientError, following
-from aggregator.commands.rounds import round_table
-from aggregator.storage.tables import Device, Energy, Model, Round, RoundState, Task, TaskState, Update
+from bitfleet.aggregator.api.client import Client, ClientError, following
+from bitfleet.aggregator.commands.rounds import round_table
+from bitfleet.aggregator.storage.tables import Device, Energy, Model, Round, RoundState, Task, TaskState, Update
 
 LISTS = {
     "devices": lambda row: row["id"],

@@ -9,7 +9,7 @@ import pytest
 from support.fleets.api_contexts import api_context_of, served
 from support.fleets.fleet import Fleet
 
-from aggregator.api.app import MAX_HEADERS_BYTES
+from bitfleet.aggregator.api.app import MAX_HEADERS_BYTES
 
 
 @pytest.fixture

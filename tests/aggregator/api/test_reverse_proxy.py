@@ -9,7 +9,7 @@ from support.fleets.api_contexts import ADMIN, api_context_of, is_problem, serve
 from support.fleets.fleet import Fleet
 from support.servers.nginx import AGGREGATOR, PREFIX, proxied
 
-from aggregator.api.users import WRONG_AT_MOST
+from bitfleet.aggregator.api.users import WRONG_AT_MOST
 
 pytestmark = pytest.mark.processes
 BARE = f"location {PREFIX}/ {{ proxy_pass {AGGREGATOR}/; proxy_http_version 1.1; }}"

@@ -14,18 +14,18 @@ from support.fleets.api_contexts import ADMIN, TOKEN, api_context_of, is_problem
 from support.fleets.fleet import SERVER_KEY, Fleet
 from support.servers.mqtt_client import eventually
 
-from aggregator import rounds
-from aggregator.api.app import MAX_BODY_BYTES
-from aggregator.api.blob_routes import MAX_PIECE_BYTES, BlobResponse
-from aggregator.config import load
-from aggregator.members import joining
-from aggregator.mqtt.broker import BrokerUrl
-from aggregator.service import broker_address
-from aggregator.storage.tables import MAIN, Pause, Round
-from protocol.model.precision import Precision
-from protocol.wire.enrolment import join_bytes
-from protocol.wire.messages import Offer
-from protocol.wire.signing import SigningKey
+from bitfleet.aggregator import rounds
+from bitfleet.aggregator.api.app import MAX_BODY_BYTES
+from bitfleet.aggregator.api.blob_routes import MAX_PIECE_BYTES, BlobResponse
+from bitfleet.aggregator.config import load
+from bitfleet.aggregator.members import joining
+from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.aggregator.service import broker_address
+from bitfleet.aggregator.storage.tables import MAIN, Pause, Round
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.wire.enrolment import join_bytes
+from bitfleet.protocol.wire.messages import Offer
+from bitfleet.protocol.wire.signing import SigningKey
 
 OTHER = SigningKey(bytes(32))
 KEY = OTHER.public.raw.hex()

@@ -14,7 +14,7 @@ from hypothesis.errors import Unsatisfiable
 from support.fleets.api_contexts import ADMIN, api_context_of
 from support.fleets.fleet import Fleet
 
-from aggregator.api.app import build_app
+from bitfleet.aggregator.api.app import build_app
 
 EXAMPLES = 6
 """Examples per operation and mode. More would take longer and find little else."""

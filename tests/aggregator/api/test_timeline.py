@@ -7,11 +7,11 @@ from support.fleets.api_contexts import api_context_of
 from support.fleets.fleet import JOB, Fleet, Opener, collecting
 from support.fleets.solved_fleet import SOLVED, joined, ready, round_of
 
-from aggregator.api import fleet_commands, timeline
-from aggregator.dashboard.device import pace_of
-from aggregator.security.roles import LOCAL
-from aggregator.storage.tables import Model
-from protocol.wire.messages import Answers, Status
+from bitfleet.aggregator.api import fleet_commands, timeline
+from bitfleet.aggregator.dashboard.device import pace_of
+from bitfleet.aggregator.security.roles import LOCAL
+from bitfleet.aggregator.storage.tables import Model
+from bitfleet.protocol.wire.messages import Answers, Status
 
 
 def changes(fleet: Fleet, job: str) -> list[str]:

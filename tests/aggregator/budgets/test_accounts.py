@@ -9,17 +9,17 @@ from support.fleets.api_contexts import api_context_of, served
 from support.fleets.fleet import TOPICS, Fleet, ScriptedDevice
 from typer.testing import CliRunner
 
-from aggregator import health
-from aggregator.api import fleet_commands
-from aggregator.budgets.energy_ledger import RecentSpending, recent_spending
-from aggregator.monitoring.home_assistant import state_of
-from aggregator.monitoring.metrics import Metrics
-from aggregator.security.secret_files import admin_token
-from aggregator.storage.history import DAY_S, HOUR_S
-from aggregator.storage.state_dir import Endpoint, write_endpoint
-from aggregator.storage.tables import Device, Energy
-from protocol.wire.messages import Telemetry
-from protocol.wire.spending import NOTHING, Spending
+from bitfleet.aggregator import health
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.budgets.energy_ledger import RecentSpending, recent_spending
+from bitfleet.aggregator.monitoring.home_assistant import state_of
+from bitfleet.aggregator.monitoring.metrics import Metrics
+from bitfleet.aggregator.security.secret_files import admin_token
+from bitfleet.aggregator.storage.history import DAY_S, HOUR_S
+from bitfleet.aggregator.storage.state_dir import Endpoint, write_endpoint
+from bitfleet.aggregator.storage.tables import Device, Energy
+from bitfleet.protocol.wire.messages import Telemetry
+from bitfleet.protocol.wire.spending import NOTHING, Spending
 
 QUIET = Telemetry("idle", "", 0.0, 0, 0, 0, 0.0)
 AN_HOUR = Spending(HOUR_S, 100, idle_mj=3.6e6, overhead_mj=1e3, answers_mj=1e4, learning_mj=2e3, training_mj=3e3)

@@ -7,25 +7,25 @@ from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.shared_starts import built_once
 
-from aggregator import health
-from aggregator.allocation import _days, advice, allowance
-from aggregator.api import device_changes, fleet_commands, queries
-from aggregator.api.accounts import account_views
-from aggregator.api.bulk_schemas import ChangeAnswer, SetBudget
-from aggregator.budgets._used_days import used_day
-from aggregator.commands.export import _over_limits
-from aggregator.dashboard import energy
-from aggregator.dashboard.virtual_dom import drawn
-from aggregator.health import Kind, Problem, Severity
-from aggregator.health.differences import GRACE_S
-from aggregator.monitoring.home_assistant import state_of
-from aggregator.monitoring.metrics import Metrics
-from aggregator.policy.reasons import Wait, Why
-from aggregator.storage.tables import Device
-from protocol.costs.budget import DAY_S, HOUR_S
-from protocol.wire.messages import Telemetry
-from protocol.wire.spending import BudgetUse, Spending
-from protocol.wire.tasks import KEEPS_BUDGET
+from bitfleet.aggregator import health
+from bitfleet.aggregator.allocation import advice, allowance, days
+from bitfleet.aggregator.api import device_changes, fleet_commands, queries
+from bitfleet.aggregator.api.accounts import account_views
+from bitfleet.aggregator.api.bulk_schemas import ChangeAnswer, SetBudget
+from bitfleet.aggregator.budgets.used_days import used_day
+from bitfleet.aggregator.commands.export import _over_limits
+from bitfleet.aggregator.dashboard import energy
+from bitfleet.aggregator.dashboard.virtual_dom import drawn
+from bitfleet.aggregator.health import Kind, Problem, Severity
+from bitfleet.aggregator.health.differences import GRACE_S
+from bitfleet.aggregator.monitoring.home_assistant import state_of
+from bitfleet.aggregator.monitoring.metrics import Metrics
+from bitfleet.aggregator.policy.reasons import Wait, Why
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.protocol.costs.budget import DAY_S, HOUR_S
+from bitfleet.protocol.wire.messages import Telemetry
+from bitfleet.protocol.wire.spending import BudgetUse, Spending
+from bitfleet.protocol.wire.tasks import KEEPS_BUDGET
 
 RIGHT = {"W8A8": (90, 90), "W4A4": (86, 86), "W1A4": (50, 50)}
 CAMERA = {"camera": "http://a.local/", "frame_mj": 60.0, "inferences_per_day": 20_000}
@@ -104,13 +104,13 @@ def test_export_warns_of_a_file_over_the_budget_although_the_fleet_raises_no_ala
 def test_measured_waiting_lowers_the_rung_and_its_noise_does_not_raise_it_again(ladder: Ladder) -> None:
     report(ladder, waiting_j=100)
     set_budget(ladder, 600)
-    assert _days.spare_j(ladder.fleet.device("a")) == 400
+    assert days.spare_j(ladder.fleet.device("a")) == 400
     for waiting_j in (480, 520, 470, 530, 0, 480):
         report(ladder, waiting_j=waiting_j)
         ladder.rest()
     precisions = [offer.precision for offer in ladder.models["a"]]
     assert set(precisions[precisions.index("W4A4") :]) == {"W4A4"}
-    assert _days.spare_j(ladder.fleet.device("a")) == 600 - 520 - 40
+    assert days.spare_j(ladder.fleet.device("a")) == 600 - 520 - 40
     report(ladder, waiting_j=400)
     assert ladder.fleet.device("a").precision == "W8A8"
 

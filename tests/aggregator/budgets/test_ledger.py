@@ -6,12 +6,12 @@ from math import fsum
 import pytest
 from support.fleets.fleet import JOB, Fleet, Opener
 
-from aggregator.api.rounds import energy_view
-from aggregator.budgets import energy_ledger
-from aggregator.storage.tables import Energy, Task
-from protocol.costs.channel import Channel
-from protocol.errors import Refusal
-from protocol.wire.messages import EnergySource, Purpose, Spent
+from bitfleet.aggregator.api.rounds import energy_view
+from bitfleet.aggregator.budgets import energy_ledger
+from bitfleet.aggregator.storage.tables import Energy, Task
+from bitfleet.protocol.costs.channel import Channel
+from bitfleet.protocol.errors import Refusal
+from bitfleet.protocol.wire.messages import EnergySource, Purpose, Spent
 
 MEASURED, MODELLED = EnergySource.MEASURED, EnergySource.MODELLED
 SPENT = (Spent(Purpose.INFERENCE, 30.0, MODELLED), Spent(Purpose.IDLE, 500.25, MEASURED))

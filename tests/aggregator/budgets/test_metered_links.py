@@ -6,14 +6,14 @@ from support.fleets.ladder_fleet import LADDER, Ladder
 from support.fleets.shared_starts import built_once
 from support.fleets.solved_fleet import INPUTS
 
-from aggregator import health
-from aggregator.budgets.downloads import MODELS_SHARE, TRAINED_SHARE, Month, monthly_bytes
-from aggregator.storage.tables import Model
-from protocol.classifier import _sums_patch
-from protocol.costs._label_traffic import LabelTraffic
-from protocol.costs.budget import DAY_S
-from protocol.costs.energy import backbone_bytes
-from protocol.model import weight_patch
+from bitfleet.aggregator import health
+from bitfleet.aggregator.budgets.downloads import MODELS_SHARE, TRAINED_SHARE, Month, monthly_bytes
+from bitfleet.aggregator.storage.tables import Model
+from bitfleet.protocol.classifier import sums_patch
+from bitfleet.protocol.costs.budget import DAY_S
+from bitfleet.protocol.costs.energy import backbone_bytes
+from bitfleet.protocol.costs.label_traffic import LabelTraffic
+from bitfleet.protocol.model import weight_patch
 
 RIGHT = {"W8A8": (90, 92), "W4A4": (86, 90), "W1A4": (50, 88)}
 FILE_BYTES = {str(rung): backbone_bytes(LADDER.network, rung) for rung in LADDER.precisions}
@@ -92,7 +92,7 @@ def test_the_forecast_follows_the_last_month(ladder: Ladder) -> None:
 
 
 @pytest.mark.scenario
-@pytest.mark.parametrize("codecs", [(), (_sums_patch.CAPABILITY,)])
+@pytest.mark.parametrize("codecs", [(), (sums_patch.CAPABILITY,)])
 def test_new_labels_count_in_both_directions_at_the_sizes_of_the_agent(ladder: Ladder, codecs: tuple[str]) -> None:
     ladder.fleet.devices["a"].say_birth(codecs=(*ladder.fleet.device("a").info.codecs, *codecs))
     quiet = forecast(ladder, "W8A8")

@@ -8,20 +8,20 @@ from support.fleets.ladder_fleet import ENERGY_MJ, LADDER, Ladder
 from support.fleets.month import BOARD, OWNERS, RIGHT, Month
 from support.fleets.shared_starts import built_once
 
-from aggregator.allocation import advice
-from aggregator.allocation.options import Common, Member, options_of
-from aggregator.allocation.rungs import expected
-from aggregator.api import device_changes, fleet_commands, queries
-from aggregator.api.bulk_schemas import ChangeAnswer, SetBudget
-from aggregator.budgets import round_bits
-from aggregator.commands.export import _over_limits
-from aggregator.config import ConfigError, load
-from aggregator.errors import CommandRefused
-from aggregator.policy.reasons import Why
-from aggregator.storage.tables import Energy, Model, Round
-from protocol.costs._limits import Limits
-from protocol.model.rungs import parse_rung
-from protocol.networks import resnet18_layout
+from bitfleet.aggregator.allocation import advice
+from bitfleet.aggregator.allocation.options import Common, Member, options_of
+from bitfleet.aggregator.allocation.rungs import expected
+from bitfleet.aggregator.api import device_changes, fleet_commands, queries
+from bitfleet.aggregator.api.bulk_schemas import ChangeAnswer, SetBudget
+from bitfleet.aggregator.budgets import round_bits
+from bitfleet.aggregator.commands.export import _over_limits
+from bitfleet.aggregator.config import ConfigError, load
+from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.storage.tables import Energy, Model, Round
+from bitfleet.protocol.costs.limits import Limits
+from bitfleet.protocol.model.rungs import parse_rung
+from bitfleet.protocol.networks import resnet18_layout
 
 
 def set_budget(ladder: Ladder, name: str, typed: float | str | None) -> ChangeAnswer:

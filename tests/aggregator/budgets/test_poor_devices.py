@@ -4,17 +4,17 @@ import pytest
 from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
 
-from aggregator.api import progress, queries
-from aggregator.api.ladder import ladder_view
-from aggregator.api.words import doing
-from aggregator.dashboard import progress as now_card
-from aggregator.dashboard.virtual_dom import drawn
-from aggregator.ladder.sums.wanted_sums import PACE_S
-from aggregator.ladder.training.schedule import usual_passes
-from aggregator.policy.reasons import Ending
-from aggregator.storage.tables import Round
-from protocol.wire.messages import Offer, Telemetry
-from protocol.wire.tasks import ENDS_EARLY, SAVING_ENERGY
+from bitfleet.aggregator.api import progress, queries
+from bitfleet.aggregator.api.ladder import ladder_view
+from bitfleet.aggregator.api.words import doing
+from bitfleet.aggregator.dashboard import progress as now_card
+from bitfleet.aggregator.dashboard.virtual_dom import drawn
+from bitfleet.aggregator.ladder.sums.wanted_sums import PACE_S
+from bitfleet.aggregator.ladder.training.schedule import usual_passes
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.storage.tables import Round
+from bitfleet.protocol.wire.messages import Offer, Telemetry
+from bitfleet.protocol.wire.tasks import ENDS_EARLY, SAVING_ENERGY
 
 pytestmark = pytest.mark.scenario
 

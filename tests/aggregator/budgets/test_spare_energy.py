@@ -4,16 +4,16 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 
-from aggregator.api import fleet_commands
-from aggregator.ladder.training.training_team import LeftOut
-from aggregator.models import card_facts
-from aggregator.storage import entries
-from aggregator.storage.job_state import stored_tasks
-from export.card import card
-from export.card_facts import FLEET_UNTRAINED_SITES
-from protocol.costs.budget import MAINS_J_PER_DAY
-from protocol.wire.messages import Offer
-from protocol.wire.tasks import ENDS_EARLY
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.ladder.training.training_team import LeftOut
+from bitfleet.aggregator.models import card_facts
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.job_state import stored_tasks
+from bitfleet.export.card import card
+from bitfleet.export.card_facts import FLEET_UNTRAINED_SITES
+from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
+from bitfleet.protocol.wire.messages import Offer
+from bitfleet.protocol.wire.tasks import ENDS_EARLY
 
 pytestmark = pytest.mark.scenario
 

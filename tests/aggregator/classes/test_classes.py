@@ -7,16 +7,16 @@ import numpy as np
 import pytest
 from support.fleets.fleet import JOB, Fleet, Opener, ScriptedDevice
 
-from aggregator.api import queries
-from aggregator.classes import Proposal, agreed, known, name_classes
-from aggregator.context import HoldOut
-from aggregator.errors import AggregatorError, CommandRefused
-from aggregator.rounds import eligibility
-from aggregator.settings.job import Job
-from aggregator.storage.tables import Export
-from export.usage import read_class_names
-from export.writer import parse, read_metadata
-from protocol.wire.messages import Classes
+from bitfleet.aggregator.api import queries
+from bitfleet.aggregator.classes import Proposal, agreed, known, name_classes
+from bitfleet.aggregator.context import HoldOut
+from bitfleet.aggregator.errors import AggregatorError, CommandRefused
+from bitfleet.aggregator.rounds import eligibility
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.tables import Export
+from bitfleet.export.usage import read_class_names
+from bitfleet.export.writer import parse, read_metadata
+from bitfleet.protocol.wire.messages import Classes
 
 A, B, C = "apple", "banana", "cherry"
 """The network of these fleets has three classes."""

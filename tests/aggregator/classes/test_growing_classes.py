@@ -14,22 +14,22 @@ from support.fleets.api_contexts import ADMIN, TOKEN, WITHOUT_TLS, api_context_o
 from support.fleets.fleet import JOB, SERVER_KEY, Fleet, Opener, ScriptedDevice
 from typer.testing import CliRunner
 
-from aggregator import classes, health
-from aggregator.api import queries
-from aggregator.classes import Proposal, change_class, known, name_classes, settle
-from aggregator.classes.growing import GrowingList, begun
-from aggregator.dashboard import attention
-from aggregator.dashboard.dialogs import Question
-from aggregator.errors import CommandRefused
-from aggregator.health import Kind, Problem
-from aggregator.leaves.registry import Leaf, Leaves
-from aggregator.models import versions
-from aggregator.monitoring import leaf_report
-from aggregator.rounds import eligibility
-from aggregator.settings.job import Job
-from aggregator.storage.tables import Audit, Device, DeviceSums, Outgoing, Round, RoundState
-from protocol.classifier.feature_sums import FeatureSums, encode
-from protocol.wire.messages import MAX_CLASS_NAME, Classes
+from bitfleet.aggregator import classes, health
+from bitfleet.aggregator.api import queries
+from bitfleet.aggregator.classes import Proposal, change_class, known, name_classes, settle
+from bitfleet.aggregator.classes.growing import GrowingList, begun
+from bitfleet.aggregator.dashboard import attention
+from bitfleet.aggregator.dashboard.forms import Question
+from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.health import Kind, Problem
+from bitfleet.aggregator.leaves.registry import Leaf, Leaves
+from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.monitoring import leaf_report
+from bitfleet.aggregator.rounds import eligibility
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.tables import Audit, Device, DeviceSums, Outgoing, Round, RoundState
+from bitfleet.protocol.classifier.feature_sums import FeatureSums, encode
+from bitfleet.protocol.wire.messages import MAX_CLASS_NAME, Classes
 
 NETWORK = "resnet18:width=0.0625,stem=3x3,input=1x8x8,classes={}"
 SOLVED = replace(JOB, architecture=NETWORK.format(12), classifier="solved", rounds=0)

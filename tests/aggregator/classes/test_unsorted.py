@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from aggregator.classes import Proposal
-from aggregator.classes.growing import GrowingList, begun
-from edge.data.unlabelled import unlabelled_files
+from bitfleet.aggregator.classes import Proposal
+from bitfleet.aggregator.classes.growing import GrowingList, begun
+from bitfleet.datasets.unlabelled import unlabelled_files
 
 PETS = GrowingList.of(("cat", "dog"), 10)
 

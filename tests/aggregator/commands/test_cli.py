@@ -24,21 +24,21 @@ from support.inputs.bundles import small_bundle
 from support.inputs.strategies import SHALLOW
 from typer.testing import CliRunner
 
-from aggregator.api.app import MAX_BODY_BYTES
-from aggregator.api.client import DEFAULT_URL, Client, ClientError, find
-from aggregator.api.context import ApiContext
-from aggregator.commands.devices import device_table
-from aggregator.commands.fleet import _problems
-from aggregator.commands.models import download_newest
-from aggregator.security.secret_files import admin_token
-from aggregator.storage.state_dir import Endpoint, write_endpoint
-from aggregator.storage.tables import Bundle, Device
-from export.check import check
-from export.pictures import synthetic
-from export.weights import load_weights
-from protocol.cli.number_formats import size
-from protocol.cli.spelling import spell
-from protocol.errors import ProtocolError
+from bitfleet.aggregator.api.app import MAX_BODY_BYTES
+from bitfleet.aggregator.api.client import DEFAULT_URL, Client, ClientError, find
+from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.commands.devices import device_table
+from bitfleet.aggregator.commands.fleet import _problems
+from bitfleet.aggregator.commands.models import download_newest
+from bitfleet.aggregator.security.secret_files import admin_token
+from bitfleet.aggregator.storage.state_dir import Endpoint, write_endpoint
+from bitfleet.aggregator.storage.tables import Bundle, Device
+from bitfleet.common.number_formats import size
+from bitfleet.common.spelling import spell
+from bitfleet.export.check import check
+from bitfleet.export.pictures import synthetic
+from bitfleet.export.weights import load_weights
+from bitfleet.protocol.errors import ProtocolError
 
 ROOT = Path(__file__).parents[3]
 COMMANDS = [

@@ -15,9 +15,9 @@ from support.fleets.fleet import JOB, Fleet, Opener, ScriptedDevice
 from support.inputs.bundles import small_bundle
 from typer.testing import CliRunner
 
-from aggregator.members import joining
-from aggregator.security.secret_files import admin_token
-from aggregator.storage.state_dir import Endpoint, write_endpoint
+from bitfleet.aggregator.members import joining
+from bitfleet.aggregator.security.secret_files import admin_token
+from bitfleet.aggregator.storage.state_dir import Endpoint, write_endpoint
 
 ZONE = "Europe/Berlin"
 

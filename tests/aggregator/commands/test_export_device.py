@@ -15,22 +15,22 @@ from support.fleets.fleet import Fleet, Opener, ScriptedDevice
 from support.fleets.solved_fleet import SOLVED, has, ready, round_of
 from typer.testing import CliRunner
 
-from aggregator.storage.tables import DeviceSums, Export, Model
-from edge.camera.learning import Learner
-from edge.camera.library import Library
-from edge.classifier.feature_tasks import answer
-from edge.data.load import open_source
-from edge.inference._carrying_over import carry_over, keep_unchanged
-from edge.inference.runtime import ModelSlot, Runtime, model_path
-from edge.inference.session import PersonalClassifier
-from edge.training.process import FeaturesRequest
-from edge.training.task import read_result
-from export.card import card
-from export.writer import attach_metadata
-from protocol.classifier import _site
-from protocol.classifier._metadata import facts_in
-from protocol.operators import onnx_file
-from protocol.wire.messages import Offer
+from bitfleet.aggregator.storage.tables import DeviceSums, Export, Model
+from bitfleet.datasets.load import open_source
+from bitfleet.edge.camera.learning import Learner
+from bitfleet.edge.camera.library import Library
+from bitfleet.edge.classifier.feature_tasks import answer
+from bitfleet.edge.inference.carrying_over import carry_over, keep_unchanged
+from bitfleet.edge.inference.runtime import ModelSlot, Runtime, model_path
+from bitfleet.edge.inference.session import PersonalClassifier
+from bitfleet.edge.training.process import FeaturesRequest
+from bitfleet.edge.training.task import read_result
+from bitfleet.export.card import card
+from bitfleet.export.writer import attach_metadata
+from bitfleet.protocol.classifier import site as site_module
+from bitfleet.protocol.classifier.metadata import facts_in
+from bitfleet.protocol.operators import onnx_file
+from bitfleet.protocol.wire.messages import Offer
 
 pytestmark = pytest.mark.scenario
 CLASSES = ("ant", "bee", "cat")
@@ -69,7 +69,7 @@ class Site:
             save(site.data / name, pictures(number, label, per_class))
         has(device, **dict.fromkeys(CLASSES, range(per_class)))
         device.add_up = site.add_up
-        site.announce(_site.CAPABILITY, source=open_source(site.data).state(None))
+        site.announce(site_module.CAPABILITY, source=open_source(site.data).state(None))
         return site
 
     @property
@@ -77,7 +77,11 @@ class Site:
         return self.state / "pictures"
 
     def announce(self, *codecs: str, **birth: object) -> None:
-        others = (each for each in self.device.birth["codecs"] if each not in {_site.CAPABILITY, _site.HAS_GUESSES})
+        others = (
+            each
+            for each in self.device.birth["codecs"]
+            if each not in {site_module.CAPABILITY, site_module.HAS_GUESSES}
+        )
         self.device.birth |= {"codecs": (*others, *codecs), **birth}
         self.device.connect()
         self.fleet.run()
@@ -167,7 +171,7 @@ def test_a_device_with_guesses_writes_its_file_itself(site: Site, folder: str) -
     assert not site.adapt(lacks_energy=True).serving.session.personal.has_guesses
     runtime = site.adapt()
     assert runtime.serving.session.personal.has_guesses
-    site.announce(_site.CAPABILITY, _site.HAS_GUESSES)
+    site.announce(site_module.CAPABILITY, site_module.HAS_GUESSES)
     file, warnings = site.export("--device", "site-0")
     assert file.name == "W8A8.onnx"
     assert "unlabelled pictures" in warnings
@@ -186,7 +190,7 @@ def test_the_common_file_is_written_where_the_device_runs_it_or_with_a_reason(si
     site.announce()
     file, warnings = site.export("--device", "site-0")
     assert (file.name, warnings) == ("W8A8.onnx", ""), "an older agent, or --no-personal"
-    site.announce(_site.CAPABILITY, source=bytes(range(32)))
+    site.announce(site_module.CAPABILITY, source=bytes(range(32)))
     assert "its pictures have changed" in site.export("--device", "site-0")[1]
     with site.fleet.context.store.transaction() as session:
         session.get_one(DeviceSums, ("site-0", "", site.fleet.rows(Model)[-1].backbone)).labels = {}
@@ -210,10 +214,10 @@ def test_the_camera_answers_with_the_agents_classifier_until_a_label_changes(sit
 
 
 def test_a_device_keeps_the_common_classifier_if_that_wins_its_validation(site: Site, monkeypatch) -> None:
-    monkeypatch.setattr(_site.Adapter, "_all_adapted", lambda _, _own, starts_SKJ: -starts_SKJ)
+    monkeypatch.setattr(site_module.Adapter, "_all_adapted", lambda _, _own, starts_SKJ: -starts_SKJ)
     runtime = site.adapt()
     assert runtime.serving.session.personal.keeps_common
-    site.announce(_site.CAPABILITY, _site.KEEPS_COMMON)
+    site.announce(site_module.CAPABILITY, site_module.KEEPS_COMMON)
     common_NC = plain_logits(site.export()[0])
     np.testing.assert_array_equal(runtime.infer(NEW_NCHW)[:, :3], common_NC)
     np.testing.assert_array_equal(plain_logits(site.export("--device", "site-0")[0]), common_NC)
@@ -240,6 +244,6 @@ def test_the_file_of_a_device_is_not_adapted_to_labels_that_are_held_back(site: 
     before = plain_logits(site.export()[0])
     for old, new in (("ant", "moving"), ("bee", "ant"), ("moving", "bee")):
         (site.data / old).rename(site.data / new)
-    site.announce(_site.CAPABILITY, source=open_source(site.data).state(None))
+    site.announce(site_module.CAPABILITY, source=open_source(site.data).state(None))
     round_of(site.fleet)
     np.testing.assert_array_equal(plain_logits(site.export("--device", "site-0")[0]), before)

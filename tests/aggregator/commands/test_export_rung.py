@@ -7,10 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
-import bitfleet
 import httpx
 import pytest
-from bitfleet.local.stand_in import BIRTH
 from support.commands.in_process import app
 from support.fleets.api_contexts import ADMIN, api_context_of, client_of, is_problem, run_command
 from support.fleets.fleet import Opener
@@ -19,18 +17,20 @@ from support.fleets.shared_starts import built_once
 from support.fleets.solved_fleet import has
 from typer.testing import CliRunner
 
-from aggregator.commands import export_rung
-from aggregator.ladder import requests
-from aggregator.merge.global_model import base_payload
-from aggregator.models.export_order import BoardCost, Order
-from aggregator.policy.reasons import Why
-from aggregator.pretrained import credit, network
-from aggregator.storage.records import DeviceInfo
-from aggregator.storage.tables import Device, KeyValue, Model
-from protocol import networks
-from protocol.classifier._unknown import file_without_centres
-from protocol.errors import ExpectedError
-from protocol.model.precision import FP32
+import bitfleet
+from bitfleet.aggregator.commands import export_rung
+from bitfleet.aggregator.ladder import requests
+from bitfleet.aggregator.merge.global_model import base_payload
+from bitfleet.aggregator.models.export_order import BoardCost, Order
+from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.pretrained import credit, network
+from bitfleet.aggregator.storage.records import DeviceInfo
+from bitfleet.aggregator.storage.tables import Device, KeyValue, Model
+from bitfleet.local.stand_in import BIRTH
+from bitfleet.protocol import networks
+from bitfleet.protocol.classifier.unknown import file_without_centres
+from bitfleet.protocol.errors import ExpectedError
+from bitfleet.protocol.model.precision import FP32
 
 RUNGS = ["W8A8", "W8A8@160", "W4A4@128", "W4A4@96", "W1A4@96"]
 

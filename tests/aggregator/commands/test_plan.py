@@ -8,7 +8,7 @@ import pytest
 from support.commands.in_process import app
 from typer.testing import CliRunner
 
-from aggregator.commands.fleet_needs import (
+from bitfleet.aggregator.commands.fleet_needs import (
     COSTS,
     INGEST,
     MEMBER,
@@ -19,7 +19,7 @@ from aggregator.commands.fleet_needs import (
     PlannedFleet,
     needs_of,
 )
-from aggregator.settings.job import Job
+from bitfleet.aggregator.settings.job import Job
 
 ROOT = Path(__file__).parents[3]
 FLEET = PlannedFleet(

@@ -13,8 +13,8 @@ import pytest
 from support.commands.in_process import app
 from typer.testing import CliRunner
 
-from aggregator.api.client import DEFAULT_URL, Client, ClientError, find
-from aggregator.storage.state_dir import (
+from bitfleet.aggregator.api.client import DEFAULT_URL, Client, ClientError, find
+from bitfleet.aggregator.storage.state_dir import (
     Endpoint,
     StateDirError,
     default_state_dir,
@@ -26,7 +26,7 @@ from aggregator.storage.state_dir import (
     running,
     write_endpoint,
 )
-from edge.storage.files import exclusive_lock
+from bitfleet.edge.storage.files import exclusive_lock
 
 
 @pytest.fixture(autouse=True)

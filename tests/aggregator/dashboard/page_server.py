@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import troubles
-from bitfleet.local.stand_in import BIRTH
 from sqlalchemy import select, text
 from sqlalchemy.orm import Session
 from support.fleets.api_contexts import api_context_of
@@ -22,13 +21,13 @@ from support.fleets.fleet import JOB, Fleet
 from support.fleets.ladder_fleet import LADDER, Ladder
 from support.fleets.solved_fleet import ready
 
-from aggregator import devices
-from aggregator.api import fleet_commands
-from aggregator.api.app import build_app, serve_http
-from aggregator.security.roles import LOCAL
-from aggregator.storage import audit, history
-from aggregator.storage.feed import Feed, watch_changes
-from aggregator.storage.tables import (
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api.app import build_app, serve_http
+from bitfleet.aggregator.security.roles import LOCAL
+from bitfleet.aggregator.storage import audit, history
+from bitfleet.aggregator.storage.feed import Feed, watch_changes
+from bitfleet.aggregator.storage.tables import (
     Device,
     Energy,
     Export,
@@ -40,7 +39,8 @@ from aggregator.storage.tables import (
     TaskState,
     Update,
 )
-from protocol.wire.messages import Answers, Birth
+from bitfleet.local.stand_in import BIRTH
+from bitfleet.protocol.wire.messages import Answers, Birth
 
 NAMES = [
     f"{place}-{number}" for place in ("pi-kitchen", "pi-hall", "jetson-yard", "cam-gate") for number in range(1, 7)
@@ -259,7 +259,7 @@ def main() -> None:
     """Serve the page of a fleet in a folder until standard input ends."""
     folder, kind = Path(sys.argv[1]), sys.argv[2]
     os.environ["NICEGUI_STORAGE_PATH"] = str(folder / "page")
-    from aggregator import dashboard  # noqa: PLC0415 (after its settings)
+    from bitfleet.aggregator import dashboard  # noqa: PLC0415 (after its settings)
 
     night = {"night": replace(JOB, groups=("cellar",))}
     if kind == "ladder":

@@ -10,15 +10,15 @@ import httpx
 import pytest
 import yaml
 from axe_playwright_python.sync_playwright import Axe
-from bitfleet.package.release_key import read_private
 from card_page import card_page
 from remote_aggregator import RemoteAggregator
 from support.inputs.cards import PI_OS, package
 from support.servers.programs import needs
 
-from edge.camera.page.keys import digest_of
-from edge.first_boot.boot_file import BootFile
-from edge.updating.updater import read_key
+from bitfleet.edge.camera.page.keys import digest_of
+from bitfleet.edge.first_boot.boot_file import BootFile
+from bitfleet.edge.updating.updater import read_key
+from bitfleet.package.release_key import read_private
 
 pytestmark = pytest.mark.processes
 ADDRESS = "https://10.0.2.2:8700"

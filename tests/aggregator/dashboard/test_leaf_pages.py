@@ -5,17 +5,17 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from bitfleet.local.processes import AggregatorApi, Children, configure
 from fleets import postgres
 from fleets.plain_job import PLAIN_JOB
 from playwright.sync_api import expect
 from support.servers.chromium import chromium
 from support.servers.programs import needs
 
-from aggregator.leaves.exchange import Exchange, ExchangeError
-from aggregator.storage.state_dir import DATABASE
-from aggregator.storage.store import Store
-from aggregator.storage.tables import Device
+from bitfleet.aggregator.leaves.exchange import Exchange, ExchangeError
+from bitfleet.aggregator.storage.state_dir import DATABASE
+from bitfleet.aggregator.storage.store import Store
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.local.processes import AggregatorApi, Children, configure
 
 pytestmark = pytest.mark.processes
 NETWORK = "resnet18:width=0.0625,stem=3x3,input=1x8x8,classes=10"

@@ -11,9 +11,9 @@ from nicegui import Client, ui
 from nicegui.element import Element
 from starlette.requests import Request
 
-from aggregator.dashboard.live import AutoRefresh, PageContext
-from aggregator.dashboard.parts import box, link, say
-from aggregator.dashboard.virtual_dom import Branch, Node, drawn
+from bitfleet.aggregator.dashboard.live import AutoRefresh, PageContext
+from bitfleet.aggregator.dashboard.parts import box, link, say
+from bitfleet.aggregator.dashboard.virtual_dom import Branch, Node, drawn
 
 
 @pytest.fixture

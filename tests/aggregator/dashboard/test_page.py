@@ -23,10 +23,10 @@ from support.inputs.bundles import small_bundle
 from support.servers.chromium import chromium
 from support.servers.nginx import PREFIX, proxied
 
-from aggregator.api.users import WRONG_AT_MOST
-from aggregator.dashboard.overview import AWAITED
-from aggregator.health import Kind
-from aggregator.security.keyring import Keyring
+from bitfleet.aggregator.api.users import WRONG_AT_MOST
+from bitfleet.aggregator.dashboard.overview import AWAITED
+from bitfleet.aggregator.health import Kind
+from bitfleet.aggregator.security.keyring import Keyring
 
 pytestmark = pytest.mark.processes
 MAX_CLICKS = 4

@@ -2,12 +2,13 @@
 
 from pathlib import Path
 
-import bitfleet
 import pytest
 from playwright.sync_api import expect
 from served import served
 from support.fleets.api_contexts import TOKEN
 from support.servers.chromium import chromium
+
+import bitfleet
 
 pytestmark = pytest.mark.processes
 

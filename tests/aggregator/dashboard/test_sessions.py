@@ -12,18 +12,18 @@ from support.fleets.api_contexts import api_context_of
 from support.fleets.fleet import Fleet
 from support.inputs.bundles import small_bundle
 
-from aggregator.api import fleet_commands, queries, users
-from aggregator.dashboard import devices, questions, sessions
-from aggregator.dashboard.dialogs import Question
-from aggregator.dashboard.live import PageContext, RightsChanged
-from aggregator.dashboard.sessions import Sessions
-from aggregator.errors import CommandRefused
-from aggregator.members import joining
-from aggregator.security import roles
-from aggregator.security.roles import ANONYMOUS, Actor, Role
-from aggregator.settings.mains import MAINS_J_PER_DAY
-from aggregator.storage.tables import Audit, User
-from protocol.wire.signing import SigningKey
+from bitfleet.aggregator.api import fleet_commands, queries, users
+from bitfleet.aggregator.dashboard import devices, dialogs, sessions
+from bitfleet.aggregator.dashboard.forms import Question
+from bitfleet.aggregator.dashboard.live import PageContext, RightsChanged
+from bitfleet.aggregator.dashboard.sessions import Sessions
+from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.members import joining
+from bitfleet.aggregator.security import roles
+from bitfleet.aggregator.security.roles import ANONYMOUS, Actor, Role
+from bitfleet.aggregator.settings.mains import MAINS_J_PER_DAY
+from bitfleet.aggregator.storage.tables import Audit, User
+from bitfleet.protocol.wire.signing import SigningKey
 
 
 def signed_in(fleet: Fleet, role: str = "operator", token: str = "") -> PageContext:
@@ -116,12 +116,12 @@ GIVEN = {
 
 @pytest.mark.scenario
 @pytest.mark.parametrize(
-    "name", [name for name, each in vars(questions).items() if _is_question(each) and name[0] != "_"]
+    "name", [name for name, each in vars(dialogs).items() if _is_question(each) and name[0] != "_"]
 )
 @pytest.mark.usefixtures("small_usual")
 def test_every_dialog_does_what_the_route_of_its_name_does_for_the_same_roles(fleet: Fleet, name: str) -> None:
     fleet.join("pi-1")
-    ask = getattr(questions, name)
+    ask = getattr(dialogs, name)
     question = ask(*QUESTIONS.get(name, ("9.9",) if signature(ask).parameters else ()))
     files = [fleet.shared.blobs.put(data) for data in (small_bundle(), b"ab" * 64)]
     values = {each.name: GIVEN.get(each.name, "ada") for each in question.fields} | {"files": " ".join(files)}
@@ -150,13 +150,13 @@ def test_join_tokens_are_shown_only_to_operators(fleet: Fleet) -> None:
     [("20,5", 20.5), ("20.5", 20.5), ("0", 0.0), ("", None), ("mains", MAINS_J_PER_DAY), ("2,5 Wh", "2.5 Wh a day")],
 )
 def test_a_budget_is_read_as_people_write_it(text: str, value: float | str | None) -> None:
-    assert questions.parse_budget(text) == value
+    assert dialogs.parse_budget(text) == value
 
 
 @pytest.mark.parametrize("text", ["1,000", "1,000 Wh", "much", "1 2", "nan", "-1"])
 def test_a_budget_that_is_not_a_single_number_is_rejected(text: str) -> None:
     with pytest.raises(CommandRefused, match=text):
-        questions.parse_budget(text)
+        dialogs.parse_budget(text)
 
 
 def test_a_restart_keeps_sessions_except_those_that_were_signed_out(fleet: Fleet) -> None:

@@ -1,13 +1,12 @@
 """Creates a device for each problem that the overview can show, and a starved round."""
 
-from bitfleet.local.stand_in import BIRTH
 from sqlalchemy import select
 from support.fleets.fleet import Fleet
 from support.inputs.bundles import small_bundle
 
-from aggregator.budgets import training_budget
-from aggregator.ladder import assignment
-from aggregator.storage.tables import (
+from bitfleet.aggregator.budgets import training_budget
+from bitfleet.aggregator.ladder import assignment
+from bitfleet.aggregator.storage.tables import (
     Applicant,
     Bundle,
     Device,
@@ -19,7 +18,8 @@ from aggregator.storage.tables import (
     TaskState,
     Update,
 )
-from protocol.wire.messages import NEEDS_OPERATOR, Fault, Status, Telemetry
+from bitfleet.local.stand_in import BIRTH
+from bitfleet.protocol.wire.messages import NEEDS_OPERATOR, Fault, Status, Telemetry
 
 FAULTS = {
     "no-compiler": Fault("kernels", "fewer bits save no time"),

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 from support.fleets.fleet import Fleet
 
-from aggregator import devices
-from aggregator.rounds import eligibility
-from protocol.wire.messages import Cost, EnergySource, Status
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.rounds import eligibility
+from bitfleet.protocol.wire.messages import Cost, EnergySource, Status
 
 
 def available(fleet: Fleet) -> list[str]:

@@ -11,19 +11,19 @@ from sqlalchemy import update
 from support.fleets.fleet import Fleet, Opener
 from support.fleets.rated_fleet import LABELS, PICTURES, after_one_round, install, play, upload
 
-from aggregator.api import fleet_commands, summaries
-from aggregator.api.fleet_schemas import StatusView
-from aggregator.api.models import accept_fall, open_incident, undo_fall
-from aggregator.commands.fleet import status_table
-from aggregator.context import HoldOut
-from aggregator.errors import CommandRefused
-from aggregator.health import Kind, Severity
-from aggregator.models import ratings
-from aggregator.models.falls import Rating
-from aggregator.rounds import gate
-from aggregator.rounds.gate import Size
-from aggregator.settings.defaults import NEW_FLEET
-from aggregator.storage.tables import Export
+from bitfleet.aggregator.api import fleet_commands, summaries
+from bitfleet.aggregator.api.fleet_schemas import StatusView
+from bitfleet.aggregator.api.models import accept_fall, open_incident, undo_fall
+from bitfleet.aggregator.commands.fleet import status_table
+from bitfleet.aggregator.context import HoldOut
+from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.health import Kind, Severity
+from bitfleet.aggregator.models import ratings
+from bitfleet.aggregator.models.regressions import Rating
+from bitfleet.aggregator.rounds import gate
+from bitfleet.aggregator.rounds.gate import Size
+from bitfleet.aggregator.settings.defaults import NEW_FLEET
+from bitfleet.aggregator.storage.tables import Export
 
 Started = Callable[..., Fleet]
 

@@ -6,9 +6,9 @@ import pytest
 from support.fleets.fleet import Fleet, Opener
 from support.fleets.solved_fleet import SOLVED, joined, problems, ready
 
-from aggregator import classes
-from aggregator.health import Kind, Severity
-from aggregator.storage import entries
+from bitfleet.aggregator import classes
+from bitfleet.aggregator.health import Kind, Severity
+from bitfleet.aggregator.storage import entries
 
 pytestmark = pytest.mark.scenario
 

@@ -4,13 +4,13 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
-from aggregator import health
-from aggregator.api import fleet_commands
-from aggregator.health import Kind, Problem
-from aggregator.health.differences import GRACE_S
-from aggregator.ladder import work
-from aggregator.policy import pretrained
-from protocol.wire.messages import ModelOffer
+from bitfleet.aggregator import health
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.health import Kind, Problem
+from bitfleet.aggregator.health.differences import GRACE_S
+from bitfleet.aggregator.ladder import work
+from bitfleet.aggregator.policy import pretrained
+from bitfleet.protocol.wire.messages import ModelOffer
 
 RIGHT = {"W8A8": (80, 90)}
 

@@ -8,15 +8,15 @@ from sqlalchemy import update
 from support.fleets.api_contexts import api_context_of
 from support.fleets.fleet import JOB, Fleet, Opener, collecting
 
-from aggregator import health
-from aggregator.api import fleet_commands, queries, summaries
-from aggregator.devices import liveness
-from aggregator.health import Kind, Problem, Severity
-from aggregator.health.facts import DeviceFacts, FleetFacts, GroupFacts, JobFacts, RoundFacts
-from aggregator.members import joining
-from aggregator.security.roles import Actor, Role
-from aggregator.storage.tables import DeviceSums, Export, Model
-from protocol.wire.messages import Decline, DeclineReason, Fault, ModelOffer, Status, Telemetry
+from bitfleet.aggregator import health
+from bitfleet.aggregator.api import fleet_commands, queries, summaries
+from bitfleet.aggregator.devices import liveness
+from bitfleet.aggregator.health import Kind, Problem, Severity
+from bitfleet.aggregator.health.facts import DeviceFacts, FleetFacts, GroupFacts, JobFacts, RoundFacts
+from bitfleet.aggregator.members import joining
+from bitfleet.aggregator.security.roles import Actor, Role
+from bitfleet.aggregator.storage.tables import DeviceSums, Export, Model
+from bitfleet.protocol.wire.messages import Decline, DeclineReason, Fault, ModelOffer, Status, Telemetry
 
 LIGHT = {"trains": False, "trains_classifier": True}
 """A device without PyTorch."""

@@ -6,9 +6,9 @@ import pytest
 from support.fleets.fleet import TOPICS, Fleet, Opener
 from support.fleets.solved_fleet import SOLVED, joined, problems, ready
 
-from aggregator.health import Kind
-from aggregator.storage.history import DAY_S
-from protocol.wire.messages import Telemetry
+from bitfleet.aggregator.health import Kind
+from bitfleet.aggregator.storage.history import DAY_S
+from bitfleet.protocol.wire.messages import Telemetry
 
 pytestmark = pytest.mark.scenario
 

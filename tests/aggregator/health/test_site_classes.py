@@ -7,7 +7,7 @@ from support.fleets.fleet import Fleet, Opener
 from support.fleets.mask_helpers import answer_all, with_helpers
 from support.fleets.solved_fleet import SOLVED, has, joined, problems, ready, round_of
 
-from aggregator.health import Kind, Problem, Severity
+from bitfleet.aggregator.health import Kind, Problem, Severity
 
 MANY = range(20)
 OTHERS = range(20, 40)

@@ -12,13 +12,13 @@ from support.fleets.fleet import Fleet, Opener
 from support.fleets.solved_fleet import SOLVED, has, joined, ready, round_of
 from typer.testing import CliRunner
 
-from aggregator import health
-from aggregator.api import fleet_commands
-from aggregator.api.models import accept_fall
-from aggregator.context import HoldOut
-from aggregator.health import Kind
-from aggregator.storage.tables import Export, Model
-from protocol.wire.messages import Answers
+from bitfleet.aggregator import health
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api.models import accept_fall
+from bitfleet.aggregator.context import HoldOut
+from bitfleet.aggregator.health import Kind
+from bitfleet.aggregator.storage.tables import Export, Model
+from bitfleet.protocol.wire.messages import Answers
 
 GATED = replace(SOLVED, gate_points=10.0, training_share=0.0)
 

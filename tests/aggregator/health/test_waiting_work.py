@@ -2,10 +2,10 @@
 
 from dataclasses import replace
 
-from aggregator.health.facts import FleetFacts, JobFacts
-from aggregator.health.finding import find
-from aggregator.health.problem import Kind, Problem
-from aggregator.policy.reasons import Wait, Why
+from bitfleet.aggregator.health.facts import FleetFacts, JobFacts
+from bitfleet.aggregator.health.finding import find
+from bitfleet.aggregator.health.problem import Kind, Problem
+from bitfleet.aggregator.policy.reasons import Wait, Why
 
 ABSENT = Wait(Why.ABSENT_SUMS, "W8A8", ("cellar",), ("cat",))
 JOB = JobFacts("main", 2, 1, waits=(ABSENT, Wait(Why.UP_TO_DATE, "W4A4")))

@@ -15,18 +15,18 @@ from support.servers.brokers import home_broker
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 
-from aggregator.addresses import ports
-from aggregator.config import load
-from aggregator.dashboard.ingress import Ingress, User, url_for_devices, visit_of
-from aggregator.errors import AggregatorError
-from aggregator.home_assistant_app import __main__ as app
-from aggregator.home_assistant_app.entities import Entities
-from aggregator.home_assistant_app.options import Options
-from aggregator.home_assistant_app.people import People
-from aggregator.home_assistant_app.supervisor import Supervisor, SupervisorError
-from aggregator.mqtt.broker import BrokerUrl
-from aggregator.security.roles import GIVEN, Role
-from aggregator.service import broker_address
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.config import load
+from bitfleet.aggregator.dashboard.ingress import Ingress, User, url_for_devices, visit_of
+from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.aggregator.home_assistant_app import __main__ as app
+from bitfleet.aggregator.home_assistant_app.entities import Entities
+from bitfleet.aggregator.home_assistant_app.options import Options
+from bitfleet.aggregator.home_assistant_app.people import People
+from bitfleet.aggregator.home_assistant_app.supervisor import Supervisor, SupervisorError
+from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.aggregator.security.roles import GIVEN, Role
+from bitfleet.aggregator.service import broker_address
 
 FOLDER = Path(__file__).parents[3] / "scripts/deploy/home-assistant"
 CONFIG = yaml.safe_load((FOLDER / "config.yaml").read_text())

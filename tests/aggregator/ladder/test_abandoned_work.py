@@ -6,12 +6,12 @@ import pytest
 from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
 
-from aggregator.ladder import requests
-from aggregator.ladder.training import history
-from aggregator.models import calibrating, quantizing
-from aggregator.policy.reasons import Why
-from aggregator.settings.job import TOP
-from protocol.wire.messages import Offer, Telemetry
+from bitfleet.aggregator.ladder import requests
+from bitfleet.aggregator.ladder.training import history
+from bitfleet.aggregator.models import calibrating, quantizing
+from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.settings.job import TOP
+from bitfleet.protocol.wire.messages import Offer, Telemetry
 
 
 def test_an_offer_is_repeated_until_the_device_works_on_it(open_fleet: Opener) -> None:

@@ -5,14 +5,14 @@ from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.solved_fleet import has, problems
 
-from aggregator.api import fleet_commands
-from aggregator.health import Kind
-from aggregator.ladder.status import credited, of_rungs
-from aggregator.models import scores
-from aggregator.policy.reasons import Ending, Why
-from aggregator.storage.tables import Model, Round
-from protocol.costs.budget import MAINS_J_PER_DAY
-from protocol.wire.messages import DeclineReason, ModelOffer
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.health import Kind
+from bitfleet.aggregator.ladder.status import credited, of_rungs
+from bitfleet.aggregator.models import scores
+from bitfleet.aggregator.policy.reasons import Ending, Why
+from bitfleet.aggregator.storage.tables import Model, Round
+from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
+from bitfleet.protocol.wire.messages import DeclineReason, ModelOffer
 
 RIGHT = {"W8A8": (90, 95), "W4A4": (88, 93), "W1A4": (50, 90)}
 AT_TOP_J = 500.0

@@ -7,16 +7,16 @@ from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.shared_starts import built_once
 
-from aggregator.api import fleet_commands
-from aggregator.errors import CommandRefused
-from aggregator.ladder import activity
-from aggregator.ladder.requests import request_rung
-from aggregator.ladder.training.rungs import ROUNDS
-from aggregator.models import calibrating
-from aggregator.policy.reasons import Ending, Why
-from aggregator.storage.tables import QuantizedBackbone, Round, RoundCode
-from aggregator.tasks.planning import terms_of
-from export.calibration import refit
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.ladder import activity
+from bitfleet.aggregator.ladder.requests import request_rung
+from bitfleet.aggregator.ladder.training.rungs import ROUNDS
+from bitfleet.aggregator.models import calibrating
+from bitfleet.aggregator.policy.reasons import Ending, Why
+from bitfleet.aggregator.storage.tables import QuantizedBackbone, Round, RoundCode
+from bitfleet.aggregator.tasks.planning import terms_of
+from bitfleet.export.calibration import refit
 
 RESNET = "resnet18-8:width=0.0625,stem=3x3,input=1x8x8,classes=12"
 RIGHT = {"W8A8": (100, 100), "W4A4": (86, 96), "W1A4": (50, 92, 95)}

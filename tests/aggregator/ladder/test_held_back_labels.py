@@ -9,19 +9,19 @@ from support.fleets.api_contexts import NO_TOKEN, api_context_of, client_of, run
 from support.fleets.fleet import Fleet
 from support.fleets.solved_fleet import SOLVED, has, joined, layer, ready, right, round_of
 
-from aggregator import health
-from aggregator.api import fleet_commands
-from aggregator.api.models import accept_labels
-from aggregator.context import HoldOut
-from aggregator.errors import CommandRefused
-from aggregator.health import Kind
-from aggregator.ladder.sums import _label_check, total_sums
-from aggregator.models import _test_features, stored_accuracy
-from aggregator.storage.tables import Audit, DeviceSums, Model
-from aggregator.upkeep import repair
-from protocol.classifier import feature_sums
-from protocol.classifier.feature_sums import FOLDS, FeatureSums
-from protocol.wire.messages import ModelOffer
+from bitfleet.aggregator import health
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api.models import accept_labels
+from bitfleet.aggregator.context import HoldOut
+from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.health import Kind
+from bitfleet.aggregator.ladder.sums import label_check, total_sums
+from bitfleet.aggregator.maintenance import repair
+from bitfleet.aggregator.models import stored_accuracy, test_features
+from bitfleet.aggregator.storage.tables import Audit, DeviceSums, Model
+from bitfleet.protocol.classifier import feature_sums
+from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums
+from bitfleet.protocol.wire.messages import ModelOffer
 
 pytestmark = pytest.mark.scenario
 SWAPPED = {"ant": "bee", "bee": "ant"}
@@ -123,7 +123,7 @@ def test_an_acceptance_during_the_solve_is_not_overwritten(pair):
 
         def accept_first(session, *rest):
             patch.undo()
-            _label_check.accept(session, "b")
+            label_check.accept(session, "b")
             note_verdicts(session, *rest)
 
         patch.setattr(total_sums, "note_verdicts", accept_first)
@@ -300,7 +300,7 @@ def test_test_pictures_decide_between_two_devices_that_begin_together(open_fleet
     labels_N = np.arange(80) % 2
     pictures_NCHW = np.random.default_rng(0).integers(0, 60, (80, 1, 8, 8)) + 190 * labels_N[:, None, None, None]
     fleet = ready(open_fleet(replace(SOLVED, gate_points=10.0), hold_out=HoldOut(pictures_NCHW.astype("u1"), labels_N)))
-    codes_NI, _ = _test_features.features_for_version(fleet.context, fleet.rows(Model)[-1])
+    codes_NI, _ = test_features.features_for_version(fleet.context, fleet.rows(Model)[-1])
     for name, count, own_N in (("right", 20, labels_N), ("wrong", 80, 1 - labels_N)):
         device = joined(fleet, name, ant=range(count // 2), bee=range(count // 2))
         sums = FeatureSums.of(codes_NI[:count], own_N[:count], np.arange(count) % FOLDS)

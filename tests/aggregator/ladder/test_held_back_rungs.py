@@ -4,9 +4,9 @@ import pytest
 from support.fleets.ladder_fleet import PICTURES, Ladder
 from support.fleets.solved_fleet import has, problems
 
-from aggregator.health import Kind
-from aggregator.policy.reasons import Why
-from aggregator.storage.tables import Model
+from bitfleet.aggregator.health import Kind
+from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.storage.tables import Model
 
 pytestmark = pytest.mark.scenario
 RIGHT = {"W8A8": (80, 95), "W4A4": (78, 93), "W1A4": (50, 88)}

@@ -7,9 +7,9 @@ import pytest
 from support.fleets.fleet import Fleet
 from support.fleets.solved_fleet import SOLVED, has, joined, ready, round_of
 
-from aggregator.rounds.kinds import solve
-from aggregator.storage.tables import DeviceSums
-from protocol.classifier._sides import Sides
+from bitfleet.aggregator.rounds.kinds import solve
+from bitfleet.aggregator.storage.tables import DeviceSums
+from bitfleet.protocol.classifier.sides import Sides
 
 pytestmark = pytest.mark.quick
 SHUFFLED = {"ant": "bee", "bee": "cat", "cat": "ant"}

@@ -6,12 +6,12 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
-from aggregator.budgets.downloads import MODELS_SHARE
-from aggregator.policy.reasons import Why
-from aggregator.storage.tables import MAIN, Model, Round, RoundCode
-from aggregator.tasks.planning import terms_of
-from protocol.model import rungs
-from protocol.model.rungs import parse_rung
+from bitfleet.aggregator.budgets.downloads import MODELS_SHARE
+from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.storage.tables import MAIN, Model, Round, RoundCode
+from bitfleet.aggregator.tasks.planning import terms_of
+from bitfleet.protocol.model import rungs
+from bitfleet.protocol.model.rungs import parse_rung
 
 pytestmark = pytest.mark.scenario
 

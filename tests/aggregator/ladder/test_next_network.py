@@ -7,16 +7,16 @@ from support.fleets.fleet import Fleet, Opener
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.shared_starts import built_once
 
-from aggregator.ladder import assignment
-from aggregator.merge.global_model import GlobalModel
-from aggregator.models import backbone
-from aggregator.policy.reasons import Why
-from aggregator.pretrained import credit
-from aggregator.rounds import new_features
-from aggregator.settings.job import TOP
-from aggregator.settings.stored_jobs import stored_jobs
-from aggregator.storage.tables import MAIN, DeviceSums, Model, Round, RoundCode, RoundState
-from aggregator.upkeep import repair
+from bitfleet.aggregator.ladder import assignment
+from bitfleet.aggregator.maintenance import repair
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.models import backbone
+from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.pretrained import credit
+from bitfleet.aggregator.rounds import new_features
+from bitfleet.aggregator.settings.job import TOP
+from bitfleet.aggregator.settings.stored_jobs import stored_jobs
+from bitfleet.aggregator.storage.tables import MAIN, DeviceSums, Model, Round, RoundCode, RoundState
 
 OTHER = "cnn4:width=0.25,input=1x16x16,classes=12"
 

@@ -6,11 +6,11 @@ import pytest
 from support.fleets.api_contexts import ADMIN, api_context_of, client_of
 from support.fleets.ladder_fleet import Ladder
 
-from aggregator import config, devices
-from aggregator.api import device_changes, queries
-from aggregator.api.bulk_schemas import SetBudget
-from aggregator.settings.job import TOP
-from protocol.model.rungs import LISTED_FAMILIES
+from bitfleet.aggregator import config, devices
+from bitfleet.aggregator.api import device_changes, queries
+from bitfleet.aggregator.api.bulk_schemas import SetBudget
+from bitfleet.aggregator.settings.job import TOP
+from bitfleet.protocol.model.rungs import LISTED_FAMILIES
 
 
 @pytest.fixture

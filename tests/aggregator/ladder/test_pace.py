@@ -4,11 +4,11 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
-from aggregator.ladder import stages
-from aggregator.ladder.requests import request_rung
-from aggregator.ladder.sums import wanted_sums
-from aggregator.storage.tables import Model
-from protocol.model.rungs import parse_rung
+from bitfleet.aggregator.ladder import stages
+from bitfleet.aggregator.ladder.requests import request_rung
+from bitfleet.aggregator.ladder.sums import wanted_sums
+from bitfleet.aggregator.storage.tables import Model
+from bitfleet.protocol.model.rungs import parse_rung
 
 pytestmark = pytest.mark.scenario
 

@@ -11,14 +11,14 @@ import pytest
 from support.fleets.fleet import ONE_CHUNK, Fleet
 from support.fleets.solved_fleet import INPUTS, SOLVED, joined, ready
 
-from aggregator.ladder.sums import wanted_sums
-from aggregator.storage.tables import DeviceSums, Model
-from edge.classifier import _sent_sums
-from edge.classifier._sent_sums import encode_upload
-from protocol.classifier import _sums_patch, feature_sums, turns
-from protocol.classifier._sums_upload import SumsUpload, is_patch
-from protocol.classifier.feature_sums import FOLDS, header_of
-from protocol.wire.messages import Offer, Receipt, StoredSums
+from bitfleet.aggregator.ladder.sums import wanted_sums
+from bitfleet.aggregator.storage.tables import DeviceSums, Model
+from bitfleet.edge.classifier import sent_sums
+from bitfleet.edge.classifier.sent_sums import encode_upload
+from bitfleet.protocol.classifier import feature_sums, flips, sums_patch
+from bitfleet.protocol.classifier.feature_sums import FOLDS, header_of
+from bitfleet.protocol.classifier.sums_upload import SumsUpload, is_patch
+from bitfleet.protocol.wire.messages import Offer, Receipt, StoredSums
 
 pytestmark = pytest.mark.scenario
 
@@ -35,7 +35,7 @@ class Sender:
         self._changes = 0
         folder.mkdir()
         device = joined(fleet, "a", ant=range(1), bee=range(1))
-        device.birth["codecs"] += (_sums_patch.CAPABILITY, turns.CAPABILITY)
+        device.birth["codecs"] += (sums_patch.CAPABILITY, flips.CAPABILITY)
 
     @property
     def device(self):
@@ -60,7 +60,7 @@ class Sender:
         numbers_N, labels_N, folds_N = np.array(self.pictures).T
         codes = [np.random.default_rng(number).integers(0, 256 if number else 1, (4, INPUTS)) for number in numbers_N]
         codes_VNI = np.stack(codes, axis=1).astype(np.uint8)
-        both = [turns.sums_of(codes_VNI[:count], labels_N, folds_N) for count in sorted({self.orientations, 1})[::-1]]
+        both = [flips.sums_of(codes_VNI[:count], labels_N, folds_N) for count in sorted({self.orientations, 1})[::-1]]
         sections = [(header_of(sums, offer.backbone, self.device.birth["source"]), sums) for sums in both]
         return encode_upload((folder or self.folder) / "cache.features", *offer.stored_sums, *sections)
 
@@ -90,8 +90,8 @@ class Sender:
 
 @pytest.fixture
 def sender(open_fleet, tmp_path, monkeypatch) -> Sender:
-    monkeypatch.setattr(_sent_sums, "PRODUCTS_PER_BYTE", 1)  # with so few features, headers make up most of a patch
-    monkeypatch.setattr(_sent_sums, "MOST_FILES", 4)
+    monkeypatch.setattr(sent_sums, "PRODUCTS_PER_BYTE", 1)  # with so few features, headers make up most of a patch
+    monkeypatch.setattr(sent_sums, "MOST_FILES", 4)
     made = Sender(ready(open_fleet(replace(SOLVED, training_share=0.0))), tmp_path / "work")
     assert made.send() == "whole"
     return made
@@ -118,12 +118,12 @@ def test_few_pictures_are_stored_in_a_fraction_of_their_whole_sums(tmp_path):
         sums = feature_sums.FeatureSums.of(codes_NI[pictures], pictures % 2, pictures % FOLDS)
         header = header_of(sums, bytes(32), bytes(32))
         upload = encode_upload(tmp_path / "cache.features", StoredSums(plain=base), (header, sums))
-        return _sums_patch.read(upload.labelled), feature_sums.encode_with_header(header, sums)
+        return sums_patch.read(upload.labelled), feature_sums.encode_with_header(header, sums)
 
     first, _ = send(np.arange(30), b"")
     deletion, whole = send(np.arange(1, 30), first.header.digest)
     (file,) = tmp_path.iterdir()
-    assert _sums_patch.read(file.read_bytes()).rank == 29
+    assert sums_patch.read(file.read_bytes()).rank == 29
     assert 4 * file.stat().st_size < len(whole)
     label, _ = send(np.arange(1, 31), deletion.header.digest)
     assert (deletion.rank, label.rank) == (1, 1)
@@ -190,8 +190,8 @@ def test_whole_sums_follow_a_rejected_patch_even_if_their_first_try_fails(sender
     sender.add()
     offer = sender.next_offer()
     upload = sender.encode(offer)
-    head, stream = feature_sums.read_start(upload.labelled, _sums_patch.MAGIC, 1000)
-    wrong = feature_sums.start(_sums_patch.MAGIC, head | change) + stream.rest()
+    head, stream = feature_sums.read_start(upload.labelled, sums_patch.MAGIC, 1000)
+    wrong = feature_sums.start(sums_patch.MAGIC, head | change) + stream.rest()
     assert sender.upload(offer, replace(upload, labelled=wrong)).refusal == refusal
     sender.device.decline(sender.next_offer())
     sender.fleet.restart()

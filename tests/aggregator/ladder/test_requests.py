@@ -7,12 +7,12 @@ from support.fleets.api_contexts import ADMIN, NO_TOKEN, api_context_of, client_
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
-from aggregator.ladder import requests
-from aggregator.ladder.stages import Stage
-from aggregator.models import quantizing
-from aggregator.policy.reasons import Why
-from aggregator.storage.tables import Audit
-from protocol.networks import PRETRAINED
+from bitfleet.aggregator.ladder import requests
+from bitfleet.aggregator.ladder.stages import Stage
+from bitfleet.aggregator.models import quantizing
+from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.storage.tables import Audit
+from bitfleet.protocol.networks import PRETRAINED
 
 RIGHT = {"W8A8": (100,), "W4A4": (92, 96)}
 

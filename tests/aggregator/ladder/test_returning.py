@@ -8,15 +8,15 @@ from support.fleets.fleet import Fleet, Opener
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.solved_fleet import SOLVED, has, joined, problems, ready, round_of
 
-from aggregator import classes, rounds
-from aggregator.api import fleet_commands
-from aggregator.errors import CommandRefused
-from aggregator.ladder._kept_backbones import KEPT_S
-from aggregator.models import exports
-from aggregator.storage.tables import BaseStep, Export, Model
-from aggregator.upkeep import repair
-from protocol.operators import onnx_file
-from protocol.wire.messages import NO_PICTURES
+from bitfleet.aggregator import classes, rounds
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.ladder.kept_backbones import KEPT_S
+from bitfleet.aggregator.maintenance import repair
+from bitfleet.aggregator.models import exports
+from bitfleet.aggregator.storage.tables import BaseStep, Export, Model
+from bitfleet.protocol.operators import onnx_file
+from bitfleet.protocol.wire.messages import NO_PICTURES
 
 pytestmark = pytest.mark.scenario
 

@@ -8,11 +8,11 @@ from support.fleets.api_contexts import api_context_of, client_of, run_command
 from support.fleets.fleet import TOPICS, Opener, ScriptedDevice
 from support.fleets.ladder_fleet import Ladder
 
-from aggregator.api import fleet_commands
-from aggregator.ladder.sums.wanted_sums import PACE_S
-from aggregator.policy.reasons import Why
-from aggregator.storage.disk_space import Space
-from protocol.wire.messages import Decline, DeclineReason, Status, Telemetry
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.ladder.sums.wanted_sums import PACE_S
+from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.storage.disk_space import Space
+from bitfleet.protocol.wire.messages import Decline, DeclineReason, Status, Telemetry
 
 IDLE = Telemetry("idle", "", 0.0, 0, 0, 0, 0.0)
 

@@ -4,8 +4,8 @@ from support.fleets.api_contexts import ADMIN, api_context_of, client_of, is_pro
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import LADDER, Ladder
 
-from aggregator.policy.reasons import Wait, Why
-from aggregator.storage.tables import Device
+from bitfleet.aggregator.policy.reasons import Wait, Why
+from bitfleet.aggregator.storage.tables import Device
 
 RIGHT = {"W8A8": (100,), "W4A4": (92, 92)}
 

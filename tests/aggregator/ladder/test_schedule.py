@@ -5,13 +5,13 @@ from sqlalchemy import select
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import LADDER, Ladder
 
-from aggregator.api import fleet_commands, progress
-from aggregator.config import load
-from aggregator.ladder.training.history import recent
-from aggregator.ladder.training.rungs import ROUNDS
-from aggregator.policy.reasons import Ending, Why
-from aggregator.rounds.summary import summary
-from aggregator.storage.tables import Round
+from bitfleet.aggregator.api import fleet_commands, progress
+from bitfleet.aggregator.config import load
+from bitfleet.aggregator.ladder.training.history import recent
+from bitfleet.aggregator.ladder.training.rungs import ROUNDS
+from bitfleet.aggregator.policy.reasons import Ending, Why
+from bitfleet.aggregator.rounds.summary import summary
+from bitfleet.aggregator.storage.tables import Round
 
 LEVEL = {"W8A8": (90, 90)}
 MANY = {"ant": range(500), "bee": range(500)}

@@ -4,9 +4,9 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
-from aggregator.ladder import version_state, wanted_scores
-from aggregator.models import scores
-from protocol.classifier.held_out import Score, encode_score
+from bitfleet.aggregator.ladder import version_state, wanted_scores
+from bitfleet.aggregator.models import scores
+from bitfleet.protocol.classifier.held_out import Score, encode_score
 
 PERFECT = encode_score(Score(100, 100, 25, 50.0))
 

@@ -4,14 +4,14 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 
-from aggregator.api import fleet_commands
-from aggregator.ladder.training.history import recent
-from aggregator.ladder.training.rungs import ROUNDS
-from aggregator.policy.reasons import Ending
-from aggregator.storage.tables import Round
-from protocol import networks
-from protocol.model.rungs import parse_rung
-from protocol.wire.tasks import SHARED
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.ladder.training.history import recent
+from bitfleet.aggregator.ladder.training.rungs import ROUNDS
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.storage.tables import Round
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.rungs import parse_rung
+from bitfleet.protocol.wire.tasks import SHARED
 
 BETTER = {"W8A8": (90, 94), "W4A8": (88, 93), "W4A4": (86, 92), "W1A4": (50, 90)}
 

@@ -7,10 +7,10 @@ from sqlalchemy import text
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
-from aggregator.api.models import model_view
-from aggregator.ladder import stages
-from aggregator.ladder.stages import Stage
-from aggregator.storage.tables import Model
+from bitfleet.aggregator.api.models import model_view
+from bitfleet.aggregator.ladder import stages
+from bitfleet.aggregator.ladder.stages import Stage
+from bitfleet.aggregator.storage.tables import Model
 
 
 @pytest.mark.smoke

@@ -8,28 +8,28 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
+from support.inputs.foreign_networks import write_network
+from support.inputs.photographs import photographs
+
+from bitfleet.aggregator import config
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api.ladder import ladder_view
+from bitfleet.aggregator.ladder.sums import teaching
+from bitfleet.aggregator.models import backbone, scores, versions
+from bitfleet.aggregator.storage.tables import TOP_RUNG
+from bitfleet.datasets.class_folders import NEW_PICTURES
+from bitfleet.edge.camera.model import fleet_classifiers
+from bitfleet.edge.classifier.feature_model import FeatureModel
+from bitfleet.edge.connection.downloads import DownloadError
 from bitfleet.learning import birth_of
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
 from bitfleet.local.photo_fleet import link
-from support.inputs.foreign_networks import write_network
-from support.inputs.photographs import photographs
-
-from aggregator import config
-from aggregator.api import fleet_commands
-from aggregator.api.ladder import ladder_view
-from aggregator.ladder.sums import teaching
-from aggregator.models import backbone, scores, versions
-from aggregator.storage.tables import TOP_RUNG
-from edge.camera.model import fleet_classifiers
-from edge.classifier.feature_model import FeatureModel
-from edge.connection.downloads import DownloadError
-from edge.data.class_folders import NEW_PICTURES
-from protocol.classifier import _sums_patch, feature_sums, model_labelled
-from protocol.classifier._sums_upload import SumsUpload
-from protocol.classifier.feature_sums import FeatureSums
-from protocol.errors import RemoteProtocolError
-from protocol.wire.messages import Teacher
+from bitfleet.protocol.classifier import feature_sums, model_labelled, sums_patch
+from bitfleet.protocol.classifier.feature_sums import FeatureSums
+from bitfleet.protocol.classifier.sums_upload import SumsUpload
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.wire.messages import Teacher
 
 RUNG = "W4A8"
 KINDS = ("flower", "pagoda", "person")
@@ -118,11 +118,11 @@ def test_their_sums_travel_as_patches_too(school: School, monkeypatch) -> None:
         picture = min((data / "unlabelled").iterdir())
         picture.rename(data / KINDS[0] / picture.name)
         birth = birth_of(data)
-        device._birth = replace(birth, codecs=(*birth.codecs, _sums_patch.CAPABILITY))
+        device._birth = replace(birth, codecs=(*birth.codecs, sums_patch.CAPABILITY))
         school.fleet.announce("a", device._birth)
         assert school.model_labelled() == [0, len(UNLABELLED) - labelled]
     *_, payload = (call.args[2] for call in upload.call_args_list if call.args[1].teachers)
-    assert _sums_patch.read(SumsUpload.split(payload).model_labelled).rank == 1
+    assert sums_patch.read(SumsUpload.split(payload).model_labelled).rank == 1
 
 
 @pytest.mark.scenario

@@ -5,20 +5,20 @@ from support.fleets.api_contexts import api_context_of, client_of, run_command
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
-from aggregator.api.round_words import training_facts
-from aggregator.api.timeline import accuracy_by_rung
-from aggregator.dashboard import trainings as card
-from aggregator.dashboard.virtual_dom import drawn
-from aggregator.ladder.sums.wanted_sums import PACE_S
-from aggregator.ladder.training.history import TrainingView, recent
-from aggregator.models import scores
-from aggregator.models.scores import DeviceScore
-from aggregator.models.versions import released
-from aggregator.storage import training_log
-from aggregator.storage.tables import Round, Update
-from protocol.classifier.held_out import Score
-from protocol.costs.budget import MAINS_J_PER_DAY
-from protocol.wire.tasks import VALIDATION_ACCURACY
+from bitfleet.aggregator.api.round_words import training_facts
+from bitfleet.aggregator.api.timeline import accuracy_by_rung
+from bitfleet.aggregator.dashboard import trainings as card
+from bitfleet.aggregator.dashboard.virtual_dom import drawn
+from bitfleet.aggregator.ladder.sums.wanted_sums import PACE_S
+from bitfleet.aggregator.ladder.training.history import TrainingView, recent
+from bitfleet.aggregator.models import scores
+from bitfleet.aggregator.models.scores import DeviceScore
+from bitfleet.aggregator.models.versions import released
+from bitfleet.aggregator.storage import training_log
+from bitfleet.aggregator.storage.tables import Round, Update
+from bitfleet.protocol.classifier.held_out import Score
+from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
+from bitfleet.protocol.wire.tasks import VALIDATION_ACCURACY
 
 
 def trainings(ladder: Ladder) -> list[TrainingView]:

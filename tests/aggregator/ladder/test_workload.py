@@ -6,8 +6,8 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 
-from aggregator.ladder.training._workload import Capacity, divide_steps
-from aggregator.rounds.gate import FAR_LARGER, Size, outliers
+from bitfleet.aggregator.ladder.training.workload import Capacity, divide_steps
+from bitfleet.aggregator.rounds.gate import FAR_LARGER, Size, outliers
 
 SLOW = {rung: 5 * mj for rung, mj in ENERGY_MJ.items()}
 """A scripted device reports the same numbers as its latencies."""

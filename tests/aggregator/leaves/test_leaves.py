@@ -19,40 +19,40 @@ from support.fleets.fleet import JOB, TOPICS, Fleet
 from support.fleets.ladder_fleet import LADDER, Ladder
 from support.fleets.leaf_tree import ROOT, SHARED
 
-from aggregator import classes, health
-from aggregator.api import fleet_commands
-from aggregator.config import ConfigError, load
-from aggregator.errors import CommandRefused
-from aggregator.health.problem import Kind
-from aggregator.ladder import assignment
-from aggregator.ladder.sums import wanted_sums
-from aggregator.ladder.training.history import recent
-from aggregator.leaves import client, registry
-from aggregator.leaves.exchange import Exchange, ExchangeError
-from aggregator.leaves.messages import LeafReport, SumNote
-from aggregator.leaves.registry import SumRejected
-from aggregator.members import joining
-from aggregator.merge import PartialSum
-from aggregator.merge.serialization import to_bytes
-from aggregator.models import deployed, forgotten, scores
-from aggregator.monitoring import leaf_report
-from aggregator.mqtt.presence import GRACE_S
-from aggregator.policy.reasons import Ending, Why
-from aggregator.rounds import stopping
-from aggregator.rounds.paths import leaves
-from aggregator.service import open_service
-from aggregator.settings import shared_job
-from aggregator.settings.job import Job
-from aggregator.settings.presets import PRESETS
-from aggregator.storage import history
-from aggregator.storage.tables import Device, DeviceSums, Export, LeafSum, Model, Round, Token
-from aggregator.upkeep import repair, retention
-from protocol.classifier import feature_sums
-from protocol.model import _trained_weights
-from protocol.wire.enrolment import join_bytes
-from protocol.wire.messages import ModelOffer, Status
-from protocol.wire.signing import SigningKey
-from protocol.wire.tasks import ENDS_EARLY
+from bitfleet.aggregator import classes, health
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.config import ConfigError, load
+from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.health.problem import Kind
+from bitfleet.aggregator.ladder import assignment
+from bitfleet.aggregator.ladder.sums import wanted_sums
+from bitfleet.aggregator.ladder.training.history import recent
+from bitfleet.aggregator.leaves import client, registry
+from bitfleet.aggregator.leaves.exchange import Exchange, ExchangeError
+from bitfleet.aggregator.leaves.messages import LeafReport, SumNote
+from bitfleet.aggregator.leaves.registry import SumRejected
+from bitfleet.aggregator.maintenance import repair, retention
+from bitfleet.aggregator.members import joining
+from bitfleet.aggregator.merge import PartialSum
+from bitfleet.aggregator.merge.serialization import to_bytes
+from bitfleet.aggregator.models import deployed, forgotten, scores
+from bitfleet.aggregator.monitoring import leaf_report
+from bitfleet.aggregator.mqtt.presence import GRACE_S
+from bitfleet.aggregator.policy.reasons import Ending, Why
+from bitfleet.aggregator.rounds import stopping
+from bitfleet.aggregator.rounds.paths import leaves
+from bitfleet.aggregator.service import open_service
+from bitfleet.aggregator.settings import shared_job
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.settings.presets import PRESETS
+from bitfleet.aggregator.storage import history
+from bitfleet.aggregator.storage.tables import Device, DeviceSums, Export, LeafSum, Model, Round, Token
+from bitfleet.protocol.classifier import feature_sums
+from bitfleet.protocol.model import trained_weights
+from bitfleet.protocol.wire.enrolment import join_bytes
+from bitfleet.protocol.wire.messages import ModelOffer, Status
+from bitfleet.protocol.wire.signing import SigningKey
+from bitfleet.protocol.wire.tasks import ENDS_EARLY
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -185,7 +185,7 @@ def test_leaves_train_only_centres_if_all_their_devices_can(tree, current):
     for name, fleet in {"a": north, "b": east}.items():
         device = ladders[fleet].join(name)
         if name in current:
-            device.say_birth(codecs=(*device.birth["codecs"], _trained_weights.CAPABILITY))
+            device.say_birth(codecs=(*device.birth["codecs"], trained_weights.CAPABILITY))
     grown.until(lambda: any(row.trained for row in root.rows(Model)))
     methods = {offer.method for ladder in ladders.values() for offer in ladder.trainings()}
     assert methods == {"oqfl+stored+tune+centres" if current == "ab" else "oqfl+stored+tune"}
@@ -422,7 +422,7 @@ def test_leaves_with_duplicate_names_or_other_formats_are_rejected(tree, monkeyp
     exchange = Exchange(grown.url)
     with pytest.raises(ExchangeError, match="another leaf aggregator has this name"):
         exchange.report("north", b"another key", LeafReport("", "", 0, 0, {}))
-    monkeypatch.setattr("aggregator.leaves.exchange.FORMAT", 2)
+    monkeypatch.setattr("bitfleet.aggregator.leaves.exchange.FORMAT", 2)
     with pytest.raises(ExchangeError, match="uses format 1, and this aggregator 2: this one is newer"):
         exchange.changes()
     exchange.close()
@@ -640,7 +640,7 @@ def test_a_root_does_not_wait_for_a_leaf_whose_devices_are_gone(tree):
 
 
 def test_files_are_read_in_pieces(server, monkeypatch):
-    monkeypatch.setattr("aggregator.leaves.exchange.PIECE_BYTES", 1000)
+    monkeypatch.setattr("bitfleet.aggregator.leaves.exchange.PIECE_BYTES", 1000)
     exchange = Exchange(server.new_database())
     exchange.prepare()
     for data in map(os.urandom, (0, 1000, 2500)):

@@ -16,17 +16,17 @@ from support.fleets.real_fleet import NETWORK, running
 from support.servers import mqtt_client
 from support.servers.programs import needs
 
-from aggregator.addresses import ports
-from aggregator.api.client import following
-from aggregator.config import load
-from aggregator.leaves import passes
-from aggregator.leaves.exchange import Exchange
-from aggregator.leaves.messages import LeafReport
-from aggregator.leaves.passes import PassRefused, Request
-from aggregator.security.roles import ANONYMOUS, LOCAL, Actor, Role
-from aggregator.service import Service
-from aggregator.storage.tables import Device
-from protocol.wire.signing import SigningKey
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.api.client import following
+from bitfleet.aggregator.config import load
+from bitfleet.aggregator.leaves import passes
+from bitfleet.aggregator.leaves.exchange import Exchange
+from bitfleet.aggregator.leaves.messages import LeafReport
+from bitfleet.aggregator.leaves.passes import PassRefused, Request
+from bitfleet.aggregator.security.roles import ANONYMOUS, LOCAL, Actor, Role
+from bitfleet.aggregator.service import Service
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.protocol.wire.signing import SigningKey
 
 WITHIN_S = 60.0
 DEVICES = {"north": ["attic", "balcony", "cellar"], "east": ["dormer", "entrance"]}

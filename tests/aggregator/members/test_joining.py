@@ -7,15 +7,15 @@ from hashlib import sha256
 import pytest
 from support.fleets.fleet import TOPICS, Fleet, ScriptedDevice
 
-from aggregator.api import fleet_commands
-from aggregator.context import JobContext
-from aggregator.errors import CommandRefused, Fault
-from aggregator.members import joining
-from aggregator.storage.state_dir import DATABASE
-from aggregator.storage.tables import Applicant, Audit, Device, Token
-from protocol.wire.enrolment import join_bytes
-from protocol.wire.messages import Telemetry
-from protocol.wire.signing import SigningKey
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.members import joining
+from bitfleet.aggregator.storage.state_dir import DATABASE
+from bitfleet.aggregator.storage.tables import Applicant, Audit, Device, Token
+from bitfleet.protocol.wire.enrolment import join_bytes
+from bitfleet.protocol.wire.messages import Telemetry
+from bitfleet.protocol.wire.signing import SigningKey
 
 SIGNING = SigningKey(bytes(range(32)))
 KEY = SIGNING.public.raw

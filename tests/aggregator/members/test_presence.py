@@ -6,14 +6,14 @@ import pytest
 from support.fleets.fleet import JOB, TOPICS, Fleet, Opener, ScriptedDevice, collecting
 from support.fleets.solved_fleet import SOLVED, joined, ready
 
-from aggregator.api import fleet_commands
-from aggregator.devices import liveness
-from aggregator.mqtt.presence import GRACE_S
-from aggregator.rounds import absence
-from aggregator.rounds.activity import activity
-from aggregator.uplink import handlers
-from protocol.errors import Refusal
-from protocol.wire.messages import Offer, State, Status, Telemetry
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.devices import liveness
+from bitfleet.aggregator.mqtt.presence import GRACE_S
+from bitfleet.aggregator.rounds import absence
+from bitfleet.aggregator.rounds.activity import activity
+from bitfleet.aggregator.uplink import handlers
+from bitfleet.protocol.errors import Refusal
+from bitfleet.protocol.wire.messages import Offer, State, Status, Telemetry
 
 PATIENT = {"deadline_s": 3600.0, "extension_s": 600.0}
 

@@ -4,14 +4,14 @@ import pytest
 from support.fleets.fleet import Fleet, ScriptedDevice
 from support.inputs.bundles import small_bundle
 
-from aggregator import devices
-from aggregator.api.members import agent_views, device_agent_views
-from aggregator.api.paging import ALL
-from aggregator.errors import CommandRefused
-from aggregator.members import rollout
-from aggregator.members.stages import Plan
-from aggregator.storage.tables import Audit
-from protocol.wire.messages import AgentOffer, Status
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.api.members import agent_views, device_agent_views
+from bitfleet.aggregator.api.paging import ALL
+from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.members import rollout
+from bitfleet.aggregator.members.stages import Plan
+from bitfleet.aggregator.storage.tables import Audit
+from bitfleet.protocol.wire.messages import AgentOffer, Status
 
 BUILD = "arm64-3.13"
 STAGES = Plan(shares=(0.2, 0.6, 1.0), tolerance=0.4, soak_s=600.0)

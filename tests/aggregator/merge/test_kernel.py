@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aggregator.merge.kernel import GROUP, Kernel, available
-from protocol.codec.rotation import signs, stream, unrotated
+from bitfleet.aggregator.merge.kernel import GROUP, Kernel, available
+from bitfleet.protocol.codec.rotation import signs, stream, unrotated
 
 SIZES = st.one_of(st.integers(1, 70), st.integers(2000, 9000))
 """Sizes that fit into one block of each loop, and sizes that span several."""
@@ -180,7 +180,7 @@ class TestPlain(KernelContract):
 
 @pytest.mark.skipif(
     "native" not in available() and os.environ.get("CI") != "true",
-    reason="the extension module aggregator.merge._kernel is not built",
+    reason="the extension module bitfleet.aggregator.merge._kernel is not built",
 )
 class TestNative(KernelContract):
     name = "native"
@@ -225,7 +225,7 @@ class TestNative(KernelContract):
 @pytest.mark.processes
 @pytest.mark.parametrize(("name", "status"), [("plain", 0), ("abacus", 1)])
 def test_the_kernel_can_be_selected_by_name(name: str, status: int) -> None:
-    code = f"from aggregator.merge.kernel import chosen; assert chosen() == {name!r}"
+    code = f"from bitfleet.aggregator.merge.kernel import chosen; assert chosen() == {name!r}"
     environment = os.environ | {"BITFLEET_KERNEL": name}
     ran = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=False)
     assert ran.returncode == status

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from support.fleets.fleet import JOB, Opener
 
-from aggregator.merge.learning_rate import FALL, LEAST, by_progress, of_known_length
+from bitfleet.aggregator.merge.learning_rate import FALL, LEAST, by_progress, of_known_length
 
 
 def test_it_decays_to_almost_zero_over_a_known_number_of_rounds() -> None:

@@ -12,14 +12,14 @@ from hypothesis import strategies as st
 from support.fleets.fleet import delta_tensors
 from support.inputs.strategies import SMALL
 
-from aggregator.merge import MAX_UPDATES, MergeError, PartialSum, check_headroom
-from aggregator.merge.global_model import GlobalModel
-from aggregator.merge.kernel import GROUP, Counter, Kernel, available, chosen
-from aggregator.merge.serialization import from_bytes, to_bytes
-from protocol.codec.coded import Dense
-from protocol.codec.payload import CodedPayload, Content, Header, decode, encode, read
-from protocol.model.architecture import Tensors
-from protocol.model.precision import Float32, Precision
+from bitfleet.aggregator.merge import MAX_UPDATES, MergeError, PartialSum, check_headroom
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.merge.kernel import GROUP, Counter, Kernel, available, chosen
+from bitfleet.aggregator.merge.serialization import from_bytes, to_bytes
+from bitfleet.protocol.codec.coded import Dense
+from bitfleet.protocol.codec.payload import CodedPayload, Content, Header, decode, encode, read
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.model.precision import Float32, Precision
 
 pytestmark = pytest.mark.quick
 BASE = GlobalModel.fresh(SMALL.spec, seed=3)
@@ -320,7 +320,9 @@ def test_counters_count(groups: list[int], size: int, seed: int, data: st.DataOb
 
 
 @pytest.mark.scenario
-@pytest.mark.skipif("native" not in available(), reason="the extension module aggregator.merge._kernel is not built")
+@pytest.mark.skipif(
+    "native" not in available(), reason="the extension module bitfleet.aggregator.merge._kernel is not built"
+)
 @settings(max_examples=25, deadline=None)
 @given(updates=updates)
 def test_compiled_and_plain_loops_give_the_same_model(updates: list[Update]) -> None:

@@ -5,9 +5,9 @@ import pytest
 from support.fleets.fleet import delta_tensors
 from support.inputs.strategies import SMALL
 
-from aggregator.merge.global_model import GlobalModel, ModelError, base_payload, profile_specs
-from protocol.codec.payload import Content, decode
-from protocol.model.precision import Precision
+from bitfleet.aggregator.merge.global_model import GlobalModel, ModelError, base_payload, profile_specs
+from bitfleet.protocol.codec.payload import Content, decode
+from bitfleet.protocol.model.precision import Precision
 
 W8, W4, W1 = Precision(8, 8), Precision(4, 8), Precision(1, 8)
 

@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 from support.fleets.fleet import JOB, Opener
 
-from aggregator.merge import optimizers
-from aggregator.merge.global_model import GlobalModel
-from aggregator.storage.tables import Round
-from protocol.model.precision import Float32
+from bitfleet.aggregator.merge import optimizers
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.storage.tables import Round
+from bitfleet.protocol.model.precision import Float32
 
 
 def run(text: str, deltas: list[float]) -> list[float]:

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aggregator.merge.outliers import FAR, LEAST, Strikes, find_outliers
+from bitfleet.aggregator.merge.outliers import FAR, LEAST, Strikes, find_outliers
 
 
 def alike(values: list[float]) -> dict[str, float]:

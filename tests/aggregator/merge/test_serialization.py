@@ -8,9 +8,9 @@ import pytest
 from support.fleets.fleet import delta_tensors
 from support.inputs.strategies import SMALL
 
-from aggregator.merge import MergeError, PartialSum
-from aggregator.merge.global_model import GlobalModel
-from aggregator.merge.serialization import (
+from bitfleet.aggregator.merge import MergeError, PartialSum
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.merge.serialization import (
     PARTIAL_SUM,
     Counted,
     Run,
@@ -20,12 +20,12 @@ from aggregator.merge.serialization import (
     votes_from_bytes,
     votes_to_bytes,
 )
-from aggregator.merge.vote_sum import VoteSum
-from protocol.codec.layout import layout_of_head, layout_of_shared
-from protocol.codec.payload import Content, Header, encode, read
-from protocol.errors import RemoteProtocolError
-from protocol.model.precision import parse_several
-from protocol.wire.schema import from_map, to_map
+from bitfleet.aggregator.merge.vote_sum import VoteSum
+from bitfleet.protocol.codec.layout import layout_of_head, layout_of_shared
+from bitfleet.protocol.codec.payload import Content, Header, encode, read
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.model.precision import parse_several
+from bitfleet.protocol.wire.schema import from_map, to_map
 
 BASE = GlobalModel.fresh(SMALL.spec, seed=3)
 LAYOUT = layout_of_shared(SMALL.spec)

@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 from support.inputs.strategies import SMALL
 
-from aggregator.merge import MergeError
-from aggregator.merge.global_model import GlobalModel
-from aggregator.merge.kernel import available
-from aggregator.merge.vote_sum import VoteSum
-from protocol.codec.layout import layout_of_head, layout_of_shared
+from bitfleet.aggregator.merge import MergeError
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.merge.kernel import available
+from bitfleet.aggregator.merge.vote_sum import VoteSum
+from bitfleet.protocol.codec.layout import layout_of_head, layout_of_shared
 
 BASE = GlobalModel.fresh(SMALL.spec, seed=3)
 LAYOUT = layout_of_shared(SMALL.spec)

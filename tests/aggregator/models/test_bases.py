@@ -6,13 +6,13 @@ import pytest
 from compatibility.golden import RECIPES
 from support.fleets.fleet import JOB, Fleet, Opener, collecting
 
-from aggregator.settings.downlink import Downlink, first
-from aggregator.storage.tables import BaseStep
-from protocol.codec.payload import Content, decode
-from protocol.codec.recipe import Recipe
-from protocol.errors import Unsupported
-from protocol.model.base_model import apply_step, cheapest, state_of
-from protocol.wire.messages import Offer, Status
+from bitfleet.aggregator.settings.downlink import Downlink, first
+from bitfleet.aggregator.storage.tables import BaseStep
+from bitfleet.protocol.codec.payload import Content, decode
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.errors import Unsupported
+from bitfleet.protocol.model.base_model import apply_step, cheapest, state_of
+from bitfleet.protocol.wire.messages import Offer, Status
 
 DELTA = replace(JOB, downlink="delta:stc:0.01", rounds=0)
 

@@ -8,11 +8,11 @@ from threading import Barrier
 import pytest
 from support.inputs.strategies import SMALL
 
-from aggregator.merge.global_model import GlobalModel
-from aggregator.models import calibrating
-from aggregator.pretrained import cache
-from aggregator.storage.blobs import Blobs
-from protocol.files.cache import VARIABLE
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.models import calibrating
+from bitfleet.aggregator.pretrained import cache
+from bitfleet.aggregator.storage.blobs import Blobs
+from bitfleet.common.files.cache import VARIABLE
 
 
 @pytest.fixture(autouse=True)

@@ -4,8 +4,8 @@ import pytest
 from support.fleets.fleet import Fleet, Opener
 from support.fleets.solved_fleet import SOLVED, has, ready, round_of
 
-from aggregator.models import deployed
-from protocol.wire.messages import ModelOffer
+from bitfleet.aggregator.models import deployed
+from bitfleet.protocol.wire.messages import ModelOffer
 
 CAMERA = {"camera": "https://door.local:8710/", "samples": 0, "trains": False}
 

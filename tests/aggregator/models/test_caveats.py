@@ -1,14 +1,14 @@
 """A fleet's accuracy says when it rests on little, and when its method has changed."""
 
 import pytest
-from bitfleet.model import _from_record
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
-from aggregator.models import evaluation
-from aggregator.policy.accuracy import NEW_BASIS_S, Basis, ModelAccuracy
-from protocol.classifier import _grouping
-from protocol.wire.tasks import REMEMBERS_FOLDS
+from bitfleet.aggregator.models import evaluation
+from bitfleet.aggregator.policy.accuracy import NEW_BASIS_S, Basis, ModelAccuracy
+from bitfleet.model import _from_record
+from bitfleet.protocol.classifier import grouping
+from bitfleet.protocol.wire.tasks import REMEMBERS_FOLDS
 
 ON_DAYS = ModelAccuracy(version=1, value=0.76, basis=Basis.DAYS, pictures=120, measured=120, groups=6, devices=1)
 SIMILAR = ON_DAYS.model_copy(update={"basis": Basis.SIMILAR})
@@ -89,9 +89,9 @@ def test_a_fleet_gives_no_figure_for_small_classes(open_fleet: Opener):
 @pytest.mark.scenario
 def test_the_next_versions_keep_a_change_of_basis(open_fleet: Opener):
     ladder = Ladder.of(open_fleet, {"W8A8": (80,)})
-    ladder.grouping = _grouping.encode(_grouping.Grouping("", 0, 0b11))
+    ladder.grouping = grouping.encode(grouping.Grouping("", 0, 0b11))
     assert not stated(ladder).caveats
-    ladder.grouping = _grouping.encode(_grouping.Grouping("days", 5, 0b11))
+    ladder.grouping = grouping.encode(grouping.Grouping("days", 5, 0b11))
     for count in (51, 52):
         ladder.label("a", ant=range(count))
         accuracy = stated(ladder)

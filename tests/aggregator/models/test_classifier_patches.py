@@ -11,9 +11,9 @@ from support.fleets.api_contexts import api_context_of, served
 from support.fleets.fleet import Fleet
 from support.fleets.solved_fleet import NAMES, SOLVED, has, joined, ready, round_of
 
-from aggregator.storage.tables import DeviceSums, Model
-from edge.connection.downloads import Downloads
-from edge.storage._held_out_files import FILES_PER_BACKBONE, SUFFIX, fetch_classifiers, read_classifiers
+from bitfleet.aggregator.storage.tables import DeviceSums, Model
+from bitfleet.edge.connection.downloads import Downloads
+from bitfleet.edge.storage.held_out_files import FILES_PER_BACKBONE, SUFFIX, fetch_classifiers, read_classifiers
 
 pytestmark = pytest.mark.scenario
 PICTURES = dict.fromkeys(NAMES, range(100))

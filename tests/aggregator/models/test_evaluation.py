@@ -12,18 +12,18 @@ from support.fleets.api_contexts import TOKEN, api_context_of, served
 from support.fleets.fleet import JOB, SERVER_KEY, TOPICS, Fleet, Opener, ScriptedDevice
 from typer.testing import CliRunner
 
-from aggregator.api import fleet_commands, gains
-from aggregator.classes import change_class, settle
-from aggregator.leaves.messages import LEAF_REPORT
-from aggregator.leaves.registry import Leaf, Leaves
-from aggregator.models import evaluation, ratings
-from aggregator.models.evaluation import Evaluation
-from aggregator.monitoring import home_assistant, leaf_report
-from aggregator.monitoring.metrics import Metrics
-from aggregator.storage.tables import DeviceSums, Export, Model
-from protocol.classifier.accuracy import Accuracy
-from protocol.classifier.held_out import Score
-from protocol.wire.messages import Answers, StageResult, Telemetry
+from bitfleet.aggregator.api import fleet_commands, gains
+from bitfleet.aggregator.classes import change_class, settle
+from bitfleet.aggregator.leaves.messages import LEAF_REPORT
+from bitfleet.aggregator.leaves.registry import Leaf, Leaves
+from bitfleet.aggregator.models import evaluation, ratings
+from bitfleet.aggregator.models.evaluation import Evaluation
+from bitfleet.aggregator.monitoring import home_assistant, leaf_report
+from bitfleet.aggregator.monitoring.metrics import Metrics
+from bitfleet.aggregator.storage.tables import DeviceSums, Export, Model
+from bitfleet.protocol.classifier.accuracy import Accuracy
+from bitfleet.protocol.classifier.held_out import Score
+from bitfleet.protocol.wire.messages import Answers, StageResult, Telemetry
 
 SOLVED = replace(
     JOB, architecture="resnet18:width=0.0625,stem=3x3,input=1x8x8,classes=12", classifier="solved", rounds=0

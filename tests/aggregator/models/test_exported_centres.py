@@ -10,12 +10,12 @@ from support.fleets.api_contexts import ADMIN, api_context_of, client_of, run_co
 from support.fleets.fleet import Opener
 from support.fleets.solved_fleet import SOLVED, joined, ready, round_of
 
-from aggregator.models import handout
-from aggregator.storage.tables import Export
-from protocol.classifier import _regions, _sums_patch, _unknown
-from protocol.classifier._metadata import facts_in
-from protocol.classifier.confidence import CENTRES, CLASS_LIMITS, LIMIT, Centres
-from protocol.cli.progress import ignore
+from bitfleet.aggregator.models import export_set
+from bitfleet.aggregator.storage.tables import Export
+from bitfleet.common.progress import ignore
+from bitfleet.protocol.classifier import regions, sums_patch, unknown
+from bitfleet.protocol.classifier.confidence import CENTRES, CLASS_LIMITS, LIMIT, Centres
+from bitfleet.protocol.classifier.metadata import facts_in
 
 
 @pytest.mark.scenario
@@ -24,7 +24,7 @@ def test_no_exported_file_has_centres(open_fleet: Opener, tmp_path: Path, has_ea
     fleet = ready(open_fleet(replace(SOLVED, training_share=0.0)))
     device = joined(fleet, "a", ant=range(20), bee=range(20))
     if not has_early_agent:
-        device.say_birth(codecs=(*device.birth["codecs"], _sums_patch.CAPABILITY))
+        device.say_birth(codecs=(*device.birth["codecs"], sums_patch.CAPABILITY))
     round_of(fleet)
     digest = fleet.rows(Export)[-1].digest
     offered = facts_in(fleet.shared.blobs.get(digest))
@@ -34,15 +34,17 @@ def test_no_exported_file_has_centres(open_fleet: Opener, tmp_path: Path, has_ea
         run_command(http, "model", "list", "--download", str(tmp_path))
         from_page = http.get(f"/api/v1/blobs/{digest}/onnx", headers=ADMIN).content
         with_card = http.get("/api/v1/export/W8A8/model", headers=ADMIN).content
-    everyone = handout.Selection(everyone=True)
-    exported = handout.hand_out(fleet.context.store, fleet.shared.blobs, everyone, progress=ignore).files["W8A8"].model
+    everyone = export_set.Selection(everyone=True)
+    exported = (
+        export_set.hand_out(fleet.context.store, fleet.shared.blobs, everyone, progress=ignore).files["W8A8"].model
+    )
     assert exported == from_page == (tmp_path / "model-1-W8A8.onnx").read_bytes()
     assert (sha256(exported).hexdigest() == digest) != has_early_agent
     for facts in map(facts_in, (exported, with_card)):
         assert facts.keys().isdisjoint({CENTRES, LIMIT, CLASS_LIMITS})
-        assert facts[_regions.KEY] == offered[_regions.KEY]
+        assert facts[regions.KEY] == offered[regions.KEY]
 
 
 def test_centres_stay_where_they_are_the_only_test_for_unknown() -> None:
     facts = Centres(np.ones((2, 8), np.uint8), 99).facts()
-    assert _unknown.without_centres(facts) == facts
+    assert unknown.without_centres(facts) == facts

@@ -6,22 +6,22 @@ from dataclasses import replace
 import numpy as np
 import onnx
 import pytest
-from bitfleet.samples import load_digits
 from support.fleets.fleet import JOB, Fleet, Opener, ScriptedDevice, trained
 
-from aggregator import devices, rounds
-from aggregator.api import fleet_commands
-from aggregator.api.models import model_views
-from aggregator.context import SYNTHETIC_PICTURES, HoldOut
-from aggregator.models import exports
-from aggregator.storage import outbox
-from aggregator.storage.disk_space import Keep
-from aggregator.storage.store import JobSession
-from aggregator.storage.tables import Export, Model
-from export.errors import CheckFailed, ExportError
-from export.writer import read_metadata
-from protocol.model.precision import Precision
-from protocol.wire.messages import Message, ModelOffer
+from bitfleet.aggregator import devices, rounds
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api.models import model_views
+from bitfleet.aggregator.context import SYNTHETIC_PICTURES, HoldOut
+from bitfleet.aggregator.models import exports
+from bitfleet.aggregator.storage import outbox
+from bitfleet.aggregator.storage.disk_space import Keep
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Export, Model
+from bitfleet.export.errors import CheckFailed, ExportError
+from bitfleet.export.writer import read_metadata
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.wire.messages import Message, ModelOffer
+from bitfleet.samples import load_digits
 
 
 def digits(count: int) -> HoldOut:
@@ -77,7 +77,7 @@ def test_a_missing_export_that_fails_is_reported_once_and_not_tried_again(
         raise CheckFailed("differs")
 
     with monkeypatch.context() as broken:
-        broken.setattr("export.batch.export_model", differ)
+        broken.setattr("bitfleet.export.batch.export_model", differ)
         with pytest.raises(CheckFailed):
             rounds.advance(fleet.context)
         assert not rounds.advance(fleet.context)

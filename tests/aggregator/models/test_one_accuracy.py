@@ -5,30 +5,30 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
-import bitfleet
 import pytest
-from bitfleet.learning import birth_of
-from bitfleet.local.in_process import Aggregator
-from bitfleet.local.lone_device import LoneDevice
-from bitfleet.samples import write_samples
 from starlette.requests import Request
 from support.fleets.api_contexts import TOKEN, api_context_of, client_of, run_command
 from support.inputs.foreign_networks import write_network
 
-from aggregator import config
-from aggregator.api import fleet_commands
-from aggregator.dashboard import device as device_page
-from aggregator.dashboard import models as models_page
-from aggregator.dashboard import overview
-from aggregator.dashboard.live import PageContext
-from aggregator.dashboard.sessions import Sessions
-from aggregator.dashboard.virtual_dom import drawn
-from aggregator.monitoring.home_assistant import state_of
-from aggregator.monitoring.metrics import Metrics
-from aggregator.service import load_hold_out
-from aggregator.storage.tables import Device
-from protocol.wire.messages import Cost, EnergySource, Telemetry
-from protocol.wire.tasks import is_tuning
+import bitfleet
+from bitfleet.aggregator import config
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.dashboard import device as device_page
+from bitfleet.aggregator.dashboard import models as models_page
+from bitfleet.aggregator.dashboard import overview
+from bitfleet.aggregator.dashboard.live import PageContext
+from bitfleet.aggregator.dashboard.sessions import Sessions
+from bitfleet.aggregator.dashboard.virtual_dom import drawn
+from bitfleet.aggregator.monitoring.home_assistant import state_of
+from bitfleet.aggregator.monitoring.metrics import Metrics
+from bitfleet.aggregator.service import load_hold_out
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.learning import birth_of
+from bitfleet.local.in_process import Aggregator
+from bitfleet.local.lone_device import LoneDevice
+from bitfleet.protocol.wire.messages import Cost, EnergySource, Telemetry
+from bitfleet.protocol.wire.tasks import is_tuning
+from bitfleet.samples import write_samples
 
 TOP, LOWER = "W8A8", "W8A8@24"
 NAMES = {TOP: "W8A8@32", LOWER: LOWER}

@@ -2,11 +2,11 @@
 
 import pytest
 
-from aggregator.errors import CommandRefused
-from aggregator.models.export_order import Order
-from aggregator.settings.job import SOLVED, Job
-from protocol.model.rungs import parse_rung
-from protocol.networks import PRETRAINED
+from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.models.export_order import Order
+from bitfleet.aggregator.settings.job import SOLVED, Job
+from bitfleet.protocol.model.rungs import parse_rung
+from bitfleet.protocol.networks import PRETRAINED
 
 
 def chosen_rungs(network, order, **settings):

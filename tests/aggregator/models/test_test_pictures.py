@@ -9,14 +9,14 @@ import pytest
 from support.fleets.fleet import Fleet, Opener
 from support.fleets.solved_fleet import SOLVED, has, joined, problems, ready, round_of
 
-from aggregator import classes
-from aggregator.context import HoldOut
-from aggregator.health import Kind
-from aggregator.models import _test_features, stored_accuracy
-from aggregator.storage.tables import Export, Model
-from export import ort
-from export.writer import LOGITS
-from protocol.classifier import confidence
+from bitfleet.aggregator import classes
+from bitfleet.aggregator.context import HoldOut
+from bitfleet.aggregator.health import Kind
+from bitfleet.aggregator.models import stored_accuracy, test_features
+from bitfleet.aggregator.storage.tables import Export, Model
+from bitfleet.export import ort
+from bitfleet.export.writer import LOGITS
+from bitfleet.protocol.classifier import confidence
 
 NAMES_N = np.repeat(["ant", "bee", "cat"], 30)
 PICTURES_NCHW = np.random.default_rng(0).integers(0, 256, (90, 1, 8, 8), np.uint8)
@@ -34,14 +34,14 @@ def _nothing_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
 def computed(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The size of each batch of test pictures whose features were computed."""
     sizes = list[int]()
-    compute = _test_features.compute_features
+    compute = test_features.compute_features
 
     def counting(*arguments) -> Iterator[np.ndarray]:
         for features_BI in compute(*arguments):
             sizes.append(len(features_BI))
             yield features_BI
 
-    monkeypatch.setattr(_test_features, "compute_features", counting)
+    monkeypatch.setattr(test_features, "compute_features", counting)
     return sizes
 
 
@@ -82,13 +82,13 @@ def test_features_are_computed_once_also_across_a_restart(fleet: Fleet, computed
     add_label(fleet)
     assert_accuracy(fleet, [0, 1, 2])
     assert sum(computed) == 90
-    features_NI, labels_N = _test_features.features_for_version(fleet.context, fleet.rows(Model)[-1])
+    features_NI, labels_N = test_features.features_for_version(fleet.context, fleet.rows(Model)[-1])
     assert (features_NI.shape, np.bincount(labels_N).tolist()) == ((90, 32), [30, 30, 30])
 
 
 @pytest.mark.scenario
 def test_damaged_features_are_computed_again(fleet: Fleet, computed: list[int]) -> None:
-    (file,) = (fleet.folder / _test_features.FOLDER).glob("*/*")
+    (file,) = (fleet.folder / test_features.FOLDER).glob("*/*")
     data = bytearray(file.read_bytes())
     data[-1000] ^= 1
     file.write_bytes(data)
@@ -144,9 +144,9 @@ def test_figures_on_other_pictures_are_not_compared(open_fleet: Opener) -> None:
 def test_messages_are_handled_while_features_are_computed(fleet: Fleet, monkeypatch) -> None:
     may_go_on = threading.Event()
     woken = threading.Semaphore(0)
-    compute = _test_features.compute_features
+    compute = test_features.compute_features
     monkeypatch.setattr(
-        _test_features, "compute_features", lambda *given: may_go_on.wait(PATIENCE_S) and compute(*given)
+        test_features, "compute_features", lambda *given: may_go_on.wait(PATIENCE_S) and compute(*given)
     )
     fleet.context.hold_out = replace(HOLD_OUT, pictures_NCHW=255 - PICTURES_NCHW)
     has(fleet.devices["a"], ant=range(21), bee=range(20))

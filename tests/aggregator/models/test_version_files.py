@@ -6,10 +6,10 @@ import pytest
 from support.fleets.fleet import Fleet, Opener
 from support.fleets.solved_fleet import SOLVED, has, joined, ready, round_of
 
-from aggregator.merge.global_model import GlobalModel
-from aggregator.models import backbone, exports, version_files
-from aggregator.storage import blobs
-from aggregator.storage.tables import Export, Model
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.models import backbone, exports, version_files
+from bitfleet.aggregator.storage import blobs
+from bitfleet.aggregator.storage.tables import Export, Model
 
 
 @pytest.fixture

@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 from support.fleets.fleet import JOB, Fleet
 
-from aggregator.models import versions
-from aggregator.models.versions import JobMismatch
-from aggregator.storage.tables import MAIN, Model
+from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.models.versions import JobMismatch
+from bitfleet.aggregator.storage.tables import MAIN, Model
 
 
 def test_an_empty_store_gets_version_0_from_the_seed(fleet: Fleet) -> None:

@@ -13,23 +13,23 @@ from support.fleets.api_contexts import api_context_of, served
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
-from aggregator.ladder.sums import wanted_sums
-from aggregator.ladder.training.training_base import FIRST
-from aggregator.models.trainable import trainable
-from aggregator.models.weight_prediction import Source
-from aggregator.policy.reasons import Ending
-from aggregator.storage.tables import BaseStep, DeviceSums, Round
-from edge.connection.downloads import BaseModels, Broadcasts, Downloads
-from edge.storage.weight_sources import weight_sources
-from export.check import export_model
-from protocol import networks
-from protocol.codec.payload import Content, Header, encode
-from protocol.model import weight_patch
-from protocol.model.base_model import length
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
-from protocol.model.weights import coded_weight
-from protocol.wire.messages import ModelOffer, Offer
+from bitfleet.aggregator.ladder.sums import wanted_sums
+from bitfleet.aggregator.ladder.training.training_base import FIRST
+from bitfleet.aggregator.models.trainable import trainable
+from bitfleet.aggregator.models.weight_prediction import Source
+from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.storage.tables import BaseStep, DeviceSums, Round
+from bitfleet.edge.connection.downloads import BaseModels, Broadcasts, Downloads
+from bitfleet.edge.storage.weight_sources import weight_sources
+from bitfleet.export.check import export_model
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.payload import Content, Header, encode
+from bitfleet.protocol.model import weight_patch
+from bitfleet.protocol.model.base_model import length
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.model.weights import coded_weight
+from bitfleet.protocol.wire.messages import ModelOffer, Offer
 
 JOB = {"architecture": "cnn4:width=0.25,input=1x32x32,classes=12", "downlink": "delta:eden:2"}
 RIGHT = {"W8A8": (90, 94)}

@@ -7,10 +7,10 @@ from support.fleets.api_contexts import ADMIN, NO_TOKEN, api_context_of, client_
 from support.fleets.fleet import TOPICS, Fleet, ScriptedDevice
 from support.servers.mqtt_client import eventually
 
-from aggregator.api import device_routes
-from aggregator.coordinator import Busy
-from aggregator.storage.tables import Audit
-from protocol.wire.messages import Log, LogRequest, Status, Telemetry
+from bitfleet.aggregator.api import device_routes
+from bitfleet.aggregator.coordinator import Busy
+from bitfleet.aggregator.storage.tables import Audit
+from bitfleet.protocol.wire.messages import Log, LogRequest, Status, Telemetry
 
 
 def tell(device: ScriptedDevice, error: str, age_s: float) -> tuple[str, float]:

@@ -15,12 +15,12 @@ from support.servers.brokers import home_broker, url_in
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 
-from aggregator.config import ConfigError, load
-from aggregator.monitoring.home_assistant import SENSORS
-from aggregator.mqtt.broker import GUEST_URL
-from aggregator.security.secret_files import admin_token
-from aggregator.service import open_service
-from protocol.wire.topics import Topics
+from bitfleet.aggregator.config import ConfigError, load
+from bitfleet.aggregator.monitoring.home_assistant import SENSORS
+from bitfleet.aggregator.mqtt.broker import GUEST_URL
+from bitfleet.aggregator.security.secret_files import admin_token
+from bitfleet.aggregator.service import open_service
+from bitfleet.protocol.wire.topics import Topics
 
 CONFIG = "homeassistant/device/bitfleet_test_pi-1/config"
 STATE = "bitfleet/v1/test/ha/pi-1"
@@ -100,8 +100,8 @@ def test_a_prefix_is_a_topic(tmp_path: Path, prefix: str) -> None:
 def test_states_expire_unless_repeated_and_leftovers_are_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("aggregator.monitoring.home_assistant.REPEAT_INTERVALS", 0.01)
-    monkeypatch.setattr("aggregator.monitoring.home_assistant.CALM_S", 0.1)
+    monkeypatch.setattr("bitfleet.aggregator.monitoring.home_assistant.REPEAT_INTERVALS", 0.01)
+    monkeypatch.setattr("bitfleet.aggregator.monitoring.home_assistant.CALM_S", 0.1)
     old_config, old_state = CONFIG.replace("pi-1", "old"), STATE.replace("pi-1", "old")
     with (
         home_broker(tmp_path) as url,
@@ -123,8 +123,8 @@ def test_states_expire_unless_repeated_and_leftovers_are_removed(
 def test_sensors_need_a_live_aggregator_and_go_when_they_are_switched_off(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("aggregator.monitoring.home_assistant.HEARTBEAT_S", 1.0)
-    monkeypatch.setattr("aggregator.monitoring.home_assistant.CALM_S", 0.1)
+    monkeypatch.setattr("bitfleet.aggregator.monitoring.home_assistant.HEARTBEAT_S", 1.0)
+    monkeypatch.setattr("bitfleet.aggregator.monitoring.home_assistant.CALM_S", 0.1)
     config, state = (topic.replace("pi-1", "aggregator") for topic in (CONFIG, STATE))
     with home_broker(tmp_path) as url:
         with (

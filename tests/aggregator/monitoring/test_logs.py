@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from support.fleets.fleet import Fleet, offered, trained
 
-from aggregator.api.round_words import round_state
-from aggregator.monitoring import logs
-from aggregator.storage.feed import Change, watch_changes
+from bitfleet.aggregator.api.round_words import round_state
+from bitfleet.aggregator.monitoring import logs
+from bitfleet.aggregator.storage.feed import Change, watch_changes
 
 
 def as_objects(records: list[logging.LogRecord]) -> list[dict[str, Any]]:

@@ -12,13 +12,13 @@ from prometheus_client.samples import Sample
 from support.fleets.api_contexts import ADMIN, api_context_of, is_problem, served
 from support.fleets.fleet import Fleet, trained
 
-from aggregator.api import fleet_commands
-from aggregator.api.rounds import energy_view, update_views
-from aggregator.health import Kind
-from aggregator.monitoring.metrics import Metrics
-from aggregator.storage.tables import Export
-from aggregator.uplink import handlers
-from protocol.wire.messages import Status
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api.rounds import energy_view, update_views
+from bitfleet.aggregator.health import Kind
+from bitfleet.aggregator.monitoring.metrics import Metrics
+from bitfleet.aggregator.storage.tables import Export
+from bitfleet.aggregator.uplink import handlers
+from bitfleet.protocol.wire.messages import Status
 
 LABELS = {"job", "state", "precision", "purpose", "source", "code", "kind", "form", "direction", "step", "le", "answer"}
 LABELS |= {"severity", "use"}

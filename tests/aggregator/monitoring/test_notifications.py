@@ -23,14 +23,14 @@ from support.servers.mqtt_client import eventually
 from support.servers.programs import needs_mosquitto
 from typer.testing import CliRunner
 
-from aggregator.config import load_notify, read_file
-from aggregator.errors import AggregatorError
-from aggregator.monitoring import notifications
-from aggregator.monitoring.notifications import FILE, Notifier
-from aggregator.monitoring.recipients import Notification, NotificationError, recipients_of
-from aggregator.security.authority import Authority, private_key
-from aggregator.storage.tables import Pause
-from protocol.wire.messages import Fault, Status
+from bitfleet.aggregator.config import load_notify, read_file
+from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.aggregator.monitoring import notifications
+from bitfleet.aggregator.monitoring.notifications import FILE, Notifier
+from bitfleet.aggregator.monitoring.recipients import Notification, NotificationError, recipients_of
+from bitfleet.aggregator.security.authority import Authority, private_key
+from bitfleet.aggregator.storage.tables import Pause
+from bitfleet.protocol.wire.messages import Fault, Status
 
 pytestmark = pytest.mark.filterwarnings("ignore:.imghdr. is deprecated")  # Apprise imports it
 

@@ -18,11 +18,11 @@ from support.fleets.fleet import JOB, Opener, trained
 from support.servers.mqtt_client import eventually
 from support.servers.programs import needs
 
-from aggregator.addresses import ports
-from aggregator.api.app import build_app, serve_http
-from aggregator.monitoring.metrics import Metrics
-from aggregator.security.authority import AUTHORITY
-from aggregator.security.keyring import Keyring
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.api.app import build_app, serve_http
+from bitfleet.aggregator.monitoring.metrics import Metrics
+from bitfleet.aggregator.security.authority import AUTHORITY
+from bitfleet.aggregator.security.keyring import Keyring
 
 pytestmark = [pytest.mark.processes, pytest.mark.linux]
 HOST = "127.0.0.2"

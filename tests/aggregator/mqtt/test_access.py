@@ -11,13 +11,13 @@ from support.servers.certificates import Pass, certificate_rejected, pass_for
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 
-from aggregator.addresses import ports
-from aggregator.members.certificates import evict
-from aggregator.mqtt.broker import BrokerUrl, Guard, open_broker
-from aggregator.security.authority import Authority
-from aggregator.security.keyring import Keyring
-from protocol.wire.envelope import AGGREGATOR
-from protocol.wire.topics import Topics
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.members.certificates import evict
+from bitfleet.aggregator.mqtt.broker import BrokerUrl, Guard, open_broker
+from bitfleet.aggregator.security.authority import Authority
+from bitfleet.aggregator.security.keyring import Keyring
+from bitfleet.protocol.wire.envelope import AGGREGATOR
+from bitfleet.protocol.wire.topics import Topics
 
 pytestmark = [pytest.mark.processes, needs_mosquitto]
 

@@ -6,8 +6,8 @@ from hashlib import sha256
 import pytest
 from support.fleets.fleet import JOB, TOPICS, Fleet, Opener, ScriptedDevice
 
-from protocol.wire.chunks import DEFAULT_CHUNK_BYTES
-from protocol.wire.messages import Offer, Status
+from bitfleet.protocol.wire.chunks import DEFAULT_CHUNK_BYTES
+from bitfleet.protocol.wire.messages import Offer, Status
 
 DELTA = replace(JOB, downlink="delta:sign", rounds=0)
 Published = list[tuple[str, bytes]]

@@ -16,10 +16,10 @@ from support.servers.brokers import logins_in, own_broker
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 
-from aggregator.addresses import ports
-from aggregator.commands.serve import run
-from aggregator.mqtt import broker
-from aggregator.mqtt.broker import (
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.commands.serve import run
+from bitfleet.aggregator.mqtt import broker
+from bitfleet.aggregator.mqtt.broker import (
     BrokerError,
     BrokerUrl,
     NoBroker,
@@ -28,15 +28,16 @@ from aggregator.mqtt.broker import (
     open_broker,
     protocol_level,
 )
-from aggregator.mqtt.supervisor import Child, ChildError
+from bitfleet.aggregator.mqtt.supervisor import Child, ChildError
+from bitfleet.common.installation import child_python_path
 
 HOST = "127.0.0.1"
 CHUNK = os.urandom(64 * 1024)
 
 
 def test_the_embedded_broker_can_import_a_package_that_is_not_installed() -> None:
-    root = Path(broker._import_path()["PYTHONPATH"].split(os.pathsep)[0])
-    assert (root / "aggregator/mqtt/embedded.py").is_file()
+    root = Path(child_python_path().split(os.pathsep)[0])
+    assert (root / "bitfleet/aggregator/mqtt/embedded.py").is_file()
 
 
 class BrokerContract:

@@ -18,14 +18,14 @@ from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs, needs_mosquitto
 from typer.testing import CliRunner
 
-from aggregator.addresses import ports
-from aggregator.config import ConfigError, load
-from aggregator.mqtt.broker import BrokerUrl, NoBroker, protocol_level
-from aggregator.mqtt.configurations import KINDS
-from aggregator.security.keyring import Keyring
-from aggregator.service import open_service
-from protocol.wire.rights import DEVICE_RIGHTS, Act
-from protocol.wire.topics import Topics
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.config import ConfigError, load
+from bitfleet.aggregator.mqtt.broker import BrokerUrl, NoBroker, protocol_level
+from bitfleet.aggregator.mqtt.configurations import KINDS
+from bitfleet.aggregator.security.keyring import Keyring
+from bitfleet.aggregator.service import open_service
+from bitfleet.protocol.wire.rights import DEVICE_RIGHTS, Act
+from bitfleet.protocol.wire.topics import Topics
 
 TOPICS = Topics("test")
 ROOT = TOPICS.root

@@ -9,12 +9,12 @@ import pytest
 from support.servers.mqtt_client import eventually
 from support.servers.programs import needs, needs_mosquitto
 
-from aggregator.addresses import ports
-from aggregator.config import ConfigError, load
-from aggregator.mqtt.broker import BrokerUrl, NoBroker, protocol_level
-from aggregator.security.secret_files import admin_token
-from aggregator.service import open_service
-from edge.connection.mqtt import V5, Address, Connection, Unreachable
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.config import ConfigError, load
+from bitfleet.aggregator.mqtt.broker import BrokerUrl, NoBroker, protocol_level
+from bitfleet.aggregator.security.secret_files import admin_token
+from bitfleet.aggregator.service import open_service
+from bitfleet.edge.connection.mqtt import V5, Address, Connection, Unreachable
 
 HOST = "127.0.0.1"
 NETWORK = "cnn4:width=0.5,input=1x8x8,classes=2"

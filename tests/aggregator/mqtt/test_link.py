@@ -17,16 +17,16 @@ from support.servers.brokers import logins_in, own_broker
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs, needs_mosquitto
 
-from aggregator.addresses import ports
-from aggregator.mqtt import broker, connection
-from aggregator.mqtt.broker import BrokerUrl
-from aggregator.mqtt.connection import UNREAD, Connection, Link, PacketTooLarge, Received, Sent
-from aggregator.storage.tables import Outgoing
-from protocol.wire.envelope import Envelope, open_envelope
-from protocol.wire.messages import NUMBERS, TELEMETRY_S, Message, Need, RoundState, ServerState
-from protocol.wire.schema import to_map
-from protocol.wire.signing import SigningKey
-from protocol.wire.topics import Topics
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.mqtt import broker, connection
+from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.aggregator.mqtt.connection import UNREAD, Connection, Link, PacketTooLarge, Received, Sent
+from bitfleet.aggregator.storage.tables import Outgoing
+from bitfleet.protocol.wire.envelope import Envelope, open_envelope
+from bitfleet.protocol.wire.messages import NUMBERS, TELEMETRY_S, Message, Need, RoundState, ServerState
+from bitfleet.protocol.wire.schema import to_map
+from bitfleet.protocol.wire.signing import SigningKey
+from bitfleet.protocol.wire.topics import Topics
 
 HOST = "127.0.0.1"
 KEY = SigningKey(bytes(range(32)))

@@ -4,14 +4,14 @@ from dataclasses import replace
 
 import pytest
 
-from aggregator.policy._pairing import pair_results
-from aggregator.policy.accuracy import Basis, Result, best_of, estimate, on_test_pictures
-from protocol.classifier import _grouping
-from protocol.classifier._change import Change, judge_change
-from protocol.classifier._grouping import Grouping
-from protocol.classifier.accuracy import Claim
-from protocol.classifier.held_out import Score, encode_score
-from protocol.errors import Malformed
+from bitfleet.aggregator.policy.accuracy import Basis, Result, best_of, estimate, on_test_pictures
+from bitfleet.aggregator.policy.pairing import pair_results
+from bitfleet.protocol.classifier import grouping as grouping_module
+from bitfleet.protocol.classifier.accuracy import Claim
+from bitfleet.protocol.classifier.change import Change, judge_change
+from bitfleet.protocol.classifier.grouping import Grouping
+from bitfleet.protocol.classifier.held_out import Score, encode_score
+from bitfleet.protocol.errors import Malformed
 
 OBJECTS = Grouping("objects", 2, 0b11)
 EASY = Result(80, 100, OBJECTS, validation=Result(45, 50))
@@ -77,9 +77,9 @@ def test_few_pictures_never_deny_a_gain(gain: float, pictures: int, groups: int,
 def test_an_impossible_grouping_is_rejected(grouping: str) -> None:
     """BF-243."""
     score = encode_score(Score(2, 1))
-    assert _grouping.decode_with_score(score + bytes.fromhex("020200000003")) == (Score(2, 1), OBJECTS)
+    assert grouping_module.decode_with_score(score + bytes.fromhex("020200000003")) == (Score(2, 1), OBJECTS)
     with pytest.raises(Malformed):
-        _grouping.decode_with_score(score + bytes.fromhex(grouping))
+        grouping_module.decode_with_score(score + bytes.fromhex(grouping))
 
 
 def test_two_models_are_paired_on_the_pictures_that_both_have_classified() -> None:

@@ -4,14 +4,22 @@ from dataclasses import replace
 
 import pytest
 
-from aggregator.policy import training
-from aggregator.policy.actions import MakeRung, Measure, Merge, Solve, Train, TurnPictures
-from aggregator.policy.candidates import ENOUGH_DEVICES, PATIENCE_S, Judgement, judge
-from aggregator.policy.coverage import MissingData, covers, gap_of
-from aggregator.policy.pretrained import next_action, reasons
-from aggregator.policy.reasons import LEAF, Wait, Why
-from aggregator.policy.snapshot import Comparison, PausedRound, RungState, Snapshot, Trainers, Training, Version
-from protocol.classifier.held_out import Score
+from bitfleet.aggregator.policy import training
+from bitfleet.aggregator.policy.actions import MakeRung, Measure, Merge, Solve, Train, TurnPictures
+from bitfleet.aggregator.policy.candidates import ENOUGH_DEVICES, PATIENCE_S, Judgement, judge
+from bitfleet.aggregator.policy.coverage import MissingData, covers, gap_of
+from bitfleet.aggregator.policy.pretrained import next_action, reasons
+from bitfleet.aggregator.policy.reasons import LEAF, Wait, Why
+from bitfleet.aggregator.policy.snapshot import (
+    Comparison,
+    PausedRound,
+    RungState,
+    Snapshot,
+    Trainers,
+    Training,
+    Version,
+)
+from bitfleet.protocol.classifier.held_out import Score
 
 pytestmark = pytest.mark.quick
 

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from aggregator.policy._runs import Kind, Result, Run, next_run, rate_factor
-from aggregator.policy.actions import Train
-from aggregator.policy.reasons import Wait, Why
-from aggregator.policy.snapshot import RungState, Snapshot, Trainers, Training, Version
-from aggregator.policy.training import awaits_teacher, next_round
-from protocol.classifier.held_out import Score
+from bitfleet.aggregator.policy.actions import Train
+from bitfleet.aggregator.policy.reasons import Wait, Why
+from bitfleet.aggregator.policy.runs import Kind, Result, Run, next_run, rate_factor
+from bitfleet.aggregator.policy.snapshot import RungState, Snapshot, Trainers, Training, Version
+from bitfleet.aggregator.policy.training import awaits_teacher, next_round
+from bitfleet.protocol.classifier.held_out import Score
 
 pytestmark = pytest.mark.quick
 

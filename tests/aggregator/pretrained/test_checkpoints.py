@@ -13,15 +13,15 @@ from samples.foreign_resnet import ResNet
 from support.inputs.foreign_networks import lively, write_dinov2, write_mobilenet
 from torch import nn
 
-from aggregator import config
-from aggregator.pretrained import credit
-from aggregator.pretrained.network import is_checkpoint, load
-from export.card_facts import PRETRAINED_LICENCE
-from export.commands.adopt import adopt_checkpoint
-from export.errors import ExportError
-from export.foreign import read_checkpoint
-from export.reference import FloatNetwork
-from protocol.networks import PRETRAINED
+from bitfleet.aggregator import config
+from bitfleet.aggregator.pretrained import credit
+from bitfleet.aggregator.pretrained.network import is_checkpoint, load
+from bitfleet.export.card_facts import PRETRAINED_LICENCE
+from bitfleet.export.commands.adopt import adopt_checkpoint
+from bitfleet.export.errors import ExportError
+from bitfleet.export.foreign import read_checkpoint
+from bitfleet.export.reference import FloatNetwork
+from bitfleet.protocol.networks import PRETRAINED
 
 
 def job_from(file):

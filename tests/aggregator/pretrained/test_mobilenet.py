@@ -9,19 +9,19 @@ from bench import frontier_peers
 from safetensors.numpy import save_file
 from sklearn.datasets import load_sample_images
 
-from aggregator.errors import StartError
-from aggregator.pretrained.network import CONFIG, WEIGHTS, load
-from aggregator.settings.defaults import of_new
-from export import ort
-from export.calibration.calibrate import stepped
-from export.check import check
-from export.foreign.cut import timm_names
-from export.passes import to_onnx
-from export.reference import FloatNetwork, IntegerNetwork
-from protocol.errors import Unsupported
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import FP32, Precision
-from protocol.networks import PRETRAINED, mobilenetv2_layout, parse, pretrained_named, pretrained_of
+from bitfleet.aggregator.errors import StartError
+from bitfleet.aggregator.pretrained.network import CONFIG, WEIGHTS, load
+from bitfleet.aggregator.settings.defaults import of_new
+from bitfleet.export import ort
+from bitfleet.export.calibration.calibrate import stepped
+from bitfleet.export.check import check
+from bitfleet.export.foreign.cut import timm_names
+from bitfleet.export.passes import to_onnx
+from bitfleet.export.reference import FloatNetwork, IntegerNetwork
+from bitfleet.protocol.errors import Unsupported
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.networks import PRETRAINED, mobilenetv2_layout, parse, pretrained_named, pretrained_of
 
 W8A8 = Precision(8, 8)
 GREY = 114 / 255

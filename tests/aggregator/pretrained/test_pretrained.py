@@ -18,27 +18,27 @@ from typing import Any
 
 import numpy as np
 import pytest
-from bitfleet.local.processes import AggregatorApi, Child
 from safetensors.numpy import save_file
 from support.fleets.fleet import JOB, Opener
 from support.inputs.strategies import SMALL, random_tensors
 
-from aggregator.config import ConfigError, load
-from aggregator.errors import StartError
-from aggregator.models.versions import JobMismatch
-from aggregator.pretrained.layout import layout_spec
-from aggregator.pretrained.network import DEFAULT_ARCHITECTURE, DEFAULT_CONFIG, SPARE
-from aggregator.settings.defaults import NEW_FLEET, SOLVED, STARTED
-from aggregator.settings.initial_model import USUAL, architecture_of, starting_model
-from aggregator.settings.job import Job
-from aggregator.storage.tables import Model
-from export.foreign.names import foreign_name
-from export.foreign.preprocess import IMAGENET, Preprocessing
-from protocol import networks
-from protocol.codec.payload import Content, Header, encode
-from protocol.model.precision import FP32, Precision
-from protocol.networks import resnet18
-from protocol.networks.builder import CLASSIFIER
+from bitfleet.aggregator.config import ConfigError, load
+from bitfleet.aggregator.errors import StartError
+from bitfleet.aggregator.models.versions import JobMismatch
+from bitfleet.aggregator.pretrained.layout import layout_spec
+from bitfleet.aggregator.pretrained.network import DEFAULT_ARCHITECTURE, DEFAULT_CONFIG, SPARE
+from bitfleet.aggregator.settings.defaults import NEW_FLEET, SOLVED, STARTED
+from bitfleet.aggregator.settings.initial_model import USUAL, architecture_of, starting_model
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.tables import Model
+from bitfleet.export.foreign.names import foreign_name
+from bitfleet.export.foreign.preprocess import IMAGENET, Preprocessing
+from bitfleet.local.processes import AggregatorApi, Child
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.payload import Content, Header, encode
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.networks import resnet18
+from bitfleet.protocol.networks.builder import CLASSIFIER
 
 NETWORK = resnet18(width=0.0625, stem="3x3", input_shape=(3, 8, 8), classes=5)
 ADOPTED = "resnet18:width=0.0625,stem=3x3,input=3x8x8,classes=1000,zero=114,crop=88"
@@ -306,7 +306,7 @@ def test_an_unwritable_download_folder_is_reported(hub: Hub, tmp_path: Path) -> 
 
 @pytest.mark.processes
 def test_a_downloaded_network_is_found_offline(hub: Hub) -> None:
-    program = f"from aggregator.pretrained.network import Path, load; print(load(Path('{NAME}')).licence)"
+    program = f"from bitfleet.aggregator.pretrained.network import Path, load; print(load(Path('{NAME}')).licence)"
     for offline in "01":
         variables = {**os.environ, **hub.variables, "HF_HUB_OFFLINE": offline}
         assert subprocess.check_output([sys.executable, "-c", program], env=variables, text=True) == "mit\n"
@@ -316,7 +316,7 @@ def test_a_downloaded_network_is_found_offline(hub: Hub) -> None:
 def test_a_busy_hub_is_asked_again_and_an_older_repository_is_read(hub: Hub, folder: Path) -> None:
     (folder / "model.safetensors").rename(folder / "pytorch_model.bin")
     hub.busy += [(429, {"RateLimit": '"resolvers";r=0;t=1'}), (503, {})]
-    program = f"from aggregator.pretrained.network import Path, load; print(load(Path('{NAME}')).licence)"
+    program = f"from bitfleet.aggregator.pretrained.network import Path, load; print(load(Path('{NAME}')).licence)"
     variables = {**os.environ, **hub.variables}
     result = subprocess.run([sys.executable, "-c", program], env=variables, text=True, capture_output=True, check=True)
     assert result.stdout == "mit\n"
@@ -331,7 +331,7 @@ def test_a_long_wait_is_left_to_the_user(hub: Hub, tmp_path: Path) -> None:
 
 
 FETCH = f"""
-from aggregator.pretrained import network, retry_limit
+from bitfleet.aggregator.pretrained import network, retry_limit
 retry_limit.MAX_WAIT_S = 3
 try:
     print(network.Repository("{NAME}").fetch("config.json").name)

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from aggregator.privacy.loss import NOTHING, ORDERS, epsilon, loss, step_for
-from protocol.privacy.votes import LARGEST, UNIT, squared_limit
+from bitfleet.aggregator.privacy.loss import NOTHING, ORDERS, epsilon, loss, step_for
+from bitfleet.protocol.privacy.votes import LARGEST, UNIT, squared_limit
 
 DELTA = 1e-5
 LEANINGS = st.integers(-LARGEST, LARGEST)

@@ -9,21 +9,21 @@ from support.fleets.fleet import JOB, TOPICS, Fleet, ScriptedDevice
 from support.fleets.mask_helpers import add_up, answer, answer_all, helper_key, request_of, with_helpers
 from support.inputs.strategies import random_tensors
 
-from aggregator.health import reading
-from aggregator.health.finding import find
-from aggregator.health.problem import Kind, Problem
-from aggregator.settings.private import Private
-from aggregator.storage.tables import Round, Update
-from aggregator.storage.uploads import MAX_FAILURES
-from edge.daemon.voting import masked_vote, objection_to_helpers, vote
-from protocol.codec.payload import decode
-from protocol.model.architecture import Norm
-from protocol.model.precision import parse_several
-from protocol.networks import cnn4
-from protocol.privacy.device_set import SetRefused
-from protocol.privacy.masks import SEED_BYTES
-from protocol.wire.identity import Identity
-from protocol.wire.messages import Decline, DeclineReason, MaskRequest, Outcome, Status
+from bitfleet.aggregator.health import reading
+from bitfleet.aggregator.health.finding import find
+from bitfleet.aggregator.health.problem import Kind, Problem
+from bitfleet.aggregator.settings.private import Private
+from bitfleet.aggregator.storage.tables import Round, Update
+from bitfleet.aggregator.storage.uploads import MAX_FAILURES
+from bitfleet.edge.daemon.voting import masked_vote, objection_to_helpers, vote
+from bitfleet.protocol.codec.payload import decode
+from bitfleet.protocol.model.architecture import Norm
+from bitfleet.protocol.model.precision import parse_several
+from bitfleet.protocol.networks import cnn4
+from bitfleet.protocol.privacy.device_set import SetRefused
+from bitfleet.protocol.privacy.masks import SEED_BYTES
+from bitfleet.protocol.wire.identity import Identity
+from bitfleet.protocol.wire.messages import Decline, DeclineReason, MaskRequest, Outcome, Status
 
 NETWORK = cnn4(width=0.125, input_shape=(1, 8, 8), classes=3, norm=Norm.GROUP)
 NAMES = ("a", "b", "c", "d")
@@ -56,7 +56,7 @@ class Draws:
 @pytest.fixture(autouse=True)
 def draws(monkeypatch: pytest.MonkeyPatch) -> Draws:
     made = Draws()
-    monkeypatch.setattr("edge.daemon.voting.urandom", made)
+    monkeypatch.setattr("bitfleet.edge.daemon.voting.urandom", made)
     return made
 
 

@@ -7,17 +7,17 @@ from support.fleets.fleet import Fleet, Opener, ScriptedDevice, refused
 from support.fleets.mask_helpers import add_up, answer, answer_all, request_of, with_helpers
 from support.fleets.solved_fleet import SOLVED, has, joined, layer, ready, right, round_of
 
-from aggregator.api import fleet_commands, queries
-from aggregator.health import breakdowns
-from aggregator.ladder.sums import wanted_sums
-from aggregator.merge.global_model import GlobalModel
-from aggregator.rounds import new_features
-from aggregator.rounds.kinds import solve
-from aggregator.storage.tables import MAIN, DeviceSums, Model, Round, Update
-from protocol.classifier import feature_sums
-from protocol.model import rungs
-from protocol.privacy import masked_sums
-from protocol.wire.messages import MaskRequest, ModelOffer, Offer, Status
+from bitfleet.aggregator.api import fleet_commands, queries
+from bitfleet.aggregator.health import breakdowns
+from bitfleet.aggregator.ladder.sums import wanted_sums
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.rounds import new_features
+from bitfleet.aggregator.rounds.kinds import solve
+from bitfleet.aggregator.storage.tables import MAIN, DeviceSums, Model, Round, Update
+from bitfleet.protocol.classifier import feature_sums
+from bitfleet.protocol.model import rungs
+from bitfleet.protocol.privacy import masked_sums
+from bitfleet.protocol.wire.messages import MaskRequest, ModelOffer, Offer, Status
 
 HELPERS = ("hall", "library")
 MASKED = replace(SOLVED, helpers=HELPERS, min_devices=3)

@@ -10,20 +10,20 @@ from support.fleets.api_contexts import api_context_of, client_of
 from support.fleets.fleet import JOB, Fleet
 from support.inputs.strategies import SHALLOW, random_tensors
 
-from aggregator.api import fleet_commands, summaries
-from aggregator.commands.rounds import privacy_account
-from aggregator.privacy import accountant
-from aggregator.settings.private import Private
-from aggregator.storage.backup import back_up, restore
-from aggregator.storage.tables import Model, Pause, Round, Task, Update
-from edge.daemon.voting import vote
-from protocol.codec.layout import layout_of_head
-from protocol.codec.payload import Content, Header, encode
-from protocol.errors import Refusal
-from protocol.model.architecture import Norm
-from protocol.model.precision import parse_several
-from protocol.networks import cnn4
-from protocol.wire.messages import Outcome
+from bitfleet.aggregator.api import fleet_commands, summaries
+from bitfleet.aggregator.commands.rounds import privacy_account
+from bitfleet.aggregator.privacy import accountant
+from bitfleet.aggregator.settings.private import Private
+from bitfleet.aggregator.storage.backup import back_up, restore
+from bitfleet.aggregator.storage.tables import Model, Pause, Round, Task, Update
+from bitfleet.edge.daemon.voting import vote
+from bitfleet.protocol.codec.layout import layout_of_head
+from bitfleet.protocol.codec.payload import Content, Header, encode
+from bitfleet.protocol.errors import Refusal
+from bitfleet.protocol.model.architecture import Norm
+from bitfleet.protocol.model.precision import parse_several
+from bitfleet.protocol.networks import cnn4
+from bitfleet.protocol.wire.messages import Outcome
 
 NETWORK = cnn4(width=0.125, input_shape=(1, 8, 8), classes=3, norm=Norm.GROUP)
 NAMES = ("a", "b", "c", "d")

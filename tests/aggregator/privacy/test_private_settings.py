@@ -2,8 +2,8 @@
 
 import pytest
 
-from aggregator.config import ConfigError, load
-from aggregator.settings.job import Job
+from bitfleet.aggregator.config import ConfigError, load
+from bitfleet.aggregator.settings.job import Job
 
 NETWORK = "cnn4:width=0.25,input=1x28x28,classes=2"
 JOB = {

@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 from support.fleets.fleet import JOB, STRAIGHT, Fleet, Opener
 
-from aggregator.rates.base import from_plain
-from aggregator.rounds import adaptive_rates
-from aggregator.settings.job import Job
-from aggregator.storage.tables import Pause, Round
-from protocol.codec.recipe import Recipe
-from protocol.errors import Unsupported
+from bitfleet.aggregator.rates.base import from_plain
+from bitfleet.aggregator.rounds import adaptive_rates
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.tables import Pause, Round
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.errors import Unsupported
 
 ROUNDS = 4
 JOULES = 0.05

@@ -8,14 +8,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from aggregator.rates import policy
-from aggregator.rates.base import BudgetError, PolicyInput, Prices, Spread, Spreads
-from aggregator.rates.budget import DOWN_COUNTS, HEAD_BYTES, expected
-from aggregator.rates.budget import bits_of as bits_of_reach
-from aggregator.rates.uplink import bits_of, by_share, doubled
-from aggregator.settings.downlink import Downlink
-from protocol.codec.recipe import Recipe
-from protocol.errors import Unsupported
+from bitfleet.aggregator.rates import policy
+from bitfleet.aggregator.rates.base import BudgetError, PolicyInput, Prices, Spread, Spreads
+from bitfleet.aggregator.rates.budget import DOWN_COUNTS, HEAD_BYTES, expected
+from bitfleet.aggregator.rates.budget import bits_of as bits_of_reach
+from bitfleet.aggregator.rates.uplink import bits_of, by_share, doubled
+from bitfleet.aggregator.settings.downlink import Downlink
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.errors import Unsupported
 
 SPECS = (
     *("fixed", "feddq:0.01", "adaquantfl:2", "dadaquant", "fedaq:0.2", "fedaq-layers:0.2", "best:0.2"),

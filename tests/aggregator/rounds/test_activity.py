@@ -6,9 +6,9 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.solved_fleet import SOLVED, joined, ready
 
-from aggregator.rounds.activity import activity
-from aggregator.rounds.kinds.solve import WAIT_S
-from protocol.wire.messages import ModelOffer
+from bitfleet.aggregator.rounds.activity import activity
+from bitfleet.aggregator.rounds.kinds.solve import WAIT_S
+from bitfleet.protocol.wire.messages import ModelOffer
 
 
 @pytest.mark.smoke

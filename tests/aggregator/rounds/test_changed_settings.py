@@ -10,9 +10,9 @@ import pytest
 from support.fleets.fleet import JOB, Fleet, Opener, collecting
 from support.fleets.solved_fleet import SOLVED, joined, ready
 
-from aggregator.rounds.activity import activity
-from aggregator.storage.tables import MAIN, Round
-from protocol.cli.hours import Hours
+from bitfleet.aggregator.rounds.activity import activity
+from bitfleet.aggregator.storage.tables import MAIN, Round
+from bitfleet.common.hours import Hours
 
 
 def restart_with(fleet: Fleet, **changes: Any) -> None:

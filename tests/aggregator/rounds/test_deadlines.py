@@ -1,9 +1,9 @@
 """Deadlines follow elapsed time, and ignore jumps of the clock."""
 
 import pytest
-from bitfleet.local.stepper import Clock
 
-from aggregator.context import Deadlines
+from bitfleet.aggregator.context import Deadlines
+from bitfleet.local.stepper import Clock
 
 
 def started() -> tuple[Clock, Deadlines, float]:

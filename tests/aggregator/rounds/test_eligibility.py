@@ -8,17 +8,17 @@ import pytest
 from rich.console import Console
 from support.fleets.fleet import JOB, Fleet, Opener
 
-from aggregator.api import fleet_commands, queries, summaries
-from aggregator.api.device_schemas import DeviceDetail
-from aggregator.api.words import not_asked
-from aggregator.budgets.training_budget import COST_KNOWN_S, DAY_S, Account
-from aggregator.commands.devices import explanation
-from aggregator.commands.fleet import status_table
-from aggregator.rounds import eligibility
-from aggregator.rounds.eligibility import Exclusion
-from aggregator.settings.mains import MAINS_J_PER_DAY
-from aggregator.storage.tables import Energy, Round, Task
-from protocol.wire.messages import Status
+from bitfleet.aggregator.api import fleet_commands, queries, summaries
+from bitfleet.aggregator.api.device_schemas import DeviceDetail
+from bitfleet.aggregator.api.words import not_asked
+from bitfleet.aggregator.budgets.training_budget import COST_KNOWN_S, DAY_S, Account
+from bitfleet.aggregator.commands.devices import explanation
+from bitfleet.aggregator.commands.fleet import status_table
+from bitfleet.aggregator.rounds import eligibility
+from bitfleet.aggregator.rounds.eligibility import Exclusion
+from bitfleet.aggregator.settings.mains import MAINS_J_PER_DAY
+from bitfleet.aggregator.storage.tables import Energy, Round, Task
+from bitfleet.protocol.wire.messages import Status
 
 
 def excluded(fleet: Fleet) -> dict[str, Exclusion]:
@@ -196,7 +196,7 @@ def test_status_explain_log_and_list_say_the_same(open_fleet: Opener, caplog: py
     fleet.connected("a", "b")
     play(fleet, 1)
     fleet_commands.set_training_budget(fleet.shared, "a", 0.0)
-    caplog.set_level(logging.INFO, "aggregator.rounds.eligibility")
+    caplog.set_level(logging.INFO, "bitfleet.aggregator.rounds.eligibility")
     play(fleet, 3)
     reason, command = "its training budget is 0", "bitfleet device training-budget a mains"
     assert [record.getMessage() for record in caplog.records] == [

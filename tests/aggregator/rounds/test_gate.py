@@ -7,12 +7,12 @@ import pytest
 from sqlalchemy import update
 from support.fleets.fleet import JOB, Fleet, Opener
 
-from aggregator.api import fleet_commands
-from aggregator.context import HoldOut, noise
-from aggregator.errors import CommandRefused
-from aggregator.storage.tables import Export, Model, Round
-from protocol import networks
-from protocol.wire.messages import ModelOffer
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.context import HoldOut, noise
+from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.storage.tables import Export, Model, Round
+from bitfleet.protocol import networks
+from bitfleet.protocol.wire.messages import ModelOffer
 
 
 def rated(open_fleet: Opener, gate_points: float) -> Fleet:

@@ -4,8 +4,8 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
-from protocol.model.levels import CAPABILITY
-from protocol.networks import parse
+from bitfleet.protocol.model.levels import CAPABILITY
+from bitfleet.protocol.networks import parse
 
 pytestmark = pytest.mark.scenario
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from support.fleets.fleet import STRAIGHT, Opener, collecting
 
-from protocol.wire.messages import Offer, Status
+from bitfleet.protocol.wire.messages import Offer, Status
 
 
 def test_a_quorum_at_the_deadline_is_enough_and_the_rest_is_missed(open_fleet: Opener) -> None:

@@ -4,16 +4,16 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
-from aggregator import _draft, devices, rounds
-from aggregator.budgets import training_budget
-from aggregator.ladder.requests import cancel_rung_request, request_rung
-from aggregator.ladder.training import training_team
-from aggregator.rounds import eligibility
-from aggregator.storage.tables import Device, Round, RoundCode, Task
-from aggregator.tasks import quarantine
-from aggregator.upkeep import retention
-from protocol.model.rungs import parse_rung
-from protocol.wire.messages import Status
+from bitfleet.aggregator import devices, draft, rounds
+from bitfleet.aggregator.budgets import training_budget
+from bitfleet.aggregator.ladder.requests import cancel_rung_request, request_rung
+from bitfleet.aggregator.ladder.training import training_team
+from bitfleet.aggregator.maintenance import retention
+from bitfleet.aggregator.rounds import eligibility
+from bitfleet.aggregator.storage.tables import Device, Round, RoundCode, Task
+from bitfleet.aggregator.tasks import quarantine
+from bitfleet.protocol.model.rungs import parse_rung
+from bitfleet.protocol.wire.messages import Status
 
 pytestmark = pytest.mark.scenario
 
@@ -24,7 +24,7 @@ NAMES = list("abcd")
 def ladder(open_fleet: Opener, monkeypatch: pytest.MonkeyPatch) -> Ladder:
     """Its first turn of planning a training is over."""
     monkeypatch.setattr(devices, "PORTION", 2)
-    monkeypatch.setattr(_draft, "LONG_S", 0.0)
+    monkeypatch.setattr(draft, "LONG_S", 0.0)
     made = Ladder.of(open_fleet, {"W8A8": (100,)}, "", precisions=(parse_rung("W8A8"),))
     for name in NAMES:
         made.join_on_budget(name, 1e6, energy_mj={"W8A8": 100.0})
@@ -95,14 +95,14 @@ def test_a_clean_up_between_two_turns_does_not_cost_the_round_its_start(ladder: 
 
 def test_an_old_decision_is_made_again(ladder: Ladder) -> None:
     cancel_rung_request(ladder.fleet.context, "W8A8")
-    ladder.fleet.clock.pass_(_draft.VALID_S)
+    ladder.fleet.clock.pass_(draft.VALID_S)
     ladder.rest()
     assert not trainers(ladder)
 
 
 def test_the_round_opens_even_if_its_answers_keep_expiring(ladder: Ladder) -> None:
-    for _ in range(_draft.MOST_TURNS):
-        ladder.fleet.clock.pass_(_draft.VALID_S)
+    for _ in range(draft.MOST_TURNS):
+        ladder.fleet.clock.pass_(draft.VALID_S)
         rounds.advance(ladder.fleet.context)
     assert trainers(ladder) == NAMES
 

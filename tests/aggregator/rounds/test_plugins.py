@@ -5,17 +5,17 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from bitfleet.local.stand_in import BIRTH
 from support.fleets.fleet import JOB, Fleet
 from support.inputs.own_methods import EqualMean, Rising, Ternary
 from support.inputs.plugins import install, on_path, registered
 
-from aggregator import health
-from aggregator.config import ConfigError, load
-from aggregator.settings.defaults import NEW_FLEET
-from aggregator.storage.tables import MAIN, Pause, Round
-from protocol._plugins import Kind
-from protocol.wire.messages import Outcome
+from bitfleet.aggregator import health
+from bitfleet.aggregator.config import ConfigError, load
+from bitfleet.aggregator.settings.defaults import NEW_FLEET
+from bitfleet.aggregator.storage.tables import MAIN, Pause, Round
+from bitfleet.local.stand_in import BIRTH
+from bitfleet.protocol.plugins import Kind
+from bitfleet.protocol.wire.messages import Outcome
 
 CODECS = (*BIRTH.codecs, "plugin:mine")
 SETTINGS = {Kind.CODEC: "recipe", Kind.MERGE_RULE: "merge", Kind.BIT_POLICY: "rates"}

@@ -5,15 +5,15 @@ from dataclasses import replace
 import pytest
 from support.fleets.fleet import JOB, STRAIGHT, Fleet, Opener, collecting
 
-from aggregator import rounds
-from aggregator.api import fleet_commands
-from aggregator.merge.global_model import GlobalModel
-from aggregator.rounds import MOVES, IllegalMove
-from aggregator.storage import outbox
-from aggregator.storage.tables import Export, Round, RoundState, Task
-from export.errors import CheckFailed
-from protocol.wire.messages import ModelOffer, Offer, Outcome, Status
-from protocol.wire.messages import RoundState as RoundMessage
+from bitfleet.aggregator import rounds
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.rounds import MOVES, IllegalMove
+from bitfleet.aggregator.storage import outbox
+from bitfleet.aggregator.storage.tables import Export, Round, RoundState, Task
+from bitfleet.export.errors import CheckFailed
+from bitfleet.protocol.wire.messages import ModelOffer, Offer, Outcome, Status
+from bitfleet.protocol.wire.messages import RoundState as RoundMessage
 
 pytestmark = pytest.mark.quick
 
@@ -287,7 +287,7 @@ def test_an_export_that_differs_from_its_reference_aborts_the_round(
     fleet.connected("a")
     fleet.run()
     fleet.devices["a"].deliver_update()
-    monkeypatch.setattr("export.batch.export_model", differ)
+    monkeypatch.setattr("bitfleet.export.batch.export_model", differ)
     fleet.run()
     (row,) = fleet.rows(Round)
     assert (row.state, row.note) == ("aborted", "validation failed: picture 3: logits differ")

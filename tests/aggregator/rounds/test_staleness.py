@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 from support.fleets.fleet import JOB, Fleet, Opener, ScriptedDevice
 
-from aggregator.rounds.paths.direct import late_weight
-from aggregator.settings.job import Job
-from aggregator.storage.tables import Update
-from protocol.wire.messages import Offer, Receipt
+from bitfleet.aggregator.rounds.paths.direct import late_weight
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.tables import Update
+from bitfleet.protocol.wire.messages import Offer, Receipt
 
 LATE = replace(JOB, rounds=6, quorum=0.5, deadline_s=10.0, max_staleness=2)
 ASYNC = replace(JOB, rounds=6, max_staleness=2, buffer=1)

@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 from support.fleets.fleet import JOB, SHALLOW, Fleet, Opener, refused
 
-from aggregator.merge.global_model import GlobalModel
-from aggregator.rounds.steps import REACH, announced
-from protocol.codec.payload import Content, Header, decode, encode, read
-from protocol.errors import LocalProtocolError
-from protocol.model.architecture import Role
-from protocol.wire.messages import Offer
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.rounds.steps import REACH, announced
+from bitfleet.protocol.codec.payload import Content, Header, decode, encode, read
+from bitfleet.protocol.errors import LocalProtocolError
+from bitfleet.protocol.model.architecture import Role
+from bitfleet.protocol.wire.messages import Offer
 
 STOSIGN = replace(JOB, recipe="stosign", rounds=0)
 WEIGHTS = [spec.name for spec in SHALLOW.tensors(JOB.precisions[0]) if spec.role is Role.WEIGHT]
@@ -80,7 +80,7 @@ def test_steps_are_not_enforced_for_a_recipe_that_may_double_them(
 ) -> None:
     """BF-077: the payload records which step each tensor used."""
     announced_steps = tuple(number / 1024 for number in range(1, 1 + len(WEIGHTS)))
-    monkeypatch.setattr("aggregator.rounds.kinds.train._codec_steps", lambda *_: announced_steps)
+    monkeypatch.setattr("bitfleet.aggregator.rounds.kinds.train._codec_steps", lambda *_: announced_steps)
     fleet = open_fleet(replace(JOB, recipe="step:0.002+rc", rounds=0))
     (a,) = fleet.connected("a")
     fleet.run()

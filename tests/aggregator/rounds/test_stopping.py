@@ -5,16 +5,16 @@ from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import ONE_CHUNK, Ladder
 from support.fleets.solved_fleet import problems
 
-from aggregator import rounds
-from aggregator.api import fleet_commands
-from aggregator.health.problem import Kind
-from aggregator.policy.reasons import Ending, Why
-from aggregator.policy.training import MOST_FAILURES
-from aggregator.rounds.stopping import CHECK_EVERY_S
-from aggregator.storage import history
-from aggregator.storage.tables import MAIN, Round, Update
-from protocol.costs.budget import DAY_S, MAINS_J_PER_DAY
-from protocol.wire.messages import DeclineReason, Offer, Receipt
+from bitfleet.aggregator import rounds
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.health.problem import Kind
+from bitfleet.aggregator.policy.reasons import Ending, Why
+from bitfleet.aggregator.policy.training import MOST_FAILURES
+from bitfleet.aggregator.rounds.stopping import CHECK_EVERY_S
+from bitfleet.aggregator.storage import history
+from bitfleet.aggregator.storage.tables import MAIN, Round, Update
+from bitfleet.protocol.costs.budget import DAY_S, MAINS_J_PER_DAY
+from bitfleet.protocol.wire.messages import DeclineReason, Offer, Receipt
 
 RIGHT = {"W8A8": (90, 95), "W4A4": (88, 93), "W1A4": (50, 90)}
 open_or_paused = pytest.mark.parametrize("is_paused", [False, True], ids=["open", "paused"])

@@ -8,9 +8,9 @@ import pytest
 from sqlalchemy.exc import DBAPIError
 from support.fleets.fleet import JOB, STRAIGHT, Fleet, Opener
 
-from aggregator import rounds
-from aggregator.storage.state_dir import DATABASE
-from aggregator.storage.tables import Model
+from bitfleet.aggregator import rounds
+from bitfleet.aggregator.storage.state_dir import DATABASE
+from bitfleet.aggregator.storage.tables import Model
 
 
 @pytest.fixture(scope="module")

@@ -6,17 +6,17 @@ import pytest
 from support.fleets.fleet import BIRTH, JOB, Opener
 from support.inputs.service_memory import PI_3_BYTES, ZERO_2_W_BYTES, reported_bytes
 
-from aggregator import devices
-from aggregator.ladder.training import training_team
-from aggregator.settings.defaults import NEW_FLEET, SOLVED
-from aggregator.settings.job import Job
-from aggregator.storage.tables import Device
-from protocol.costs.training_memory import ENGINE
-from protocol.model import _trained_weights, rungs
-from protocol.model.method import STORED, TUNE
-from protocol.networks.mobilenet import MOBILENET_V2
-from protocol.wire.messages import Offer
-from protocol.wire.tasks import SHARED
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.ladder.training import training_team
+from bitfleet.aggregator.settings.defaults import NEW_FLEET, SOLVED
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.protocol.costs.training_memory import ENGINE
+from bitfleet.protocol.model import rungs, trained_weights
+from bitfleet.protocol.model.method import STORED, TUNE
+from bitfleet.protocol.networks.mobilenet import MOBILENET_V2
+from bitfleet.protocol.wire.messages import Offer
+from bitfleet.protocol.wire.tasks import SHARED
 
 ZERO_2_W = reported_bytes(ZERO_2_W_BYTES)
 PI_3 = reported_bytes(PI_3_BYTES)
@@ -66,7 +66,7 @@ def test_the_smallest_board_trains_only_the_centres_of_low_rungs(
 ) -> None:
     settings = {**NEW_FLEET, **SOLVED, "method": method}
     job = Job(architecture=PHOTOGRAPHS, **settings)
-    device = board(memory_bytes, ENGINE, TUNE, rungs.CAPABILITY, _trained_weights.CAPABILITY)
+    device = board(memory_bytes, ENGINE, TUNE, rungs.CAPABILITY, trained_weights.CAPABILITY)
     assert tuple(name for name in RESNET_RUNGS if not training_team.why_unable(job, device, name)) == able
 
 

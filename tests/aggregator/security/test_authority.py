@@ -15,15 +15,15 @@ from hypothesis import strategies as st
 from support.fleets.fleet import Fleet
 from support.servers.certificates import request_for
 
-from aggregator.api import fleet_commands
-from aggregator.errors import CommandRefused, Fault
-from aggregator.members import certificates, joining
-from aggregator.security.authority import Authority, RequestRefused, requested_key
-from aggregator.security.keyring import Keyring
-from aggregator.security.secret_files import SecretError
-from aggregator.storage.tables import Certificate
-from protocol.wire.enrolment import proof_bytes, split_token
-from protocol.wire.signing import SigningKey
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.members import certificates, joining
+from bitfleet.aggregator.security.authority import Authority, RequestRefused, requested_key
+from bitfleet.aggregator.security.keyring import Keyring
+from bitfleet.aggregator.security.secret_files import SecretError
+from bitfleet.aggregator.storage.tables import Certificate
+from bitfleet.protocol.wire.enrolment import proof_bytes, split_token
+from bitfleet.protocol.wire.signing import SigningKey
 
 NOW = 1.8e9
 DAY_S = 86_400.0

@@ -14,11 +14,11 @@ from support.servers.brokers import HOST, logins_in, url_in
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 
-from aggregator.addresses import ports
-from aggregator.mqtt.broker import AGGREGATOR_URL, GUEST_URL, MQTT_311, BrokerUrl, connect_packet, open_broker
-from aggregator.security.logins import Login, Logins
-from edge.joining.membership import load_membership, save_membership
-from protocol.wire.topics import Topics
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.mqtt.broker import AGGREGATOR_URL, GUEST_URL, MQTT_311, BrokerUrl, connect_packet, open_broker
+from bitfleet.aggregator.security.logins import Login, Logins
+from bitfleet.edge.joining.membership import load_membership, save_membership
+from bitfleet.protocol.wire.topics import Topics
 
 TOPICS = Topics("test")
 BROKERS = ["embedded", pytest.param("mosquitto", marks=needs_mosquitto)]

@@ -12,14 +12,14 @@ from support.fleets.api_contexts import ADMIN, BODIES, NO_TOKEN, TOKEN, api_cont
 from support.fleets.fleet import Fleet
 from support.inputs.bundles import small_bundle
 
-from aggregator.api import users
-from aggregator.api.app import ROUTERS
-from aggregator.api.users import ADDRESSES_AT_MOST, WRONG_AT_MOST, Throttle, digest_of, holder
-from aggregator.errors import CommandRefused, Fault
-from aggregator.security.roles import ANONYMOUS, LEAST, LOCAL, Actor, Role
-from aggregator.storage import audit
-from aggregator.storage.state_dir import DATABASE
-from aggregator.storage.tables import Audit, Device, KeyValue, User
+from bitfleet.aggregator.api import users
+from bitfleet.aggregator.api.app import ROUTERS
+from bitfleet.aggregator.api.users import ADDRESSES_AT_MOST, WRONG_AT_MOST, Throttle, digest_of, holder
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.security.roles import ANONYMOUS, LEAST, LOCAL, Actor, Role
+from bitfleet.aggregator.storage import audit
+from bitfleet.aggregator.storage.state_dir import DATABASE
+from bitfleet.aggregator.storage.tables import Audit, Device, KeyValue, User
 
 Opener = Callable[..., httpx.Client]
 PARTS = {"name": "pi-1", "number": "1", "task": "none", "version": "0", "token": "none", "digest": "0" * 64}

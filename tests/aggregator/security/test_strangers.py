@@ -14,10 +14,10 @@ from support.fleets.wire_device import WireDevice
 from support.servers.programs import needs_mosquitto
 from websockets.sync.client import connect
 
-from aggregator.dashboard.install import PAGES
-from aggregator.mqtt.broker import CONNACK, MQTT_311, BrokerUrl, connect_packet
-from protocol.wire._ladder import SIGNATURE_HEADER
-from protocol.wire.topics import Topics
+from bitfleet.aggregator.dashboard.install import PAGES
+from bitfleet.aggregator.mqtt.broker import CONNACK, MQTT_311, BrokerUrl, connect_packet
+from bitfleet.protocol.wire.ladder import SIGNATURE_HEADER
+from bitfleet.protocol.wire.topics import Topics
 
 DEVICE = "secret-attic"
 UNKNOWN_DIGEST = "0" * 64

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aggregator.config import Config, ConfigError, load
-from aggregator.settings.presets import PRESETS
-from protocol.model.precision import Precision
+from bitfleet.aggregator.config import Config, ConfigError, load
+from bitfleet.aggregator.settings.presets import PRESETS
+from bitfleet.protocol.model.precision import Precision
 
 pytestmark = pytest.mark.quick
 NETWORK = "resnet18:width=0.25,stem=3x3,input=1x32x32,classes=10"

@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 from support.fleets.fleet import Fleet
 
-from aggregator import config
-from aggregator.pretrained._default_ladders import default_rungs, rungs_below
-from aggregator.settings import defaults
-from aggregator.settings.job import SOLVED, Job
-from aggregator.storage.tables import MAIN
-from protocol.networks import DEFAULT_NETWORK
+from bitfleet.aggregator import config
+from bitfleet.aggregator.pretrained.default_ladders import default_rungs, rungs_below
+from bitfleet.aggregator.settings import defaults
+from bitfleet.aggregator.settings.job import SOLVED, Job
+from bitfleet.aggregator.storage.tables import MAIN
+from bitfleet.protocol.networks import DEFAULT_NETWORK
 
 FIVE = "W8A8 W8A8@160 W4A4@128 W4A4@96 W1A4@96"
 EIGHT = "W8A8 W8A8@160 W4A4@128 W4A4@96 W4A4@64 W4A4@48 W1A4@96 W1A4@64"

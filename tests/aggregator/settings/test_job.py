@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 from support.fleets.fleet import JOB
 
-from aggregator.settings.job import Job
-from protocol.errors import RemoteProtocolError
-from protocol.model.precision import FP32, Precision
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.model.precision import FP32, Precision
 
 pytestmark = pytest.mark.quick
 

@@ -13,20 +13,20 @@ from support.fleets.leaf_tree import ROOT
 from support.fleets.mask_helpers import answer_all, with_helpers
 from support.fleets.real_fleet import running
 
-from aggregator import config
-from aggregator.rounds import kinds
-from aggregator.settings import defaults
-from aggregator.settings.job import Job
-from aggregator.storage.disk_space import Keep
-from aggregator.storage.tables import Export, LeafSum, Model, Round, Update
-from edge.daemon.voting import masked_vote, vote
-from export.weights import Weights, weights_file
-from protocol import networks
-from protocol.codec.payload import decode
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import FP32
-from protocol.operators.onnx_file import metadata
-from protocol.wire.messages import ModelOffer
+from bitfleet.aggregator import config
+from bitfleet.aggregator.rounds import kinds
+from bitfleet.aggregator.settings import defaults
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.disk_space import Keep
+from bitfleet.aggregator.storage.tables import Export, LeafSum, Model, Round, Update
+from bitfleet.edge.daemon.voting import masked_vote, vote
+from bitfleet.export.weights import Weights, weights_file
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.payload import decode
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import FP32
+from bitfleet.protocol.operators.onnx_file import metadata
+from bitfleet.protocol.wire.messages import ModelOffer
 
 pytestmark = pytest.mark.processes  # leaves need PostgreSQL
 

@@ -7,11 +7,11 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
-from aggregator.budgets import round_bits
-from aggregator.config import ConfigError, load, usual_job
-from aggregator.ladder.training.rungs import ROUNDS
-from aggregator.storage.tables import Pause, Round
-from protocol.model.method import TUNE
+from bitfleet.aggregator.budgets import round_bits
+from bitfleet.aggregator.config import ConfigError, load, usual_job
+from bitfleet.aggregator.ladder.training.rungs import ROUNDS
+from bitfleet.aggregator.storage.tables import Pause, Round
+from bitfleet.protocol.model.method import TUNE
 
 BETTER = {"W8A8": (90, 94), "W4A4": (86, 92), "W1A4": (50, 90)}
 

@@ -10,15 +10,15 @@ from sqlalchemy import delete
 from support.fleets.fleet import JOB, STRAIGHT, Fleet, Opener
 from support.inputs.strategies import SHALLOW, random_tensors
 
-from aggregator.config import ConfigError, load
-from aggregator.errors import StartError
-from aggregator.merge.global_model import GlobalModel
-from aggregator.models.versions import JobMismatch
-from aggregator.settings.initial_model import starting_model
-from aggregator.storage.tables import KeyValue, Model
-from protocol.codec.payload import Content, Header, decode, encode
-from protocol.model.architecture import Role
-from protocol.model.precision import FP32, Precision, join
+from bitfleet.aggregator.config import ConfigError, load
+from bitfleet.aggregator.errors import StartError
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.models.versions import JobMismatch
+from bitfleet.aggregator.settings.initial_model import starting_model
+from bitfleet.aggregator.storage.tables import KeyValue, Model
+from bitfleet.protocol.codec.payload import Content, Header, decode, encode
+from bitfleet.protocol.model.architecture import Role
+from bitfleet.protocol.model.precision import FP32, Precision, join
 
 W8A8, W4A8 = Precision(8, 8), Precision(4, 8)
 

@@ -10,15 +10,15 @@ import pytest
 from support.fleets.fleet import Fleet
 from support.inputs.strategies import SHALLOW
 
-from aggregator.config import Config, ConfigError, load
-from aggregator.pretrained.layout import layout_spec
-from aggregator.pretrained.network import DEFAULT_ARCHITECTURE
-from aggregator.settings import defaults
-from aggregator.settings.job import Job
-from aggregator.settings.stored_jobs import stored_jobs
-from aggregator.storage import entries
-from aggregator.storage.state_dir import DATABASE
-from aggregator.storage.tables import MAIN
+from bitfleet.aggregator.config import Config, ConfigError, load
+from bitfleet.aggregator.pretrained.layout import layout_spec
+from bitfleet.aggregator.pretrained.network import DEFAULT_ARCHITECTURE
+from bitfleet.aggregator.settings import defaults
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.settings.stored_jobs import stored_jobs
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.state_dir import DATABASE
+from bitfleet.aggregator.storage.tables import MAIN
 
 NEW = {"learning_rate_decay": 0.9, "recipe": "eden:1", "max_staleness": 2}
 Start = Callable[..., Config]

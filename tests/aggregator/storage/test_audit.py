@@ -15,12 +15,12 @@ from support.fleets.api_contexts import ADMIN, api_context_of, client_of, run_co
 from support.fleets.fleet import Fleet
 from support.inputs.bundles import small_bundle
 
-from aggregator.api import actions
-from aggregator.api.users import DAY_S, ENTRIES_PER_DAY
-from aggregator.security.roles import ANONYMOUS, LOCAL, Actor, Role
-from aggregator.storage import audit
-from aggregator.storage.audit import AuditedCommand
-from aggregator.storage.tables import Audit, Model
+from bitfleet.aggregator.api import actions
+from bitfleet.aggregator.api.users import DAY_S, ENTRIES_PER_DAY
+from bitfleet.aggregator.security.roles import ANONYMOUS, LOCAL, Actor, Role
+from bitfleet.aggregator.storage import audit
+from bitfleet.aggregator.storage.audit import AuditedCommand
+from bitfleet.aggregator.storage.tables import Audit, Model
 
 GRACE = Actor("grace", Role.OPERATOR)
 

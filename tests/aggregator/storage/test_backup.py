@@ -10,14 +10,14 @@ from pathlib import Path
 import pytest
 from support.fleets.fleet import JOB, Fleet, Opener
 
-from aggregator.models import _test_features
-from aggregator.security import secret_files
-from aggregator.storage.backup import back_up, restore
-from aggregator.storage.backup_contents import BackupError
-from aggregator.storage.tables import BOOT, KeyValue
-from edge.data._trained_folds import TRAINED_FOLDS_FILE
-from edge.storage.files import CAMERA_PICTURES, WORK_FOLDER
-from protocol.files.remembered import MEMORY_FILE, Memory
+from bitfleet.aggregator.models import test_features
+from bitfleet.aggregator.security import secret_files
+from bitfleet.aggregator.storage.backup import back_up, restore
+from bitfleet.aggregator.storage.backup_contents import BackupError
+from bitfleet.aggregator.storage.tables import BOOT, KeyValue
+from bitfleet.common.files.remembered import MEMORY_FILE, Memory
+from bitfleet.datasets.trained_folds import TRAINED_FOLDS_FILE
+from bitfleet.edge.storage.files import CAMERA_PICTURES, WORK_FOLDER
 
 
 def nobody(*_: int) -> None:
@@ -178,7 +178,7 @@ def test_a_backup_keeps_a_file_that_is_not_of_its_fleet(archive: Path, trained: 
 def test_a_backup_holds_no_pictures_and_no_features(trained: Fleet, tmp_path: Path) -> None:
     needed = ["agent/device.key", "agent/models/slots.json", f"agent/{WORK_FOLDER}/{TRAINED_FOLDS_FILE}"]
     private = [
-        f"{_test_features.FOLDER}/main/features.npz",
+        f"{test_features.FOLDER}/main/features.npz",
         f"agent/{WORK_FOLDER}/pictures.npz",
         f"agent/{CAMERA_PICTURES}/cat/1.jpg",
         "agent/outbox/update",

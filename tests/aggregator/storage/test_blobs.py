@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from aggregator.storage.blobs import BlobError, Blobs
+from bitfleet.aggregator.storage.blobs import BlobError, Blobs
 
 
 def files(folder: Path) -> list[Path]:
@@ -58,7 +58,7 @@ def test_a_name_that_is_not_a_digest_is_rejected(tmp_path: Path, name: str) -> N
 FILL = """
 import resource, signal, sys
 from pathlib import Path
-from aggregator.storage.blobs import Blobs
+from bitfleet.aggregator.storage.blobs import Blobs
 
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
 resource.setrlimit(resource.RLIMIT_FSIZE, (1000, 1000))

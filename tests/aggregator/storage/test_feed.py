@@ -12,10 +12,10 @@ import pytest
 from support.fleets.api_contexts import ADMIN, api_context_of, is_problem
 from support.fleets.fleet import Fleet, trained
 
-from aggregator.api import auth, fleet_commands, users
-from aggregator.api.app import GOODBYE_WITHIN_S, build_app, serve_http
-from aggregator.storage.feed import BEHIND, KEPT, Change, Feed, watch_changes
-from aggregator.storage.tables import MAIN, Device
+from bitfleet.aggregator.api import auth, fleet_commands, users
+from bitfleet.aggregator.api.app import GOODBYE_WITHIN_S, build_app, serve_http
+from bitfleet.aggregator.storage.feed import BEHIND, KEPT, Change, Feed, watch_changes
+from bitfleet.aggregator.storage.tables import MAIN, Device
 
 WITHIN_S = 60.0
 

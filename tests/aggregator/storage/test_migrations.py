@@ -16,12 +16,23 @@ from support.commands.edge_command import ROOT
 from support.fleets.fleet import Fleet
 from support.inputs.schema_4 import DEVICES, released_database
 
-from aggregator.storage import migrations
-from aggregator.storage.databases import StoreError
-from aggregator.storage.history import FLEET
-from aggregator.storage.state_dir import DATABASE
-from aggregator.storage.store import Store
-from aggregator.storage.tables import MAIN, SCHEMA, Base, Device, History, HistoryDay, Model, Round, RoundState, Update
+from bitfleet.aggregator.storage import migrations
+from bitfleet.aggregator.storage.databases import StoreError
+from bitfleet.aggregator.storage.history import FLEET
+from bitfleet.aggregator.storage.state_dir import DATABASE
+from bitfleet.aggregator.storage.store import Store
+from bitfleet.aggregator.storage.tables import (
+    MAIN,
+    SCHEMA,
+    Base,
+    Device,
+    History,
+    HistoryDay,
+    Model,
+    Round,
+    RoundState,
+    Update,
+)
 
 
 @pytest.fixture
@@ -87,7 +98,7 @@ def test_the_old_database_is_kept_unchanged_beside_the_new_one(old: Path) -> Non
 @pytest.mark.processes
 def test_a_migration_that_is_killed_loses_nothing(old: Path) -> None:
     script = (
-        "import os, signal, sys\nfrom pathlib import Path\nfrom aggregator.storage import migrations\n"
+        "import os, signal, sys\nfrom pathlib import Path\nfrom bitfleet.aggregator.storage import migrations\n"
         "os.link = lambda *_: os.kill(os.getpid(), signal.SIGKILL)\n"
         "migrations.replace_by_upgraded(Path(sys.argv[1]), '4')\n"
     )

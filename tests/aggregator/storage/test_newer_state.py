@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from aggregator.config import load
-from aggregator.storage.state_dir import DATABASE, StateDirError, note_version
-from aggregator.storage.store import Store
+from bitfleet.aggregator.config import load
+from bitfleet.aggregator.storage.state_dir import DATABASE, StateDirError, note_version
+from bitfleet.aggregator.storage.store import Store
 
 
 def test_the_last_version_is_remembered(tmp_path: Path):

@@ -7,11 +7,11 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from support.inputs.strategies import messages
 
-from aggregator.storage import outbox
-from aggregator.storage.store import Store
-from aggregator.storage.tables import MAIN
-from protocol.errors import LocalProtocolError
-from protocol.wire.messages import Message, RoundState
+from bitfleet.aggregator.storage import outbox
+from bitfleet.aggregator.storage.store import Store
+from bitfleet.aggregator.storage.tables import MAIN
+from bitfleet.protocol.errors import LocalProtocolError
+from bitfleet.protocol.wire.messages import Message, RoundState
 
 
 @pytest.fixture

@@ -13,21 +13,21 @@ from support.fleets.fleet import JOB, Fleet, Opener
 from support.inputs.schema_4 import downgrade
 from support.inputs.strategies import SHALLOW
 
-from aggregator.api import queries, summaries
-from aggregator.api.history import history_view
-from aggregator.api.paging import ALL
-from aggregator.api.rounds import energy_view, round_views, update_views
-from aggregator.config import load
-from aggregator.monitoring.metrics import Metrics
-from aggregator.service import open_service
-from aggregator.settings.defaults import NEW_FLEET
-from aggregator.settings.stored_jobs import stored_jobs
-from aggregator.storage import history, migrations, state_dir
-from aggregator.storage.backup import back_up, restore
-from aggregator.storage.databases import StoreError
-from aggregator.storage.databases.postgres import Postgres
-from aggregator.storage.store import Store
-from aggregator.storage.tables import MAIN, Base
+from bitfleet.aggregator.api import queries, summaries
+from bitfleet.aggregator.api.history import history_view
+from bitfleet.aggregator.api.paging import ALL
+from bitfleet.aggregator.api.rounds import energy_view, round_views, update_views
+from bitfleet.aggregator.config import load
+from bitfleet.aggregator.monitoring.metrics import Metrics
+from bitfleet.aggregator.service import open_service
+from bitfleet.aggregator.settings.defaults import NEW_FLEET
+from bitfleet.aggregator.settings.stored_jobs import stored_jobs
+from bitfleet.aggregator.storage import history, migrations, state_dir
+from bitfleet.aggregator.storage.backup import back_up, restore
+from bitfleet.aggregator.storage.databases import StoreError
+from bitfleet.aggregator.storage.databases.postgres import Postgres
+from bitfleet.aggregator.storage.store import Store
+from bitfleet.aggregator.storage.tables import MAIN, Base
 
 
 @pytest.fixture

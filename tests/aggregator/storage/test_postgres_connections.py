@@ -24,18 +24,18 @@ from support.fleets.fleet import Fleet, Opener
 from support.servers.mqtt_client import WAIT_S, eventually
 from support.servers.programs import needs
 
-from aggregator.addresses import ports
-from aggregator.coordinator import Coordinator
-from aggregator.leaves.exchange import Exchange, ExchangeError, described
-from aggregator.leaves.messages import SumNote
-from aggregator.mqtt.broker import BrokerUrl
-from aggregator.mqtt.connection import Link
-from aggregator.service import next_boot
-from aggregator.storage.databases import DatabaseTaken, StoreError
-from aggregator.storage.databases.postgres import ONE_WRITER, Postgres
-from aggregator.storage.store import Store
-from aggregator.storage.tables import KeyValue
-from protocol.wire.signing import SigningKey
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.coordinator import Coordinator
+from bitfleet.aggregator.leaves.exchange import Exchange, ExchangeError, described
+from bitfleet.aggregator.leaves.messages import SumNote
+from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.aggregator.mqtt.connection import Link
+from bitfleet.aggregator.service import next_boot
+from bitfleet.aggregator.storage.databases import DatabaseTaken, StoreError
+from bitfleet.aggregator.storage.databases.postgres import ONE_WRITER, Postgres
+from bitfleet.aggregator.storage.store import Store
+from bitfleet.aggregator.storage.tables import KeyValue
+from bitfleet.protocol.wire.signing import SigningKey
 
 pytestmark = pytest.mark.processes
 
@@ -56,7 +56,7 @@ def server(port: int) -> Iterator[postgres.Server]:
 
 @pytest.fixture(autouse=True)
 def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("aggregator.storage.databases.postgres.LEAVING_S", 0.5)
+    monkeypatch.setattr("bitfleet.aggregator.storage.databases.postgres.LEAVING_S", 0.5)
 
 
 @pytest.fixture

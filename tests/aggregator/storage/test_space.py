@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 from support.fleets.fleet import Fleet, Opener
 
-from aggregator.api import summaries
-from aggregator.storage.disk_space import MB
+from bitfleet.aggregator.api import summaries
+from bitfleet.aggregator.storage.disk_space import MB
 
 
 def set_free(monkeypatch: pytest.MonkeyPatch, megabytes: int) -> None:

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from aggregator.security.secret_files import SecretError, admin_token, server_key
-from aggregator.storage import state_dir
-from aggregator.storage.state_dir import StateDirError, locked
+from bitfleet.aggregator.security.secret_files import SecretError, admin_token, server_key
+from bitfleet.aggregator.storage import state_dir
+from bitfleet.aggregator.storage.state_dir import StateDirError, locked
 
 
 def test_keys_are_made_once_and_must_be_whole_and_private(tmp_path: Path) -> None:

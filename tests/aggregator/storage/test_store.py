@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from support.contracts.store_contract import StoreContract, filled
 
-from aggregator.storage.databases import StoreError
-from aggregator.storage.store import Store, StoreReader
+from bitfleet.aggregator.storage.databases import StoreError
+from bitfleet.aggregator.storage.store import Store, StoreReader
 
 
 class TestSqlite(StoreContract):

@@ -4,10 +4,10 @@ from hashlib import sha256
 
 import pytest
 
-from aggregator.storage.uploads import MAX_FAILURES, Uploads
-from protocol.errors import Malformed, RemoteProtocolError
-from protocol.wire.chunks import from_bitmap
-from protocol.wire.messages import EnergySource, Manifest
+from bitfleet.aggregator.storage.uploads import MAX_FAILURES, Uploads
+from bitfleet.protocol.errors import Malformed, RemoteProtocolError
+from bitfleet.protocol.wire.chunks import from_bitmap
+from bitfleet.protocol.wire.messages import EnergySource, Manifest
 
 
 def manifest(payload: bytes, task: str = "t", chunk_bytes: int = 4) -> Manifest:

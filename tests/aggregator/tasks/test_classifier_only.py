@@ -6,14 +6,14 @@ import numpy as np
 import pytest
 from support.fleets.fleet import JOB, Fleet, Opener, ScriptedDevice
 
-from aggregator.api import queries
-from aggregator.merge.global_model import GlobalModel
-from aggregator.storage.tables import Export, Update
-from aggregator.tasks import classifier_only
-from protocol.codec.payload import Content, decode
-from protocol.model.precision import Precision
-from protocol.model.weights import coded_weight
-from protocol.wire.messages import ModelOffer, Offer
+from bitfleet.aggregator.api import queries
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.storage.tables import Export, Update
+from bitfleet.aggregator.tasks import classifier_only
+from bitfleet.protocol.codec.payload import Content, decode
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.model.weights import coded_weight
+from bitfleet.protocol.wire.messages import ModelOffer, Offer
 
 CLASSIFIER = {"classifier.weight", "classifier.bias"}
 

@@ -9,18 +9,18 @@ from hypothesis import strategies as st
 from support.fleets.api_contexts import api_context_of, client_of, run_command
 from support.fleets.fleet import COSTS, JOB, STRAIGHT, Fleet, Opener
 
-from aggregator.context import HoldOut
-from aggregator.members import joining
-from aggregator.merge.global_model import GlobalModel
-from aggregator.rounds import eligibility
-from aggregator.storage.tables import Export, Task
-from aggregator.tasks import planning, selection
-from protocol.codec.payload import decode
-from protocol.costs.boards import board_of
-from protocol.model.precision import Precision
-from protocol.networks import parse
-from protocol.wire.enrolment import join_bytes
-from protocol.wire.messages import Cost, EnergySource, ModelOffer
+from bitfleet.aggregator.context import HoldOut
+from bitfleet.aggregator.members import joining
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.rounds import eligibility
+from bitfleet.aggregator.storage.tables import Export, Task
+from bitfleet.aggregator.tasks import planning, selection
+from bitfleet.protocol.codec.payload import decode
+from bitfleet.protocol.costs.boards import board_of
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import parse
+from bitfleet.protocol.wire.enrolment import join_bytes
+from bitfleet.protocol.wire.messages import Cost, EnergySource, ModelOffer
 
 
 def test_an_offer_contains_all_settings_of_the_job(open_fleet: Opener) -> None:

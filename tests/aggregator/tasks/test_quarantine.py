@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 from support.fleets.fleet import JOB, Fleet, Opener, collecting, refused
 
-from aggregator.api import fleet_commands, queries
-from aggregator.errors import CommandRefused, Fault
-from aggregator.storage.tables import Update
-from protocol.model.architecture import Tensors
-from protocol.wire.messages import ModelOffer, Offer, Outcome
+from bitfleet.aggregator.api import fleet_commands, queries
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.storage.tables import Update
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.wire.messages import ModelOffer, Offer, Outcome
 
 NAMES = ("a", "b", "c", "d", "e", "f")
 

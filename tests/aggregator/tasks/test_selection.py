@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 from support.fleets.fleet import JOB, Opener
 
-from aggregator.storage.tables import Device
-from aggregator.tasks import selection
-from aggregator.tasks.selection import History, choose, deadline_s
+from bitfleet.aggregator.storage.tables import Device
+from bitfleet.aggregator.tasks import selection
+from bitfleet.aggregator.tasks.selection import History, choose, deadline_s
 
 NOBODY_KNOWN: dict[str, History] = {}
 

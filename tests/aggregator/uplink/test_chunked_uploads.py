@@ -3,10 +3,10 @@
 import pytest
 from support.fleets.fleet import TOPICS, Fleet, Opener, offered, refused
 
-from aggregator.storage.uploads import MAX_FAILURES
-from aggregator.uplink import handlers
-from protocol.wire.chunks import chunk_at, chunk_count
-from protocol.wire.messages import Need
+from bitfleet.aggregator.storage.uploads import MAX_FAILURES
+from bitfleet.aggregator.uplink import handlers
+from bitfleet.protocol.wire.chunks import chunk_at, chunk_count
+from bitfleet.protocol.wire.messages import Need
 
 
 def test_chunks_may_come_in_any_order_and_more_than_once(fleet: Fleet) -> None:

@@ -10,12 +10,12 @@ from sqlalchemy import Engine, event, insert, select
 from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 
-from aggregator.budgets import training_budget
-from aggregator.storage.job_state import stored_devices
-from aggregator.storage.tables import Base, Device, DeviceSums
-from protocol.classifier.held_out import Score, encode_score
-from protocol.wire.messages import Answers, Cost, EnergySource, Status, Telemetry
-from protocol.wire.spending import BudgetUse, Spending
+from bitfleet.aggregator.budgets import training_budget
+from bitfleet.aggregator.storage.job_state import stored_devices
+from bitfleet.aggregator.storage.tables import Base, Device, DeviceSums
+from bitfleet.protocol.classifier.held_out import Score, encode_score
+from bitfleet.protocol.wire.messages import Answers, Cost, EnergySource, Status, Telemetry
+from bitfleet.protocol.wire.spending import BudgetUse, Spending
 
 pytestmark = pytest.mark.scenario
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from aggregator.security.duplicates import RECENT_S, Duplicates
-from protocol.wire.envelope import Envelope, Stamp
-from protocol.wire.messages import Birth
+from bitfleet.aggregator.security.duplicates import RECENT_S, Duplicates
+from bitfleet.protocol.wire.envelope import Envelope, Stamp
+from bitfleet.protocol.wire.messages import Birth
 
 BIRTH = Birth(1, "0", "test", 1, 0, False, (), (), (), 0, 0.0, 0, b"", (), 1024)
 

@@ -9,13 +9,13 @@ from hypothesis import strategies as st
 from sqlalchemy import func, select
 from support.fleets.fleet import JOB, TOPICS, Fleet, Opener, ScriptedDevice
 
-from aggregator.api import fleet_commands
-from aggregator.errors import CommandRefused, Fault
-from aggregator.storage.tables import Outgoing, RefusalCount
-from aggregator.uplink import handlers
-from protocol.costs.budget import MAINS_J_PER_DAY
-from protocol.errors import Refusal
-from protocol.wire.messages import ModelOffer, Offer, State, Status, Telemetry
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.storage.tables import Outgoing, RefusalCount
+from bitfleet.aggregator.uplink import handlers
+from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
+from bitfleet.protocol.errors import Refusal
+from bitfleet.protocol.wire.messages import ModelOffer, Offer, State, Status, Telemetry
 
 # --- what devices say ---
 

@@ -5,15 +5,15 @@ import pytest
 from support.fleets.fleet import TOPICS, Fleet, Opener, offered, refused
 from support.inputs.strategies import SHALLOW
 
-from aggregator.api import fleet_commands
-from aggregator.settings.job import Job
-from aggregator.storage.tables import Update
-from aggregator.uplink import handlers
-from protocol.codec.payload import Content
-from protocol.model.architecture import Tensors
-from protocol.model.precision import Precision
-from protocol.wire.messages import Need, Receipt, Status
-from protocol.wire.signing import SigningKey
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.tables import Update
+from bitfleet.aggregator.uplink import handlers
+from bitfleet.protocol.codec.payload import Content
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.wire.messages import Need, Receipt, Status
+from bitfleet.protocol.wire.signing import SigningKey
 
 pytestmark = pytest.mark.quick
 

@@ -13,27 +13,29 @@ from support.commands.edge_support import HOST, export, slot_of
 from support.commands.in_process import app
 from typer.testing import CliRunner
 
-from aggregator.addresses import ports
-from aggregator.pretrained.layout import layout_spec
-from aggregator.pretrained.network import DEFAULT_ARCHITECTURE
-from aggregator.settings import defaults
-from edge.board_check import parts, run
-from edge.board_check.parts import Failure
-from edge.board_check.synthetic import NETWORK, RUNGS, synthetic_model
-from edge.camera import status
-from edge.commands import board_report
-from edge.config import Config
-from edge.inference.runtime import Runtime
-from edge.storage.files import MODELS_FOLDER, exclusive_lock
-from export.passes import to_onnx
-from protocol import networks
-from protocol.model.initial import initial_tensors
-from protocol.model.rungs import network_of, parse_rung, precision_of
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.pretrained.layout import layout_spec
+from bitfleet.aggregator.pretrained.network import DEFAULT_ARCHITECTURE
+from bitfleet.aggregator.settings import defaults
+from bitfleet.edge.board_check import parts, run
+from bitfleet.edge.board_check.parts import Failure
+from bitfleet.edge.board_check.synthetic import NETWORK, RUNGS, synthetic_model
+from bitfleet.edge.camera import status
+from bitfleet.edge.commands import board_report
+from bitfleet.edge.config import Config
+from bitfleet.edge.inference.runtime import Runtime
+from bitfleet.edge.storage.files import MODELS_FOLDER, exclusive_lock
+from bitfleet.export.passes import to_onnx
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.rungs import network_of, parse_rung, precision_of
 
 NARROW = NETWORK.replace("width=1", "width=0.0625")
-AS_ON_A_DEVICE = "import sys; sys.modules.update(dict.fromkeys(['onnx', 'torch', 'export', 'aggregator']))\n"
+AS_ON_A_DEVICE = (
+    "import sys; sys.modules.update(dict.fromkeys(['onnx', 'torch', 'bitfleet.export', 'bitfleet.aggregator']))\n"
+)
 CRASHING_KERNELS = """
-import os, resource, signal, protocol.operators.onnx_file as file
+import os, resource, signal, bitfleet.protocol.operators.onnx_file as file
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 file.with_output = lambda *_: os.kill(os.getpid(), signal.SIGILL)
 """

@@ -11,26 +11,26 @@ from camera_support import caught_up, fill, install, learner_in, picture
 from cameras.network_camera import NetworkCamera
 from support.servers.mqtt_client import eventually
 
-from edge.budget import write_offered
-from edge.camera import status
-from edge.camera.accounting import Accountant
-from edge.camera.camera import Camera
-from edge.camera.choices import Choices
-from edge.camera.demand import Demand
-from edge.camera.learning import Learner
-from edge.camera.limits import OwnLimit
-from edge.camera.pace import Pace
-from edge.camera.reporting import FRAME_KNOWN_S, StatusReporter
-from edge.camera.view import CURRENT_S, View
-from edge.camera.watching import Watcher
-from edge.machine.account import Account
-from edge.machine.board import work_mj
-from edge.machine.process_account import ProcessAccount
-from edge.machine.processor_time import Timesheet
-from edge.policy.credit import Limit
-from edge.settings.camera import WHOLE, CameraConfig
-from edge.storage.files import MEMBERSHIP_FILE
-from protocol.costs.budget import MAINS, Budget
+from bitfleet.edge.budget import write_offered
+from bitfleet.edge.camera import status
+from bitfleet.edge.camera.accounting import Accountant
+from bitfleet.edge.camera.camera import Camera
+from bitfleet.edge.camera.choices import Choices
+from bitfleet.edge.camera.demand import Demand
+from bitfleet.edge.camera.learning import Learner
+from bitfleet.edge.camera.limits import OwnLimit
+from bitfleet.edge.camera.pace import Pace
+from bitfleet.edge.camera.reporting import FRAME_KNOWN_S, StatusReporter
+from bitfleet.edge.camera.view import CURRENT_S, View
+from bitfleet.edge.camera.watching import Watcher
+from bitfleet.edge.machine.account import Account
+from bitfleet.edge.machine.board import work_mj
+from bitfleet.edge.machine.process_account import ProcessAccount
+from bitfleet.edge.machine.processor_time import Timesheet
+from bitfleet.edge.policy.credit import Limit
+from bitfleet.edge.settings.camera import WHOLE, CameraConfig
+from bitfleet.edge.storage.files import MEMBERSHIP_FILE
+from bitfleet.protocol.costs.budget import MAINS, Budget
 
 COSTLY_SENSOR = """
 import os, sys, time
@@ -112,8 +112,8 @@ def test_only_the_newest_picture_of_a_folder_waits_for_its_turn(tmp_path: Path) 
 def test_a_running_camera_pays_for_its_child_and_follows_the_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("edge.camera.camera.DOZE_S", 0.05)
-    monkeypatch.setattr("edge.camera.accounting.READ_EVERY_S", 0.0)
+    monkeypatch.setattr("bitfleet.edge.camera.camera.DOZE_S", 0.05)
+    monkeypatch.setattr("bitfleet.edge.camera.accounting.READ_EVERY_S", 0.0)
     (tmp_path / MEMBERSHIP_FILE).touch()
     log = tmp_path / "starts"
     table = {"command": [sys.executable, "-Sc", COSTLY_SENSOR, str(log)], "frames": "32x32:rgb24", "every_s": 0.01}

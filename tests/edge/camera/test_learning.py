@@ -10,20 +10,20 @@ from camera_support import caught_up, fill, install, learner_in, picture
 from cameras.scenes import jpeg
 from scipy.cluster.hierarchy import fcluster, ward
 
-from edge.camera.classifier import Labelled, fit
-from edge.camera.learning import NO_MODEL, Learner
-from edge.camera.library import Library
-from edge.camera.page.rows import rows_of
-from edge.camera.review import DAY_S, History
-from edge.camera.similarity import groups, unit
-from edge.classifier.feature_cache import features_of
-from edge.classifier.feature_model import Extractor, FeatureModel
-from edge.data.fit import fit_picture
-from edge.data.load import open_source
-from edge.storage.files import WORK_FOLDER
-from protocol.classifier._linear import UNKNOWN_ANSWER
-from protocol.classifier.accuracy import Accuracy
-from protocol.classifier.held_out import HeldOut
+from bitfleet.datasets.fit import fit_picture
+from bitfleet.datasets.load import open_source
+from bitfleet.edge.camera.classifier import Labelled, fit
+from bitfleet.edge.camera.learning import NO_MODEL, Learner
+from bitfleet.edge.camera.library import Library
+from bitfleet.edge.camera.page.rows import rows_of
+from bitfleet.edge.camera.review import DAY_S, History
+from bitfleet.edge.camera.similarity import groups, unit
+from bitfleet.edge.classifier.feature_cache import features_of
+from bitfleet.edge.classifier.feature_model import Extractor, FeatureModel
+from bitfleet.edge.storage.files import WORK_FOLDER
+from bitfleet.protocol.classifier.accuracy import Accuracy
+from bitfleet.protocol.classifier.held_out import HeldOut
+from bitfleet.protocol.classifier.linear import UNKNOWN_ANSWER
 
 pytestmark = pytest.mark.quick
 CENTRES = dict(zip("abcd", np.random.default_rng(0).uniform(0, 1, (4, 64)) ** 4, strict=True))

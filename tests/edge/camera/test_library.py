@@ -8,11 +8,11 @@ from camera_support import caught_up, fill, learner_in, picture
 from cameras.scenes import jpeg
 from PIL import Image
 
-from edge.camera import library as module
-from edge.camera.library import Library, NoSpace
-from edge.camera.same_picture import find_same
-from edge.data import DataError
-from edge.data.source import open_folder
+from bitfleet.datasets import DataError
+from bitfleet.datasets.source import open_folder
+from bitfleet.edge.camera import library as module
+from bitfleet.edge.camera.library import Library, NoSpace
+from bitfleet.edge.camera.same_picture import find_same
 
 
 def test_a_label_is_a_folder_that_the_agent_reads(tmp_path: Path) -> None:

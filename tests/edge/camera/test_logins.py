@@ -25,13 +25,13 @@ from support.servers.brokers import home_broker
 from support.servers.mqtt_client import MqttClient
 from support.servers.programs import needs
 
-from edge.camera import login
-from edge.camera.http_client import post
-from edge.camera.page.address import CERTIFICATE_FILE, make_certificate
-from edge.camera.reasons import CameraError, LoginRejected
-from edge.camera.sources import feed
-from edge.settings.camera import CameraConfig
-from edge.settings.checks import ConfigError
+from bitfleet.edge.camera import login
+from bitfleet.edge.camera.http_client import post
+from bitfleet.edge.camera.page.address import CERTIFICATE_FILE, make_certificate
+from bitfleet.edge.camera.reasons import CameraError, LoginRejected
+from bitfleet.edge.camera.sources import feed
+from bitfleet.edge.settings.camera import CameraConfig
+from bitfleet.edge.settings.checks import ConfigError
 
 PASSWORD, TYPED = 'p#ß:[5%] "@+', 'p%23ß:[5%25] "@+'
 MD5 = 'Digest realm="a, \\"cam\\"", nonce="n"'

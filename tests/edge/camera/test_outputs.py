@@ -13,24 +13,24 @@ from pathlib import Path
 
 import jinja2
 import pytest
-from bitfleet.machine import installed
 from support.commands.edge_support import HOST, reply, serving
 from support.servers.brokers import home_broker
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs, needs_mosquitto
 
-from aggregator.addresses import ports
-from aggregator.monitoring.home_assistant import unique
-from edge.camera.names import FleetClasses, Names
-from edge.camera.outputs import actions, home_assistant
-from edge.camera.outputs.actions import Action, why_never
-from edge.camera.outputs.brokers import Brokers, announced
-from edge.camera.outputs.discovery import Topics, identifier
-from edge.camera.outputs.home_assistant import HomeAssistant
-from edge.camera.outputs.states import Subject, advanced
-from edge.camera.smoothing import Answer
-from edge.connection.mqtt import Address
-from edge.settings.camera import CameraConfig, Rule
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.monitoring.home_assistant import unique
+from bitfleet.edge.camera.names import FleetClasses, Names
+from bitfleet.edge.camera.outputs import actions, home_assistant
+from bitfleet.edge.camera.outputs.actions import Action, why_never
+from bitfleet.edge.camera.outputs.brokers import Brokers, announced
+from bitfleet.edge.camera.outputs.discovery import Topics, identifier
+from bitfleet.edge.camera.outputs.home_assistant import HomeAssistant
+from bitfleet.edge.camera.outputs.states import Subject, advanced
+from bitfleet.edge.camera.smoothing import Answer
+from bitfleet.edge.connection.mqtt import Address
+from bitfleet.edge.settings.camera import CameraConfig, Rule
+from bitfleet.machine import installed
 
 CONFIG, ONLINE = "homeassistant/device/bitfleet-camera-door/config", "bitfleet-camera/door/online"
 DOOR, RENAMED = Topics("homeassistant", "door"), FleetClasses(("cat", "Katze"), ("Katze",), {1: 0})

@@ -5,12 +5,12 @@ from itertools import pairwise
 
 import pytest
 
-from edge.camera.pace import Pace
-from edge.camera.page.budget import notes
-from edge.machine.board import work_mj
-from edge.policy.credit import Credit, Limit
-from protocol.costs.budget import DAY_S, HOUR_S, LEAST_SHARE, Budget
-from protocol.wire.spending import Spending
+from bitfleet.edge.camera.pace import Pace
+from bitfleet.edge.camera.page.budget import notes
+from bitfleet.edge.machine.board import work_mj
+from bitfleet.edge.policy.credit import Credit, Limit
+from bitfleet.protocol.costs.budget import DAY_S, HOUR_S, LEAST_SHARE, Budget
+from bitfleet.protocol.wire.spending import Spending
 
 SECONDS = 4 * 3600
 
@@ -75,7 +75,7 @@ def test_an_open_page_takes_a_tenth_of_the_budget() -> None:
 
 
 def test_the_page_says_that_idle_power_exceeds_the_budget(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("edge.camera.page.budget._idle_j", lambda: 36_000)
+    monkeypatch.setattr("bitfleet.edge.camera.page.budget._idle_j", lambda: 36_000)
     pace = Pace()
     pace.follow(Credit.full(Limit(Budget(wh=5), 900)), 0)
     assert "idle power alone, 10 Wh a day, exceeds" in notes(pace, 1)[0]

@@ -16,7 +16,6 @@ import httpx
 import psutil
 import pytest
 from axe_playwright_python.sync_playwright import Axe
-from bitfleet.local.processes import Children
 from camera_page import home_in, labels, opened
 from camera_support import fill, install, picture
 from cameras.home import PHONE, Home
@@ -29,9 +28,10 @@ from support.servers.chromium import chromium
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs
 
-from edge.camera import status
-from edge.camera.library import Library
-from edge.camera.page.keys import digest_of
+from bitfleet.edge.camera import status
+from bitfleet.edge.camera.library import Library
+from bitfleet.edge.camera.page.keys import digest_of
+from bitfleet.local.processes import Children
 
 pytestmark = pytest.mark.processes
 MARKUP = "<img src=x onerror=alert(1)>&\"'"

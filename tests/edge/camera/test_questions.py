@@ -10,22 +10,22 @@ from camera_support import caught_up, confirmed, fill, install, learner_in, pict
 from cameras.scenes import jpeg
 from support.servers.mqtt_client import eventually
 
-from aggregator.classes.growing import GrowingList
-from edge.camera import editing, network
-from edge.camera.camera import Camera
-from edge.camera.choices import Choices
-from edge.camera.learning import NO_MODEL, Learner
-from edge.camera.library import Library
-from edge.camera.model import fleet_classifiers
-from edge.camera.names import FleetClasses
-from edge.classifier.feature_cache import features_of
-from edge.classifier.feature_tasks import answers_of, sums_of
-from edge.data.fit import fit_picture
-from edge.data.load import open_source
-from edge.settings.camera import CameraConfig, Region
-from protocol.classifier import held_out, ridge
-from protocol.classifier._linear import UNKNOWN_ANSWER
-from protocol.classifier.questions import decode_same, encode_same
+from bitfleet.aggregator.classes.growing import GrowingList
+from bitfleet.datasets.fit import fit_picture
+from bitfleet.datasets.load import open_source
+from bitfleet.edge.camera import editing, network
+from bitfleet.edge.camera.camera import Camera
+from bitfleet.edge.camera.choices import Choices
+from bitfleet.edge.camera.learning import NO_MODEL, Learner
+from bitfleet.edge.camera.library import Library
+from bitfleet.edge.camera.model import fleet_classifiers
+from bitfleet.edge.camera.names import FleetClasses
+from bitfleet.edge.classifier.feature_cache import features_of
+from bitfleet.edge.classifier.feature_tasks import answers_of, sums_of
+from bitfleet.edge.settings.camera import CameraConfig, Region
+from bitfleet.protocol.classifier import held_out, ridge
+from bitfleet.protocol.classifier.linear import UNKNOWN_ANSWER
+from bitfleet.protocol.classifier.questions import decode_same, encode_same
 
 pytestmark = pytest.mark.quick
 

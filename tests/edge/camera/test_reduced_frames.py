@@ -11,15 +11,15 @@ from PIL import ExifTags, Image, ImageDraw
 from source_support import reading
 from support.inputs.photographs import park
 
-from edge.camera._full_size import FULL_SIZE, at_full_size
-from edge.camera.changes import is_blank
-from edge.camera.keeping import QUALITY
-from edge.camera.sources import feed
-from edge.camera.sources.frames import decode
-from edge.camera.watching import Watcher, _network_input, cut
-from edge.data.fit import fit_picture
-from edge.settings.camera import ALL, WHOLE, Box, Region
-from protocol.model.architecture import InputShape
+from bitfleet.datasets.fit import fit_picture
+from bitfleet.edge.camera.changes import is_blank
+from bitfleet.edge.camera.full_size import FULL_SIZE, at_full_size
+from bitfleet.edge.camera.sampling import QUALITY
+from bitfleet.edge.camera.sources import feed
+from bitfleet.edge.camera.sources.frames import decode
+from bitfleet.edge.camera.watching import Watcher, _network_input, cut
+from bitfleet.edge.settings.camera import ALL, WHOLE, Box, Region
+from bitfleet.protocol.model.architecture import InputShape
 
 PARK = park().resize((1277, 717))
 SMALL: Box = (0.25, 0.5, 0.3125, 0.625)

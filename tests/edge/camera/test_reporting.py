@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from edge.camera import status
-from edge.config import read_config
-from edge.daemon.pictures import NOT_RUNNING, FolderWatch, OwnPictures
-from edge.storage.journal import Journal
+from bitfleet.edge.camera import status
+from bitfleet.edge.config import read_config
+from bitfleet.edge.daemon.pictures import NOT_RUNNING, FolderWatch, OwnPictures
+from bitfleet.edge.storage.journal import Journal
 
 PAGE = "https://door.local:8710/"
 

@@ -8,11 +8,11 @@ from PIL import Image
 from source_support import be_impatient
 from support.servers.mqtt_client import eventually
 
-from edge.camera.sources.choose import source_of
-from edge.camera.sources.feed import Feed
-from edge.camera.sources.frames import IS_OLD
-from edge.camera.sources.scale import Scale
-from edge.settings.camera import CameraConfig
+from bitfleet.edge.camera.sources.choose import source_of
+from bitfleet.edge.camera.sources.feed import Feed
+from bitfleet.edge.camera.sources.frames import IS_OLD
+from bitfleet.edge.camera.sources.scale import Scale
+from bitfleet.edge.settings.camera import CameraConfig
 
 ON = 4000
 OFF = 1000

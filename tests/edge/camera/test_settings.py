@@ -9,14 +9,14 @@ from camera_support import install, picture
 from support.commands.edge_command import edge
 from support.commands.flash_command import AGGREGATOR, flash
 
-from edge.camera.choices import Choices
-from edge.camera.page.address import address_of, is_own
-from edge.camera.page.keys import Keys, digest_of
-from edge.commands.settings import settings_of
-from edge.config import read_config
-from edge.first_boot.takeover import take_over
-from edge.settings.camera import CameraConfig
-from edge.settings.checks import ConfigError
+from bitfleet.edge.camera.choices import Choices
+from bitfleet.edge.camera.page.address import address_of, is_own
+from bitfleet.edge.camera.page.keys import Keys, digest_of
+from bitfleet.edge.commands.settings import settings_of
+from bitfleet.edge.config import read_config
+from bitfleet.edge.first_boot.takeover import take_over
+from bitfleet.edge.settings.camera import CameraConfig
+from bitfleet.edge.settings.checks import ConfigError
 
 SETTINGS = """
 [camera]

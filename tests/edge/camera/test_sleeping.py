@@ -8,18 +8,18 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from bitfleet.local.processes import bitfleet_command
 from camera_support import fill, learner_in, picture
 from support.servers.brokers import home_broker
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs
 
-from edge.camera import status, view
-from edge.camera.pace import Pace
-from edge.camera.view import View
-from edge.first_boot.boot_file import to_toml
-from edge.machine.account import Account
-from edge.settings.camera import WHOLE, CameraConfig
+from bitfleet.edge.camera import status, view
+from bitfleet.edge.camera.pace import Pace
+from bitfleet.edge.camera.view import View
+from bitfleet.edge.first_boot.boot_file import to_toml
+from bitfleet.edge.machine.account import Account
+from bitfleet.edge.settings.camera import WHOLE, CameraConfig
+from bitfleet.local.processes import bitfleet_command
 
 pytestmark = pytest.mark.processes
 SENSOR = """

@@ -30,12 +30,12 @@ from support.servers.brokers import home_broker
 from support.servers.mqtt_client import MqttClient
 from support.servers.programs import needs
 
-from edge.camera import http_client
-from edge.camera.reasons import CameraError
-from edge.camera.sources import choose, feed, folder, frames, pi, program, snapshot, stream, usb
-from edge.camera.sources.frames import DamagedFrame, Frames, decode
-from edge.camera.sources.jpeg import Splitter
-from edge.settings.camera import CameraConfig
+from bitfleet.edge.camera import http_client
+from bitfleet.edge.camera.reasons import CameraError
+from bitfleet.edge.camera.sources import choose, feed, folder, frames, pi, program, snapshot, stream, usb
+from bitfleet.edge.camera.sources.frames import DamagedFrame, Frames, decode
+from bitfleet.edge.camera.sources.jpeg import Splitter
+from bitfleet.edge.settings.camera import CameraConfig
 
 RPICAM = f"""#!{sys.executable}
 import os, sys, time

@@ -19,8 +19,8 @@ from support.servers.brokers import home_broker
 from support.servers.chromium import chromium
 from support.servers.programs import needs
 
-from aggregator.addresses.ports import quiet_port
-from edge.camera.library import Library
+from bitfleet.aggregator.addresses.ports import quiet_port
+from bitfleet.edge.camera.library import Library
 
 pytestmark = pytest.mark.processes
 DOUBLE_TAP_MS = 300

@@ -7,17 +7,17 @@ import numpy as np
 import pytest
 from camera_support import caught_up, fill, model_bytes, picture
 
-from edge.camera.learning import Learner
-from edge.camera.library import Library
-from edge.camera.model import Model
-from edge.camera.page import views
-from edge.camera.watching import Watcher
-from edge.data.fit import fit_picture
-from edge.settings.camera import WHOLE
-from export.writer import attach_metadata
-from protocol.classifier import confidence
-from protocol.classifier._linear import UNKNOWN_ANSWER
-from protocol.classifier.feature_sums import FOLDS, FeatureSums
+from bitfleet.datasets.fit import fit_picture
+from bitfleet.edge.camera.learning import Learner
+from bitfleet.edge.camera.library import Library
+from bitfleet.edge.camera.model import Model
+from bitfleet.edge.camera.page import views
+from bitfleet.edge.camera.watching import Watcher
+from bitfleet.edge.settings.camera import WHOLE
+from bitfleet.export.writer import attach_metadata
+from bitfleet.protocol.classifier import confidence
+from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums
+from bitfleet.protocol.classifier.linear import UNKNOWN_ANSWER
 
 
 def write_model_of_red_pictures(file: Path) -> None:

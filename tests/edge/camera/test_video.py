@@ -14,7 +14,7 @@ from source_support import be_impatient, endless, reading, says, sees
 from support.commands.edge_support import reply, serving
 from support.inputs.photographs import park
 
-from edge.camera.sources.video import Video
+from bitfleet.edge.camera.sources.video import Video
 
 RATE = 5
 CODECS = pytest.mark.parametrize("codec", ["h264", "hevc"])

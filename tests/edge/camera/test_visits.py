@@ -10,13 +10,13 @@ from camera_support import caught_up, confirmed, fill, learner_in, picture
 from cameras.scenes import jpeg
 from support.servers.mqtt_client import eventually
 
-from edge.camera import editing, view, visits
-from edge.camera.camera import Camera
-from edge.camera.choices import Choices
-from edge.camera.outputs.states import Subject, advanced
-from edge.camera.smoothing import Answer
-from edge.camera.visits import DAY_S, Visits
-from edge.settings.camera import ALL, CameraConfig
+from bitfleet.edge.camera import editing, view, visits
+from bitfleet.edge.camera.camera import Camera
+from bitfleet.edge.camera.choices import Choices
+from bitfleet.edge.camera.outputs.states import Subject, advanced
+from bitfleet.edge.camera.smoothing import Answer
+from bitfleet.edge.camera.visits import DAY_S, Visits
+from bitfleet.edge.settings.camera import ALL, CameraConfig
 
 NOW = 1.8e9
 

@@ -11,16 +11,16 @@ from cameras.scenes import Scenes
 from PIL import Image, ImageDraw
 from support.inputs.photographs import park, photographs
 
-from edge.camera.changes import Changes, is_blank
-from edge.camera.keeping import RETRY_S
-from edge.camera.learning import Learner
-from edge.camera.library import Library
-from edge.camera.smoothing import Smoother
-from edge.camera.sources.frames import IS_OLD
-from edge.camera.watching import Watcher
-from edge.camera.zoom import Zoom
-from edge.settings.camera import WHOLE, Region
-from protocol.wire.spending import Use
+from bitfleet.edge.camera.changes import Changes, is_blank
+from bitfleet.edge.camera.learning import Learner
+from bitfleet.edge.camera.library import Library
+from bitfleet.edge.camera.sampling import RETRY_S
+from bitfleet.edge.camera.smoothing import Smoother
+from bitfleet.edge.camera.sources.frames import IS_OLD
+from bitfleet.edge.camera.watching import Watcher
+from bitfleet.edge.camera.zoom import Zoom
+from bitfleet.edge.settings.camera import WHOLE, Region
+from bitfleet.protocol.wire.spending import Use
 
 GARDEN = park().resize((128, 96))
 
@@ -74,8 +74,8 @@ def test_the_warning_about_a_full_disk_ends_although_the_scene_does_not_change(
     watcher = Watcher(learner_in(tmp_path), WHOLE)
     watcher.see(picture("red"), 0)
     with monkeypatch.context() as patch:
-        patch.setattr("edge.camera.library.FREE_BYTES", inf)
-        patch.setattr("edge.camera.library.FREE_SHARE", 1.0)
+        patch.setattr("bitfleet.edge.camera.library.FREE_BYTES", inf)
+        patch.setattr("bitfleet.edge.camera.library.FREE_SHARE", 1.0)
         watcher.see(picture("blue"), 1)
         watcher.see(picture("blue"), 1 + RETRY_S)
     assert "almost full" in watcher.problem

@@ -9,19 +9,19 @@ import pytest
 import torch
 from torch.nn import functional
 
-from edge.classifier.trainer import MOMENTUM, WEIGHT_DECAY, Extractor, descend, judge, with_one
-from edge.data import Dataset
-from edge.inference.session import ModelRefused
-from edge.training.process import Trainer, TrainerLimits, TrainingRequest
-from edge.training.reference import optimizer
-from edge.training.task import TrainerError, TrainingTask, read_result, write_tensors
-from export.check import export_model
-from export.passes import to_onnx
-from export.reference import FloatNetwork, IntegerNetwork
-from protocol.model.architecture import Architecture
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
-from protocol.networks import binary18, cnn4, fedzip_cnn, resnet18, vgg_small
+from bitfleet.datasets import Dataset
+from bitfleet.edge.classifier.trainer import MOMENTUM, WEIGHT_DECAY, Extractor, descend, judge, with_one
+from bitfleet.edge.inference.session import ModelRefused
+from bitfleet.edge.training.process import Trainer, TrainerLimits, TrainingRequest
+from bitfleet.edge.training.reference import optimizer
+from bitfleet.edge.training.task import TrainerError, TrainingTask, read_result, write_tensors
+from bitfleet.export.check import export_model
+from bitfleet.export.passes import to_onnx
+from bitfleet.export.reference import FloatNetwork, IntegerNetwork
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import binary18, cnn4, fedzip_cnn, resnet18, vgg_small
 
 RNG = np.random.default_rng(0)
 SHAPE = (1, 12, 12)
@@ -137,5 +137,5 @@ def test_a_device_without_torch_trains_its_classifier(
 
 @pytest.mark.processes
 def test_it_never_imports_torch() -> None:
-    code = "import edge.classifier.trainer, sys; sys.exit('torch' in sys.modules)"
+    code = "import bitfleet.edge.classifier.trainer, sys; sys.exit('torch' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from edge.classifier.copies import checked_for_copies
-from edge.classifier.feature_cache import Features
-from edge.data.groups import Groups
+from bitfleet.datasets.groups import Groups
+from bitfleet.edge.classifier.copies import checked_for_copies
+from bitfleet.edge.classifier.feature_cache import Features
 
 pytestmark = pytest.mark.quick
 INPUTS = 128

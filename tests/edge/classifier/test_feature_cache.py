@@ -10,16 +10,16 @@ from picture_kinds import turned
 from PIL import Image
 from support.inputs.photographs import photographs
 
-from edge.classifier.feature_cache import BLOCK, FeatureModel, Features, _PixelIndex, features_of
-from edge.classifier.trainer import Extractor
-from edge.data import DataError, load
-from edge.data.load import open_source
-from edge.data.source import in_fleet
-from export.check import export_model
-from protocol.classifier.feature_sums import fold_of
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
-from protocol.networks import DEFAULT_NETWORK, resnet18
+from bitfleet.datasets import DataError, load
+from bitfleet.datasets.load import open_source
+from bitfleet.datasets.source import in_fleet
+from bitfleet.edge.classifier.feature_cache import BLOCK, FeatureModel, Features, _PixelIndex, features_of
+from bitfleet.edge.classifier.trainer import Extractor
+from bitfleet.export.check import export_model
+from bitfleet.protocol.classifier.feature_sums import fold_of
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import DEFAULT_NETWORK, resnet18
 
 SHAPE = (3, 32, 32)
 NETWORK = resnet18(width=0.0625, input_shape=SHAPE, classes=3)

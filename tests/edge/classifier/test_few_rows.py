@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from edge.classifier.feature_cache import Features, few_rows_of, sums_of
-from protocol.classifier import ridge
-from protocol.classifier.estimates import without_own
+from bitfleet.edge.classifier.feature_cache import Features, few_rows_of, sums_of
+from bitfleet.protocol.classifier import ridge
+from bitfleet.protocol.classifier.estimates import without_own
 
 INPUTS = 160
 

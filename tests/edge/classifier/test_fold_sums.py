@@ -6,10 +6,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from edge.classifier import _fold_sums
-from edge.classifier._fold_sums import total_sums
-from edge.classifier.feature_cache import Features, sums_of
-from protocol.classifier.feature_sums import FOLDS, encode
+from bitfleet.edge.classifier import fold_sums
+from bitfleet.edge.classifier.feature_cache import Features, sums_of
+from bitfleet.edge.classifier.fold_sums import total_sums
+from bitfleet.protocol.classifier.feature_sums import FOLDS, encode
 
 COUNT = 3000
 
@@ -30,8 +30,8 @@ def assert_exact(features: Features) -> None:
 def test_new_pictures_alone_are_summed_and_nothing_is_written(features: Features, monkeypatch) -> None:
     assert_exact(features.take(np.arange(COUNT - 5)))
     summed = []
-    monkeypatch.setattr(_fold_sums, "sums_of", lambda some: summed.append(len(some)) or sums_of(some))
-    monkeypatch.delattr(_fold_sums, "write_arrays")
+    monkeypatch.setattr(fold_sums, "sums_of", lambda some: summed.append(len(some)) or sums_of(some))
+    monkeypatch.delattr(fold_sums, "write_arrays")
     assert_exact(features)
     assert sum(summed) == 5
 

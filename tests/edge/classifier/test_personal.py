@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from protocol.classifier import ridge
-from protocol.classifier.feature_sums import FOLDS, FeatureSums
+from bitfleet.protocol.classifier import ridge
+from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums
 
 
 def test_it_minimizes_the_loss() -> None:

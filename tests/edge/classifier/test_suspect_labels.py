@@ -2,10 +2,10 @@
 
 import numpy as np
 
-from edge.classifier._suspect_labels import find_suspects, left_out_scores
-from edge.classifier.feature_cache import Features
-from protocol.classifier import ridge
-from protocol.classifier._few_pictures import are_too_few
+from bitfleet.edge.classifier.feature_cache import Features
+from bitfleet.edge.classifier.suspect_labels import find_suspects, left_out_scores
+from bitfleet.protocol.classifier import ridge
+from bitfleet.protocol.classifier.few_pictures import are_too_few
 
 
 def features_showing(scenes_N: np.ndarray, labels_N: np.ndarray) -> Features:

@@ -9,25 +9,25 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from bitfleet.learning import birth_of
-from bitfleet.local._fleets import fleet_settings
-from bitfleet.local.in_process import Aggregator
-from bitfleet.local.lone_device import LoneDevice
-from bitfleet.samples import write_samples
 from PIL import Image
 from support.inputs.foreign_networks import write_network
 
-from aggregator.ladder.training import schedule
-from aggregator.models import scores
-from aggregator.policy import candidates
-from aggregator.rounds.kinds import tune
-from edge.classifier import feature_tasks
-from edge.classifier.feature_cache import NOISE_SUFFIX
-from edge.classifier.feature_model import Extractor
-from edge.data.captures import DAY_S
-from edge.training import session
-from protocol.classifier.confidence import UNKNOWN
-from protocol.wire.tasks import is_tuning
+from bitfleet.aggregator.ladder.training import schedule
+from bitfleet.aggregator.models import scores
+from bitfleet.aggregator.policy import candidates
+from bitfleet.aggregator.rounds.kinds import tune
+from bitfleet.datasets.captures import DAY_S
+from bitfleet.edge.classifier import feature_tasks
+from bitfleet.edge.classifier.feature_cache import NOISE_SUFFIX
+from bitfleet.edge.classifier.feature_model import Extractor
+from bitfleet.edge.training import session
+from bitfleet.learning import birth_of
+from bitfleet.local.fleets import fleet_settings
+from bitfleet.local.in_process import Aggregator
+from bitfleet.local.lone_device import LoneDevice
+from bitfleet.protocol.classifier.confidence import UNKNOWN
+from bitfleet.protocol.wire.tasks import is_tuning
+from bitfleet.samples import write_samples
 
 pytestmark = pytest.mark.scenario
 RUNG = "W8A8"

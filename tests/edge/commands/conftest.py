@@ -3,7 +3,7 @@ from pathlib import Path
 import pytest
 from support.inputs.colours import BLUE, GREEN, GREY, RED, colour_model, paint
 
-from edge.commands.infer import infer
+from bitfleet.edge.commands.classify import infer
 
 
 @pytest.fixture(scope="session")

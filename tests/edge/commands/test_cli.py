@@ -15,19 +15,19 @@ from support.commands.edge_support import DEVICE, NETWORK, ScriptedAggregator, b
 from support.commands.helped import helped
 from support.servers.mqtt_client import eventually
 
-from edge.commands.codecs import SHOWN
-from edge.data import load as load_pictures
-from edge.inference.runtime import Runtime
-from edge.joining.membership import device_key
-from edge.storage.journal import load
-from edge.storage.lifecycle import Lifecycle
-from edge.training.reference.trainer import train
-from edge.training.task import TrainingTask, write_result
-from protocol.cli.spelling import spell
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
-from protocol.wire.identity import Identity
-from protocol.wire.messages import Birth, State, Status, Telemetry
+from bitfleet.common.spelling import spell
+from bitfleet.datasets import load as load_pictures
+from bitfleet.edge.commands.codecs import SHOWN
+from bitfleet.edge.inference.runtime import Runtime
+from bitfleet.edge.joining.membership import device_key
+from bitfleet.edge.storage.journal import load
+from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.training.reference.trainer import train
+from bitfleet.edge.training.task import TrainingTask, write_result
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.wire.identity import Identity
+from bitfleet.protocol.wire.messages import Birth, State, Status, Telemetry
 
 
 @pytest.fixture
@@ -255,7 +255,9 @@ def trainers_of(pid: int) -> list[int]:
     """Processes that train, started by any thread of `pid`."""
     tasks = Path(f"/proc/{pid}/task").iterdir()
     children = [child for task in tasks for child in (task / "children").read_text().split()]
-    return [int(child) for child in children if b"edge.training" in Path(f"/proc/{child}/cmdline").read_bytes()]
+    return [
+        int(child) for child in children if b"bitfleet.edge.training" in Path(f"/proc/{child}/cmdline").read_bytes()
+    ]
 
 
 @pytest.mark.processes

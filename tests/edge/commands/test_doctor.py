@@ -13,23 +13,23 @@ from support.commands.edge_support import HOST, broker, export, reply, serving, 
 from support.servers.brokers import home_broker
 from support.servers.programs import needs_mosquitto
 
-from aggregator.addresses import ports
-from edge.commands import doctor
-from edge.commands._findings import Verdict
-from edge.commands.doctor import Finding, check_runtime, examine
-from edge.config import Config
-from edge.connection import _size_probe
-from edge.connection.mqtt import V5, V311
-from edge.inference import providers
-from edge.inference.runtime import Runtime
-from edge.joining.membership import MEMBERSHIP_FILE, Membership, device_key, save_membership
-from edge.machine.gpu import has_nvidia_gpu
-from edge.settings.camera import CameraConfig
-from edge.storage.files import JOURNAL_FILE
-from edge.storage.journal import Journal
-from protocol.wire.identity import Identity
-from protocol.wire.messages import Backend
-from protocol.wire.signing import SigningKey
+from bitfleet.aggregator.addresses import ports
+from bitfleet.edge.commands import doctor
+from bitfleet.edge.commands.doctor import Finding, check_runtime, examine
+from bitfleet.edge.commands.findings import Verdict
+from bitfleet.edge.config import Config
+from bitfleet.edge.connection import size_probe
+from bitfleet.edge.connection.mqtt import V5, V311
+from bitfleet.edge.inference import providers
+from bitfleet.edge.inference.runtime import Runtime
+from bitfleet.edge.joining.membership import MEMBERSHIP_FILE, Membership, device_key, save_membership
+from bitfleet.edge.machine.gpu import has_nvidia_gpu
+from bitfleet.edge.settings.camera import CameraConfig
+from bitfleet.edge.storage.files import JOURNAL_FILE
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.protocol.wire.identity import Identity
+from bitfleet.protocol.wire.messages import Backend
+from bitfleet.protocol.wire.signing import SigningKey
 
 SERVER = SigningKey.generate().public.raw.hex()
 
@@ -81,7 +81,7 @@ def test_a_healthy_device_passes_every_check(member: Config, tmp_path: Path, kin
 def test_a_limit_that_the_broker_does_not_announce_is_a_failure(
     member: Config, monkeypatch: pytest.MonkeyPatch, limit: str, version: int, verdict: Verdict, detail: str
 ) -> None:
-    monkeypatch.setattr(_size_probe, "V5", version)
+    monkeypatch.setattr(size_probe, "V5", version)
     with home_broker(member.state_dir / "broker", setting=limit) as url:
         save_membership(member.state_dir, Membership("pi-1", "test", SERVER, str(url)))
         finding = doctor.check_broker(member)
@@ -186,7 +186,7 @@ def test_a_runtime_that_would_phone_home_is_a_failure(
 def test_without_torch_a_device_still_learns_and_needs_less_memory(
     member: Config, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("edge.training.process.find_spec", lambda _: None)
+    monkeypatch.setattr("bitfleet.edge.training.process.find_spec", lambda _: None)
     finding = doctor.check_trainer(member)
     assert (finding.verdict, "can only train the classifier" in finding.detail) == (Verdict.WARN, True)
     assert "192 needed to train" in doctor.check_memory(member).detail
@@ -196,7 +196,7 @@ def test_the_doctor_times_the_engine_and_names_a_slow_fallback(member: Config, m
     assert re.match(
         r"the engine with \w+ kernels; a convolution makes [\d.e+-]+ products", doctor.check_trainer(member).detail
     )
-    monkeypatch.setattr("edge.training.engine.probe.probe", lambda: ("portable", 3.0))
+    monkeypatch.setattr("bitfleet.edge.training.engine.probe.probe", lambda: ("portable", 3.0))
     finding = doctor.check_trainer(member)
     assert (finding.verdict, "slow fallback" in finding.detail) == (Verdict.WARN, True)
     monkeypatch.setenv("BITFLEET_KERNEL", "plain")

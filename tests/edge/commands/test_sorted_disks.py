@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from support.inputs.colours import GREY, RED, UNSURE, contents, paint
 
-from edge.commands import infer
-from edge.data import DataError
-from edge.data._set_aside import RECORD_FILE
-from edge.inference import _sorting
+from bitfleet.datasets import DataError
+from bitfleet.datasets.set_aside import RECORD_FILE
+from bitfleet.edge.commands import classify as classify_module
+from bitfleet.edge.inference import sorting
 
 SORTED = Path("sorted")
 DAMAGES = {
@@ -66,7 +66,7 @@ def test_the_copies_and_then_the_record_are_synced_before_the_summary(classify, 
         events.append(os.fstat(descriptor).st_ino)
 
     monkeypatch.setattr(os, "fsync", noting_sync)
-    monkeypatch.setattr(infer, "_print_status", lambda line: events.append(line.split()[0]))
+    monkeypatch.setattr(classify_module, "_print_status", lambda line: events.append(line.split()[0]))
     classify(sort=SORTED)
     copies = [SORTED / name for name in contents(SORTED)]
     assert {path.stat().st_ino for copy in copies for path in (copy, copy.parent)} <= set(events[:-3])
@@ -82,7 +82,7 @@ def test_the_record_is_replaced_and_never_edited(classify) -> None:
 
 
 def test_a_share_that_disappears_is_not_replaced_by_its_mount_point(classify, monkeypatch, capsys) -> None:
-    copy = _sorting.copy_atomic
+    copy = sorting.copy_atomic
 
     def copy_and_unmount(original: Path, target: Path) -> None:
         copy(original, target)
@@ -91,7 +91,7 @@ def test_a_share_that_disappears_is_not_replaced_by_its_mount_point(classify, mo
             SORTED.mkdir()
 
     with monkeypatch.context() as patch:
-        patch.setattr(_sorting, "copy_atomic", copy_and_unmount)
+        patch.setattr(sorting, "copy_atomic", copy_and_unmount)
         with pytest.raises(DataError, match="sorted has disappeared"):
             classify(sort=SORTED)
     assert "sorted " not in capsys.readouterr().err

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from support.inputs.colours import BLUE, GREEN, GREY, RED, UNSURE, contents, paint
 
-from edge.data._set_aside import RECORD_FILE
-from edge.inference._sorted_layout import station_folders
-from export.writer import attach_metadata
-from protocol.classifier._learned import LearnedFrom
+from bitfleet.datasets.set_aside import RECORD_FILE
+from bitfleet.edge.inference.sorted_layout import station_folders
+from bitfleet.export.writer import attach_metadata
+from bitfleet.protocol.classifier.learned import LearnedFrom
 
 SORTED = Path("sorted")
 

@@ -14,17 +14,17 @@ import typer
 from PIL import ExifTags, Image
 from support.inputs.colours import BLUE, GREEN, GREY, RED, SPEC, UNSURE, contents, paint
 
-from edge.commands import _classify_outputs
-from edge.data import DataError
-from edge.data._set_aside import RECORD_FILE
-from edge.data.labelled_files import labelled_files
-from edge.data.unlabelled import unlabelled_files
-from edge.inference import _sorting
-from edge.inference._sorting import open_sorter
-from edge.inference.answers import Answer, Guess
-from edge.inference.runtime import ModelSlot
-from edge.inference.sources import stored
-from protocol.files.formats import OutputError
+from bitfleet.common.files.formats import OutputError
+from bitfleet.datasets import DataError
+from bitfleet.datasets.labelled_files import labelled_files
+from bitfleet.datasets.set_aside import RECORD_FILE
+from bitfleet.datasets.unlabelled import unlabelled_files
+from bitfleet.edge.commands import classify_outputs
+from bitfleet.edge.inference import sorting
+from bitfleet.edge.inference.answers import Answer, Guess
+from bitfleet.edge.inference.runtime import ModelSlot
+from bitfleet.edge.inference.sorting import open_sorter
+from bitfleet.edge.inference.sources import stored
 
 
 def answer_for(file: Path, classes, label, *, is_unknown=False) -> Answer:
@@ -167,7 +167,7 @@ def test_a_card_gets_copies_under_names_that_it_accepts(tmp_path, monkeypatch) -
     def refuse(*_):
         raise PermissionError
 
-    monkeypatch.setattr(_sorting, "has_fat_names", lambda _: True)
+    monkeypatch.setattr(sorting, "has_fat_names", lambda _: True)
     monkeypatch.setattr(Path, "hardlink_to", refuse)
     original = paint(tmp_path / "12:30.png", RED)
     stranger = answer_for(paint(tmp_path / "x.png", GREY), ("who?",), "who?", is_unknown=True)
@@ -245,7 +245,7 @@ def test_ctrl_c_during_a_copy_loses_and_repeats_nothing(classify, monkeypatch, c
             raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(_sorting, "copy_atomic", interrupted)
+        patch.setattr(sorting, "copy_atomic", interrupted)
         with pytest.raises(typer.Exit):
             classify(sort=Path("sorted"))
     assert "Stopped early" in capsys.readouterr().err
@@ -293,7 +293,7 @@ def test_an_edited_table_survives_a_run_that_could_not_replace_it(classify, monk
 
     Path("results.csv").write_text("typed")
     with monkeypatch.context() as patch:
-        patch.setattr(_classify_outputs, "Table", refuse)
+        patch.setattr(classify_outputs, "Table", refuse)
         with pytest.raises(PermissionError):
             classify(csv=Path("results.csv"))
     for _ in range(2):

@@ -5,8 +5,8 @@ from hashlib import sha256
 
 import pytest
 
-from edge.connection.downloads import Broadcasts
-from protocol.wire.chunks import MAX_BROADCAST_BYTES
+from bitfleet.edge.connection.downloads import Broadcasts
+from bitfleet.protocol.wire.chunks import MAX_BROADCAST_BYTES
 
 BLOB = bytes(range(256)) * 10
 DIGEST = sha256(BLOB).digest()

@@ -11,7 +11,7 @@ import pytest
 import urllib3
 from support.commands.edge_support import LowJitter, reply, serving
 
-from edge.connection.downloads import ATTEMPTS, DownloadError, Downloads
+from bitfleet.edge.connection.downloads import ATTEMPTS, DownloadError, Downloads
 
 BLOB = random.Random(0).randbytes(300_000)
 DIGEST = sha256(BLOB).digest()

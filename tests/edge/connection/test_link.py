@@ -16,10 +16,10 @@ from support.servers.brokers import logins_in, own_broker
 from support.servers.mqtt_client import WAIT_S, MqttClient, eventually
 from support.servers.programs import needs, needs_mosquitto
 
-from aggregator.addresses import ports
-from aggregator.mqtt.broker import BrokerUrl
-from edge.connection.link import LONG_PAUSE_S, Link
-from edge.connection.mqtt import (
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.edge.connection.link import LONG_PAUSE_S, Link
+from bitfleet.edge.connection.mqtt import (
     V5,
     V311,
     Address,
@@ -29,10 +29,10 @@ from edge.connection.mqtt import (
     Unreachable,
     VersionRefused,
 )
-from edge.storage.journal import Journal
-from protocol.wire.envelope import AGGREGATOR, Stamp, open_envelope, seal
-from protocol.wire.messages import Birth, Message, Need, RoundState, ServerState, State, Status, Telemetry
-from protocol.wire.signing import SigningKey
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.protocol.wire.envelope import AGGREGATOR, Stamp, open_envelope, seal
+from bitfleet.protocol.wire.messages import Birth, Message, Need, RoundState, ServerState, State, Status, Telemetry
+from bitfleet.protocol.wire.signing import SigningKey
 
 DEVICE_KEY, SERVER_KEY = SigningKey.generate(), SigningKey.generate()
 STATE = TOPICS.device(DEVICE, "state")
@@ -152,7 +152,7 @@ class LinkContract:
     def test_verified_messages_arrive_and_others_are_dropped(
         self, line: Line, caplog: pytest.LogCaptureFixture
     ) -> None:
-        caplog.set_level("DEBUG", "edge.connection.link")
+        caplog.set_level("DEBUG", "bitfleet.edge.connection.link")
         topic, other = TOPICS.receipt(DEVICE, "t"), TOPICS.receipt(DEVICE, "u")
         need = Need("t", b"\1")
         with MqttClient(line.url, AGGREGATOR) as peer, line.open():

@@ -20,21 +20,21 @@ from support.commands.edge_support import HOST, LowJitter, reply, serving
 from support.servers.mqtt_client import eventually
 from support.servers.programs import needs_mosquitto
 
-from aggregator.addresses import ports
-from aggregator.mqtt.broker import BrokerUrl, Guard, open_broker
-from aggregator.security.authority import Authority
-from aggregator.security.keyring import Keyring
-from edge.commands._findings import Finding, Verdict
-from edge.commands._fleet_checks import check_aggregator, check_broker, check_certificate, check_tls
-from edge.config import Config
-from edge.connection.mqtt import V5, V311, Address, CertificateRejected, Connection
-from edge.connection.trust import Trust, TrustError
-from edge.joining.membership import Membership, save_membership
-from edge.joining.renewal import Renewal
-from edge.storage.files import exclusive_lock
-from protocol.wire.enrolment import join_token, split_token
-from protocol.wire.signing import SigningKey
-from protocol.wire.topics import Topics
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.mqtt.broker import BrokerUrl, Guard, open_broker
+from bitfleet.aggregator.security.authority import Authority
+from bitfleet.aggregator.security.keyring import Keyring
+from bitfleet.edge.commands.findings import Finding, Verdict
+from bitfleet.edge.commands.fleet_checks import check_aggregator, check_broker, check_certificate, check_tls
+from bitfleet.edge.config import Config
+from bitfleet.edge.connection.mqtt import V5, V311, Address, CertificateRejected, Connection
+from bitfleet.edge.connection.trust import Trust, TrustError
+from bitfleet.edge.joining.membership import Membership, save_membership
+from bitfleet.edge.joining.renewal import Renewal
+from bitfleet.edge.storage.files import exclusive_lock
+from bitfleet.protocol.wire.enrolment import join_token, split_token
+from bitfleet.protocol.wire.signing import SigningKey
+from bitfleet.protocol.wire.topics import Topics
 
 DAY_S = 86_400.0
 KEY = SigningKey(bytes(32))
@@ -213,7 +213,7 @@ class Aggregator:
 @pytest.fixture
 def watched(member: Member, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Renewal]]:
     """A renewal loop with a short interval."""
-    monkeypatch.setattr("edge.joining.renewal.LOOK_EVERY_S", 0.02)
+    monkeypatch.setattr("bitfleet.edge.joining.renewal.LOOK_EVERY_S", 0.02)
     with urllib3.PoolManager() as http:
 
         def of(url: str) -> Renewal:

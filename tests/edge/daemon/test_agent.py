@@ -31,30 +31,30 @@ from support.commands.edge_support import (
 from support.commands.failing import failing_once
 from support.servers.mqtt_client import eventually
 
-from aggregator.mqtt.broker import BrokerUrl
-from aggregator.storage.records import DeviceInfo
-from edge.camera.model import Installed
-from edge.config import Config
-from edge.cores import usable_cores
-from edge.daemon.uploader import LOST_IN_A_ROW, Revoked
-from edge.inference.backend import IN_USE_FILE, InUse
-from edge.inference.kernel_choice import describe_machine
-from edge.inference.runtime import Runtime
-from edge.machine.account import Account
-from edge.measure.history import Entry, remember
-from edge.power import traffic, wakes
-from edge.storage.journal import read_record
-from edge.storage.lifecycle import Lifecycle
-from edge.storage.outbox import Residuals
-from edge.training.process import Trainer, TrainerChild, TrainerLimits, TrainingRequest
-from edge.training.task import Progress
-from protocol.cli.hours import Hours
-from protocol.codec.payload import Content, Header, encode
-from protocol.costs._picture_price import BOOKED
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
-from protocol.wire.chunks import DEFAULT_CHUNK_BYTES, chunk_at, to_bitmap
-from protocol.wire.messages import (
+from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.aggregator.storage.records import DeviceInfo
+from bitfleet.common.hours import Hours
+from bitfleet.edge.camera.model import Installed
+from bitfleet.edge.config import Config
+from bitfleet.edge.cores import usable_cores
+from bitfleet.edge.daemon.uploader import LOST_IN_A_ROW, Revoked
+from bitfleet.edge.inference.backend import IN_USE_FILE, InUse
+from bitfleet.edge.inference.kernel_choice import describe_machine
+from bitfleet.edge.inference.runtime import Runtime
+from bitfleet.edge.machine.account import Account
+from bitfleet.edge.measure.history import Entry, remember
+from bitfleet.edge.power import traffic, wakes
+from bitfleet.edge.storage.journal import read_record
+from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.storage.outbox import Residuals
+from bitfleet.edge.training.process import Trainer, TrainerChild, TrainerLimits, TrainingRequest
+from bitfleet.edge.training.task import Progress
+from bitfleet.protocol.codec.payload import Content, Header, encode
+from bitfleet.protocol.costs.picture_price import BOOKED
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.wire.chunks import DEFAULT_CHUNK_BYTES, chunk_at, to_bitmap
+from bitfleet.protocol.wire.messages import (
     Birth,
     Classes,
     Decline,
@@ -69,8 +69,8 @@ from protocol.wire.messages import (
     Status,
     Telemetry,
 )
-from protocol.wire.signing import SigningKey
-from protocol.wire.spending import Use
+from bitfleet.protocol.wire.signing import SigningKey
+from bitfleet.protocol.wire.spending import Use
 
 pytestmark = pytest.mark.processes
 ROUND_TRIP = [
@@ -113,7 +113,7 @@ def _trainer() -> Iterator[None]:
         return shared
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("edge.daemon.assembly.Trainer", share)
+        patch.setattr("bitfleet.edge.daemon.assembly.Trainer", share)
         yield
     Trainer.stop(shared)
 
@@ -193,14 +193,14 @@ def test_chunks_that_never_arrive_become_smaller(
 
 
 CALLS = (
-    "edge.daemon.gates.TemperatureGate.check",
-    "edge.daemon.power.Power.advance",
-    "edge.daemon.loop.first_closed",
-    "edge.daemon.telemetry.Reporter._telemetry",
-    "edge.daemon.loop.open_question",
-    "edge.machine.waiting.Waiting.report",
-    "edge.connection.link.admit",  # in a callback of paho
-    "edge.storage.journal.write_atomic",  # the disk
+    "bitfleet.edge.daemon.gates.TemperatureGate.check",
+    "bitfleet.edge.daemon.power.Power.advance",
+    "bitfleet.edge.daemon.loop.first_closed",
+    "bitfleet.edge.daemon.telemetry.Reporter._telemetry",
+    "bitfleet.edge.daemon.loop.open_question",
+    "bitfleet.edge.machine.waiting.Waiting.report",
+    "bitfleet.edge.connection.link.admit",  # in a callback of paho
+    "bitfleet.edge.storage.journal.write_atomic",  # the disk
 )
 
 
@@ -216,7 +216,7 @@ def test_no_failing_call_ends_the_agent(
     device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("loop.RETRY_S", "loop.GATES_EVERY_S", "loop.TICK_S", "telemetry.TELEMETRY_S"):
-        monkeypatch.setattr(f"edge.daemon.{name}", 0.01)
+        monkeypatch.setattr(f"bitfleet.edge.daemon.{name}", 0.01)
     model, classes = export(), Classes(("a", "b"))
     with device.running():
         for call in CALLS:
@@ -224,14 +224,14 @@ def test_no_failing_call_ends_the_agent(
                 aggregator.say(TOPICS.device(DEVICE, "offer"), classes)
                 eventually(failed.is_set, f"the failure of {call}")
                 classes = Classes(classes.names[::-1])
-        for call in ("onnxruntime.InferenceSession", "edge.daemon.backends.pictures_for"):
+        for call in ("onnxruntime.InferenceSession", "bitfleet.edge.daemon.backends.pictures_for"):
             with failing_once(call) as failed:
                 aggregator.offer_model(model, 1)
                 eventually(failed.is_set, f"the failure of {call}")
         with failing_once("psutil.virtual_memory"):  # while it sends its birth message
             aggregator.offer_model(export(1), 2)
             aggregator.wait_for(Telemetry, lambda said: said.model_version == 2)
-        with failing_once("edge.daemon.local_update.compute"):
+        with failing_once("bitfleet.edge.daemon.local_update.compute"):
             aggregator.offer()
             assert aggregator.wait_for(Decline).reason == DeclineReason.TRAINING_FAILED
 
@@ -262,10 +262,10 @@ def test_all_cores_work_until_the_aggregator_chooses_fewer(
     device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """BF-180."""
-    for module in ("edge.daemon.backends", "edge.inference.backend"):
+    for module in ("bitfleet.edge.daemon.backends", "bitfleet.edge.inference.backend"):
         monkeypatch.setattr(f"{module}.usable_cores", lambda: 4)
-    monkeypatch.setattr("edge.cores.read_temperature_c", lambda: None)
-    monkeypatch.setattr("edge.daemon.assembly.Trainer", Trainer)
+    monkeypatch.setattr("bitfleet.edge.cores.read_temperature_c", lambda: None)
+    monkeypatch.setattr("bitfleet.edge.daemon.assembly.Trainer", Trainer)
     model, camera, requests, send = export(), Installed(device.folder, threads=0), [], TrainerChild.send
     monkeypatch.setattr(TrainerChild, "send", lambda child, line: (requests.append(line), send(child, line)))
     with device.running():
@@ -305,8 +305,8 @@ def test_the_birth_prices_a_picture_by_its_files_and_then_by_the_account(
     device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """BF-230."""
-    monkeypatch.setattr("edge.daemon._scan_pace.LOOK_EVERY_S", 3600.0)
-    monkeypatch.setattr("edge.daemon._pricing.LOOK_EVERY_S", 0.2)
+    monkeypatch.setattr("bitfleet.edge.daemon.scan_pace.LOOK_EVERY_S", 3600.0)
+    monkeypatch.setattr("bitfleet.edge.daemon.pricing.LOOK_EVERY_S", 0.2)
     pictures = device.folder / "pictures"
     add_picture(pictures / "cat" / "1.png")
     with device.running(replace(device.config, data=pictures)):
@@ -325,7 +325,7 @@ def test_a_misspelt_folder_raises_a_question_until_it_is_renamed(
     device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """BF-107."""
-    monkeypatch.setattr("edge.daemon._scan_pace.LOOK_EVERY_S", 0.5)
+    monkeypatch.setattr("bitfleet.edge.daemon.scan_pace.LOOK_EVERY_S", 0.5)
     pictures = device.folder / "pictures"
     for name in ("cat", "dgo"):
         add_picture(pictures / name / "1.png")
@@ -352,8 +352,8 @@ def test_pictures_may_arrive_while_the_agent_runs(
     device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This happens with a network share that is mounted late, or a folder that a camera fills."""
-    monkeypatch.setattr("edge.daemon._scan_pace.LOOK_EVERY_S", 0.1)
-    monkeypatch.setattr("edge.daemon._scan_pace.SETTLE_S", 0.1)
+    monkeypatch.setattr("bitfleet.edge.daemon.scan_pace.LOOK_EVERY_S", 0.1)
+    monkeypatch.setattr("bitfleet.edge.daemon.scan_pace.SETTLE_S", 0.1)
     pictures = device.folder / "pictures"
     with device.running(replace(device.config, data=pictures)):
         birth = aggregator.wait_for(Birth)
@@ -486,7 +486,7 @@ def test_only_a_small_update_follows_its_manifest_and_only_the_first_time(
         assert not repeated.unasked
         aggregator.receipt(repeated)
         device.until(Lifecycle.IDLE)
-        monkeypatch.setattr("edge.daemon.uploader.UNASKED_BYTES", repeated.payload_bytes - 1)
+        monkeypatch.setattr("bitfleet.edge.daemon.uploader.UNASKED_BYTES", repeated.payload_bytes - 1)
         aggregator.chunks.clear()
         aggregator.offer("task-2", 2)
         manifest = aggregator.wait_for(Manifest)
@@ -499,7 +499,7 @@ def test_only_a_small_update_follows_its_manifest_and_only_the_first_time(
 def test_uploads_are_held_while_the_aggregator_is_offline(
     device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("edge.daemon.loop.AWAY_S", 0.0)
+    monkeypatch.setattr("bitfleet.edge.daemon.loop.AWAY_S", 0.0)
     aggregator.say_state(online=False)
     with device.running():
         aggregator.wait_for(Birth)
@@ -565,7 +565,7 @@ def test_only_the_classifier_is_trained_if_its_model_runs_and_a_kill_changes_not
     device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """BF-086, on a device without torch."""
-    monkeypatch.setattr("edge.training.process.find_spec", lambda _: None)
+    monkeypatch.setattr("bitfleet.edge.training.process.find_spec", lambda _: None)
     model = export()
     with device.running():
         birth = aggregator.wait_for(Birth)
@@ -766,7 +766,7 @@ def test_a_meter_is_listed_in_the_birth_and_its_idle_power_is_not_charged_to_wor
 ) -> None:
     """This meter always shows the same power."""
     install(tmp_path, monkeypatch)
-    monkeypatch.setattr("edge.measure.quick.LONGEST_S", 2.0)
+    monkeypatch.setattr("bitfleet.edge.measure.quick.LONGEST_S", 2.0)
     with device.running(replace(device.config, meter="raspberry", threads=1)):
         assert aggregator.wait_for(Birth).meters == ("raspberry",)
         aggregator.offer()
@@ -832,8 +832,8 @@ def test_a_wake_finishes_its_work_and_leaves(
     device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """BF-220"""
-    monkeypatch.setattr("edge.daemon.stay.AFTER_WORK_S", 0.0)
-    monkeypatch.setattr("edge.daemon.stay.PATIENCE_S", 600.0)
+    monkeypatch.setattr("bitfleet.edge.daemon.stay.AFTER_WORK_S", 0.0)
+    monkeypatch.setattr("bitfleet.edge.daemon.stay.PATIENCE_S", 600.0)
     device.once = True
     with device.running(replace(device.config, sleep_s=7200.0)) as agent:
         assert aggregator.wait_for(Birth).sync_s == 7200
@@ -847,7 +847,7 @@ def test_a_wake_finishes_its_work_and_leaves(
 def test_a_wake_without_an_aggregator_gives_up(
     device: Device, aggregator: ScriptedAggregator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("edge.daemon.stay.PATIENCE_S", 0.0)
+    monkeypatch.setattr("bitfleet.edge.daemon.stay.PATIENCE_S", 0.0)
     aggregator.say_state(online=False)
     device.once = True
     with device.running() as agent:

@@ -18,19 +18,19 @@ from running_agent import Device, fresh
 from support.commands.edge_support import DEVICE, NETWORK, PICTURES, TOPICS, ScriptedAggregator, broker, export
 from support.servers.mqtt_client import eventually
 
-from edge.commands.codecs import last_update, measure
-from edge.config import Config
-from edge.daemon.offers import FULL_DISK_RETRY_S
-from edge.daemon.training_tasks import FEATURES_RETRY_S
-from edge.data.load import open_source
-from edge.machine.account import Account
-from edge.storage.journal import read_record
-from export.check import export_model
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
-from protocol.wire.messages import Birth, Decline, DeclineReason, Manifest, Offer, Outcome, Receipt, Telemetry
-from protocol.wire.spending import Use
-from protocol.wire.tasks import BACKGROUND, ENDS_EARLY, KEEPS_BUDGET, SAVING_ENERGY
+from bitfleet.datasets.load import open_source
+from bitfleet.edge.commands.codecs import last_update, measure
+from bitfleet.edge.config import Config
+from bitfleet.edge.daemon.offers import FULL_DISK_RETRY_S
+from bitfleet.edge.daemon.training_tasks import FEATURES_RETRY_S
+from bitfleet.edge.machine.account import Account
+from bitfleet.edge.storage.journal import read_record
+from bitfleet.export.check import export_model
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.wire.messages import Birth, Decline, DeclineReason, Manifest, Offer, Outcome, Receipt, Telemetry
+from bitfleet.protocol.wire.spending import Use
+from bitfleet.protocol.wire.tasks import BACKGROUND, ENDS_EARLY, KEEPS_BUDGET, SAVING_ENERGY
 
 pytestmark = pytest.mark.processes
 CLASSES = ("cat", "dog")
@@ -111,10 +111,10 @@ def scene(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
     held.mkdir()
     (tmp_path / "sitecustomize.py").write_text(HOOK.format(held=str(held), waiting=str(waiting)))
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    monkeypatch.setattr("edge.training.process._QUIET_S", 600.0)
+    monkeypatch.setattr("bitfleet.edge.training.process._QUIET_S", 600.0)
     for name in ("_scan_pace.LOOK_EVERY_S", "_scan_pace.SETTLE_S", "loop.TICK_S"):
-        monkeypatch.setattr(f"edge.daemon.{name}", 0.1)
-    monkeypatch.setattr("edge.daemon._scan_pace.BUSY", 1.0)
+        monkeypatch.setattr(f"bitfleet.edge.daemon.{name}", 0.1)
+    monkeypatch.setattr("bitfleet.edge.daemon.scan_pace.BUSY", 1.0)
     with broker("auto", tmp_path / "broker") as url, ScriptedAggregator.running(url) as aggregator:
         aggregator.say_state(online=True, telemetry_s=0.5)
         device = fresh(tmp_path / "device", aggregator)
@@ -172,7 +172,7 @@ def test_the_trainer_stays_for_the_next_round_until_other_work_needs_its_memory(
 
 @pytest.mark.linux
 def test_on_a_small_board_the_trainer_and_other_work_take_turns(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("edge.policy.memory_turns.FOLLOW_UP_S", 0.0)
+    monkeypatch.setattr("bitfleet.edge.policy.memory_turns.FOLLOW_UP_S", 0.0)
 
     def has_swap_file(process: psutil.Process) -> bool:
         files = map(os.path.realpath, Path(f"/proc/{process.pid}/fd").iterdir())
@@ -182,7 +182,7 @@ def test_on_a_small_board_the_trainer_and_other_work_take_turns(scene: Scene, mo
         scene.aggregator.wait_for(Birth)
         scene.train("roomy", recipe="sign")
         digest = scene.accept("roomy").digest
-        monkeypatch.setattr("edge.daemon.memory_plan.agent_memory_bytes", lambda _: 200 << 20)
+        monkeypatch.setattr("bitfleet.edge.daemon.memory_plan.agent_memory_bytes", lambda _: 200 << 20)
         with scene.holding(RESULT):
             scene.train("tight", recipe="sign")
             trainer = scene.waiter(RESULT)
@@ -293,11 +293,12 @@ def test_models_arrive_while_a_share_hangs(scene: Scene, monkeypatch: pytest.Mon
     """BF-112. It hangs for scans and for a task, and still when the agent stops and starts."""
     aggregator, responds = scene.aggregator, threading.Event()
     for name in ("daemon._scan_pace.HANGS_AFTER_S", "daemon.pictures.START_S", "training.process._QUIET_S"):
-        monkeypatch.setattr(f"edge.{name}", 0.3)
+        monkeypatch.setattr(f"bitfleet.edge.{name}", 0.3)
     with scene.device.running(scene.config), scene.holding(PICTURE):
         before = aggregator.wait_for(Birth, lambda birth: birth.samples and not birth.faults)
         monkeypatch.setattr(
-            "edge.daemon.pictures.open_source", lambda data, **more: responds.wait() and open_source(data, **more)
+            "bitfleet.edge.daemon.pictures.open_source",
+            lambda data, **more: responds.wait() and open_source(data, **more),
         )
         birth = aggregator.wait_for(Birth, lambda birth: birth.faults)
         assert f"{scene.config.data}: does not respond" in birth.faults[0].reason
@@ -408,7 +409,7 @@ def test_weights_pass_through_memory_if_they_fit_and_the_update_is_the_same(
 ) -> None:
     memory = tmp_path / "memory"
     memory.mkdir()
-    monkeypatch.setattr("edge.daemon._transient_files.SHARED_MEMORY", memory)
+    monkeypatch.setattr("bitfleet.edge.daemon.transient_files.SHARED_MEMORY", memory)
     work = scene.config.state_dir / "work"
     with scene.device.running(scene.config):
         scene.aggregator.wait_for(Birth)
@@ -417,7 +418,7 @@ def test_weights_pass_through_memory_if_they_fit_and_the_update_is_the_same(
         assert not (work / BASE).exists()
         assert not list(memory.iterdir())
         sample = measure(last_update(work), "sign")
-        monkeypatch.setattr("edge.daemon._transient_files.usable_memory_bytes", lambda: 150 << 20)
+        monkeypatch.setattr("bitfleet.edge.daemon.transient_files.usable_memory_bytes", lambda: 150 << 20)
         scene.train("tight", recipe="sign")
         assert scene.accept("tight").digest == digest
         assert (work / BASE).exists()
@@ -427,7 +428,7 @@ def test_weights_pass_through_memory_if_they_fit_and_the_update_is_the_same(
 def test_training_outlives_its_folder_in_memory(scene: Scene, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     memory = tmp_path / "memory"
     memory.mkdir()
-    monkeypatch.setattr("edge.daemon._transient_files.SHARED_MEMORY", memory)
+    monkeypatch.setattr("bitfleet.edge.daemon.transient_files.SHARED_MEMORY", memory)
 
     def lose_folder_before(file: str, task: str) -> None:
         with scene.holding(file):

@@ -10,12 +10,12 @@ import pytest
 import urllib3
 from support.commands.edge_support import LowJitter, reply, serving
 
-from aggregator.merge.global_model import GlobalModel
-from aggregator.settings.downlink import next_step
-from edge.connection.downloads import BaseModels, Broadcasts, Downloads
-from protocol.codec.recipe import Recipe
-from protocol.model.precision import Precision
-from protocol.wire.messages import Offer, Step
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.settings.downlink import next_step
+from bitfleet.edge.connection.downloads import BaseModels, Broadcasts, Downloads
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.wire.messages import Offer, Step
 
 SPEC = "cnn4:width=0.25,input=1x8x8,classes=10"
 W8A8 = Precision(8, 8)

@@ -19,34 +19,34 @@ from support.fleets.real_fleet import agent
 from support.inputs.photographs import photographs
 from support.servers.mqtt_client import eventually
 
-from edge.classifier.feature_cache import BLOCK
-from edge.classifier.feature_tasks import answer
-from edge.classifier.trainer import Extractor
-from edge.daemon.birth import fitting
-from edge.daemon.classes import open_question
-from edge.data.class_folders import NEW_PICTURES
-from edge.data.dataset import Dataset
-from edge.data.load import open_source
-from edge.data.source import in_fleet
-from edge.inference.runtime import Runtime
-from edge.storage import fold_order
-from edge.storage.journal import Journal
-from edge.training.process import FeaturesRequest
-from edge.training.task import read_result
-from export.check import export_model
-from protocol.classifier import _site, _sums_patch, held_out, model_labelled, ridge
-from protocol.classifier.feature_sums import CAPABILITY, FeatureSums, SumsHeader, decode, model_labelled_in
-from protocol.classifier.gain import stages_in
-from protocol.classifier.held_out import HeldOut
-from protocol.model import patch
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
-from protocol.privacy import masked_sums
-from protocol.privacy.masks import MaskedSum, sum_of_masks
-from protocol.privacy.sealing import HelperKey, Origin, check_boxes, introduce
-from protocol.privacy.terms import terms_of_sums
-from protocol.wire.identity import Identity
-from protocol.wire.messages import (
+from bitfleet.datasets import fold_order
+from bitfleet.datasets.class_folders import NEW_PICTURES
+from bitfleet.datasets.dataset import Dataset
+from bitfleet.datasets.load import open_source
+from bitfleet.datasets.source import in_fleet
+from bitfleet.edge.classifier.feature_cache import BLOCK
+from bitfleet.edge.classifier.feature_tasks import answer
+from bitfleet.edge.classifier.trainer import Extractor
+from bitfleet.edge.daemon.birth import fitting
+from bitfleet.edge.daemon.classes import open_question
+from bitfleet.edge.inference.runtime import Runtime
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.edge.training.process import FeaturesRequest
+from bitfleet.edge.training.task import read_result
+from bitfleet.export.check import export_model
+from bitfleet.protocol.classifier import held_out, model_labelled, ridge, site, sums_patch
+from bitfleet.protocol.classifier.feature_sums import CAPABILITY, FeatureSums, SumsHeader, decode, model_labelled_in
+from bitfleet.protocol.classifier.gain import stages_in
+from bitfleet.protocol.classifier.held_out import HeldOut
+from bitfleet.protocol.model import patch
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.privacy import masked_sums
+from bitfleet.protocol.privacy.masks import MaskedSum, sum_of_masks
+from bitfleet.protocol.privacy.sealing import HelperKey, Origin, check_boxes, introduce
+from bitfleet.protocol.privacy.terms import terms_of_sums
+from bitfleet.protocol.wire.identity import Identity
+from bitfleet.protocol.wire.messages import (
     MAX_ANSWERS,
     Answers,
     Birth,
@@ -60,8 +60,8 @@ from protocol.wire.messages import (
     Teacher,
     Telemetry,
 )
-from protocol.wire.schema import MAX_MAP_BYTES, to_map
-from protocol.wire.signing import SigningKey, VerifyKey
+from bitfleet.protocol.wire.schema import MAX_MAP_BYTES, to_map
+from bitfleet.protocol.wire.signing import SigningKey, VerifyKey
 
 BACKBONE = sha256(b"layers").digest()
 FLEET = ("flowers", "fruit", "birds")
@@ -260,7 +260,7 @@ def test_a_device_masks_its_sums_for_the_helpers_that_it_trusts(folder: Path, ag
 
 @pytest.mark.processes
 def test_no_torch_is_loaded_for_it() -> None:
-    code = "import edge.classifier.feature_tasks, sys; sys.exit('torch' in sys.modules)"
+    code = "import bitfleet.edge.classifier.feature_tasks, sys; sys.exit('torch' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
@@ -510,15 +510,15 @@ def test_a_device_without_labels_adapts_to_its_pictures(folder: Path, aggregator
     sums = FeatureSums.of(extractor.stored(pictures_NHW[:, None]), np.arange(30) % 3, np.arange(30) % 8)
     judges = ridge.solve(sums, float(extractor._scale.step)).held_out
     with agent(folder, *options(folder, aggregator)):
-        assert _site.HAS_GUESSES not in aggregator.wait_for(Birth).codecs
+        assert site.HAS_GUESSES not in aggregator.wait_for(Birth).codecs
         offer_model(aggregator, judges, 1)
-        birth = aggregator.wait_for(Birth, lambda birth: _site.HAS_GUESSES in birth.codecs)
+        birth = aggregator.wait_for(Birth, lambda birth: site.HAS_GUESSES in birth.codecs)
         assert (birth.answers, birth.score, birth.stages) == ((), b"", ()), "guesses never count towards accuracy"
         assert "pictures" not in {fault.part for fault in birth.faults}
         for version, precision in ((2, "W8A8"), (3, "W4A8")):  # the same backbone, and another one
             digest = offer_model(aggregator, judges, version, precision).digest
             first = aggregator.wait_for(Birth, lambda birth, digest=digest: birth.model_digest == digest)
-            assert _site.HAS_GUESSES in first.codecs, "the classifier is installed with its file"
+            assert site.HAS_GUESSES in first.codecs, "the classifier is installed with its file"
             eventually(lambda: not own_classifier(folder).is_provisional, "it is learned again")
     assert own_classifier(folder).has_guesses
 
@@ -548,12 +548,12 @@ def test_a_label_travels_as_a_patch_after_a_restart(folder: Path, aggregator: Sc
     spare = min((folder / "pictures" / FLEET[0]).iterdir())
     for task in ("first", "second"):
         with agent(folder, *options(folder, aggregator)):
-            assert _sums_patch.CAPABILITY in aggregator.wait_for(Birth).codecs
+            assert sums_patch.CAPABILITY in aggregator.wait_for(Birth).codecs
             ask(aggregator, model_of(0), task, stored_sums=(stored,))
             aggregator.take_payload()
-        found = _sums_patch.read(aggregator.payload)
-        header, sums = _sums_patch.apply(sums, [found])
-        assert header.digest == _sums_patch.digest_of(expected(folder, model_of(0)))
+        found = sums_patch.read(aggregator.payload)
+        header, sums = sums_patch.apply(sums, [found])
+        assert header.digest == sums_patch.digest_of(expected(folder, model_of(0)))
         stored = StoredSums(plain=header.digest)
         shutil.copy(spare, spare.with_stem(task))
     assert found.rank == 1

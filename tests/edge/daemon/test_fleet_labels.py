@@ -7,13 +7,13 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from edge.daemon.classes import open_question
-from edge.data import DataError, Dataset
-from edge.data.dataset import Classes
-from edge.data.load import open_source
-from edge.data.source import in_fleet
-from edge.storage.journal import Journal
-from protocol.classifier.class_names import sendable
+from bitfleet.datasets import DataError, Dataset
+from bitfleet.datasets.dataset import Classes
+from bitfleet.datasets.load import open_source
+from bitfleet.datasets.source import in_fleet
+from bitfleet.edge.daemon.classes import open_question
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.protocol.classifier.class_names import sendable
 
 FLEET = ("01", "02", "03")
 

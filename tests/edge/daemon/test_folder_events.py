@@ -13,12 +13,12 @@ import pytest
 from PIL import Image
 from support.servers.mqtt_client import eventually
 
-from edge.config import Config
-from edge.daemon import folder_events
-from edge.daemon._scan_pace import LOOK_EVERY_S
-from edge.daemon.pictures import FolderWatch, OwnPictures
-from edge.data import source
-from edge.storage.journal import Journal
+from bitfleet.datasets import source
+from bitfleet.edge.config import Config
+from bitfleet.edge.daemon import folder_events
+from bitfleet.edge.daemon.pictures import FolderWatch, OwnPictures
+from bitfleet.edge.daemon.scan_pace import LOOK_EVERY_S
+from bitfleet.edge.storage.journal import Journal
 
 pytestmark = pytest.mark.linux
 
@@ -95,7 +95,7 @@ def test_a_picture_is_not_announced_while_it_is_being_copied(watcher: Watcher) -
 
 @pytest.mark.scenario
 def test_ten_thousand_pictures_at_once_are_announced_once(watcher: Watcher, monkeypatch) -> None:
-    monkeypatch.setattr("edge.daemon.pictures.TRY_S", 0.1)
+    monkeypatch.setattr("bitfleet.edge.daemon.pictures.TRY_S", 0.1)
     content = watcher.picture.read_bytes()
     for number in range(10_000):
         watcher.picture.with_name(f"{number}.png").write_bytes(content)

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from edge.daemon.gates import (
+from bitfleet.common.hours import Hours
+from bitfleet.edge.daemon.gates import (
     CRASHES,
     SAFE_MODE_S,
     SHORT_LIFE_S,
@@ -19,11 +20,10 @@ from edge.daemon.gates import (
     TemperatureGate,
     first_closed,
 )
-from edge.machine.board import read_temperature_c
-from edge.storage.journal import Journal
-from edge.storage.lifecycle import GATED, Lifecycle
-from protocol.cli.hours import Hours
-from protocol.wire.messages import DeclineReason
+from bitfleet.edge.machine.board import read_temperature_c
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.edge.storage.lifecycle import GATED, Lifecycle
+from bitfleet.protocol.wire.messages import DeclineReason
 
 pytestmark = pytest.mark.quick
 

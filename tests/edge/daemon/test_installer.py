@@ -11,19 +11,19 @@ import pytest
 from support.commands.edge_support import SPEC, export
 from urllib3 import PoolManager
 
-from edge.config import Config
-from edge.connection.downloads import Downloads
-from edge.daemon import backends
-from edge.daemon.context import Models
-from edge.daemon.model_update import ModelUpdate
-from edge.inference.runtime import Runtime
-from edge.machine.board import work_mj
-from edge.machine.stopwatch import Calls
-from edge.meters.base import ModelledMeter
-from edge.storage.files import WORK_FOLDER
-from edge.storage.journal import Journal
-from protocol.costs._picture_price import BookedPrice
-from protocol.wire.messages import Cost, FrameCost, ModelOffer
+from bitfleet.edge.config import Config
+from bitfleet.edge.connection.downloads import Downloads
+from bitfleet.edge.daemon import backends
+from bitfleet.edge.daemon.context import Models
+from bitfleet.edge.daemon.model_update import ModelUpdate
+from bitfleet.edge.inference.runtime import Runtime
+from bitfleet.edge.machine.board import work_mj
+from bitfleet.edge.machine.stopwatch import Calls
+from bitfleet.edge.meters.base import ModelledMeter
+from bitfleet.edge.storage.files import WORK_FOLDER
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.protocol.costs.picture_price import BookedPrice
+from bitfleet.protocol.wire.messages import Cost, FrameCost, ModelOffer
 
 
 class Installer:

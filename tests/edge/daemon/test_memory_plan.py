@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 from support.inputs.service_memory import ZERO_2_W_BYTES
 
-from edge.config import Config
-from edge.daemon.memory_plan import CAMERA_BYTES, agent_memory_bytes, paused_trainer_limit_bytes
-from edge.data.memory_limit import usable_memory_bytes
-from edge.machine.memory import MEGABYTE
-from edge.settings.camera import CameraConfig
-from protocol.wire.messages import Offer
+from bitfleet.datasets.memory_limit import usable_memory_bytes
+from bitfleet.edge.config import Config
+from bitfleet.edge.daemon.memory_plan import CAMERA_BYTES, agent_memory_bytes, paused_trainer_limit_bytes
+from bitfleet.edge.machine.memory import MEGABYTE
+from bitfleet.edge.settings.camera import CameraConfig
+from bitfleet.protocol.wire.messages import Offer
 
 NETWORK = "resnet18:width=1,stem=7x7,input=3x128x128,classes=10"
 TUNE = Offer("tune", 1, NETWORK, "W4A4", "sign", b"", 1, "s", b"", 1000.0, 1, 8, 0.1, 0)

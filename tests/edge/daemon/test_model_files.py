@@ -8,15 +8,15 @@ import pytest
 from foreign_models import constant_model
 from support.commands.edge_support import PICTURES
 
-from edge.inference.models import from_file
-from edge.inference.session import UNTESTED, InferenceFailed, ModelRefused, session_of, verified_session
-from edge.measure.subject import MeasureError, models_in
-from export.check import export_model
-from export.nested import write_nested
-from protocol.model.architecture import Tensors
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision, parse_several
-from protocol.networks import cnn4
+from bitfleet.edge.inference.models import from_file
+from bitfleet.edge.inference.session import UNTESTED, InferenceFailed, ModelRefused, session_of, verified_session
+from bitfleet.edge.measure.subject import MeasureError, models_in
+from bitfleet.export.check import export_model
+from bitfleet.export.nested import write_nested
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision, parse_several
+from bitfleet.protocol.networks import cnn4
 
 NETWORK = cnn4(width=0.25, input_shape=PICTURES.shape[1:], nested=True)
 

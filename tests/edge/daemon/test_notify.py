@@ -10,7 +10,7 @@ import pytest
 from support.commands.edge_command import COMMAND, ENVIRONMENT, ROOT
 from support.commands.edge_support import DEVICE, ScriptedAggregator, broker
 
-from edge.machine.waiting import Watchdog, notify
+from bitfleet.edge.machine.waiting import Watchdog, notify
 
 
 @pytest.fixture

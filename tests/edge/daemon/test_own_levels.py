@@ -5,9 +5,9 @@ from pathlib import Path
 
 from PIL import Image
 
-from edge.config import Config
-from edge.daemon.pictures import OwnPictures
-from edge.storage.journal import Journal, read_record
+from bitfleet.edge.config import Config
+from bitfleet.edge.daemon.pictures import OwnPictures
+from bitfleet.edge.storage.journal import Journal, read_record
 
 
 def add_picture(file: Path, value: int) -> Path:

@@ -12,12 +12,12 @@ from types import SimpleNamespace
 import pytest
 from PIL import Image
 
-from edge.config import Config
-from edge.daemon._scan_pace import LOOK_EVERY_S, pause_s
-from edge.daemon.classes import awaited, open_question
-from edge.daemon.pictures import FolderWatch, OwnPictures, Scan
-from edge.storage.journal import Journal, Record, read_record
-from protocol.wire.messages import NO_PICTURES
+from bitfleet.edge.config import Config
+from bitfleet.edge.daemon.classes import awaited, open_question
+from bitfleet.edge.daemon.pictures import FolderWatch, OwnPictures, Scan
+from bitfleet.edge.daemon.scan_pace import LOOK_EVERY_S, pause_s
+from bitfleet.edge.storage.journal import Journal, Record, read_record
+from bitfleet.protocol.wire.messages import NO_PICTURES
 
 
 def add_picture(file: Path, side: int = 8) -> None:

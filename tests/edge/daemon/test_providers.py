@@ -29,21 +29,21 @@ from support.fleets.fleet import Fleet
 from support.fleets.ladder_fleet import Ladder
 from support.servers.programs import skip_outside_ci
 
-from edge.config import Config
-from edge.daemon.backends import Backends, merged
-from edge.inference import providers
-from edge.inference.providers import ProviderFailed
-from edge.inference.runtime import Runtime
-from edge.measure.on_provider import Trial
-from edge.meters.base import ModelledMeter
-from edge.storage._permissions import ENGINES_FOLDER
-from edge.storage.files import JOURNAL_FILE, MODELS_FOLDER
-from edge.storage.journal import Journal
-from export.calibration import synthetic
-from export.check import export_model
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
-from protocol.wire.messages import Backend, Birth
+from bitfleet.edge.config import Config
+from bitfleet.edge.daemon.backends import Backends, merged
+from bitfleet.edge.inference import providers
+from bitfleet.edge.inference.providers import ProviderFailed
+from bitfleet.edge.inference.runtime import Runtime
+from bitfleet.edge.measure.on_provider import Trial
+from bitfleet.edge.meters.base import ModelledMeter
+from bitfleet.edge.storage.files import JOURNAL_FILE, MODELS_FOLDER
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.edge.storage.permissions import ENGINES_FOLDER
+from bitfleet.export.calibration import synthetic
+from bitfleet.export.check import export_model
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.wire.messages import Backend, Birth
 
 WHEEL = Path(sys.prefix) / "onnxruntime" / "openvino"
 FAULTS = """
@@ -58,7 +58,7 @@ onnxruntime.InferenceSession.run = faulty
 """While the file `fault` exists, its expression replaces the provider's results."""
 CAMERA = """
 import sys, pathlib, numpy
-from edge.camera.model import Installed, Model
+from bitfleet.edge.camera.model import Installed, Model
 installed, pictures = Installed(pathlib.Path(sys.argv[1])), numpy.load(sys.argv[2])["pictures"]
 model, exact = installed.open(installed.paths()[0]).load(), Model(installed.paths()[0])
 assert (model.extractor.stored(pictures) == exact.extractor.stored(pictures)).all()

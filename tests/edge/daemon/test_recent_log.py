@@ -6,9 +6,9 @@ from collections.abc import Iterator
 import msgpack
 import pytest
 
-from edge.daemon.telemetry import MAX_BYTES, RecentLog
-from protocol.wire.messages import LOG_LINE, LOG_LINES, REASON, Log
-from protocol.wire.schema import MAX_MAP_BYTES, to_map
+from bitfleet.edge.daemon.telemetry import MAX_BYTES, RecentLog
+from bitfleet.protocol.wire.messages import LOG_LINE, LOG_LINES, REASON, Log
+from bitfleet.protocol.wire.schema import MAX_MAP_BYTES, to_map
 
 log = logging.getLogger("edge.test")
 

@@ -5,8 +5,8 @@ from math import inf
 
 import pytest
 
-from edge.daemon._scan_pace import Outcome, Pace, after_event, after_scan, during_scan, hangs
-from edge.daemon.folder_events import SETTLE_S
+from bitfleet.edge.daemon.folder_events import SETTLE_S
+from bitfleet.edge.daemon.scan_pace import Outcome, Pace, after_event, after_scan, during_scan, hangs
 
 NOW_S = 1000.0
 SCANNING = Pace(inf, took_s=(1.0, 1.0, 1.0))

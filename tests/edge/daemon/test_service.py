@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from edge.config import read_config
-from edge.daemon.service import join
-from edge.joining.join import JoinError
-from edge.starting import AgentStart
+from bitfleet.edge.config import read_config
+from bitfleet.edge.daemon.service import join
+from bitfleet.edge.joining.join import JoinError
+from bitfleet.edge.starting import AgentStart
 
 NOBODY = "http://127.0.0.1:9"
 

@@ -2,10 +2,10 @@
 
 from dataclasses import dataclass, field
 
-from edge.daemon.energy_ledger import Counts, EnergyLedger
-from edge.meters.base import Accuracy, Description, Energy, MeterError, ModelledMeter, Passive, Reading, Span
-from edge.meters.pausable import PausableMeter
-from protocol.wire.messages import Cost, EnergySource, Purpose, Spent
+from bitfleet.edge.daemon.energy_ledger import Counts, EnergyLedger
+from bitfleet.edge.meters.base import Accuracy, Description, Energy, MeterError, ModelledMeter, Passive, Reading, Span
+from bitfleet.edge.meters.pausable import PausableMeter
+from bitfleet.protocol.wire.messages import Cost, EnergySource, Purpose, Spent
 
 MEASURED, MODELLED = EnergySource.MEASURED, EnergySource.MODELLED
 

@@ -8,14 +8,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from edge.daemon import _transient_files
-from edge.daemon._transient_files import transient_folder
+from bitfleet.edge.daemon import transient_files
+from bitfleet.edge.daemon.transient_files import transient_folder
 
 WORK = Path("work")
 HOLDER = """
 import sys
 from pathlib import Path
-from edge.storage.temporary import temporary_folder
+from bitfleet.edge.storage.temporary import temporary_folder
 with temporary_folder(Path(sys.argv[1])) as folder:
     (folder / "base.msgpack").write_bytes(bytes(500))
     print(flush=True)
@@ -25,8 +25,8 @@ with temporary_folder(Path(sys.argv[1])) as folder:
 
 @pytest.fixture
 def memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(_transient_files, "SHARED_MEMORY", tmp_path / "memory")
-    monkeypatch.setattr(_transient_files, "usable_memory_bytes", lambda: 1 << 60)
+    monkeypatch.setattr(transient_files, "SHARED_MEMORY", tmp_path / "memory")
+    monkeypatch.setattr(transient_files, "usable_memory_bytes", lambda: 1 << 60)
     return tmp_path / "memory"
 
 

@@ -7,10 +7,10 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from edge.commands._findings import Verdict
-from edge.commands.doctor import check_boot_file, check_disk, check_waiting
-from edge.config import Config
-from edge.machine.waiting import Waiting
+from bitfleet.edge.commands.doctor import check_boot_file, check_disk, check_waiting
+from bitfleet.edge.commands.findings import Verdict
+from bitfleet.edge.config import Config
+from bitfleet.edge.machine.waiting import Waiting
 
 NOBODY = 65534
 

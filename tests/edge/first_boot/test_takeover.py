@@ -12,11 +12,11 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from edge.config import read_config
-from edge.first_boot.boot_file import BootFile
-from edge.first_boot.takeover import ERROR_FILE, TakeoverError, find, take_over
-from edge.joining.membership import MEMBERSHIP_FILE
-from edge.settings.checks import ConfigError
+from bitfleet.edge.config import read_config
+from bitfleet.edge.first_boot.boot_file import BootFile
+from bitfleet.edge.first_boot.takeover import ERROR_FILE, TakeoverError, find, take_over
+from bitfleet.edge.joining.membership import MEMBERSHIP_FILE
+from bitfleet.edge.settings.checks import ConfigError
 
 TEXT = 'aggregator = "https://10.0.0.2:8700"\ntoken = "bf1.secret.print"\n'
 

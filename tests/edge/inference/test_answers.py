@@ -5,19 +5,19 @@ import onnx
 from PIL import Image
 from support.commands.edge_support import PICTURES, SPEC, export, slot_of
 
-from edge.classifier.trainer import Extractor
-from edge.data import DataError
-from edge.data.fit import fit_picture
-from edge.inference.answers import Answer, Classifier, Skipped, Tally
-from edge.inference.runtime import ModelSlot, Runtime, Serving
-from edge.inference.session import session_of, verified_session
-from edge.inference.sources import Item
-from export.check import export_model
-from protocol import networks
-from protocol.classifier._linear import softmax
-from protocol.classifier.confidence import Centres
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
+from bitfleet.datasets import DataError
+from bitfleet.datasets.fit import fit_picture
+from bitfleet.edge.classifier.trainer import Extractor
+from bitfleet.edge.inference.answers import Answer, Classifier, Skipped, Tally
+from bitfleet.edge.inference.runtime import ModelSlot, Runtime, Serving
+from bitfleet.edge.inference.session import session_of, verified_session
+from bitfleet.edge.inference.sources import Item
+from bitfleet.export.check import export_model
+from bitfleet.protocol import networks
+from bitfleet.protocol.classifier.confidence import Centres
+from bitfleet.protocol.classifier.linear import softmax
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
 
 COLOUR = networks.parse("resnet18:width=0.0625,stem=3x3,input=3x48x48,classes=10")
 

@@ -8,13 +8,13 @@ from itertools import islice
 
 import numpy as np
 import pytest
-from bitfleet.samples import load_digits
 from hypothesis import given
 from hypothesis import strategies as st
 from PIL import Image
 
-from edge.data import DataError
-from edge.inference.sources import FrameFormat, TruncatedFrame, read_frames
+from bitfleet.datasets import DataError
+from bitfleet.edge.inference.sources import FrameFormat, TruncatedFrame, read_frames
+from bitfleet.samples import load_digits
 
 
 class SlowPipe(RawIOBase):

@@ -9,16 +9,16 @@ from typing import Any
 import numpy as np
 import pytest
 
-from edge.inference import kernel_choice
-from edge.inference.backend import InUse
-from edge.inference.kernel_choice import CHOICES_FILE, chosen_session, timed_session
-from edge.inference.session import INPUT_NAME, ModelRefused, runtime
-from export.passes import to_onnx
-from export.writer import attach_metadata
-from protocol import operators
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
-from protocol.networks import resnet18
+from bitfleet.edge.inference import kernel_choice
+from bitfleet.edge.inference.backend import InUse
+from bitfleet.edge.inference.kernel_choice import CHOICES_FILE, chosen_session, timed_session
+from bitfleet.edge.inference.session import INPUT_NAME, ModelRefused, runtime
+from bitfleet.export.passes import to_onnx
+from bitfleet.export.writer import attach_metadata
+from bitfleet.protocol import operators
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import resnet18
 
 if not operators.kernels(runtime().__version__):
     pytest.skip("we have no kernels for this processor", allow_module_level=True)

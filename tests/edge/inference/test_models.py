@@ -6,8 +6,8 @@ import pytest
 from support.commands.edge_support import export, slot_of
 from support.servers.mqtt_client import eventually
 
-from edge.inference.models import Following
-from edge.inference.runtime import NoModel, Runtime
+from bitfleet.edge.inference.models import Following
+from bitfleet.edge.inference.runtime import NoModel, Runtime
 
 
 def test_the_previous_model_serves_until_the_next_is_ready(tmp_path: Path) -> None:

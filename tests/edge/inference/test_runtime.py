@@ -18,9 +18,9 @@ from onnx import TensorProto
 from support.commands.edge_support import PICTURES, SPEC, export, slot_of
 from support.servers.programs import needs
 
-from edge.inference.runtime import NoModel, Runtime
-from edge.inference.session import ModelRefused
-from edge.storage.files import write_over
+from bitfleet.edge.inference.runtime import NoModel, Runtime
+from bitfleet.edge.inference.session import ModelRefused
+from bitfleet.edge.storage.files import write_over
 
 ROOT = Path(__file__).parents[3]
 
@@ -52,7 +52,7 @@ INFER = """
 import socket, sys
 from pathlib import Path
 import numpy as np
-from edge.inference.session import session_of
+from bitfleet.edge.inference.session import session_of
 session_of(Path(sys.argv[1]).read_bytes()).run(None, {"pictures": np.zeros((1, 1, 32, 32), np.uint8)})
 print("inferred", flush=True)
 socket.socket()
@@ -60,7 +60,7 @@ socket.socket()
 CUT_OFF = """
 import os, pickle, sys
 from pathlib import Path
-from edge.inference.runtime import Runtime
+from bitfleet.edge.inference.runtime import Runtime
 folder, left, write = Path(sys.argv[1]), iter(range(int(sys.argv[2]), -1, -1)), os.pwrite
 os.pwrite = lambda *arguments: write(*arguments) if next(left) else os.kill(os.getpid(), 9)
 Runtime.restore(folder)[0].install(*pickle.loads((folder.parent / "next.pickle").read_bytes()))

@@ -9,16 +9,16 @@ import pytest
 import urllib3
 from support.commands.edge_support import reply, serving
 
-from edge.commands.settings import settings_of
-from edge.config import Config
-from edge.joining.join import JoinError, NameTaken, OtherFleet, Pending, TokenRefused, Unavailable, join
-from edge.joining.membership import Membership, MembershipError, device_key, leave_fleet, load_membership
-from edge.joining.provisioning import Provisioner
-from edge.settings.checks import ConfigError
-from edge.storage.journal import Journal
-from edge.storage.lifecycle import Lifecycle
-from protocol.wire.enrolment import join_bytes
-from protocol.wire.signing import SigningKey
+from bitfleet.edge.commands.settings import settings_of
+from bitfleet.edge.config import Config
+from bitfleet.edge.joining.join import JoinError, NameTaken, OtherFleet, Pending, TokenRefused, Unavailable, join
+from bitfleet.edge.joining.membership import Membership, MembershipError, device_key, leave_fleet, load_membership
+from bitfleet.edge.joining.provisioning import Provisioner
+from bitfleet.edge.settings.checks import ConfigError
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.protocol.wire.enrolment import join_bytes
+from bitfleet.protocol.wire.signing import SigningKey
 
 SERVER = SigningKey.generate().public.raw.hex()
 ANSWER = {"fleet": "test", "server_key": SERVER, "broker": "mqtt://10.0.0.2:1883"}

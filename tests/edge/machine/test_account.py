@@ -12,18 +12,18 @@ from pathlib import Path
 
 import pytest
 
-from edge.budget import limit_of
-from edge.daemon.agent_account import READ_EVERY_S, AgentAccount
-from edge.machine.account import DAY_S, HOUR_S, METER_LASTS_S, SAVE_EVERY_S, Account, Moment
-from edge.machine.board import work_mj
-from edge.machine.process_account import ProcessAccount
-from edge.machine.processor_time import Timesheet
-from edge.meters.base import Accuracy, Coverage, ModelledMeter
-from edge.policy.credit import Limit
-from edge.storage._permissions import ACCOUNT_FILE
-from edge.storage.files import PAGE_BYTES
-from protocol.costs.budget import Budget
-from protocol.wire.spending import Use
+from bitfleet.edge.budget import limit_of
+from bitfleet.edge.daemon.agent_account import READ_EVERY_S, AgentAccount
+from bitfleet.edge.machine.account import DAY_S, HOUR_S, METER_LASTS_S, SAVE_EVERY_S, Account, Moment
+from bitfleet.edge.machine.board import work_mj
+from bitfleet.edge.machine.process_account import ProcessAccount
+from bitfleet.edge.machine.processor_time import Timesheet
+from bitfleet.edge.meters.base import Accuracy, Coverage, ModelledMeter
+from bitfleet.edge.policy.credit import Limit
+from bitfleet.edge.storage.files import PAGE_BYTES
+from bitfleet.edge.storage.permissions import ACCOUNT_FILE
+from bitfleet.protocol.costs.budget import Budget
+from bitfleet.protocol.wire.spending import Use
 
 IDLE_W = 2.0
 YEAR_S = 365 * DAY_S

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from edge.machine.binaries import OTHER, PROCESSORS, processor
-from edge.machine.memory import limits_memory
+from bitfleet.edge.machine.binaries import OTHER, PROCESSORS, processor
+from bitfleet.edge.machine.memory import limits_memory
 
 PI_4 = "processor\t: 0\nCPU implementer\t: 0x41\nCPU architecture: 8\nCPU variant\t: 0x0\nCPU part\t: 0xd08\n"
 PC = "processor\t: 0\nvendor_id\t: GenuineIntel\nmodel name\t: Intel(R) Xeon(R)\n"

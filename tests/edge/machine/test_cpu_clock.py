@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 from support.inputs.measure_support import BoardMeter
 
-from edge.machine import _cpu_clock
-from edge.machine._cpu_clock import LONGEST_HOLD_S, SAMPLING_S, wait_for_idle_clock
-from edge.meters.base import ModelledMeter
-from edge.meters.power import idle_power
+from bitfleet.edge.machine import cpu_clock
+from bitfleet.edge.machine.cpu_clock import LONGEST_HOLD_S, SAMPLING_S, wait_for_idle_clock
+from bitfleet.edge.meters.base import ModelledMeter
+from bitfleet.edge.meters.power import idle_power
 
 LOW_KHZ = 1_500_000
 TOP_KHZ = 2_400_000
@@ -42,8 +42,8 @@ class Board:
 @pytest.fixture
 def board(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Board:
     board = Board(tmp_path)
-    monkeypatch.setattr(_cpu_clock, "CPUFREQ", tmp_path)
-    monkeypatch.setattr(_cpu_clock, "processor", lambda: board.name)
+    monkeypatch.setattr(cpu_clock, "CPUFREQ", tmp_path)
+    monkeypatch.setattr(cpu_clock, "processor", lambda: board.name)
     return board
 
 

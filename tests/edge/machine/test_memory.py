@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
-from edge.machine.memory import MEGABYTE, memory
+from bitfleet.edge.machine.memory import MEGABYTE, memory
 
-PEAK = "from edge.machine.memory import memory; print(memory().peak_bytes)"
+PEAK = "from bitfleet.edge.machine.memory import memory; print(memory().peak_bytes)"
 
 
 def test_the_peak_stays_when_memory_is_released() -> None:

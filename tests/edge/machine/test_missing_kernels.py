@@ -4,10 +4,10 @@ import sys
 
 import pytest
 
-from edge.machine.kernels import COST, cost_of_missing_kernels
-from protocol.operators.library import BINARY, QUANTIZED
+from bitfleet.edge.machine.kernels import COST, cost_of_missing_kernels
+from bitfleet.protocol.operators.library import BINARY, QUANTIZED
 
-ENGINE = "edge.training.engine._kernels"
+ENGINE = "bitfleet.edge.training.engine._kernels"
 SLOW = "8-bit models take up to twice as long, and fewer bits save no time"
 
 
@@ -17,7 +17,7 @@ SLOW = "8-bit models take up to twice as long, and fewer bits save no time"
         ([BINARY], SLOW),
         ([BINARY, QUANTIZED], SLOW),
         ([ENGINE], "training the whole network needs PyTorch"),
-        (["edge.data._shrink"], "reading a picture takes longer"),
+        (["bitfleet.datasets._shrink"], "reading a picture takes longer"),
         ([QUANTIZED, ENGINE], COST),
     ],
 )

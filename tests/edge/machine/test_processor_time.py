@@ -7,9 +7,9 @@ from contextlib import closing
 
 import pytest
 
-from edge.camera.sources import program
-from edge.inference.sources import FrameFormat
-from edge.machine import processor_time
+from bitfleet.edge.camera.sources import program
+from bitfleet.edge.inference.sources import FrameFormat
+from bitfleet.edge.machine import processor_time
 
 WORK = "import sys, time\nwhile time.process_time() < 0.5: pass\nprint(192 * 'x', flush=True); time.sleep(60)"
 

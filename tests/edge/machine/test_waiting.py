@@ -15,21 +15,21 @@ from pathlib import Path
 
 import pytest
 import urllib3
-from bitfleet.__main__ import main
 from support.commands.edge_command import COMMAND, ENVIRONMENT, ROOT
 from support.commands.edge_support import HOST, reply, serving
 from support.servers.mqtt_client import eventually
 
-from aggregator.security.authority import Authority, private_key
-from edge.config import Config
-from edge.first_boot.beacon import show
-from edge.joining.membership import MEMBERSHIP_FILE, device_key, load_membership
-from edge.joining.provisioning import CLOCK_PATIENCE_S, Provisioner
-from edge.machine.waiting import FILE
-from edge.storage.journal import Journal
-from edge.storage.lifecycle import Lifecycle
-from protocol.files.writing import write_atomic
-from protocol.wire.signing import SigningKey
+from bitfleet.__main__ import main
+from bitfleet.aggregator.security.authority import Authority, private_key
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.edge.config import Config
+from bitfleet.edge.first_boot.beacon import show
+from bitfleet.edge.joining.membership import MEMBERSHIP_FILE, device_key, load_membership
+from bitfleet.edge.joining.provisioning import CLOCK_PATIENCE_S, Provisioner
+from bitfleet.edge.machine.waiting import FILE
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.protocol.wire.signing import SigningKey
 
 SERVER = SigningKey(bytes(32)).public.raw.hex()
 JOINED = 201, {"fleet": "test", "server_key": SERVER, "broker": "mqtt://10.0.0.2:1883"}
@@ -94,7 +94,7 @@ def test_an_unset_clock_is_waited_for_before_certificates_are_checked(
 ) -> None:
     """It waits until a time server answers, or for two minutes if there is none."""
     now_s = 5.0
-    monkeypatch.setattr("edge.joining.provisioning.time.time", lambda: now_s)
+    monkeypatch.setattr("bitfleet.edge.joining.provisioning.time.time", lambda: now_s)
     device = Joining(tmp_path, run, "https://127.0.0.1:9")
     device.start(CLOCK_PATIENCE_S + 1)
     assert all("a time server: this device's clock says 1970-01-01" in told for told in device.told[:-1])

@@ -11,18 +11,18 @@ from pathlib import Path
 
 import jsonschema
 import pytest
-from bitfleet.__main__ import main
 from support.commands import edge_command
 from support.commands.edge_command import COMMAND, ENVIRONMENT, ROOT, edge
 from support.commands.edge_support import SPEC, export, slot_of
 from support.inputs.measure_support import closed_schema, document, measured
 
-from edge.inference.runtime import Runtime
-from edge.measure.document import read_document, write_document
-from edge.measure.history import read_history
-from edge.storage.files import JOURNAL_FILE
-from edge.storage.journal import Journal
-from protocol.wire.messages import EnergySource
+from bitfleet.__main__ import main
+from bitfleet.edge.inference.runtime import Runtime
+from bitfleet.edge.measure.document import read_document, write_document
+from bitfleet.edge.measure.history import read_history
+from bitfleet.edge.storage.files import JOURNAL_FILE
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.protocol.wire.messages import EnergySource
 
 SHORT = ("--quick", "--windows", "4", "--seconds", "0.05")
 """Options for a short run. The warm-up takes at most three seconds, even on a busy machine."""
@@ -39,7 +39,7 @@ def models(tmp_path: Path) -> list[Path]:
 @pytest.fixture
 def undisturbed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the command keep its results although other tests take its core."""
-    code = "import edge.measure._disturbance as d, bitfleet.__main__ as m; d.MUCH_WAITING = 1; m.main()"
+    code = "import bitfleet.edge.measure.disturbance as d, bitfleet.__main__ as m; d.MUCH_WAITING = 1; m.main()"
     monkeypatch.setattr(edge_command, "COMMAND", [sys.executable, "-c", code])
 
 

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 from support.inputs.measure_support import CONDITIONS, document, measured
 
-from edge.measure.compare import Verdict, between, caveats, within
-from edge.measure.document import Document, DocumentError, Plan
+from bitfleet.edge.measure.compare import Verdict, between, caveats, within
+from bitfleet.edge.measure.document import Document, DocumentError, Plan
 
 RUNS = 400
 Noise = Callable[[np.random.Generator, int], np.ndarray]

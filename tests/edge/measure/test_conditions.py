@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from edge.measure.conditions import Throttling, board, conditions, moment, read_throttling, throttled_between
+from bitfleet.edge.measure.conditions import Throttling, board, conditions, moment, read_throttling, throttled_between
 
 
 def lay(root: Path, files: dict[str, str]) -> Path:

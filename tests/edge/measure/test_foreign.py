@@ -2,7 +2,6 @@
 
 from pathlib import Path
 
-import bitfleet
 import numpy as np
 import onnx
 import onnxruntime
@@ -11,20 +10,21 @@ from onnx import TensorProto, helper, numpy_helper
 from onnxruntime.quantization import quantize_dynamic
 from support.commands.edge_support import export
 
-from edge.classifier.feature_model import FeatureModel
-from edge.commands.measuring import subjects_of
-from edge.config import read_config
-from edge.inference.session import ModelRefused
-from edge.measure.document import Plan
-from edge.measure.foreign import ForeignFile, is_foreign
-from edge.measure.history import entries_of
-from edge.measure.report import summary
-from edge.measure.run import measure
-from edge.measure.subject import MeasureError, ModelFile
-from edge.meters.base import ModelledMeter
-from export.card import card
-from export.describe import describe
-from export.errors import ExportError
+import bitfleet
+from bitfleet.edge.classifier.feature_model import FeatureModel
+from bitfleet.edge.commands.measuring import subjects_of
+from bitfleet.edge.config import read_config
+from bitfleet.edge.inference.session import ModelRefused
+from bitfleet.edge.measure.document import Plan
+from bitfleet.edge.measure.foreign import ForeignFile, is_foreign
+from bitfleet.edge.measure.history import entries_of
+from bitfleet.edge.measure.report import summary
+from bitfleet.edge.measure.run import measure
+from bitfleet.edge.measure.subject import MeasureError, ModelFile
+from bitfleet.edge.meters.base import ModelledMeter
+from bitfleet.export.card import card
+from bitfleet.export.describe import describe
+from bitfleet.export.errors import ExportError
 
 PLAN = Plan(1, 0.01, 0.01)
 

@@ -9,13 +9,13 @@ import pytest
 from support.commands.edge_support import SPEC
 from support.inputs.measure_support import document, measured
 
-from edge.inference.kernel_choice import describe_machine
-from edge.measure.document import Plan
-from edge.measure.history import KEPT, Entry, costs_for_birth, entries_of, read_history, remember
-from edge.measure.per_call import CallEnergy
-from edge.measure.subject import Kind
-from edge.storage._permissions import HISTORY_FILE
-from protocol.wire.messages import Cost, EnergySource
+from bitfleet.edge.inference.kernel_choice import describe_machine
+from bitfleet.edge.measure.document import Plan
+from bitfleet.edge.measure.history import KEPT, Entry, costs_for_birth, entries_of, read_history, remember
+from bitfleet.edge.measure.per_call import CallEnergy
+from bitfleet.edge.measure.subject import Kind
+from bitfleet.edge.storage.permissions import HISTORY_FILE
+from bitfleet.protocol.wire.messages import Cost, EnergySource
 
 MODELLED, MEASURED = EnergySource.MODELLED, EnergySource.MEASURED
 ENTRY = Entry("2026-01-01T00:00:00+00:00", SPEC, "W8A8", 5.0, 2.0, MEASURED)

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from edge.measure.compare import paired, shift, unpaired, wander
+from bitfleet.edge.measure.compare import paired, shift, unpaired, wander
 
 DRAWS = 2000
 

@@ -9,18 +9,18 @@ import pytest
 from support.commands.edge_support import SPEC, export, slot_of
 from support.inputs.measure_support import closed_schema, document, measured
 
-from edge.commands._measuring_ladder import WithoutFleet, is_exact_model, ladder_rows
-from edge.config import Config
-from edge.inference.runtime import NoModel, Runtime
-from edge.measure._ladder import NoLadder, file_of
-from edge.measure._marks import Mark, marks_of
-from edge.measure.document import Limits
-from edge.measure.history import costs_for_birth, entries_of, remember
-from edge.measure.plot import write_plot
-from edge.measure.report import summary, table
-from edge.storage.files import MODELS_FOLDER
-from protocol.cli.terminal import console
-from protocol.errors import ProtocolError
+from bitfleet.common.terminal import console
+from bitfleet.edge.commands.measuring_ladder import WithoutFleet, is_exact_model, ladder_rows
+from bitfleet.edge.config import Config
+from bitfleet.edge.inference.runtime import NoModel, Runtime
+from bitfleet.edge.measure.document import Limits
+from bitfleet.edge.measure.history import costs_for_birth, entries_of, remember
+from bitfleet.edge.measure.ladder import NoLadder, file_of
+from bitfleet.edge.measure.marks import Mark, marks_of
+from bitfleet.edge.measure.plot import write_plot
+from bitfleet.edge.measure.report import summary, table
+from bitfleet.edge.storage.files import MODELS_FOLDER
+from bitfleet.protocol.errors import ProtocolError
 
 SMALLER = SPEC.replace("32x32", "16x16")
 

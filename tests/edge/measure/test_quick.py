@@ -8,15 +8,15 @@ import pytest
 from support.commands.edge_support import export, slot_of
 from support.inputs.measure_support import IDLE_MW, WORK_MW, BoardMeter
 
-from edge.inference.runtime import Runtime
-from edge.inference.session import Pictures
-from edge.machine.board import work_mj
-from edge.measure.pictures import pictures_for
-from edge.measure.quick import MIN_RUNS, measure_pictures, with_energy
-from edge.meters.above_idle import DELAYS, AboveIdle
-from edge.meters.base import Accuracy, Energy, ModelledMeter, Span
-from protocol.model.precision import Float32
-from protocol.wire.messages import EnergySource
+from bitfleet.edge.inference.runtime import Runtime
+from bitfleet.edge.inference.session import Pictures
+from bitfleet.edge.machine.board import work_mj
+from bitfleet.edge.measure.pictures import pictures_for
+from bitfleet.edge.measure.quick import MIN_RUNS, measure_pictures, with_energy
+from bitfleet.edge.meters.above_idle import DELAYS, AboveIdle
+from bitfleet.edge.meters.base import Accuracy, Energy, ModelledMeter, Span
+from bitfleet.protocol.model.precision import Float32
+from bitfleet.protocol.wire.messages import EnergySource
 
 
 def test_cost_is_a_measured_latency_and_a_modelled_energy(tmp_path: Path) -> None:

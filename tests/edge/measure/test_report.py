@@ -10,12 +10,12 @@ from PIL import Image
 from rich.console import Console
 from support.inputs.measure_support import document, measured
 
-from edge.machine.stopwatch import Calls
-from edge.measure.per_call import Baseline, CallEnergy, WarmUp
-from edge.measure.plot import write_plot
-from edge.measure.report import notes_on, summary, table
-from edge.meters.base import Accuracy, Description
-from protocol.wire.messages import EnergySource
+from bitfleet.edge.machine.stopwatch import Calls
+from bitfleet.edge.measure.per_call import Baseline, CallEnergy, WarmUp
+from bitfleet.edge.measure.plot import write_plot
+from bitfleet.edge.measure.report import notes_on, summary, table
+from bitfleet.edge.meters.base import Accuracy, Description
+from bitfleet.protocol.wire.messages import EnergySource
 
 SENSOR = Description("ina3221", Accuracy.RAIL, 1.0, 100.0, "the module")
 

@@ -12,14 +12,14 @@ from support.commands.edge_support import NETWORK, SPEC, export
 from support.inputs.measure_support import closed_schema
 from support.inputs.strategies import SHALLOW, random_tensors
 
-from edge.measure.document import SCHEMA, SCHEMA_FILE, DocumentError, Plan, read_document, write_document
-from edge.measure.run import measure, steps_of
-from edge.measure.subject import Kind, MeasureError, ModelFile, TrainingStep
-from edge.meters.base import ModelledMeter
-from export.check import export_model
-from protocol.costs.energy import inference_energy, training_energy_mj
-from protocol.model.precision import Precision
-from protocol.wire.messages import EnergySource
+from bitfleet.edge.measure.document import SCHEMA, SCHEMA_FILE, DocumentError, Plan, read_document, write_document
+from bitfleet.edge.measure.run import measure, steps_of
+from bitfleet.edge.measure.subject import Kind, MeasureError, ModelFile, TrainingStep
+from bitfleet.edge.meters.base import ModelledMeter
+from bitfleet.export.check import export_model
+from bitfleet.protocol.costs.energy import inference_energy, training_energy_mj
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.wire.messages import EnergySource
 
 PLAN = Plan(windows=4, window_s=0.1, warm_up_s=0.5)
 

@@ -14,18 +14,18 @@ from rich.console import Console
 from support.inputs.measure_support import closed_schema, document, measured
 from support.servers.mqtt_client import eventually
 
-from edge.machine.board import work_mj
-from edge.machine.memory import peak_growth_bytes
-from edge.measure._ladder import Ladder, ladder_of_listing
-from edge.measure._marks import Mark, marks_of
-from edge.measure._whole_picture import with_reading
-from edge.measure.document import Limits, read_document, write_document
-from edge.measure.history import entries_of
-from edge.measure.pictures import pictures_for
-from edge.measure.report import summary
-from protocol.cli import _spinner
-from protocol.costs._day import Day, Part
-from protocol.wire._ladder import LadderListing
+from bitfleet.common import spinner
+from bitfleet.edge.machine.board import work_mj
+from bitfleet.edge.machine.memory import peak_growth_bytes
+from bitfleet.edge.measure.document import Limits, read_document, write_document
+from bitfleet.edge.measure.history import entries_of
+from bitfleet.edge.measure.ladder import Ladder, ladder_of_listing
+from bitfleet.edge.measure.marks import Mark, marks_of
+from bitfleet.edge.measure.pictures import pictures_for
+from bitfleet.edge.measure.report import summary
+from bitfleet.edge.measure.whole_picture import with_reading
+from bitfleet.protocol.costs.day import Day, Part
+from bitfleet.protocol.wire.ladder import LadderListing
 
 QUICK = replace(measured([0.01] * 3, rung="W8A8", architecture="resnet18:input=3x32x32"), after_pause_ms=0.03)
 
@@ -124,7 +124,7 @@ def test_a_peak_of_memory_is_not_that_of_earlier_work() -> None:
 
 
 def test_a_wait_for_files_is_not_silent_in_a_log(monkeypatch) -> None:
-    monkeypatch.setattr(_spinner, "LINE_EVERY_S", 0.01)
+    monkeypatch.setattr(spinner, "LINE_EVERY_S", 0.01)
     log = io.StringIO()
-    with _spinner.spinner_or_lines(Console(file=log, force_terminal=False), lambda: "waiting"):
+    with spinner.spinner_or_lines(Console(file=log, force_terminal=False), lambda: "waiting"):
         eventually(lambda: "waiting\nwaiting" in log.getvalue(), "two lines")

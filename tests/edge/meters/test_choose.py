@@ -7,9 +7,9 @@ import pytest
 import trees
 from pi5 import install
 
-from edge.meters.base import Accuracy, MeterError
-from edge.meters.choose import Host, open_meter, parse_meter, probe_meters, without_login
-from protocol.wire.messages import EnergySource
+from bitfleet.edge.meters.base import Accuracy, MeterError
+from bitfleet.edge.meters.choose import Host, open_meter, parse_meter, probe_meters, without_login
+from bitfleet.protocol.wire.messages import EnergySource
 
 TRACE = Path(__file__).parent / "traces" / "jetson.jsonl"
 

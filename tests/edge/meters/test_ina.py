@@ -12,11 +12,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.contracts.meter_contract import MeterContract, Rig
 
-from edge.meters import choose
-from edge.meters import ina as module
-from edge.meters.base import Absent, MeterError
-from edge.meters.ina import Chip, InaSensor, ina, ina219, ina226, ina260, signed, swapped
-from edge.meters.sampled import PowerMeter
+from bitfleet.edge.meters import choose
+from bitfleet.edge.meters import ina as module
+from bitfleet.edge.meters.base import Absent, MeterError
+from bitfleet.edge.meters.ina import Chip, InaSensor, ina, ina219, ina226, ina260, signed, swapped
+from bitfleet.edge.meters.sampled import PowerMeter
 
 ADDRESS = 0x40
 

@@ -7,11 +7,11 @@ import pytest
 import trees
 from support.contracts.meter_contract import MeterContract, Rig
 
-from edge.meters import jetson
-from edge.meters.base import Absent, Accuracy, MeterError
-from edge.meters.hwmon import rails
-from edge.meters.jetson import JetsonSensor
-from edge.meters.sampled import PowerMeter
+from bitfleet.edge.meters import jetson
+from bitfleet.edge.meters.base import Absent, Accuracy, MeterError
+from bitfleet.edge.meters.hwmon import rails
+from bitfleet.edge.meters.jetson import JetsonSensor
+from bitfleet.edge.meters.sampled import PowerMeter
 
 
 @pytest.fixture

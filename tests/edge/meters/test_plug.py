@@ -14,11 +14,11 @@ from support.contracts.meter_contract import MeterContract, Rig
 from support.servers.brokers import logins_in, own_broker
 from support.servers.mqtt_client import MqttClient
 
-from aggregator.addresses import ports
-from aggregator.mqtt.broker import BrokerUrl
-from edge.meters import plug as module
-from edge.meters.base import Accuracy, MeterError
-from edge.meters.plug import plug
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.edge.meters import plug as module
+from bitfleet.edge.meters.base import Accuracy, MeterError
+from bitfleet.edge.meters.plug import plug
 
 ID = "shelly-a1b2c3"
 

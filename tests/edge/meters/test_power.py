@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from edge.meters.base import Accuracy, Description
-from edge.meters.power import Power, load_of, power_of
+from bitfleet.edge.meters.base import Accuracy, Description
+from bitfleet.edge.meters.power import Power, load_of, power_of
 
 PLUG = Description("plug", Accuracy.WALL, 1.0, 1.0, "the mains")
 

@@ -9,8 +9,8 @@ import pytest
 import trees
 from support.contracts.meter_contract import MeterContract, Rig
 
-from edge.meters import rapl
-from edge.meters.base import Absent, Accuracy, MeterError
+from bitfleet.edge.meters import rapl
+from bitfleet.edge.meters.base import Absent, Accuracy, MeterError
 
 STEP_UJ = 50
 

@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 from pi5 import PMIC, install
 from support.contracts.meter_contract import MeterContract, Rig
 
-from edge.meters import raspberry
-from edge.meters.base import Absent, MeterError
-from edge.meters.raspberry import RaspberrySensor, rails_mw
-from edge.meters.sampled import PowerMeter
+from bitfleet.edge.meters import raspberry
+from bitfleet.edge.meters.base import Absent, MeterError
+from bitfleet.edge.meters.raspberry import RaspberrySensor, rails_mw
+from bitfleet.edge.meters.sampled import PowerMeter
 
 # 74 + 330 + 360 + 11 + 0 + 220 + 240 + 1800 + 0 + 0 + 8 + 100, in rising order of the lines
 BOARD_MW = 3143.0

@@ -12,14 +12,14 @@ from meter_recording import power_sensor, record
 from pi5 import PMIC, install
 from support.servers.mqtt_client import eventually
 
-from edge.meters.base import MeterError
-from edge.meters.raspberry import RaspberrySensor
-from edge.meters.replay import ReplayMeter, read_trace
+from bitfleet.edge.meters.base import MeterError
+from bitfleet.edge.meters.raspberry import RaspberrySensor
+from bitfleet.edge.meters.replay import ReplayMeter, read_trace
 
 pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[3]
 COMMAND = [sys.executable, "scripts/lib/record_meter.py"]
-ENVIRONMENT = {"PYTHONPATH": str(ROOT), "COLUMNS": "200"}
+ENVIRONMENT = {"PYTHONPATH": str(ROOT / "scripts"), "COLUMNS": "200"}
 
 
 def run(*arguments: object) -> subprocess.CompletedProcess[str]:

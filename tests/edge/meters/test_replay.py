@@ -11,9 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.contracts.meter_contract import MeterContract, Rig
 
-from edge.meters.base import Accuracy, MeterError, Reading, Span
-from edge.meters.replay import Header, ReplayMeter, Sample, Trace, read_trace, replay, to_lines
-from protocol.wire.messages import EnergySource
+from bitfleet.edge.meters.base import Accuracy, MeterError, Reading, Span
+from bitfleet.edge.meters.replay import Header, ReplayMeter, Sample, Trace, read_trace, replay, to_lines
+from bitfleet.protocol.wire.messages import EnergySource
 
 TRACES = Path(__file__).parent / "traces"
 JETSON, PI5 = read_trace(TRACES / "jetson.jsonl"), read_trace(TRACES / "raspberry.jsonl")

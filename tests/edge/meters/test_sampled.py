@@ -8,8 +8,8 @@ import pytest
 from support.contracts.meter_contract import MeterContract, Rig
 from support.servers.mqtt_client import eventually
 
-from edge.meters.base import Accuracy, Description, MeterError, Reading
-from edge.meters.sampled import PowerMeter
+from bitfleet.edge.meters.base import Accuracy, Description, MeterError, Reading
+from bitfleet.edge.meters.sampled import PowerMeter
 
 
 @dataclass

@@ -15,11 +15,11 @@ import pytest
 import trees
 from support.contracts.meter_contract import MeterContract, Rig
 
-from edge.meters import jetson, served
-from edge.meters.base import Absent, Accuracy, Description, MeterError
-from edge.meters.choose import Host, open_meter, parse_meter
-from edge.meters.sampler import Sampler
-from edge.meters.served import ServedMeter
+from bitfleet.edge.meters import jetson, served
+from bitfleet.edge.meters.base import Absent, Accuracy, Description, MeterError
+from bitfleet.edge.meters.choose import Host, open_meter, parse_meter
+from bitfleet.edge.meters.sampler import Sampler
+from bitfleet.edge.meters.served import ServedMeter
 
 
 @pytest.fixture
@@ -105,7 +105,7 @@ def test_it_serves_the_socket_that_systemd_opened(socket_path: Path):
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path)
         listener.listen()
-        command = [sys.executable, "-m", "edge.meters.sampler"]
+        command = [sys.executable, "-m", "bitfleet.edge.meters.sampler"]
         begin = f"exec {' '.join(command)} 3<&{listener.fileno()}"
         with subprocess.Popen(["bash", "-c", begin], pass_fds=[listener.fileno()], env=os.environ) as sampler:
             with socket.socket(socket.AF_UNIX) as client:

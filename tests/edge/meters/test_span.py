@@ -4,8 +4,18 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from edge.meters.base import Accuracy, Description, Energy, Meter, MeterError, ModelledMeter, Passive, Reading, Span
-from protocol.wire.messages import EnergySource
+from bitfleet.edge.meters.base import (
+    Accuracy,
+    Description,
+    Energy,
+    Meter,
+    MeterError,
+    ModelledMeter,
+    Passive,
+    Reading,
+    Span,
+)
+from bitfleet.protocol.wire.messages import EnergySource
 
 
 @dataclass

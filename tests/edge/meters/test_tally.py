@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edge.meters.base import MeterError
-from edge.meters.sampled import Differences, Trapezoid
+from bitfleet.edge.meters.base import MeterError
+from bitfleet.edge.meters.sampled import Differences, Trapezoid
 
 RANGE_UJ = 262_143_328_850
 """The counter range of a desktop processor: 2³² − 1 steps of 61 µJ."""

@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from edge.policy.credit import Credit, Limit, has_surplus, may_learn
-from protocol.costs.budget import DAY_S, HOUR_S, LEAST_SHARE, Budget
-from protocol.wire.spending import Spending
+from bitfleet.edge.policy.credit import Credit, Limit, has_surplus, may_learn
+from bitfleet.protocol.costs.budget import DAY_S, HOUR_S, LEAST_SHARE, Budget
+from bitfleet.protocol.wire.spending import Spending
 
 
 def limit(joules: float, **changes) -> Limit:

@@ -4,13 +4,13 @@ from dataclasses import replace
 
 import pytest
 
-from edge.policy.credit import Credit, Limit
-from edge.policy.offers import Admission, admit, energy_retry_s, labelled_in
-from edge.policy.payment import Payment, of_model
-from edge.policy.snapshot import Energy, Installed, Ready, Run, Tasks
-from edge.policy.work import LONGEST_PAUSE_S, Course, Demand, Next, Turns, next_work, steer
-from protocol.costs.budget import Budget
-from protocol.wire.messages import Cost, EnergySource, ModelOffer, Offer, RoundState
+from bitfleet.edge.policy.credit import Credit, Limit
+from bitfleet.edge.policy.offers import Admission, admit, energy_retry_s, labelled_in
+from bitfleet.edge.policy.payment import Payment, of_model
+from bitfleet.edge.policy.snapshot import Energy, Installed, Ready, Run, Tasks
+from bitfleet.edge.policy.work import LONGEST_PAUSE_S, Course, Demand, Next, Turns, next_work, steer
+from bitfleet.protocol.costs.budget import Budget
+from bitfleet.protocol.wire.messages import Cost, EnergySource, ModelOffer, Offer, RoundState
 
 SCRATCH = Offer("scratch", 5, "cnn4", "W8A8", "fp32", b"", 1, "s", b"", 1000.0, 1, 8, 0.1, 0)
 TUNE = replace(SCRATCH, task="tune", method="oqfl+stored+tune", background=True)

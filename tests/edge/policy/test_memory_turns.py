@@ -5,8 +5,8 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from edge.policy.memory_turns import FOLLOW_UP_S, Claim, MemoryTurn, Training
-from edge.policy.work import LONGEST_PAUSE_S
+from bitfleet.edge.policy.memory_turns import FOLLOW_UP_S, Claim, MemoryTurn, Training
+from bitfleet.edge.policy.work import LONGEST_PAUSE_S
 
 pytestmark = pytest.mark.quick
 

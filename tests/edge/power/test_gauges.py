@@ -14,13 +14,13 @@ import pytest
 from support.servers.mqtt_client import eventually
 from support.servers.programs import needs
 
-from aggregator.addresses import ports
-from edge.config import parse_config
-from edge.power import gauges
-from edge.power.battery import FILE, Battery
-from edge.power.gauges import GaugeError, Reading
-from edge.power.policy import CAUTIOUS_PERCENT, SURPLUS_PERCENT
-from edge.settings.checks import ConfigError
+from bitfleet.aggregator.addresses import ports
+from bitfleet.edge.config import parse_config
+from bitfleet.edge.power import gauges
+from bitfleet.edge.power.battery import FILE, Battery
+from bitfleet.edge.power.gauges import GaugeError, Reading
+from bitfleet.edge.power.policy import CAUTIOUS_PERCENT, SURPLUS_PERCENT
+from bitfleet.edge.settings.checks import ConfigError
 
 LOW = {"type": "Battery", "capacity": "5", "status": "Discharging"}
 MOUSE = {"type": "Battery", "scope": "Device", "capacity": "80", "status": "Discharging"}
@@ -53,7 +53,7 @@ def test_only_the_boards_own_battery_counts(tmp_path: Path, supplies: dict, expe
 @pytest.mark.processes
 def test_a_gauge_of_any_name_is_found_in_sysfs(tmp_path: Path) -> None:
     write_supplies(tmp_path / "sys/class/power_supply", **{"bq27441-0": LOW, "hidpp_battery_0": MOUSE})
-    code = "from edge.power.gauges import read; print(read('auto').percent)"
+    code = "from bitfleet.edge.power.gauges import read; print(read('auto').percent)"
     command = needs("umockdev-wrapper"), sys.executable, "-c", code
     assert subprocess.check_output(command, env=os.environ | {"UMOCKDEV_DIR": str(tmp_path)}) == b"5.0\n"
 

@@ -5,12 +5,12 @@ from datetime import UTC, datetime
 
 import pytest
 
-from edge.daemon.stay import AFTER_WORK_S, LONGEST_S, PATIENCE_S, QUIET_S, Activity, WakeSession
-from edge.power import policy, traffic, wakes
-from edge.power.policy import Supply
-from edge.power.traffic import Allowance, Traffic
-from edge.power.wakes import Outcome, Wakes
-from protocol.costs.budget import DAY_S, Budget
+from bitfleet.edge.daemon.stay import AFTER_WORK_S, LONGEST_S, PATIENCE_S, QUIET_S, Activity, WakeSession
+from bitfleet.edge.power import policy, traffic, wakes
+from bitfleet.edge.power.policy import Supply
+from bitfleet.edge.power.traffic import Allowance, Traffic
+from bitfleet.edge.power.wakes import Outcome, Wakes
+from bitfleet.protocol.costs.budget import DAY_S, Budget
 
 pytestmark = pytest.mark.quick
 CAMERA = Supply(Budget.parse("88Wh for 30 days"), sleep_s=60, wake_j=42, sync_j=22)

@@ -5,16 +5,16 @@ from pathlib import Path
 import pytest
 from support.commands.edge_command import edge
 
-from edge.budget import write_offered
-from edge.commands import camera
-from edge.commands._findings import Verdict
-from edge.commands.doctor import examine
-from edge.config import Config, parse_config
-from edge.daemon.power import Power
-from edge.power import halt, shortfall
-from edge.power.battery import Battery
-from edge.power.halt import Halt
-from edge.power.shortfall import own_shortfall
+from bitfleet.edge.budget import write_offered
+from bitfleet.edge.commands import camera
+from bitfleet.edge.commands.doctor import examine
+from bitfleet.edge.commands.findings import Verdict
+from bitfleet.edge.config import Config, parse_config
+from bitfleet.edge.daemon.power import Power
+from bitfleet.edge.power import halt, shortfall
+from bitfleet.edge.power.battery import Battery
+from bitfleet.edge.power.halt import Halt
+from bitfleet.edge.power.shortfall import own_shortfall
 
 BATTERY = "88Wh for 30 days"
 WASTEFUL = Halt(1.4, problem="set the bootloader")

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from edge.config import parse_config
-from edge.power import alarm, halt, stored
-from edge.power.bootloader import WAKES_SINCE
-from edge.power.sleeper import AGENT, AWAKE_S, CAMERA, WAKE_S, Board, Sleep, Sleeper, is_owners_boot
+from bitfleet.edge.config import parse_config
+from bitfleet.edge.power import alarm, halt, stored
+from bitfleet.edge.power.bootloader import WAKES_SINCE
+from bitfleet.edge.power.sleeper import AGENT, AWAKE_S, CAMERA, WAKE_S, Board, Sleep, Sleeper, is_owners_boot
 
 HOUR_S = 3600
 

@@ -4,7 +4,7 @@ import msgpack
 import numpy as np
 import pytest
 
-from edge.storage.arrays import DamagedArrays, read_arrays, write_arrays
+from bitfleet.common.files.arrays import DamagedArrays, read_arrays, write_arrays
 
 LAYER = np.arange(6, dtype="<f4").reshape(2, 3)
 

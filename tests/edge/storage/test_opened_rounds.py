@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from edge.storage.opened_rounds import KEY_FILE, LIST_FILE, OpenedRounds
+from bitfleet.edge.storage.opened_rounds import KEY_FILE, LIST_FILE, OpenedRounds
 
 ONE, OTHER = bytes(16), bytes([1] * 16)
 A, B = bytes(32), bytes([2] * 32)

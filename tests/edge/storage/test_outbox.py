@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from edge.storage.outbox import Entry, Outbox, OutboxFull
-from protocol.wire.messages import EnergySource, Manifest
+from bitfleet.edge.storage.outbox import Entry, Outbox, OutboxFull
+from bitfleet.protocol.wire.messages import EnergySource, Manifest
 
 PAYLOAD = random.Random(0).randbytes(50_000)
 
@@ -76,7 +76,7 @@ import sys
 from pathlib import Path
 sys.path[:0] = sys.argv[2].split(":")
 from test_outbox import PAYLOAD, entry
-from edge.storage.outbox import Outbox
+from bitfleet.edge.storage.outbox import Outbox
 outbox = Outbox(Path(sys.argv[1]), 1 << 30)
 print("ready", flush=True)
 for number in range(10**9):

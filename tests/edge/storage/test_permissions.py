@@ -11,16 +11,16 @@ from pathlib import Path
 import pytest
 from support.commands.edge_support import export, slot_of
 
-from edge.config import read_config
-from edge.inference.backend import InUse
-from edge.inference.runtime import Runtime
-from edge.joining._sharing import share_with_users
-from edge.machine.account import Account
-from edge.measure.history import Entry, read_history, remember
-from edge.storage import _shared_file
-from edge.storage._permissions import ACCOUNT_FILE, HISTORY_FILE, close_private_files, keep_new_files_private
-from protocol.wire.messages import EnergySource
-from protocol.wire.spending import Use
+from bitfleet.edge.config import read_config
+from bitfleet.edge.inference.backend import InUse
+from bitfleet.edge.inference.runtime import Runtime
+from bitfleet.edge.joining.sharing import share_with_users
+from bitfleet.edge.machine.account import Account
+from bitfleet.edge.measure.history import Entry, read_history, remember
+from bitfleet.edge.storage import shared_file
+from bitfleet.edge.storage.permissions import ACCOUNT_FILE, HISTORY_FILE, close_private_files, keep_new_files_private
+from bitfleet.protocol.wire.messages import EnergySource
+from bitfleet.protocol.wire.spending import Use
 
 ENTRY = Entry("2026-06-01T00:00:00+00:00", "resnet18", "W8A8", 5.0, 2.0, EnergySource.MODELLED)
 
@@ -69,8 +69,8 @@ def test_users_get_the_model_and_nothing_private_whenever_it_was_written(state: 
 
 
 def test_a_suspended_command_does_not_hold_up_the_agent(state: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_shared_file, "WRITE_PATIENCE_S", 0.01)
-    monkeypatch.setattr(_shared_file, "READ_PATIENCE_S", 0.01)
+    monkeypatch.setattr(shared_file, "WRITE_PATIENCE_S", 0.01)
+    monkeypatch.setattr(shared_file, "READ_PATIENCE_S", 0.01)
     with Account(state) as account:
         account.add(Use.ANSWERS, 1.0, pictures=1)
     with (state / ACCOUNT_FILE).open("rb") as held:

@@ -5,9 +5,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from edge.storage.arrays import read_arrays
-from edge.storage.outbox import Residuals
-from protocol.codec.payload import MAX_AGE_ROUNDS
+from bitfleet.common.files.arrays import read_arrays
+from bitfleet.edge.storage.outbox import Residuals
+from bitfleet.protocol.codec.payload import MAX_AGE_ROUNDS
 
 A = {"layer.weight": np.arange(6, dtype=np.float32).reshape(2, 3)}
 B = {"layer.weight": -np.ones((2, 3), dtype=np.float32)}

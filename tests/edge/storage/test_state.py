@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edge.storage.journal import Evaluation, Journal, JournalError, Record, Task, dump, load
-from edge.storage.lifecycle import MEMBER, IllegalMove, Lifecycle
-from protocol.wire.envelope import Stamp
-from protocol.wire.messages import Cost, EnergySource, Offer, Step
+from bitfleet.edge.storage.journal import Evaluation, Journal, JournalError, Record, Task, dump, load
+from bitfleet.edge.storage.lifecycle import MEMBER, IllegalMove, Lifecycle
+from bitfleet.protocol.wire.envelope import Stamp
+from bitfleet.protocol.wire.messages import Cost, EnergySource, Offer, Step
 
 STEPS = (Step(b"", b"\3" * 32, 5), Step(b"\4" * 32, b"\5" * 32, 6))
 OFFER = Offer("t", 1, "a", "W8A8", "ef+sign", b"\1" * 32, 10, "s0", b"\2" * 16, 60.0, 1, 8, 0.1, 7, steps=STEPS)

@@ -5,14 +5,14 @@ from collections.abc import Iterator
 import numpy as np
 import pytest
 import torch
-from bitfleet.samples import load_digits
 from PIL import Image
 
-from edge.data import Dataset
-from edge.training import step_search
-from edge.training.engine import _kernels
-from protocol.model.architecture import Architecture
-from protocol.networks import resnet18
+from bitfleet.datasets import Dataset
+from bitfleet.edge.training import step_search
+from bitfleet.edge.training.engine import _kernels
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.networks import resnet18
+from bitfleet.samples import load_digits
 
 
 @pytest.fixture(autouse=True)

@@ -4,14 +4,14 @@ import numpy as np
 import pytest
 import torch
 
-from edge.data import Dataset
-from edge.training.reference.calibration import StepSearch, best_log_step, best_log_step_and_offset
-from edge.training.reference.network import Network
-from edge.training.reference.quantizers import step_of
-from protocol.model.architecture import Role
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import MIN_STEP, Precision, activation_range
-from protocol.networks import binary18, resnet18
+from bitfleet.datasets import Dataset
+from bitfleet.edge.training.reference.calibration import StepSearch, best_log_step, best_log_step_and_offset
+from bitfleet.edge.training.reference.network import Network
+from bitfleet.edge.training.reference.quantizers import step_of
+from bitfleet.protocol.model.architecture import Role
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import MIN_STEP, Precision, activation_range
+from bitfleet.protocol.networks import binary18, resnet18
 
 
 def normal(mean: float = 0.0) -> torch.Tensor:

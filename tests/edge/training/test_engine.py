@@ -8,22 +8,22 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from aggregator.settings.job import EXPORTABLE
-from edge.data import Dataset
-from edge.training.engine import _kernels, frozen
-from edge.training.engine.network import Pass
-from edge.training.engine.trainer import train
-from edge.training.hyperparameters import FEW_BITS_RATES
-from edge.training.process import ENGINE_METHODS
-from edge.training.reference import trainer as in_torch
-from edge.training.task import Progress, TrainerError, TrainingTask
-from protocol import networks
-from protocol.costs import training_memory
-from protocol.costs.training_memory import Buffer, layout, plan, trained_owners
-from protocol.model.architecture import MOMENTS, Tensors
-from protocol.model.initial import initial_tensors
-from protocol.model.method import Method
-from protocol.model.precision import parse_several
+from bitfleet.aggregator.settings.job import EXPORTABLE
+from bitfleet.datasets import Dataset
+from bitfleet.edge.training.engine import _kernels, frozen
+from bitfleet.edge.training.engine.network import Pass
+from bitfleet.edge.training.engine.trainer import train
+from bitfleet.edge.training.hyperparameters import FEW_BITS_RATES
+from bitfleet.edge.training.process import ENGINE_METHODS
+from bitfleet.edge.training.reference import trainer as in_torch
+from bitfleet.edge.training.task import Progress, TrainerError, TrainingTask
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs import training_memory
+from bitfleet.protocol.costs.training_memory import Buffer, layout, plan, trained_owners
+from bitfleet.protocol.model.architecture import MOMENTS, Tensors
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.precision import parse_several
 
 pytestmark = pytest.mark.usefixtures("rough_steps")
 

@@ -10,19 +10,19 @@ import numpy as np
 import pytest
 import torch
 
-from edge.training.engine.methods import step_search
-from edge.training.engine.model import Model, Profile, unpacked
-from edge.training.engine.network import Pass
-from edge.training.engine.workspace import Workspace
-from edge.training.reference.methods import method_for
-from edge.training.reference.model import Model as TorchModel
-from protocol import networks
-from protocol.costs.training_memory import layout, trained_owners
-from protocol.model._trained_weights import trained_part
-from protocol.model.architecture import LOG_STEPS, Architecture, Role, Tensors
-from protocol.model.initial import initial_tensors
-from protocol.model.method import Method
-from protocol.model.precision import Precision
+from bitfleet.edge.training.engine.methods import step_search
+from bitfleet.edge.training.engine.model import Model, Profile, unpacked
+from bitfleet.edge.training.engine.network import Pass
+from bitfleet.edge.training.engine.workspace import Workspace
+from bitfleet.edge.training.reference.methods import method_for
+from bitfleet.edge.training.reference.model import Model as TorchModel
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.training_memory import layout, trained_owners
+from bitfleet.protocol.model.architecture import LOG_STEPS, Architecture, Role, Tensors
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.model.trained_weights import trained_part
 
 TOLERANCE = 1e-4
 RESNET = "resnet18:width=0.125,stem=3x3,input=3x18x21,classes=5"

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from bitfleet.machine.extension import ENGINE, flags, sources
-from bitfleet.package.source import ROOT
 from support.servers.programs import needs
 
-from edge.training.engine import _kernels
-from edge.training.engine.workspace import Values, Workspace, room_for
+from bitfleet.edge.training.engine import _kernels
+from bitfleet.edge.training.engine.workspace import Values, Workspace, room_for
+from bitfleet.machine.extension import ENGINE, flags, sources
+from bitfleet.package.source import ROOT
 
 SANITIZED = ["-O0", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
 """With optimization, the sanitizers take gcc six times as long."""

@@ -6,17 +6,17 @@ import numpy as np
 import pytest
 import torch
 
-from edge.data import Dataset
-from edge.training.reference.methods import method_for
-from edge.training.reference.methods.algorithms import UNIFORM_KURTOSIS, Several, kurtosis
-from edge.training.reference.model import Model
-from edge.training.reference.trainer import train
-from edge.training.task import TrainerError, TrainingTask
-from protocol.model.architecture import MOMENTS, Architecture, Norm, Role, Tensors
-from protocol.model.initial import derive_profile, initial_tensors
-from protocol.model.method import METHODS, Method
-from protocol.model.precision import max_code, parse_several, quantize_weight, step_of
-from protocol.networks import cnn4
+from bitfleet.datasets import Dataset
+from bitfleet.edge.training.reference.methods import method_for
+from bitfleet.edge.training.reference.methods.algorithms import UNIFORM_KURTOSIS, Several, kurtosis
+from bitfleet.edge.training.reference.model import Model
+from bitfleet.edge.training.reference.trainer import train
+from bitfleet.edge.training.task import TrainerError, TrainingTask
+from bitfleet.protocol.model.architecture import MOMENTS, Architecture, Norm, Role, Tensors
+from bitfleet.protocol.model.initial import derive_profile, initial_tensors
+from bitfleet.protocol.model.method import METHODS, Method
+from bitfleet.protocol.model.precision import max_code, parse_several, quantize_weight, step_of
+from bitfleet.protocol.networks import cnn4
 
 NETWORK = cnn4(width=0.5, input_shape=(1, 16, 16))
 NESTED = cnn4(width=0.5, input_shape=(1, 16, 16), nested=True)

@@ -3,13 +3,13 @@
 import numpy as np
 import torch
 
-from edge.data import Dataset
-from edge.training.reference.network import Network
-from edge.training.reference.trainer import MomentPool
-from protocol.model.architecture import Architecture, Layer, Norm
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
-from protocol.networks import resnet18
+from bitfleet.datasets import Dataset
+from bitfleet.edge.training.reference.network import Network
+from bitfleet.edge.training.reference.trainer import MomentPool
+from bitfleet.protocol.model.architecture import Architecture, Layer, Norm
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import resnet18
 
 FP32 = Precision.parse("fp32")
 

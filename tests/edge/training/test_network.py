@@ -6,17 +6,17 @@ import numpy as np
 import pytest
 import torch
 
-from edge.data import Dataset
-from edge.training.reference.calibration import StepSearch
-from edge.training.reference.methods.algorithms import affine_weight
-from edge.training.reference.network import Network, _convolve, _Flat
-from edge.training.task import TrainerError
-from protocol.errors import Unsupported
-from protocol.model.architecture import LOG_STEPS, Architecture, Kind, Layer, Norm, Role
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
-from protocol.model.weights import coded_weight
-from protocol.networks import binary18, cnn4, fedzip_cnn, mobile, resnet18, vgg_small
+from bitfleet.datasets import Dataset
+from bitfleet.edge.training.reference.calibration import StepSearch
+from bitfleet.edge.training.reference.methods.algorithms import affine_weight
+from bitfleet.edge.training.reference.network import Network, _convolve, _Flat
+from bitfleet.edge.training.task import TrainerError
+from bitfleet.protocol.errors import Unsupported
+from bitfleet.protocol.model.architecture import LOG_STEPS, Architecture, Kind, Layer, Norm, Role
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.model.weights import coded_weight
+from bitfleet.protocol.networks import binary18, cnn4, fedzip_cnn, mobile, resnet18, vgg_small
 
 PRECISIONS = ("fp32", "W8A8", "W4A8", "W3A8", "W2A8", "W1A8", "W4A32", "W16A32", "W4A4", "W3A3", "W2A2", "W1A1")
 SMALL = {

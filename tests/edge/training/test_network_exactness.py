@@ -4,22 +4,22 @@ import numpy as np
 import pytest
 import torch
 
-from edge.data import Dataset
-from edge.training.engine import model as engine
-from edge.training.engine.exported import ExportedPass
-from edge.training.engine.workspace import Workspace
-from edge.training.reference.calibration import StepSearch
-from edge.training.reference.network import Network
-from edge.training.reference.quantizers import step_of
-from edge.training.reference.trainer import MomentPool
-from export.passes import integer_numbers
-from export.reference import FloatNetwork, IntegerNetwork
-from protocol.costs.training_memory import layout
-from protocol.model.architecture import Architecture, Layer, Norm, Role, Tensors
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
-from protocol.networks import binary18, cnn4, fedzip_cnn, mobile, resnet18, vgg_small
-from protocol.networks.mobilenet import mobilenetv2_layout
+from bitfleet.datasets import Dataset
+from bitfleet.edge.training.engine import model as engine
+from bitfleet.edge.training.engine.exported import ExportedPass
+from bitfleet.edge.training.engine.workspace import Workspace
+from bitfleet.edge.training.reference.calibration import StepSearch
+from bitfleet.edge.training.reference.network import Network
+from bitfleet.edge.training.reference.quantizers import step_of
+from bitfleet.edge.training.reference.trainer import MomentPool
+from bitfleet.export.passes import integer_numbers
+from bitfleet.export.reference import FloatNetwork, IntegerNetwork
+from bitfleet.protocol.costs.training_memory import layout
+from bitfleet.protocol.model.architecture import Architecture, Layer, Norm, Role, Tensors
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import binary18, cnn4, fedzip_cnn, mobile, resnet18, vgg_small
+from bitfleet.protocol.networks.mobilenet import mobilenetv2_layout
 
 pytestmark = pytest.mark.usefixtures("rough_steps")
 

@@ -8,23 +8,23 @@ import numpy as np
 import pytest
 import torch
 
-from edge.commands._findings import Verdict
-from edge.commands.doctor import check_trainer
-from edge.config import TORCH_DEVICES, parse_config
-from edge.daemon import birth
-from edge.data import Dataset
-from edge.policy.snapshot import Energy
-from edge.settings.checks import ConfigError
-from edge.training import process
-from edge.training._preference import Outcome, Preference, PreferringTrainer, last_choice
-from edge.training.engine import trainer as in_engine
-from edge.training.process import TrainerLimits, TrainingRequest
-from edge.training.reference import trainer as in_torch
-from edge.training.task import Progress, TrainerError, TrainingTask, read_result, write_tensors
-from protocol import networks
-from protocol.costs.budget import MAINS_J_PER_DAY
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
+from bitfleet.datasets import Dataset
+from bitfleet.edge.commands.doctor import check_trainer
+from bitfleet.edge.commands.findings import Verdict
+from bitfleet.edge.config import TORCH_DEVICES, parse_config
+from bitfleet.edge.daemon import birth
+from bitfleet.edge.policy.snapshot import Energy
+from bitfleet.edge.settings.checks import ConfigError
+from bitfleet.edge.training import process
+from bitfleet.edge.training.engine import trainer as in_engine
+from bitfleet.edge.training.preference import Outcome, Preference, PreferringTrainer, last_choice
+from bitfleet.edge.training.process import TrainerLimits, TrainingRequest
+from bitfleet.edge.training.reference import trainer as in_torch
+from bitfleet.edge.training.task import Progress, TrainerError, TrainingTask, read_result, write_tensors
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
 
 SPEC = "cnn4:width=0.3,input=1x16x16,classes=10"
 TASK = TrainingTask(SPEC, "W4A32", 1, 8, 0.0015, 7, method="oqfl+stored+tune", most_steps=3)

@@ -8,18 +8,18 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-import protocol.model.weights
-from edge.training.reference.methods.algorithms import affine_weight, noisy_weight
-from edge.training.reference.quantizers import (
+from bitfleet.edge.training.reference.methods.algorithms import affine_weight, noisy_weight
+from bitfleet.edge.training.reference.quantizers import (
     BINARY_CLIP,
     nested_weight,
     quantize_weight,
     standardized,
     step_of,
 )
-from protocol.errors import Unsupported
-from protocol.model import precision
-from protocol.model.weights import NESTED_BITS, leading_bits
+from bitfleet.protocol.errors import Unsupported
+from bitfleet.protocol.model import precision
+from bitfleet.protocol.model import weights as model_weights
+from bitfleet.protocol.model.weights import NESTED_BITS, leading_bits
 
 STEPPED = (2, 3, 4, 5, 6, 7, 8)
 
@@ -147,15 +147,13 @@ def test_the_gradient_passes_a_binary_weight_up_to_the_clip() -> None:
 @given(st.integers(0, 2**32 - 1), st.floats(1e-4, 1e3))
 def test_standardized_weights_are_those_of_the_shared_definition(seed: int, spread: float) -> None:
     weight = weights(seed, spread)
-    assert np.array_equal(
-        standardized(weight).detach().numpy(), protocol.model.weights.standardized(weight.detach().numpy())
-    )
+    assert np.array_equal(standardized(weight).detach().numpy(), model_weights.standardized(weight.detach().numpy()))
 
 
 def test_gradients_of_standardized_weights_are_those_of_the_plain_version() -> None:
     weight = weights(3)
     centred = weight - weight.mean((1, 2, 3), keepdim=True)
-    plain = centred / centred.square().sum((1, 2, 3), keepdim=True).add(protocol.model.weights.STANDARD_EPSILON).sqrt()
+    plain = centred / centred.square().sum((1, 2, 3), keepdim=True).add(model_weights.STANDARD_EPSILON).sqrt()
     assert_equal_gradients(standardized(weight), plain, (weight,), (1.0,))
 
 

@@ -8,9 +8,14 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from edge.training.reference.quantizers import quantize_activation, quantize_sign, quantize_with_offset, step_of
-from edge.training.reference.quantizers.twin import KEPT
-from protocol.model.precision import ACTIVATION_BITS, activation_range
+from bitfleet.edge.training.reference.quantizers import (
+    quantize_activation,
+    quantize_sign,
+    quantize_with_offset,
+    step_of,
+)
+from bitfleet.edge.training.reference.quantizers.twin import KEPT
+from bitfleet.protocol.model.precision import ACTIVATION_BITS, activation_range
 
 QUANTIZED = ACTIVATION_BITS[:-1]
 LAYOUTS = (torch.contiguous_format, torch.channels_last)

@@ -5,10 +5,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from edge.machine.memory import MEGABYTE, memory
-from edge.training.engine.workspace import pages
-from edge.training.swap import SwapFile, allow_swapping
-from protocol.cli.heap import release_memory
+from bitfleet.common.heap import release_memory
+from bitfleet.edge.machine.memory import MEGABYTE, memory
+from bitfleet.edge.training.engine.workspace import pages
+from bitfleet.edge.training.swap import SwapFile, allow_swapping
 
 pytestmark = pytest.mark.linux
 

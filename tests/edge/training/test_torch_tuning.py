@@ -12,18 +12,18 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from edge.data import Dataset
-from edge.training import _torch_trainer
-from edge.training._agreement import agreement, check_agreement
-from edge.training.engine.learner import EngineLearner
-from edge.training.reference import optimizer
-from edge.training.reference.trainer import TorchLearner
-from edge.training.task import TrainerError, TrainingTask, Work
-from protocol import networks
-from protocol.model._trained_weights import trained_part
-from protocol.model.initial import initial_tensors
-from protocol.model.method import Method
-from protocol.model.precision import parse_several
+from bitfleet.datasets import Dataset
+from bitfleet.edge.training import torch_trainer
+from bitfleet.edge.training.agreement import agreement, check_agreement
+from bitfleet.edge.training.engine.learner import EngineLearner
+from bitfleet.edge.training.reference import optimizer
+from bitfleet.edge.training.reference.trainer import TorchLearner
+from bitfleet.edge.training.task import TrainerError, TrainingTask, Work
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.precision import parse_several
+from bitfleet.protocol.model.trained_weights import trained_part
 
 pytestmark = pytest.mark.usefixtures("rough_steps")
 
@@ -94,7 +94,7 @@ def test_a_wrong_update_fails_the_check(quantized: Work, monkeypatch: pytest.Mon
     direction = optimizer.Adam._direction
     monkeypatch.setattr(optimizer.Adam, "_direction", lambda *arguments: spoil(direction(*arguments)))
     with pytest.raises(TrainerError, match="6 steps differ from the engine's"):
-        _torch_trainer._train(quantized, lambda _: None, device="cpu", compares=True)
+        torch_trainer._train(quantized, lambda _: None, device="cpu", compares=True)
 
 
 def test_a_wrong_loss_fails_the_check(quantized: Work) -> None:
@@ -112,7 +112,7 @@ def test_a_last_step_that_spoils_the_weights_is_an_error(quantized: Work, monkey
     monkeypatch.setattr(optimizer, "_centred_", lambda x: x * torch.nan)
     work = replace(quantized, task=replace(quantized.task, most_steps=1))
     with pytest.raises(TrainerError, match="is not finite"):
-        _torch_trainer._train(work, lambda _: None, device="cpu", compares=False)
+        torch_trainer._train(work, lambda _: None, device="cpu", compares=False)
 
 
 class LikeCuda(TorchDispatchMode):

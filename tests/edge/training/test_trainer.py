@@ -5,15 +5,15 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from edge.data import Dataset
-from edge.training.reference.model import Model
-from edge.training.reference.optimizer import optimizer_for
-from edge.training.reference.trainer import MAX_SHIFT, SMALLEST_CROP, cropped, shifted, train
-from edge.training.task import Progress, TrainerError, TrainingResult, TrainingTask
-from protocol.model.architecture import MOMENTS, Architecture, Role, Tensors
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
-from protocol.networks import cnn4
+from bitfleet.datasets import Dataset
+from bitfleet.edge.training.reference.model import Model
+from bitfleet.edge.training.reference.optimizer import optimizer_for
+from bitfleet.edge.training.reference.trainer import MAX_SHIFT, SMALLEST_CROP, cropped, shifted, train
+from bitfleet.edge.training.task import Progress, TrainerError, TrainingResult, TrainingTask
+from bitfleet.protocol.model.architecture import MOMENTS, Architecture, Role, Tensors
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import cnn4
 
 PRECISIONS = ("fp32", "W2A8", "W1A8")
 """One precision for each quantizer of weights: none, a grid, and signs."""

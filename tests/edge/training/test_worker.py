@@ -14,12 +14,12 @@ import psutil
 import pytest
 from support.servers.mqtt_client import eventually
 
-from edge.data import Dataset
-from edge.training.engine import trainer as in_engine
-from edge.training.process import Trainer, TrainerLimits, TrainingRequest
-from edge.training.reference import trainer as in_torch
-from edge.training.stored_tensors import StoredTensors
-from edge.training.task import (
+from bitfleet.datasets import Dataset
+from bitfleet.edge.training.engine import trainer as in_engine
+from bitfleet.edge.training.process import Trainer, TrainerLimits, TrainingRequest
+from bitfleet.edge.training.reference import trainer as in_torch
+from bitfleet.edge.training.stored_tensors import StoredTensors
+from bitfleet.edge.training.task import (
     Progress,
     Report,
     TrainerError,
@@ -30,10 +30,10 @@ from edge.training.task import (
     write_result,
     write_tensors,
 )
-from protocol.model.architecture import Architecture
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
-from protocol.networks import resnet18
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import resnet18
 
 TIMEOUT_S = 120.0
 LONG = 1000
@@ -94,7 +94,7 @@ def wait_until_gone(process: psutil.Process) -> None:
 def test_the_child_trains_exactly_as_the_function_does(
     trainer: Trainer, request_for: Requests, digits: Dataset, monkeypatch: pytest.MonkeyPatch, kernel, method, train
 ) -> None:
-    monkeypatch.setattr("edge.training.process.has_engine", lambda: kernel != "plain")
+    monkeypatch.setattr("bitfleet.edge.training.process.has_engine", lambda: kernel != "plain")
     request, seen = request_for(method=method), list[Progress]()
     result = read_result(trainer.run(request, seen.append, timeout_s=TIMEOUT_S))
     expected = train(request.task, request_for.base, digits, ignore)
@@ -207,7 +207,7 @@ def test_a_paused_trainer_waits_and_does_not_count_as_hanging(
     trainer.run(request_for(), ignore, timeout_s=TIMEOUT_S)
     trainer.set_paused(paused=True)
     threading.Timer(1.0, lambda: trainer.set_paused(paused=False)).start()
-    monkeypatch.setattr("edge.training.process._QUIET_S", 0.2)
+    monkeypatch.setattr("bitfleet.edge.training.process._QUIET_S", 0.2)
     paused_s = list[float]()
     trainer.run(request_for(), lambda _: paused_s.append(trainer.paused_s), timeout_s=TIMEOUT_S)
     assert paused_s[-1] >= 1.0
@@ -276,7 +276,7 @@ def test_the_child_runs_at_the_priority_asked_for(request_for: Requests, as_on_a
 def test_a_missing_torch_is_reported_with_what_to_install(
     request_for: Requests, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("edge.training.process.find_spec", lambda _: None)
+    monkeypatch.setattr("bitfleet.edge.training.process.find_spec", lambda _: None)
     with (
         Trainer(TrainerLimits()) as trainer,
         pytest.raises(TrainerError, match=r"not installed: add the extra 'edge-train'"),
@@ -286,7 +286,7 @@ def test_a_missing_torch_is_reported_with_what_to_install(
 
 @pytest.mark.processes
 def test_the_parents_side_does_not_import_torch() -> None:
-    code = "import edge.training.process, edge.training.task, sys; sys.exit('torch' in sys.modules)"
+    code = "import bitfleet.edge.training.process, bitfleet.edge.training.task, sys; sys.exit('torch' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
@@ -304,8 +304,8 @@ def test_a_base_is_read_one_tensor_at_a_time(tmp_path: Path) -> None:
 PARENT = """
 import sys
 from pathlib import Path
-from edge.training.process import TrainerLimits, Trainer, TrainingRequest
-from edge.training.task import TrainingTask
+from bitfleet.edge.training.process import TrainerLimits, Trainer, TrainingRequest
+from bitfleet.edge.training.task import TrainingTask
 
 folder = Path(sys.argv[1])
 task = TrainingTask(sys.argv[2], "W4A8", 500, 16, 0.05, 7)

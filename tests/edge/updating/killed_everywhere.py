@@ -18,9 +18,9 @@ from typing import Any
 
 from support.inputs.device_folders import LAUNCHER, RELEASE_KEY, Board, bundle, write_slot
 
-from edge.updating.slots import Role
-from protocol.wire.messages import AgentOffer
-from protocol.wire.release import sign_release
+from bitfleet.edge.updating.slots import Role
+from bitfleet.protocol.wire.messages import AgentOffer
+from bitfleet.protocol.wire.release import sign_release
 
 CHANGES = {"os.mkdir", "os.rename", "os.remove", "os.rmdir", "os.symlink", "os.chmod", "os.utime", "subprocess.Popen"}
 WRITES = os.O_WRONLY | os.O_RDWR
@@ -85,7 +85,7 @@ def while_it_is_installed(folder: Path) -> int:
         slot, role = launcher(board).chosen(serves=True)
         if role == "trial":
             assert board.updater(Role.TRIAL, slot).slots.running.digest == offer.digest.hex()
-            assert (slot / "site" / "edge" / "cli.py").read_bytes()
+            assert (slot / "site" / "bitfleet" / "__main__.py").read_bytes()
             assert launcher(board).chosen(serves=True) == (board.lib / "slot", "proven")
         else:
             assert (slot, role) == (board.lib / "slot", "proven")

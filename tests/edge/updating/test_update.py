@@ -2,7 +2,6 @@
 
 import json
 import os
-import shutil
 import subprocess
 import sys
 import threading
@@ -16,9 +15,10 @@ from support.commands.edge_support import DEVICE, TOPICS, ScriptedAggregator, br
 from support.inputs.device_folders import DIES, LAUNCHER, PYTHON, RELEASE_KEY, Board, bundle, write_slot
 from support.servers.mqtt_client import eventually
 
-from edge.updating.slots import CRASH_LOOP, SILENT
-from protocol.wire.messages import AgentOffer, Birth, State, Status
-from protocol.wire.release import sign_release
+from bitfleet.edge.updating.slots import CRASH_LOOP, SILENT
+from bitfleet.package.slot import copy_agent
+from bitfleet.protocol.wire.messages import AgentOffer, Birth, State, Status
+from bitfleet.protocol.wire.release import sign_release
 
 pytestmark = pytest.mark.processes
 ROOT = LAUNCHER.parent.parent.parent
@@ -51,8 +51,7 @@ def service(board: Board, config: Path) -> Iterator[None]:
 def write_agent(slot: Path, version: str) -> None:
     """Install this repository's agent as a slot. Its libraries come from the interpreter's environment."""
     write_slot(slot, version)
-    for package in ("edge", "protocol"):
-        shutil.copytree(ROOT / package, slot / "site" / package, dirs_exist_ok=True)
+    copy_agent(slot / "site")
 
 
 def offer(aggregator: ScriptedAggregator, slot: Path, version: str, build: str) -> AgentOffer:
@@ -92,7 +91,7 @@ def test_updates_that_crash_or_do_not_start_are_undone_and_a_good_one_stays(tmp_
             aggregator.wait_for(State, lambda state: state.status is Status.SAFE_MODE)
 
             write_agent(tmp_path / "dies", "1.1")
-            (tmp_path / "dies" / "site" / "edge" / "cli.py").write_text(DIES)
+            (tmp_path / "dies" / "site" / "bitfleet" / "__main__.py").write_text(DIES)
             dies = offer(aggregator, tmp_path / "dies", "1.1", birth.build)
             birth = aggregator.wait_for(Birth, lambda birth: birth.failed_agent == dies.digest)
             assert (birth.agent, birth.failed_attempt, birth.failure) == (b"", 1, SILENT)
@@ -100,7 +99,7 @@ def test_updates_that_crash_or_do_not_start_are_undone_and_a_good_one_stays(tmp_
             write_agent(tmp_path / "works", "1.2")
             # An agent on trial has no time to count pictures. It removes them in a module that its self-test does
             # not import, because the old agent is still running then, and would notice.
-            with (tmp_path / "works" / "site" / "edge" / "daemon" / "service.py").open("a") as module:
+            with (tmp_path / "works" / "site/bitfleet/edge/daemon/service.py").open("a") as module:
                 module.write(f"import pathlib; pathlib.Path({str(data)!r}).unlink(missing_ok=True)\n")
             works = offer(aggregator, tmp_path / "works", "1.2", birth.build)
             birth = aggregator.wait_for(Birth, lambda birth: birth.agent == works.digest)

@@ -9,18 +9,18 @@ import pytest
 from support.commands.edge_support import export, slot_of
 from support.inputs.device_folders import PYTHON, RELEASE_KEY, Board, bundle, write_slot
 
-from edge.commands._findings import Verdict
-from edge.commands.doctor import Finding, check_agent
-from edge.connection.downloads import DownloadError
-from edge.daemon.gates import Rescue
-from edge.inference.runtime import Runtime
-from edge.storage.lifecycle import Lifecycle
-from edge.updating import self_test
-from edge.updating.slots import CRASH_LOOP, NO_CONTACT, SILENT, BundleRejected, FailedBundle, Launch, Role
-from edge.updating.updater import AgentInfo
-from protocol.wire.messages import AgentOffer
-from protocol.wire.release import sign_release
-from protocol.wire.signing import SigningKey
+from bitfleet.edge.commands.doctor import Finding, check_agent
+from bitfleet.edge.commands.findings import Verdict
+from bitfleet.edge.connection.downloads import DownloadError
+from bitfleet.edge.daemon.gates import Rescue
+from bitfleet.edge.inference.runtime import Runtime
+from bitfleet.edge.storage.lifecycle import Lifecycle
+from bitfleet.edge.updating import self_test
+from bitfleet.edge.updating.slots import CRASH_LOOP, NO_CONTACT, SILENT, BundleRejected, FailedBundle, Launch, Role
+from bitfleet.edge.updating.updater import AgentInfo
+from bitfleet.protocol.wire.messages import AgentOffer
+from bitfleet.protocol.wire.release import sign_release
+from bitfleet.protocol.wire.signing import SigningKey
 
 BUILD = f"arm64-{PYTHON}"
 NOTHING = sha256(b"").digest()

@@ -8,18 +8,18 @@ import numpy.typing as npt
 import pytest
 import torch
 
-from edge.training.reference.calibration import best_log_step
-from export.calibration import calibrated, chosen
-from export.calibration.calibrate import Moments, matched, measured
-from export.calibration.steps import SAMPLE, best_step
-from export.calibration.walk import Walk
-from export.errors import ExportError
-from export.reference import FloatNetwork, IntegerNetwork
-from export.weights import Weights
-from protocol.model.architecture import NORM_EPSILON, PROFILE, Architecture, Kind, Layer, Norm, Role, Tensors
-from protocol.model.precision import FP32, Precision
-from protocol.model.weights import latent_weight
-from protocol.networks import binary18, cnn4, mobile, resnet18, vgg_small
+from bitfleet.edge.training.reference.calibration import best_log_step
+from bitfleet.export.calibration import calibrated, chosen
+from bitfleet.export.calibration.calibrate import Moments, matched, measured
+from bitfleet.export.calibration.steps import SAMPLE, best_step
+from bitfleet.export.calibration.walk import Walk
+from bitfleet.export.errors import ExportError
+from bitfleet.export.reference import FloatNetwork, IntegerNetwork
+from bitfleet.export.weights import Weights
+from bitfleet.protocol.model.architecture import NORM_EPSILON, PROFILE, Architecture, Kind, Layer, Norm, Role, Tensors
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.model.weights import latent_weight
+from bitfleet.protocol.networks import binary18, cnn4, mobile, resnet18, vgg_small
 
 MakeTensors = Callable[[Architecture, Precision], Tensors]
 Digits = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]

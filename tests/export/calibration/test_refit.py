@@ -3,15 +3,15 @@
 import numpy as np
 import pytest
 
-from export.calibration import least_squares, synthetic
-from export.calibration.calibrate import calibrated, stepped
-from export.calibration.refit import Network, can_refit, most_pictures, refit
-from export.reference import reference_of
-from export.weights import Weights
-from protocol import networks
-from protocol.model.architecture import Tensors
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import FP32, Precision, code_book
+from bitfleet.export.calibration import least_squares, synthetic
+from bitfleet.export.calibration.calibrate import calibrated, stepped
+from bitfleet.export.calibration.refit import Network, can_refit, most_pictures, refit
+from bitfleet.export.reference import reference_of
+from bitfleet.export.weights import Weights
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import FP32, Precision, code_book
 
 NARROW = "resnet18-layout:width=0.125,stem=7x7,input=3x32x32,classes=16"
 ONE = Precision(1, 4)

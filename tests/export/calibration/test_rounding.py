@@ -8,13 +8,13 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from export.calibration import calibrated
-from export.calibration.rounding import rounded, rounded_layer
-from export.reference.windows import columns, patches
-from export.weights import Weights
-from protocol.model.architecture import Architecture, Kind, Tensors
-from protocol.model.precision import FP32, Precision, binary_step, fitted_step, quantize_weight
-from protocol.networks import mobile
+from bitfleet.export.calibration import calibrated
+from bitfleet.export.calibration.rounding import rounded, rounded_layer
+from bitfleet.export.reference.windows import columns, patches
+from bitfleet.export.weights import Weights
+from bitfleet.protocol.model.architecture import Architecture, Kind, Tensors
+from bitfleet.protocol.model.precision import FP32, Precision, binary_step, fitted_step, quantize_weight
+from bitfleet.protocol.networks import mobile
 
 Values = npt.NDArray[Any]
 MakeTensors = Callable[[Architecture, Precision], Tensors]

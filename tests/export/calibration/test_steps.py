@@ -6,8 +6,8 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from export.calibration.steps import SAMPLE, activations, best_step, shared_step
-from protocol.model.precision import activation_range
+from bitfleet.export.calibration.steps import SAMPLE, activations, best_step, shared_step
+from bitfleet.protocol.model.precision import activation_range
 
 Values = npt.NDArray[Any]
 UNSIGNED, SIGNED = (activation_range(8, signed=signed) for signed in (False, True))

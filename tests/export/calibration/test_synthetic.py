@@ -5,7 +5,7 @@ from inspect import unwrap
 import numpy as np
 import pytest
 
-from export.calibration.synthetic import pictures
+from bitfleet.export.calibration.synthetic import pictures
 
 
 @pytest.mark.smoke

@@ -21,11 +21,11 @@ from samples.foreign_resnet import Block, ResNet, logits
 from support.inputs.foreign_networks import Bottleneck, lively
 from torch import nn
 
-from export.errors import ExportError
-from export.foreign import Checkpoint, Preprocessing, adopt, read_checkpoint
-from export.reference import FloatNetwork
-from export.weights import load_weights, weights_file
-from protocol.networks import resnet18
+from bitfleet.export.errors import ExportError
+from bitfleet.export.foreign import Checkpoint, Preprocessing, adopt, read_checkpoint
+from bitfleet.export.reference import FloatNetwork
+from bitfleet.export.weights import load_weights, weights_file
+from bitfleet.protocol.networks import resnet18
 
 Digits = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]
 State = dict[str, torch.Tensor]

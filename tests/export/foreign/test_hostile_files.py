@@ -17,8 +17,8 @@ import pytest
 import torch
 from torch import nn
 
-from export.errors import ExportError
-from export.foreign import read_checkpoint
+from bitfleet.export.errors import ExportError
+from bitfleet.export.foreign import read_checkpoint
 
 
 class Shell:
@@ -108,7 +108,7 @@ def test_ignored_objects_are_not_run(tmp_path: Path) -> None:
         ("torch.serialization", "load"),
         ("torch._utils", "_rebuild_tensor_v2.__globals__"),
         ("numpy", "load"),
-        ("export.foreign.torch_file", "pickle.loads"),
+        ("bitfleet.export.foreign.torch_file", "pickle.loads"),
     ],
 )
 def test_only_what_a_dictionary_of_tensors_needs_may_be_named(tmp_path: Path, module: str, name: str) -> None:

@@ -9,11 +9,11 @@ import torch
 from samples.foreign_resnet import DEVIATION, MEAN, logits, normalised
 from torch import nn
 
-from export.errors import ExportError
-from export.foreign import Preprocessing, adopt, read_checkpoint
-from export.foreign.preprocess import IMAGENET
-from export.reference import FloatNetwork
-from protocol.model.architecture import INPUT, Kind, Layer
+from bitfleet.export.errors import ExportError
+from bitfleet.export.foreign import Preprocessing, adopt, read_checkpoint
+from bitfleet.export.foreign.preprocess import IMAGENET
+from bitfleet.export.reference import FloatNetwork
+from bitfleet.protocol.model.architecture import INPUT, Kind, Layer
 
 Digits = tuple[npt.NDArray[np.uint8], npt.NDArray[np.int64]]
 STEM = Layer("stem.conv", Kind.CONV, (INPUT,), (2, 8, 8), (3, 8, 8), 3, 1, 1, norm=True, relu=True, scale="x")

@@ -2,8 +2,8 @@
 
 import pytest
 
-from protocol.classifier.class_names import MAX_BYTES, Match, class_list_error, match, question, sendable
-from protocol.wire.messages import MAX_CLASS_NAME
+from bitfleet.protocol.classifier.class_names import MAX_BYTES, Match, class_list_error, match, question, sendable
+from bitfleet.protocol.wire.messages import MAX_CLASS_NAME
 
 
 def test_a_name_that_is_not_utf_8_finds_its_class() -> None:

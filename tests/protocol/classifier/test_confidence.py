@@ -3,11 +3,11 @@
 import numpy as np
 import pytest
 
-from protocol.classifier import confidence, estimates, feature_sums, ridge
-from protocol.classifier.accuracy import Claim
-from protocol.classifier.confidence import Centres
-from protocol.classifier.feature_sums import FOLDS, FeatureSums
-from protocol.classifier.held_out import decode, encode
+from bitfleet.protocol.classifier import confidence, estimates, feature_sums, ridge
+from bitfleet.protocol.classifier.accuracy import Claim
+from bitfleet.protocol.classifier.confidence import Centres
+from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums
+from bitfleet.protocol.classifier.held_out import decode, encode
 
 pytestmark = pytest.mark.quick
 INPUTS, CLASSES = 48, 4

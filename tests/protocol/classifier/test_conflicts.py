@@ -6,10 +6,10 @@ from operator import add
 import numpy as np
 import pytest
 
-from protocol.classifier import ridge
-from protocol.classifier._conflicts import Cause, Examiner, HoldOutCodes, _left_out_scores
-from protocol.classifier._sides import Sides, Standing
-from protocol.classifier.feature_sums import FOLDS, FeatureSums
+from bitfleet.protocol.classifier import ridge
+from bitfleet.protocol.classifier.conflicts import Cause, Examiner, HoldOutCodes, _left_out_scores
+from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums
+from bitfleet.protocol.classifier.sides import Sides, Standing
 
 pytestmark = pytest.mark.quick
 CLASSES, INPUTS = 4, 96

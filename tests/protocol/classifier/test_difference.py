@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from protocol.classifier._difference import Difference
+from bitfleet.protocol.classifier.difference import Difference
 
 PICTURES = 300
 

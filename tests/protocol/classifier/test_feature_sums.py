@@ -3,10 +3,10 @@
 import numpy as np
 import pytest
 
-from protocol.classifier import feature_sums, held_out
-from protocol.classifier.feature_sums import FOLDS, FeatureSums
-from protocol.classifier.held_out import HeldOut
-from protocol.errors import LocalProtocolError, Malformed, RemoteProtocolError
+from bitfleet.protocol.classifier import feature_sums, held_out
+from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums
+from bitfleet.protocol.classifier.held_out import HeldOut
+from bitfleet.protocol.errors import LocalProtocolError, Malformed, RemoteProtocolError
 
 pytestmark = pytest.mark.quick
 BACKBONE, SOURCE = b"b" * 32, b"s" * 32

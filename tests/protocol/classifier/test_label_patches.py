@@ -6,11 +6,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from protocol.classifier import _held_out_patch, _low_rank, _sums_patch, feature_sums, held_out, ridge, turns
-from protocol.classifier._low_rank import MAX_RANK, MAX_VALUE
-from protocol.classifier._sums_upload import SumsUpload
-from protocol.classifier.feature_sums import FOLDS, FeatureSums
-from protocol.errors import Incomplete, Malformed
+from bitfleet.protocol.classifier import feature_sums, flips, held_out, held_out_patch, low_rank, ridge, sums_patch
+from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums
+from bitfleet.protocol.classifier.low_rank import MAX_RANK, MAX_VALUE
+from bitfleet.protocol.classifier.sums_upload import SumsUpload
+from bitfleet.protocol.errors import Incomplete, Malformed
 
 INPUTS = 256
 CLASSES = 5
@@ -27,31 +27,31 @@ CODES_VNI = drawn_codes()
 
 
 def sums_of(count: int, orientations: int = 1) -> FeatureSums:
-    return turns.sums_of(CODES_VNI[:orientations, :count], LABELS_N[:count], np.arange(count) % FOLDS)
+    return flips.sums_of(CODES_VNI[:orientations, :count], LABELS_N[:count], np.arange(count) % FOLDS)
 
 
 def patch_of(base: FeatureSums, sums: FeatureSums) -> bytes:
-    header = replace(feature_sums.header_of(sums, b"", b""), digest=_sums_patch.digest_of(sums))
-    return _sums_patch.make(base, _sums_patch.digest_of(base), header, sums)
+    header = replace(feature_sums.header_of(sums, b"", b""), digest=sums_patch.digest_of(sums))
+    return sums_patch.make(base, sums_patch.digest_of(base), header, sums)
 
 
 def classifiers_of(count: int) -> held_out.HeldOut:
     sums = sums_of(count)
-    return _held_out_patch.on_grid(ridge.solve(sums, 0.1, INPUTS // 2).held_out, sums, 0.1, INPUTS // 2)
+    return held_out_patch.on_grid(ridge.solve(sums, 0.1, INPUTS // 2).held_out, sums, 0.1, INPUTS // 2)
 
 
 @pytest.mark.parametrize("orientations", [1, 4])
 def test_a_picture_costs_a_column_for_each_orientation_however_many_others_there_are(orientations):
     for count in (20, 399):
         patch = patch_of(sums_of(count, orientations), sums_of(count + 1, orientations))
-        assert _sums_patch.read(patch).rank == orientations
+        assert sums_patch.read(patch).rank == orientations
         assert len(patch) < 400 + INPUTS * (orientations + 1)
 
 
 def test_several_patches_are_applied_at_once():
     states = [sums_of(count, 4) for count in (30, 31, 12, 15)]
     patches = map(patch_of, states, states[1:])
-    _, found = _sums_patch.apply(states[0], [_sums_patch.read(each) for each in patches])
+    _, found = sums_patch.apply(states[0], [sums_patch.read(each) for each in patches])
     assert feature_sums.encode(found, b"", b"") == feature_sums.encode(states[-1], b"", b"")
 
 
@@ -59,14 +59,14 @@ def test_several_patches_are_applied_at_once():
 def test_the_largest_rank_with_the_largest_values_is_exact_and_one_more_column_is_too_many():
     upper_II = np.triu(np.random.default_rng(0).choice([-MAX_VALUE, MAX_VALUE], (MAX_RANK + 1, MAX_RANK + 1)))
     matrix_II = upper_II + np.triu(upper_II, 1).T
-    assert _low_rank.spanning_columns(matrix_II) is None
-    columns = _low_rank.spanning_columns(matrix_II[1:, 1:])
-    np.testing.assert_array_equal(_low_rank.rebuild([columns]), matrix_II[1:, 1:])
+    assert low_rank.spanning_columns(matrix_II) is None
+    columns = low_rank.spanning_columns(matrix_II[1:, 1:])
+    np.testing.assert_array_equal(low_rank.rebuild([columns]), matrix_II[1:, 1:])
 
 
-@pytest.mark.parametrize("matrix", [[[0, 1], [1, 0]], [[MAX_VALUE + 1, 0], [0, 0]], [[_low_rank.PRIME]]])
+@pytest.mark.parametrize("matrix", [[[0, 1], [1, 0]], [[MAX_VALUE + 1, 0], [0, 0]], [[low_rank.PRIME]]])
 def test_a_change_that_columns_cannot_express_has_no_patch(matrix):
-    assert _low_rank.spanning_columns(np.array(matrix)) is None
+    assert low_rank.spanning_columns(np.array(matrix)) is None
 
 
 @pytest.mark.parametrize("values", [[], [0, 0], [1, 300, 70_000], [-1, 5], [1 << 56]])
@@ -94,12 +94,12 @@ def test_an_upload_is_split_into_sections_that_stand_alone():
 
 def test_classifiers_after_a_label_take_a_fifth_of_their_size():
     before, after = (held_out.encode(classifiers_of(count)) for count in (200, 201))
-    patch = _held_out_patch.make(before, after)
-    assert _held_out_patch.apply(before, patch, len(after)) == after
+    patch = held_out_patch.make(before, after)
+    assert held_out_patch.apply(before, patch, len(after)) == after
     assert len(patch) < len(after) / 5
-    assert feature_sums.read_start(patch, _held_out_patch.MAGIC, 1000)[0][4] == _held_out_patch.RANK
+    assert feature_sums.read_start(patch, held_out_patch.MAGIC, 1000)[0][4] == held_out_patch.RANK
     with pytest.raises(Malformed, match="expected 1 to 100"):
-        _held_out_patch.apply(before, patch, 100)
+        held_out_patch.apply(before, patch, 100)
 
 
 @pytest.mark.parametrize("count", [5, 200])
@@ -113,4 +113,4 @@ def test_the_grid_hardly_changes_the_scores_of_new_pictures_and_gives_no_weights
 
 def test_classifiers_with_a_negative_zero_travel_whole():
     data = held_out.encode(held_out.HeldOut(np.arange(2), np.full((FOLDS, 2, 3), -0.0, np.float32)))
-    assert _held_out_patch.make(b"", data) is None
+    assert held_out_patch.make(b"", data) is None

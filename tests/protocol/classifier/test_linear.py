@@ -3,11 +3,11 @@
 import numpy as np
 import pytest
 
-from protocol.classifier import ridge
-from protocol.classifier._linear import UNKNOWN_ANSWER, UNSURE_ANSWER, LinearClassifier, count_results
-from protocol.classifier._start import StartClassifier
-from protocol.classifier.confidence import Centres
-from protocol.classifier.feature_sums import FeatureSums
+from bitfleet.protocol.classifier import ridge
+from bitfleet.protocol.classifier.confidence import Centres
+from bitfleet.protocol.classifier.feature_sums import FeatureSums
+from bitfleet.protocol.classifier.linear import UNKNOWN_ANSWER, UNSURE_ANSWER, LinearClassifier, count_results
+from bitfleet.protocol.classifier.start import StartClassifier
 
 
 def test_a_picture_answers_the_question_of_its_label():

@@ -3,10 +3,10 @@
 import numpy as np
 import pytest
 
-from protocol.classifier import _site, ridge, turns
-from protocol.classifier._site import Adapter
-from protocol.classifier.feature_sums import FOLDS, FeatureSums, coarse
-from protocol.classifier.rows import Rows
+from bitfleet.protocol.classifier import flips, ridge, site
+from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums, coarse
+from bitfleet.protocol.classifier.rows import Rows
+from bitfleet.protocol.classifier.site import Adapter
 
 FEATURES = 48
 CLASSES = 4
@@ -68,11 +68,11 @@ def test_labels_win_over_a_class_that_the_site_lacks():
 def test_sums_give_the_same_classifier_as_rows_with_flipped_copies():
     codes_NI, labels_N, folds_N = pictures(0, [9, 5, 7])
     both_VNI = np.stack([codes_NI, codes_NI[:, ::-1]])
-    means_NI, contrasts_DI = turns.means_and_contrasts(both_VNI)
+    means_NI, contrasts_DI = flips.means_and_contrasts(both_VNI)
     x_RJ = np.column_stack([np.vstack([coarse(means_NI), contrasts_DI]), np.repeat([1, 0], len(labels_N))])
     fleet = adapter()
     from_rows_KJ = fleet.adapted(Rows(x_RJ, np.tile(labels_N, 2), np.tile(folds_N, 2)))
-    np.testing.assert_allclose(fleet.adapted(turns.sums_of(both_VNI, labels_N, folds_N)), from_rows_KJ, atol=1e-8)
+    np.testing.assert_allclose(fleet.adapted(flips.sums_of(both_VNI, labels_N, folds_N)), from_rows_KJ, atol=1e-8)
 
 
 def test_folds_that_are_held_back_together_are_adapted_as_each_alone_would_be():
@@ -112,7 +112,7 @@ def test_guesses_help_a_site_without_labels():
 
 
 @pytest.mark.parametrize(
-    ("labelled", "unlabelled"), [(0, _site.LEAST_UNLABELLED - 1), (_site.MOST_LABELS + 1, _site.MOST_UNLABELLED)]
+    ("labelled", "unlabelled"), [(0, site.LEAST_UNLABELLED - 1), (site.MOST_LABELS + 1, site.MOST_UNLABELLED)]
 )
 def test_guesses_need_enough_pictures_and_few_labels(labelled, unlabelled):
     unlabelled_UI = coarse(pictures(0, [unlabelled // 2, unlabelled - unlabelled // 2])[0])

@@ -4,10 +4,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
-from protocol.codec.bitpack import pack, packed_bytes, unpack
-from protocol.errors import LocalProtocolError, Malformed
-from protocol.model.precision import UInt8
-from protocol.wire.reader import Reader
+from bitfleet.protocol.codec.bitpack import pack, packed_bytes, unpack
+from bitfleet.protocol.errors import LocalProtocolError, Malformed
+from bitfleet.protocol.model.precision import UInt8
+from bitfleet.protocol.wire.reader import Reader
 
 
 def plain_pack(codes: list[int], bits: int) -> bytes:

@@ -8,20 +8,20 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 from support.contracts.codec_contract import SEED, CodecContract
 
-from protocol.codec.base import TensorCodec
-from protocol.codec.eden import LEVELS, Eden
-from protocol.codec.floats import Half, Plain
-from protocol.codec.huffman import Huffman
-from protocol.codec.range_coder import RangeCoder
-from protocol.codec.rotation import BLOCK, blocks, matrix, padded_size, rotated, signs, stream, unrotated
-from protocol.codec.sign import Sign, StochasticSign
-from protocol.codec.sparse import Clusters, Sparse, largest
-from protocol.codec.step import Step
-from protocol.codec.together import Floats, GroupCodec, Halves, Ranges
-from protocol.codec.uniform import Uniform
-from protocol.errors import Incomplete, Malformed
-from protocol.model.precision import Float32
-from protocol.wire.reader import Reader
+from bitfleet.protocol.codec.base import TensorCodec
+from bitfleet.protocol.codec.eden import LEVELS, Eden
+from bitfleet.protocol.codec.floats import Half, Plain
+from bitfleet.protocol.codec.huffman import Huffman
+from bitfleet.protocol.codec.range_coder import RangeCoder
+from bitfleet.protocol.codec.rotation import BLOCK, blocks, matrix, padded_size, rotated, signs, stream, unrotated
+from bitfleet.protocol.codec.sign import Sign, StochasticSign
+from bitfleet.protocol.codec.sparse import Clusters, Sparse, largest
+from bitfleet.protocol.codec.step import Step
+from bitfleet.protocol.codec.together import Floats, GroupCodec, Halves, Ranges
+from bitfleet.protocol.codec.uniform import Uniform
+from bitfleet.protocol.errors import Incomplete, Malformed
+from bitfleet.protocol.model.precision import Float32
+from bitfleet.protocol.wire.reader import Reader
 
 RNG = np.random.default_rng(0)
 VALUES = RNG.normal(size=1000).astype(np.float32)

@@ -4,15 +4,15 @@ import numpy as np
 import pytest
 from support.contracts.coder_contract import AWKWARD, CoderContract, ratio, zipf
 
-from protocol.codec.bitpack import Bitpack
-from protocol.codec.golomb import Golomb
-from protocol.codec.huffman import Huffman
-from protocol.codec.range_coder import ContextCoder, RangeCoder
-from protocol.codec.range_queue import LibraryDecoder, LibraryEncoder, PlainDecoder, PlainEncoder
-from protocol.codec.varint import read_varint, varint
-from protocol.errors import Malformed
-from protocol.model.precision import UInt8
-from protocol.wire.reader import Reader
+from bitfleet.protocol.codec.bitpack import Bitpack
+from bitfleet.protocol.codec.golomb import Golomb
+from bitfleet.protocol.codec.huffman import Huffman
+from bitfleet.protocol.codec.range_coder import ContextCoder, RangeCoder
+from bitfleet.protocol.codec.range_queue import LibraryDecoder, LibraryEncoder, PlainDecoder, PlainEncoder
+from bitfleet.protocol.codec.varint import read_varint, varint
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.model.precision import UInt8
+from bitfleet.protocol.wire.reader import Reader
 
 
 def sparse(count: int, share: float, symbols: int) -> UInt8:

@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 from support.inputs.strategies import SMALL, random_tensors
 
-from protocol.codec.payload import MOMENTUM, Content, Header, decode, encode_with_feedback
-from protocol.model.architecture import Role, Tensors
-from protocol.model.precision import Precision
+from bitfleet.protocol.codec.payload import MOMENTUM, Content, Header, decode, encode_with_feedback
+from bitfleet.protocol.model.architecture import Role, Tensors
+from bitfleet.protocol.model.precision import Precision
 
 W4A8 = Precision.parse("W4A8")
 HEADER = Header(SMALL.spec, "ef+sign", "W4A8", Content.DELTA, pictures=40)

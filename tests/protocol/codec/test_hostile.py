@@ -11,20 +11,20 @@ from hypothesis import strategies as st
 from support.contracts.hostile import assert_bounded, survives
 from support.inputs.strategies import SMALL, random_tensors
 
-from protocol.codec.base import Coder
-from protocol.codec.bitpack import packed_bytes
-from protocol.codec.golomb import Golomb
-from protocol.codec.huffman import Huffman
-from protocol.codec.payload import VOTED, Content, Header, decode, encode, read_header
-from protocol.codec.range_coder import ContextCoder, RangeCoder
-from protocol.codec.range_queue import LibraryDecoder, LibraryEncoder, PlainDecoder, PlainEncoder
-from protocol.codec.recipe import Recipe
-from protocol.codec.together import Floats, GroupCodec, Halves, Ranges, Sizes
-from protocol.codec.varint import varint
-from protocol.model.precision import Float32, Precision
-from protocol.networks import cnn4, resnet18
-from protocol.wire.reader import Reader
-from protocol.wire.schema import to_map
+from bitfleet.protocol.codec.base import Coder
+from bitfleet.protocol.codec.bitpack import packed_bytes
+from bitfleet.protocol.codec.golomb import Golomb
+from bitfleet.protocol.codec.huffman import Huffman
+from bitfleet.protocol.codec.payload import VOTED, Content, Header, decode, encode, read_header
+from bitfleet.protocol.codec.range_coder import ContextCoder, RangeCoder
+from bitfleet.protocol.codec.range_queue import LibraryDecoder, LibraryEncoder, PlainDecoder, PlainEncoder
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.codec.together import Floats, GroupCodec, Halves, Ranges, Sizes
+from bitfleet.protocol.codec.varint import varint
+from bitfleet.protocol.model.precision import Float32, Precision
+from bitfleet.protocol.networks import cnn4, resnet18
+from bitfleet.protocol.wire.reader import Reader
+from bitfleet.protocol.wire.schema import to_map
 
 N = 1 << 15
 GOLOMB, HUFFMAN = Golomb(), Huffman()

@@ -7,10 +7,10 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 from support.contracts.codec_contract import SEED, CodecContract
 
-from protocol.codec.klt import Klt
-from protocol.errors import Malformed
-from protocol.model.precision import Float32
-from protocol.wire.reader import Reader
+from bitfleet.protocol.codec.klt import Klt
+from bitfleet.protocol.errors import Malformed
+from bitfleet.protocol.model.precision import Float32
+from bitfleet.protocol.wire.reader import Reader
 
 RNG = np.random.default_rng(0)
 ROWS, COLUMNS = 40, 300

@@ -11,12 +11,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.inputs.strategies import SMALL, random_tensors
 
-from protocol.codec.payload import VOTED, Content, Header, decode, encode, fp32_bytes
-from protocol.codec.recipe import DEFAULT_RECIPE
-from protocol.errors import Incomplete, LocalProtocolError, Malformed, RemoteProtocolError, Unsupported
-from protocol.model.architecture import MOMENTS, Role
-from protocol.model.precision import Precision
-from protocol.networks import resnet18
+from bitfleet.protocol.codec.payload import VOTED, Content, Header, decode, encode, fp32_bytes
+from bitfleet.protocol.codec.recipe import DEFAULT_RECIPE
+from bitfleet.protocol.errors import Incomplete, LocalProtocolError, Malformed, RemoteProtocolError, Unsupported
+from bitfleet.protocol.model.architecture import MOMENTS, Role
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import resnet18
 
 pytestmark = pytest.mark.quick
 

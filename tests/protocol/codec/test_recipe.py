@@ -3,12 +3,12 @@ from compatibility.golden import RECIPES
 from hypothesis import given
 from hypothesis import strategies as st
 
-from protocol.codec.recipe import DEFAULT_RECIPE, STAGES, Recipe
-from protocol.codec.sign import Sign
-from protocol.codec.sparse import Clusters, Sparse
-from protocol.codec.step import Step
-from protocol.codec.together import Floats, Halves, Ranges
-from protocol.errors import Unsupported
+from bitfleet.protocol.codec.recipe import DEFAULT_RECIPE, STAGES, Recipe
+from bitfleet.protocol.codec.sign import Sign
+from bitfleet.protocol.codec.sparse import Clusters, Sparse
+from bitfleet.protocol.codec.step import Step
+from bitfleet.protocol.codec.together import Floats, Halves, Ranges
+from bitfleet.protocol.errors import Unsupported
 
 
 @pytest.mark.parametrize("text", RECIPES)

@@ -3,13 +3,13 @@
 import numpy as np
 import pytest
 
-from protocol.codec.base import RunCodec
-from protocol.codec.coded import Coded
-from protocol.codec.eden import Eden
-from protocol.codec.run import RunLayout, SignRun
-from protocol.codec.sign import Sign, StochasticSign
-from protocol.errors import RemoteProtocolError
-from protocol.wire.reader import Reader
+from bitfleet.protocol.codec.base import RunCodec
+from bitfleet.protocol.codec.coded import Coded
+from bitfleet.protocol.codec.eden import Eden
+from bitfleet.protocol.codec.run import RunLayout, SignRun
+from bitfleet.protocol.codec.sign import Sign, StochasticSign
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.wire.reader import Reader
 
 COUNTS = (1, 64, 5000, 17, 4096, 71)
 SEEDS = tuple(range(100, 100 + len(COUNTS)))

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from protocol.costs.backends import choose
-from protocol.wire.messages import Backend, EnergySource
+from bitfleet.protocol.costs.backends import choose
+from bitfleet.protocol.wire.messages import Backend, EnergySource
 
 CPUS = [Backend("W8A8", "cpu", *each) for each in ((1, 100.0, 100.0), (2, 55.0, 90.0), (4, 35.0, 120.0))]
 GPU = Backend("W8A8", "cuda", 4, 5.0, 30.0, EnergySource.MEASURED)

@@ -2,13 +2,13 @@
 
 import pytest
 
-from protocol import networks
-from protocol.costs._ranges import predicted_range_ms
-from protocol.costs.boards import OTHER_ARM, board_of, idle_watts
-from protocol.costs.speed import predicted_ms
-from protocol.costs.training_time import pytorch_inferences
-from protocol.model.precision import FP32, Precision
-from protocol.model.rungs import parse_rung
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.boards import OTHER_ARM, board_of, idle_watts
+from bitfleet.protocol.costs.ranges import predicted_range_ms
+from bitfleet.protocol.costs.speed import predicted_ms
+from bitfleet.protocol.costs.training_time import pytorch_inferences
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.model.rungs import parse_rung
 
 W8A8 = Precision(8, 8)
 RESNET18 = networks.parse("resnet18:width=1,stem=7x7,input=3x224x224,classes=1000")

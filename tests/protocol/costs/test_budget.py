@@ -2,7 +2,7 @@
 
 import pytest
 
-from protocol.costs.budget import Budget, idle_j_per_day
+from bitfleet.protocol.costs.budget import Budget, idle_j_per_day
 
 pytestmark = pytest.mark.quick
 

@@ -1,6 +1,6 @@
 import pytest
 
-from protocol.costs.energy import (
+from bitfleet.protocol.costs.energy import (
     DRAM_WORD_PJ,
     FP32_MULTIPLY_ADD_PJ,
     bops,
@@ -9,9 +9,9 @@ from protocol.costs.energy import (
     passes_of,
     training_energy_mj,
 )
-from protocol.model.architecture import Kind
-from protocol.model.precision import FP32, Precision
-from protocol.networks import cnn4, fedzip_cnn, mobile, resnet18, vgg_small
+from bitfleet.protocol.model.architecture import Kind
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.networks import cnn4, fedzip_cnn, mobile, resnet18, vgg_small
 
 NETWORK = resnet18()
 

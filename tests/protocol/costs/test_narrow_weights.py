@@ -2,10 +2,10 @@
 
 import pytest
 
-from edge.board_check.synthetic import NETWORK
-from protocol import networks
-from protocol.costs.speed import relative_time
-from protocol.model.rungs import parse_rung
+from bitfleet.edge.board_check.synthetic import NETWORK
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.speed import relative_time
+from bitfleet.protocol.model.rungs import parse_rung
 
 
 def share_of_eight_bits(precision: str, pixels: int, kernels: str) -> float:

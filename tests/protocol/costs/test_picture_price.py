@@ -6,15 +6,15 @@ from pathlib import Path
 
 import pytest
 
-from edge.board_check.synthetic import NETWORK
-from protocol import networks
-from protocol._stored import from_stored
-from protocol.costs._picture_price import LASTS_S, BookedPrice
-from protocol.costs.budget import HOUR_S
-from protocol.costs.speed import relative_time
-from protocol.model.rungs import parse_rung
-from protocol.wire.messages import Cost, EnergySource, FrameCost
-from protocol.wire.spending import Spending
+from bitfleet.edge.board_check.synthetic import NETWORK
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.budget import HOUR_S
+from bitfleet.protocol.costs.picture_price import LASTS_S, BookedPrice
+from bitfleet.protocol.costs.speed import relative_time
+from bitfleet.protocol.model.rungs import parse_rung
+from bitfleet.protocol.stored import from_stored
+from bitfleet.protocol.wire.messages import Cost, EnergySource, FrameCost
+from bitfleet.protocol.wire.spending import Spending
 
 COSTS = (Cost("top", 4.0, 30.0, EnergySource.MODELLED), Cost("low", 1.0, 10.0, EnergySource.MODELLED))
 SIDES = {"top": 224, "low": 96}

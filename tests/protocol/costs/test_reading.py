@@ -2,8 +2,8 @@
 
 import pytest
 
-from aggregator.storage.records import DeviceInfo
-from protocol.wire.messages import FrameCost
+from bitfleet.aggregator.storage.records import DeviceInfo
+from bitfleet.protocol.wire.messages import FrameCost
 
 pytestmark = pytest.mark.quick
 COSTS = (FrameCost(224, 36.0), FrameCost(64, 16.0), FrameCost(96, 20.0))

@@ -1,14 +1,14 @@
 """Predictions for MobileNetV2's fine-tuning, against the recorded benchmark."""
 
 import pytest
-from bitfleet.package.source import ROOT
 from evidence import read
 
-from protocol import networks
-from protocol.costs.training_memory import peak_bytes
-from protocol.costs.training_time import inferences_per_sample, training_work
-from protocol.model.method import Method
-from protocol.model.precision import Precision
+from bitfleet.package.source import ROOT
+from bitfleet.protocol import networks
+from bitfleet.protocol.costs.training_memory import peak_bytes
+from bitfleet.protocol.costs.training_time import inferences_per_sample, training_work
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.precision import Precision
 
 SPEC = "mobilenetv2-layout:width=1,input=3x{0}x{0},classes=10,zero=114"
 TOP = networks.parse(SPEC.format(128))

@@ -3,10 +3,10 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from protocol.errors import Malformed, RemoteProtocolError, Unsupported
-from protocol.model.architecture import MOMENTS, PROFILE, Kind, Norm, Role
-from protocol.model.precision import FP32, Precision
-from protocol.networks import parse, resnet18
+from bitfleet.protocol.errors import Malformed, RemoteProtocolError, Unsupported
+from bitfleet.protocol.model.architecture import MOMENTS, PROFILE, Kind, Norm, Role
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.networks import parse, resnet18
 
 W4A8, W1A8 = Precision.parse("W4A8"), Precision.parse("W1A8")
 

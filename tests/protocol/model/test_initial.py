@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 from support.inputs.strategies import PRECISIONS, SMALL
 
-from protocol.model.architecture import PROFILE, Role, Tensors
-from protocol.model.initial import derive_profile, initial_tensors
-from protocol.model.precision import Precision, fitted_step
-from protocol.networks import resnet18
+from bitfleet.protocol.model.architecture import PROFILE, Role, Tensors
+from bitfleet.protocol.model.initial import derive_profile, initial_tensors
+from bitfleet.protocol.model.precision import Precision, fitted_step
+from bitfleet.protocol.networks import resnet18
 
 
 def shared_of(tensors: Tensors, precision: Precision) -> Tensors:

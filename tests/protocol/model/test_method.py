@@ -1,8 +1,8 @@
 import pytest
 
-from protocol.errors import Unsupported
-from protocol.model.method import ALIASES, METHODS, Method
-from protocol.model.precision import FP32, MAX_PROFILES, Precision, join, parse_several
+from bitfleet.protocol.errors import Unsupported
+from bitfleet.protocol.model.method import ALIASES, METHODS, Method
+from bitfleet.protocol.model.precision import FP32, MAX_PROFILES, Precision, join, parse_several
 
 FLEET = (Precision(4, 8), Precision(8, 8), Precision(1, 8))
 

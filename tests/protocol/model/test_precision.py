@@ -3,8 +3,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from protocol.errors import Unsupported
-from protocol.model.precision import Precision, binary_step, code_book, fitted_step, max_code, quantize_weight
+from bitfleet.protocol.errors import Unsupported
+from bitfleet.protocol.model.precision import Precision, binary_step, code_book, fitted_step, max_code, quantize_weight
 
 pytestmark = pytest.mark.quick
 

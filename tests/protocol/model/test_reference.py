@@ -8,15 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from aggregator.merge.global_model import GlobalModel
-from aggregator.settings.downlink import next_step
-from protocol.codec.payload import Content, Header, decode, encode
-from protocol.codec.recipe import Recipe
-from protocol.errors import Malformed, RemoteProtocolError
-from protocol.model.architecture import Role
-from protocol.model.base_model import apply_step, cheapest, length, state_of
-from protocol.model.precision import Precision, join
-from protocol.wire.messages import Step
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.settings.downlink import next_step
+from bitfleet.protocol.codec.payload import Content, Header, decode, encode
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.errors import Malformed, RemoteProtocolError
+from bitfleet.protocol.model.architecture import Role
+from bitfleet.protocol.model.base_model import apply_step, cheapest, length, state_of
+from bitfleet.protocol.model.precision import Precision, join
+from bitfleet.protocol.wire.messages import Step
 
 SPEC = "cnn4:width=0.25,input=1x8x8,classes=10"
 PRECISIONS = (Precision(8, 8), Precision(2, 8))

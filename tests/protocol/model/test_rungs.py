@@ -3,13 +3,13 @@
 import numpy as np
 import pytest
 
-from protocol.classifier.feature_sums import FOLDS
-from protocol.classifier.held_out import HeldOut, Score, decode_score, encode_score
-from protocol.errors import RemoteProtocolError, Unsupported
-from protocol.model._rung_names import parse_typed, stored_name, typed_precision, with_pixels
-from protocol.model.pooling import cells
-from protocol.model.rungs import network_of, parse_rung, precision_of
-from protocol.networks import resnet18_layout
+from bitfleet.protocol.classifier.feature_sums import FOLDS
+from bitfleet.protocol.classifier.held_out import HeldOut, Score, decode_score, encode_score
+from bitfleet.protocol.errors import RemoteProtocolError, Unsupported
+from bitfleet.protocol.model.pooling import cells
+from bitfleet.protocol.model.rung_names import parse_typed, stored_name, typed_precision, with_pixels
+from bitfleet.protocol.model.rungs import network_of, parse_rung, precision_of
+from bitfleet.protocol.networks import resnet18_layout
 
 
 def test_a_rung_is_a_precision_and_a_width() -> None:

@@ -6,8 +6,8 @@ import independent
 import pytest
 from kit import patch_of, vectors
 
-from protocol.errors import RemoteProtocolError
-from protocol.model import weight_patch
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.model import weight_patch
 
 EXAMPLES = {each["name"]: patch_of(each) for each in vectors("3-payloads/weight-patches.json")}
 

@@ -5,12 +5,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from protocol.errors import Unsupported
-from protocol.model.architecture import Norm, Role
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision, quantize_weight, step_of
-from protocol.model.weights import NESTED_BITS, coded_weight, leading_bits, standardized
-from protocol.networks import cnn4
+from bitfleet.protocol.errors import Unsupported
+from bitfleet.protocol.model.architecture import Norm, Role
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision, quantize_weight, step_of
+from bitfleet.protocol.model.weights import NESTED_BITS, coded_weight, leading_bits, standardized
+from bitfleet.protocol.networks import cnn4
 
 CODES = np.arange(-64, 65, dtype=np.int8)
 

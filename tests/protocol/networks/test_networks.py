@@ -6,10 +6,10 @@ from itertools import product
 import pytest
 from support.inputs.strategies import TRAINABLE_FAMILIES
 
-from protocol.errors import Malformed, RemoteProtocolError, Unsupported
-from protocol.model.architecture import INPUT, Architecture, Kind, Norm, Role, crop_of
-from protocol.model.precision import FP32, Precision
-from protocol.networks import (
+from bitfleet.protocol.errors import Malformed, RemoteProtocolError, Unsupported
+from bitfleet.protocol.model.architecture import INPUT, Architecture, Kind, Norm, Role, crop_of
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.networks import (
     FAMILIES,
     binary18,
     cnn4,

@@ -6,8 +6,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from bitfleet.machine.extension import BINARY, QUANTIZED, flags, sources
 from support.servers.programs import needs
+
+from bitfleet.machine.extension import BINARY, QUANTIZED, flags, sources
 
 pytestmark = pytest.mark.processes
 HERE = Path(__file__).parent

@@ -9,9 +9,9 @@ import pytest
 from support.fleets import masked_devices
 from support.fleets.masked_devices import LANE_BITS, ROUND_ID, TERMS, key_of, seeds_of
 
-from protocol.errors import Forged, RemoteProtocolError
-from protocol.privacy.device_set import DeviceSet, Member, SetRefused, open_seeds
-from protocol.privacy.sealing import HelperKey, Origin, check_helper, introduce, sign_boxes
+from bitfleet.protocol.errors import Forged, RemoteProtocolError
+from bitfleet.protocol.privacy.device_set import DeviceSet, Member, SetRefused, open_seeds
+from bitfleet.protocol.privacy.sealing import HelperKey, Origin, check_helper, introduce, sign_boxes
 
 KEYS = tuple(HelperKey(sha256(name).digest()) for name in (b"hall", b"library"))
 HELPERS = tuple(key.public for key in KEYS)

@@ -4,13 +4,13 @@ import numpy as np
 import pytest
 from support.fleets.masked_devices import key_of
 
-from protocol.classifier import feature_sums
-from protocol.classifier.feature_sums import FOLDS, FeatureSums
-from protocol.errors import LocalProtocolError, Malformed, RemoteProtocolError
-from protocol.privacy import masked_sums
-from protocol.privacy.masked_sums import LANE_BITS, MAX_PICTURES, MaskedSumsHeader
-from protocol.privacy.masks import MaskedSum, sum_of_masks
-from protocol.privacy.sealing import HelperKey, Origin, introduce
+from bitfleet.protocol.classifier import feature_sums
+from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums
+from bitfleet.protocol.errors import LocalProtocolError, Malformed, RemoteProtocolError
+from bitfleet.protocol.privacy import masked_sums
+from bitfleet.protocol.privacy.masked_sums import LANE_BITS, MAX_PICTURES, MaskedSumsHeader
+from bitfleet.protocol.privacy.masks import MaskedSum, sum_of_masks
+from bitfleet.protocol.privacy.sealing import HelperKey, Origin, introduce
 
 INPUTS, CLASSES = 12, 5
 HEADER = MaskedSumsHeader(b"b" * 32, b"s" * 32, INPUTS, CLASSES)

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from protocol.errors import LocalProtocolError, Malformed
-from protocol.privacy.masks import Lanes, MaskedSum, lane_bits, masked, masked_numbers, sum_of_masks
+from bitfleet.protocol.errors import LocalProtocolError, Malformed
+from bitfleet.protocol.privacy.masks import Lanes, MaskedSum, lane_bits, masked, masked_numbers, sum_of_masks
 
 
 def seed_of(*words: object) -> bytes:

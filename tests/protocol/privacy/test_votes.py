@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 from support.inputs.strategies import SMALL
 
-from protocol.codec.payload import Content, Header, encode, read
-from protocol.errors import LocalProtocolError, Malformed, RemoteProtocolError
-from protocol.privacy import votes
-from protocol.privacy.votes import LARGEST, UNIT, draw, leanings, squared_limit
+from bitfleet.protocol.codec.payload import Content, Header, encode, read
+from bitfleet.protocol.errors import LocalProtocolError, Malformed, RemoteProtocolError
+from bitfleet.protocol.privacy import votes
+from bitfleet.protocol.privacy.votes import LARGEST, UNIT, draw, leanings, squared_limit
 
 HEADER = Header(SMALL.spec, "stosign", "W4A8", Content.VOTES, pictures=0)
 

@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from protocol.errors import LocalProtocolError, Malformed, Refusal, RemoteProtocolError
-from protocol.wire.chunks import Assembly, chunk_at, chunk_count, from_bitmap, to_bitmap
-from protocol.wire.messages import MAX_CHUNKS, MAX_PAYLOAD_BYTES
+from bitfleet.protocol.errors import LocalProtocolError, Malformed, Refusal, RemoteProtocolError
+from bitfleet.protocol.wire.chunks import Assembly, chunk_at, chunk_count, from_bitmap, to_bitmap
+from bitfleet.protocol.wire.messages import MAX_CHUNKS, MAX_PAYLOAD_BYTES
 
 
 @given(st.binary(min_size=1, max_size=200), st.integers(1, 64), st.randoms())

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.inputs.strategies import messages
 
-from protocol.errors import (
+from bitfleet.protocol.errors import (
     Forged,
     Incomplete,
     LocalProtocolError,
@@ -17,10 +17,10 @@ from protocol.errors import (
     Replayed,
     Unsupported,
 )
-from protocol.wire.envelope import Envelope, Stamp, open_envelope, seal
-from protocol.wire.messages import Decline, DeclineReason, Message, State, Status
-from protocol.wire.replay import NOTHING_SEEN, admit
-from protocol.wire.signing import SigningKey
+from bitfleet.protocol.wire.envelope import Envelope, Stamp, open_envelope, seal
+from bitfleet.protocol.wire.messages import Decline, DeclineReason, Message, State, Status
+from bitfleet.protocol.wire.replay import NOTHING_SEEN, admit
+from bitfleet.protocol.wire.signing import SigningKey
 
 pytestmark = pytest.mark.quick
 KEY, OTHER = SigningKey(bytes(range(32))), SigningKey(bytes(32))

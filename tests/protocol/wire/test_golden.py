@@ -6,11 +6,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from protocol.classifier import feature_sums, held_out
-from protocol.codec.payload import decode, encode
-from protocol.model.precision import Precision
-from protocol.wire.envelope import open_envelope
-from protocol.wire.signing import VerifyKey
+from bitfleet.protocol.classifier import feature_sums, held_out
+from bitfleet.protocol.codec.payload import decode, encode
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.wire.envelope import open_envelope
+from bitfleet.protocol.wire.signing import VerifyKey
 
 ROOT = Path(__file__).parents[3]
 FOLDER = ROOT / "tests" / "golden" / "v1"

@@ -10,12 +10,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.contracts.hostile import peak_bytes, survives
 
-from protocol.errors import RemoteProtocolError
-from protocol.wire.chunks import Assembly, chunk_count, from_bitmap
-from protocol.wire.envelope import Envelope, open_envelope
-from protocol.wire.messages import MAX_CHUNKS, MAX_PAYLOAD_BYTES, NUMBERS, TYPES
-from protocol.wire.schema import MAX_MAP_BYTES, from_map, to_map, unpack_map
-from protocol.wire.topics import Topics, UplinkTopic
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.wire.chunks import Assembly, chunk_count, from_bitmap
+from bitfleet.protocol.wire.envelope import Envelope, open_envelope
+from bitfleet.protocol.wire.messages import MAX_CHUNKS, MAX_PAYLOAD_BYTES, NUMBERS, TYPES
+from bitfleet.protocol.wire.schema import MAX_MAP_BYTES, from_map, to_map, unpack_map
+from bitfleet.protocol.wire.topics import Topics, UplinkTopic
 
 TOPIC = "bitfleet/v1/home/d/pi-07/state"
 MAX_MAP_GROWTH = 80 * MAX_MAP_BYTES

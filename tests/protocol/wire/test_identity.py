@@ -2,9 +2,9 @@
 
 import pytest
 
-from protocol.errors import LocalProtocolError
-from protocol.wire.identity import Identity, read_roster
-from protocol.wire.signing import SigningKey
+from bitfleet.protocol.errors import LocalProtocolError
+from bitfleet.protocol.wire.identity import Identity, read_roster
+from bitfleet.protocol.wire.signing import SigningKey
 
 KEYS = {name: SigningKey(bytes([number] * 32)).public.raw for number, name in enumerate(("a", "pi-hall"))}
 LINES = [str(Identity(name, key)) for name, key in KEYS.items()]

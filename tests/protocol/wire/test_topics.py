@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from protocol.errors import LocalProtocolError, Malformed
-from protocol.wire.topics import TopicKind, Topics, UplinkTopic, check_name
+from bitfleet.protocol.errors import LocalProtocolError, Malformed
+from bitfleet.protocol.wire.topics import TopicKind, Topics, UplinkTopic, check_name
 
 TOPICS = Topics("home")
 

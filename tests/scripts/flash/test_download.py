@@ -10,16 +10,16 @@ from threading import Event
 from zipfile import ZipFile
 
 import pytest
+from support.inputs.cards import package
+from support.servers.mqtt_client import eventually
+
+from bitfleet.aggregator.members.cards import Build, Cards, Order, Pictures
+from bitfleet.edge.first_boot.boot_file import BootFile
 from bitfleet.flash import fleet, installer
 from bitfleet.flash.agent_package import TARGET
 from bitfleet.flash.download import Downloads
 from bitfleet.package import debian
-from support.inputs.cards import package
-from support.servers.mqtt_client import eventually
-
-from aggregator.members.cards import Build, Cards, Order, Pictures
-from edge.first_boot.boot_file import BootFile
-from protocol.wire.signing import VerifyKey
+from bitfleet.protocol.wire.signing import VerifyKey
 
 ORDER = Order(device="pi-shed", aggregator="https://10.0.0.2:8700", pictures=Pictures.FOLDER, time_zone="Europe/Berlin")
 

@@ -7,26 +7,26 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.commands.flash_command import AGGREGATOR, flash
+from support.fleets.api_contexts import TOKEN, api_context_of, served
+from support.fleets.fleet import Fleet
+from support.inputs.cards import PI_OS, card, listing, package
+
+from bitfleet import edge
+from bitfleet.aggregator.members import joining
+from bitfleet.aggregator.storage.tables import Token
+from bitfleet.edge.camera.reasons import CameraError
+from bitfleet.edge.camera.sources import stream
+from bitfleet.edge.config import read_config
+from bitfleet.edge.first_boot.boot_file import BootFile
+from bitfleet.edge.first_boot.takeover import take_over
+from bitfleet.edge.machine.waiting import RUN_FOLDER
 from bitfleet.flash import FlashError
 from bitfleet.flash.batch import Card, read_cards
 from bitfleet.flash.boot_partition import find
 from bitfleet.flash.installer import AT_EVERY_BOOT
 from bitfleet.flash.pi_os import Person
 from bitfleet.flash.wifi import WiFi
-from support.commands.flash_command import AGGREGATOR, flash
-from support.fleets.api_contexts import TOKEN, api_context_of, served
-from support.fleets.fleet import Fleet
-from support.inputs.cards import PI_OS, card, listing, package
-
-import edge
-from aggregator.members import joining
-from aggregator.storage.tables import Token
-from edge.camera.reasons import CameraError
-from edge.camera.sources import stream
-from edge.config import read_config
-from edge.first_boot.boot_file import BootFile
-from edge.first_boot.takeover import take_over
-from edge.machine.waiting import RUN_FOLDER
 
 IEEE_TEST_KEY = "f42c6fc52df0ebef9ebb4b90b38a5f902e83fe1b135a70e23aed762e9710a12e"
 """IEEE 802.11-2020, annex J.4.2, the first vector: the password `password` in the network `IEEE`."""

@@ -7,11 +7,12 @@ from configparser import ConfigParser
 from pathlib import Path
 
 import pytest
+from support.servers.programs import needs
+
 from bitfleet.flash import installer
 from bitfleet.flash.pi_os import MEMORY_LIMITS, network_config
 from bitfleet.flash.wifi import WiFi
 from bitfleet.package.debian import SYSTEM
-from support.servers.programs import needs
 
 pytestmark = [pytest.mark.processes, pytest.mark.linux]
 FSTAB = "PARTUUID=1-01  /boot/firmware  vfat    defaults{}    0  2\nPARTUUID=1-02  /  ext4  defaults,noatime  0  1\n"

@@ -8,12 +8,13 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from bitfleet.flash import pi_os
-from bitfleet.flash._login import GROUPS, SUDO, added_logins
-from bitfleet.flash.cloud_init import has_login
 from support.commands.flash_command import AGGREGATOR, flash
 from support.inputs.cards import PI_OS
 from support.servers.programs import needs
+
+from bitfleet.flash import pi_os
+from bitfleet.flash.cloud_init import has_login
+from bitfleet.flash.login import GROUPS, SUDO, added_logins
 
 OLD_KEY = "ssh-ed25519 AAAA old"
 KEY = 'command="echo \\"$HOME\\" \\n" ssh-ed25519 BBBB it\'s `mine`'

@@ -6,18 +6,18 @@ import shutil
 from pathlib import Path
 
 import pytest
+from support.commands.flash_command import AGGREGATOR, flash
+from support.inputs.cards import PI_OS, card, package
+from support.inputs.photographs import photographs
+
+from bitfleet.datasets.load import open_source
+from bitfleet.edge.first_boot.boot_file import BootFile
 from bitfleet.flash import FlashError, pictures
 from bitfleet.flash.boot_partition import find
 from bitfleet.flash.fleet import Fleet
 from bitfleet.flash.installer import AT_EVERY_BOOT
 from bitfleet.local.photo_fleet import link
 from bitfleet.package.release_key import make_key
-from support.commands.flash_command import AGGREGATOR, flash
-from support.inputs.cards import PI_OS, card, package
-from support.inputs.photographs import photographs
-
-from edge.data.load import open_source
-from edge.first_boot.boot_file import BootFile
 
 USER_DATA = """#cloud-config
 hostname: raspberrypi

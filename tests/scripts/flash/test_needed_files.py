@@ -7,11 +7,11 @@ from shutil import make_archive
 from zipfile import ZipFile
 
 import pytest
-from bitfleet.flash.pictures import packed
 from support.inputs.photographs import photographs
 
-from edge.data.load import open_source
-from edge.first_boot.boot_file import BootFile
+from bitfleet.datasets.load import open_source
+from bitfleet.edge.first_boot.boot_file import BootFile
+from bitfleet.flash.pictures import packed
 
 Files = Mapping[str, str | bytes | None]
 """None stands for a picture."""

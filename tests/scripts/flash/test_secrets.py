@@ -7,15 +7,15 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from bitfleet.flash._login import added_logins
 from support.commands.flash_command import AGGREGATOR, flash
 from support.fleets.api_contexts import TOKEN, api_context_of, served
 from support.fleets.fleet import Fleet
 from support.inputs.cards import PI_OS, package
 from support.servers.programs import needs
 
-from aggregator.storage.tables import Token
-from edge.first_boot.boot_file import BootFile
+from bitfleet.aggregator.storage.tables import Token
+from bitfleet.edge.first_boot.boot_file import BootFile
+from bitfleet.flash.login import added_logins
 
 
 @pytest.fixture

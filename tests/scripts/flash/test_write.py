@@ -5,12 +5,13 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from support.inputs.cards import MEGABYTE, table
+from support.servers.programs import needs
+
 from bitfleet.flash import FlashError, cli
 from bitfleet.flash.boot_partition import boot_partition, read_table
 from bitfleet.flash.disks import Disk
 from bitfleet.flash.write import claimed, created, opened, verify, write
-from support.inputs.cards import MEGABYTE, table
-from support.servers.programs import needs
 
 CONTENT = table((0x0C, 2048, 4096), (0x83, 6144, 4096)) + (os.urandom(65_536) * 80)[: 5 * MEGABYTE - 512]
 """More than one block, and quick to compress."""

@@ -5,13 +5,13 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from support.servers.programs import needs
+
+from bitfleet.edge.first_boot.boot_file import BootFile
 from bitfleet.flash.boot_partition import Inside, find, read_table
 from bitfleet.flash.pi_os import give
 from bitfleet.image.build import BOOT_BYTES, BOOT_START, HERE, LINUX, MEGABYTE, ROOT_START, finish
 from bitfleet.machine.debian_archive import file_of
-from support.servers.programs import needs
-
-from edge.first_boot.boot_file import BootFile
 
 FILES = HERE / "files"
 EPOCH = 1_760_000_000

@@ -14,19 +14,19 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from bitfleet.machine.extension import SUPPORT, flags
-from bitfleet.package import bundle, debian, slot, source
-from bitfleet.package.source import ROOT
-from bitfleet.package.wheels import PYTHON, TARGETS, PackageError, Target, pinned, unpack
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 from support.servers.programs import needs
 
-from edge.training.engine import _kernels
-from edge.updating.slots import FailedBundle, Launch, Role, Slots
-from protocol.wire.release import check_release
-from protocol.wire.signing import SigningKey, VerifyKey
+from bitfleet.edge.training.engine import _kernels
+from bitfleet.edge.updating.slots import FailedBundle, Launch, Role, Slots
+from bitfleet.machine.extension import SUPPORT, flags
+from bitfleet.package import bundle, debian, slot, source
+from bitfleet.package.source import ROOT
+from bitfleet.package.wheels import PYTHON, TARGETS, PackageError, Target, pinned, unpack
+from bitfleet.protocol.wire.release import check_release
+from bitfleet.protocol.wire.signing import SigningKey, VerifyKey
 
 ARM = TARGETS["arm64"]
 NATIVE = next(
@@ -66,11 +66,11 @@ def test_a_slot_is_a_python_path_for_the_device(own: Path):
     said = json.loads((own / "slot.json").read_text())
     assert (said["version"], said["architecture"], said["python"]) == (source.version(), "arm64", "3.13")
     assert len(said["commit"].removesuffix("-dirty")) == 40
-    assert (own / "site/edge/cli.py").read_bytes() == (ROOT / "edge/cli.py").read_bytes()
+    assert (own / "site/bitfleet/edge/cli.py").read_bytes() == (ROOT / "edge/cli.py").read_bytes()
     assert not list(own.rglob("__pycache__"))
-    assert {path.parent.name for path in own.glob("site/*/__init__.py")} == {"bitfleet", "edge", "protocol"}
+    assert {path.parent.name for path in own.glob("site/*/__init__.py")} == {"bitfleet", "edge"}
     assert [kernel.read_bytes()[18:20] for kernel in own.rglob("*.so")] == [b"\xb7\x00"] * 4  # EM_AARCH64
-    assert b"neon-dot" in (own / "site/edge/training/engine/_kernels.abi3.so").read_bytes()
+    assert b"neon-dot" in (own / "site/bitfleet/edge/training/engine/_kernels.abi3.so").read_bytes()
 
 
 def test_a_missing_extra_is_named(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
@@ -108,7 +108,9 @@ def test_our_header_agrees_with_pythons():
 
 @pytest.mark.processes
 def test_every_feature_that_the_kernels_ask_for_is_detected():
-    files = [file for _, file in source.files(*source.PACKAGES) if file.suffix in {".c", ".h"}]
+    files = [
+        file for _, file in source.files(*source.PACKAGES, "scripts/bitfleet/datasets") if file.suffix in {".c", ".h"}
+    ]
     asked = re.findall(r'(?:cpu_supports|target_clones)\("(\w+)"', "".join(file.read_text() for file in files))
     detected = re.findall(r"set\(([A-Z0-9]+),", (SUPPORT / "x86_features.c").read_text())
     assert set(asked) == {name.lower() for name in detected}

@@ -5,11 +5,12 @@ from pathlib import Path
 
 import pytest
 import uv_install
-from bitfleet.package import _script_locks as locks
-from bitfleet.package._script_locks import Platform
-from bitfleet.package.wheels import PYTHON
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+
+from bitfleet.package import script_locks as locks
+from bitfleet.package.script_locks import Platform
+from bitfleet.package.wheels import PYTHON
 
 pytestmark = pytest.mark.quick
 

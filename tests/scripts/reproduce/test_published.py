@@ -7,14 +7,14 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from bitfleet.simulation.kept import Busy, kept
 from docs.markdown import MANUAL
 from reproduce import plots
 from reproduce.published import cli, intervals
 from reproduce.published.encodings import Addresses
 
+from bitfleet.protocol.wire.reader import Reader
+from bitfleet.simulation.kept import Busy, kept
 from docs import benchmarks
-from protocol.wire.reader import Reader
 
 RESULTS = MANUAL / "results"
 

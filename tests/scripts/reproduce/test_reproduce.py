@@ -12,7 +12,6 @@ from xml.etree import ElementTree as ET
 
 import numpy as np
 import pytest
-from bitfleet.simulation.setup import Outcome
 from evidence import Bound, at_least, at_most
 from reproduce import cli, fedaq, latents, plots, post_training
 from reproduce.__main__ import STUDIES
@@ -24,9 +23,10 @@ from reproduce.run import CNN4, Run, quick, tier_setup
 from reproduce.study import Study, write_report
 from reproduce.tables import matrix
 
-from aggregator.merge.global_model import GlobalModel
-from protocol.model.architecture import Role
-from protocol.model.precision import FP32, Precision
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.protocol.model.architecture import Role
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.simulation.setup import Outcome
 
 ROOT = Path(__file__).parents[3]
 every_study = pytest.mark.parametrize("study", STUDIES.values(), ids=STUDIES)

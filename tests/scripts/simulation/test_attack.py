@@ -7,18 +7,18 @@ from functools import partial
 
 import numpy as np
 import pytest
+from support.inputs.strategies import SMALL, random_tensors
+
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.datasets import Dataset
+from bitfleet.edge.training.task import TrainerError
+from bitfleet.protocol.codec.payload import Content, Header, decode, encode
+from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.model.precision import FP32
 from bitfleet.simulation import Setup, SimulationError
 from bitfleet.simulation.attack import Attack
 from bitfleet.simulation.device import Update
 from bitfleet.simulation.group import Answer, added, merged
-from support.inputs.strategies import SMALL, random_tensors
-
-from aggregator.merge.global_model import GlobalModel
-from edge.data import Dataset
-from edge.training.task import TrainerError
-from protocol.codec.payload import Content, Header, decode, encode
-from protocol.errors import RemoteProtocolError
-from protocol.model.precision import FP32
 
 SETUP = Setup(SMALL.spec, devices=10, sampled=10)
 BASE = GlobalModel.fresh(SMALL.spec, 0)

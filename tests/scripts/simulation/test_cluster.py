@@ -13,20 +13,20 @@ from importlib import import_module
 from importlib.util import find_spec
 from unittest.mock import patch
 
-import bitfleet
 import numpy as np
 import psutil
 import pytest
-from bitfleet.simulation import Setup, SimulationError, default_fleet, final_model, run
-from bitfleet.simulation._options import setups_of
-from bitfleet.simulation.setup import TIERS, Tier
 from support.inputs.methods_with_state import Momentum
 
-from aggregator.ladder.training.rungs import ROUNDS
-from export.weights import Weights, weights_file
-from protocol import networks
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import FP32
+import bitfleet
+from bitfleet.aggregator.ladder.training.rungs import ROUNDS
+from bitfleet.export.weights import Weights, weights_file
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import FP32
+from bitfleet.simulation import Setup, SimulationError, default_fleet, final_model, run
+from bitfleet.simulation.options import setups_of
+from bitfleet.simulation.setup import TIERS, Tier
 
 pytestmark = pytest.mark.skipif(
     find_spec("distributed") is None and os.environ.get("CI") != "true",

@@ -10,20 +10,20 @@ from functools import partial
 from importlib import import_module
 from pathlib import Path
 
-import bitfleet
 import numpy as np
 import pytest
-from bitfleet import BitPolicy, Codec, MergeRule
-from bitfleet._own_methods import OwnMethods
-from bitfleet.simulation import Setup, rounds
-from bitfleet.simulation.checkpoint import ResidualFolder
-from bitfleet.simulation.pool import WorkerPool
 from support.inputs import own_methods
 from support.inputs.methods_with_state import Coarser, Half
 from support.inputs.own_methods import EqualMean, Rising, Ternary
 from support.inputs.plugins import on_path
 
-from protocol._plugins import codec_stages
+import bitfleet
+from bitfleet import BitPolicy, Codec, MergeRule
+from bitfleet.own_methods import OwnMethods
+from bitfleet.protocol.plugins import codec_stages
+from bitfleet.simulation import Setup, rounds
+from bitfleet.simulation.checkpoint import ResidualFolder
+from bitfleet.simulation.pool import WorkerPool
 
 FILE = Path(own_methods.__file__)
 SETUP = Setup(

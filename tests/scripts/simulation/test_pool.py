@@ -7,6 +7,7 @@ from concurrent.futures.process import BrokenProcessPool
 from multiprocessing.connection import Connection
 
 import pytest
+
 from bitfleet.simulation.pool import WorkerPool
 
 pytestmark = pytest.mark.processes

@@ -8,20 +8,20 @@ import threading
 from dataclasses import asdict, replace
 from pathlib import Path
 
-import bitfleet
 import numpy as np
 import pytest
-from bitfleet.local.steps import Steps
-from bitfleet.samples import load_digits
-from bitfleet.simulation.partition import load_both
 from reproduce.published import quick
 from reproduce.published.local_fleet import open_fleet
 from sqlalchemy import select
 
-from aggregator.api._round_figures import result_of
-from aggregator.models import evaluation
-from aggregator.policy import candidates
-from aggregator.storage.tables import Round
+import bitfleet
+from bitfleet.aggregator.api.round_figures import result_of
+from bitfleet.aggregator.models import evaluation
+from bitfleet.aggregator.policy import candidates
+from bitfleet.aggregator.storage.tables import Round
+from bitfleet.local.steps import Steps
+from bitfleet.samples import load_digits
+from bitfleet.simulation.partition import load_both
 
 DIGITS = load_digits(3)
 PICTURES = (DIGITS.images * 15).astype(np.uint8)
@@ -272,7 +272,7 @@ def test_the_command_works_without_fashion_mnist_and_pytorch(tmp_path):
     (tmp_path / "half.py").write_text(HALF.format(dtype="f2"))
     (tmp_path / "script.py").write_text(
         "import sys, pathlib, bitfleet.samples, bitfleet.simulation.cli\n"
-        "import bitfleet.simulation._options as options\n"
+        "import bitfleet.simulation.options as options\n"
         "options.FASHION_MNIST = pathlib.Path('missing')\n"
         "bitfleet.simulation.cli.main()\n"
     )

@@ -19,27 +19,27 @@ from pathlib import Path
 import numpy as np
 import psutil
 import pytest
+from rich.console import Console
+
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.datasets import DataError
+from bitfleet.edge.storage.files import exclusive_lock
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.payload import Content, Header, encode
+from bitfleet.protocol.model.precision import Precision, parse_several
+from bitfleet.protocol.wire.messages import Step
 from bitfleet.samples import handwritten, load_digits
 from bitfleet.simulation import Outcome, Setup, SimulationError, final_model, forget, rounds, run
 from bitfleet.simulation import cli as simulate
-from bitfleet.simulation._inputs import with_inputs
-from bitfleet.simulation._options import OPTIONS, setups_of
 from bitfleet.simulation.checkpoint import CheckpointFolder, ResidualFolder, State
 from bitfleet.simulation.downlink import Chain, send_base
 from bitfleet.simulation.group import Answer, merged
+from bitfleet.simulation.inputs import with_inputs
+from bitfleet.simulation.options import OPTIONS, setups_of
 from bitfleet.simulation.partition import MIN_SHARD, gather, load_both, parts_of, with_minimum
 from bitfleet.simulation.pool import WorkerPool
 from bitfleet.simulation.report import bits_per_parameter, plot, table
 from bitfleet.simulation.setup import TIERS, Tier
-from rich.console import Console
-
-from aggregator.merge.global_model import GlobalModel
-from edge.data import DataError
-from edge.storage.files import exclusive_lock
-from protocol import networks
-from protocol.codec.payload import Content, Header, encode
-from protocol.model.precision import Precision, parse_several
-from protocol.wire.messages import Step
 
 SPEC = "cnn4:width=0.25,input=1x28x28,classes=10"
 ROUNDS = 6

@@ -6,16 +6,17 @@ import sys
 import threading
 from dataclasses import replace
 
-import bitfleet
 import numpy as np
 import pytest
-from bitfleet.samples import load_digits
-from bitfleet.simulation import Outcome, run
-from bitfleet.simulation._summary import interval_of
-from bitfleet.simulation.checkpoint import CheckpointFolder
 from PIL import Image
 from reproduce.published import quick
 from support.inputs.methods_with_state import Coarser, Counting, Half, Momentum
+
+import bitfleet
+from bitfleet.samples import load_digits
+from bitfleet.simulation import Outcome, run
+from bitfleet.simulation.checkpoint import CheckpointFolder
+from bitfleet.simulation.summary import interval_of
 
 DIGITS = load_digits(3)
 X = (DIGITS.images * 15).astype(np.uint8)
@@ -211,7 +212,7 @@ def test_the_fingerprint_is_the_same_in_another_process_until_an_imported_packag
     (tmp_path / "tools/__init__.py").write_text("def scale():\n    from constants import RATE\n    return RATE\n")
     (tmp_path / "script.py").write_text(
         "import pathlib, sys\n"
-        "from bitfleet._own_methods import OwnMethods\n"
+        "from bitfleet.own_methods import OwnMethods\n"
         "from tools import scale\n"
         "class Rule:\n"
         "    def merge(self, updates, pictures):\n"

@@ -7,8 +7,7 @@ from typing import Any
 
 from bitfleet import cli
 from bitfleet.commands.table import COMMANDS
-
-from protocol.cli.spelling import places
+from bitfleet.common.spelling import places
 
 VALUE = "VALUE"
 """Stands for a value that a message inserts."""

@@ -13,23 +13,33 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from bitfleet.samples import load_digits
 from PIL import Image
 from support.servers.brokers import own_broker
 from support.servers.mqtt_client import MqttClient, eventually
 
-from aggregator.mqtt.broker import BrokerUrl
-from edge.inference.runtime import ModelSlot
-from export.check import export_model
-from protocol import networks
-from protocol.codec.payload import Content, Header, Payload, decode, encode
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import Precision
-from protocol.wire.chunks import Assembly
-from protocol.wire.envelope import AGGREGATOR, Stamp, open_envelope, seal
-from protocol.wire.messages import Manifest, Message, ModelOffer, Need, Offer, Outcome, Receipt, RoundState, ServerState
-from protocol.wire.signing import SigningKey, VerifyKey
-from protocol.wire.topics import TopicKind, Topics
+from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.edge.inference.runtime import ModelSlot
+from bitfleet.export.check import export_model
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.payload import Content, Header, Payload, decode, encode
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.wire.chunks import Assembly
+from bitfleet.protocol.wire.envelope import AGGREGATOR, Stamp, open_envelope, seal
+from bitfleet.protocol.wire.messages import (
+    Manifest,
+    Message,
+    ModelOffer,
+    Need,
+    Offer,
+    Outcome,
+    Receipt,
+    RoundState,
+    ServerState,
+)
+from bitfleet.protocol.wire.signing import SigningKey, VerifyKey
+from bitfleet.protocol.wire.topics import TopicKind, Topics
+from bitfleet.samples import load_digits
 
 HOST = "127.0.0.1"
 SPEC = "resnet18:width=0.0625,stem=3x3,input=1x32x32,classes=10"

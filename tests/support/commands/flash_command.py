@@ -4,9 +4,10 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
+
 from bitfleet.errors import Error, as_error
 from bitfleet.flash.cli import app
-from typer.testing import CliRunner
 
 AGGREGATOR = ("--aggregator", "https://10.0.0.2:8700")
 

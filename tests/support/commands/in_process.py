@@ -1,6 +1,7 @@
 """`bitfleet` for typer's `CliRunner`. Unlike the program, it lets the errors of a command reach the test."""
 
 import typer
+
 from bitfleet.cli import find_command
 
 app = typer.Typer(add_completion=False)

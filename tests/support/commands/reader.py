@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Final, Self
 
 import numpy as np
-from bitfleet.local.processes import bitfleet_command
 from PIL import Image
 from support.servers.programs import needs
 
-from aggregator.addresses import ports
-from aggregator.storage.state_dir import read_endpoint
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.storage.state_dir import read_endpoint
+from bitfleet.local.processes import bitfleet_command
 
 ROOT: Final = Path(__file__).parents[3]
 CLASSES: Final = ("apple", "bottle", "cat", "dog", "elk", "fox", "goat", "hat", "ink", "jar")
@@ -170,7 +170,7 @@ class Reader:
         return kept | {
             "HOME": str(self.home),
             "PATH": path,
-            "PYTHONPATH": str(ROOT),
+            "PYTHONPATH": str(ROOT / "scripts"),
             "BITFLEET_CACHE": os.environ["BITFLEET_CACHE"],
             "BITFLEET_HTTP_PORT": "0",
             "BITFLEET_BROKER_PORT": "0",

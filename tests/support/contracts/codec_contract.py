@@ -2,18 +2,18 @@
 
 import numpy as np
 import pytest
-from bitfleet import check_codec
-from bitfleet._codec_checks import SEED, check_round_trip
-from bitfleet.methods import _BuiltinCodec
 from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
-from protocol._plugins import Kind, Plugin
-from protocol.codec.base import TensorCodec
-from protocol.errors import Incomplete, RemoteProtocolError
-from protocol.model.precision import Float32
-from protocol.wire.reader import Reader
+from bitfleet import check_codec
+from bitfleet.codec_checks import SEED, check_round_trip
+from bitfleet.methods import _BuiltinCodec
+from bitfleet.protocol.codec.base import TensorCodec
+from bitfleet.protocol.errors import Incomplete, RemoteProtocolError
+from bitfleet.protocol.model.precision import Float32
+from bitfleet.protocol.plugins import Kind, Plugin
+from bitfleet.protocol.wire.reader import Reader
 
 finite = st.floats(-(2.0**99), 2.0**99, width=32)
 tensors = st.integers(1, 70).flatmap(lambda n: arrays(np.float32, n, elements=finite))

@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
-from protocol.codec.base import Coder
-from protocol.errors import Incomplete, RemoteProtocolError
-from protocol.model.precision import UInt8
-from protocol.wire.reader import Reader
+from bitfleet.protocol.codec.base import Coder
+from bitfleet.protocol.errors import Incomplete, RemoteProtocolError
+from bitfleet.protocol.model.precision import UInt8
+from bitfleet.protocol.wire.reader import Reader
 
 alphabets = st.sampled_from([2, 3, 5, 16, 255, 256])
 streams = alphabets.flatmap(

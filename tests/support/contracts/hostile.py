@@ -3,7 +3,7 @@
 import tracemalloc
 from collections.abc import Callable
 
-from protocol.errors import RemoteProtocolError
+from bitfleet.protocol.errors import RemoteProtocolError
 
 MULTIPLE = 8
 """A decoder's peak memory, including its result, as a multiple of the float32 values that the shapes allow."""

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 import pytest
 
-from edge.meters.base import Accuracy, Meter, MeterError, Reading, Span
-from protocol.wire.messages import EnergySource
+from bitfleet.edge.meters.base import Accuracy, Meter, MeterError, Reading, Span
+from bitfleet.protocol.wire.messages import EnergySource
 
 
 @dataclass

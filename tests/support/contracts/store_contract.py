@@ -6,9 +6,9 @@ import pytest
 from sqlalchemy import select
 from sqlalchemy.exc import IntegrityError
 
-from aggregator.storage.databases import StoreError
-from aggregator.storage.store import Store, StoreReader
-from aggregator.storage.tables import MAIN, Device, KeyValue, Outgoing, Round, RoundState
+from bitfleet.aggregator.storage.databases import StoreError
+from bitfleet.aggregator.storage.store import Store, StoreReader
+from bitfleet.aggregator.storage.tables import MAIN, Device, KeyValue, Outgoing, Round, RoundState
 
 
 def filled(where: Path | str) -> None:

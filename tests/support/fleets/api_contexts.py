@@ -12,9 +12,9 @@ from support.commands.in_process import app
 from support.fleets.fleet import Fleet
 from typer.testing import CliRunner
 
-from aggregator.api.app import build_app, serve_http
-from aggregator.api.context import ApiContext
-from aggregator.coordinator import Busy
+from bitfleet.aggregator.api.app import build_app, serve_http
+from bitfleet.aggregator.api.context import ApiContext
+from bitfleet.aggregator.coordinator import Busy
 
 TOKEN = "the-admin-token"
 ADMIN = {"Authorization": f"Bearer {TOKEN}"}

@@ -10,31 +10,31 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from bitfleet.local.stand_in import BIRTH, PRECISIONS, key_of, manifest_of
-from bitfleet.local.stepper import Clock, Stepper
 from sqlalchemy import select
 from support.inputs.strategies import SHALLOW, SMALL
 from virtual.agent import invented_tensors
 
-from aggregator import rounds
-from aggregator.assembly import assemble_fleet
-from aggregator.config import KEEP, Config, SecondaryJob
-from aggregator.context import FleetContext, HoldOut, JobContext
-from aggregator.members import joining
-from aggregator.merge.global_model import GlobalModel
-from aggregator.models import versions
-from aggregator.settings.job import Job
-from aggregator.storage.disk_space import Keep
-from aggregator.storage.tables import MAIN, Device, RefusalCount, Round, Task, Update
-from aggregator.uplink import handlers
-from edge.daemon.voting import masked_sums_of
-from protocol import networks
-from protocol.codec.payload import Header, decode, encode
-from protocol.model.architecture import Architecture, Tensors
-from protocol.model.precision import Precision, parse_several
-from protocol.wire.chunks import chunk_at, chunk_count, from_bitmap
-from protocol.wire.envelope import Stamp, seal
-from protocol.wire.messages import (
+from bitfleet.aggregator import rounds
+from bitfleet.aggregator.assembly import assemble_fleet
+from bitfleet.aggregator.config import KEEP, Config, SecondaryJob
+from bitfleet.aggregator.context import FleetContext, HoldOut, JobContext
+from bitfleet.aggregator.members import joining
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.storage.disk_space import Keep
+from bitfleet.aggregator.storage.tables import MAIN, Device, RefusalCount, Round, Task, Update
+from bitfleet.aggregator.uplink import handlers
+from bitfleet.edge.daemon.voting import masked_sums_of
+from bitfleet.local.stand_in import BIRTH, PRECISIONS, key_of, manifest_of
+from bitfleet.local.stepper import Clock, Stepper
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.payload import Header, decode, encode
+from bitfleet.protocol.model.architecture import Architecture, Tensors
+from bitfleet.protocol.model.precision import Precision, parse_several
+from bitfleet.protocol.wire.chunks import chunk_at, chunk_count, from_bitmap
+from bitfleet.protocol.wire.envelope import Stamp, seal
+from bitfleet.protocol.wire.messages import (
     Cost,
     Decline,
     DeclineReason,
@@ -47,9 +47,9 @@ from protocol.wire.messages import (
     State,
     Status,
 )
-from protocol.wire.signing import SigningKey
-from protocol.wire.tasks import TaskKind, base_content_of, content_of, kind_of, update_architecture
-from protocol.wire.topics import Topics
+from bitfleet.protocol.wire.signing import SigningKey
+from bitfleet.protocol.wire.tasks import TaskKind, base_content_of, content_of, kind_of, update_architecture
+from bitfleet.protocol.wire.topics import Topics
 
 JOB = Job(architecture=SHALLOW.spec, rounds=1, deadline_s=100.0, extension_s=20.0, min_devices=1, recipe="sign")
 TOPICS = Topics("test")

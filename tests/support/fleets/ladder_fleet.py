@@ -6,22 +6,22 @@ from dataclasses import dataclass, field, replace
 from support.fleets.fleet import ONE_CHUNK, TOPICS, Fleet, Opener, ScriptedDevice
 from support.fleets.solved_fleet import SOLVED, has, joined, ready
 
-from aggregator.api import fleet_commands
-from aggregator.api.ladder import ladder_view
-from aggregator.ladder.activity import RungActivity, of_rungs
-from aggregator.ladder.sums import wanted_sums
-from aggregator.models.versions import released
-from aggregator.policy.reasons import Wait, Why
-from aggregator.rounds.activity import activity
-from aggregator.storage.tables import TOP_RUNG, Model, Round
-from protocol.classifier.held_out import Score, encode_score
-from protocol.costs.budget import MAINS_J_PER_DAY
-from protocol.model import rungs
-from protocol.model.method import STORED, TUNE
-from protocol.model.rungs import parse_rung
-from protocol.wire.messages import Cost, EnergySource, ModelOffer, Offer, Status, Telemetry
-from protocol.wire.spending import BudgetUse
-from protocol.wire.tasks import BACKGROUND, KEEPS_BUDGET, REMEMBERS_FOLDS, SHARED
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api.ladder import ladder_view
+from bitfleet.aggregator.ladder.activity import RungActivity, of_rungs
+from bitfleet.aggregator.ladder.sums import wanted_sums
+from bitfleet.aggregator.models.versions import released
+from bitfleet.aggregator.policy.reasons import Wait, Why
+from bitfleet.aggregator.rounds.activity import activity
+from bitfleet.aggregator.storage.tables import TOP_RUNG, Model, Round
+from bitfleet.protocol.classifier.held_out import Score, encode_score
+from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
+from bitfleet.protocol.model import rungs
+from bitfleet.protocol.model.method import STORED, TUNE
+from bitfleet.protocol.model.rungs import parse_rung
+from bitfleet.protocol.wire.messages import Cost, EnergySource, ModelOffer, Offer, Status, Telemetry
+from bitfleet.protocol.wire.spending import BudgetUse
+from bitfleet.protocol.wire.tasks import BACKGROUND, KEEPS_BUDGET, REMEMBERS_FOLDS, SHARED
 
 ENERGY_MJ = {"W8A8": 100.0, "W4A4": 40.0, "W1A4": 20.0}
 """With 1,000 inferences a day, these are also the joules per day."""

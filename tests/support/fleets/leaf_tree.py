@@ -10,10 +10,10 @@ from queue import Empty, SimpleQueue
 
 from support.fleets.fleet import JOB, SERVER_KEY, Fleet, ScriptedDevice
 
-from aggregator.assembly import connect_to_leaves, connect_to_root
-from aggregator.leaves.exchange import Exchange
-from aggregator.settings import shared_job
-from aggregator.settings.job import Job
+from bitfleet.aggregator.assembly import connect_to_leaves, connect_to_root
+from bitfleet.aggregator.leaves.exchange import Exchange
+from bitfleet.aggregator.settings import shared_job
+from bitfleet.aggregator.settings.job import Job
 
 PATIENCE_S = 120.0
 REST_S = 0.1

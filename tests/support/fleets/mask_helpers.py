@@ -3,15 +3,15 @@
 from dataclasses import replace
 from hashlib import sha256
 
-from bitfleet.local.stand_in import BIRTH
 from support.fleets.fleet import Fleet, ScriptedDevice
 
-from protocol.privacy import masked_sums
-from protocol.privacy.device_set import DeviceSet, open_seeds
-from protocol.privacy.masks import sum_of_masks
-from protocol.privacy.sealing import HelperKey, introduce
-from protocol.wire.chunks import chunk_count
-from protocol.wire.messages import EnergySource, Manifest, MaskRequest, Outcome
+from bitfleet.local.stand_in import BIRTH
+from bitfleet.protocol.privacy import masked_sums
+from bitfleet.protocol.privacy.device_set import DeviceSet, open_seeds
+from bitfleet.protocol.privacy.masks import sum_of_masks
+from bitfleet.protocol.privacy.sealing import HelperKey, introduce
+from bitfleet.protocol.wire.chunks import chunk_count
+from bitfleet.protocol.wire.messages import EnergySource, Manifest, MaskRequest, Outcome
 
 
 def helper_key(name: str) -> HelperKey:

@@ -5,9 +5,9 @@ from dataclasses import replace
 from hashlib import sha256
 from typing import Any
 
-from protocol.privacy.device_set import DeviceSet, Member
-from protocol.privacy.sealing import Origin, seal_seed, sign_boxes
-from protocol.wire.signing import SigningKey
+from bitfleet.protocol.privacy.device_set import DeviceSet, Member
+from bitfleet.protocol.privacy.sealing import Origin, seal_seed, sign_boxes
+from bitfleet.protocol.wire.signing import SigningKey
 
 ROUND_ID = bytes(range(16))
 LANE_BITS = 4

@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 from support.fleets.fleet import TOPICS, Opener, ScriptedDevice
 from support.fleets.ladder_fleet import ENERGY_MJ, PICTURES, Ladder
 
-from aggregator.api import fleet_commands
-from aggregator.budgets.training_cost import PASS_COST
-from protocol.costs.boards import idle_watts
-from protocol.costs.budget import Budget
-from protocol.wire.messages import Offer, Telemetry
-from protocol.wire.spending import NOTHING, Spending, Use
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.budgets.training_cost import PASS_COST
+from bitfleet.protocol.costs.boards import idle_watts
+from bitfleet.protocol.costs.budget import Budget
+from bitfleet.protocol.wire.messages import Offer, Telemetry
+from bitfleet.protocol.wire.spending import NOTHING, Spending, Use
 
 BOARD = "Raspberry Pi Zero 2 W"
 HOUR_S = 3600

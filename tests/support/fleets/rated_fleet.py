@@ -6,23 +6,23 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from bitfleet.samples import load_digits
 from support.fleets.fleet import JOB, Fleet, Opener
 from support.inputs.strategies import SHALLOW
 
-from aggregator.context import HoldOut
-from aggregator.merge import PartialSum
-from aggregator.merge.global_model import GlobalModel, base_payload
-from aggregator.storage.disk_space import Keep
-from aggregator.storage.tables import Export
-from edge.data import Dataset
-from edge.training.engine.trainer import train
-from edge.training.task import TrainingTask
-from protocol.codec.payload import Content, Header, encode, read
-from protocol.model.architecture import Role, Tensors
-from protocol.model.precision import Precision
-from protocol.wire.chunks import DEFAULT_CHUNK_BYTES
-from protocol.wire.messages import ModelOffer, Offer
+from bitfleet.aggregator.context import HoldOut
+from bitfleet.aggregator.merge import PartialSum
+from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload
+from bitfleet.aggregator.storage.disk_space import Keep
+from bitfleet.aggregator.storage.tables import Export
+from bitfleet.datasets import Dataset
+from bitfleet.edge.training.engine.trainer import train
+from bitfleet.edge.training.task import TrainingTask
+from bitfleet.protocol.codec.payload import Content, Header, encode, read
+from bitfleet.protocol.model.architecture import Role, Tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.wire.chunks import DEFAULT_CHUNK_BYTES
+from bitfleet.protocol.wire.messages import ModelOffer, Offer
+from bitfleet.samples import load_digits
 
 W8A8 = Precision(8, 8)
 DIGITS = load_digits(n_class=3)

@@ -5,19 +5,19 @@ from dataclasses import replace
 from hashlib import sha256
 
 import numpy as np
-from bitfleet.local.stand_in import BIRTH
 from support.fleets.fleet import JOB, Fleet, ScriptedDevice
 
-from aggregator import classes, health
-from aggregator.health import Kind, Problem
-from aggregator.ladder.sums import wanted_sums
-from aggregator.models import backbone, versions
-from aggregator.settings.job import TOP
-from aggregator.storage.tables import Model
-from protocol.classifier import feature_sums, held_out
-from protocol.classifier.feature_sums import FOLDS, FeatureSums
-from protocol.privacy import masked_sums
-from protocol.wire.messages import Offer
+from bitfleet.aggregator import classes, health
+from bitfleet.aggregator.health import Kind, Problem
+from bitfleet.aggregator.ladder.sums import wanted_sums
+from bitfleet.aggregator.models import backbone, versions
+from bitfleet.aggregator.settings.job import TOP
+from bitfleet.aggregator.storage.tables import Model
+from bitfleet.local.stand_in import BIRTH
+from bitfleet.protocol.classifier import feature_sums, held_out
+from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums
+from bitfleet.protocol.privacy import masked_sums
+from bitfleet.protocol.wire.messages import Offer
 
 INPUTS = 32
 SOLVED = replace(

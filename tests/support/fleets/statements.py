@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from aggregator.storage.databases import sqlite
+from bitfleet.aggregator.storage.databases import sqlite
 
 
 class _CompiledStatements(dict):

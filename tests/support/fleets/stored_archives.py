@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-import bitfleet
 import httpx
 import pytest
 from PIL import Image
@@ -18,12 +17,13 @@ from sqlalchemy import select
 from support.commands.edge_command import COMMAND, ENVIRONMENT
 from support.fleets.real_fleet import agent, running
 
-from aggregator.addresses import ports
-from aggregator.config import load
-from aggregator.service import Service
-from aggregator.storage.backup import tarfile
-from aggregator.storage.tables import Model
-from edge.inference.session import metadata, session_of
+import bitfleet
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.config import load
+from bitfleet.aggregator.service import Service
+from bitfleet.aggregator.storage.backup import tarfile
+from bitfleet.aggregator.storage.tables import Model
+from bitfleet.edge.inference.session import metadata, session_of
 
 COMPATIBILITY = Path(__file__).parents[2] / "golden" / "compatibility"
 

@@ -13,10 +13,10 @@ from support.servers.mqtt_client import MqttClient, eventually
 from virtual.agent import Outgoing, VirtualAgent
 from virtual.ledger import Ledger
 
-from aggregator.mqtt.broker import BrokerUrl
-from protocol.wire.messages import ModelOffer, Telemetry
-from protocol.wire.signing import VerifyKey
-from protocol.wire.topics import TopicKind, Topics
+from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.protocol.wire.messages import ModelOffer, Telemetry
+from bitfleet.protocol.wire.signing import VerifyKey
+from bitfleet.protocol.wire.topics import TopicKind, Topics
 
 CHUNK_BYTES = 2048
 """Small enough that even a small update has several chunks."""

@@ -5,11 +5,11 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
-from edge.data._set_aside import RECORD_FILE
-from export.check import export_model
-from protocol import networks
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import FP32
+from bitfleet.datasets.set_aside import RECORD_FILE
+from bitfleet.export.check import export_model
+from bitfleet.protocol import networks
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import FP32
 
 SPEC = "resnet18:width=0.0625,stem=3x3,input=3x8x8,classes=3"
 RED, GREEN, BLUE, GREY = (250, 0, 0), (0, 250, 0), (0, 0, 250), (95, 90, 90)

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import urllib3
 
-from edge.connection.downloads import Downloads
-from edge.updating.slots import Launch, Role, Slots
-from edge.updating.updater import Updater
-from protocol.wire.signing import SigningKey
+from bitfleet.edge.connection.downloads import Downloads
+from bitfleet.edge.updating.slots import Launch, Role, Slots
+from bitfleet.edge.updating.updater import Updater
+from bitfleet.protocol.wire.signing import SigningKey
 
 LAUNCHER = Path(__file__).parents[3] / "edge" / "system" / "launch.py"
 PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
@@ -35,11 +35,11 @@ def write_slot(
     self_test: str = "print('fine')",
 ) -> None:
     """An agent that consists of its command and its self-test."""
-    package = slot / "site" / "edge"
-    (package / "updating").mkdir(parents=True, exist_ok=True)
-    (package / "__init__.py").touch()
-    (package / "cli.py").write_text(code)
-    (package / "updating" / "self_test.py").write_text(self_test)
+    for name, text in {"bitfleet/__main__.py": code, "edge/updating/self_test.py": self_test}.items():
+        (slot / "site" / name).parent.mkdir(parents=True, exist_ok=True)
+        (slot / "site" / name).write_text(text)
+    for package in ("bitfleet", "edge"):
+        (slot / "site" / package / "__init__.py").touch()
     facts = {"version": version, "architecture": "arm64", "python": python, "commit": "abc"}
     (slot / "slot.json").write_text(json.dumps(facts))
 

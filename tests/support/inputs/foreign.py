@@ -6,7 +6,7 @@ from unicodedata import category
 
 from hypothesis import strategies as st
 
-from protocol.text import printable
+from bitfleet.protocol.text import printable
 
 ORDINARY: Final = ("Küche", "台所", "مطبخ", "می\u200cخواهم", "👩\u200d💻", "« lens »", "pi-7")
 HOSTILE: Final = (

@@ -10,12 +10,12 @@ from safetensors.torch import save_file
 from samples.foreign_resnet import ResNet
 from torch import Tensor, nn
 
-from export.foreign.cut import timm_names
-from export.foreign.preprocess import IMAGENET
-from protocol.model.precision import FP32
-from protocol.networks import DEFAULT_NETWORK
-from protocol.networks._dinov2 import DINOV2
-from protocol.networks.mobilenet import MOBILENET_V2
+from bitfleet.export.foreign.cut import timm_names
+from bitfleet.export.foreign.preprocess import IMAGENET
+from bitfleet.protocol.model.precision import FP32
+from bitfleet.protocol.networks import DEFAULT_NETWORK
+from bitfleet.protocol.networks.dinov2 import DINOV2
+from bitfleet.protocol.networks.mobilenet import MOBILENET_V2
 
 
 class Bottleneck(nn.Module):

@@ -5,13 +5,13 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 
-from edge.machine.stopwatch import Calls, repeat
-from edge.measure.conditions import Conditions, Moment
-from edge.measure.document import SCHEMA, SCHEMA_FILE, Document, Measured, Plan, Window
-from edge.measure.per_call import CallEnergy, Latency, WarmUp
-from edge.measure.subject import Facts, Kind
-from edge.meters.base import DESCRIPTION, Accuracy, Description, MeterError, Passive, Reading
-from protocol.wire.messages import EnergySource
+from bitfleet.edge.machine.stopwatch import Calls, repeat
+from bitfleet.edge.measure.conditions import Conditions, Moment
+from bitfleet.edge.measure.document import SCHEMA, SCHEMA_FILE, Document, Measured, Plan, Window
+from bitfleet.edge.measure.per_call import CallEnergy, Latency, WarmUp
+from bitfleet.edge.measure.subject import Facts, Kind
+from bitfleet.edge.meters.base import DESCRIPTION, Accuracy, Description, MeterError, Passive, Reading
+from bitfleet.protocol.wire.messages import EnergySource
 
 MOMENT = Moment(1500.0, 50.0, 0.1, None)
 CONDITIONS = Conditions("Pi 4", "aarch64", "Linux 6", 4, 1, "performance", 0, {"python": "3.13"}, MOMENT, MOMENT)

@@ -2,8 +2,9 @@
 
 # ruff: noqa: ARG002 (the interfaces fix the arguments)
 
-import bitfleet
 import numpy as np
+
+import bitfleet
 
 
 class Momentum(bitfleet.MergeRule):

@@ -4,8 +4,9 @@
 
 import zlib
 
-import bitfleet
 import numpy as np
+
+import bitfleet
 
 
 class Ternary(bitfleet.Codec):

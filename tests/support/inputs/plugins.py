@@ -7,19 +7,19 @@ from contextlib import contextmanager
 from pathlib import Path
 from unittest.mock import patch
 
-from protocol import _plugins
-from protocol._plugins import PREFIX, Kind, Plugin
-from protocol.cli._entry_points import load_installed
+from bitfleet.common.entry_points import load_installed
+from bitfleet.protocol import plugins
+from bitfleet.protocol.plugins import PREFIX, Kind, Plugin
 
 
 @contextmanager
 def registered(kind: Kind, name: str, instance: object) -> Iterator[str]:
     """Yield the plug-in's name in settings."""
-    _plugins.register(Plugin(kind, PREFIX + name, instance))
+    plugins.register(Plugin(kind, PREFIX + name, instance))
     try:
         yield PREFIX + name
     finally:
-        _plugins.unregister(kind, PREFIX + name)
+        plugins.unregister(kind, PREFIX + name)
 
 
 def install(site: Path, package: str, entry_points: str, more_code: str = "") -> Path:
@@ -39,8 +39,8 @@ def on_path(site: Path) -> Iterator[None]:
     load_installed.cache_clear()
     with (
         patch.object(sys, "path", [str(site), *sys.path]),
-        patch.dict(_plugins._REGISTERED),
-        patch.dict(_plugins._UNUSABLE),
+        patch.dict(plugins._REGISTERED),
+        patch.dict(plugins._UNUSABLE),
     ):
         yield
     for module in site.glob("*.py"):

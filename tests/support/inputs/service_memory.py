@@ -5,8 +5,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
-import edge
-from edge.data.memory_limit import usable_memory_bytes
+from bitfleet import edge
+from bitfleet.datasets.memory_limit import usable_memory_bytes
 
 UNIT = Path(edge.__file__).parent / "system/bitfleet-edge.service"
 ZERO_2_W_BYTES = 416 << 20

@@ -5,9 +5,9 @@ from hashlib import blake2b
 
 import typer.testing
 
-from export.calibration import synthetic
-from protocol.model import initial
-from protocol.model.precision import fitted_step
+from bitfleet.export.calibration import synthetic
+from bitfleet.protocol.model import initial
+from bitfleet.protocol.model.precision import fitted_step
 
 _drawn = lru_cache(maxsize=32)(synthetic.pictures)
 _steps = {}

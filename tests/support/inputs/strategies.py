@@ -6,11 +6,11 @@ from typing import Any
 import numpy as np
 from hypothesis import strategies as st
 
-from protocol.model.architecture import Architecture, Role, Tensors
-from protocol.model.precision import Precision
-from protocol.networks import FAMILIES, cnn4, resnet18
-from protocol.wire.messages import TYPES
-from protocol.wire.schema import Blob, Choice, Flag, Int, Kind, Real, Record, Sequence, Text
+from bitfleet.protocol.model.architecture import Architecture, Role, Tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.networks import FAMILIES, cnn4, resnet18
+from bitfleet.protocol.wire.messages import TYPES
+from bitfleet.protocol.wire.schema import Blob, Choice, Flag, Int, Kind, Real, Record, Sequence, Text
 
 SMALL = resnet18(width=0.0625, input_shape=(1, 8, 8), classes=3)
 """The smallest useful network: 11 k parameters, every kind of layer the 3×3 stem has."""

@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from protocol.cli.number_formats import plural
+from bitfleet.common.number_formats import plural
 
 STAGES = ("devices", "converters")
 """Markers whose tests run only with the option of that name, and then alone."""

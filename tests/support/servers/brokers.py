@@ -6,13 +6,13 @@ from functools import partial
 from getpass import getuser
 from pathlib import Path
 
-from aggregator.addresses import ports
-from aggregator.mqtt import broker
-from aggregator.mqtt.broker import AGGREGATOR_URL, BrokerUrl, open_broker, protocol_level
-from aggregator.mqtt.supervisor import Child
-from aggregator.security.logins import Logins
-from protocol.wire.signing import SigningKey
-from protocol.wire.topics import Topics
+from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator.mqtt import broker
+from bitfleet.aggregator.mqtt.broker import AGGREGATOR_URL, BrokerUrl, open_broker, protocol_level
+from bitfleet.aggregator.mqtt.supervisor import Child
+from bitfleet.aggregator.security.logins import Logins
+from bitfleet.protocol.wire.signing import SigningKey
+from bitfleet.protocol.wire.topics import Topics
 
 HOST = "127.0.0.1"
 ROOT = Topics("test").root

@@ -15,6 +15,7 @@ from tempfile import NamedTemporaryFile
 from typing import NoReturn
 
 import pytest
+
 from bitfleet.machine import installed
 
 CI = os.environ.get("CI") == "true"

@@ -8,7 +8,7 @@ from typing import Any, Final
 import sqlalchemy as sa
 from alembic import op
 
-from aggregator.storage.migrations.versions import WHOLE
+from bitfleet.aggregator.storage.migrations.versions import WHOLE
 
 revision = "6"
 down_revision = "5"

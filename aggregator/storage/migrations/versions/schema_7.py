@@ -3,7 +3,7 @@
 import sqlalchemy as sa
 from alembic import op
 
-from aggregator.storage.migrations.versions import WHOLE
+from bitfleet.aggregator.storage.migrations.versions import WHOLE
 
 revision = "7"
 down_revision = "6"

@@ -2,11 +2,19 @@
 
 import torch
 
-from edge.training.reference.methods.algorithms import Affine, Kurtosis, Learned, MinMax, Noise, Several, TrainingMethod
-from edge.training.reference.model import Model
-from protocol.costs.training_memory import trained_owners
-from protocol.model._trained_weights import is_trained
-from protocol.model.method import Method
+from bitfleet.edge.training.reference.methods.algorithms import (
+    Affine,
+    Kurtosis,
+    Learned,
+    MinMax,
+    Noise,
+    Several,
+    TrainingMethod,
+)
+from bitfleet.edge.training.reference.model import Model
+from bitfleet.protocol.costs.training_memory import trained_owners
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.trained_weights import is_trained
 
 __all__ = ["TrainingMethod", "method_for"]
 

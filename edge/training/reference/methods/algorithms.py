@@ -9,11 +9,11 @@ from torch import Tensor
 from torch.autograd import Function
 from torch.nn import functional
 
-from edge.training.hyperparameters import AVERAGING, STRENGTH, TAUGHT, UNIFORM_KURTOSIS
-from edge.training.reference.model import Model
-from edge.training.reference.network import Activate, Network, Normalise, Weigh
-from protocol.model.architecture import LOG_STEPS, Layer, Role
-from protocol.model.precision import MIN_STEP, Precision, activation_range, max_code
+from bitfleet.edge.training.hyperparameters import AVERAGING, STRENGTH, TAUGHT, UNIFORM_KURTOSIS
+from bitfleet.edge.training.reference.model import Model
+from bitfleet.edge.training.reference.network import Activate, Network, Normalise, Weigh
+from bitfleet.protocol.model.architecture import LOG_STEPS, Layer, Role
+from bitfleet.protocol.model.precision import MIN_STEP, Precision, activation_range, max_code
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,15 +5,15 @@ Learned steps are natural logarithms λ = log s: they stay positive, and averagi
 geometrically.
 """
 
-from edge.training.grids import BINARY_CLIP
-from edge.training.reference.quantizers.activations import (
+from bitfleet.edge.training.grids import BINARY_CLIP
+from bitfleet.edge.training.reference.quantizers.activations import (
     quantize_activation,
     quantize_relu6,
     quantize_sign,
     quantize_with_offset,
 )
-from edge.training.reference.quantizers.blocks import step_of
-from edge.training.reference.quantizers.weights import nested_weight, quantize_weight, standardized, unit_of
+from bitfleet.edge.training.reference.quantizers.blocks import step_of
+from bitfleet.edge.training.reference.quantizers.weights import nested_weight, quantize_weight, standardized, unit_of
 
 __all__ = [
     "BINARY_CLIP",

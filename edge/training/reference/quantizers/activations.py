@@ -39,10 +39,10 @@ from torch import Tensor
 from torch.autograd import Function
 from torch.autograd.function import once_differentiable
 
-from edge.training.reference.quantizers import twin
-from edge.training.reference.quantizers.blocks import aligned, dense, step_of
-from protocol.model.architecture import Layer
-from protocol.model.precision import activation_range
+from bitfleet.edge.training.reference.quantizers import twin
+from bitfleet.edge.training.reference.quantizers.blocks import aligned, dense, step_of
+from bitfleet.protocol.model.architecture import Layer
+from bitfleet.protocol.model.precision import activation_range
 
 
 def quantize_activation(values_NX: Tensor, log_step: Tensor, bits: int, *, signed: bool) -> Tensor:

@@ -9,8 +9,8 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from edge.training.grids import Grid
-from edge.training.reference.quantizers.blocks import rows
+from bitfleet.edge.training.grids import Grid
+from bitfleet.edge.training.reference.quantizers.blocks import rows
 
 CLIPPED: Final = 127
 """The trace of a value above the range. A value below the range has the negative."""

@@ -39,11 +39,11 @@ from torch import Tensor
 from torch.autograd import Function
 from torch.autograd.function import once_differentiable
 
-from edge.training.grids import Grid
-from edge.training.reference.quantizers import twin
-from edge.training.reference.quantizers.blocks import aligned, dense, rows, step_of
-from protocol.model.precision import MIN_STEP, max_code
-from protocol.model.weights import STANDARD_EPSILON, require_nested
+from bitfleet.edge.training.grids import Grid
+from bitfleet.edge.training.reference.quantizers import twin
+from bitfleet.edge.training.reference.quantizers.blocks import aligned, dense, rows, step_of
+from bitfleet.protocol.model.precision import MIN_STEP, max_code
+from bitfleet.protocol.model.weights import STANDARD_EPSILON, require_nested
 
 
 def quantize_weight(weight_OX: Tensor, log_step_O: Tensor | None, bits: int) -> Tensor:

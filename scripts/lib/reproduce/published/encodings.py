@@ -3,16 +3,16 @@
 from typing import Final
 
 import numpy as np
-from bitfleet.local.lone_device import LoneDevice
 
-from edge.training.task import TrainingResult, read_result
-from protocol.codec.payload import Content, Header, encode
-from protocol.codec.recipe import Recipe
-from protocol.codec.sparse import Clusters
-from protocol.model.precision import UInt8
-from protocol.wire.messages import Offer
-from protocol.wire.reader import Reader
-from protocol.wire.tasks import is_tuning
+from bitfleet.edge.training.task import TrainingResult, read_result
+from bitfleet.local.lone_device import LoneDevice
+from bitfleet.protocol.codec.payload import Content, Header, encode
+from bitfleet.protocol.codec.recipe import Recipe
+from bitfleet.protocol.codec.sparse import Clusters
+from bitfleet.protocol.model.precision import UInt8
+from bitfleet.protocol.wire.messages import Offer
+from bitfleet.protocol.wire.reader import Reader
+from bitfleet.protocol.wire.tasks import is_tuning
 
 COUNT_BYTES: Final = 4
 

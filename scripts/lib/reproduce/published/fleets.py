@@ -8,17 +8,16 @@ from statistics import fmean
 from typing import Any, Final
 
 import bitfleet
+from bitfleet.aggregator.ladder import candidates, requests
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.models import backbone
+from bitfleet.aggregator.storage.tables import TOP_RUNG, Model, QuantizedBackbone, Round
+from bitfleet.aggregator.tasks import newest_round
+from bitfleet.datasets import Dataset
 from bitfleet.local.steps import Steps
 from bitfleet.package import source
-from bitfleet.simulation._fleet_log import Traffic
-
-from aggregator.ladder import candidates, requests
-from aggregator.merge.global_model import GlobalModel
-from aggregator.models import backbone
-from aggregator.storage.tables import TOP_RUNG, Model, QuantizedBackbone, Round
-from aggregator.tasks import newest_round
-from edge.data import Dataset
-from protocol.model.precision import Precision
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.simulation.fleet_log import Traffic
 from reproduce import latents
 from reproduce.published import encodings
 from reproduce.published.local_fleet import LocalFleet, open_fleet

@@ -7,16 +7,16 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+
+from bitfleet.datasets import Dataset
+from bitfleet.edge.storage.temporary import temporary_folder
+from bitfleet.export.blas import one_thread
 from bitfleet.learning import birth_of
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice
 from bitfleet.local.steps import Steps
+from bitfleet.protocol.wire.messages import Cost, EnergySource, Offer
 from bitfleet.simulation.fine_tuning import DEVICES, Fleet, settings_of, title_of
-
-from edge.data import Dataset
-from edge.storage.temporary import temporary_folder
-from export.blas import one_thread
-from protocol.wire.messages import Cost, EnergySource, Offer
 
 
 class LocalFleet(Fleet):

@@ -11,17 +11,17 @@ from typing import Final
 from unittest.mock import patch
 
 import numpy as np
-from bitfleet.local.lone_device import LoneDevice
 
-from edge.data import Pictures
-from edge.data.dataset import Labels
-from edge.training.engine import trainer
-from edge.training.engine.learner import EngineLearner
-from edge.training.session import Score
-from edge.training.task import TrainingTask
-from protocol.model.architecture import Role
-from protocol.model.precision import Float32
-from protocol.wire.messages import Offer
+from bitfleet.datasets import Pictures
+from bitfleet.datasets.dataset import Labels
+from bitfleet.edge.training.engine import trainer
+from bitfleet.edge.training.engine.learner import EngineLearner
+from bitfleet.edge.training.session import Score
+from bitfleet.edge.training.task import TrainingTask
+from bitfleet.local.lone_device import LoneDevice
+from bitfleet.protocol.model.architecture import Role
+from bitfleet.protocol.model.precision import Float32
+from bitfleet.protocol.wire.messages import Offer
 
 BITS: Final = 4
 

@@ -4,13 +4,13 @@ from pathlib import Path
 from typing import Final
 
 import numpy as np
-from bitfleet.samples import handwritten
 from PIL import Image
 
-from export.weights import Weights, weights_file
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import FP32
-from protocol.networks import cnn4
+from bitfleet.export.weights import Weights, weights_file
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import FP32
+from bitfleet.protocol.networks import cnn4
+from bitfleet.samples import handwritten
 
 SHAPE: Final = (3, 16, 16)
 JOB: Final = {"epochs": 1, "turns": "none"}

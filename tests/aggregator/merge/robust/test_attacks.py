@@ -6,23 +6,23 @@ from typing import Any
 
 import numpy as np
 import pytest
-from bitfleet.samples import load_digits
-from bitfleet.simulation.attack import Attack
 from support.fleets.fleet import JOB, Fleet, Opener
 from support.inputs.strategies import SHALLOW
 
-from aggregator import rounds
-from aggregator.merge import PartialSum
-from aggregator.merge.global_model import GlobalModel, base_payload
-from aggregator.storage.tables import Round, Update
-from edge.data import Dataset
-from edge.training.engine.trainer import train
-from edge.training.task import TrainingTask
-from protocol.codec.payload import Content, Header, encode, read
-from protocol.model.architecture import Tensors
-from protocol.model.precision import Precision
-from protocol.wire.chunks import DEFAULT_CHUNK_BYTES
-from protocol.wire.messages import Offer
+from bitfleet.aggregator import rounds
+from bitfleet.aggregator.merge import PartialSum
+from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload
+from bitfleet.aggregator.storage.tables import Round, Update
+from bitfleet.datasets import Dataset
+from bitfleet.edge.training.engine.trainer import train
+from bitfleet.edge.training.task import TrainingTask
+from bitfleet.protocol.codec.payload import Content, Header, encode, read
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.wire.chunks import DEFAULT_CHUNK_BYTES
+from bitfleet.protocol.wire.messages import Offer
+from bitfleet.samples import load_digits
+from bitfleet.simulation.attack import Attack
 
 W8A8 = Precision(8, 8)
 HONEST, LIARS = 7, 3
@@ -182,7 +182,7 @@ def test_a_kill_while_merging_changes_no_bit_and_leaves_nothing(
         raise KeyboardInterrupt
 
     with monkeypatch.context() as broken:
-        broken.setattr("aggregator.merge.robust.settling.split_tensors", killed)
+        broken.setattr("bitfleet.aggregator.merge.robust.settling.split_tensors", killed)
         with pytest.raises(KeyboardInterrupt):
             rounds.advance(fleet.context)
     assert _files(fleet.folder) == files

@@ -7,12 +7,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
-from aggregator.merge import MergeError
-from aggregator.merge.robust import Merging
-from aggregator.merge.robust.clipping import factors, weights
-from aggregator.merge.robust.rules import Krum, Median, TrimmedMean, count_of
-from aggregator.merge.robust.settling import squares_of
-from protocol.codec.recipe import Recipe
+from bitfleet.aggregator.merge import MergeError
+from bitfleet.aggregator.merge.robust import Merging
+from bitfleet.aggregator.merge.robust.clipping import factors, weights
+from bitfleet.aggregator.merge.robust.rules import Krum, Median, TrimmedMean, count_of
+from bitfleet.aggregator.merge.robust.settling import squares_of
+from bitfleet.protocol.codec.recipe import Recipe
 
 Values = npt.NDArray[np.float32]
 

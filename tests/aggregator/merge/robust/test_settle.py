@@ -14,14 +14,14 @@ from hypothesis import strategies as st
 from support.fleets.fleet import delta_tensors
 from support.inputs.strategies import SMALL
 
-from aggregator.merge import MergeError
-from aggregator.merge.global_model import GlobalModel
-from aggregator.merge.robust import Entry, MergeResult, Merging, merge_robustly, settling
-from aggregator.merge.robust.clipping import norm_of
-from protocol import networks
-from protocol.codec.payload import Content, Header, Payload, decode, encode, read
-from protocol.model.architecture import Tensors
-from protocol.model.precision import Precision
+from bitfleet.aggregator.merge import MergeError
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.merge.robust import Entry, MergeResult, Merging, merge_robustly, settling
+from bitfleet.aggregator.merge.robust.clipping import norm_of
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.payload import Content, Header, Payload, decode, encode, read
+from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.model.precision import Precision
 
 BASE = GlobalModel.fresh(SMALL.spec, seed=3)
 WEIGHT = "layer1.0.conv1.weight"

@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 from support.fleets.fleet import JOB, Opener
 
-from aggregator.storage.tables import BaseStep, Export, Round
-from protocol.model.precision import Precision
-from protocol.wire.messages import Offer
+from bitfleet.aggregator.storage.tables import BaseStep, Export, Round
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.wire.messages import Offer
 
 ENDLESS = replace(JOB, rounds=0, calibrate_every=2, downlink="delta:eden:2")
 

@@ -8,22 +8,22 @@ import pytest
 from support.fleets.fleet import ONE_CHUNK, Opener
 from support.fleets.ladder_fleet import LADDER, Ladder
 
-from aggregator.budgets import _centres
-from aggregator.ladder.training import training_base
-from aggregator.merge.global_model import GlobalModel
-from aggregator.models.trainable import trainable
-from aggregator.settings import shared_job
-from aggregator.settings.presets import PRESETS
-from aggregator.storage.tables import Model, Round
-from protocol import networks
-from protocol.codec.payload import Content, Header, decode, encode
-from protocol.model._trained_weights import CAPABILITY, centres_of
-from protocol.model.base_model import apply_step, cheapest
-from protocol.model.initial import initial_tensors
-from protocol.model.method import Method
-from protocol.model.precision import Precision
-from protocol.model.weights import coded_weight
-from protocol.wire.messages import Offer
+from bitfleet.aggregator.budgets import centres
+from bitfleet.aggregator.ladder.training import training_base
+from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.models.trainable import trainable
+from bitfleet.aggregator.settings import shared_job
+from bitfleet.aggregator.settings.presets import PRESETS
+from bitfleet.aggregator.storage.tables import Model, Round
+from bitfleet.protocol import networks
+from bitfleet.protocol.codec.payload import Content, Header, decode, encode
+from bitfleet.protocol.model.base_model import apply_step, cheapest
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.method import Method
+from bitfleet.protocol.model.precision import Precision
+from bitfleet.protocol.model.trained_weights import CAPABILITY, centres_of
+from bitfleet.protocol.model.weights import coded_weight
+from bitfleet.protocol.wire.messages import Offer
 
 RIGHT = {"W8A8": (80, 85, 90), "W4A4": (70, 80), "W1A4": (60,)}
 RESNET = "resnet18:width=0.0625,stem=3x3,input=1x8x8,classes=12"
@@ -90,13 +90,13 @@ def test_centres_are_a_seventh_of_the_default_network() -> None:
     ],
 )
 def test_which_rungs_train_only_centres(changes: dict, rung: str, is_constrained: bool, expected: bool) -> None:
-    assert _centres.wants_centres(replace(DEFAULT, **changes), rung, is_constrained=is_constrained) == expected
+    assert centres.wants_centres(replace(DEFAULT, **changes), rung, is_constrained=is_constrained) == expected
 
 
 @pytest.mark.parametrize("name", PRESETS)
 def test_presets_train_all_weights(name: str) -> None:
     job = replace(DEFAULT, method=PRESETS[name].pretrained_job["method"])
-    assert not _centres.wants_centres(job, "W4A4", is_constrained=True)
+    assert not centres.wants_centres(job, "W4A4", is_constrained=True)
     assert "+all" not in shared_job.to_plain(job)["method"], "older leaves would reject it"
 
 

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from protocol.classifier.feature_sums import FOLDS, FeatureSums
-from protocol.classifier.ridge import contradicting, solve
+from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums
+from bitfleet.protocol.classifier.ridge import contradicting, solve
 
 CLASSES, INPUTS, STEP = 6, 24, 0.02
 

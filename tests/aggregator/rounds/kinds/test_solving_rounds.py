@@ -8,15 +8,15 @@ from support.fleets.api_contexts import api_context_of, client_of
 from support.fleets.fleet import JOB, STRAIGHT, TOPICS, Fleet, Opener, refused
 from support.fleets.solved_fleet import SOLVED, has, joined, layer, ready, right, round_of
 
-from aggregator import classes
-from aggregator.api import fleet_commands
-from aggregator.ladder.forgetting import Forgotten
-from aggregator.ladder.sums import total_sums, wanted_sums
-from aggregator.rounds.kinds import solve
-from aggregator.storage import uploads
-from aggregator.storage.tables import DeviceSums, Model, Update
-from protocol.model import patch
-from protocol.wire.messages import TELEMETRY_S, ModelOffer, Need, Telemetry
+from bitfleet.aggregator import classes
+from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.ladder.forgetting import Forgotten
+from bitfleet.aggregator.ladder.sums import total_sums, wanted_sums
+from bitfleet.aggregator.rounds.kinds import solve
+from bitfleet.aggregator.storage import uploads
+from bitfleet.aggregator.storage.tables import DeviceSums, Model, Update
+from bitfleet.protocol.model import patch
+from bitfleet.protocol.wire.messages import TELEMETRY_S, ModelOffer, Need, Telemetry
 
 pytestmark = pytest.mark.quick
 

@@ -6,33 +6,33 @@ from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, LADDER, PICTURES, Ladder
 from support.fleets.solved_fleet import joined, problems
 
-from aggregator.api import fleet_commands, queries
-from aggregator.health import Kind
-from aggregator.ladder.sums import wanted_sums
-from aggregator.ladder.training import training_team
-from aggregator.ladder.training.history import recent
-from aggregator.ladder.training.rungs import ROUNDS
-from aggregator.models.trainable import trainable
-from aggregator.mqtt.presence import GRACE_S
-from aggregator.policy.candidates import Judgement
-from aggregator.policy.reasons import Ending, Why
-from aggregator.policy.snapshot import Comparison
-from aggregator.rounds.kinds.score import _objection
-from aggregator.settings.mains import MAINS_J_PER_DAY
-from aggregator.storage import uploads
-from aggregator.storage.disk_space import Keep
-from aggregator.storage.tables import Model, Round, Update
-from aggregator.upkeep import retention
-from export.calibration import synthetic
-from export.calibration.calibrate import calibrated
-from export.reference import reference_of
-from export.weights import Weights
-from protocol.classifier.held_out import Score
-from protocol.model.initial import initial_tensors
-from protocol.model.precision import FP32, Precision
-from protocol.networks import resnet18_layout
-from protocol.wire.messages import Need, Offer
-from protocol.wire.tasks import BACKGROUND
+from bitfleet.aggregator.api import fleet_commands, queries
+from bitfleet.aggregator.health import Kind
+from bitfleet.aggregator.ladder.sums import wanted_sums
+from bitfleet.aggregator.ladder.training import training_team
+from bitfleet.aggregator.ladder.training.history import recent
+from bitfleet.aggregator.ladder.training.rungs import ROUNDS
+from bitfleet.aggregator.maintenance import retention
+from bitfleet.aggregator.models.trainable import trainable
+from bitfleet.aggregator.mqtt.presence import GRACE_S
+from bitfleet.aggregator.policy.candidates import Judgement
+from bitfleet.aggregator.policy.reasons import Ending, Why
+from bitfleet.aggregator.policy.snapshot import Comparison
+from bitfleet.aggregator.rounds.kinds.score import _objection
+from bitfleet.aggregator.settings.mains import MAINS_J_PER_DAY
+from bitfleet.aggregator.storage import uploads
+from bitfleet.aggregator.storage.disk_space import Keep
+from bitfleet.aggregator.storage.tables import Model, Round, Update
+from bitfleet.export.calibration import synthetic
+from bitfleet.export.calibration.calibrate import calibrated
+from bitfleet.export.reference import reference_of
+from bitfleet.export.weights import Weights
+from bitfleet.protocol.classifier.held_out import Score
+from bitfleet.protocol.model.initial import initial_tensors
+from bitfleet.protocol.model.precision import FP32, Precision
+from bitfleet.protocol.networks import resnet18_layout
+from bitfleet.protocol.wire.messages import Need, Offer
+from bitfleet.protocol.wire.tasks import BACKGROUND
 
 BETTER = {"W8A8": (90, 94), "W4A4": (86, 92), "W1A4": (50, 90)}
 

@@ -1,0 +1,103 @@
+"""Read a job's test pictures again when their files change, or its scale of brightness."""
+
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import partial
+from hashlib import sha256
+from pathlib import Path
+from stat import S_ISDIR
+from typing import Final
+
+from bitfleet.aggregator.assembly import Submit
+from bitfleet.aggregator.config import ConfigError
+from bitfleet.aggregator.context import FleetContext, HoldOut, JobContext
+from bitfleet.aggregator.models import ratings
+from bitfleet.protocol.model.architecture import Architecture
+from bitfleet.protocol.networks import parse, with_levels
+
+LOOK_EVERY_S: Final = 5.0
+LOOKING_SHARE: Final = 0.005
+"""The share of a processor that looking at a large folder may take."""
+
+log = logging.getLogger("bitfleet.aggregator")
+
+
+class HoldOutFiles:
+    """The files of a job's test pictures. `read` reads them for a network, and raises ConfigError."""
+
+    def __init__(self, path: Path, read: Callable[[Architecture], HoldOut], network: Architecture) -> None:
+        self._path = path
+        self._read = read
+        self._network = network
+        self.looking_s = 0.0
+        self._seen = self._used = _stamp(path)
+
+    def load(self) -> HoldOut:
+        return self._read(self._network)
+
+    def follow(self, context: JobContext, submit: Submit) -> None:
+        """Give the job the new pictures, once the files have changed and then stayed the same between two calls."""
+        before = self._seen
+        began_s = time.thread_time()
+        self._seen = _stamp(self._path)
+        self.looking_s = time.thread_time() - began_s
+        network = parse(with_levels(self._network.spec, context.job.network.levels))
+        if self._seen != before or (self._seen == self._used and network.spec == self._network.spec):
+            return
+        try:
+            hold_out = self._read(network)
+        except ConfigError as error:
+            context.hold_out_error = str(error).removeprefix("holdout ")
+        else:
+            _ = hold_out.fingerprint  # hashes all pictures here, rather than on the coordinator's thread
+            submit(partial(_replace, context, hold_out))
+            context.hold_out_error = ""
+        self._used = self._seen
+        self._network = network
+
+
+def _replace(context: JobContext, hold_out: HoldOut) -> None:
+    context.hold_out = hold_out
+    context.has_exports = False  # the released versions are tested again
+    ratings.record_settings(context)
+
+
+def _stamp(path: Path) -> bytes:
+    """Hash the names, sizes and times of a file, or of all files in a folder. Links are followed."""
+    digest = sha256()
+    visited = set[tuple[int, int]]()
+    waiting = [os.fspath(path)]
+    while waiting:
+        name = waiting.pop()
+        with suppress(OSError):  # a file that cannot be seen counts as absent
+            found = os.stat(name)  # noqa: PTH116 (several times faster than Path)
+            digest.update(repr((name, found.st_size, found.st_mtime_ns, found.st_ctime_ns)).encode())
+            if S_ISDIR(found.st_mode) and (found.st_dev, found.st_ino) not in visited:
+                visited.add((found.st_dev, found.st_ino))
+                with os.scandir(name) as entries:
+                    waiting += sorted(entry.path for entry in entries)
+    return digest.digest()
+
+
+@contextmanager
+def watching_hold_outs(fleet: FleetContext, files: Mapping[str, HoldOutFiles], submit: Submit) -> Iterator[None]:
+    """Follow the files of each job in a thread."""
+    stopping = threading.Event()
+
+    def watch(context: JobContext, own: HoldOutFiles) -> None:
+        while not stopping.wait(max(LOOK_EVERY_S, own.looking_s / LOOKING_SHARE)):
+            try:
+                own.follow(context, submit)
+            except Exception as error:  # noqa: BLE001 (the coordinator or the database may be back next time)
+                log.warning("job %s: the new test pictures are not in use yet: %s", context.name, error)
+
+    for name, own in files.items():
+        threading.Thread(target=watch, args=(fleet.jobs[name], own), name="test pictures", daemon=True).start()
+    try:
+        yield
+    finally:
+        stopping.set()

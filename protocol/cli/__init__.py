@@ -1,1 +1,0 @@
-"""What the three programs share: start-up, the terminal, and text for people."""

@@ -1,0 +1,74 @@
+"""A device's day at one rung: what it spends on each part of its work, as planned or as used."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from types import MappingProxyType
+from typing import Final
+
+from bitfleet.protocol.costs.inference import Source
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """The joules of one part of a day, and how they are known."""
+
+    joules: float = 0.0
+    source: Source = Source.MODELLED
+
+
+NONE: Final = Part()
+
+
+@dataclass(frozen=True, slots=True)
+class Day:
+    """A rung fits a budget if `total_j` does.
+
+    Attributes:
+        idle_board: the board's idle power. It is counted only against a budget in watt-hours.
+        idle_agent: bitfleet's processes while they wait.
+        reading: everything that the `pictures` take besides the network: fetching, decoding and starting commands.
+        learning: feature sums and scores, new models, and the radio.
+    """
+
+    pictures: float = 0.0
+    idle_board: Part = NONE
+    idle_agent: Part = NONE
+    reading: Part = NONE
+    network: Part = NONE
+    learning: Part = NONE
+    training: Part = NONE
+
+    @property
+    def parts(self) -> dict[str, Part]:
+        """All parts, by the name of their field, in the order of `PART_NAMES`."""
+        return {name: getattr(self, name) for name in _PARTS}
+
+    @property
+    def total_j(self) -> float:
+        return self.waiting_j + self.work_j
+
+    @property
+    def work_j(self) -> float:
+        return self.pictures_j + self.learning.joules + self.training.joules
+
+    @property
+    def pictures_j(self) -> float:
+        return self.reading.joules + self.network.joules
+
+    @property
+    def waiting_j(self) -> float:
+        return self.idle_board.joules + self.idle_agent.joules
+
+
+_PARTS: Final = tuple(field.name for field in fields(Day) if field.name != "pictures")
+PART_NAMES: Final[Mapping[str, str]] = MappingProxyType(
+    {
+        "idle_board": "idle board",
+        "idle_agent": "idle agent",
+        "reading": "reading pictures",
+        "network": "network",
+        "learning": "labels and models",
+        "training": "training",
+    }
+)
+"""What every screen calls the parts."""

@@ -1,0 +1,1 @@
+"""The plumbing that all parts share: start-up, files, the terminal, hours, and text for people."""

@@ -1,0 +1,1 @@
+"""Atomic writes, the outputs that users name, remembered settings, and the cache."""

@@ -1,0 +1,172 @@
+"""Decides which column of a table has the classes."""
+
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from shlex import quote
+from typing import Final
+
+from bitfleet.datasets.class_folders import PICTURES, part_of
+from bitfleet.datasets.dataset import OtherContent, UnusableLabels
+from bitfleet.datasets.sheet import GUESSES
+from bitfleet.datasets.tool_exports import IMPORTED, USUAL_QUESTION
+
+Columns = Mapping[int, Sequence[str]]
+"""The cells of the candidates, by their place in the header."""
+
+PICTURE_WORDS: Final = frozenset(
+    {"file", "filename", "filenames", "filepath", "filepaths", "fname", "id", "image", "imageid", "imagename", "images"}
+    | {"img", "name", "path", "paths", "photo", "picture", "pictures"}
+)
+LABEL_WORDS: Final = frozenset(
+    {"breed", "category", "class", "classes", "classid", "classification", "classname", "diagnosis", "dx", "gt", "kind"}
+    | {"label", "labels", "species", "tag", "tags", "target", "targets", "truth", "type", "types", "y"}
+)
+"""Words that identify the two columns in a header, alone or with others, as in `image_id` or `Class name`."""
+IN_NAMES: Final = re.compile(r"[\d./\\]")
+"""What file names have, and headings do not."""
+_YES = frozenset({"1", "1.0"})
+_NO = frozenset({"0", "0.0", ""})
+_GUESS_WORDS: Final = frozenset({"detections", "guess", "pred", "predicted", "prediction", "predictions"})
+_CONFIDENCE_WORDS: Final = frozenset({"conf", "confidence", "prob", "probability", "score"})
+_DESCRIPTION_WORDS: Final = frozenset(
+    {"author", "bytes", "caption", "checksum", "comment", "comments", "credit", "date", "datetime", "description"}
+    | {"hash", "height", "latitude", "licence", "license", "longitude", "md", "notes", "photographer", "prompt"}
+    | {"sha", "source", "text", "time", "timestamp", "title", "url", "width"}
+)
+_ADDRESS_OR_BOX: Final = re.compile(r"\w+://.*|-?[\d.]+([, ]+-?[\d.]+){3}")
+_ENOUGH_ROWS: Final = 8
+"""A column with this many values that never repeat has no classes."""
+_LISTED: Final = 12
+
+
+def has_label_word(name: str) -> bool:
+    return not words_of(name).isdisjoint(LABEL_WORDS)
+
+
+def words_of(header: str) -> set[str]:
+    words = {word.lower() for word in re.findall("[A-Z]?[a-z]+|[A-Z]+", header)}
+    return words if header.lower() in {"y", "y_true", "y_train", "y_test"} else words - {"y"}  # as in `Roi.Y1`
+
+
+def named_column(path: Path, headers: Sequence[str], columns: Columns, name: str) -> int:
+    """Find the column that the user has chosen, by its heading or number. Raises UnusableLabels."""
+    for number in columns:
+        if name.casefold() == _title(headers, number).casefold():
+            return number
+    raise UnusableLabels(f"{path}: it has no labels in a column {name!r}: expected {_either(headers, list(columns))}")
+
+
+def answer_column(path: Path, headers: Sequence[str], columns: Columns) -> int:
+    """Find the person's answer in Label Studio's columns. One called `label` may be an imported guess."""
+    left = [number for number in columns if not headers[number].startswith(IMPORTED)]
+    if not left:
+        raise UnusableLabels(f"{path}: none of its tasks has an answer")
+    left = [number for number in left if headers[number].lower() == USUAL_QUESTION] or left
+    if len(left) > 1:
+        raise UnusableLabels(f"{path}: the answer may be {_either(headers, left)}: {_choose(path, headers, left)}")
+    return left[0]
+
+
+def label_column(path: Path, headers: Sequence[str], columns: Columns) -> int:
+    """Find the class column, by its header or by elimination. Raises UnusableLabels or OtherContent."""
+    words = {number: words_of(headers[number]) for number in _without_guesses(path, headers, columns)}
+    left = _different([number for number in words if words[number] & LABEL_WORDS], columns)
+    left = left or _by_elimination(path, headers, {number: columns[number] for number in words})
+    for narrower in (
+        lambda number: words[number] and words[number] <= LABEL_WORDS,
+        lambda number: headers[number].lower() in {"label", USUAL_QUESTION},
+    ):
+        if len(left) > 1:
+            left = list(filter(narrower, left)) or left
+    if len(left) > 1:
+        raise UnusableLabels(
+            f"{path}: the classes may be in column {_either(headers, left)}: rename the right one to 'label', or"
+            f" {_choose(path, headers, left)}"
+        )
+    return left[0]
+
+
+def _without_guesses(path: Path, headers: Sequence[str], columns: Columns) -> list[int]:
+    """A class beside a confidence is a guess too, unless another column is the guess, or the file is called labels."""
+    guesses = {number for number in columns if words_of(headers[number]) & _GUESS_WORDS}
+    confidences = {number for number in columns if _is_confidence(headers[number], columns[number])}
+    left = [number for number in columns if number not in guesses and number not in confidences]
+    labels = [number for number in left if has_label_word(headers[number])]
+    is_called_labels = part_of(path.stem) or words_of(path.stem) & {"label", "labels", "metadata"}
+    if not (guesses or confidences) or (guesses and labels) or (is_called_labels and left):
+        return left
+    advice = _choose(path, headers, labels or sorted(guesses) or list(columns))
+    evidence = headers[min(guesses | confidences)]
+    raise OtherContent(f"{path}: going by its column {evidence}, {GUESSES}. If a person has checked them, {advice}")
+
+
+def _is_confidence(header: str, column: Sequence[str]) -> bool:
+    return bool(words_of(header) & _CONFIDENCE_WORDS) and any(re.fullmatch(r"0[.,]\d+", cell) for cell in column)
+
+
+def _by_elimination(path: Path, headers: Sequence[str], columns: Columns) -> list[int]:
+    for number, header in enumerate(headers):
+        if number not in columns and header.lower() in {"class", "label", "species"}:
+            raise UnusableLabels(f"{path}: its column {header} is empty: {_choose(path, headers, list(columns))}")
+    left = [number for number in columns if not words_of(headers[number]) & PICTURE_WORDS] or list(columns)
+    possible = [number for number in left if not _is_description(headers[number], columns[number])]
+    if not possible:
+        raise OtherContent(
+            f"{path}: no classes were found in column {_either(headers, left)}. If there are some,"
+            f" {_choose(path, headers, left)}"
+        )
+    return possible
+
+
+def _is_description(header: str, column: Sequence[str]) -> bool:
+    words = words_of(header)
+    if words and words <= _DESCRIPTION_WORDS:
+        return True
+    values = set(column) - {""}
+    if all(value.lower().endswith(PICTURES) or _ADDRESS_OR_BOX.fullmatch(value) for value in values):
+        return True
+    return len(values) == len(column) >= _ENOUGH_ROWS
+
+
+def _title(headers: Sequence[str], number: int) -> str:
+    return headers[number] or str(number + 1)
+
+
+def _either(headers: Sequence[str], numbers: Sequence[int]) -> str:
+    return " or ".join(_title(headers, number) for number in numbers[:_LISTED]) + " …" * (len(numbers) > _LISTED)
+
+
+def _choose(path: Path, headers: Sequence[str], numbers: Sequence[int]) -> str:
+    column = _title(headers, numbers[0]) if len(numbers) == 1 else "COLUMN"
+    return f"name the column in the source: {quote(f'{path}#{column}')}"
+
+
+def one_hot_classes(headers: Sequence[str], columns: Columns) -> list[list[str]] | None:
+    """Return the classes of each row of a table with one-hot columns, or None for other tables."""
+    if len(columns) < 2 or not set().union(*columns.values()) <= _YES | _NO:
+        return None
+    names = [headers[number] for number in columns]
+    rows = zip(*columns.values(), strict=True)
+    marked = [[name for name, cell in zip(names, row, strict=True) if cell in _YES] for row in rows]
+    single = sum(len(row) == 1 for row in marked)
+    if any(words_of(name) <= LABEL_WORDS for name in names):  # it may be a label beside a flag
+        return marked if single == len(marked) else None
+    return marked if 2 * sum(map(bool, marked)) > len(marked) else None
+
+
+def _different(numbers: Sequence[int], columns: Columns) -> list[int]:
+    """Drop columns that duplicate another, such as `class_id` next to `class_name`. Names are preferred."""
+    kept: list[int] = []
+    for number in sorted(numbers, key=lambda number: are_numbers(columns[number])):
+        if not any(is_one_to_one({*zip(columns[number], columns[other], strict=True)}) for other in kept):
+            kept.append(number)
+    return kept
+
+
+def are_numbers(column: Sequence[str]) -> bool:
+    return all(cell.isdecimal() for cell in column if cell)
+
+
+def is_one_to_one(pairs: set[tuple[str, str]]) -> bool:
+    return len({one for one, _ in pairs}) == len(pairs) == len({other for _, other in pairs})

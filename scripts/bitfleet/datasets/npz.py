@@ -1,0 +1,153 @@
+"""Reads pictures and labels from NumPy archives, recognising the usual array names."""
+
+import re
+import zipfile
+import zlib
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final, cast
+
+import numpy as np
+import numpy.typing as npt
+from numpy.lib.format import read_array_header_1_0, read_array_header_2_0, read_magic
+
+from bitfleet.datasets.class_folders import HELD_OUT, TRAINING, part_order
+from bitfleet.datasets.dataset import DataError, Pictures
+from bitfleet.datasets.source import LabelledPictures, StoredArray
+
+PICTURE_NAMES: Final = ("pictures", "x", "images", "image", "imgs", "data", "features", "inputs", "arr_0")
+LABEL_NAMES: Final = ("labels", "y", "label", "targets", "target", "classes", "class", "arr_1")
+"""A name may have the split as a prefix or suffix: `x_train`, `test_images`, `valY`."""
+MAX_BYTES: Final = 1 << 31
+"""The maximum uncompressed size of one array."""
+
+_PART: Final = f"({'|'.join((*TRAINING, *HELD_OUT))})"
+_BLOCK: Final = 1024
+"""Pictures converted at a time, to avoid a second full copy in memory."""
+
+
+def is_npz(path: Path) -> bool:
+    return path.suffix == ".npz" or zipfile.is_zipfile(path)
+
+
+def open_npz(path: Path, *, held_out: bool = False) -> LabelledPictures:
+    """Read an archive's labels. Its pictures are loaded on demand.
+
+    If it has several splits, such as `x_train` and `x_test`, `held_out` selects the split.
+
+    Raises:
+        DataError: the file is damaged, has no pictures, or has labels that are neither numbers nor names.
+    """
+    with _opened(path) as archive:
+        pictures_key, labels_key = _choose_arrays(archive.files, path, held_out=held_out)
+        count = _length(archive, pictures_key)
+        labels = None if labels_key is None else _one_label_each(archive[labels_key], count, path)
+    stored = StoredArray(count, path.stat().st_size, lambda: _read_pictures(path, pictures_key), (path,))
+    if labels is None or labels.dtype.kind != "U":
+        return LabelledPictures(path, stored, labels)
+    names, labels_N = np.unique(labels, return_inverse=True)
+    return LabelledPictures(path, stored, labels_N, names.tolist())
+
+
+def load_npz_pictures(path: Path) -> Pictures:
+    """Load only the pictures, uint8[N, C, H, W] at their original size, preferring the held-out split.
+
+    Raises:
+        DataError: the file is damaged, or holds no such array.
+    """
+    with _opened(path) as archive:
+        key, _ = _choose_arrays(archive.files, path, held_out=True)
+    return _read_pictures(path, key)
+
+
+@contextmanager
+def _opened(path: Path) -> Iterator[Any]:
+    if not zipfile.is_zipfile(path):
+        raise DataError(f"{path}: not an .npz archive, which is a zip file of arrays")
+    try:
+        with path.open("rb") as file, np.load(file, allow_pickle=False) as archive:
+            for member in archive.zip.infolist():
+                if member.file_size > MAX_BYTES:
+                    raise DataError(
+                        f"{path}: {member.filename} unpacks to {member.file_size} bytes, at most {MAX_BYTES}"
+                    )
+            yield archive
+    except (OSError, ValueError, EOFError, KeyError, zipfile.BadZipFile, zlib.error, MemoryError) as error:
+        raise DataError(f"{path}: not a numpy archive of plain arrays: {error}") from error
+
+
+def _choose_arrays(keys: Sequence[str], path: Path, *, held_out: bool) -> tuple[str, str | None]:
+    """Return the names of the picture and label arrays of one split."""
+    pictures = _by_part(keys, PICTURE_NAMES)
+    labels = _by_part(keys, LABEL_NAMES)
+    if not pictures:
+        raise DataError(f"{path}: holds {', '.join(keys) or 'nothing'}, expected one of {', '.join(PICTURE_NAMES)}")
+    part = min(pictures, key=lambda part: (part not in labels, part_order(part, held_out=held_out)))
+    return pictures[part], labels.get(part)
+
+
+def _by_part(keys: Sequence[str], names: Sequence[str]) -> dict[str, str]:
+    """Map each split ("" for none) to its array with one of `names`. Earlier names take precedence."""
+    found: dict[str, str] = {}
+    for name in names:
+        for key in keys:
+            match = re.fullmatch(f"{_PART}?[ _-]?{name}[ _-]?{_PART}?", key, re.IGNORECASE)
+            if match:
+                found.setdefault((match[1] or match[2] or "").lower(), key)
+    return found
+
+
+def _length(archive: Any, key: str) -> int:
+    """Read the number of pictures from an array's header."""
+    with archive.zip.open(f"{key}.npy") as file:
+        read_header = {(1, 0): read_array_header_1_0, (2, 0): read_array_header_2_0}[read_magic(file)]
+        shape, _, _ = read_header(file)
+    return int(shape[0]) if shape else 0
+
+
+def _one_label_each(labels: npt.NDArray[Any], pictures: int, path: Path) -> npt.NDArray[Any]:
+    described = f"{path}: labels are {labels.dtype}{list(labels.shape)}"
+    if labels.ndim == 2 and labels.shape[1] == 1:
+        labels = labels[:, 0]
+    elif labels.ndim == 2 and labels.dtype.kind in "buif":
+        if not ((labels == 0) | (labels == 1)).all() or not (labels.sum(axis=1) == 1).all():
+            raise DataError(f"{described}, expected a single 1 in each row")
+        labels = labels.argmax(axis=1)
+    if labels.ndim != 1 or labels.dtype.kind not in "iuSU":
+        raise DataError(f"{described}, expected integers or names in one dimension")
+    if len(labels) != pictures or not pictures:
+        raise DataError(f"{path}: {len(labels)} labels for {pictures} pictures, expected as many, and at least one")
+    if labels.dtype.kind == "S":
+        return np.char.decode(labels, "utf-8")
+    return labels if labels.dtype.kind == "U" else labels.astype(np.int64)
+
+
+def _read_pictures(path: Path, key: str) -> Pictures:
+    """Pictures [N, H, W], [N, H, W, C] or [N, C, H, W] as uint8[N, C, H, W]."""
+    with _opened(path) as archive:
+        pictures = archive[key]
+    described = f"{path}: pictures are {pictures.dtype}{list(pictures.shape)}"
+    if pictures.ndim not in {3, 4} or 0 in pictures.shape or pictures.dtype.kind not in "uif":
+        raise DataError(f"{described}, expected uint8[N, H, W], [N, H, W, C] or [N, C, H, W]")
+    if pictures.dtype != np.uint8:
+        pictures = _as_bytes(pictures, described)
+    if pictures.ndim == 3:
+        return cast("Pictures", pictures[:, None])
+    if pictures.shape[1] in {1, 3}:
+        return cast("Pictures", pictures)
+    if pictures.shape[3] in {1, 3}:
+        return cast("Pictures", pictures.transpose(0, 3, 1, 2))
+    raise DataError(f"{described}, expected 1 or 3 channels")
+
+
+def _as_bytes(pictures: npt.NDArray[Any], described: str) -> Pictures:
+    low = float(pictures.min())
+    high = float(pictures.max())
+    if not (low >= 0 and 0 < high <= 255):
+        raise DataError(f"{described}, expected uint8, or numbers from 0 to 1 or to 255; these are {low:g} to {high:g}")
+    white = 1 if pictures.dtype.kind == "f" and high <= 1 else 255
+    converted = np.empty(pictures.shape, np.uint8)
+    for start in range(0, len(pictures), _BLOCK):
+        converted[start : start + _BLOCK] = np.rint(pictures[start : start + _BLOCK] * (255 / white))
+    return converted
