@@ -16,10 +16,10 @@ from typing import Any
 import httpx
 import pytest
 from compatibility import release
-from compatibility.behaviour import SNAPSHOTS, json_keys
+from compatibility.behaviour import json_keys
+from support.fleets.last_release import last_release
 from support.fleets.stored_archives import current_slot, pictures_by_class, read_api, unpack
 from support.servers.mqtt_client import eventually
-from support.servers.programs import needs, skip_outside_ci
 
 from bitfleet.aggregator.storage.tables import SCHEMA
 
@@ -44,8 +44,8 @@ VARYING_PROBLEMS = {
     *("offline", "too-few-devices", "starved", "helper", "work-waits", "out-of-date"),
 }
 """These depend on the machine, or on how long the device `pond` has been absent."""
-PRINT_SCHEMA = "from bitfleet.aggregator.storage.tables import SCHEMA; print(SCHEMA, end='')"
-PRINT_MACHINE = "from bitfleet.edge.inference.kernel_choice import describe_machine; print(describe_machine(), end='')"
+PRINT_SCHEMA = "aggregator.storage.tables", "print(module.SCHEMA, end='')"
+PRINT_MACHINE = "edge.inference.kernel_choice", "print(module.describe_machine(), end='')"
 
 
 @dataclass(frozen=True)
@@ -69,15 +69,6 @@ class Version:
     def _options(self, line: str) -> dict[str, Any]:
         command = [sys.executable, "-P", "-m", "bitfleet", *line.split()]
         return {"args": command, "cwd": self.folder, "env": self.environment, "stdin": subprocess.DEVNULL}
-
-
-def last_release() -> str:
-    (record,) = SNAPSHOTS.glob("*/surface.json")
-    command = [needs("git"), "rev-list", "--no-walk", record.parent.name, "--"]
-    listed = subprocess.run(command, cwd=release.ROOT, capture_output=True, text=True, check=False)
-    if listed.returncode:
-        skip_outside_ci("needs the full git history")
-    return listed.stdout.split()[0]
 
 
 def serve(state: str) -> str:
@@ -121,7 +112,7 @@ def claim_measurements(version: Version) -> None:
     """A timing holds only for its processor and its build of the kernels, and the release runs without kernels."""
     file = version.folder / "gate" / "measured.json"
     measured = json.loads(file.read_text())
-    machine = release.run_python(version.environment, PRINT_MACHINE)
+    machine = release.run_with_module(version.environment, *PRINT_MACHINE)
     file.write_text(json.dumps(measured | {"entries": [entry | {"machine": machine} for entry in measured["entries"]]}))
 
 
@@ -199,7 +190,7 @@ def test_an_upgrade_keeps_the_fleet_and_going_back_is_safe(folder, older) -> Non
             assert upgraded == before
             resume_until_learned(folder, http, classes)
 
-    if release.run_python(older.environment, PRINT_SCHEMA) == SCHEMA:
+    if release.run_with_module(older.environment, *PRINT_SCHEMA) == SCHEMA:
         with aggregator(older, "fleet") as http, agent(older, http) as returned:
             assert returned["classes"] == classes
             assert api_keys(http), "every route answers"

@@ -50,7 +50,8 @@ LABELS: Final = 7
 IDLE_S: Final = 60.0
 """Two intervals of telemetry."""
 REST_S: Final = 4.0
-PROBES: Final = Path(__file__).with_name("versions_probes.py")
+PROBES: Final = "scripts/lib/bench/versions_probes.py"
+"""Each checkout runs its own, since they use internal names."""
 MOST_RATIOS: Final = {"path.wall": 0.5, "path.aggregator": 0.5, "pictures.label": 0.4, "size.label": 0.7}
 """Against the release that rebuilt a whole model for each label."""
 MOST_AGEING: Final = 1.5
@@ -102,7 +103,7 @@ def _run_probes(
     with ExitStack() as stack:
         pipes = {}
         for checkout, python in pythons.items():
-            command = python, "-P", PROBES, part, data, tempfile.mkdtemp(dir=scratch())
+            command = python, "-P", checkout / PROBES, part, data, tempfile.mkdtemp(dir=scratch())
             environment = os.environ | {"PYTHONPATH": f"{checkout}:{checkout}/scripts/lib:{checkout}/tests"}
             probe = subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
             stack.enter_context(probe)

@@ -22,7 +22,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from compatibility.release import run_python
+from compatibility.release import run_with_module
 from compatibility.steps import Run, Step, UpgradeFleet
 
 SNAPSHOTS: Final = Path(__file__).parents[3] / "tests" / "golden" / "compatibility"
@@ -40,9 +40,7 @@ VARYING_KEYS: Final = (
 """What is inside these depends on the close calls of a newly learned model, or on the installed libraries."""
 DIGESTS: Final = re.compile(r"[0-9a-f]{64}|(?<=_heat_)[a-z]{8}")
 """The SHA-256 of a file, and the tag of a heat map, which comes from its picture's absolute path."""
-_OPEN_STORE: Final = (
-    "import sys, pathlib, bitfleet.aggregator.storage.store as s; s.Store(pathlib.Path(sys.argv[1])).close()"
-)
+_OPEN_STORE: Final = "import pathlib; module.Store(pathlib.Path(sys.argv[1])).close()"
 
 Observation = dict[str, Any]
 Record = dict[str, list[Observation]]
@@ -70,7 +68,9 @@ class Player:
             if isinstance(step, Run):
                 observations.append(self._observe(step.line, folder))
             elif isinstance(step, UpgradeFleet):
-                run_python(self._environment, _OPEN_STORE, folder / step.state / "bitfleet.db")
+                run_with_module(
+                    self._environment, "aggregator.storage.store", _OPEN_STORE, folder / step.state / "bitfleet.db"
+                )
             else:
                 step.apply(folder, self._inputs)
         return observations

@@ -47,5 +47,14 @@ def run_python(environment: dict[str, str], code: str, *arguments: str | Path) -
     return subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True).stdout
 
 
+def run_with_module(environment: dict[str, str], name: str, code: str, *arguments: str | Path) -> str:
+    """Like `run_python`, with an internal module such as `edge.config` as `module`, wherever that commit has it."""
+    full_name = f"{name!r} if find_spec('protocol') else 'bitfleet.{name}'"
+    importing = (
+        f"import importlib, sys; from importlib.util import find_spec; module = importlib.import_module({full_name})"
+    )
+    return run_python(environment, f"{importing}; {code}", *arguments)
+
+
 def _git(*arguments: str) -> bytes:
     return subprocess.run(["git", *arguments], cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout  # noqa: S607
