@@ -35,6 +35,10 @@ for package in map(importlib.import_module, ("bitfleet.aggregator", "bitfleet.de
         importlib.import_module(module.name)
 """
 """The first installation runs a demo and a fleet. For a smaller extra, this shows that it has their libraries."""
+TOP_LEVEL_NAMES = """
+from importlib.metadata import files
+print(*{file.parts[0] for file in files("bitfleet") if file.suffix in {".py", ".so", ".pth"}})
+"""
 
 
 class User:
@@ -60,6 +64,8 @@ class User:
         assert self.types("python -c 'import torch'", code=1)
         assert f"{self.folder}/venv" in self.types("python -c 'import bitfleet; print(bitfleet.__file__)'")
         self.types(f"python -c 'import {', '.join(modules())}'")
+        assert self.types(f"python -c '{TOP_LEVEL_NAMES}'").split() == ["bitfleet"]
+        assert [path.name for path in self.folder.glob("venv/bin/bitfleet*")] == ["bitfleet"]
         assert "chosen" in self.types("bitfleet learn pictures")
         assert "\tflower " in self.types("bitfleet classify photo.jpg")
         measured = self.types("COLUMNS=200 bitfleet measure --quick --windows 2 --seconds 0.02")

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 import threading
@@ -11,8 +12,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from compatibility import release
 from support.commands.edge_support import DEVICE, TOPICS, ScriptedAggregator, broker
-from support.inputs.device_folders import DIES, LAUNCHER, PYTHON, RELEASE_KEY, Board, bundle, write_slot
+from support.fleets.last_release import last_release
+from support.inputs.device_folders import DIES, PYTHON, RELEASE_KEY, Board, bundle, write_slot
 from support.servers.mqtt_client import eventually
 
 from bitfleet.edge.updating.slots import CRASH_LOOP, SILENT
@@ -21,7 +24,6 @@ from bitfleet.protocol.wire.messages import AgentOffer, Birth, State, Status
 from bitfleet.protocol.wire.release import sign_release
 
 pytestmark = pytest.mark.processes
-ROOT = LAUNCHER.parent.parent.parent
 
 
 @contextmanager
@@ -54,6 +56,19 @@ def write_agent(slot: Path, version: str) -> None:
     copy_agent(slot / "site")
 
 
+def configure(board: Board, aggregator: ScriptedAggregator, **more: object) -> Path:
+    (board.state / "token").write_text("secret")
+    settings = {
+        "state_dir": board.state,
+        "device": DEVICE,
+        "aggregator": aggregator.url,
+        "release_key": board.release_key,
+    }
+    config = board.folder / "edge.toml"
+    config.write_text("".join(f'{name} = "{value}"\n' for name, value in (settings | more).items()))
+    return config
+
+
 def offer(aggregator: ScriptedAggregator, slot: Path, version: str, build: str) -> AgentOffer:
     """Hand out a release."""
     data = bundle(slot)
@@ -70,21 +85,11 @@ def test_updates_that_crash_or_do_not_start_are_undone_and_a_good_one_stays(tmp_
     write_slot(board.slots / "b", "1.0", code=DIES)
     (board.slots / "b" / "bundle.json").write_text(json.dumps({"digest": "ab" * 32, "attempt": 3}))
     board.link("current", "b")
-    (board.state / "token").write_text("secret")
     data = tmp_path / "pictures.npz"
     np.savez(data, pictures=np.zeros((6, 1, 32, 32), np.uint8), labels=np.arange(6))
     with broker("auto", tmp_path / "broker") as url, ScriptedAggregator.running(url) as aggregator:
         aggregator.say_state(online=True)
-        settings = {
-            "state_dir": board.state,
-            "device": DEVICE,
-            "aggregator": aggregator.url,
-            "release_key": board.release_key,
-            "data": data,
-        }
-        config = tmp_path / "edge.toml"
-        config.write_text("".join(f'{name} = "{value}"\n' for name, value in settings.items()))
-        with service(board, config):
+        with service(board, configure(board, aggregator, data=data)):
             birth = aggregator.wait_for(Birth)
             assert (birth.build, birth.agent, birth.samples) == (f"arm64-{PYTHON}", b"", 6)
             assert (birth.failed_agent, birth.failed_attempt, birth.failure) == (b"\xab" * 32, 3, CRASH_LOOP)
@@ -106,3 +111,30 @@ def test_updates_that_crash_or_do_not_start_are_undone_and_a_good_one_stays(tmp_
             assert not data.exists()
             assert birth.samples == 6
             eventually(lambda: (board.slots / "current").resolve().name == "a", "the proof")
+
+
+@pytest.mark.slow
+def test_the_last_releases_launcher_and_agent_take_todays_agent(tmp_path: Path) -> None:
+    """They know only the two entry points of a slot."""
+    board = Board(tmp_path / "board")
+    (released := tmp_path / "released").mkdir()
+    release.check_out(last_release(), released)
+    shutil.copy(released / "edge/system/launch.py", board.launcher)
+    shutil.rmtree(site := board.lib / "slot" / "site")
+    for package in ("edge", "protocol", "scripts/bitfleet"):
+        shutil.copytree(released / package, site / Path(package).name)
+    with broker("auto", tmp_path / "broker") as url, ScriptedAggregator.running(url) as aggregator:
+        aggregator.say_state(online=True)
+        with service(board, configure(board, aggregator)):
+            build = aggregator.wait_for(Birth).build
+
+            write_agent(tmp_path / "dies", "1.1")
+            (tmp_path / "dies" / "site/bitfleet/edge/daemon/service.py").write_text(DIES)
+            dies = offer(aggregator, tmp_path / "dies", "1.1", build)
+            birth = aggregator.wait_for(Birth, lambda birth: birth.failed_agent == dies.digest)
+            assert (birth.agent, birth.failure) == (b"", SILENT)
+
+            write_agent(tmp_path / "works", "1.2")
+            works = offer(aggregator, tmp_path / "works", "1.2", build)
+            aggregator.wait_for(Birth, lambda birth: birth.agent == works.digest)
+            eventually((board.slots / "current").exists, "the proof")
