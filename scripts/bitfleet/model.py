@@ -21,7 +21,8 @@ from bitfleet.common.files.outputs import open_output, write_output, write_outpu
 from bitfleet.common.installation import is_agent_only
 from bitfleet.datasets.brightness import eight_bit_pixels
 from bitfleet.datasets.dataset import DataError
-from bitfleet.datasets.fast_fit import fit_pixels_fast
+from bitfleet.datasets.fast_fit import fit_pixels_fast, without_padding
+from bitfleet.datasets.fit import fit_picture
 from bitfleet.datasets.picture_file import read_image, read_picture, require_usable_shape
 from bitfleet.edge.inference import answers
 from bitfleet.edge.inference.answers import Classifier, Skipped
@@ -278,23 +279,24 @@ class Model:
         return self._serving.slot.network.input_shape[-1]
 
     @overload
-    def classify(self, picture: Picture) -> Answer: ...
+    def classify(self, picture: Picture, *, exact: bool = False) -> Answer: ...
     @overload
-    def classify(self, picture: list[Any] | tuple[Picture, ...]) -> list[Answer]: ...
-    def classify(self, picture: Picture | Sequence[Picture]) -> Answer | list[Answer]:
+    def classify(self, picture: list[Any] | tuple[Picture, ...], *, exact: bool = False) -> list[Answer]: ...
+    def classify(self, picture: Picture | Sequence[Picture], *, exact: bool = False) -> Answer | list[Answer]:
         """Classify a file or its bytes, a PIL image, or an array uint8[H, W] or [H, W, C] in RGB order, of any size.
 
         A list or tuple of these gives a list of answers. For an array [N, H, W, C], pass `list(array)`.
         A model that has learned from pictures with more than eight bits also takes arrays of their values.
+        With `exact`, a large picture is resized as for learning, which takes longer.
         """
         if isinstance(picture, list | tuple):
-            return [self._classify_one(each) for each in picture]
-        return self._classify_one(picture)
+            return [self._classify_one(each, exact=exact) for each in picture]
+        return self._classify_one(picture, exact=exact)
 
     __call__ = classify
 
-    def _classify_one(self, picture: object) -> Answer:
-        found = self._answer(Item("", _reader(picture)))
+    def _classify_one(self, picture: object, *, exact: bool = False) -> Answer:
+        found = self._answer(Item("", _reader(picture, fast=not exact)))
         if isinstance(found, Skipped):
             raise Error(found.reason)
         probabilities = {str(guess.label): guess.confidence for guess in found.guesses}
@@ -480,13 +482,13 @@ def _for_target(onnx: bytes, path: Path, target: str, pictures: StrPath | None) 
     return Exported(path, Path(report.classifier), calibration, report.features_id, report.agreement)
 
 
-def _reader(picture: object) -> Read:
+def _reader(picture: object, *, fast: bool = True) -> Read:
     if isinstance(picture, str | PathLike):
-        return partial(read_picture, path_of(picture), fast=True)
+        return partial(read_picture, path_of(picture), fast=fast)
     if isinstance(picture, bytes | bytearray):
-        return partial(read_picture, bytes(picture), fast=True)
+        return partial(read_picture, bytes(picture), fast=fast)
     if isinstance(picture, Image.Image) and all(picture.size):
-        return partial(read_image, picture)
+        return partial(read_image, picture, fast=fast)
     try:
         pixels = np.asarray(picture)
     except (TypeError, ValueError, RuntimeError) as error:  # uneven lists, or a tensor on a GPU
@@ -494,10 +496,10 @@ def _reader(picture: object) -> Read:
     pixels = pixels[:, :, 0] if pixels.ndim == 3 and pixels.shape[2] == 1 else pixels
     if pixels.ndim < 2 or pixels.shape[2:] not in {(), (3,), (4,)} or not pixels.size:
         raise Error(_unusable_array(pixels))
-    return partial(_read_array, pixels)
+    return partial(_read_array, pixels, fast=fast)
 
 
-def _read_array(pixels: npt.NDArray[Any], input_shape: Shape) -> npt.NDArray[np.uint8]:
+def _read_array(pixels: npt.NDArray[Any], input_shape: Shape, *, fast: bool) -> npt.NDArray[np.uint8]:
     """Raises DataError."""
     require_usable_shape("the array", pixels.shape[1], pixels.shape[0])
     if pixels.dtype != np.uint8:
@@ -505,7 +507,9 @@ def _read_array(pixels: npt.NDArray[Any], input_shape: Shape) -> npt.NDArray[np.
         if levels is None or pixels.dtype.kind not in "uif" or pixels.shape[2:] == (4,):
             raise DataError(_unusable_array(pixels))
         pixels = eight_bit_pixels(pixels, levels)
-    return fit_pixels_fast(pixels, input_shape)
+    if fast:
+        return fit_pixels_fast(pixels, input_shape)
+    return fit_picture(Image.fromarray(without_padding(pixels)), input_shape)
 
 
 def _unusable_array(pixels: npt.NDArray[Any]) -> str:

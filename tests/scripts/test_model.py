@@ -22,6 +22,7 @@ from support.inputs.photographs import park, photographs
 from support.servers.chromium import chromium
 
 import bitfleet
+from bitfleet.datasets.picture_file import read_picture
 from bitfleet.export.calibration import synthetic
 from bitfleet.export.card import card
 from bitfleet.local.photo_fleet import link
@@ -65,6 +66,17 @@ def test_a_learned_file_has_regions_but_no_centres(home: Path, tmp_path: Path) -
     assert "bitfleet.known_regions" in facts
     assert "bitfleet.class_centres" not in facts
     assert (tmp_path / "model.onnx").read_bytes() == learned._onnx
+
+
+@pytest.mark.scenario
+def test_exact_classifies_the_pixels_that_learning_reads(model: bitfleet.Model, tmp_path: Path) -> None:
+    with Image.open(photographs("flower")[0]) as small:
+        large = small.resize((1500, 1100), Image.Resampling.NEAREST)
+    large.save(file := tmp_path / "large.png")
+    learned_HWC = read_picture(file, model._serving.slot.network.input_shape).transpose(1, 2, 0)
+    expected = model.classify(learned_HWC)
+    assert model.classify([file, file.read_bytes(), large, np.asarray(large)], exact=True) == [expected] * 4
+    assert model.classify(file) != expected
 
 
 def test_the_figures_are_those_of_scikit_learn() -> None:

@@ -1,4 +1,4 @@
-/* The Python module `bitfleet.datasets._shrink`: the pixels of the plain version in `_fast_fit.py`, several times as fast.
+/* The Python module `bitfleet.datasets._shrink`: the pixels of the plain version in `fast_fit.py`, several times as fast.
  *
  * Four steps each round to bytes: means of rows, means of columns, and the bicubic filter in each direction.
  * Combining whole rows suits vector instructions, whereas combining neighbours in a row does not. So strips of rows are

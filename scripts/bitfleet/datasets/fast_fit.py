@@ -79,13 +79,15 @@ def fit_fast(
     return fit_picture(picture if turn is None else picture.transpose(turn), input_shape, colours)
 
 
-def fit_pixels_fast(pixels: UInt8, input_shape: Shape) -> UInt8:
-    """Equals `fit_fast`, for uint8[H, W] or [H, W, C], but saves all or most of the copy into Pillow.
+def without_padding(pixels: UInt8) -> UInt8:
+    """A fourth channel is alpha, unless it is 0 everywhere: that is the padding of formats such as XBGR8888."""
+    is_padded = pixels.shape[2:] == (4,) and _is_blank(pixels[:, :, 3])
+    return pixels[:, :, :3] if is_padded else pixels
 
-    A fourth channel is alpha, unless it is 0 everywhere: that is the padding of formats such as XBGR8888.
-    """
-    if pixels.shape[2:] == (4,) and _is_blank(pixels[:, :, 3]):
-        pixels = pixels[:, :, :3]
+
+def fit_pixels_fast(pixels: UInt8, input_shape: Shape) -> UInt8:
+    """Equals `fit_fast`, for uint8[H, W] or [H, W, C], but saves all or most of the copy into Pillow."""
+    pixels = without_padding(pixels)
     channels, height, width = input_shape
     is_larger = pixels.shape[0] > height or pixels.shape[1] > width
     has_alpha = pixels.shape[2:] == (4,)

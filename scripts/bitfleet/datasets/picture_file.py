@@ -98,14 +98,16 @@ def read_picture(
         raise DataError(f"{file}: damaged picture: {error}") from error
 
 
-def read_image(picture: Image.Image, input_shape: Shape) -> npt.NDArray[np.uint8]:
-    """Like a fast `read_picture`, for a caller's image, which is left as it is."""
+def read_image(picture: Image.Image, input_shape: Shape, *, fast: bool = True) -> npt.NDArray[np.uint8]:
+    """Like `read_picture`, for a caller's image, which is left as it is."""
     require_usable_shape("the image", *picture.size)
     try:
         with quietly():
             picture = load_pixels(picture)
             turn = pop_orientation(picture.crop((0, 0, 1, 1)))  # a copy of the tags, without the pixels
-            return fit_fast(picture, input_shape, turn=turn)
+            if fast:
+                return fit_fast(picture, input_shape, turn=turn)
+            return fit_picture(picture if turn is None else picture.transpose(turn), input_shape)
     except UnsupportedJpeg as error:
         raise DataError(f"the image is {error}") from None
     except Exception as error:  # decoders raise all kinds
