@@ -17,7 +17,7 @@ def torch_module(onnx: bytes, network: Architecture, *, folded: bool = True) -> 
         raise Error(f"{network_title(network)} has no PyTorch module: expected ResNet18 or MobileNetV2")
     try:
         from bitfleet.edge.training.reference.module import TorchClassifier as UnfoldedClassifier  # noqa: PLC0415
-        from bitfleet.export.read_back import read_back  # noqa: PLC0415 (a user's export.py may hide the package)
+        from bitfleet.export.read_back import read_back  # noqa: PLC0415 (the extra `edge` has no ONNX)
         from bitfleet.export.usage import read_class_names  # noqa: PLC0415
         from bitfleet.torch_module import TorchClassifier  # noqa: PLC0415 (PyTorch is optional)
     except ModuleNotFoundError as error:

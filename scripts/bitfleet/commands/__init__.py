@@ -1,1 +1,1 @@
-"""Commands of `bitfleet` that none of the three programs has."""
+"""The table of all commands, and those that combine the agent, the aggregator and the exporter."""

@@ -1,4 +1,4 @@
-"""Terminal output for all three programs: tables that fit the window, and safely escaped text.
+"""Terminal output: tables that fit the window, and safely escaped text.
 
 Names, reasons and metadata come from users and devices, so a plain `str` is printed literally: rich markup is not
 interpreted and control characters are escaped. Only `Text` objects can carry colours.
