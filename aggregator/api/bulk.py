@@ -7,6 +7,7 @@ from http import HTTPStatus
 
 from anyio import from_thread
 from fastapi import HTTPException, Request
+from pydantic import ValidationError
 from sqlalchemy import select
 
 from bitfleet.aggregator.api import device_changes, large_changes
@@ -126,7 +127,11 @@ def _ask(request: Request, leaf: Leaf, selection: Selection) -> ChangeAnswer:
         is_problem = "json" in answer.headers.get("content-type", "")
         reason = answer.json()["detail"] if is_problem else answer.reason
         raise HTTPException(answer.status, f"leaf aggregator {leaf.name}: {reason}")
-    return ChangeAnswer.model_validate_json(answer.data)
+    try:
+        return ChangeAnswer.model_validate_json(answer.data)
+    except ValidationError as error:
+        reason = f"leaf aggregator {leaf.name} sent an invalid answer; install the root's version on it"
+        raise HTTPException(HTTPStatus.BAD_GATEWAY, reason) from error
 
 
 def _previews(aggregators: Mapping[str, Aggregator], selection: Selection) -> tuple[dict[str, ChangeAnswer], list[str]]:

@@ -95,7 +95,7 @@ class Choice(BaseModel):
     accuracy: float | None = Field(description="of the newest evaluated model at this precision; null if unknown")
     estimated: bool = Field(description="whether the accuracy is derived from that of other precisions")
     j_per_day: float = Field(description="for the network alone")
-    day_j: float | None = Field(default=None, description="the total of the device's day at this precision")
+    day_j: float = Field(description="the total of the device's day at this precision")
 
 
 class Effect(BaseModel):

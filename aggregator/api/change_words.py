@@ -153,12 +153,7 @@ def _accuracy(choice: Choice) -> str:
 
 
 def _range(choices: Iterable[Choice | None]) -> str:
-    return _between([_day_j(each) for each in choices if each])
-
-
-def _day_j(choice: Choice) -> float:
-    """A leaf of an earlier release knows only the network's part."""
-    return choice.j_per_day if choice.day_j is None else choice.day_j
+    return _between([each.day_j for each in choices if each])
 
 
 def _between(values: Sequence[float]) -> str:

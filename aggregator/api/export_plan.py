@@ -40,7 +40,7 @@ MOST_NAMED: Final = 100
 _SAMPLED_DEVICES: Final = 100
 """Enough for a median, and few enough to read for every poll."""
 _AT_WORK: Final = frozenset({Why.SOLVING, Why.MEASURING, Why.RECONNECTING})
-_HELD: Final = frozenset({Why.PAUSED, Why.ENDED, Why.DISK_FULL, Why.OFF_HOURS, Why.OLD_LEAF, Why.AFTER_FAILURE})
+_HELD: Final = frozenset({Why.PAUSED, Why.ENDED, Why.DISK_FULL, Why.OFF_HOURS, Why.AFTER_FAILURE})
 
 
 class ExportState(StrEnum):

@@ -71,7 +71,7 @@ def training_state(training: Json) -> str:
 
 
 def accuracy_change(result: Json) -> str:
-    verdict = _CHANGES[result["change"]] if "change" in result else result["outcome"]  # from an older aggregator
+    verdict = _CHANGES[result["change"]]
     if result.get("accuracy_after"):
         before, after = (result[key] for key in ("accuracy_before", "accuracy_after"))
         return f"{before['figure']} → {after['text']}: {verdict}"
@@ -92,7 +92,7 @@ def training_results(training: Json, named: RungNamer = str) -> dict[str, str]:
         facts[_result_label(result["rung"], training["rungs"], named)] = accuracy_change(result)
     if training["is_unproven"]:
         facts["Note"] = f"{UNPROVEN}."
-    elif any(result.get("change") == Change.TOO_FEW for result in training["results"]):
+    elif any(result["change"] == Change.TOO_FEW for result in training["results"]):
         facts["Note"] = f"{MORE_PICTURES}."
     return facts
 
@@ -111,7 +111,7 @@ def training_costs(training: Json) -> dict[str, str]:
         facts["Time"] = span(training["ended_at"] - training["began_at"])
     cost = training["cost"]
     if cost is None:
-        facts["Cost"] = "not known for leaves and earlier releases"
+        facts["Cost"] = "not recorded"
     elif cost["sent_bytes"]:
         facts["Energy"] = f"{cost['energy_mj'] / MJ_PER_J:,.1f} J on all devices, {cost['energy_source']}"
         facts["Traffic"] = f"devices sent {size(cost['sent_bytes'])} and received {size(cost['received_bytes'])}"

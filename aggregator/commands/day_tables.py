@@ -32,7 +32,7 @@ def rung_table(day: Json, choice: DeviceChoice, accuracies: Mapping[str, str], n
 
 
 def detailed_table(day: Json | None, choice: DeviceChoice, accuracies: Mapping[str, str], named: RungNamer) -> Table:
-    """Tabulate all that the choice was based on. An older aggregator knows only the network's part of the day."""
+    """Tabulate all that the choice was based on. Without a `day`, only the network's part of it is known."""
     needs = choice.alternatives
     days_j = {need.precision: need.j_per_day for need in needs}
     days_j |= {rung["precision"]: rung["planned_j"] for rung in day["rungs"]} if day else {}

@@ -39,7 +39,6 @@ from bitfleet.export.usage import read_class_names
 from bitfleet.export.writer import parse, read_metadata
 from bitfleet.protocol.classifier.fine_tuning import describe_layers
 from bitfleet.protocol.model.rungs import parse_rung
-from bitfleet.protocol.operators.mending import mended
 
 POLL_S: Final = 1.0
 PATIENCE: Final = 5
@@ -65,12 +64,12 @@ def from_server(server: Client, job: str, order: Order, target: str | None, *, w
         plan = plans.validate_python(server.get(query("/export", job=job, after=after, **asdict(order))))
         after = plan.round if after is None else after
         rung = quote(plan.rung, safe="")
-        name = plan.name or plan.rung  # from an older aggregator
+        name = plan.name
         if target:
             form_for(target, parse_rung(plan.rung))  # before devices spend energy on it
         if plan.state is ExportState.READY:
             model = server.download(query(f"/export/{rung}/model", job=job, version=plan.version))
-            return Fetched(plan, mended(model))  # the aggregator may be older
+            return Fetched(plan, model)
         blocked = blocked + 1 if plan.state is ExportState.BLOCKED else 0
         if blocked >= PATIENCE and not waits:
             cancel = spell(f"model request {name} --cancel", "" if job == MAIN else f"--job {job}")

@@ -79,7 +79,7 @@ def open_page(server: Server) -> None:
         url = url_for_devices(url)
     try:
         link = server.sign_in_link(url)
-    except ClientError:  # without a token, or with an older aggregator, the page asks
+    except ClientError:  # without a token, the page asks
         link = url
     say(link)
     address = urlsplit(url)
@@ -109,7 +109,8 @@ def status(
 
 def status_table(answer: Json, url: str = "", *, every: bool = False, verbose: bool = False) -> RenderableType:
     """Show problems, the fleet and its devices. If there are no devices, explain how to join at `url`."""
-    found, others = answer.get("problems", []), answer.get("leaves", [])  # an older aggregator has no lists
+    found = answer["problems"]
+    others = answer["leaves"]
     well = _all_is_well(answer.get("headline"))
     parts: list[RenderableType] = [*well, *_problems(found, url)]
     has_ladder = bool(answer.get("progress"))

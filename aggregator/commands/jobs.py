@@ -5,7 +5,6 @@ from urllib.parse import quote
 
 import typer
 
-from bitfleet.aggregator.api.client import ClientError
 from bitfleet.aggregator.api.columns import Columns
 from bitfleet.aggregator.api.round_words import round_state
 from bitfleet.aggregator.commands.console import JsonOption, Server, show
@@ -46,8 +45,6 @@ def add(
 
     [bold]bitfleet job add door[/bold]
     """
-    if network and "network" not in server.get("/jobs")[0]:  # it would ignore the field
-        raise ClientError("--network: this aggregator is too old to choose a network; update it")
     request = {"name": name, "groups": group or [], "network": network or ""}
     groups = server.with_timeout(LOADING_S).post("/jobs", request)["groups"]
     token = server.post("/tokens", {"group": groups[0], "note": f"for job {name}"})["token"]

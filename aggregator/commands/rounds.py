@@ -8,7 +8,6 @@ import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from bitfleet.aggregator.api.client import ClientError
 from bitfleet.aggregator.api.round_results import COLUMNS, RoundResult, rounds_as_csv
 from bitfleet.aggregator.api.round_words import round_kind, round_state, training_facts, training_state, training_title
 from bitfleet.aggregator.api.words import Json, at
@@ -33,15 +32,13 @@ def rounds(
         sys.stdout.buffer.write(rounds_as_csv(map(_result, found)).encode())
         return
     show(found, round_table, as_json=as_json)
-    if not as_json and found and "summary" in found[0]:  # an older aggregator has neither
+    if not as_json and found:
         named = fleet_rung_namer(server, job)
         for training in reversed(server.get(query("/trainings", job=job))):
             show(training, partial(_training, named), as_json=False)
 
 
 def _result(row: Json) -> RoundResult:
-    if "result" not in row:
-        raise ClientError("--csv needs a newer aggregator: upgrade it, or use --json")
     return RoundResult(**{column: row["result"][column] for column in COLUMNS})
 
 
@@ -51,9 +48,9 @@ def round_table(answer: list[Json]) -> RenderableType:
         tasks = ", ".join(f"{count} {state}" for state, count in sorted(row["tasks"].items()))
         saved = f"1/{row['update_fp32_bytes'] / row['update_bytes']:.1f}" if row["update_bytes"] else ""
         up = size(row["update_bytes"]) if row["update_bytes"] else ""  # a root does not see the updates of its leaves
-        kind = round_kind(row.get("kind", ""))
-        state = round_state(row["state"], row.get("ending", ""))
-        note = str(row.get("summary", row["note"]))
+        kind = round_kind(row["kind"])
+        state = round_state(row["state"], row["ending"])
+        note = str(row["summary"])
         table.add_row(str(row["number"]), kind, state, str(row["base_version"]), tasks, up, saved, note)
     return table
 

@@ -17,7 +17,6 @@ _FOR_START: Final = (
 _WAITS: Final[Mapping[Why, tuple[Severity, str]]] = {
     Why.ABSENT_SUMS: (Severity.WARNING, "Connect them, or forget a device that is gone for good."),
     Why.GONE_DEVICES: (Severity.WARNING, "Connect them, or forget a device that is gone for good."),
-    Why.OLD_LEAF: (Severity.WARNING, "Install the root's release on every leaf."),
     Why.START_UNCHANGED: (Severity.INFO, "To improve the model, label some pictures of each class."),
     Why.START_LACKS_PICTURES: (Severity.INFO, _FOR_START),
     Why.NOT_QUANTIZED: (Severity.WARNING, "Check the aggregator's log."),

@@ -11,7 +11,6 @@ from bitfleet.protocol.model.rungs import needs_training, parse_rung
 _NOT_MADE: Final = frozenset(
     {
         Why.NOT_QUANTIZED,
-        Why.OLD_LEAF,
         Why.ABSENT_SUMS,
         Why.NO_SCORER,
         Why.ABSENT_SCORES,

@@ -55,7 +55,6 @@ def read(view: FleetView, *, trains: bool = True) -> Snapshot:
     released = versions.released(session)
     top = released[TOP_RUNG]
     candidates = {row.rung: row for row in versions.candidates(session)}
-    old_leaves = context.fleet.leaves.without_ladder(context.name) if context.fleet.leaves else []
     wanted = ladder.in_demand(session, context) if top.held_out else []
     lower = [rung for rung in wanted if rung != TOP_RUNG]
     carriers = filter(carries_labels, [*released.values(), *candidates.values()])
@@ -67,7 +66,6 @@ def read(view: FleetView, *, trains: bool = True) -> Snapshot:
         classes=len(known.classes) if known else 0,
         training_share=context.job.training_share,
         least_trainers=context.job.least,
-        old_leaves=tuple(f"{LEAF}{name}" for name in old_leaves),
         is_quantizing=quantizing.is_running(context),
         other_work_in=_other_work_in(view, {row.backbone for row in carriers}),
         is_inherited=top.is_inherited and len(top.coverage) < LEAST_CLASSES,

@@ -63,7 +63,6 @@ class RoundTerms:
         sums: identifies the feature sums that the classifier was solved from; empty until then.
         held_out: the digest of the held-out classifiers.
         method: the method for tuning the backbone; empty in other kinds of round.
-        objection: unused; earlier releases stored it.
         pictures: the number of pictures per class in masked sums; empty if each device's sums are known.
         calibrates: whether devices only calibrate, without training.
         ladder: whether the round works on the ladder. Only the listed leaves take part in such a round.
@@ -87,7 +86,6 @@ class RoundTerms:
     sums: str = ""
     held_out: str = ""
     method: str = ""
-    objection: str = ""
     pictures: dict[str, int] = field(default_factory=dict)
     calibrates: bool = False
     ladder: bool = False
@@ -269,7 +267,7 @@ class LeafJob:
         summary: its figures, as in `GET /api/v1/summary`.
         judged: its devices' evaluations of models (`aggregator.models.evaluation.reports`).
         stalled: whether it has lost the devices that it needs to submit a sum.
-        ladder: None if the job has no ladder, or the leaf's release cannot work on it.
+        ladder: None if the job has no ladder.
         gains: what its devices gain from the fleet (`aggregator.models.gains.here`).
     """
 
@@ -293,7 +291,6 @@ class LeafReport:
         version: its bitfleet version.
         problems: its problems, as in `GET /api/v1/problems`.
         objection: set by the root if it cannot work with this leaf, and says why.
-        reads_patches: whether it knows `JobState.patches`.
     """
 
     address: str
@@ -304,7 +301,6 @@ class LeafReport:
     version: str = ""
     problems: list[dict[str, Any]] = field(default_factory=list)
     objection: str = ""
-    reads_patches: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -162,7 +162,7 @@ class _Total:
             self.answers[label, answer] += pictures
         for held_back, counts in report.get("grouped", {}).items():
             self.grouped[held_back].update(counts)
-            if held_back in APPLIES_TO:  # a single device, or a leaf of an earlier release, does not list them
+            if held_back in APPLIES_TO:  # a single device does not list them
                 self.grouped_labels.update(report.get("grouped_labels", (label for label, _, _ in report["answers"])))
 
     @property
@@ -180,8 +180,7 @@ class _Total:
         for kind in APPLIES_TO.keys() & self.grouped.keys():
             counts = self.grouped[kind]
             grouping = Grouping(kind, counts["groups"], class_bits(self.grouped_labels))
-            devices = counts["devices"] or self.devices  # a leaf of an earlier release does not count them
-            results[kind] = Result(counts["right"], counts["pictures"], grouping, devices=devices)
+            results[kind] = Result(counts["right"], counts["pictures"], grouping, devices=counts["devices"])
             rest -= counts
         grouping = Grouping("", 0, class_bits(label for label, _ in self.answers))
         results[""] = Result(rest["right"], rest["pictures"], grouping, devices=rest["devices"])

@@ -72,7 +72,7 @@ def _grouping_in(entry: Mapping[str, Any]) -> Grouping | None:
 
 
 def _encode(measured: DeviceScore) -> dict[str, Any]:
-    """Leaves of earlier releases read this form too."""
+    """Leaves read this form too."""
     entry = asdict(measured)
     entry |= entry.pop("score")
     if grouping := measured.grouping:

@@ -31,7 +31,6 @@ def report(fleet: FleetContext, advertised: str, port: int, host: str) -> LeafRe
         jobs={name: _of_job(context) for name, context in fleet.jobs.items()},
         version=installed_version(),
         problems=[asdict(problem) for problem in problems],
-        reads_patches=True,
     )
 
 

@@ -42,7 +42,7 @@ class Basis(StrEnum):
     OBJECTS = "objects"
     SIMILAR = "similar-pictures"
     UNKNOWN = "validation-pictures"
-    """Older agents and leaves do not say with a score how it was validated."""
+    """Leaves, and some agents, do not say with a score how it was validated."""
     SEEN = "seen-pictures"
     """The job's start file may have learned from them."""
 

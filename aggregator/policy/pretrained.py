@@ -111,10 +111,6 @@ def _other_work(fleet: Snapshot, *, is_idle: bool, trains: bool) -> Iterator[Act
         why = Why.START_UNCHANGED if fleet.is_inherited else Why.START_LACKS_PICTURES
         yield Wait(why, classes=fleet.lacking_classes)
         return
-    if fleet.old_leaves:
-        if fleet.training_share or len(fleet.rungs) > 1:
-            yield Wait(Why.OLD_LEAF, names=fleet.old_leaves)
-        return
     for rung in (fleet.top, *fleet.rungs[:-1]):
         yield from _first_scores(fleet, rung)
     for rung in sorted(fleet.rungs, key=_urgency):

@@ -40,7 +40,6 @@ class Why(StrEnum):
 
     QUANTIZING = "quantizing"
     NOT_QUANTIZED = "not-quantized"
-    OLD_LEAF = "old-leaf"
     ABSENT_SUMS = "absent-sums"
     NO_SCORER = "no-scorer"
     ABSENT_SCORES = "absent-scores"
@@ -149,7 +148,6 @@ FORGET: Final = "If a device is gone for good: '" + spell("forget {device}") + "
 SENTENCES: Final[Mapping[Why, str]] = {
     Why.QUANTIZING: "The network is being quantized at {rung}: {done:.0%} done.",
     Why.NOT_QUANTIZED: "The network could not be quantized at {rung}: {detail}. This is tried again every minute.",
-    Why.OLD_LEAF: "Fine-tuning and lower rungs wait for a newer release on {names}.",
     Why.ABSENT_SUMS: "The next model at {rung} waits for {names}, with pictures of {classes} that it would lack.",
     Why.NO_SCORER: (
         "{rung} waits for a device that can measure its accuracy: one with a few pictures of a class, and a current"

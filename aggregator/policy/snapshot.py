@@ -162,7 +162,6 @@ class Snapshot:
         find_trainers: takes a rung's name. It is a function because it is slow in a large fleet, and rarely needed.
         gone: the pictures of devices that were revoked, or have been away for long.
         failures: the notes on the training rounds that have failed in the last day.
-        old_leaves: the leaves whose release cannot work on the ladder.
         other_work_in: the last round that did something else than bring labels to a model in use.
         held_s: how much longer training waits after an operator has aborted it.
         is_inherited: whether the top rung has nothing but the classifier of the job's start file.
@@ -179,7 +178,6 @@ class Snapshot:
     paused: PausedRound | None = None
     gone: MissingData = field(default_factory=MissingData)
     failures: Sequence[str] = ()
-    old_leaves: Sequence[str] = ()
     is_quantizing: bool = False
     other_work_in: int = 0
     held_s: float = 0.0

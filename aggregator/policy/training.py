@@ -18,12 +18,10 @@ RETRY_S: Final = 86_400.0
 """A rung that is useless untrained is trained again this long after a training that was not released."""
 
 
-def next_round(fleet: Snapshot, rung: RungState) -> Train | Merge | Wait:  # noqa: C901, PLR0911 (one reason after another)
+def next_round(fleet: Snapshot, rung: RungState) -> Train | Merge | Wait:  # noqa: PLR0911 (one reason after another)
     """Return a rung's next round of training, or the reason why there is none."""
     if not fleet.training_share:
         return Wait(Why.TRAINING_OFF)
-    if fleet.old_leaves:
-        return Wait(Why.OLD_LEAF, names=fleet.old_leaves)
     if fleet.held_s:
         return Wait(Why.ABORTED, seconds=fleet.held_s)
     if fleet.paused is not None and (found := _after_pause(fleet.paused, rung)) is not None:

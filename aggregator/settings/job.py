@@ -414,7 +414,7 @@ class Job:
 
     @property
     def common_method(self) -> str:
-        """The method without its choice of weights, which older agents and leaves would reject."""
+        """The method without its choice of weights, which agents without that capability would reject."""
         return self.method.removesuffix("+all").removesuffix("+centres")
 
     def _measures_all(self, number: int) -> bool:

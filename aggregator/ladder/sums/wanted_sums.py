@@ -243,7 +243,7 @@ def leaves_for(view: FleetView, model: Model) -> dict[str, int]:
     if not model.held_out and model.on_trial and awaits_reports(view.context, model):
         return {}
     found = leaves_to_ask(view.session, view.context, model)
-    return found | view.leaves if is_main(model) else found  # earlier releases report only the latter
+    return found | view.leaves if is_main(model) else found
 
 
 def changed_devices(view: FleetView, model: Model) -> int:

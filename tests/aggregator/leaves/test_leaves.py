@@ -5,8 +5,8 @@ import os
 import re
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import replace
+from contextlib import closing, contextmanager, suppress
+from dataclasses import asdict, replace
 from functools import cache
 from hashlib import sha256
 from pathlib import Path
@@ -29,16 +29,15 @@ from bitfleet.aggregator.ladder.sums import wanted_sums
 from bitfleet.aggregator.ladder.training.history import recent
 from bitfleet.aggregator.leaves import client, registry
 from bitfleet.aggregator.leaves.exchange import Exchange, ExchangeError
-from bitfleet.aggregator.leaves.messages import LeafReport, SumNote
-from bitfleet.aggregator.leaves.registry import SumRejected
+from bitfleet.aggregator.leaves.messages import JobState, LeafReport, RootRound, RoundTerms, SumNote
+from bitfleet.aggregator.leaves.registry import NoLeaf, SumRejected
 from bitfleet.aggregator.maintenance import repair, retention
 from bitfleet.aggregator.members import joining
 from bitfleet.aggregator.merge import PartialSum
 from bitfleet.aggregator.merge.serialization import to_bytes
 from bitfleet.aggregator.models import deployed, forgotten, scores
-from bitfleet.aggregator.monitoring import leaf_report
 from bitfleet.aggregator.mqtt.presence import GRACE_S
-from bitfleet.aggregator.policy.reasons import Ending, Why
+from bitfleet.aggregator.policy.reasons import Ending
 from bitfleet.aggregator.rounds import stopping
 from bitfleet.aggregator.rounds.paths import leaves
 from bitfleet.aggregator.service import open_service
@@ -118,15 +117,12 @@ def test_leaves_and_a_root_solve_the_classifier_of_one_aggregator(tree, open_fle
     expect(ant=range(20), bee=range(9), cat=range(20))
 
 
-@pytest.mark.parametrize("reads_patches", [True, False])
-def test_leaves_get_patches_unless_one_has_an_earlier_release(tree, monkeypatch, reads_patches):
-    report = leaf_report.report
-    monkeypatch.setattr(leaf_report, "report", lambda *of: replace(report(*of), reads_patches=reads_patches))
+def test_leaves_get_patches(tree):
     grown = tree("north", rounds=0, job=replace(solved_fleet.SOLVED, training_share=0.0))
     root, north = grown.fleets.values()
     solved_fleet.joined(north, "a", ant=range(20), bee=range(20))
     grown.until(lambda: grown.have(1))
-    assert (root.rows(Model)[1].digest in grown.sides["north"].state("main").patches) == reads_patches
+    assert root.rows(Model)[1].digest in grown.sides["north"].state("main").patches
     assert solved_fleet.layer(north) == solved_fleet.layer(root)
 
 
@@ -261,13 +257,32 @@ def test_the_root_waits_for_a_leafs_energy_and_stops_its_training_at_the_fleets_
     assert [fleet.rows(Round)[-1].ending for fleet in (root, north)] == [Ending.SUPERSEDED] * 2
 
 
-def test_training_waits_for_a_leaf_of_an_earlier_release(tree, monkeypatch):
-    report = leaf_report._of_job
-    monkeypatch.setattr(leaf_report, "_of_job", lambda context: replace(report(context), ladder=None))
-    grown = tree("north", rounds=0, job=replace(LADDER, precisions=LADDER.precisions[:1]))
-    Ladder(grown.fleets["north"], {}).join("a")
-    grown.until(lambda: [wait.why for wait in grown.fleets[ROOT].context.waits] == [Why.OLD_LEAF] and grown.have(1))
-    assert len(grown.fleets[ROOT].rows(Round)) == 1
+@pytest.mark.parametrize("missing", ["{jobs,main,ladder}", "{jobs,main,ladder,constrained}"])
+def test_a_leaf_that_is_too_old_is_named_and_neither_gets_devices_nor_adds_sums(tree, missing):
+    grown = tree("north", rounds=0, job=LADDER)
+    root = grown.sides[ROOT]
+    grown.until(lambda: root.ladders("main"))
+    grown.stop("north")
+    engine = create_engine(grown.url)
+    with engine.begin() as connection:
+        without = text("UPDATE bitfleet_leaves SET report = (report::jsonb #- CAST(:path AS text[]))::json")
+        connection.execute(without, {"path": missing})
+    engine.dispose()
+    grown.until(lambda: root.complaint)
+    assert root.complaint == "leaf aggregator north is too old for this root; install the same version"
+    with pytest.raises(NoLeaf, match="no leaf aggregator is available"):
+        root.invite("a", "secret", "")
+    note = SumNote("main", "north", 1, "", 0, 0, 0.0, classifier_alone=False)
+    assert not root._take_one("main/1/north", asdict(note))
+
+
+def test_a_leaf_rejects_fine_tuning_from_a_root_that_is_too_old(server):
+    opened = RootRound(1, RoundTerms(method="oqfl"), left_s=60.0, failed="")
+    with closing(Exchange(server.new_database())) as exchange:
+        exchange.prepare()
+        exchange.publish("main", JobState("fleet", {}, {}, [], opened))
+        with pytest.raises(ExchangeError, match="the root aggregator is too old to fine-tune with this leaf"):
+            exchange.state("main")
 
 
 def test_devices_without_new_pictures_count_when_the_root_opens_a_round(tree):

@@ -53,7 +53,6 @@ def with_released(**changes):
     ("why", "fleet"),
     [
         (Why.TRAINING_OFF, replace(FLEET, training_share=0)),
-        (Why.OLD_LEAF, replace(FLEET, old_leaves=["north"])),
         (Why.DEVICES_TRAIN, replace(FLEET, paused=PausedRound("int8", 4, updates=1, working=1))),
         (Why.NOT_NEEDED, with_top(is_wanted=False)),
         (Why.TRAINING_NOT_REQUESTED, with_top(may_train=False)),

@@ -17,7 +17,6 @@ from typing import Any, Self
 import psycopg
 import pytest
 from fleets import postgres
-from psycopg.types.json import Jsonb
 from sqlalchemy import event, make_url, select, text
 from sqlalchemy.exc import OperationalError
 from support.fleets.fleet import Fleet, Opener
@@ -345,17 +344,16 @@ def test_the_queue_of_leaves_accepts_every_url_that_the_database_does(where: str
         assert exchange.queued_sums() == {}
 
 
-def test_sums_in_the_queue_of_an_earlier_release_are_taken_over(where: str) -> None:
+def test_a_file_stays_while_a_queued_sum_needs_it(where: str) -> None:
     first = SumNote("main", "north", 1, sha256(b"sum").hexdigest(), 1, 10, 1.0, classifier_alone=False)
     second = replace(first, leaf="east")
-    queue = "INSERT INTO procrastinate_jobs VALUES ('bitfleet', %s, %s, %s)"
-    with psycopg.connect(where.replace("+psycopg", ""), autocommit=True) as old, closing(Exchange(where)) as exchange:
-        old.execute("CREATE TABLE procrastinate_jobs (queue_name text, status text, queueing_lock text, args jsonb)")
-        old.execute(queue, ("doing", "main/1/north", Jsonb(asdict(first))))
+    with psycopg.connect(where.replace("+psycopg", ""), autocommit=True) as raw, closing(Exchange(where)) as exchange:
         exchange.prepare()
-        old.execute("INSERT INTO bitfleet_files VALUES (%s, 'sum', '2000-01-01')", (first.digest,))
+        exchange.hand_in(first, b"sum")
+        raw.execute("UPDATE bitfleet_files SET made_at = '2000-01-01'")
         exchange.keep_only([])
-        old.execute(queue, ("todo", "main/1/east", Jsonb(asdict(second))))  # this leaf is not upgraded yet
+        assert exchange.get(first.digest) == b"sum"
+        exchange.hand_in(second, b"sum")
         assert exchange.queued_sums() == {"main/1/north": asdict(first), "main/1/east": asdict(second)}
         exchange.remove_sum("main/1/north")
         assert exchange.get(second.digest) == b"sum"
