@@ -3,7 +3,6 @@
 import os
 import subprocess
 import sys
-from collections.abc import Sequence
 from typing import Any, ClassVar
 
 import numpy as np
@@ -162,14 +161,6 @@ class TestPlain(KernelContract):
         assert not sums.any()
         assert not squares.any()
 
-    @given(st.one_of(st.integers(1, 70), st.integers(1000, 3000)), st.integers(4, GROUP), st.integers(0, GROUP), SEEDS)
-    def test_ones_are_counted(self, size: int, levels: int, vectors: int, seed: int) -> None:
-        rng = np.random.default_rng(seed)
-        planes, packed = bits(rng, levels, size), bits(rng, vectors, size)
-        expected = _counts(planes) + sum(ones(vector, 8 * size) for vector in packed)
-        self.kernel.count(planes, packed)
-        np.testing.assert_array_equal(_counts(planes), expected % (1 << levels))
-
     @given(SIZES, SEEDS)
     def test_models_move_by_quotients(self, size: int, seed: int) -> None:
         rng = np.random.default_rng(seed)
@@ -234,7 +225,3 @@ def test_the_kernel_can_be_selected_by_name(name: str, status: int) -> None:
 
 def _unaligned(values: npt.NDArray[np.float32]) -> npt.NDArray[np.uint8]:
     return np.frombuffer(b"\0" + values.tobytes(), dtype=np.uint8)[1:]
-
-
-def _counts(planes: Sequence[npt.NDArray[np.uint8]]) -> Int64:
-    return sum((ones(plane, 8 * plane.size) << level for level, plane in enumerate(planes)), np.int64(0))

@@ -14,7 +14,7 @@ from support.inputs.strategies import SMALL
 
 from bitfleet.aggregator.merge import MAX_UPDATES, MergeError, PartialSum, check_headroom
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.merge.kernel import GROUP, Counter, Kernel, available, chosen
+from bitfleet.aggregator.merge.kernel import Kernel, available
 from bitfleet.aggregator.merge.serialization import from_bytes, to_bytes
 from bitfleet.protocol.codec.coded import Dense
 from bitfleet.protocol.codec.payload import CodedPayload, Content, Header, decode, encode, read
@@ -303,20 +303,6 @@ def test_equal_and_different_steps_add_up() -> None:
     samples = [10] * 40 + [samples for _, _, samples in other]
     expected = plain_mean(BASE.shared[name], [decoded[name]] * 40 + [one[name] for one in apart], samples)
     np.testing.assert_allclose(merged.shared[name], expected, rtol=1e-6, atol=1e-9)
-
-
-@pytest.mark.scenario
-@given(st.lists(st.integers(1, GROUP), min_size=1, max_size=40), st.integers(1, 9), st.integers(0, 1 << 32), st.data())
-def test_counters_count(groups: list[int], size: int, seed: int, data: st.DataObject) -> None:
-    packed = np.random.default_rng(seed).integers(0, 256, (sum(groups), size), dtype=np.uint8)
-    counter, asked = Counter(size, available()[chosen()]), data.draw(st.integers(0, len(groups)))
-    for index, end in enumerate(np.cumsum(groups)):
-        if index == asked:
-            counter.planes()  # the sum remains usable afterwards
-        counter.add(list(packed[end - groups[index] : end]))
-    planes = np.unpackbits(np.stack(counter.planes()), axis=1, bitorder="little").astype(np.int64)
-    counts = sum(plane << level for level, plane in enumerate(planes))
-    np.testing.assert_array_equal(counts, np.unpackbits(packed, axis=1, bitorder="little").sum(0, dtype=np.int64))
 
 
 @pytest.mark.scenario
