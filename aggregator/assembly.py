@@ -11,11 +11,11 @@ from typing import Any
 from bitfleet.aggregator import classes
 from bitfleet.aggregator.config import Config, ConfigError, SecondaryJob
 from bitfleet.aggregator.context import Clock, FleetContext, HoldOut, JobContext, ignore
-from bitfleet.aggregator.ladder import forgetting, inherited
-from bitfleet.aggregator.ladder.sums import collected_sums
+from bitfleet.aggregator.ladder import inherited
 from bitfleet.aggregator.leaves.client import RootClient
 from bitfleet.aggregator.leaves.exchange import Exchange
 from bitfleet.aggregator.leaves.registry import Leaves
+from bitfleet.aggregator.maintenance import conversion
 from bitfleet.aggregator.members import joining, placing
 from bitfleet.aggregator.models import ratings, versions
 from bitfleet.aggregator.monitoring import leaf_report
@@ -132,13 +132,12 @@ def _require_new_plugins(context: JobContext) -> None:
 
 
 def _prepare(context: JobContext, *, inherits_classes: bool) -> None:
+    conversion.finish_migration(context)
     with suppress(BlobError):  # `repair` replaces the file
         new_features.move_if_asked(context)
     versions.prepare(context, context.start)
     inherited.begin(context, with_classes=inherits_classes)
     classes.adopt_setting(context)
-    collected_sums.count_labels(context)
-    forgetting.adopt_earlier_forgetting(context)
     ratings.record_settings(context)
     with context.store.reading() as session:
         for key in kinds.unread(context.job, defaults.noted(session, context.name)):

@@ -265,7 +265,7 @@ class JobContext:
         draft: of a round whose plan goes on in the next turn.
         exclusions: the last reason why each device was not asked, so that only changes are logged.
         feature_totals: by backbone, the digests of the sums that were added up last, and their total.
-        lost: the damaged files that cannot be rebuilt, by digest; `mended` is the last attempt (`upkeep.repair`).
+        lost: the damaged files that cannot be rebuilt, by digest; `mended` is the last attempt (`maintenance.repair`).
         chosen_for: the state of the ladder when all devices were last given their rungs.
         failure: why its rounds have not moved, and since when; None if the last step worked.
         has_exports: whether no device is waiting for an export.

@@ -1,6 +1,5 @@
 """Audit log entries as readable text, and as CSV that is safe to open in a spreadsheet."""
 
-import ast
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import UTC, datetime
 from enum import StrEnum
@@ -68,8 +67,6 @@ ACTIONS: Final = {
 """The action's object follows this phrase."""
 LABELS: Final = {"ttl_s": "valid for", "soak_s": "each stage lasts", "shares": "stages", "size_bytes": "size"}
 HIDDEN: Final = frozenset({"devices", "signature"})
-STORED_AS_PYTHON: Final = frozenset({"contents", "plan", "names"})
-"""Details that earlier versions stored as their `repr`."""
 CSV_COLUMNS: Final = ("id", "time", "who", "role", "action", "description", "object", "outcome", "details")
 
 
@@ -103,8 +100,7 @@ def details(detail: Mapping[str, Any]) -> str:
 
 
 def _details(detail: Mapping[str, Any]) -> Iterator[str]:
-    for name, stored in detail.items():
-        value = _parsed(stored) if name in STORED_AS_PYTHON and isinstance(stored, str) else stored
+    for name, value in detail.items():
         if isinstance(value, dict):
             yield from _details(value)
         elif name == "joules":
@@ -135,16 +131,6 @@ def _value(name: str, value: Any) -> str:
             return span(value) if name.endswith("_s") else size(int(value))
         case _:
             return f"“{value}”" if name in {"reason", "note"} else str(value)
-
-
-def _parsed(text: str) -> Any:
-    try:
-        node = ast.parse(text, mode="eval").body
-        if isinstance(node, ast.Call):
-            return {each.arg: ast.literal_eval(each.value) for each in node.keywords}
-        return ast.literal_eval(node)
-    except (SyntaxError, ValueError):  # it was truncated
-        return text
 
 
 def as_csv(entries: Iterable[Json]) -> bytes:

@@ -20,8 +20,6 @@ from bitfleet.aggregator.storage.audit import DONE
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Audit
 
-ROLLOUT: Final = "rollout"
-"""Earlier versions stored the reason why a rollout stopped itself as the outcome, under this name."""
 TEXT: Final = r"^[^\x00]{0,100}$"
 
 
@@ -54,11 +52,12 @@ class AuditFilter:
             case Only.DEVICES:
                 yield Audit.role == Role.DEVICE.value
             case Only.REJECTED:
-                yield (Audit.outcome != DONE) & ~((Audit.who == ROLLOUT) & (Audit.action == "stop_agent"))
+                yield Audit.outcome != DONE
 
 
 def audit_views(session: JobSession, window: Window, wanted: AuditFilter, *, newest_first: bool) -> Page[AuditView]:
-    return page_of(session, Audit, list(wanted.conditions()), [Audit.id], window, newest_first=newest_first).map(_view)
+    page = page_of(session, Audit, list(wanted.conditions()), [Audit.id], window, newest_first=newest_first)
+    return page.map(lambda row: view(AuditView, row))
 
 
 def every(session: JobSession, wanted: AuditFilter) -> Iterator[AuditView]:
@@ -69,12 +68,6 @@ def every(session: JobSession, wanted: AuditFilter) -> Iterator[AuditView]:
         yield from page.rows
         if not (cursor := page.next):
             return
-
-
-def _view(row: Audit) -> AuditView:
-    if (row.who, row.action) == (ROLLOUT, "stop_agent") and row.outcome != DONE:
-        return view(AuditView, row, outcome=DONE, detail={"reason": row.outcome})
-    return view(AuditView, row)
 
 
 reading = reading_router()

@@ -99,7 +99,7 @@ def _outcome(same: Sequence[Effect], named: RungNamer) -> Iterator[str]:
 
 def _as_budget(same: Sequence[Effect]) -> str:
     """Format the day at the next better precision, so that it can be typed as a budget."""
-    day_j = max(_day_j(each.better) for each in same if each.better)
+    day_j = max(each.better.day_j for each in same if each.better)
     in_watt_hours = all(each.idle_wh_per_day for each in same)
     return f"{at_least(day_j / J_PER_WH)} Wh a day" if in_watt_hours else f"{at_least(day_j)} J/day"
 

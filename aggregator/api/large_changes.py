@@ -15,7 +15,6 @@ from itertools import chain
 from typing import Final, NamedTuple, NoReturn
 
 from pydantic import TypeAdapter
-from sqlalchemy import select
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.api import device_changes
@@ -29,7 +28,7 @@ from bitfleet.aggregator.storage import audit, entries
 from bitfleet.aggregator.storage.audit import AuditedCommand
 from bitfleet.aggregator.storage.entries import PendingChange
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import Audit, Device
+from bitfleet.aggregator.storage.tables import Device
 from bitfleet.common.number_formats import plural
 
 _CHANGE: Final = TypeAdapter[Change](Change)
@@ -171,11 +170,4 @@ def _note_failure(fleet: FleetContext, pending: PendingChange, error: str, *, st
 def _end_incomplete(session: JobSession, pending: PendingChange, why: str) -> None:
     entries.PENDING_CHANGE.delete(session, entries.FLEET)
     outcome = f"{audit.INCOMPLETE} for {plural(len(pending.devices), 'device')}: {why}"
-    audit.set_outcome(session, pending.audit_id or _find_audit_id(session, pending), outcome)
-
-
-def _find_audit_id(session: JobSession, pending: PendingChange) -> int:
-    """An earlier release has not stored it. No later change was accepted for the remaining devices."""
-    names_device = Audit.detail["devices"].as_string().contains(f'"{pending.devices[-1]}"', autoescape=True)
-    accepted = select(Audit.id).where(names_device, Audit.outcome == audit.DONE)
-    return session.scalar(accepted.order_by(Audit.id.desc()).limit(1)) or 0
+    audit.set_outcome(session, pending.audit_id, outcome)

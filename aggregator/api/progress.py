@@ -112,7 +112,7 @@ def _of_round(session: JobSession, context: JobContext, current: Round) -> Progr
         left_s = max(round_s - elapsed_s, 0.0)
     if current.kind != RoundCode.TUNE:
         return Progress(_title(current, base, name), is_timed=True, left_s=left_s, waits=waits)
-    place = of_round(current, base)
+    place = of_round(current)
     if left_s is not None:
         left_s += (place.rounds - place.done - 1) * (usual_s or own_s or 0.0)
     done = (place.done + min((each.report.progress for each in working), default=0.0)) / place.rounds

@@ -71,7 +71,7 @@ def describe_unchecked(context: JobContext) -> str:
 
 
 def without_explained(facts: FleetFacts, explained: Iterable[Problem]) -> FleetFacts:
-    """Leave only the verdicts of earlier releases, which have stored no reason, to the general rule."""
+    """Leave only the verdicts whose reason is unknown to the general rule."""
     names = {name for problem in explained for name in problem.devices}
     if not names:
         return facts

@@ -123,18 +123,6 @@ def _withhold_from(session: JobSession, fleet: FleetContext, first: int) -> None
         context.tidied_after = -1
 
 
-def adopt_earlier_forgetting(context: JobContext) -> None:
-    """At startup, store the spans of the devices that an earlier release has forgotten."""
-    with context.store.transaction() as session:
-        if entries.FORGOTTEN_VERSIONS.get(session) is not None:
-            return
-        found = forgotten.own_spans(session)
-        entries.FORGOTTEN_VERSIONS.put(session, found)
-        top = versions.current(session)
-        if top.backbone and forgotten.covers(found, top.version) and context.fleet.root is None:
-            _solve_again(session, context.fleet, [context.name])
-
-
 def _withdraw_updates(session: JobSession, fleet: FleetContext, device: str) -> list[str]:
     stored_tasks.reject_unmerged(session, device, "its device was forgotten")
     _leave_out(session, device)

@@ -10,7 +10,6 @@ from base64 import b64decode, b64encode
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from math import ceil
 from typing import Any, Final
 
 import numpy as np
@@ -60,7 +59,6 @@ def begin(context: JobContext, *, with_classes: bool) -> None:
     """At startup, give a job what its start file has, besides the weights of version 0."""
     _read_start_file(context, with_classes=with_classes)
     with suppress(BlobError):  # `repair` reports it
-        _adopt_released(context)
         release(context)
 
 
@@ -109,7 +107,7 @@ def _store_classifier(context: JobContext, start: OwnModel, model: GlobalModel) 
     scale = _scale_of(start)
     with_rule = scale | unknown.entries(start.facts)
     layer_KJ = backbone.classifier_of(model)[np.flatnonzero(list(map(bool, start.names)))]
-    rows = _encoded_rows(layer_KJ / confidence.factor_of(scale), pictures)
+    rows = encode_rows(layer_KJ / confidence.factor_of(scale), pictures)
     bits = start.precision.activation_bits
     (rung,) = model.profiles
     has_own_rung = bits < 8 and rung in map(str, context.job.lower_rungs)
@@ -127,26 +125,7 @@ def _store_classifier(context: JobContext, start: OwnModel, model: GlobalModel) 
         requests.request_rung(context, rung)
 
 
-def _adopt_released(context: JobContext) -> None:
-    """An earlier release kept the start's classifier only in the versions that had it unchanged."""
-    stored = {}
-    with context.store.reading() as session:
-        for row in versions.released(session).values() if context.job.solves else ():
-            if "needs" in row.inputs and not _START_CLASSIFIERS.get(session):
-                labels = list(map(int, row.inputs["needs"]))
-                training = _START_TRAINING.get(session)
-                pictures = dict.fromkeys(
-                    labels, ceil(training.pictures / len(labels)) if training else ASSUMED_PICTURES
-                )
-                rows = _encoded_rows(backbone.classifier_of(context.models.read(row.digest)), labels)
-                facts = confidence.decode(context.fleet.blobs.get(row.confidence))
-                stored[row.backbone] = _StoredStart(backbone.origin(session).backbone, row.rung, rows, pictures, facts)
-    if stored:
-        with context.store.transaction() as session:
-            _START_CLASSIFIERS.put(session, stored)
-
-
-def _encoded_rows(layer_OJ: Any, labels: Iterable[int]) -> dict[int, str]:
+def encode_rows(layer_OJ: Any, labels: Iterable[int]) -> dict[int, str]:
     return {label: b64encode(layer_OJ[label].astype("<f4").tobytes()).decode() for label in labels}
 
 

@@ -173,7 +173,7 @@ def _last_training(view: FleetView, rung: str, released: Model | None) -> Traini
     if not rounds:
         return inherited.last_training(view.session, rung)
     last = rounds[0]
-    place = schedule.of_stored(view.session, last)
+    place = schedule.of_round(last)
     if last.ending != Ending.DIVERGED:
         made = view.session.get(Model, last.number)
         if made is None or ladder.is_withdrawn(view.session, made) or not place.is_last:

@@ -74,7 +74,7 @@ def _comparison(session: JobSession, context: JobContext, candidate: Model, base
         able += min((part.able for part in parts if part is not None), default=0)
     repairs_rounding = parse_rung(candidate.rung).weight_bits < 8
     last = schedule.own_last_round(session, candidate)
-    run = schedule.of_stored(session, last).run if last else Run()
+    run = schedule.of_round(last).run if last else Run()
     return Comparison(
         before=scores.total(before),
         after=scores.total(after),

@@ -89,7 +89,7 @@ def first_version(session: JobSession) -> int:
 
 
 def is_trained(session: JobSession, row: Model) -> bool:
-    """Whether devices have trained a version's backbone. Earlier releases did not count the rounds."""
+    """Whether devices have trained a version's backbone. The number of rounds may be unknown."""
     return bool(row.trained) or (row.is_top and all(first.backbone != row.backbone for first in all_origins(session)))
 
 

@@ -12,12 +12,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from sqlalchemy import func, select
 
 from bitfleet.aggregator.models import backbone, versions
-from bitfleet.aggregator.storage import audit, entries
+from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.blobs import BlobReader
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.queries import once_per_reading
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import Audit, Export, Model, Round, Task
+from bitfleet.aggregator.storage.tables import Export, Model, Round, Task
 
 Spans = dict[int, int]
 """The first version of each span, by its last. Devices that are forgotten together then share one."""
@@ -33,8 +33,7 @@ def spans(session: JobSession) -> Spans:
 
 
 def own_spans(session: JobSession) -> Spans:
-    stored = entries.FORGOTTEN_VERSIONS.get(session)
-    return _from_audit_log(session) if stored is None else stored
+    return entries.FORGOTTEN_VERSIONS.get(session) or {}
 
 
 def spans_for_leaves(session: JobSession) -> Spans:
@@ -45,33 +44,22 @@ def spans_for_leaves(session: JobSession) -> Spans:
 
 
 def add_spans(session: JobSession, more: Spans) -> None:
-    entries.FORGOTTEN_VERSIONS.put(session, united(own_spans(session), more))
+    before = own_spans(session)
+    entries.FORGOTTEN_VERSIONS.put(session, united(before, more))
+    if not before:
+        session.flush()  # a change to many devices does not flush by itself, and would add the entry again
 
 
 def covers(found: Mapping[int, int], number: int) -> bool:
     return any(first <= number <= last for last, first in found.items())
 
 
-def newest_version(session: JobSession, until: float | None = None) -> int:
-    newest = select(func.max(Model.version)).where(Model.of_job(session))
-    return session.scalar(newest if until is None else newest.where(Model.made_at <= until)) or 0
+def newest_version(session: JobSession) -> int:
+    return session.scalar(select(func.max(Model.version)).where(Model.of_job(session))) or 0
 
 
 def united(some: Spans, others: Spans) -> Spans:
     return some | {last: min(first, some.get(last, first)) for last, first in others.items()}
-
-
-def _from_audit_log(session: JobSession) -> Spans:
-    """Earlier releases have noted no spans, but their audit log says who was forgotten, and when."""
-    found = Spans()
-    for entry in session.scalars(select(Audit).where(Audit.action == "forget", Audit.outcome == audit.DONE)).all():
-        names = [entry.object] if entry.object else entry.detail.get("devices", ())
-        rounds = (stored_tasks.first_taught(session, name, 0.0) for name in names)
-        first = min((number for number in rounds if number is not None), default=None)
-        last = newest_version(session, entry.at)
-        if first is not None and first <= last:
-            found = united(found, {last: first})
-    return found
 
 
 def note_restored(session: JobSession, old: Model, number: int) -> None:
@@ -145,12 +133,14 @@ def is_file_withheld(session: JobSession, digest: str, *, from_devices: bool = F
 
 def _versions_with_file(session: JobSession, digest: str) -> Iterator[Sequence[Model]]:
     """Enter each job that has the file, and yield its versions with it. Yield nothing if no job has a span."""
-    by_job = entries.FORGOTTEN_VERSIONS.by_owner(session)
-    if not any(by_job.values()) and not entries.FORGOTTEN_AT_ROOT.by_owner(session):
+    if not any(entries.FORGOTTEN_VERSIONS.by_owner(session).values()) and not entries.FORGOTTEN_AT_ROOT.by_owner(
+        session
+    ):
         return
     before = session.job
     try:
-        for job in by_job:
+        session.enter(None)
+        for job in session.scalars(select(Model.job).distinct()).all():
             session.enter(job)
             exported = select(Export.version).where(Export.of_job(session), Export.digest == digest)
             rows = session.scalars(select(Model).where(Model.version.in_(exported) | (Model.held_out == digest))).all()

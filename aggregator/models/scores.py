@@ -26,7 +26,7 @@ Stored = dict[str, dict[str, Any]]
 
 @dataclass(frozen=True, slots=True)
 class DeviceScore:
-    """One device's measurement of one version. Leaves and earlier releases supply only the first two fields.
+    """One device's measurement of one version. All but the first two fields may be unknown, as from leaves.
 
     Attributes:
         source: identifies the device's pictures at that time.
@@ -81,7 +81,7 @@ def _encode(measured: DeviceScore) -> dict[str, Any]:
 
 
 def of_version(row: Model) -> Scores:
-    """Return a version's own scores. Earlier releases stored those of its predecessors with them."""
+    """Return a version's own scores. Its row may have those of its predecessors too, as on a leaf."""
     stored = decode(row.scores, row.version)
     return {device: measured for device, measured in stored.items() if measured.version == row.version}
 

@@ -27,7 +27,7 @@ _TEST_LABELS: Final = "test_labels"
 
 
 def validated(row: Model) -> ModelAccuracy | None:
-    """Return the accuracy on the devices' pictures. Earlier releases have stored only scores, or a bare figure."""
+    """Return the accuracy on the devices' pictures. Without a record, estimate it from scores or a rating."""
     if _VALIDATED in row.accuracies:
         return _read(row, _VALIDATED)
     results = _own_results(row)

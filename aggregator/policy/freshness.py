@@ -11,7 +11,7 @@ from bitfleet.aggregator.policy.reasons import some_of
 
 @dataclass(frozen=True, slots=True)
 class Inputs:
-    """What a classifier was solved from. Earlier releases, and leaves, have not recorded all of it.
+    """What a classifier was solved from. Parts of it may be unknown, as on a leaf.
 
     Attributes:
         sums: the fingerprint of the feature sums, and of the classes that were merged, removed or renamed.

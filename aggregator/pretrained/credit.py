@@ -37,12 +37,8 @@ def store(session: JobSession, job: str, facts: dict[str, str], origin: str | No
 
 
 def stored(session: JobSession) -> dict[str, str]:
-    """Return a job's metadata; empty if it began with random weights. Earlier releases stored only the origin."""
-    facts = entries.CREDIT.get(session)
-    if facts is not None:
-        return facts
-    origin = entries.ORIGIN.get(session)
-    return dict(_KNOWN.get(origin, {PRETRAINED: _name(origin)})) if origin else {}
+    """Return a job's metadata; empty if it began with random weights."""
+    return entries.CREDIT.get(session) or {}
 
 
 def of_backbone(session: JobSession, backbone: str) -> dict[str, str]:

@@ -1,7 +1,7 @@
 """Collect a round's updates: deadlines, and retries when too few arrive."""
 
 from collections.abc import Iterable
-from dataclasses import asdict, replace
+from dataclasses import replace
 from typing import Final
 
 from sqlalchemy import bindparam, distinct, func, select, update
@@ -13,7 +13,7 @@ from bitfleet.aggregator.ladder.training import paused_training
 from bitfleet.aggregator.rounds import absence, eligibility, kinds
 from bitfleet.aggregator.rounds.failing import abort
 from bitfleet.aggregator.rounds.kinds.base import Tally
-from bitfleet.aggregator.rounds.moves import changed, move
+from bitfleet.aggregator.rounds.moves import move
 from bitfleet.aggregator.rounds.paths import direct, leaves, masked
 from bitfleet.aggregator.rounds.paths.masked import Masking
 from bitfleet.aggregator.storage import history, outbox
@@ -22,7 +22,7 @@ from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Task, TaskState, Update
 from bitfleet.aggregator.tasks import OPEN_TASKS, at_work, mark_missed, offer_of, planning, selection, tasks_of
 from bitfleet.aggregator.tasks.planning import remaining_s
-from bitfleet.aggregator.tasks.view import Rejection, Step
+from bitfleet.aggregator.tasks.view import Rejection
 from bitfleet.protocol.wire.chunks import DEFAULT_CHUNK_BYTES, chunk_at, chunk_count
 
 SHORTEST_REST_S: Final = 5.0
@@ -184,10 +184,6 @@ def _offer_to(context: JobContext, current: Round, absent: list[Device], *, keep
     waiting = {task.device: task.id for task in tasks if task.state in OPEN_TASKS | {TaskState.MISSED}}
     fresh = [device for device in absent if device.id not in waiting]
     kind = kinds.of_round(current)
-    if not current.terms:  # the first release stored them only in the offers
-        terms = kind.terms(context, current.number, Step(kind.name, model, fresh))
-        with changed(context, current) as (_, current):  # noqa: PLR1704 (the stored copy replaces it)
-            current.terms = asdict(terms)
     made = planning.make_tasks(context, current, kind.work_for(context, current, model, fresh))
     Masking.of(current.masks).add_to(made)
     with move(context, RoundState.OFFERED) as (session, _):

@@ -13,7 +13,6 @@ from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext, Move
 from bitfleet.aggregator.errors import StartError
 from bitfleet.aggregator.ladder import assignment, candidates, next_network, stages
-from bitfleet.aggregator.ladder.sums import collected_sums
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import backbone, versions
 from bitfleet.aggregator.policy.reasons import Ending
@@ -28,11 +27,9 @@ from bitfleet.aggregator.settings.stored_jobs import precisions_in
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.entries import NextNetwork
-from bitfleet.aggregator.storage.job_state import stored_models
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import TOP_RUNG, Model, Round, RoundCode, RoundState, Task
 from bitfleet.aggregator.tasks import committed, mark_missed
-from bitfleet.export.card_facts import PRETRAINED
 from bitfleet.export.weights import Weights
 from bitfleet.protocol.model.precision import FP32
 from bitfleet.protocol.model.rungs import parse_rung
@@ -54,7 +51,6 @@ def move_if_asked(context: JobContext) -> None:
         current = versions.newest(session)
     if current is None or not current.backbone:
         return
-    _convert_earlier_move(context)
     with context.store.reading() as session:
         move = entries.NEXT_NETWORK.get(session)
     stored = move.architecture if move else _stored_architecture(context, current)
@@ -111,7 +107,6 @@ def _to_network(context: JobContext) -> None:
 
 def begin_move(context: JobContext, model: GlobalModel, note: str, origin: str = "") -> None:
     """Store the network that `context.job` names. `origin` identifies its pretrained weights, if they are new."""
-    collected_sums.count_labels(context)
     with context.store.reading() as session:
         current = versions.current(session)
         move = NextNetwork(
@@ -170,32 +165,6 @@ def _move_at_once(context: JobContext, move: NextNetwork, note: str) -> None:
         assignment.assign(session, context.job, *devices.members(session))
     committed(context, row)
     log.info("job %s: %s", context.name, note)
-
-
-def _convert_earlier_move(context: JobContext) -> None:
-    """Earlier releases began a move by releasing the new network without classes. Return to the model in use."""
-    with context.store.transaction() as session:
-        empty = versions.current(session)
-        past = entries.PAST_MOVES.get(session)
-        if empty.held_out or not past or past[-1][0] != empty.version:
-            return
-        in_use = session.get(Model, stored_models.released_before(session, TOP_RUNG, empty.version))
-        if in_use is None or not in_use.held_out:
-            return
-        empty.released = False
-        _, old_credit = past.pop()
-        entries.PAST_MOVES.put(session, past)
-        move = NextNetwork(
-            architecture=context.models.read(empty.digest).architecture,
-            digest=empty.digest,
-            backbone=empty.backbone,
-            origin=entries.ORIGIN.get(session),
-            credit=credit.stored(session),
-            old_architecture=context.models.read(in_use.digest).architecture,
-            old_precisions=tuple(dict.fromkeys([*in_use.precisions, *versions.released(session)])),
-        )
-        entries.NEXT_NETWORK.put(session, move)
-        credit.store(session, context.name, old_credit, old_credit.get(PRETRAINED, ""))
 
 
 def _end_round(context: JobContext, note: str) -> int:

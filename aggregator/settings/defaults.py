@@ -1,7 +1,6 @@
 """Default job settings for new fleets. A fleet keeps its initial defaults, and only gains rungs.
 
 `NEW_FLEET` may change between releases, so a fleet stores the values it started with and uses them at every restart.
-Older fleets that have no stored defaults use those of `Job`.
 """
 
 from collections.abc import Callable, Iterator, Mapping

@@ -137,7 +137,7 @@ class PendingChange:
     """A change to many devices (`aggregator.api.large_changes`), and the devices that it has yet to reach.
 
     Attributes:
-        audit_id: its entry in the audit log; 0 if an earlier release has stored it.
+        audit_id: its entry in the audit log; 0 if that is unknown.
         error, failed_at, failures: why its last turn has failed, since when, and how often in a row.
     """
 
@@ -171,6 +171,8 @@ DEFAULTS: Final = Entry[JsonObject]("defaults:")
 LAST_SETTINGS: Final = Entry[dict[str, str]]("settings:")
 ADDED_GROUPS: Final = Entry[Sequence[str]]("groups:")
 """Only a job that an operator has added has this entry."""
+UNCONVERTED: Final = Entry[bool]("unconverted:")
+"""Set by a migration, until `aggregator.maintenance.conversion` has read the job's files."""
 CLASS_LIST: Final = Entry[JsonObject]("classes:")
 FOLD_ORDERS: Final = Entry[list[str]]("fold-orders:")
 ORIGIN: Final = Entry[str]("start:", str, str)

@@ -1,6 +1,6 @@
 """Typed, read-only views of a device's JSON columns.
 
-The columns hold dictionaries, which any earlier release may have written. A view uses such a dictionary without
+The columns hold dictionaries, in which any field may be missing. A view uses such a dictionary without
 copying it, and a field that was not stored has its default. `columns` names the same fields for SQL.
 """
 
@@ -296,7 +296,7 @@ class DeviceReport(Record):
 
 
 class Alternative(Record):
-    """What one precision would cost a device. The first release stored only the first four fields.
+    """What one precision would cost a device. A field that is None is unknown.
 
     Attributes:
         energy_mj: for one inference; `source` says how it is known.
@@ -402,7 +402,7 @@ class DeviceChoice(Record):
 
     @property
     def code(self) -> str:
-        """That of its reason; empty if an earlier release made the choice."""
+        """That of its reason; empty if that is unknown."""
         return str(self.why.get("code", ""))
 
     @property

@@ -2,7 +2,6 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from hashlib import sha256
 
@@ -13,7 +12,6 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.models.features import feature_shape
 from bitfleet.aggregator.storage import entries
-from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.entries import _ACCEPTED_LABELS
 from bitfleet.aggregator.storage.job_state import stored_sums
 from bitfleet.aggregator.storage.queries import once_per_reading
@@ -23,7 +21,7 @@ from bitfleet.aggregator.tasks import offer_of
 from bitfleet.protocol.classifier import feature_sums
 from bitfleet.protocol.classifier.feature_sums import FeatureSums, SumsHeader
 from bitfleet.protocol.classifier.sums_upload import SumsUpload
-from bitfleet.protocol.errors import Malformed, RemoteProtocolError
+from bitfleet.protocol.errors import Malformed
 from bitfleet.protocol.wire.messages import NO_PICTURES
 
 
@@ -70,23 +68,8 @@ def naming(session: JobSession) -> Callable[[Mapping[str, int]], dict[str, int]]
     return by_name
 
 
-def _labels(header: SumsHeader) -> dict[str, int]:
+def labels_in(header: SumsHeader) -> dict[str, int]:
     return {str(label): count for label, count in feature_sums.by_label(header.rows).items()}
-
-
-def count_labels(context: JobContext) -> None:
-    """At startup, count the pictures by class in the sums and the top rung, if an earlier release has stored them."""
-    with context.store.transaction() as session:
-        top = versions.current(session)
-        if top.coverage or not top.held_out or context.job.helpers:
-            return
-        total = Counter[str]()
-        for row in stored_sums.all_sums(session):
-            with suppress(BlobError, RemoteProtocolError):  # `aggregator.maintenance.repair` asks for them again
-                row.labels = row.labels or _labels(feature_sums.read_header(context.fleet.blobs.get(row.digest))[0])
-            if row.backbone == top.backbone and not row.doubt:
-                total.update(row.labels)
-        top.coverage = naming(session)(total)
 
 
 # --- incoming sums ---
@@ -158,7 +141,7 @@ def keep(session: JobSession, context: JobContext, received: Update | LeafSum, d
         doubt="",
         checked_at=0.0,
         is_damaged=False,
-        labels=_labels(header),
+        labels=labels_in(header),
         turns=offer.turns.hex() if offer else "",
         turned=header.turned,
         unturned=header.unturned,

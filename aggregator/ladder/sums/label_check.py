@@ -41,7 +41,7 @@ class History:
         return Standing.HELD_BACK if earlier.is_held_back else Standing.LEARNED
 
     def needs_review(self, part: Part) -> bool:
-        """Whether a part is left out by an earlier release's verdict, or by one that the owner has overruled."""
+        """Whether a part is left out by a verdict whose reason is unknown, or by one that the owner has overruled."""
         objection = self.objections.get(sender_of(part.device, part.leaf))
         return bool(part.doubt) and (objection is None or self.accepted.covers(objection))
 

@@ -4,14 +4,14 @@ from dataclasses import dataclass, replace
 from math import ceil, cos, pi
 from typing import Final
 
-from bitfleet.aggregator.ladder.training.rungs import ROUNDS, rounds_in_earlier_releases
+from bitfleet.aggregator.ladder.training.rungs import ROUNDS
 from bitfleet.aggregator.leaves.messages import RoundTerms
 from bitfleet.aggregator.models import backbone, versions
 from bitfleet.aggregator.policy.runs import Kind, Run
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.job_state import stored_rounds
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import TOP_RUNG, Model, Round
+from bitfleet.aggregator.storage.tables import Model, Round
 from bitfleet.aggregator.tasks.planning import terms_of
 
 LEAST_PASSES: Final = 80
@@ -57,27 +57,16 @@ class Schedule:
         )
 
 
-def of_round(row: Round, base: Model) -> Schedule:
-    """Return a training round's schedule. Earlier releases stored no kind of run, and the first ones no rounds."""
+def of_round(row: Round) -> Schedule:
+    """Return a training round's schedule."""
     terms = terms_of(row)
-    kind = Kind.SECOND if terms.is_second_run else Kind(terms.run or Kind.FIRST)
-    run = Run(kind, terms.rate_share, terms.goes_on)
-    if terms.rounds:
-        return Schedule(run, terms.rounds, terms.rounds_done, terms.round_passes)
-    rounds = rounds_in_earlier_releases(base.rung)
-    return Schedule(run, rounds, base.trained % rounds)
-
-
-def of_stored(session: JobSession, row: Round) -> Schedule:
-    """Like `of_round`, for a round that has made a version. Its base may have been deleted since."""
-    made = session.get(Model, row.number)
-    trained = made.trained - 1 if made else 0
-    return of_round(row, Model(rung=terms_of(row).rung or TOP_RUNG, trained=trained))
+    run = Run(Kind(terms.run), terms.rate_share, terms.goes_on)
+    return Schedule(run, terms.rounds, terms.rounds_done, terms.round_passes)
 
 
 def following(session: JobSession, base: Model) -> Schedule:
     """Return the schedule of the next round for a version that is in training."""
-    before = of_stored(session, session.get_one(Round, base.version))
+    before = of_round(session.get_one(Round, base.version))
     return replace(before, done=before.done + 1)
 
 

@@ -44,7 +44,7 @@ from bitfleet.aggregator.storage.tables import (
     Task,
     Update,
 )
-from bitfleet.aggregator.tasks import at_work, classifier_only, mark_missed, mean_loss, offer_of, trains_everything
+from bitfleet.aggregator.tasks import at_work, classifier_only, mark_missed, mean_loss, trains_everything
 from bitfleet.aggregator.tasks.planning import Coding, Work, seed_of, terms_of
 from bitfleet.aggregator.tasks.view import Due, FleetView, Rejection, Step
 from bitfleet.protocol.codec.recipe import Recipe
@@ -242,17 +242,9 @@ def _learning_rate(context: JobContext, number: int) -> float:
         numbers = select(Round).where(Round.number.in_(select(trained)), Round.number < number)
         recent = session.scalars(numbers.order_by(Round.number.desc()).limit(2 * looked_at))
         rows = [earlier for earlier in recent if not earlier.calibrates][:looked_at]
-        last = _rate_of(session, rows[0]) if rows else 0.0
+        last = terms_of(rows[0]).learning_rate if rows else 0.0
         rounds = [row.number for row in rows]
         return job.learning_rate_for(number, last, [mean_loss(session, earlier) for earlier in reversed(rounds)])
-
-
-def _rate_of(session: JobSession, earlier: Round) -> float:
-    """Look up an earlier round's learning rate. Older releases stored it only in the offers."""
-    if earlier.terms:
-        return terms_of(earlier).learning_rate
-    task = session.scalar(select(Task).where(Task.round == earlier.number).limit(1))
-    return offer_of(task).learning_rate if task is not None else 0.0
 
 
 def _codec_steps(context: JobContext, model: Model) -> tuple[float, ...]:

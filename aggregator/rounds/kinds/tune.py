@@ -134,7 +134,7 @@ class Tune(WeightKind):
 
     def prepare(self, context: JobContext, current: Round, step: Step) -> None:
         weights.require_merge_rule(context.job)
-        place = schedule.of_round(current, step.model)
+        place = schedule.of_round(current)
         try:
             current.coding = _coding(context, current, step, place)
         except BudgetError:
@@ -241,7 +241,7 @@ class Tune(WeightKind):
         made.trained += 1
         made.trained_in = [*base.trained_in, current.number]
         made.is_approved = False
-        is_last = schedule.of_round(current, base).is_last
+        is_last = schedule.of_round(current).is_last
         committing.keep(context, made, candidates.features(context, made) if is_last else None)
 
 
@@ -287,7 +287,7 @@ def _resumed(context: JobContext, step: Step, paused: Round) -> RoundTerms:
     terms = replace(terms_of(paused), leaves=dict(step.leaves), only_merges=step.only_merges)
     if step.only_merges:
         return terms
-    affordable = _most_steps(context, _without_poor(context, step), schedule.of_round(paused, step.model))
+    affordable = _most_steps(context, _without_poor(context, step), schedule.of_round(paused))
     return replace(terms, most_steps=min(terms.most_steps, affordable))
 
 
@@ -353,7 +353,7 @@ def _divergence(context: JobContext, current: Round) -> str:
     terms = terms_of(current)
     with context.store.reading() as session:
         base = session.get_one(Model, current.base_version)
-        place = schedule.of_round(current, base)
+        place = schedule.of_round(current)
         loss = _median_loss(session, current.number)
         loss_before = _median_loss(session, base.version) if place.done else 0.0
     guessing = max(LEAST_GUESSING_LOSS, log(max(1, terms.trained_classes)))

@@ -189,7 +189,8 @@ class RungMaker:
         with self.fleet.context.store.reading() as session:
             row = session.get_one(Round, offer.round)
             base = session.get_one(Version, row.base_version)
-            return base.rung, schedule.of_round(row, base).run
+            run = schedule.of_round(row).run if is_tuning(offer) else Run()
+            return base.rung, run
 
     def _describe(self, offer: Offer, rung: str, run: Run) -> str:
         doing = "trying flips" if offer.probes else DOING.get(kind_of(offer), "training")

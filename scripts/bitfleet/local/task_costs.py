@@ -52,7 +52,7 @@ class TaskCosts:
         if not is_tuning(offer) or last is None or last.wall_s < _LEAST_ROUND_S:
             return 0.0
         with context.store.reading() as session:
-            place = schedule.of_stored(session, session.get_one(Round, offer.round))
+            place = schedule.of_round(session.get_one(Round, offer.round))
         following = next_run(place.run, Result.RELEASED)
         rounds = place.rounds - place.done + (following.length * place.rounds if following else 0)
         return rounds * last.wall_s * offer.most_steps / last.offer.most_steps

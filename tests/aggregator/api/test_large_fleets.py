@@ -128,6 +128,8 @@ def test_a_change_that_is_rejected_half_way_is_a_problem_until_it_is_repeated(la
             pending = entries.PENDING_CHANGE.get(session, entries.FLEET)
             audit.set_outcome(session, pending.audit_id, audit.DONE)
             entries.PENDING_CHANGE.put(session, replace(pending, audit_id=0), entries.FLEET)
+        ladder.fleet.upgrade()
+        restarted = api_context_of(ladder.fleet)
     ladder.fleet.devices["c"].say_birth(precisions=("W8A8",))
     assert not large_changes.resume(restarted)
     assert outcome(ladder, "set_rung").startswith("incomplete for 3 devices: c cannot run")

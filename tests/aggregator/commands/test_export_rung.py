@@ -210,10 +210,12 @@ def test_a_boards_cost_has_the_reading_that_devices_report(ladder: Ladder, http:
 
 
 @pytest.mark.scenario
-def test_a_devices_file_keeps_its_bytes_and_has_a_full_card(ladder: Ladder, http: httpx.Client) -> None:
+def test_a_devices_file_keeps_its_bytes_and_has_a_full_card(ladder: Ladder) -> None:
     with ladder.fleet.context.store.transaction() as session:  # all that earlier releases stored
         session.merge(KeyValue(name="start:main", value=network.DEFAULT.name.encode()))
-    from_server(http, "--rung", "W4A4")
+    ladder.fleet.upgrade()
+    with client_of(api_context_of(ladder.fleet)) as http:
+        from_server(http, "--rung", "W4A4")
     from_folder()
     offered = ladder.fleet.shared.blobs.get(ladder.models["a"][-1].digest.hex())  # with centres, for scripted agents
     assert Path("models/W8A8.onnx").read_bytes() == file_without_centres(offered)

@@ -163,9 +163,9 @@ def test_the_audit_log_tells_what_an_earlier_release_has_forgotten(fleet: Fleet)
         round_of(fleet)
     with fleet.shared.store.transaction() as session:
         session.execute(delete(KeyValue).where(KeyValue.name.contains("forgotten")))
+    fleet.upgrade()
     with pytest.raises(export_set.HandoutError, match=FORGOTTEN):
         export(fleet, 2)
-    fleet.restart()
     assert not served(fleet, files_of(fleet, 2, 3))
     fleet.run()
     assert not stored(fleet, files_of(fleet, 2, 3))

@@ -16,6 +16,7 @@ from bitfleet.aggregator.pretrained import credit
 from bitfleet.aggregator.rounds import new_features
 from bitfleet.aggregator.settings.job import TOP
 from bitfleet.aggregator.settings.stored_jobs import stored_jobs
+from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.tables import MAIN, DeviceSums, Model, Round, RoundCode, RoundState
 
 OTHER = "cnn4:width=0.25,input=1x16x16,classes=12"
@@ -77,7 +78,9 @@ def test_a_move_that_an_earlier_release_has_begun_does_the_same(ladder: Ladder) 
         session.add(Model(version=number, made_at=0, precisions=["W8A8"], **weights))
         credit.note_move(session, number)
     fleet.jobs[MAIN] = replace(fleet.job, architecture=OTHER, precisions=(TOP,))
-    fleet.restart()
+    fleet.upgrade()
+    with fleet.context.store.reading() as session:
+        assert not entries.UNCONVERTED.get(session)
     assert_old_network_works_until_all_are_back(ladder)
 
 

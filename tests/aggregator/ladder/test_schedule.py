@@ -222,6 +222,6 @@ def test_a_training_of_an_earlier_release_is_finished(open_fleet: Opener) -> Non
     with ladder.fleet.context.store.transaction() as session:
         for row in session.scalars(select(Round)):
             row.terms = {key: value for key, value in row.terms.items() if key not in new}
-    ladder.fleet.restart()
+    ladder.fleet.upgrade()
     ladder.rest()
     assert (len(ladder.trainings()), ladder.released().trained) == (ROUNDS, ROUNDS)

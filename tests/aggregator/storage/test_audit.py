@@ -79,12 +79,14 @@ def test_rollouts_are_described_in_words_also_in_old_entries(http: httpx.Client,
     http.post("/api/v1/agents", params={"signature": "0" * 128, "shares": [0.2, 1]}, content=small_bundle())
     record(fleet, AuditedCommand(LOCAL, "add_agent", "0.1", {"plan": "Plan(shares=(0.2, 1.0), soak_s=600.0)"}))
     record(fleet, AuditedCommand(Actor("rollout", Role.OPERATOR), "stop_agent", "0.1"), outcome="1 of 6 devices failed")
-    new, old, stopped = http.get("/api/v1/audit").json()
+    fleet.upgrade()
+    with client_of(api_context_of(fleet)) as upgraded:
+        new, old, stopped = upgraded.get("/api/v1/audit").json()
+        assert upgraded.get("/api/v1/audit?only=rejected").json() == []
     assert "stages 20%, 100%" in actions.details(new["detail"])
     assert actions.details(old["detail"]) == "stages 20%, 100%; each stage lasts 10 min"
     assert actions.details({"joules": "88 Wh for 30 days"}) == "88 Wh for 30 days"
     assert (stopped["outcome"], stopped["detail"]) == ("done", {"reason": "1 of 6 devices failed"})
-    assert http.get("/api/v1/audit?only=rejected").json() == []
 
 
 def test_wrong_tokens_are_recorded_but_cannot_flood_the_log(fleet: Fleet) -> None:

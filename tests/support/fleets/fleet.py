@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from sqlalchemy import select
+from sqlalchemy import select, text
 from support.inputs.strategies import SHALLOW, SMALL
 from virtual.agent import invented_tensors
 
@@ -261,6 +261,12 @@ class Fleet:
         self.context.store.close()
         self.clock.steady_s = 1.0
         self.context = self._open()
+
+    def upgrade(self) -> None:
+        """Restart, and migrate the rows as if schema 18 had stored them."""
+        with self.shared.store.transaction() as session:
+            session.execute(text("UPDATE alembic_version SET version_num = '18'"))
+        self.restart()
 
     def copied(self, folder: Path) -> "Fleet":
         """Close this fleet, and return a copy that continues in another folder."""
