@@ -86,7 +86,7 @@ def test_a_photograph_reaches_the_model_that_the_device_runs(tmp_path: Path, mon
         result = read_result(request.result)
         payload = STEPS[kind].encode(site, offer, result).payload
 
-        # 4. edge/storage/outbox.py: on disk before it is sent. aggregator/uplink/ingest.py checks and confirms it.
+        # 4. edge/storage/outbox.py: on disk before it is sent. aggregator/server/ingest.py checks and confirms it.
         outbox = Outbox(tmp_path / "outbox", quota_bytes=1 << 22)
         outbox.put(Entry(offer.shard, device.manifest(offer, payload), payload))
         (entry,) = outbox.pending()

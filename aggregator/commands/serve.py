@@ -21,7 +21,7 @@ from bitfleet.common.version import installed_version
 
 if TYPE_CHECKING:
     from bitfleet.aggregator.members.cards import CardMaker
-    from bitfleet.aggregator.service import Service
+    from bitfleet.aggregator.server.service import Service
 
 ConfigOption = Annotated[Path | None, typer.Option(help="TOML file with settings; see docs/reference/settings.md.")]
 
@@ -243,7 +243,7 @@ def run(
     check_folder(settings.broker, settings.state_dir)
     with importing():
         from bitfleet.aggregator.models import release
-        from bitfleet.aggregator.service import open_service
+        from bitfleet.aggregator.server.service import open_service
         from bitfleet.common import heap
         from bitfleet.export import blas
 

@@ -15,7 +15,7 @@ from bitfleet.aggregator.errors import sentence
 from bitfleet.aggregator.home_assistant_app.entities import Entities
 from bitfleet.aggregator.home_assistant_app.options import Options
 from bitfleet.aggregator.home_assistant_app.supervisor import Supervisor, SupervisorError
-from bitfleet.aggregator.service import Service, add_page
+from bitfleet.aggregator.server.service import Service, add_page
 from bitfleet.protocol.errors import ExpectedError
 
 OPTIONS: Final = Path("/data/options.json")

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 from bitfleet.aggregator import starting
-from bitfleet.aggregator.assembly import assemble_fleet
 from bitfleet.aggregator.config import Config, ConfigError
+from bitfleet.aggregator.server.assembly import assemble_fleet
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.backup import back_up, restore
 from bitfleet.aggregator.storage.tables import Applicant

@@ -29,7 +29,7 @@ from bitfleet.aggregator.mqtt.broker import BrokerUrl, Guard, open_broker, proto
 from bitfleet.aggregator.mqtt.presence import FleetNameTaken
 from bitfleet.aggregator.mqtt.supervisor import Child, ChildError
 from bitfleet.aggregator.security.keyring import REVOKED, Keyring
-from bitfleet.aggregator.service import Service, open_service
+from bitfleet.aggregator.server.service import Service, open_service
 from bitfleet.protocol.errors import Forged
 from bitfleet.protocol.wire.envelope import AGGREGATOR, Stamp, open_envelope, seal
 from bitfleet.protocol.wire.messages import ServerState

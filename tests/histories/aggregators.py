@@ -11,13 +11,13 @@ from support.fleets.fleet import SERVER_KEY, assemble
 from support.fleets.leaf_tree import LEAF_URL
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.assembly import connect_to_leaves, connect_to_root
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.devices import liveness
 from bitfleet.aggregator.health import Problem
 from bitfleet.aggregator.leaves.exchange import Exchange
 from bitfleet.aggregator.leaves.registry import Leaves
 from bitfleet.aggregator.maintenance import repair
+from bitfleet.aggregator.server.assembly import connect_to_leaves, connect_to_root
 from bitfleet.aggregator.settings import defaults
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.blobs import BlobError

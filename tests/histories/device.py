@@ -16,9 +16,9 @@ from histories.spending import DAY_S, INSTALL_J, TASK_J, TRAINING_INFERENCES, Ex
 from support.fleets.fleet import TOPICS
 
 from bitfleet.aggregator.context import FleetContext
+from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.tables import MAIN
-from bitfleet.aggregator.uplink import handlers
 from bitfleet.edge.daemon.birth import abilities
 from bitfleet.edge.daemon.training_tasks import NEW_CLASSES_S, RETRY_AFTER_S
 from bitfleet.edge.policy import offers, payment, work

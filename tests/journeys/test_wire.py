@@ -10,7 +10,7 @@ from support.servers.brokers import url_in
 from support.servers.mqtt_client import MqttClient
 from support.servers.programs import needs
 
-from bitfleet.aggregator.uplink import handlers
+from bitfleet.aggregator.server import handlers
 from bitfleet.protocol.wire.chunks import DEFAULT_CHUNK_BYTES
 from bitfleet.protocol.wire.envelope import Stamp, seal
 from bitfleet.protocol.wire.messages import State, Status

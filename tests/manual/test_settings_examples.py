@@ -19,7 +19,7 @@ from bitfleet.aggregator.config import Config, load
 from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.monitoring.recipients import recipients_of
 from bitfleet.aggregator.pretrained.network import CONFIG, DEFAULT_CONFIG
-from bitfleet.aggregator.service import open_service
+from bitfleet.aggregator.server.service import open_service
 from bitfleet.aggregator.settings import initial_model
 from bitfleet.cli import command_of
 from bitfleet.commands.table import COMMANDS

@@ -70,7 +70,7 @@ def test_a_query_to_a_running_aggregator_loads_no_server_and_no_solver() -> None
 
 
 def test_a_service_does_not_load_the_solver_until_it_is_needed() -> None:
-    loads = "import sys, bitfleet.aggregator.service; print(*sys.modules)"
+    loads = "import sys, bitfleet.aggregator.server.service; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", loads], cwd=ROOT, capture_output=True, text=True, check=True)
     assert "scipy" not in loaded.stdout.split()
 

@@ -27,7 +27,7 @@ def command(code: str) -> list[str]:
 
 
 def is_forked(**options) -> bool:
-    code = "print(json.dumps('bitfleet.aggregator.service' in sys.modules))"
+    code = "print(json.dumps('bitfleet.aggregator.server.service' in sys.modules))"
     return json.loads(subprocess.check_output(command(code), **options))
 
 

@@ -27,7 +27,7 @@ from bitfleet.errors import Error
 
 if TYPE_CHECKING:
     from bitfleet.aggregator.members.cards import CardMaker
-    from bitfleet.aggregator.service import Service
+    from bitfleet.aggregator.server.service import Service
 
 DataOption = Annotated[Path | None, typer.Option(help="Also run an agent here, on this folder of pictures.")]
 PackageOption = Annotated[

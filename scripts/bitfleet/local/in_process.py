@@ -7,14 +7,14 @@ from importlib import import_module
 from itertools import count
 from typing import Protocol
 
-from bitfleet.aggregator.assembly import assemble_fleet
 from bitfleet.aggregator.config import Config
 from bitfleet.aggregator.context import ignore
 from bitfleet.aggregator.ladder.sums.wanted_sums import PACE_S
 from bitfleet.aggregator.members import joining
 from bitfleet.aggregator.models import quantizing, versions
+from bitfleet.aggregator.server import handlers
+from bitfleet.aggregator.server.assembly import assemble_fleet
 from bitfleet.aggregator.storage.tables import MAIN, TOP_RUNG, Export, Model
-from bitfleet.aggregator.uplink import handlers
 from bitfleet.edge.daemon.tasks import STEPS, Encoded, Site
 from bitfleet.edge.training.process import FeaturesRequest, TrainingRequest, threads_for
 from bitfleet.edge.training.task import Report, Send, TrainingResult, read_result

@@ -10,7 +10,7 @@ from sqlalchemy.orm import Session
 
 from bitfleet.aggregator.context import FleetContext, JobContext, ignore
 from bitfleet.aggregator.models import quantizing
-from bitfleet.aggregator.stepping import step
+from bitfleet.aggregator.server.stepping import step
 from bitfleet.aggregator.storage import outbox
 from bitfleet.protocol.wire.messages import Message
 

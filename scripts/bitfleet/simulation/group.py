@@ -161,7 +161,7 @@ def added(setup: Setup, number: int, deliveries: Sequence[Delivery]) -> Answer:
 
 
 def _admit(update: Update) -> None:
-    """Check an update as `aggregator.uplink.ingest` does; votes are checked as they are added up."""
+    """Check an update as `aggregator.server.ingest` does; votes are checked as they are added up."""
     if read_header(update.payload)[0].content in VOTED:
         return
     payload = read(update.payload)

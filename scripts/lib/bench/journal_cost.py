@@ -16,15 +16,15 @@ from virtual.ledger import Ledger
 from bench.harness import scratch, timed
 from bench.merge_round import PRECISION, base_of
 from bitfleet.aggregator import rounds
-from bitfleet.aggregator.assembly import assemble_fleet
 from bitfleet.aggregator.config import Config
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.coordinator import BATCH
 from bitfleet.aggregator.members.joining import create_token, join
 from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.server import handlers
+from bitfleet.aggregator.server.assembly import assemble_fleet
+from bitfleet.aggregator.server.coordinator import BATCH
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.tables import MAIN
-from bitfleet.aggregator.uplink import handlers
 from bitfleet.local.stepper import Stepper
 from bitfleet.protocol.codec.recipe import DEFAULT_RECIPE
 from bitfleet.protocol.model.precision import Precision

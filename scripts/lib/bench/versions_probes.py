@@ -29,8 +29,8 @@ import numpy as np
 from sqlalchemy import select
 
 from bitfleet.aggregator.context import ignore
+from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.storage.state_dir import DATABASE
-from bitfleet.aggregator.uplink import handlers
 from bitfleet.datasets.load import open_source
 from bitfleet.edge.classifier.feature_cache import cache_in
 from bitfleet.edge.classifier.feature_model import FeatureModel

@@ -32,7 +32,7 @@ PRELOADED: Final = (
     "bitfleet.learning",
     "bitfleet.aggregator.dashboard",
     "bitfleet.aggregator.mqtt.embedded",
-    "bitfleet.aggregator.service",
+    "bitfleet.aggregator.server.service",
     "bitfleet.edge.classifier.feature_tasks",
     "bitfleet.edge.commands.agent",
     "bitfleet.edge.daemon.service",

@@ -24,7 +24,7 @@ import psutil
 from urllib3 import PoolManager
 
 from bitfleet.aggregator.config import load
-from bitfleet.aggregator.service import open_service
+from bitfleet.aggregator.server.service import open_service
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import StoreReader
 from bitfleet.aggregator.storage.tables import MAIN, Model, Round, RoundState

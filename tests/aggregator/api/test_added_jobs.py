@@ -9,7 +9,7 @@ from bitfleet.aggregator import config
 from bitfleet.aggregator.api import added_jobs, fleet_commands
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.members import joining
-from bitfleet.aggregator.service import open_service
+from bitfleet.aggregator.server.service import open_service
 from bitfleet.aggregator.settings.inheritance import OF_THE_SITE, OWN, inherit
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.tables import Device

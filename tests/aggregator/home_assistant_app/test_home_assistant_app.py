@@ -26,7 +26,7 @@ from bitfleet.aggregator.home_assistant_app.people import People
 from bitfleet.aggregator.home_assistant_app.supervisor import Supervisor, SupervisorError
 from bitfleet.aggregator.mqtt.broker import BrokerUrl
 from bitfleet.aggregator.security.roles import GIVEN, Role
-from bitfleet.aggregator.service import broker_address
+from bitfleet.aggregator.server.service import broker_address
 
 FOLDER = Path(__file__).parents[3] / "scripts/deploy/home-assistant"
 CONFIG = yaml.safe_load((FOLDER / "config.yaml").read_text())

@@ -40,7 +40,7 @@ from bitfleet.aggregator.mqtt.presence import GRACE_S
 from bitfleet.aggregator.policy.reasons import Ending
 from bitfleet.aggregator.rounds import stopping
 from bitfleet.aggregator.rounds.paths import leaves
-from bitfleet.aggregator.service import open_service
+from bitfleet.aggregator.server.service import open_service
 from bitfleet.aggregator.settings import shared_job
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.settings.presets import PRESETS

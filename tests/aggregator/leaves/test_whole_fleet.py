@@ -24,7 +24,7 @@ from bitfleet.aggregator.leaves.exchange import Exchange
 from bitfleet.aggregator.leaves.messages import LeafReport
 from bitfleet.aggregator.leaves.passes import PassRefused, Request
 from bitfleet.aggregator.security.roles import ANONYMOUS, LOCAL, Actor, Role
-from bitfleet.aggregator.service import Service
+from bitfleet.aggregator.server.service import Service
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.protocol.wire.signing import SigningKey
 

@@ -16,7 +16,7 @@ from bitfleet.aggregator.health import Kind, Severity
 from bitfleet.aggregator.ladder.sums import wanted_sums
 from bitfleet.aggregator.maintenance import repair
 from bitfleet.aggregator.security import secret_files
-from bitfleet.aggregator.service import open_service
+from bitfleet.aggregator.server.service import open_service
 from bitfleet.aggregator.storage import state_dir
 from bitfleet.aggregator.storage.backup import back_up
 from bitfleet.aggregator.storage.tables import DeviceSums, Export, Model, QuantizedBackbone

@@ -11,7 +11,7 @@ from bitfleet.aggregator.devices import liveness
 from bitfleet.aggregator.mqtt.presence import GRACE_S
 from bitfleet.aggregator.rounds import absence
 from bitfleet.aggregator.rounds.activity import activity
-from bitfleet.aggregator.uplink import handlers
+from bitfleet.aggregator.server import handlers
 from bitfleet.protocol.errors import Refusal
 from bitfleet.protocol.wire.messages import Offer, State, Status, Telemetry
 

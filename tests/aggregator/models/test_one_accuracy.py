@@ -21,7 +21,7 @@ from bitfleet.aggregator.dashboard.sessions import Sessions
 from bitfleet.aggregator.dashboard.virtual_dom import drawn
 from bitfleet.aggregator.monitoring.home_assistant import state_of
 from bitfleet.aggregator.monitoring.metrics import Metrics
-from bitfleet.aggregator.service import load_hold_out
+from bitfleet.aggregator.server.service import load_hold_out
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.learning import birth_of
 from bitfleet.local.in_process import Aggregator

@@ -19,7 +19,7 @@ from bitfleet.aggregator.config import ConfigError, load
 from bitfleet.aggregator.monitoring.home_assistant import SENSORS
 from bitfleet.aggregator.mqtt.broker import GUEST_URL
 from bitfleet.aggregator.security.secret_files import admin_token
-from bitfleet.aggregator.service import open_service
+from bitfleet.aggregator.server.service import open_service
 from bitfleet.protocol.wire.topics import Topics
 
 CONFIG = "homeassistant/device/bitfleet_test_pi-1/config"

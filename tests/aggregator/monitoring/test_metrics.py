@@ -16,8 +16,8 @@ from bitfleet.aggregator.api import fleet_commands
 from bitfleet.aggregator.api.rounds import energy_view, update_views
 from bitfleet.aggregator.health import Kind
 from bitfleet.aggregator.monitoring.metrics import Metrics
+from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.storage.tables import Export
-from bitfleet.aggregator.uplink import handlers
 from bitfleet.protocol.wire.messages import Status
 
 LABELS = {"job", "state", "precision", "purpose", "source", "code", "kind", "form", "direction", "step", "le", "answer"}

@@ -23,7 +23,7 @@ from bitfleet.aggregator.config import ConfigError, load
 from bitfleet.aggregator.mqtt.broker import BrokerUrl, NoBroker, protocol_level
 from bitfleet.aggregator.mqtt.configurations import KINDS
 from bitfleet.aggregator.security.keyring import Keyring
-from bitfleet.aggregator.service import open_service
+from bitfleet.aggregator.server.service import open_service
 from bitfleet.protocol.wire.rights import DEVICE_RIGHTS, Act
 from bitfleet.protocol.wire.topics import Topics
 

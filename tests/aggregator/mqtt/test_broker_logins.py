@@ -13,7 +13,7 @@ from bitfleet.aggregator.addresses import ports
 from bitfleet.aggregator.config import ConfigError, load
 from bitfleet.aggregator.mqtt.broker import BrokerUrl, NoBroker, protocol_level
 from bitfleet.aggregator.security.secret_files import admin_token
-from bitfleet.aggregator.service import open_service
+from bitfleet.aggregator.server.service import open_service
 from bitfleet.edge.connection.mqtt import V5, Address, Connection, Unreachable
 
 HOST = "127.0.0.1"

@@ -11,7 +11,8 @@ from support.inputs.own_methods import EqualMean, Rising, Ternary
 from support.inputs.plugins import registered
 from support.servers.mqtt_client import eventually
 
-from bitfleet.aggregator import health, plugin_calls, rounds
+from bitfleet.aggregator import health, rounds
+from bitfleet.aggregator.server import plugin_calls
 from bitfleet.aggregator.storage.tables import Pause, Round, RoundCode, RoundState
 from bitfleet.protocol import plugins
 from bitfleet.protocol.plugins import Kind, Plugin, PluginError

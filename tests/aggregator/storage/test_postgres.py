@@ -19,7 +19,7 @@ from bitfleet.aggregator.api.paging import ALL
 from bitfleet.aggregator.api.rounds import energy_view, round_views, update_views
 from bitfleet.aggregator.config import load
 from bitfleet.aggregator.monitoring.metrics import Metrics
-from bitfleet.aggregator.service import open_service
+from bitfleet.aggregator.server.service import open_service
 from bitfleet.aggregator.settings.defaults import NEW_FLEET
 from bitfleet.aggregator.settings.stored_jobs import stored_jobs
 from bitfleet.aggregator.storage import history, migrations, state_dir

@@ -24,12 +24,12 @@ from support.servers.mqtt_client import WAIT_S, eventually
 from support.servers.programs import needs
 
 from bitfleet.aggregator.addresses import ports
-from bitfleet.aggregator.coordinator import Coordinator
 from bitfleet.aggregator.leaves.exchange import Exchange, ExchangeError, described
 from bitfleet.aggregator.leaves.messages import SumNote
 from bitfleet.aggregator.mqtt.broker import BrokerUrl
 from bitfleet.aggregator.mqtt.connection import Link
-from bitfleet.aggregator.service import next_boot
+from bitfleet.aggregator.server.coordinator import Coordinator
+from bitfleet.aggregator.server.service import next_boot
 from bitfleet.aggregator.storage.databases import DatabaseTaken, StoreError
 from bitfleet.aggregator.storage.databases.postgres import ONE_WRITER, Postgres
 from bitfleet.aggregator.storage.store import Store

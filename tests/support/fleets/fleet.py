@@ -15,16 +15,16 @@ from support.inputs.strategies import SHALLOW, SMALL
 from virtual.agent import invented_tensors
 
 from bitfleet.aggregator import rounds
-from bitfleet.aggregator.assembly import assemble_fleet
 from bitfleet.aggregator.config import KEEP, Config, SecondaryJob
 from bitfleet.aggregator.context import FleetContext, HoldOut, JobContext
 from bitfleet.aggregator.members import joining
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.server import handlers
+from bitfleet.aggregator.server.assembly import assemble_fleet
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.disk_space import Keep
 from bitfleet.aggregator.storage.tables import MAIN, Device, RefusalCount, Round, Task, Update
-from bitfleet.aggregator.uplink import handlers
 from bitfleet.edge.daemon.voting import masked_sums_of
 from bitfleet.local.stand_in import BIRTH, PRECISIONS, key_of, manifest_of
 from bitfleet.local.stepper import Clock, Stepper

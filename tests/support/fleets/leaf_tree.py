@@ -10,8 +10,8 @@ from queue import Empty, SimpleQueue
 
 from support.fleets.fleet import JOB, SERVER_KEY, Fleet, ScriptedDevice
 
-from bitfleet.aggregator.assembly import connect_to_leaves, connect_to_root
 from bitfleet.aggregator.leaves.exchange import Exchange
+from bitfleet.aggregator.server.assembly import connect_to_leaves, connect_to_root
 from bitfleet.aggregator.settings import shared_job
 from bitfleet.aggregator.settings.job import Job
 

@@ -15,7 +15,7 @@ from support.commands.edge_command import COMMAND, ENVIRONMENT, ROOT
 
 from bitfleet.aggregator.config import Config, load
 from bitfleet.aggregator.security.secret_files import admin_token
-from bitfleet.aggregator.service import Service, open_service
+from bitfleet.aggregator.server.service import Service, open_service
 
 NETWORK = "cnn4:width=0.625,input=1x32x32,classes=10"
 

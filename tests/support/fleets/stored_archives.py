@@ -20,7 +20,7 @@ from support.fleets.real_fleet import agent, running
 import bitfleet
 from bitfleet.aggregator.addresses import ports
 from bitfleet.aggregator.config import load
-from bitfleet.aggregator.service import Service
+from bitfleet.aggregator.server.service import Service
 from bitfleet.aggregator.storage.backup import tarfile
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.edge.inference.session import metadata, session_of

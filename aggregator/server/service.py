@@ -25,13 +25,10 @@ from bitfleet.aggregator.addresses.beacon import announcing
 from bitfleet.aggregator.api import large_changes
 from bitfleet.aggregator.api.app import build_app, serve_http
 from bitfleet.aggregator.api.context import ApiContext
-from bitfleet.aggregator.assembly import assemble_fleet, configured_jobs, connect_to_leaves, connect_to_root
 from bitfleet.aggregator.config import FLEET, SYSTEM, Config, ConfigError
 from bitfleet.aggregator.context import FleetContext, HoldOut, ignore
-from bitfleet.aggregator.coordinator import Coordinator
 from bitfleet.aggregator.devices import liveness
 from bitfleet.aggregator.health import watching
-from bitfleet.aggregator.hold_out_watch import HoldOutFiles, watching_hold_outs
 from bitfleet.aggregator.leaves.exchange import Exchange
 from bitfleet.aggregator.members.broker_access import disconnect_revoked, open_logins
 from bitfleet.aggregator.members.cards import CardMaker, Cards
@@ -42,9 +39,12 @@ from bitfleet.aggregator.monitoring.metrics import Metrics
 from bitfleet.aggregator.monitoring.notifications import notifying
 from bitfleet.aggregator.mqtt.broker import BrokerUrl, Guard, open_broker
 from bitfleet.aggregator.mqtt.connection import Link
-from bitfleet.aggregator.plugin_calls import call_with_limit
 from bitfleet.aggregator.security import secret_files
 from bitfleet.aggregator.security.keyring import Keyring
+from bitfleet.aggregator.server.assembly import assemble_fleet, configured_jobs, connect_to_leaves, connect_to_root
+from bitfleet.aggregator.server.coordinator import Coordinator
+from bitfleet.aggregator.server.hold_out_watch import HoldOutFiles, watching_hold_outs
+from bitfleet.aggregator.server.plugin_calls import call_with_limit
 from bitfleet.aggregator.storage import state_dir
 from bitfleet.aggregator.storage.feed import Feed, watch_changes
 from bitfleet.aggregator.storage.state_dir import Endpoint

@@ -34,14 +34,14 @@ from bitfleet.aggregator.members import rollout
 from bitfleet.aggregator.models import release, versions
 from bitfleet.aggregator.mqtt.connection import Connection, ForeignState, Link, PacketTooLarge, Received, Sent
 from bitfleet.aggregator.mqtt.presence import REMEDY, FleetNameTaken
-from bitfleet.aggregator.stepping import step
+from bitfleet.aggregator.server import handlers
+from bitfleet.aggregator.server.stepping import step
 from bitfleet.aggregator.storage import audit, history, outbox
 from bitfleet.aggregator.storage.databases import DatabaseTaken, is_disk_full
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.table_access import TableAccess
 from bitfleet.aggregator.storage.tables import Outgoing
 from bitfleet.aggregator.tasks import announce_state, newest_round
-from bitfleet.aggregator.uplink import handlers
 from bitfleet.common.heap import release_memory
 from bitfleet.common.threads import fulfil
 from bitfleet.export.errors import ExportError

@@ -25,12 +25,12 @@ from support.servers.brokers import url_in
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 
-from bitfleet.aggregator import coordinator
 from bitfleet.aggregator.addresses import ports
 from bitfleet.aggregator.config import Config, ConfigError, load
 from bitfleet.aggregator.models.versions import JobMismatch
 from bitfleet.aggregator.security.secret_files import admin_token
-from bitfleet.aggregator.service import Service, _free_ports, load_hold_out, next_boot, open_service
+from bitfleet.aggregator.server import coordinator
+from bitfleet.aggregator.server.service import Service, _free_ports, load_hold_out, next_boot, open_service
 from bitfleet.aggregator.storage import state_dir
 from bitfleet.aggregator.storage.databases import StoreError
 from bitfleet.aggregator.storage.state_dir import StateDirError, locked
@@ -40,7 +40,7 @@ from bitfleet.protocol.wire.messages import RoundState, ServerState
 from bitfleet.protocol.wire.signing import VerifyKey
 from bitfleet.protocol.wire.topics import Topics
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 TOPICS = Topics("test")
 BROKERS = [
     pytest.param(
@@ -440,7 +440,7 @@ def test_changed_test_pictures_are_noticed(tmp_path: Path, monkeypatch: pytest.M
         (folder / str(label)).mkdir(parents=True, exist_ok=True)
         Image.new("L", (8, 8), label).save(folder / str(label) / name)
 
-    monkeypatch.setattr("bitfleet.aggregator.hold_out_watch.LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr("bitfleet.aggregator.server.hold_out_watch.LOOK_EVERY_S", 0.01)
     folder = tmp_path / "test"
     for label in range(SHALLOW.classes):
         add_picture(label, "first.png")
@@ -457,7 +457,7 @@ def test_changed_test_pictures_are_noticed(tmp_path: Path, monkeypatch: pytest.M
 
 @pytest.mark.processes
 def test_test_pictures_are_read_again_with_new_levels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("bitfleet.aggregator.hold_out_watch.LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr("bitfleet.aggregator.server.hold_out_watch.LOOK_EVERY_S", 0.01)
     for label in range(SHALLOW.classes):
         (tmp_path / "test" / str(label)).mkdir(parents=True)
         Image.new("I;16", (8, 8), 800).save(tmp_path / "test" / str(label) / "dark.png")

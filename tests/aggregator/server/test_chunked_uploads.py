@@ -3,8 +3,8 @@
 import pytest
 from support.fleets.fleet import TOPICS, Fleet, Opener, offered, refused
 
+from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.storage.uploads import MAX_FAILURES
-from bitfleet.aggregator.uplink import handlers
 from bitfleet.protocol.wire.chunks import chunk_at, chunk_count
 from bitfleet.protocol.wire.messages import Need
 

@@ -21,6 +21,7 @@ from bitfleet.aggregator.rounds import kinds
 from bitfleet.aggregator.rounds.paths import masked
 from bitfleet.aggregator.rounds.paths.masked import Masking
 from bitfleet.aggregator.security import duplicates
+from bitfleet.aggregator.server import ingest
 from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.job_state import stored_tasks
 from bitfleet.aggregator.storage.job_state.stored_tasks import OpenTask
@@ -29,7 +30,6 @@ from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, MaskSum, Round, RoundCode, Task, TaskState
 from bitfleet.aggregator.storage.uploads import Upload
 from bitfleet.aggregator.tasks import OPEN_TASKS, has_open_task, offer_of, planning
-from bitfleet.aggregator.uplink import ingest
 from bitfleet.protocol.errors import Malformed, Refusal, RemoteProtocolError
 from bitfleet.protocol.privacy.masks import check_size
 from bitfleet.protocol.wire.envelope import Envelope, Stamp, only, open_envelope

@@ -11,8 +11,8 @@ from support.fleets.fleet import JOB, TOPICS, Fleet, Opener, ScriptedDevice
 
 from bitfleet.aggregator.api import fleet_commands
 from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.storage.tables import Outgoing, RefusalCount
-from bitfleet.aggregator.uplink import handlers
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
 from bitfleet.protocol.errors import Refusal
 from bitfleet.protocol.wire.messages import ModelOffer, Offer, State, Status, Telemetry

@@ -12,10 +12,10 @@ from pathlib import Path
 from stat import S_ISDIR
 from typing import Final
 
-from bitfleet.aggregator.assembly import Submit
 from bitfleet.aggregator.config import ConfigError
 from bitfleet.aggregator.context import FleetContext, HoldOut, JobContext
 from bitfleet.aggregator.models import ratings
+from bitfleet.aggregator.server.assembly import Submit
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.networks import parse, with_levels
 

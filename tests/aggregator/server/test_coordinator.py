@@ -22,7 +22,12 @@ from support.inputs.bundles import small_bundle
 from support.servers.mqtt_client import eventually
 
 from bitfleet.aggregator.context import FleetContext
-from bitfleet.aggregator.coordinator import (
+from bitfleet.aggregator.members import rollout
+from bitfleet.aggregator.members.stages import Plan
+from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.aggregator.mqtt.connection import Connection, Link, Received, Sent
+from bitfleet.aggregator.server import handlers
+from bitfleet.aggregator.server.coordinator import (
     BATCH,
     POLL_INTERVAL_S,
     PREFETCH_ABOVE,
@@ -31,14 +36,9 @@ from bitfleet.aggregator.coordinator import (
     Coordinator,
     is_disk_full,
 )
-from bitfleet.aggregator.members import rollout
-from bitfleet.aggregator.members.stages import Plan
-from bitfleet.aggregator.mqtt.broker import BrokerUrl
-from bitfleet.aggregator.mqtt.connection import Connection, Link, Received, Sent
 from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.blobs import Blobs
 from bitfleet.aggregator.storage.tables import MAIN, Device, RefusalCount, Trial
-from bitfleet.aggregator.uplink import handlers
 from bitfleet.protocol.wire.messages import Need
 from bitfleet.protocol.wire.signing import SigningKey
 
@@ -127,8 +127,8 @@ def test_a_command_does_not_wait_for_a_whole_batch_of_slow_messages(
         for topic in topics:
             inbox.put(Received(topic, b"", acknowledge=partial(happened.append, f"acknowledged {topic}")))
 
-    monkeypatch.setattr("bitfleet.aggregator.coordinator.MESSAGES_S", 0.0)
-    monkeypatch.setattr("bitfleet.aggregator.uplink.handlers.on_message", on_message)
+    monkeypatch.setattr("bitfleet.aggregator.server.coordinator.MESSAGES_S", 0.0)
+    monkeypatch.setattr("bitfleet.aggregator.server.handlers.on_message", on_message)
     with coordinating(fleet, inbox) as coordinator:
         coordinator.submit(flood)
         eventually(lambda: len(happened) == 2 * len(topics) + 1, "all messages")
@@ -250,7 +250,7 @@ def test_a_message_that_breaks_a_handler_is_logged_with_its_topic(
     def broken(*_: Any) -> None:
         raise ValueError("a bug")
 
-    monkeypatch.setattr("bitfleet.aggregator.uplink.handlers.on_message", broken)
+    monkeypatch.setattr("bitfleet.aggregator.server.handlers.on_message", broken)
     with coordinating(fleet) as coordinator:
         coordinator._inbox.put(Received("bitfleet/v1/test/d/pi-7/birth", b""))
         assert coordinator.submit(lambda: "still there") == "still there"
@@ -259,15 +259,15 @@ def test_a_message_that_breaks_a_handler_is_logged_with_its_topic(
 
 
 CALLS = (
-    "bitfleet.aggregator.uplink.handlers.add_chunk",
-    "bitfleet.aggregator.uplink.handlers.prefetch",
-    "bitfleet.aggregator.coordinator.Link.settle",
-    "bitfleet.aggregator.coordinator.Link.publish",
+    "bitfleet.aggregator.server.handlers.add_chunk",
+    "bitfleet.aggregator.server.handlers.prefetch",
+    "bitfleet.aggregator.server.coordinator.Link.settle",
+    "bitfleet.aggregator.server.coordinator.Link.publish",
     "bitfleet.aggregator.storage.outbox.pending",
     "bitfleet.aggregator.storage.store.Store.together",
     "bitfleet.aggregator.members.rollout.advance",
     "bitfleet.aggregator.rounds.advance",
-    "bitfleet.aggregator.coordinator.Coordinator._rest_s",
+    "bitfleet.aggregator.server.coordinator.Coordinator._rest_s",
 )
 
 
@@ -275,8 +275,8 @@ CALLS = (
 def test_no_failing_call_ends_the_coordinator(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every message is still acknowledged, since the broker limits the number of unacknowledged ones."""
     monkeypatch.setattr(Link, "connected", True)
-    monkeypatch.setattr("bitfleet.aggregator.coordinator.ROLL_OUT_S", 0.0)
-    monkeypatch.setattr("bitfleet.aggregator.coordinator.FIRST_PAUSE_S", 0.01)
+    monkeypatch.setattr("bitfleet.aggregator.server.coordinator.ROLL_OUT_S", 0.0)
+    monkeypatch.setattr("bitfleet.aggregator.server.coordinator.FIRST_PAUSE_S", 0.01)
     acknowledged: list[int] = []
     inbox: Queue[Any] = Queue()
     (device,) = fleet.join("pi-1")
@@ -358,7 +358,7 @@ def test_an_idle_coordinator_does_not_query_the_database(fleet: Fleet) -> None:
 
 
 def test_an_idle_job_is_stepped_again_only_for_a_table_that_it_has_read(fleet: Fleet, monkeypatch) -> None:
-    monkeypatch.setattr("bitfleet.aggregator.coordinator.POLL_INTERVAL_S", 3600.0)
+    monkeypatch.setattr("bitfleet.aggregator.server.coordinator.POLL_INTERVAL_S", 3600.0)
     coordinator = Coordinator(fleet.shared, None, Queue())
     while coordinator._step(fleet.context):
         pass

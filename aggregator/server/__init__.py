@@ -1,0 +1,1 @@
+"""The running aggregator: its assembly, the thread that writes, and the handlers of devices' messages."""

@@ -1,1 +1,0 @@
-"""Validate and handle messages from devices."""
