@@ -35,6 +35,10 @@ class AggregatorError(ExpectedError):
     """The base class of errors that the command line prints as one line, without a traceback."""
 
 
+class Busy(Exception):
+    """A command was not started in time, and will not run later."""
+
+
 class StartError(AggregatorError):
     """The fleet's initial weights are missing or unusable."""
 

@@ -15,7 +15,7 @@ from bitfleet.aggregator.api.leaf_routes import at_its_leaf
 from bitfleet.aggregator.api.paging import PAGED, Page, PagerDep
 from bitfleet.aggregator.api.routing import MISSING, DeviceName, found, reading_router, require_device, writing_router
 from bitfleet.aggregator.context import LOG_WAIT_S
-from bitfleet.aggregator.server.coordinator import Busy
+from bitfleet.aggregator.errors import Busy
 from bitfleet.protocol.model.rung_names import TYPED_PATTERN
 
 reading = reading_router()

@@ -12,8 +12,7 @@ from sqlalchemy.exc import DBAPIError
 from starlette.exceptions import HTTPException
 
 from bitfleet.aggregator.api.paging import BadCursor
-from bitfleet.aggregator.errors import CommandRefused, Fault, storage_failure
-from bitfleet.aggregator.server.coordinator import Busy
+from bitfleet.aggregator.errors import Busy, CommandRefused, Fault, storage_failure
 
 STATUS: Final = {
     Fault.NOT_FOUND: HTTPStatus.NOT_FOUND,

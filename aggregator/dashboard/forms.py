@@ -27,9 +27,8 @@ from bitfleet.aggregator.dashboard.live import PageContext, RightsChanged
 from bitfleet.aggregator.dashboard.parts import Draw, box, button, empty, say
 from bitfleet.aggregator.dashboard.sessions import Sessions
 from bitfleet.aggregator.dashboard.virtual_dom import Branch, Node, drawn
-from bitfleet.aggregator.errors import CommandRefused, storage_failure
+from bitfleet.aggregator.errors import Busy, CommandRefused, storage_failure
 from bitfleet.aggregator.security.roles import least
-from bitfleet.aggregator.server.coordinator import Busy
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.protocol.text import printable
 

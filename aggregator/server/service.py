@@ -42,6 +42,7 @@ from bitfleet.aggregator.mqtt.connection import Link
 from bitfleet.aggregator.security import secret_files
 from bitfleet.aggregator.security.keyring import Keyring
 from bitfleet.aggregator.server.assembly import assemble_fleet, configured_jobs, connect_to_leaves, connect_to_root
+from bitfleet.aggregator.server.command_queue import CommandQueue
 from bitfleet.aggregator.server.coordinator import Coordinator
 from bitfleet.aggregator.server.hold_out_watch import HoldOutFiles, watching_hold_outs
 from bitfleet.aggregator.server.plugin_calls import call_with_limit
@@ -168,7 +169,7 @@ def open_service(  # noqa: PLR0915
         prefix = config.home_assistant
         earlier = earlier_prefixes(config.state_dir, config.home_assistant)
         home = HomeAssistant(prefix, fleet, link.announce, link.broadcast, earlier) if prefix or earlier else None
-        coordinator = Coordinator(fleet, link, inbox, home.everything if home else ignore)
+        commands = CommandQueue(inbox)
         feed = Feed(boot)
         watch_changes(store, feed.tell)
         watch_changes(
@@ -183,11 +184,10 @@ def open_service(  # noqa: PLR0915
         )
         fleet.broadcast = link.broadcast
         fleet.timed = metrics.timed
-        fleet.wake = coordinator.wake
         fleet.has_background = True
         api = ApiContext(
             context=fleet.jobs[MAIN],
-            submit=coordinator.submit,
+            submit=commands.submit,
             connected=lambda: link.connected,
             admin_token=secret_files.admin_token(config.state_dir),
             broker_for=broker_address(config, broker),
@@ -199,7 +199,9 @@ def open_service(  # noqa: PLR0915
             sign_listing=partial(encode_listing, key),
             cards=Cards(card_maker, config.advertise_http) if card_maker else None,
         )
-        coordinator.resume = partial(large_changes.resume, api)
+        on_connected = home.everything if home else ignore
+        coordinator = Coordinator(fleet, link, commands, on_connected, resume=partial(large_changes.resume, api))
+        fleet.wake = coordinator.wake
         if home:
             watch_changes(store, home.tell)
             link.watch_retained(home.states_topic, home.on_retained)
@@ -208,9 +210,9 @@ def open_service(  # noqa: PLR0915
         fleet.broker_is_down = lambda: not link.connected and time.monotonic() > connected_by_s
         link.start()
         stack.callback(link.stop)
-        stack.enter_context(_other_aggregators(config, fleet, coordinator, key, http_port))
+        stack.enter_context(_other_aggregators(config, fleet, commands, key, http_port))
         stack.enter_context(watching(fleet))
-        stack.enter_context(watching_hold_outs(fleet, hold_out_files, coordinator.submit))
+        stack.enter_context(watching_hold_outs(fleet, hold_out_files, commands.submit))
         stack.enter_context(supervised_by(call_with_limit))
         stack.enter_context(notifying(fleet, config.notify, config.state_dir))
         app = build_app(api)
@@ -253,21 +255,21 @@ def _guarded_broker(
 
 @contextmanager
 def _other_aggregators(
-    config: Config, fleet: FleetContext, coordinator: Coordinator, key: SigningKey, http_port: int
+    config: Config, fleet: FleetContext, commands: CommandQueue, key: SigningKey, http_port: int
 ) -> Iterator[None]:
     """Run the connection to the root aggregator (on a leaf) or to the leaves (on a root)."""
     if config.root:
         connect_to_root(
             fleet,
             Exchange(config.root),
-            coordinator.submit,
+            commands.submit,
             name=config.leaf,
             key=key.public.raw,
             url=config.advertise_http,
             http_port=http_port,
         )
     if config.leaves:
-        connect_to_leaves(fleet, Exchange(config.leaves), coordinator.submit, key)
+        connect_to_leaves(fleet, Exchange(config.leaves), commands.submit, key)
     threads = [each for each in (fleet.root, fleet.leaves) if each is not None]
     for each in threads:
         each.start()

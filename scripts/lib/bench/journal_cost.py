@@ -22,7 +22,7 @@ from bitfleet.aggregator.members.joining import create_token, join
 from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.server.assembly import assemble_fleet
-from bitfleet.aggregator.server.coordinator import BATCH
+from bitfleet.aggregator.server.inbox import BATCH
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.tables import MAIN
 from bitfleet.local.stepper import Stepper

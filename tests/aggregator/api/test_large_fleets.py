@@ -15,11 +15,10 @@ from bitfleet.aggregator import devices
 from bitfleet.aggregator.allocation import allowance
 from bitfleet.aggregator.api import large_changes, summaries
 from bitfleet.aggregator.api.context import ApiContext
-from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.errors import Busy, CommandRefused
 from bitfleet.aggregator.health import Kind
 from bitfleet.aggregator.ladder import assignment
 from bitfleet.aggregator.security.roles import Actor, Role
-from bitfleet.aggregator.server.coordinator import Busy
 from bitfleet.aggregator.storage import audit, entries
 from bitfleet.aggregator.storage.tables import Audit, Device
 

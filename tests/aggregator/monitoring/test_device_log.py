@@ -8,7 +8,7 @@ from support.fleets.fleet import TOPICS, Fleet, ScriptedDevice
 from support.servers.mqtt_client import eventually
 
 from bitfleet.aggregator.api import device_routes
-from bitfleet.aggregator.server.coordinator import Busy
+from bitfleet.aggregator.errors import Busy
 from bitfleet.aggregator.storage.tables import Audit
 from bitfleet.protocol.wire.messages import Log, LogRequest, Status, Telemetry
 

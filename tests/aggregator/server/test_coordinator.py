@@ -22,22 +22,20 @@ from support.inputs.bundles import small_bundle
 from support.servers.mqtt_client import eventually
 
 from bitfleet.aggregator.context import FleetContext
+from bitfleet.aggregator.errors import Busy
 from bitfleet.aggregator.members import rollout
 from bitfleet.aggregator.members.stages import Plan
 from bitfleet.aggregator.mqtt.broker import BrokerUrl
 from bitfleet.aggregator.mqtt.connection import Connection, Link, Received, Sent
 from bitfleet.aggregator.server import handlers
-from bitfleet.aggregator.server.coordinator import (
-    BATCH,
-    POLL_INTERVAL_S,
-    PREFETCH_ABOVE,
-    SEND_BATCH,
-    Busy,
-    Coordinator,
-    is_disk_full,
-)
+from bitfleet.aggregator.server.command_queue import CommandQueue
+from bitfleet.aggregator.server.coordinator import Coordinator
+from bitfleet.aggregator.server.inbox import BATCH, PREFETCH_ABOVE
+from bitfleet.aggregator.server.job_loop import POLL_INTERVAL_S, JobLoop
+from bitfleet.aggregator.server.publisher import SEND_BATCH
 from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.blobs import Blobs
+from bitfleet.aggregator.storage.databases import is_disk_full
 from bitfleet.aggregator.storage.tables import MAIN, Device, RefusalCount, Trial
 from bitfleet.protocol.wire.messages import Need
 from bitfleet.protocol.wire.signing import SigningKey
@@ -56,7 +54,7 @@ def coordinating(fleet: Fleet, inbox: Queue[Any] | None = None) -> Iterator[Coor
         inbox=inbox,
         clock=fleet.clock.wall,
     )
-    coordinator = Coordinator(fleet.shared, link, inbox)
+    coordinator = Coordinator(fleet.shared, link, CommandQueue(inbox))
     thread = threading.Thread(target=coordinator.run)
     thread.start()
     try:
@@ -73,9 +71,9 @@ def test_commands_run_in_order_and_return_results_and_errors(fleet: Fleet) -> No
         raise KeyError("mine")
 
     with coordinating(fleet) as coordinator:
-        assert coordinator.submit(lambda: threading.current_thread().name) != threading.current_thread().name
+        assert coordinator.commands.submit(lambda: threading.current_thread().name) != threading.current_thread().name
         threads = [
-            threading.Thread(target=coordinator.submit, args=(lambda number=number: seen.append(number),))
+            threading.Thread(target=coordinator.commands.submit, args=(lambda number=number: seen.append(number),))
             for number in range(50)
         ]
         for thread in threads:
@@ -83,10 +81,10 @@ def test_commands_run_in_order_and_return_results_and_errors(fleet: Fleet) -> No
         for thread in threads:
             thread.join()
         with pytest.raises(KeyError, match="mine"):
-            coordinator.submit(fail)
+            coordinator.commands.submit(fail)
     assert sorted(seen) == list(range(50))
     with pytest.raises(Busy, match="stopping"):
-        coordinator.submit(lambda: None)
+        coordinator.commands.submit(lambda: None)
 
 
 def test_a_command_goes_ahead_of_queued_messages(fleet: Fleet) -> None:
@@ -101,10 +99,10 @@ def test_a_command_goes_ahead_of_queued_messages(fleet: Fleet) -> None:
         eventually(lambda: coordinator.waiting > 10 * BATCH, "the next command is queued")
 
     with coordinating(fleet, inbox) as coordinator:
-        flooding = threading.Thread(target=coordinator.submit, args=(flood,))
+        flooding = threading.Thread(target=coordinator.commands.submit, args=(flood,))
         flooding.start()
         submitted.wait()
-        assert coordinator.submit(lambda: len(handled)) <= BATCH
+        assert coordinator.commands.submit(lambda: len(handled)) <= BATCH
         flooding.join()
         eventually(lambda: len(handled) == 10 * BATCH, "all messages")
 
@@ -115,7 +113,7 @@ def test_a_command_does_not_wait_for_a_whole_batch_of_slow_messages(
     topics = [f"t/{number}" for number in range(5)]
     happened: list[str] = []
     inbox: Queue[Any] = Queue()
-    asking = threading.Thread(target=lambda: coordinator.submit(partial(happened.append, "command")))
+    asking = threading.Thread(target=lambda: coordinator.commands.submit(partial(happened.append, "command")))
 
     def on_message(_, topic, *__):
         happened.append(topic)
@@ -127,10 +125,10 @@ def test_a_command_does_not_wait_for_a_whole_batch_of_slow_messages(
         for topic in topics:
             inbox.put(Received(topic, b"", acknowledge=partial(happened.append, f"acknowledged {topic}")))
 
-    monkeypatch.setattr("bitfleet.aggregator.server.coordinator.MESSAGES_S", 0.0)
+    monkeypatch.setattr("bitfleet.aggregator.server.inbox.MESSAGES_S", 0.0)
     monkeypatch.setattr("bitfleet.aggregator.server.handlers.on_message", on_message)
     with coordinating(fleet, inbox) as coordinator:
-        coordinator.submit(flood)
+        coordinator.commands.submit(flood)
         eventually(lambda: len(happened) == 2 * len(topics) + 1, "all messages")
         asking.join()
     assert happened == [topics[0], "command", *topics[1:], *(f"acknowledged {topic}" for topic in topics)]
@@ -152,14 +150,14 @@ def test_a_command_that_times_out_in_the_queue_never_runs(fleet: Fleet) -> None:
         go.wait(60)
 
     with coordinating(fleet) as coordinator:
-        slow = threading.Thread(target=coordinator.submit, args=(wait,))
+        slow = threading.Thread(target=coordinator.commands.submit, args=(wait,))
         slow.start()
         began.wait()
         with pytest.raises(Busy, match="was busy for"):
-            coordinator.submit(lambda: done.append("late"), patience_s=0.1)
+            coordinator.commands.submit(lambda: done.append("late"), patience_s=0.1)
         go.set()
         slow.join()
-        coordinator.submit(lambda: None)
+        coordinator.commands.submit(lambda: None)
     assert done == []
 
 
@@ -178,7 +176,7 @@ def test_unacknowledged_messages_are_sent_again_over_a_new_connection(
 
     inbox: Queue[Any] = Queue()
     with coordinating(fleet, inbox) as coordinator:
-        coordinator.submit(post)
+        coordinator.commands.submit(post)
         first, second, third = eventually(lambda: len(sent) == 3 and sent.copy(), "three messages")
         inbox.put(Sent(second, Client(CallbackAPIVersion.VERSION2)))
         inbox.put(Connection(up=True, detail="again"))
@@ -199,10 +197,10 @@ def test_messages_for_a_whole_fleet_are_sent_in_batches_with_commands_in_between
             outbox.post_many(session, dict.fromkeys(topics, Need("t", b"")))
 
     with coordinating(fleet) as coordinator:
-        coordinator.submit(post)
-        seen = {coordinator.submit(lambda: len(sent))}
+        coordinator.commands.submit(post)
+        seen = {coordinator.commands.submit(lambda: len(sent))}
         while len(sent) < len(topics):
-            seen.add(coordinator.submit(lambda: len(sent)))
+            seen.add(coordinator.commands.submit(lambda: len(sent)))
     assert sent == topics
     assert any(0 < count < len(topics) for count in seen)
 
@@ -239,7 +237,7 @@ def test_a_full_disk_or_a_bug_delays_the_round_which_is_retried(
     monkeypatch.setattr(Blobs, "put", failing_once)
     with coordinating(fleet) as coordinator:
         eventually(lambda: fleet.state() == "offered", "the round after the trouble")
-        assert coordinator.submit(lambda: "still there") == "still there"
+        assert coordinator.commands.submit(lambda: "still there") == "still there"
     assert words in caplog.text
     assert "tried again in 1 s" in caplog.text
 
@@ -252,8 +250,8 @@ def test_a_message_that_breaks_a_handler_is_logged_with_its_topic(
 
     monkeypatch.setattr("bitfleet.aggregator.server.handlers.on_message", broken)
     with coordinating(fleet) as coordinator:
-        coordinator._inbox.put(Received("bitfleet/v1/test/d/pi-7/birth", b""))
-        assert coordinator.submit(lambda: "still there") == "still there"
+        coordinator.commands.events.put(Received("bitfleet/v1/test/d/pi-7/birth", b""))
+        assert coordinator.commands.submit(lambda: "still there") == "still there"
     (record,) = [record for record in caplog.records if record.levelno == logging.ERROR]
     assert "d/pi-7/birth" in record.message
 
@@ -261,13 +259,13 @@ def test_a_message_that_breaks_a_handler_is_logged_with_its_topic(
 CALLS = (
     "bitfleet.aggregator.server.handlers.add_chunk",
     "bitfleet.aggregator.server.handlers.prefetch",
-    "bitfleet.aggregator.server.coordinator.Link.settle",
-    "bitfleet.aggregator.server.coordinator.Link.publish",
+    "bitfleet.aggregator.server.publisher.Link.settle",
+    "bitfleet.aggregator.server.publisher.Link.publish",
     "bitfleet.aggregator.storage.outbox.pending",
     "bitfleet.aggregator.storage.store.Store.together",
     "bitfleet.aggregator.members.rollout.advance",
     "bitfleet.aggregator.rounds.advance",
-    "bitfleet.aggregator.server.coordinator.Coordinator._rest_s",
+    "bitfleet.aggregator.server.job_loop.JobLoop.rest_s",
 )
 
 
@@ -275,8 +273,8 @@ CALLS = (
 def test_no_failing_call_ends_the_coordinator(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every message is still acknowledged, since the broker limits the number of unacknowledged ones."""
     monkeypatch.setattr(Link, "connected", True)
-    monkeypatch.setattr("bitfleet.aggregator.server.coordinator.ROLL_OUT_S", 0.0)
-    monkeypatch.setattr("bitfleet.aggregator.server.coordinator.FIRST_PAUSE_S", 0.01)
+    monkeypatch.setattr("bitfleet.aggregator.server.housekeeping.INTERVAL_S", 0.0)
+    monkeypatch.setattr("bitfleet.aggregator.server.job_loop.FIRST_PAUSE_S", 0.01)
     acknowledged: list[int] = []
     inbox: Queue[Any] = Queue()
     (device,) = fleet.join("pi-1")
@@ -288,7 +286,9 @@ def test_no_failing_call_ends_the_coordinator(fleet: Fleet, monkeypatch: pytest.
                     inbox.put(Received("x", b"", acknowledge=partial(acknowledged.append, number)))
                 inbox.put(Sent(1, Client(CallbackAPIVersion.VERSION2)))
                 eventually(lambda: len(acknowledged) == PREFETCH_ABOVE + 1, f"acknowledgements despite {call}")
-                coordinator.submit(device.connect)  # only now: as a command, it would overtake the new connection
+                coordinator.commands.submit(
+                    device.connect
+                )  # only now: as a command, it would overtake the new connection
                 eventually(failed.is_set, f"the failure of {call}")
                 acknowledged.clear()
         eventually(lambda: fleet.state() == "offered", "the round")
@@ -321,7 +321,7 @@ def test_only_the_broken_message_of_a_batch_is_lost(
     for message in said:
         inbox.put(message)
     with coordinating(fleet, inbox) as coordinator:
-        coordinator.submit(lambda: None)
+        coordinator.commands.submit(lambda: None)
     assert {device.id: device.status for device in fleet.rows(Device)} == {
         "pi-1": "online",
         "pi-2": "offline",
@@ -342,7 +342,7 @@ def test_telemetry_is_batched_and_none_is_dropped(fleet: Fleet, monkeypatch: pyt
         event.listen(fleet.context.store.writer, "after_commit", lambda _: commits.append(1))
         for name, data in (("pi-1", b"true"), ("pi-2", b"another"), ("pi-1", b"forged")):
             inbox.put(Received(fleet.shared.topics.device(name, "tele"), data))
-            coordinator.submit(lambda: None)
+            coordinator.commands.submit(lambda: None)
         eventually(lambda: heard, "what they said")
     assert heard == [b"true", b"another", b"forged"]
     assert len(commits) == 1
@@ -358,12 +358,12 @@ def test_an_idle_coordinator_does_not_query_the_database(fleet: Fleet) -> None:
 
 
 def test_an_idle_job_is_stepped_again_only_for_a_table_that_it_has_read(fleet: Fleet, monkeypatch) -> None:
-    monkeypatch.setattr("bitfleet.aggregator.server.coordinator.POLL_INTERVAL_S", 3600.0)
-    coordinator = Coordinator(fleet.shared, None, Queue())
-    while coordinator._step(fleet.context):
+    monkeypatch.setattr("bitfleet.aggregator.server.job_loop.POLL_INTERVAL_S", 3600.0)
+    jobs = JobLoop(fleet.shared, None, None)
+    while jobs._step(fleet.context):
         pass
     with fleet.shared.store.transaction() as session:
         session.add(RefusalCount(device="", refusal="forged", count=1))
-    assert not coordinator._is_due(MAIN)
+    assert not jobs._is_due(MAIN)
     fleet.connected("pi-1")
-    assert coordinator._is_due(MAIN)
+    assert jobs._is_due(MAIN)

@@ -29,7 +29,7 @@ from bitfleet.aggregator.addresses import ports
 from bitfleet.aggregator.config import Config, ConfigError, load
 from bitfleet.aggregator.models.versions import JobMismatch
 from bitfleet.aggregator.security.secret_files import admin_token
-from bitfleet.aggregator.server import coordinator
+from bitfleet.aggregator.server import job_loop
 from bitfleet.aggregator.server.service import Service, _free_ports, load_hold_out, next_boot, open_service
 from bitfleet.aggregator.storage import state_dir
 from bitfleet.aggregator.storage.databases import StoreError
@@ -393,7 +393,7 @@ def test_the_state_of_the_round_is_retained_again_after_the_broker_was_killed(tm
 def test_the_round_state_is_published_before_a_long_merge(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, large: int, told: list[str]
 ) -> None:
-    monkeypatch.setattr(coordinator, "LARGE", large)
+    monkeypatch.setattr(job_loop, "LARGE", large)
     with running(config_of(tmp_path)) as (service, http):
         key = VerifyKey(bytes.fromhex(service.endpoint.server_key))
         with MqttClient(url_in(service.config.state_dir), "ear") as ear:
@@ -425,7 +425,7 @@ def test_status_shows_a_coordinator_that_lags(tmp_path: Path, monkeypatch: pytes
                 monkeypatch.setattr("bitfleet.aggregator.health.aggregator.LAG_S", 1.0)
                 may_go_on.wait(60)
 
-        command = threading.Thread(target=service.coordinator.submit, args=(block, 120))
+        command = threading.Thread(target=service.coordinator.commands.submit, args=(block, 120))
         command.start()
         eventually(lambda: "too busy" in http.get("/api/v1/status").json()["headline"]["text"], "the headline")
         assert "aggregator-busy" in problem_kinds(http)

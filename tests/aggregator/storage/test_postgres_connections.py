@@ -28,6 +28,7 @@ from bitfleet.aggregator.leaves.exchange import Exchange, ExchangeError, describ
 from bitfleet.aggregator.leaves.messages import SumNote
 from bitfleet.aggregator.mqtt.broker import BrokerUrl
 from bitfleet.aggregator.mqtt.connection import Link
+from bitfleet.aggregator.server.command_queue import CommandQueue
 from bitfleet.aggregator.server.coordinator import Coordinator
 from bitfleet.aggregator.server.service import next_boot
 from bitfleet.aggregator.storage.databases import DatabaseTaken, StoreError
@@ -198,7 +199,7 @@ def test_an_aggregator_ends_once_another_has_written(open_fleet: Opener, server:
     inbox = Queue[Any]()
     url, clock = BrokerUrl("127.0.0.1", 1), fleet.clock.wall
     link = Link(url=url, topics=topics, shard="0", key=key, boot=1, inbox=inbox, clock=clock)
-    coordinator = Coordinator(fleet.shared, link, inbox)
+    coordinator = Coordinator(fleet.shared, link, CommandQueue(inbox))
     disconnect_all(server)
     other = Store(where)
     next_boot(other)

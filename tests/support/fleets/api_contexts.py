@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 
 from bitfleet.aggregator.api.app import build_app, serve_http
 from bitfleet.aggregator.api.context import ApiContext
-from bitfleet.aggregator.server.coordinator import Busy
+from bitfleet.aggregator.errors import Busy
 
 TOKEN = "the-admin-token"
 ADMIN = {"Authorization": f"Bearer {TOKEN}"}
