@@ -4,6 +4,7 @@ import sys
 from importlib import import_module
 
 from bitfleet.common.entry import starting
+from bitfleet.common.spelling import spell
 from bitfleet.edge.cli import run_agent_command, service_command
 
 
@@ -14,7 +15,7 @@ def main() -> None:
             " from 'Add a Raspberry Pi' on the aggregator's web page"
         )
     if service := service_command(sys.argv[1:]):
-        with starting("bitfleet run", "edge"):
+        with starting(spell("run"), "edge"):
             run_agent_command(service)
         return
     with starting("bitfleet", "local-fleet"):

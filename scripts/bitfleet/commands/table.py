@@ -28,7 +28,7 @@ class Entry(NamedTuple):
         if isinstance(self.targets, str) or verb not in self.targets:
             return self
         target = self.targets[verb]
-        extra = "export" if target.startswith("export.") else self.extra
+        extra = "export" if target.startswith("bitfleet.export.") else self.extra
         return self._replace(extra=extra, targets={verb: target})
 
 

@@ -112,7 +112,7 @@ def scene(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
     (tmp_path / "sitecustomize.py").write_text(HOOK.format(held=str(held), waiting=str(waiting)))
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     monkeypatch.setattr("bitfleet.edge.training.process._QUIET_S", 600.0)
-    for name in ("_scan_pace.LOOK_EVERY_S", "_scan_pace.SETTLE_S", "loop.TICK_S"):
+    for name in ("scan_pace.LOOK_EVERY_S", "scan_pace.SETTLE_S", "loop.TICK_S"):
         monkeypatch.setattr(f"bitfleet.edge.daemon.{name}", 0.1)
     monkeypatch.setattr("bitfleet.edge.daemon.scan_pace.BUSY", 1.0)
     with broker("auto", tmp_path / "broker") as url, ScriptedAggregator.running(url) as aggregator:
@@ -292,7 +292,7 @@ def test_a_killed_process_declines_only_its_own_task(scene: Scene) -> None:
 def test_models_arrive_while_a_share_hangs(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     """BF-112. It hangs for scans and for a task, and still when the agent stops and starts."""
     aggregator, responds = scene.aggregator, threading.Event()
-    for name in ("daemon._scan_pace.HANGS_AFTER_S", "daemon.pictures.START_S", "training.process._QUIET_S"):
+    for name in ("daemon.scan_pace.HANGS_AFTER_S", "daemon.pictures.START_S", "training.process._QUIET_S"):
         monkeypatch.setattr(f"bitfleet.edge.{name}", 0.3)
     with scene.device.running(scene.config), scene.holding(PICTURE):
         before = aggregator.wait_for(Birth, lambda birth: birth.samples and not birth.faults)
