@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from bitfleet.common.entry import fail
+from bitfleet.common.entry import fail, importing
 from bitfleet.common.os_errors import describe
 from bitfleet.protocol.errors import ExpectedError, NeedsPerson
 
@@ -43,15 +43,17 @@ def service_command(arguments: list[str]) -> Callable[[], None] | None:
 
 
 def _serve(file: Path) -> None:
-    from bitfleet.edge.commands.settings import start_of
-    from bitfleet.edge.daemon.service import serve
+    with importing():
+        from bitfleet.edge.commands.settings import start_of
+        from bitfleet.edge.daemon.service import serve
 
     serve(start_of(file, None, {}))
 
 
 def _wake(file: Path) -> None:
-    from bitfleet.edge.commands.settings import start_of
-    from bitfleet.edge.commands.wake import wake
+    with importing():
+        from bitfleet.edge.commands.settings import start_of
+        from bitfleet.edge.commands.wake import wake
 
     wake(start_of(file, None, {}))
 

@@ -42,15 +42,11 @@ from bitfleet.aggregator.storage.tables import BOOT, Base, KeyValue, Pause, Roun
 from bitfleet.common.files.formats import TAR
 from bitfleet.common.files.outputs import open_output
 from bitfleet.common.files.remembered import MEMORY_FILE
+from bitfleet.common.files.tar import tarfile
 from bitfleet.common.files.writing import OWNER_ONLY, sync_path
 from bitfleet.common.os_errors import REMEDIES
 from bitfleet.common.progress import Progress
 from bitfleet.protocol.wire.signing import KEY_BYTES
-
-try:
-    from backports import tarfile  # Debian 12's Python predates 3.11.4, which added extraction filters
-except ModuleNotFoundError:
-    import tarfile
 
 INDEX: Final = "backup.json"
 FORMAT: Final = 1

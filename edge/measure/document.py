@@ -10,7 +10,6 @@ from types import NoneType, UnionType
 from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
 
 from bitfleet.common.files.formats import JSON
-from bitfleet.common.files.outputs import write_output
 from bitfleet.edge.measure.conditions import Conditions
 from bitfleet.edge.measure.disturbance import is_disturbed
 from bitfleet.edge.measure.per_call import Baseline, CallEnergy, Latency, WarmUp
@@ -144,6 +143,8 @@ class Document:
 
 
 def write_document(path: Path, document: Document) -> None:
+    from bitfleet.common.files.outputs import write_output  # noqa: PLC0415 (a running agent writes none)
+
     write_output(path, json.dumps(asdict(document), indent=1, ensure_ascii=False).encode() + b"\n", JSON)
 
 

@@ -16,11 +16,6 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final, NoReturn, Self
 
-try:
-    from backports import tarfile  # extraction filters need Python 3.11.4, which is newer than Debian 12's
-except ModuleNotFoundError:
-    import tarfile
-
 from bitfleet.common.files.writing import sync_path, write_atomic
 from bitfleet.edge.storage.files import remove
 from bitfleet.protocol.errors import Malformed
@@ -123,6 +118,8 @@ class Slots:
 
         Raises BundleRejected if it is not an archive of a slot.
         """
+        from bitfleet.common.files.tar import tarfile  # noqa: PLC0415 (only for updates)
+
         self.clear()
         slot = self._free
         try:

@@ -3,7 +3,6 @@
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
-from difflib import get_close_matches
 from functools import lru_cache
 from typing import Final
 
@@ -227,5 +226,7 @@ def _explain(spec: str) -> str:
 
 
 def _suggestion(word: str, known: Iterable[str]) -> str:
+    from difflib import get_close_matches  # noqa: PLC0415 (only for errors)
+
     close = get_close_matches(word[:32], list(known), 1)
     return f" (did you mean {close[0]}?)" if close else ""

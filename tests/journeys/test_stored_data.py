@@ -47,9 +47,9 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.ladder import requests
 from bitfleet.aggregator.models import scores
 from bitfleet.aggregator.settings.stored_jobs import stored_jobs
-from bitfleet.aggregator.storage.backup import tarfile
 from bitfleet.aggregator.storage.tables import CALIBRATION, MAIN, Device, Round, Task
 from bitfleet.aggregator.tasks import offer_of
+from bitfleet.common.files.tar import tarfile
 from bitfleet.edge.budget import read_offered
 from bitfleet.edge.config import read_config
 from bitfleet.edge.inference import kernel_choice

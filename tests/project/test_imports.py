@@ -80,7 +80,8 @@ def test_an_agent_does_not_load_the_libraries_of_interactive_commands() -> None:
     modules = "bitfleet.__main__, bitfleet.edge.commands.settings, bitfleet.edge.daemon.service"
     loads = f"import sys, {modules}; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", loads], cwd=ROOT, capture_output=True, text=True, check=True)
-    assert {"typer", "rich", "PIL", "cryptography.x509", "onnxruntime", "torch"}.isdisjoint(loaded.stdout.split())
+    unneeded = {"typer", "rich", "PIL", "cryptography.x509", "onnxruntime", "torch", "xml", "difflib", "filecmp"}
+    assert unneeded.isdisjoint(loaded.stdout.split())
 
 
 def test_a_trainer_does_not_load_torchs_compiler() -> None:

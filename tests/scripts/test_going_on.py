@@ -27,10 +27,10 @@ from bitfleet.aggregator.policy import candidates
 from bitfleet.aggregator.policy.accuracy import Basis
 from bitfleet.aggregator.policy.reasons import Why
 from bitfleet.aggregator.rounds.kinds import tune
-from bitfleet.aggregator.storage.backup import tarfile
 from bitfleet.aggregator.storage.tables import TOP_RUNG, Device, Export
 from bitfleet.commands.learn import learn
 from bitfleet.commands.model_file import ModelFile
+from bitfleet.common.files.tar import tarfile
 from bitfleet.edge.classifier.feature_model import Extractor
 from bitfleet.edge.daemon.birth import abilities
 from bitfleet.edge.training.engine import trainer

@@ -7,7 +7,7 @@ from importlib import import_module
 import pytest
 from support.fleets.stored_archives import COMPATIBILITY
 
-from bitfleet.aggregator.storage.backup import tarfile
+from bitfleet.common.files.tar import tarfile
 from bitfleet.pickled_names import MOVED
 
 pytestmark = [pytest.mark.processes, pytest.mark.fresh_interpreter]

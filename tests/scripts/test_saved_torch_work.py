@@ -6,7 +6,7 @@ from support.fleets.stored_archives import COMPATIBILITY
 from torch import fx
 
 import bitfleet
-from bitfleet.aggregator.storage.backup import tarfile
+from bitfleet.common.files.tar import tarfile
 
 pytestmark = [
     pytest.mark.scenario,

@@ -2,7 +2,6 @@
 
 import json
 import re
-import xml.etree.ElementTree as ET
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -53,7 +52,7 @@ def rows_of_export(path: Path, text: str) -> list[list[str]]:
             return _with_header(path, _of_cvat(text))
         expected = "JSON with a list of tasks, as Label Studio writes it"
         return _of_label_studio(path, json.loads(text))
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError, ET.ParseError) as error:
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError, SyntaxError) as error:
         raise DataError(f"{path}: expected {expected}") from error
 
 
@@ -73,7 +72,9 @@ def _of_edge_impulse(text: str) -> Iterator[_Row]:
 def _of_cvat(text: str) -> Iterator[_Row]:
     if "<!DOCTYPE" in text:
         raise ValueError("entities could expand without limit")
-    root = ET.fromstring(text)  # noqa: S314 (it has no entities)
+    from xml.etree.ElementTree import fromstring  # noqa: PLC0415 (most agents never need it)
+
+    root = fromstring(text)  # noqa: S314 (it has no entities)
     if root.tag != "annotations":
         raise ValueError("another kind of XML")
     for image in root.iter("image"):

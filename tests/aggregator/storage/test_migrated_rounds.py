@@ -10,10 +10,10 @@ import pytest
 from sqlalchemy import select
 
 from bitfleet.aggregator.policy.reasons import Ending
-from bitfleet.aggregator.storage.backup import tarfile
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import MAIN, Round, RoundCode, RoundState
+from bitfleet.common.files.tar import tarfile
 
 SCHEMA_10 = Path(__file__).parents[2] / "golden/compatibility/b8b41eab/stored.tar.xz"
 FIRST = 100

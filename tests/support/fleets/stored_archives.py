@@ -21,8 +21,8 @@ import bitfleet
 from bitfleet.aggregator.addresses import ports
 from bitfleet.aggregator.config import load
 from bitfleet.aggregator.server.service import Service
-from bitfleet.aggregator.storage.backup import tarfile
 from bitfleet.aggregator.storage.tables import Model
+from bitfleet.common.files.tar import tarfile
 from bitfleet.edge.inference.session import metadata, session_of
 
 COMPATIBILITY = Path(__file__).parents[2] / "golden" / "compatibility"

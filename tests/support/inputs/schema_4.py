@@ -4,7 +4,7 @@ from pathlib import Path
 
 from sqlalchemy import Connection, text
 
-from bitfleet.aggregator.storage.backup import tarfile
+from bitfleet.common.files.tar import tarfile
 
 STORED = Path(__file__).parents[2] / "golden" / "compatibility" / "fafb807" / "stored.tar.xz"
 DATABASE = "aggregator/bitfleet.db"
