@@ -19,7 +19,6 @@ from typing import Final, TypeVar
 
 import numpy as np
 import numpy.typing as npt
-from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from bitfleet.protocol.errors import LocalProtocolError, Malformed
 
@@ -211,6 +210,8 @@ class _Streams:
     def __init__(self, seeds: Sequence[bytes], lanes: Lanes) -> None:
         if wrong := [len(seed) for seed in seeds if len(seed) != SEED_BYTES]:
             raise LocalProtocolError(f"seed of {wrong[0]} bytes: expected {SEED_BYTES}")
+        from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes  # noqa: PLC0415 (few fleets mask)
+
         self._encryptors = [Cipher(algorithms.AES(seed), modes.CTR(bytes(SEED_BYTES))).encryptor() for seed in seeds]
         self._used = np.uint64(lanes.used)
         self._buffer = bytearray(8 * _BLOCK + _TAIL_BYTES)

@@ -12,11 +12,10 @@ import struct
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from hashlib import sha256
-from typing import Final, Self
+from typing import TYPE_CHECKING, Final, Self
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
-from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
@@ -24,6 +23,9 @@ from bitfleet.protocol.errors import Forged, Malformed
 from bitfleet.protocol.privacy.masks import SEED_BYTES
 from bitfleet.protocol.wire.messages import HELPER_KEY_BYTES, SEED_BOX_BYTES, Helper
 from bitfleet.protocol.wire.signing import SIGNATURE_BYTES, SigningKey, VerifyKey, length_prefixed
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
 _SEED: Final = b"bitfleet/1 seed"
 _ORIGIN: Final = b"bitfleet/1 masked"
@@ -164,6 +166,8 @@ def _introduction(fleet: str, name: str, public: bytes) -> bytes:
     return _HELPER + length_prefixed(fleet) + length_prefixed(name) + public
 
 
-def _cipher(shared: bytes, ephemeral: bytes, helper: bytes) -> ChaCha20Poly1305:
+def _cipher(shared: bytes, ephemeral: bytes, helper: bytes) -> "ChaCha20Poly1305":
+    from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305  # noqa: PLC0415 (few fleets mask)
+
     derived = HKDF(SHA256(), 32, salt=None, info=_SEED + ephemeral + helper).derive(shared)
     return ChaCha20Poly1305(derived)
