@@ -20,6 +20,7 @@ from unittest.mock import patch
 from histories.fixed import HISTORIES
 
 from bitfleet.aggregator.context import FleetContext
+from bitfleet.export import check
 from bitfleet.local.stepper import Receiver, Stepper
 from bitfleet.protocol.wire.messages import Classes, Message, ModelOffer, Offer, RoundState
 
@@ -30,6 +31,8 @@ LEFT_OUT = frozenset({"task", "nonce", "round_id", "reason", "question"})
 LEFT_OUT_WITH_LEAVES = LEFT_OUT | {"deadline_s"}
 """A leaf takes the time that is left from PostgreSQL's real clock."""
 SHOWN_LINES = 40
+VERSION = "0.1.0.20270108.110241"
+"""Stands in for the installed version, which each model file states, and which would change every digest."""
 
 
 def transcript(kind: str) -> list[str]:
@@ -46,7 +49,11 @@ def transcript(kind: str) -> list[str]:
 
         connect(stepper, fleet, listen)
 
-    with patch.object(Stepper, "__init__", connect_and_listen), TemporaryDirectory() as folder:
+    with (
+        patch.object(Stepper, "__init__", connect_and_listen),
+        patch.object(check, "installed_version", lambda: VERSION),
+        TemporaryDirectory() as folder,
+    ):
         HISTORIES[kind](Path(folder))
     return lines
 
