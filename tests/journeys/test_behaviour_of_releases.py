@@ -8,7 +8,7 @@ import json
 import pytest
 from compatibility.behaviour import SNAPSHOTS, Player, Record, unpack
 from compatibility.differences import corrected, corrections, differences
-from compatibility.release import PACKAGES, ROOT, environment_of
+from compatibility.release import ROOT, environment_of
 from compatibility.scenarios import SCENARIOS
 from compatibility.steps import Run
 from fleets import launcher
@@ -61,10 +61,10 @@ def test_documented_attributes_have_the_types_that_they_had_in_the_last_release(
 @pytest.mark.processes
 def test_commands_run_the_checkout_under_test_although_another_is_installed(tmp_path, monkeypatch) -> None:
     checkout = tmp_path / "checkout"
-    for package in PACKAGES:
-        (checkout / package).mkdir(parents=True)
-        (checkout / package / "__init__.py").touch()
-    (checkout / "bitfleet" / "__main__.py").write_text("raise SystemExit(42)")
+    package = checkout / "scripts" / "bitfleet"
+    package.mkdir(parents=True)
+    (package / "__init__.py").touch()
+    (package / "__main__.py").write_text("raise SystemExit(42)")
     monkeypatch.setattr(launcher, "ROOT", checkout)
     (observation,) = Player(tmp_path, environment_of(checkout)).play([Run("--version")], tmp_path / "owner")
     assert observation["status"] == 42

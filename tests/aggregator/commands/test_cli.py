@@ -172,7 +172,7 @@ def test_energy_is_shown_by_device_and_purpose(state: Path) -> None:
     text = said(state, "energy", "--round", "1")
     assert "all devices" in text
     assert "J in all" in text
-    assert "~0.002 J" in text, "what devices only modelled"
+    assert "~2 mJ" in text, "what devices only modelled"
     ledger = told(state, "energy", "--device", "pi-1")
     assert {entry["device"] for entry in ledger["entries"]} == {"pi-1"}
     assert ledger["total_mj"] > 0

@@ -81,7 +81,7 @@ def test_the_ten_tasks_of_a_day(fleet: Fleet, tmp_path: Path) -> None:
     # the model of a device, as a file
     assert "W8A8.onnx" in say("export", "--device", "pi-2", "--out", str(tmp_path / "models"))
     # energy over a week
-    assert re.search(r"pi-2 .* ~\S+ J .* 2 of 4", say("energy", "--last", "7d"))
+    assert re.search(r"pi-2 .* ~\S+ mJ .* 2 of 4", say("energy", "--last", "7d"))
     (line,) = [line for line in say("energy", "--last", "7d", "--by", "day", "pi-1").splitlines() if "2 of 4" in line]
     assert line.startswith(f"{datetime.fromtimestamp(fleet.clock.wall_s, ZoneInfo(ZONE)):%a %Y-%m-%d} ")
     # remove a device

@@ -77,5 +77,5 @@ def test_hours_follow_daylight_saving_time() -> None:
 
 @pytest.mark.parametrize("hours", ["22-6", "22:00-22:00", "25:00-06:00", "24:30-06:00"])
 def test_wrong_hours_are_reported(hours: str) -> None:
-    with pytest.raises(ValueError, match=r"hours = .*for example 22:00-06:00"):
+    with pytest.raises(ValueError, match=r"hours = .*for example 22:00-06:30"):
         replace(JOB, hours=hours)
