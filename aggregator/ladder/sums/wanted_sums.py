@@ -114,9 +114,14 @@ def open_tasks(
 
 def awaits_reports(context: JobContext, model: Model) -> bool:
     """Whether a version is so new that some leaves have yet to report on it. A round now would need a second one."""
-    parts = (each.backbones.get(model.backbone) for each in context.leaf_ladders().values())
-    is_new = 0 <= context.fleet.clock() - model.made_at < AWAY_S
-    return is_new and any(part is None or part.version != model.version for part in parts)
+    return bool(_leaves_yet_to_report(context, model))
+
+
+def _leaves_yet_to_report(context: JobContext, model: Model) -> set[str]:
+    if not 0 <= context.fleet.clock() - model.made_at < AWAY_S:
+        return set()
+    parts = {name: each.backbones.get(model.backbone) for name, each in context.leaf_ladders().items()}
+    return {name for name, part in parts.items() if part is None or part.version != model.version}
 
 
 def leaves_without_sums(session: JobSession, context: JobContext, model: Model) -> set[str]:
@@ -243,7 +248,10 @@ def leaves_for(view: FleetView, model: Model) -> dict[str, int]:
     if not model.held_out and model.on_trial and awaits_reports(view.context, model):
         return {}
     found = leaves_to_ask(view.session, view.context, model)
-    return found | view.leaves if is_main(model) else found
+    if is_main(model):
+        found |= view.leaves
+    outdated = _leaves_yet_to_report(view.context, model) if model.held_out else ()  # they count its sums as new
+    return {name: devices for name, devices in found.items() if name not in outdated}
 
 
 def changed_devices(view: FleetView, model: Model) -> int:

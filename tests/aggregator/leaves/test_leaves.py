@@ -126,6 +126,21 @@ def test_leaves_get_patches(tree):
     assert solved_fleet.layer(north) == solved_fleet.layer(root)
 
 
+def test_a_report_from_before_a_version_opens_no_further_round(tree):
+    """It still counts the sums of that version as new. The leaf would have nothing to send until the deadline."""
+    grown = tree("north", rounds=0, job=replace(solved_fleet.SOLVED, training_share=0.0))
+    root, north = grown.fleets.values()
+    device = solved_fleet.joined(north, "a", ant=range(20), bee=range(20))
+    grown.until(lambda: root.version() == 1)
+    assert north.version() == 0
+    root.clock.pass_(5)
+    root.run()
+    assert [row.number for row in root.rows(Round)] == [1]
+
+    solved_fleet.has(device, ant=range(20), bee=range(20), cat=range(20))
+    grown.until(lambda: grown.have(2))
+
+
 def test_damaged_files_are_exchanged_again_between_root_and_leaf(tree):
     grown = tree("north", rounds=0, job=replace(solved_fleet.SOLVED, training_share=0.0))
     root, north = grown.fleets.values()
