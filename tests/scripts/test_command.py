@@ -15,7 +15,9 @@ from support.commands.helped import helped
 import bitfleet
 from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.cli import main, reporting
+from bitfleet.commands import serve
 from bitfleet.commands.table import COMMANDS, OF_THE_AGENT
+from bitfleet.common import installation
 from bitfleet.common.entry import how_to_install
 from bitfleet.common.spelling import places, spell
 from bitfleet.datasets import DataError
@@ -203,3 +205,10 @@ def test_a_bug_keeps_its_type() -> None:
 def test_advice_names_the_installer_that_was_used(folder, command, monkeypatch) -> None:
     monkeypatch.setattr("sys.prefix", f"/home/ada/.local/share/{folder}/bitfleet")
     assert f"run: {command} " in how_to_install("all")
+
+
+def test_a_container_image_offers_no_cards(monkeypatch, tmp_path) -> None:
+    assert serve._card_maker(None) is not None
+    (start := tmp_path / "start").touch()
+    monkeypatch.setattr(installation, "CONTAINER_START", start)
+    assert serve._card_maker(None) is None
