@@ -11,6 +11,7 @@ The names in `__all__` are public. They are loaded on first use, so that command
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
+from bitfleet.common.entry import lacking as _lacking
 from bitfleet.common.installation import is_agent_only as _is_agent_only
 from bitfleet.pickled_names import resolve_pickled_names as _resolve_pickled_names
 
@@ -101,14 +102,12 @@ _MODULES: Final = {
 
 
 def _load(name: str) -> object:
-    from bitfleet.common.entry import lacking  # noqa: PLC0415 (a service starts without it)
-
     for module, (extra, names) in _MODULES.items():
         if name in names:
             try:
                 return getattr(import_module(f"bitfleet.{module}"), name)
             except ModuleNotFoundError as error:
-                raise ImportError(lacking(error, f"bitfleet.{name}", extra) or str(error)) from error
+                raise ImportError(_lacking(error, f"bitfleet.{name}", extra) or str(error)) from error
     if name == "__version__":
         return import_module("importlib.metadata").version("bitfleet")
     raise AttributeError(f"module 'bitfleet' has no attribute {name!r}")

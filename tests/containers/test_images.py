@@ -118,12 +118,13 @@ def test_images_have_the_command_and_the_agents_has_no_aggregator(aggregator: Im
         code, said = ended(Container(bitfleet, [command, "--help"]))
         assert (code, f"bitfleet {command}" in said) == (0, True), said
     site = next(agent.root.glob("usr/local/lib/python3*/dist-packages"))
-    assert [*site.glob("aggregator"), *site.glob("export")] == []
+    assert {"aggregator", "edge", "export"} & {path.name for path in site.glob("bitfleet/*")} == {"edge"}
 
 
 def test_nothing_that_is_needed_was_left_out_of_the_aggregator(aggregator: Image):
     program = """
-import importlib, pkgutil, aggregator, apprise, huggingface_hub.file_download, psycopg, scipy.optimize
+import importlib, pkgutil, apprise, huggingface_hub.file_download, psycopg, scipy.optimize
+from bitfleet import aggregator
 for module in pkgutil.walk_packages(aggregator.__path__, "bitfleet.aggregator."):
     importlib.import_module(module.name)
 print(scipy.optimize.milp([1], integrality=[1]).success, apprise.Apprise().add("ntfy://topic"), psycopg.pq.__impl__)

@@ -77,7 +77,11 @@ class Place:
         self.lock = self.clone / "scripts" / "lib" / "locks" / "environment.txt"
         self.lock.parent.mkdir()
         self.lock.write_text("# nothing is locked\n")
-        kernels = ("aggregator/merge/_kernel.c", "edge/training/engine/native/module.c")
+        kernels = (
+            "aggregator/merge/_kernel.c",
+            "edge/training/engine/native/module.c",
+            "scripts/bitfleet/datasets/a.c",
+        )
         for file in (*kernels, "protocol/operators/native/a.c", "protocol/operators/native/b/b.c"):
             (self.clone / file).parent.mkdir(parents=True, exist_ok=True)
             (self.clone / file).touch()
