@@ -13,12 +13,12 @@ from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 CEILINGS: Final = {
-    "aggregator": 99_000,
-    "edge": 99_000,
-    "export": 99_000,
-    "protocol": 99_000,
-    "scripts/bitfleet": 99_000,
-    "scripts/lib": 99_000,
+    "aggregator": 48_300,
+    "edge": 30_700,
+    "export": 6_000,
+    "protocol": 10_250,
+    "scripts/bitfleet": 18_750,
+    "scripts/lib": 20_900,
 }
 _NOT_CODE: Final = frozenset(
     {tokenize.COMMENT, tokenize.NL, tokenize.NEWLINE, tokenize.INDENT, tokenize.DEDENT, tokenize.ENDMARKER}
