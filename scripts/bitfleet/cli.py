@@ -153,9 +153,9 @@ def _with_groups(command: Callable[..., None]) -> Callable[..., None]:
 
 def _show_version(wanted: bool) -> None:
     if wanted:
-        from importlib.metadata import version
+        from bitfleet.common.version import installed_version
 
-        print(PROGRAM, version("bitfleet"))
+        print(PROGRAM, installed_version())
         raise typer.Exit
 
 
