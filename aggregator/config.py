@@ -38,7 +38,7 @@ from bitfleet.aggregator.security.authority import DEVICE_DAYS, check_names
 from bitfleet.aggregator.settings import defaults, initial_model, shared_job
 from bitfleet.aggregator.settings.checked import FilePath, Texts, checked
 from bitfleet.aggregator.settings.inheritance import inherit
-from bitfleet.aggregator.settings.initial_model import _defaults_of, is_other_network
+from bitfleet.aggregator.settings.initial_model import is_other_network
 from bitfleet.aggregator.settings.job import SOLVED, TRAINED, Job
 from bitfleet.aggregator.settings.presets import PRESETS
 from bitfleet.aggregator.settings.stored_jobs import StoredJob, stored_jobs
@@ -350,7 +350,7 @@ def job_like(given: Mapping[str, Any], architecture: str, noted: Mapping[str, An
     """Return a job with the defaults that were `noted` for it, or else with those of a new pretrained one."""
     network = networks.parse(architecture)
     if noted is None:
-        filling = defaults.of_new(solves=True, starts=True, network=network)
+        filling = defaults.of_pretrained(network)
     else:
         filling = defaults.with_new_rungs(noted, network)
     table = {**given, "architecture": architecture}
@@ -495,8 +495,7 @@ def _filled(table: dict[str, Any], start: Path | None, prefix: str, stored: Stor
         if stored is not None and not (moves and stored.architecture != table["architecture"]):
             filling = defaults.with_new_rungs(defaults.of_stored(stored.defaults, table), network)
         else:
-            filling = defaults.of_new(solves=solves, starts=start is not None, network=network)
-            filling |= _defaults_of(start, solves=solves)
+            filling = initial_model.defaults_for(start, network, solves=solves)
         table = defaults.required_by(network) | table
         job = defaults.fill(table, filling, lambda every: Job(**every), (ValueError, ProtocolError))
     except (ValueError, ProtocolError) as error:

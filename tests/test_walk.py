@@ -49,7 +49,7 @@ def take_photographs(folder: Path) -> list[Path]:
 def test_a_photograph_reaches_the_model_that_the_device_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Touches BF-020 to BF-026, each of which has its own test elsewhere. Function calls replace broker and HTTP."""
     monkeypatch.setattr(synthetic, "ENOUGH", 8)
-    settings = defaults.of_new(solves=True, starts=True) | {
+    settings = defaults.of_pretrained() | {
         "precisions": ["W8A8"],
         "gather_s": 0.0,
         "training_passes": 1,

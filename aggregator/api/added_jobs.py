@@ -70,7 +70,7 @@ def _with_defaults(
                     f' network = "{named.name}" under [jobs.{name}] in the settings'
                 )
             return NewJob(config.job_like(own, architecture, defaults.noted(session, name)), None)
-    if main.job.solves and has_layout(main.job.network) and (not named or named.has_spec(main.job.architecture)):
+    if main.job.needs_layout and (not named or named.has_spec(main.job.architecture)):
         with main.store.reading() as session:
             first = main.models.read(backbone.origin(session).digest)
             return NewJob(config.job_like(own, first.architecture), first, facts=credit.stored(session))

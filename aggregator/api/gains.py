@@ -54,24 +54,26 @@ class GainView(BaseModel):
 
 def of_fleet(session: JobSession, context: JobContext) -> GainView | None:
     """None if no device has any figure, or the job trains from scratch."""
-    if not context.job.solves:
-        return None
     if found := gains.in_fleet(session, context):
         return _view(found)
-    return _masked() if context.job.helpers else None
+    return _masked() if _has_masks(context) else None
 
 
 def of_device(session: JobSession, context: JobContext, device: Device) -> GainView | None:
     """None if the device has no labelled pictures, or the job trains from scratch."""
     info = device.info_or_blank
-    if not (context.job.solves and info.samples):
+    if not (context.job.rungs and info.samples):
         return None
-    if info.stages or not context.job.helpers:
+    if info.stages or not _has_masks(context):
         return _view(Gain.of(info.stages, info.held_back))
     known = classes.known(session)
     if known is None or info.class_source != ClassSource.FOLDERS:
         return _masked()
     return _masked(len(info.classes), len(known.classes))
+
+
+def _has_masks(context: JobContext) -> bool:
+    return "masked_solve" in context.job.strategy.kinds
 
 
 def _masked(alone: int | None = None, with_fleet: int | None = None) -> GainView:

@@ -336,10 +336,10 @@ def restore(api: JobApiDep, version: Number) -> RestoreAnswer:
     number = api.job_command(fleet_commands.go_back, version)
     with api.context.store.reading() as session:
         before = session.get(Round, number - 1)
-        is_pending = not session.get_one(Model, number).released
+        restored = session.get_one(Model, number)
     aborted = before is not None and before.ending == Ending.ABORTED_FOR_RESTORE
     return RestoreAnswer(
-        round=number, aborted=number - 1 if aborted else 0, is_solved=api.context.job.solves, is_pending=is_pending
+        round=number, aborted=number - 1 if aborted else 0, is_solved=bool(restored.backbone), is_pending=not restored.released
     )
 
 

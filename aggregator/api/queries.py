@@ -173,7 +173,7 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> device
         turns=turn_words.of_job(session, context),
         model=model,
         accuracy=_accuracy_on(session, row, model),
-        rung_accuracies=evaluation.of_rungs(session, context) if context.job.solves else {},
+        rung_accuracies=evaluation.of_rungs(session, context),
         not_fine_tuning=training_team.why_left_out(session, row, context.job.rung_name),
         receipts=[view(device_schemas.Receipt, update) for update in session.scalars(newest)],
         refusals={count.refusal: count.count for count in counts},
@@ -192,13 +192,13 @@ def spent_in_a_day_mj(
 
 
 def job_view(context: JobContext) -> fleet_schemas.JobView:
-    network = pretrained_of(context.job.architecture)
+    network = context.job.strategy.pretrained_network
     with context.store.reading() as session:
         current = newest_round(session)
         return fleet_schemas.JobView(
             name=context.name,
             architecture=context.job.architecture,
-            network=network.name if network and context.job.solves else "",
+            network=network.name if network else "",
             groups=list(context.job.groups),
             rounds_planned=context.job.last_round or 0,
             devices=session.scalar(select(func.count()).select_from(Device).where(Device.job == context.name)) or 0,
@@ -242,7 +242,7 @@ def classes_view(session: JobSession, context: JobContext) -> ClassesView:
         asked = {row.id: found.question(row) for some in devices.in_portions(session) for row in some}
         questions = [f"{name}: {question}" for name, question in asked.items() if question]
     titles = listed.classes if listed else {}
-    pictures = _pictures(session, context) if classes.can_grow(context.job) else None
+    pictures = _pictures(session, context) if context.job.strategy.classes_grow else None
     return ClassesView(
         names=list(titles.values()),
         confirmed=listed is not None and listed.confirmed,
@@ -348,7 +348,7 @@ def _device(fleet: FleetContext, row: Device, excluded: eligibility.Exclusions) 
     budget = allowance.budget_of(row)
     job = fleet.jobs[row.job].job
     return {
-        "architecture": job.architecture if job.solves else "",
+        "architecture": job.strategy.rung_architecture,
         "budget": str(budget),
         "above_idle_j_per_day": allowance.above_idle_j(row) if budget.includes_idle else None,
         "stated_j_per_day": row.info_or_blank.budget_j_per_day,

@@ -15,6 +15,8 @@ from bitfleet.aggregator.tasks import mean_loss, offer_of, tasks_of
 from bitfleet.aggregator.tasks.planning import terms_of
 from bitfleet.protocol import networks
 from bitfleet.protocol.wire.messages import EnergySource, Purpose
+from bitfleet.aggregator.rounds import kinds
+from bitfleet.aggregator.rounds.kinds.train import Train
 
 _TRAINING: Final = frozenset({RoundCode.TRAIN, RoundCode.TUNE, RoundCode.VOTE})
 
@@ -63,7 +65,7 @@ def _down_bytes(session: JobSession, context: JobContext, row: Round) -> int | N
     """Devices' downloads are only recorded for fine-tuning. From scratch, count the base models that were offered."""
     if logged := training_log.read(session, context.name, [row.number]):
         return logged[row.number].received_bytes
-    if context.job.solves:
+    if not isinstance(kinds.of_round(row), Train):
         return None
     return sum(offer_of(task).newest.payload_bytes for task in tasks_of(session, row.number))
 

@@ -31,7 +31,7 @@ class RunningModel(BaseModel):
 def running_models(session: JobSession, context: JobContext, running: Sequence[Deployed]) -> list[RunningModel]:
     """Describe the most common version of each rung. Empty if the job trains from scratch."""
     by_rung = dict[str, RunningModel]()
-    for file in running if context.job.solves else ():
+    for file in running:
         row = session.get(Model, file.version)
         if file.precision in by_rung:
             by_rung[file.precision].devices += file.devices

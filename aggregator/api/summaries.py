@@ -53,12 +53,13 @@ def status(session: JobSession, context: JobContext, broker: str, *, is_brief: b
     problems = (health.recent if is_brief else health.current)(session, context.fleet)
     live = queries.live(session, context, _notable(session, context, problems) if is_brief else None)
     running = deployed.in_fleet(session, context)
+    work = progress.read(session, context) if context.job.rungs else None
     devices = here.get("", 0) + at_leaves.total() - at_leaves["revoked"]
     online = here.get("online", 0) + at_leaves["online"]
     return StatusView(
         headline=headline(
             problems,
-            None if context.job.solves else running,
+            None if work else running,
             online=online,
             devices=devices,
             well_since=context.fleet.well_since,
@@ -91,7 +92,7 @@ def status(session: JobSession, context: JobContext, broker: str, *, is_brief: b
         gain=gains.of_fleet(session, context),
         unchecked_labels=labels.describe_unchecked(context),
         models=running_models(session, context, running),
-        progress=progress.read(session, context) if context.job.solves else None,
+        progress=work,
     )
 
 

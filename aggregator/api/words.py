@@ -66,6 +66,26 @@ def rung_namer(architecture: str | None) -> RungNamer:
     return partial(with_pixels, network=networks.parse(architecture)) if architecture else str
 
 
+def choice_heading(choice: DeviceChoice) -> str:
+    return rung_heading(choice.is_on_ladder)
+
+
+def accuracy_basis(choice: DeviceChoice) -> str:
+    """Say how the accuracies of a device's alternatives were compared."""
+    if choice.is_on_ladder:
+        return "A lower rung is preferred only if it is better by more than chance. In the bars, │ is the budget."
+    if any(need.accuracy_source == "rated" for need in choice.alternatives):
+        return (
+            "Expected accuracy is the mean of the newest versions on the hold-out set, or estimated from it;"
+            f" '{spell('model list')}' shows the accuracy of each version."
+        )
+    return "Accuracy has not been measured for each precision, so more bits are assumed to be better."
+
+
+def has_energy_bars(choice: DeviceChoice) -> bool:
+    return choice.is_on_ladder
+
+
 def rung_heading(has_rungs: object) -> str:
     """A job that trains from scratch has only precisions."""
     return "rung" if has_rungs else "precision"

@@ -164,9 +164,8 @@ def book_update(session: JobSession, job: Job, task: Task, manifest: Manifest, n
     books.add(task, Purpose.TRAINING, manifest.energy_mj, manifest.energy_source)
     for spent in manifest.spent:
         books.add(task, spent.purpose, spent.energy_mj, spent.source)
-    if job.solves:
-        with training_log.changing(session, task.job, task.round) as entry:
-            entry.add(manifest, is_accepted=task.state is TaskState.ACCEPTED)
+    with training_log.changing(session, task.job, task.round) as entry:
+        entry.add(manifest, is_accepted=task.state is TaskState.ACCEPTED)
 
 
 def book_broadcast(session: JobSession, job: Job, number: int, tasks: Iterable[Task], now: float) -> None:

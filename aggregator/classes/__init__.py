@@ -8,7 +8,6 @@ from bitfleet.aggregator.classes.lists import ClassList, Proposal, agreed, own_n
 from bitfleet.aggregator.classes.naming import (
     adopt,
     adopt_setting,
-    can_grow,
     change_class,
     combining,
     doubts,
@@ -35,7 +34,6 @@ __all__ = [
     "adopt",
     "adopt_setting",
     "agreed",
-    "can_grow",
     "change_class",
     "combining",
     "doubts",

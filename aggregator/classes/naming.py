@@ -90,9 +90,6 @@ def for_models(session: JobSession) -> tuple[str, ...] | None:
     return None if found is None or found.names == positions(len(found.names)) else found.names
 
 
-def can_grow(job: Job) -> bool:
-    """Whether a job gets a list that grows. A trained classifier has one output for each class from the start."""
-    return job.solves
 
 
 def grows(session: JobSession) -> bool:
@@ -104,7 +101,7 @@ def doubts(session: JobSession, context: JobContext) -> list[tuple[Proposal, Dou
     """List the class names that were not added automatically, each with the devices that use it."""
     found = known(session)
     proposed = _all_proposals(session, context)
-    if not can_grow(context.job):
+    if not context.job.strategy.classes_grow:
         return []
     names = found if isinstance(found, GrowingList) else _with_all(proposed, context)
     doubted = {doubt: each for each in reversed(proposed) for doubt in names.doubts(each.names)}
@@ -169,7 +166,7 @@ def standing(session: JobSession, context: JobContext) -> ClassList | str:
 
 def _first(session: JobSession, context: JobContext) -> ClassList | str:
     """Derive the first list from all devices' names. Otherwise return a question, or an empty string."""
-    make = begun if can_grow(context.job) else agreed
+    make = begun if context.job.strategy.classes_grow else agreed
     return make(_all_proposals(session, context), context.job.network.classes)
 
 
@@ -257,12 +254,12 @@ def name_classes(context: JobContext, names: Sequence[str]) -> None:
     """
     names = tuple(name.strip() for name in names)
     outputs = context.job.network.classes
-    if wrong := class_list_error(names, outputs, spare=can_grow(context.job)):
+    if wrong := class_list_error(names, outputs, spare=context.job.strategy.classes_grow):
         raise CommandRefused(Fault.CONFLICT, f"classes: {wrong}")
     with context.store.reading() as session:
         before = known(session)
         has_begun = session.scalar(select(exists().select_from(Round)))
-    new = GrowingList.of(names, outputs, confirmed=True) if can_grow(context.job) else ClassList(names, confirmed=True)
+    new = GrowingList.of(names, outputs, confirmed=True) if context.job.strategy.classes_grow else ClassList(names, confirmed=True)
     if isinstance(before, GrowingList):
         new = _allowed(partial(before.called, names))
     elif before and has_begun:
@@ -277,7 +274,7 @@ def change_class(context: JobContext, name: str, same_as: str = "", new_name: st
     Raises:
         CommandRefused: the job's list does not grow, no device has such a class, or the change is invalid.
     """
-    if not can_grow(context.job):
+    if not context.job.strategy.classes_grow:
         raise CommandRefused(Fault.CONFLICT, "this job's classes are fixed: name all of them, in order")
     if context.fleet.root is not None:
         raise CommandRefused(Fault.CONFLICT, "this is a leaf aggregator: manage classes at its root")
@@ -344,7 +341,7 @@ def send_class_names(session: JobSession, context: JobContext, device: Device) -
     """Send a device the class list, after adding its new classes. Without a list, send the open question."""
     if not device.info_or_blank.class_source:
         return
-    fold_order = fold_orders.assign(session, device.id) if can_grow(context.job) else 0
+    fold_order = fold_orders.assign(session, device.id) if context.job.strategy.classes_grow else 0
     found = known(session)
     own = own_names(device)
     if found is None:

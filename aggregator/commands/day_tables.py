@@ -8,6 +8,7 @@ from bitfleet.aggregator.storage.records import Alternative, DeviceChoice
 from bitfleet.common.number_formats import figure, size
 from bitfleet.common.terminal import Table, shown
 from bitfleet.protocol.model.rung_names import RungNamer
+from bitfleet.aggregator.api.words import choice_heading, has_energy_bars
 
 
 def day_table(day: Json, used_j: float | None) -> Table:
@@ -23,7 +24,7 @@ def day_table(day: Json, used_j: float | None) -> Table:
 
 
 def rung_table(day: Json, choice: DeviceChoice, accuracies: Mapping[str, str], named: RungNamer) -> Table:
-    table = Table(rung_heading(choice.is_on_ladder), "accuracy", "J a day", "")
+    table = Table(choice_heading(choice), "accuracy", "J a day", "")
     for rung in day["rungs"]:
         name = rung["precision"]
         joules = day_joules(rung["planned_j"], rung["source"])
@@ -37,7 +38,7 @@ def detailed_table(day: Json | None, choice: DeviceChoice, accuracies: Mapping[s
     days_j = {need.precision: need.j_per_day for need in needs}
     days_j |= {rung["precision"]: rung["planned_j"] for rung in day["rungs"]} if day else {}
     columns: dict[str, Callable[[Alternative], str]] = {
-        rung_heading(choice.is_on_ladder): lambda need: named(need.precision),
+        choice_heading(choice): lambda need: named(need.precision),
         "mJ/inference": lambda need: f"{need.energy_mj:.3g}",
         "source": lambda need: need.source,
         "J/day": lambda need: figure(days_j[need.precision]),
@@ -48,7 +49,7 @@ def detailed_table(day: Json | None, choice: DeviceChoice, accuracies: Mapping[s
         "traffic/month": lambda need: "" if need.download_bytes is None else size(need.download_bytes),
         "exceeds": lambda need: ", ".join(need.exceeds),
     }
-    if day and choice.is_on_ladder and (most_j := max(days_j.values())):
+    if day and has_energy_bars(choice) and (most_j := max(days_j.values())):
         columns["energy"] = lambda need: bar(days_j[need.precision], most_j, day["limit_j"])
     table = Table(*columns)
     for need in needs:

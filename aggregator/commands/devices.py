@@ -54,6 +54,7 @@ from bitfleet.common.spelling import spell
 from bitfleet.common.terminal import console, say, shown
 from bitfleet.protocol.model.rung_names import parse_typed
 from bitfleet.protocol.wire.messages import NEEDS_OPERATOR
+from bitfleet.aggregator.api.words import accuracy_basis
 
 
 class DeviceState(StrEnum):
@@ -194,15 +195,6 @@ def explanation(device: Json, *, verbose: bool = False) -> RenderableType:
 def _details(device: Json, choice: DeviceChoice) -> list[RenderableType]:
     named = rung_namer(device.get("architecture"))
     accuracies = expected_accuracies(choice, device.get("rung_accuracies", {}))
-    if choice.is_on_ladder:
-        basis = "A lower rung is preferred only if it is better by more than chance. In the bars, │ is the budget."
-    elif accuracies:
-        basis = (
-            "Expected accuracy is the mean of the newest versions on the hold-out set, or estimated from it;"
-            f" '{spell('model list')}' shows the accuracy of each version."
-        )
-    else:
-        basis = "Accuracy has not been measured for each precision, so more bits are assumed to be better."
     objections = not_offered({named(need.precision): need.objection for need in choice.barred if not need.is_pending})
     return [
         shown(f"{'When asked, it' if device.get('not_asked') else 'It'} trains {device['trains']}."),
@@ -211,7 +203,7 @@ def _details(device: Json, choice: DeviceChoice) -> list[RenderableType]:
         detailed_table(device.get("day"), choice, accuracies, named),
         *map(shown, (*credited(choice, named), *objections)),
         *map(shown, described(device["birth"], device["precision"])),
-        shown(basis),
+        shown(accuracy_basis(choice)),
     ]
 
 

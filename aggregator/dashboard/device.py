@@ -61,6 +61,7 @@ from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Export, Round, Update
 from bitfleet.aggregator.tasks.quarantine import Cause
 from bitfleet.common.number_formats import plural
+from bitfleet.aggregator.api.words import choice_heading
 
 PACE_ROUNDS: Final = 5
 PACE_SAMPLE: Final = 100
@@ -359,7 +360,7 @@ def _rungs(view: View, day: DayView, choice: DeviceChoice) -> None:
     accuracies = short_accuracies(choice, {rung: each.model_dump() for rung, each in device.rung_accuracies.items()})
     accuracies |= {name: words.percent(accuracy) for name, accuracy in view.accuracies.items()}
     columns: list[Column[RungDayView]] = [
-        Column("Rung" if choice.is_on_ladder else "Precision", lambda rung: runs(view.ladder.named(rung.precision))),
+        Column(choice_heading(choice).capitalize(), lambda rung: runs(view.ladder.named(rung.precision))),
         Column("Accuracy", lambda rung: accuracies.get(rung.precision, NOTHING), number=True),
         Column("A day", lambda rung: f"{day_joules(rung.planned_j, rung.source)} J", number=True),
         Column("State", lambda rung: small(rung.state), wide=True),

@@ -43,7 +43,7 @@ class View:
 
 
 def show_button(context: PageContext) -> None:
-    if context.api.context.job.solves:
+    if context.api.context.job.rungs:
         offer(context, "plan_export", TITLE, partial(_question, context))
 
 

@@ -27,8 +27,8 @@ class View:
 
     def __init__(self, session: JobSession, context: PageContext) -> None:
         job = context.api.context
-        last = newest_round(session) if job.job.solves else None
-        newest = evaluation.of_rungs(session, job) if last else {}
+        last = newest_round(session)
+        newest = evaluation.of_rungs(session, job)
         key = revision(session), last and (last.number, last.closed_at), newest
         self.events, charted = context.cached(key, lambda: (events(session), accuracy_by_rung(session, job)))
         self.by_rung, self.applies_to = charted

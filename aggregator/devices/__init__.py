@@ -183,7 +183,9 @@ def why_classifier(job: Job, device: Device) -> str:
         return (
             f"{memory_bytes >> 20} MB of memory is too little for PyTorch" if memory_bytes < TORCH_MEMORY_BYTES else ""
         )
-    return "" if job.solves else lacks_memory(device, job.network, job.precisions, job.method, job.batch)
+    if job.rungs:  # the memory that fine-tuning needs depends on the rung
+        return ""
+    return lacks_memory(device, job.network, job.precisions, job.method, job.batch)
 
 
 def lacks_memory(
@@ -226,7 +228,7 @@ def knows_rungs(device: Device) -> bool:
 
 
 def knows_network(job: Job, device: Device) -> bool:
-    lacks_layout = job.solves and has_layout(job.network) and not knows_rungs(device)
+    lacks_layout = job.needs_layout and not knows_rungs(device)
     return knows_family(device, job.architecture) and not lacks_layout
 
 

@@ -14,7 +14,7 @@ from bitfleet.aggregator.health.wordings import subject
 from bitfleet.aggregator.maintenance.missing_files import describe_loss, describe_remedy
 from bitfleet.aggregator.models import quantizing, versions
 from bitfleet.aggregator.policy.reasons import LEAF, some_of
-from bitfleet.aggregator.settings.job import TOP
+from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import MAIN, MASKED, Bundle, Device, DeviceSums, Pause
@@ -82,8 +82,6 @@ def _lost_sums(session: JobSession, context: JobContext) -> Iterator[Problem]:
 
 def _missing_pictures(session: JobSession, context: JobContext) -> Iterator[Problem]:
     """A new backbone may be released without a few absent devices."""
-    if not context.job.solves or context.fleet.root is not None:
-        return
     for row in versions.released(session).values():
         if names := sorted(row.missing):
             pictures = plural(sum(row.missing.values()), "picture")

@@ -17,7 +17,7 @@ from bitfleet.protocol.classifier.class_names import listed, quoted
 
 def problems(session: JobSession, context: JobContext) -> Iterator[Problem]:
     """Yield at most one problem. A leaf aggregator leaves this to its root, which manages the classes."""
-    if not classes.can_grow(context.job) or context.fleet.root is not None:
+    if not context.job.strategy.classes_grow or context.fleet.root is not None:
         return
     known = classes.known(session)
     if not isinstance(known, GrowingList):

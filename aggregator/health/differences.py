@@ -107,7 +107,7 @@ def _waiting_for_energy(context: JobContext) -> Iterator[Problem]:
 
 def _overdue(session: JobSession, context: JobContext) -> dict[Difference, float]:
     """Compare again if that is due, and return the age of each difference that is past its grace time."""
-    if not context.job.solves or context.fleet.presence.is_settling:
+    if context.fleet.presence.is_settling:
         return {}
     now_s = context.fleet.monotonic()
     watch = context.differences

@@ -47,7 +47,7 @@ class RungActivity:
 
 def of_rungs(session: JobSession, context: JobContext, also: Sequence[str] = ()) -> list[RungActivity]:
     """Describe the job's rungs from the top, and `also` these. Empty if it trains from scratch."""
-    if not context.job.solves:
+    if not context.job.rungs:
         return []
     newest = versions.released(session) | {row.rung: row for row in versions.candidates(session)}
     requested = session.once(requests.stored)

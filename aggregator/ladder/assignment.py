@@ -25,7 +25,8 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.ladder import fixed_rungs, status
 from bitfleet.aggregator.ladder.places import Ladder, Place
 from bitfleet.aggregator.models import exports, versions
-from bitfleet.aggregator.settings.job import TOP, Job
+from bitfleet.aggregator.settings.strategies import TOP
+from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.settings.mains import MAINS_J_PER_DAY
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_models, stored_tasks

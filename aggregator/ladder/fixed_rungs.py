@@ -23,8 +23,7 @@ log = logging.getLogger("bitfleet.aggregator")
 def checked_rung(context: JobContext, typed: str) -> Precision:
     """Read a rung as people type it. Raises CommandRefused if no device of this job could be given it."""
     job = context.job
-    if not job.solves:
-        raise CommandRefused(Fault.CONFLICT, f"job {context.name} trains from scratch, so it has no rungs")
+    job.strategy.require_rungs(context.name)
     rung = rungs_at_precision(typed, job)[0] if integer_bits(typed) else parse_possible(typed, job)
     if rung not in (*job.rungs, *job.precisions) and (rung.is_float or context.fleet.root is not None):
         cause = "fp32 is" if rung.is_float else "behind a leaf aggregator, a rung is"
@@ -81,6 +80,6 @@ def _is_possible(job: Job, name: str) -> bool:
     if name in map(str, (*job.rungs, *job.precisions)):
         return True
     try:
-        return job.solves and str(rung := parse_possible(name, job)) == name and not rung.is_float
+        return str(rung := parse_possible(name, job)) == name and not rung.is_float
     except CommandRefused:
         return False

@@ -64,8 +64,7 @@ def delete_sums(session: JobSession, context: JobContext, member: Device) -> int
         if context.fleet.root is None:
             _solve_again(session, context.fleet, {row.job for row in rows})
     session.enter(job)
-    if context.job.solves:
-        _leave_out(session, member.id)
+    _leave_out(session, member.id)
     return rows[0].pictures if rows else 0
 
 

@@ -72,7 +72,7 @@ def _read_start_file(context: JobContext, *, with_classes: bool) -> None:
     takes_classes = with_classes and bool(start.classes)
     if takes_classes and not has_classes:
         classes.name_classes(context, start.classes)
-    if not context.job.solves:
+    if not context.job.rungs:  # only rungs keep a file's quantized backbone
         return
     if networks.variant(start.network, classes=context.job.network.classes) != context.job.network:
         if takes_classes:

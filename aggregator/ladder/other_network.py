@@ -15,7 +15,8 @@ from bitfleet.aggregator.allocation.options import memory_bytes
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.ladder.training import training_team
 from bitfleet.aggregator.pretrained.layout import layout_spec
-from bitfleet.aggregator.settings.job import TOP, Job
+from bitfleet.aggregator.settings.strategies import TOP
+from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.records import Alternative
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import MAIN, Device
@@ -47,8 +48,8 @@ class _Fit(NamedTuple):
 def advise(session: JobSession, context: JobContext, rows: Sequence[Device]) -> str:
     """Say what another network would do for these members of a job, and how to move. Empty if none would help."""
     job = context.job
-    own = networks.pretrained_of(job.architecture)
-    if own is None or not job.solves or context.fleet.root or context.fleet.leaves:
+    own = job.strategy.pretrained_network
+    if own is None or context.fleet.root or context.fleet.leaves:
         return ""
     placed = [row for row in rows if row.choice.alternative(row.precision)]
     for other in networks.PRETRAINED.values():
@@ -59,7 +60,7 @@ def advise(session: JobSession, context: JobContext, rows: Sequence[Device]) -> 
 
 def may_help(job: Job, row: Device) -> bool:
     """Whether `advise` may name a device."""
-    if not (job.solves and row.choice.alternative(row.precision)):
+    if not (job.strategy.pretrained_network and row.choice.alternative(row.precision)):
         return False
     return bool(advice.unmet_limits(row)) or _lacks_memory(job, row, job.architecture, row.precision)
 
@@ -78,7 +79,7 @@ def _fits(job: Job, other: PretrainedNetwork, rows: Sequence[Device]) -> Iterato
 def _trains(session: JobSession, job: Job, other: PretrainedNetwork, rows: Sequence[Device]) -> Iterator[str]:
     has_trainers = cache(partial(_has_trainers, session, job))
     names = []
-    for row in rows if job.training_share and not (job.helpers or other.is_frozen) else ():
+    for row in rows if job.training_share and "tune" in job.strategy.kinds and not other.is_frozen else ():
         is_trainer = row.info.trains and TUNE in row.info.codecs
         if is_trainer and _lacks_memory(job, row, job.architecture, row.precision) and not has_trainers(row.precision):
             fit = _highest_fit(job, other, row)

@@ -106,10 +106,7 @@ def _read(session: JobSession, entry: _Requests) -> dict[str, bool]:
 
 
 def checked_name(context: JobContext, rung: str) -> str:
-    if not context.job.solves:
-        raise CommandRefused(Fault.CONFLICT, f"job {context.name} trains from scratch, so it has no rungs")
-    if context.job.helpers:
-        raise CommandRefused(Fault.CONFLICT, f"job {context.name} uses secure aggregation, so it has only one rung")
+    context.job.strategy.require_rungs(context.name, several=True)
     if context.fleet.root is not None:
         raise CommandRefused(Fault.CONFLICT, "this is a leaf aggregator: ask its root for the rung")
     name = stored_name(rung, context.job.network)

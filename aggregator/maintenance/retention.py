@@ -40,6 +40,7 @@ from bitfleet.aggregator.storage.tables import (
 )
 from bitfleet.aggregator.tasks import mark_missed, newest_round
 from bitfleet.aggregator.tasks.planning import terms_of
+from bitfleet.aggregator.models import release
 
 log = logging.getLogger("bitfleet.aggregator")
 
@@ -82,10 +83,9 @@ def tidy(context: JobContext) -> None:
     _remove_withheld(context)
     if context.fleet.keep.rounds:
         remove_old(context.fleet)
-    if context.job.solves:
-        pruning.end_overdue_tasks(context)
-        if context.fleet.keep.rounds and not context.fleet.blobs.awaited:
-            pruning.prune(context, over)
+    pruning.end_overdue_tasks(context)
+    if release.of(context.job).prunes and context.fleet.keep.rounds and not context.fleet.blobs.awaited:
+        pruning.prune(context, over)
 
 
 def _remove_withheld(context: JobContext) -> None:

@@ -18,7 +18,7 @@ from sqlalchemy import bindparam, select
 from bitfleet.aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
 from bitfleet.aggregator.pretrained import credit
 from bitfleet.aggregator.pretrained.layout import has_layout
-from bitfleet.aggregator.settings.job import TOP
+from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.queries import once_per_reading
 from bitfleet.aggregator.storage.store import JobSession

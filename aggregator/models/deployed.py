@@ -93,8 +93,8 @@ def in_fleet(session: JobSession, context: JobContext) -> list[Deployed]:
     rated = {(each.version, each.precision): each.accuracy for each in found if each.accuracy is not None}
     running = []
     for (version, precision), count in counts.most_common():
-        row = session.get(Model, version) if context.job.solves else None
-        if row is None or row.rung != precision:
+        row = session.get(Model, version)
+        if row is None or not row.held_out or row.rung != precision:
             running.append(Deployed(version, precision, count, rated.get((version, precision))))
         elif record := evaluation.accuracy_of(session, context, row):
             running.append(Deployed(version, precision, count, record.value, record.text))

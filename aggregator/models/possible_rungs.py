@@ -3,7 +3,8 @@
 import re
 
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.settings.job import TOP, Job
+from bitfleet.aggregator.settings.strategies import TOP
+from bitfleet.aggregator.settings.job import Job
 from bitfleet.export.graph import is_signed_recode
 from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.architecture import Architecture
@@ -33,8 +34,8 @@ def parse_possible(typed: str, job: Job) -> Precision:
         raise CommandRefused(Fault.NOT_FOUND, str(error)) from error
     if objection:
         raise CommandRefused(Fault.NOT_FOUND, f"rung {typed!r}: {objection}")
-    if job.helpers and rung not in {TOP, FP32}:
-        raise CommandRefused(Fault.CONFLICT, f"rung {typed!r}: with secure aggregation, expected {TOP} or {FP32}")
+    if why := job.strategy.why_no_rung(rung):
+        raise CommandRefused(Fault.CONFLICT, f"rung {typed!r}: {why}")
     return rung
 
 

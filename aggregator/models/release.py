@@ -1,4 +1,4 @@
-"""The two ways in which a job's versions reach devices: what is exported when, and who evaluates it."""
+"""The rules for release that a strategy can name: what is exported when, and who evaluates it."""
 
 from collections.abc import Collection
 from dataclasses import dataclass
@@ -10,6 +10,10 @@ from bitfleet.aggregator.models import backbone, versions
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model, Round
+from collections.abc import Mapping
+from typing import Final
+from bitfleet.aggregator.settings.job import HOLD_OUT
+from bitfleet.aggregator.settings.strategies import ReleaseName
 
 
 @dataclass(frozen=True)
@@ -20,6 +24,8 @@ class Release:
         is_rare: whether versions are made only when pictures change, so that the aggregator is mostly idle.
         drifts: whether each version builds on the last, so that small drops in accuracy add up.
         leaves_export: whether a leaf can export a precision that its root has not.
+        prunes: whether the rows of old rounds and versions are deleted, because every label makes new ones.
+        devices_evaluate: whether devices report the accuracy of each version on their own pictures.
         suspects_did: what the devices did that are suspected of a drop in accuracy.
     """
 
@@ -27,16 +33,15 @@ class Release:
     is_rare: ClassVar[bool] = False
     drifts: ClassVar[bool] = True
     leaves_export: ClassVar[bool] = True
+    prunes: ClassVar[bool] = False
+    devices_evaluate: ClassVar[bool] = False
     suspects_did: ClassVar[str] = "sent updates unlike all others"
 
-    @property
-    def devices_evaluate(self) -> bool:
-        """Whether devices report the accuracy of each version on their own pictures."""
-        return False
 
-    def precisions(self, model: GlobalModel) -> list[str]:
-        """List the precisions at which a model is or will be exported."""
-        return sorted(model.profiles)
+
+    def newest_for(self, session: JobSession, precision: str) -> Model:  # noqa: ARG002
+        """Return the newest version that has a precision."""
+        return session.once(versions.current)
 
     def needed(self, session: JobSession, row: Model) -> tuple[set[str], set[str]]:
         """Return the precisions at which a version needs a file, and those of them that can be exported now."""
@@ -69,6 +74,11 @@ class Release:
         """Cameras without a model get a version even if it cannot, to group pictures by its features (BF-153)."""
         return True
 
+    @property
+    def uses_hold_out(self) -> bool:
+        """Whether the gate compares versions on the held-out pictures, and not by the votes of devices."""
+        return self.job.gate == HOLD_OUT
+
 
 class SolvedRelease(Release):
     """For a solved classifier. No version is skipped, because the next one may be months away."""
@@ -76,14 +86,14 @@ class SolvedRelease(Release):
     is_rare = True
     drifts = False
     leaves_export = False
+    prunes = True
     suspects_did = "added or changed pictures"
 
-    @property
-    def devices_evaluate(self) -> bool:
-        return not self.job.helpers
 
-    def precisions(self, model: GlobalModel) -> list[str]:  # noqa: ARG002
-        return self.job.top_precisions
+
+    def newest_for(self, session: JobSession, precision: str) -> Model:
+        top = session.once(versions.current)
+        return top if precision in self.job.top_precisions else session.once(versions.released).get(precision, top)
 
     def needed(self, session: JobSession, row: Model) -> tuple[set[str], set[str]]:
         wanted = set(self.job.top_precisions)
@@ -97,5 +107,23 @@ class SolvedRelease(Release):
         return row is not None and bool(row.held_out)
 
 
+    @property
+    def uses_hold_out(self) -> bool:
+        return True
+
+
+class EvaluatedRelease(SolvedRelease):
+    """For a solved classifier whose accuracy the devices may reveal."""
+
+    devices_evaluate = True
+
+
+_RULES: Final[Mapping[ReleaseName, type[Release]]] = {
+    "some_versions": Release,
+    "every_version": SolvedRelease,
+    "evaluated_by_devices": EvaluatedRelease,
+}
+
+
 def of(job: Job) -> Release:
-    return SolvedRelease(job) if job.solves else Release(job)
+    return _RULES[job.strategy.release](job)

@@ -167,7 +167,7 @@ def record_test(session: JobSession, context: JobContext, row: Model, file: Mode
 
 def _restart_comparisons_if_changed(context: JobContext, version: int) -> None:
     """Make a new version the oldest that counts, if it is tested on other pictures or labels than the last release."""
-    if context.hold_out is None or not context.job.solves:
+    if context.hold_out is None or not context.job.strategy.classes_grow:
         return
     with context.store.reading() as session:
         pictures = test_pictures.labelled_pictures(session, context)

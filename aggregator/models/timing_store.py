@@ -29,7 +29,7 @@ _LISTED: Final = WeakKeyDictionary[JobContext, tuple[tuple[str, ...], tuple[Timi
 
 def timing_files(context: JobContext) -> tuple[TimingFile, ...]:
     """List the files of the `timed_rungs`, or none without a ladder. Raises AggregatorError or OSError."""
-    if not context.job.solves:
+    if not context.job.rungs:
         return ()
     with context.store.reading() as session:
         top = backbone.quantized(session, backbone.origin(session).backbone).get(TOP_RUNG)

@@ -16,7 +16,7 @@ from bitfleet.aggregator.models import backbone
 from bitfleet.aggregator.pretrained import credit
 from bitfleet.aggregator.pretrained.own_model import OwnModel
 from bitfleet.aggregator.settings import defaults
-from bitfleet.aggregator.settings.initial_model import _defaults_of, is_pretrained, origin_of, starting_model
+from bitfleet.aggregator.settings.initial_model import defaults_for, is_pretrained, origin_of, starting_model
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.blobs import BlobError
@@ -62,8 +62,7 @@ def prepare(context: JobContext, start: Path | None = None, first: GlobalModel |
         trained = context.job.top_precisions if solves else sorted(first.profiles)
         key = backbone.key_of(first) if solves else ""
         session.add(Model(version=0, digest=digest, made_at=context.fleet.clock(), precisions=trained, backbone=key))
-        initial = defaults.of_new(solves=solves, starts=start is not None, network=context.job.network)
-        defaults.note(session, context.name, initial | _defaults_of(start, solves=solves))
+        defaults.note(session, context.name, defaults_for(start, context.job.network, solves=solves))
         if start is not None:
             credit.store(session, context.name, facts, origin)
 

@@ -41,7 +41,7 @@ def _of_job(context: JobContext) -> LeafJob:
         ready = own[0].ready_devices(now) if opening.have_gathered(session, context) else 0
         in_use = sorted(devices.precisions_in_use(session))
         named = [asdict(each) for each in classes.proposals(session)]
-        ladder = leaf_ladder.report(now, ready) if context.job.solves else None
+        ladder = leaf_ladder.report(now, ready) if context.job.rungs else None
         # Stored sums and scores can be submitted without any device.
         for_ladder = sum(each.news + each.scorers for each in ladder.backbones.values()) if ladder else 0
         return LeafJob(
@@ -52,5 +52,5 @@ def _of_job(context: JobContext) -> LeafJob:
             evaluation.reports(session),
             stalled=absence.is_stalled(session, context, ready + for_ladder),
             ladder=ladder,
-            gains=gains.here(session) if context.job.solves else [],
+            gains=gains.here(session),
         )

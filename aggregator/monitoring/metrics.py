@@ -208,7 +208,7 @@ def _jobs(contexts: Mapping[str, JobContext]) -> Iterator[Metric]:
             paused.add_metric([name], queries.is_paused(session))
             evaluated = evaluation.newest(session, context)
             mean = deployed.mean_accuracy(deployed.in_fleet(session, context))
-            of_rungs = evaluation.of_rungs(session, context) if context.job.solves else {}
+            of_rungs = evaluation.of_rungs(session, context)
         for rung, record in of_rungs.items():
             accuracy.add_metric([name, rung], record.value)
         running.add_metric([name], nan if mean is None else mean)

@@ -13,7 +13,7 @@ from bitfleet.aggregator.policy.reasons import Wait, Why
 from bitfleet.aggregator.rounds import absence, kinds
 from bitfleet.aggregator.rounds.moves import ACCEPTING
 from bitfleet.aggregator.rounds.paths import leaves, masked
-from bitfleet.aggregator.settings.job import TOP
+from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import (
     FINISHED,

@@ -57,7 +57,7 @@ class Regression:
 def uses_hold_out(context: JobContext) -> bool:
     """Devices vote only when they train from scratch, so a pretrained fleet always uses its hold-out set."""
     job = context.job
-    return bool(job.gate_points) and (job.solves or job.gate == HOLD_OUT) and context.hold_out is not None
+    return bool(job.gate_points) and release.of(job).uses_hold_out and context.hold_out is not None
 
 
 def lost_on_hold_out(context: JobContext, current: Round, kept: Iterable[ModelFile]) -> Drop | None:

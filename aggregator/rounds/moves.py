@@ -77,7 +77,7 @@ def move(context: JobContext, to: RoundState) -> Iterator[tuple[JobSession, Roun
     with context.store.transaction() as session:
         current = session.merge(before, load=False)  # a copy, so that a failure leaves the cached round intact
         current.state = to
-        if context.job.solves and not context.job.helpers:  # its answers count after their round
+        if context.job.strategy.takes_late_answers:
             context.uploads.drop_silent(context.fleet.monotonic())
         elif to not in ACCEPTING and not context.job.max_staleness:
             context.uploads.clear()

@@ -22,7 +22,7 @@ from bitfleet.aggregator.rounds.failing import abort
 from bitfleet.aggregator.rounds.moves import MOVES, newest
 from bitfleet.aggregator.settings import defaults
 from bitfleet.aggregator.settings.initial_model import is_other_network, model_of, origin_of, starting_model
-from bitfleet.aggregator.settings.job import TOP
+from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.settings.stored_jobs import precisions_in
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.blobs import BlobError
@@ -131,7 +131,7 @@ def begin_move(context: JobContext, model: GlobalModel, note: str, origin: str =
 def _note_network(session: JobSession, context: JobContext, move: NextNetwork) -> None:
     stages.retire(session, rung=TOP_RUNG)
     if not _differ_only_in_levels(move.architecture, move.old_architecture):
-        defaults.note(session, context.name, defaults.of_new(solves=True, starts=True, network=context.job.network))
+        defaults.note(session, context.name, defaults.of_pretrained(context.job.network))
 
 
 def _keep_old_settings(context: JobContext, move: NextNetwork) -> None:

@@ -82,7 +82,7 @@ def roll_back(context: JobContext, version: int, why: str, ending: Ending = Endi
 
 def reset(context: JobContext, rung: str | None = None) -> list[str]:
     """Return one rung or all to the pretrained network, and name those that change. Raises CommandRefused."""
-    if not context.job.solves:
+    if not context.job.rungs:
         raise CommandRefused(Fault.CONFLICT, f"job {context.name} trains from scratch: restore a version instead")
     if context.fleet.root is not None:
         raise CommandRefused(Fault.CONFLICT, "this is a leaf aggregator: reset the model at its root")

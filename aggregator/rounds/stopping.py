@@ -27,7 +27,7 @@ BY_OPERATOR: Final = "aborted by the operator"
 def check(context: JobContext) -> None:
     """Cancel training that the fleet no longer wants, or that an agent would continue beyond its budget."""
     now_s = context.fleet.monotonic()
-    if not context.job.solves or now_s < context.training_checked_s + CHECK_EVERY_S:
+    if now_s < context.training_checked_s + CHECK_EVERY_S:
         return
     context.training_checked_s = now_s
     with context.store.reading() as session:

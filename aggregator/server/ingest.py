@@ -49,7 +49,7 @@ def on_manifest(session: JobSession, context: JobContext, device: str, manifest:
     _check_energy(manifest)
     try:
         _check_size(context, kind, task, manifest)
-        if expect(session, context, device, manifest, at_s, queue=kind.name if context.job.solves else ""):
+        if expect(session, context, device, manifest, at_s, queue=kind.name if kind.uploads_take_turns else ""):
             task.state = TaskState.UPLOADING
     except RemoteProtocolError as error:
         _reject(session, context, task, manifest, error)
@@ -212,7 +212,7 @@ def _accept(
     task.state = TaskState.ACCEPTED
     session.add(verdict)
     energy_ledger.book_update(session, context.job, task, manifest, verdict.received_at)
-    accuracy = 0.0 if context.job.solves else verdict.accuracy  # sums have none, and would drag the mean down
+    accuracy = verdict.accuracy if kinds.of_job(context.job)[0].has_accuracy else 0.0
     history.add(session, verdict.received_at, task.job, task.device, updates=1, accuracy=accuracy)
     answer(session, context.fleet, task.device, manifest)
     return verdict

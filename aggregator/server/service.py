@@ -129,7 +129,7 @@ def open_service(  # noqa: PLR0915
     """
     hold_out_files = {
         name: HoldOutFiles(
-            each.holdout, partial(load_hold_out, each.holdout, by_name=classes.can_grow(each.job)), each.job.network
+            each.holdout, partial(load_hold_out, each.holdout, by_name=each.job.strategy.classes_grow), each.job.network
         )
         for name, each in configured_jobs(config).items()
         if each.holdout

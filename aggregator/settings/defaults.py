@@ -55,13 +55,16 @@ STARTED: Final[Mapping[str, Any]] = MappingProxyType(
 Made = TypeVar("Made")
 
 
-def of_new(*, solves: bool, starts: bool, network: Architecture | None = None) -> dict[str, Any]:
-    """Return the defaults for a new job. `starts` means that it starts from a trained network."""
-    if solves and network and network.is_frozen:
+def of_pretrained(network: Architecture | None = None) -> dict[str, Any]:
+    """Return the defaults for a new job with a solved classifier."""
+    if network and network.is_frozen:
         # Each flip would take as long as the pictures themselves.
         return {**NEW_FLEET, **SOLVED, **required_by(network), "turns": "none"}
-    if solves:
-        return {"precisions": default_rungs(network), **NEW_FLEET, **SOLVED}
+    return {"precisions": default_rungs(network), **NEW_FLEET, **SOLVED}
+
+
+def of_trained(*, starts: bool) -> dict[str, Any]:
+    """Return the defaults for a new job that trains all layers. `starts` means that it starts from a weights file."""
     return {**NEW_FLEET, **(STARTED if starts else {})}
 
 

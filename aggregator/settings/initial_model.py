@@ -23,6 +23,8 @@ from bitfleet.protocol.model.architecture import Tensors
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.networks import DEFAULT_NETWORK, PRETRAINED, pretrained_of, variant
 from bitfleet.protocol.networks.pretrained import PretrainedNetwork
+from bitfleet.aggregator.settings import defaults
+from bitfleet.protocol.model.architecture import Architecture
 
 USUAL: Final = Path(pretrained.DEFAULT.name)
 """The starting point if the settings give neither `start` nor an architecture."""
@@ -91,10 +93,13 @@ def architecture_of(path: Path) -> str:
     return _load(path).architecture.spec
 
 
-def _defaults_of(path: Path | None, *, solves: bool) -> dict[str, Any]:
-    """Return the defaults that a new job takes from its start."""
-    own = OwnModel.at(path) if solves else None
-    return {"precisions": own.rungs} if own and own.rungs and not own.network.is_frozen else {}
+def defaults_for(start: Path | None, network: Architecture | None, *, solves: bool) -> dict[str, Any]:
+    """Return a new job's defaults. A job that starts from one of our files takes that file's rungs."""
+    if not solves:
+        return defaults.of_trained(starts=start is not None)
+    own = OwnModel.at(start)
+    inherited = {"precisions": own.rungs} if own and own.rungs and not own.network.is_frozen else {}
+    return defaults.of_pretrained(network) | inherited
 
 
 def origin_of(path: Path) -> str:

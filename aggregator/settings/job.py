@@ -31,10 +31,10 @@ from bitfleet.protocol.model.rung_names import network_title, with_pixels
 from bitfleet.protocol.model.rungs import Resized, needs_training, network_of
 from bitfleet.protocol.privacy import votes
 from bitfleet.protocol.wire.messages import MAX_HELPERS, MAX_RUNGS
+from bitfleet.aggregator.settings.strategies import TOP, FromScratch, Masked, Pretrained, Private, Strategy
+from bitfleet.aggregator.pretrained.layout import has_layout
 
 DEFAULT_PRECISIONS: Final = (Precision(8, 8), Precision(4, 8), Precision(2, 8), Precision(1, 8))
-TOP: Final = Precision.parse(TOP_RUNG)
-"""The top rung of a job with a solved classifier. It always exists, and devices run it until another is measured."""
 NORM_LIMIT: Final = 1e4
 """Far above the norm of any honest update, and far below what would overflow the sums of a merge."""
 HOLD_OUT: Final = "holdout"
@@ -320,33 +320,34 @@ class Job:
 
     @property
     def solves(self) -> bool:
-        """Whether the classifier is solved from feature sums instead of being trained."""
+        """Whether the classifier is solved from feature sums. Code that runs the job follows `strategy` instead."""
         return self.classifier == SOLVED
 
+    @property
+    def strategy(self) -> Strategy:
+        if self.solves:
+            return Masked(self) if self.helpers else Pretrained(self)
+        return Private(self) if self.private else FromScratch(self)
+
     def rung_name(self, rung: str) -> str:
-        """Return the name that people read. A job that trains from scratch has only precisions, without pixels."""
-        return with_pixels(rung, self.network) if self.solves else rung
+        return self.strategy.rung_name(rung)
 
     @property
     def lower_rungs(self) -> tuple[Precision, ...]:
-        """The rungs that need a classifier and a measured accuracy of their own. Masks would hide that accuracy."""
-        has_ladder = self.solves and not self.helpers
-        return tuple(each for each in self.precisions if has_ladder and each != TOP and each.activation_bits <= 8)
+        return self.rungs[1:]
 
     @property
     def rungs(self) -> tuple[Precision, ...]:
-        """The ladder of a job with a solved classifier, from the top."""
-        return (TOP, *self.lower_rungs)
+        return self.strategy.rungs
 
     @property
     def sharing_rungs(self) -> tuple[Precision, ...]:
-        """The rungs that one training serves, beginning with the top. Empty if each rung trains alone.
+        return self.strategy.sharing_rungs
 
-        Rungs below four bits always do: they have to move the weights much further than the others can bear.
-        """
-        if not self.solves or Method.parse(self.method).base != "mqat":
-            return ()
-        return (TOP, *(each for each in self.lower_rungs if not needs_training(each)))
+    @property
+    def needs_layout(self) -> bool:
+        """Whether the classifier is solved from features with a layout, which older agents cannot compute."""
+        return self.solves and has_layout(self.network)
 
     @property
     def top_precisions(self) -> list[str]:

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from pydantic import PositiveFloat, PositiveInt
 
-from bitfleet.aggregator.settings.job import TOP
+from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.settings.presets import PRESETS
 from bitfleet.common.number_formats import plural
 from bitfleet.common.terminal import say

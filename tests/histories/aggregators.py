@@ -30,7 +30,7 @@ ENERGY_MJ = {"W8A8": 100.0, "W4A4": 40.0, "W1A4@8": 20.0}
 """The ladder. With 1,000 inferences a day, these are also the joules per day."""
 NETWORK = f"resnet18-layout:width=0.0625,stem=3x3,input=1x{PIXELS}x{PIXELS},classes=16"
 OTHER_NETWORK = NETWORK.replace("width=0.0625", "width=0.125")
-SETTINGS = defaults.of_new(solves=True, starts=True) | {
+SETTINGS = defaults.of_pretrained() | {
     "required_gain": -1,  # so that trainings are often released
     "precisions": list(ENERGY_MJ),
     "training_passes": 1,

@@ -19,7 +19,7 @@ from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.ladder.requests import request_rung
 from bitfleet.aggregator.models import card_facts, versions
 from bitfleet.aggregator.rounds import roll_back
-from bitfleet.aggregator.settings.job import TOP
+from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.common.spelling import NETWORKS

@@ -72,7 +72,7 @@ class Plan:
 
 def plan_of(session: JobSession, context: JobContext) -> Plan:
     known = classes.known(session)
-    if known is None or not context.job.solves:
+    if known is None or not context.job.rungs:
         return Plan()
     if context.job.helpers or context.fleet.root is not None or session.once(stored_sums.of_leaves):
         return Plan([Question("", {}, Basis.UNSUPPORTED)])

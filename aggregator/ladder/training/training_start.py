@@ -16,7 +16,7 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
 from bitfleet.aggregator.models import backbone, versions
 from bitfleet.aggregator.models.trainable import trainable
-from bitfleet.aggregator.settings.job import TOP
+from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.protocol.classifier import held_out
 from bitfleet.protocol.classifier.feature_sums import Int64

@@ -1,8 +1,4 @@
-"""The kinds of round, one in each file. To add one, derive it from `RoundKind` and list it here.
-
-from scratch    train, and now and then calibrate; or vote, if the job is private
-pretrained      solve the classifier; score and tune the rungs of the ladder
-"""
+"""The kinds of round, one in each file. A new one derives from `RoundKind`; list it here and in a strategy."""
 
 from collections.abc import Mapping
 from dataclasses import fields
@@ -22,6 +18,7 @@ from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.tables import Round, RoundCode
 from bitfleet.aggregator.tasks.view import Step
 from bitfleet.protocol.model.method import Method
+from bitfleet.aggregator.settings.strategies import KindName
 
 SHARED: Final = frozenset(
     {"architecture", "classifier", "classes", "groups", "private", "helpers", "seed", "rounds", "hours", "gather_s"}
@@ -29,14 +26,21 @@ SHARED: Final = frozenset(
     | {"precisions", "allocate", "fleet_j_per_day", "min_per_precision", "medium", "distance_km"}
 )
 """The settings that affect every job."""
+_BY_NAME: Final[Mapping[KindName, RoundKind]] = {
+    "train": TRAIN,
+    "calibrate": CALIBRATE,
+    "vote": VOTE,
+    "solve": SOLVE,
+    "masked_solve": MASKED_SOLVE,
+    "score": SCORE,
+    "tune": TUNE,
+}
 _BY_CODE: Final[Mapping[str, RoundKind]] = {kind.name: kind for kind in (TRAIN, CALIBRATE, VOTE, SOLVE, SCORE, TUNE)}
 
 
 def of_job(job: Job) -> tuple[RoundKind, ...]:
     """Return the kinds that a job runs, the most urgent first. The first is its main kind."""
-    if job.solves:
-        return (MASKED_SOLVE,) if job.helpers else (SOLVE, SCORE, TUNE)
-    return (VOTE,) if job.private else (TRAIN, CALIBRATE)
+    return tuple(_BY_NAME[name] for name in job.strategy.kinds)
 
 
 def of_round(row: Round) -> RoundKind:

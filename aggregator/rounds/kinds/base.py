@@ -114,6 +114,8 @@ class RoundKind(ABC):
         is_sampled: whether a few devices stand for all. A leaf then selects only as many as its root asks for.
         carries_over: whether late updates can be merged in the next round.
         trains_classifier: whether devices that can only train the classifier do so.
+        uploads_take_turns: whether uploads wait for each other in a queue of their kind.
+        has_accuracy: whether an update's accuracy is that of the job's model, and so belongs in a device's history.
         helpers_need: the capability that helpers need to unmask a total.
         total_reveals: whether two unmasked totals together would reveal a device.
     """
@@ -127,6 +129,8 @@ class RoundKind(ABC):
     is_sampled: ClassVar[bool] = False
     carries_over: ClassVar[bool] = False
     trains_classifier: ClassVar[bool] = False
+    uploads_take_turns: ClassVar[bool] = True
+    has_accuracy: ClassVar[bool] = False
     helpers_need: ClassVar[str] = ""
     total_reveals: ClassVar[bool] = False
 

@@ -56,6 +56,8 @@ class Train(WeightKind):
     """The main kind of a job that trains its classifier."""
 
     name = RoundCode.TRAIN
+    uploads_take_turns = False
+    has_accuracy = True
     sent = "what they learned"
     carries_over = trains_classifier = True
 
@@ -200,7 +202,7 @@ class Train(WeightKind):
         root = context.fleet.root
         policy = release.of(context.job)
         made = Model(version=number, digest=current.candidate, rung=TOP_RUNG, backbone="")
-        made.precisions = policy.precisions(context.models.read(made.digest))
+        made.precisions = sorted(context.models.read(made.digest).profiles)
         with context.store.reading() as session:
             choices = assignment.choose_all(session, job, made.precisions, over=number == job.last_round)
             to_run = policy.to_run(session, number, made.precisions)

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from bitfleet.aggregator.settings.job import TOP
+from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.settings.presets import Preset
 from bitfleet.protocol.model.precision import Precision, join
 from bitfleet.protocol.model.rungs import needs_training

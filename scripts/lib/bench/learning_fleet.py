@@ -21,7 +21,7 @@ from bench.learning_runs import Outcome, Run, Score
 from bitfleet.aggregator import config
 from bitfleet.aggregator.models import scores
 from bitfleet.aggregator.pretrained import cache
-from bitfleet.aggregator.settings.job import TOP
+from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.storage import tables
 from bitfleet.aggregator.storage.tables import Round
 from bitfleet.aggregator.tasks.planning import terms_of

@@ -7,8 +7,8 @@ from bitfleet.aggregator.allocation.options import Common, Member
 from bitfleet.aggregator.allocation.rungs import expected
 from bitfleet.aggregator.allocation.savings import credited, savings
 from bitfleet.aggregator.dashboard.words import bits_and_pixels
-from bitfleet.aggregator.settings.defaults import of_new
-from bitfleet.aggregator.settings.job import TOP
+from bitfleet.aggregator.settings.defaults import of_pretrained
+from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.storage.records import DeviceChoice
 from bitfleet.edge.board_check.synthetic import NETWORK
 from bitfleet.export.passes import to_onnx
@@ -18,7 +18,7 @@ from bitfleet.protocol.costs.speed import predicted_ms
 from bitfleet.protocol.model.rungs import parse_rung
 
 DEFAULT = networks.parse(NETWORK)
-RUNGS = tuple(map(parse_rung, of_new(solves=True, starts=True, network=DEFAULT)["precisions"]))
+RUNGS = tuple(map(parse_rung, of_pretrained(DEFAULT)["precisions"]))
 
 
 def sentences(rungs=RUNGS, **known) -> dict[str, str]:

@@ -10,7 +10,7 @@ from bitfleet.aggregator.ladder import requests
 from bitfleet.aggregator.ladder.training import history
 from bitfleet.aggregator.models import calibrating, quantizing
 from bitfleet.aggregator.policy.reasons import Why
-from bitfleet.aggregator.settings.job import TOP
+from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.protocol.wire.messages import Offer, Telemetry
 
 

@@ -11,7 +11,7 @@ from sklearn.datasets import load_sample_images
 
 from bitfleet.aggregator.errors import StartError
 from bitfleet.aggregator.pretrained.network import CONFIG, WEIGHTS, load
-from bitfleet.aggregator.settings.defaults import of_new
+from bitfleet.aggregator.settings.defaults import of_pretrained
 from bitfleet.export import ort
 from bitfleet.export.calibration.calibrate import stepped
 from bitfleet.export.check import check
@@ -101,7 +101,7 @@ def test_other_weights_are_rejected(tmp_path, arrays) -> None:
 def test_a_network_is_found_by_its_title_and_gets_its_ladder(network) -> None:
     assert pretrained_named(network.title) is pretrained_of(network.imported) is network
     table = network.family(input_shape=parse(network.imported).input_shape)
-    assert of_new(solves=True, starts=True, network=table)["precisions"] == list(network.rungs)
+    assert of_pretrained(table)["precisions"] == list(network.rungs)
 
 
 def test_an_unknown_name_lists_the_networks() -> None:

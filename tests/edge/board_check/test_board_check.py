@@ -63,7 +63,7 @@ def doctor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Doctor:
 def test_the_synthetic_models_are_those_of_a_default_fleet() -> None:
     network = networks.parse(layout_spec(DEFAULT_ARCHITECTURE.replace("classes=1000", "classes=10")))
     assert network.spec == NETWORK
-    assert tuple(defaults.of_new(solves=True, starts=True, network=network)["precisions"]) == RUNGS
+    assert tuple(defaults.of_pretrained(network)["precisions"]) == RUNGS
 
 
 @pytest.mark.parametrize("rung", RUNGS[::2])

@@ -11,7 +11,7 @@ from bitfleet.aggregator import classes, health
 from bitfleet.aggregator.health import Kind, Problem
 from bitfleet.aggregator.ladder.sums import wanted_sums
 from bitfleet.aggregator.models import backbone, versions
-from bitfleet.aggregator.settings.job import TOP
+from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.local.stand_in import BIRTH
 from bitfleet.protocol.classifier import feature_sums, held_out
