@@ -20,7 +20,7 @@ import numpy.typing as npt
 from bitfleet.aggregator import background, draft
 from bitfleet.aggregator.leaves.client import RootClient
 from bitfleet.aggregator.leaves.messages import LeafBackbone, LeafLadder
-from bitfleet.aggregator.leaves.registry import Leaves
+from bitfleet.aggregator.leaves.peers import Peers
 from bitfleet.aggregator.merge.global_model import ModelFiles
 from bitfleet.aggregator.mqtt.presence import Presence, Rival
 from bitfleet.aggregator.policy.reasons import Wait
@@ -184,8 +184,7 @@ class FleetContext:
         keep: limits for old files.
         duplicates: detects two devices with one name and key.
         log_requests: pending requests for device logs.
-        root: the root aggregator, if this is one of its leaves.
-        leaves: the leaf aggregators, if this is their root.
+        peers: the fleet's other aggregators.
         jobs: by name; each `JobContext` adds itself, unless `is_listed` is false.
         presence: when devices were last heard from.
         rival: detects another aggregator of this name on the broker.
@@ -215,8 +214,7 @@ class FleetContext:
     keep: Keep = field(default_factory=Keep)
     duplicates: Duplicates = field(default_factory=Duplicates)
     log_requests: LogRequests = field(default_factory=LogRequests)
-    root: RootClient | None = None
-    leaves: Leaves | None = None
+    peers: Peers = field(default_factory=Peers)
     jobs: dict[str, "JobContext"] = field(default_factory=dict)
     broker_is_down: Callable[[], bool] = lambda: False
     well_since: float = 0.0
@@ -227,6 +225,11 @@ class FleetContext:
     def __post_init__(self) -> None:
         self.presence = Presence(self.monotonic)
         self.rival = Rival(self.topics.fleet, self.monotonic)
+
+    @property
+    def root(self) -> RootClient | None:
+        """The root aggregator, if this is one of its leaves. Prefer a method of `peers` to testing this."""
+        return self.peers if isinstance(self.peers, RootClient) else None
 
     @cached_property
     def space(self) -> Space:
@@ -327,7 +330,7 @@ class JobContext:
 
     def leaf_ladders(self, *, online: bool = True) -> dict[str, LeafLadder]:
         """Return each leaf's part in the ladder, by default only of those that are online. Empty except on a root."""
-        return self.fleet.leaves.ladders(self.name, online=online) if self.fleet.leaves else {}
+        return self.fleet.peers.ladders(self.name, online=online)
 
     def leaf_backbones(self, backbone: str) -> dict[str, LeafBackbone]:
         """Return the online leaves' reports on a backbone."""

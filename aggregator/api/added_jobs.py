@@ -14,7 +14,6 @@ from bitfleet.aggregator.members import labels, placing
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import backbone, ratings, versions
 from bitfleet.aggregator.pretrained import credit
-from bitfleet.aggregator.pretrained.layout import has_layout
 from bitfleet.aggregator.settings import defaults, initial_model
 from bitfleet.aggregator.settings.inheritance import inherit
 from bitfleet.aggregator.settings.job import Job
@@ -93,7 +92,7 @@ def _check(fleet: FleetContext, name: str, groups: Sequence[str]) -> None:
         f"job {name} exists already": name in fleet.jobs,
         "; ".join(taken): bool(taken),
         f"a fleet has at most {MOST} jobs": len(fleet.jobs) >= MOST,
-        "a fleet with leaf aggregators gets its jobs from the root's settings file": bool(fleet.root or fleet.leaves),
+        "a fleet with leaf aggregators gets its jobs from the root's settings file": not fleet.peers.is_alone,
         "a fleet with private rounds or masked sums gets its jobs from its settings file": is_protected,
     }
     if objection := next((text for text, applies in objections.items() if applies), ""):

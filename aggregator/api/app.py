@@ -35,10 +35,8 @@ from bitfleet.aggregator.api import (
     routes,
 )
 from bitfleet.aggregator.api.agent_routes import PATH as AGENTS
-from bitfleet.aggregator.api.auth import AdmitFromRoot
 from bitfleet.aggregator.api.client import API
 from bitfleet.aggregator.api.context import ApiContext
-from bitfleet.aggregator.api.leaf_routes import LeafRequests
 from bitfleet.aggregator.api.routing import open_to_all
 from bitfleet.aggregator.api.timing_routes import timing
 from bitfleet.aggregator.security.keyring import SERVER, Keyring
@@ -96,16 +94,12 @@ def build_app(api: ApiContext) -> FastAPI:
     )
     app.state.api = api
     app.state.browser_user = lambda _: ANONYMOUS
-    if api.fleet.leaves is not None:
-        app.state.leaf_requests = LeafRequests(api.fleet.leaves)
     problems.install(app)
-    app.add_exception_handler(leaf_routes.AtLeaf, leaf_routes.answer_of_leaf)
     for router in ROUTERS:
         app.include_router(router)
     app.add_middleware(AnswerHead)
     app.add_middleware(BodyLimit)
-    if api.fleet.root is not None:
-        app.add_middleware(AdmitFromRoot, api.fleet.root)
+    leaf_routes.install(app, api.fleet.peers)
     return app
 
 

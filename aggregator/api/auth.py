@@ -110,8 +110,8 @@ def still_authorized(request: Request, authorization: Bearer = "") -> Callable[[
     """Return a function that checks whether a streaming request is still authorized."""
     api: ApiContext = request.app.state.api
     needed = least(request.scope["route"].name)
-    if (visitor := sent_by_root(request)) and api.fleet.root:
-        return partial(api.fleet.root.vouches_for, visitor)
+    if visitor := sent_by_root(request):
+        return partial(api.fleet.peers.vouches_for, visitor)
     digest = digest_of(_token(authorization))
     return lambda: api.holder(digest).may(needed)
 

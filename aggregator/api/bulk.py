@@ -30,7 +30,7 @@ from bitfleet.aggregator.api.leaf_routes import LeafSilent, requests_of
 from bitfleet.aggregator.api.routing import MISSING, writing_router
 from bitfleet.aggregator.api.words import some_of
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.leaves.registry import Leaf
+from bitfleet.aggregator.leaves.peers import Leaf
 from bitfleet.aggregator.members import labels
 from bitfleet.aggregator.storage.audit import AuditedCommand
 from bitfleet.aggregator.storage.tables import Device
@@ -105,10 +105,11 @@ def cancel_change(api: ApiDep) -> CancelAnswer:
 
 
 def _run_everywhere(api: ApiContext, request: Request, selection: Selection, change: Change) -> ChangeAnswer:
-    if api.fleet.leaves is None:
+    leaves = api.fleet.peers.all()
+    if not leaves:
         return run(api, selection, change)
     aggregators: dict[str, Aggregator] = {"": partial(run, api, change=change)}
-    aggregators |= {leaf.name: partial(_ask, request, leaf) for leaf in api.fleet.leaves.all()}
+    aggregators |= {leaf.name: partial(_ask, request, leaf) for leaf in leaves}
     previews, silent = _previews(aggregators, selection)
     unknown = _unknown(selection, list(previews.values()), silent)
     found = [effect for preview in previews.values() for effect in preview.effects]

@@ -245,7 +245,7 @@ def _shortages(session: JobSession, fleet: FleetContext, rows: Sequence[Device],
         rows = [row for row in rows if row.job != fleet.job_of_group(change.group)]
     elif not isinstance(change, SetQuarantine | Revoke):
         return
-    if fleet.root or fleet.leaves:  # devices of other aggregators count, too
+    if not fleet.peers.is_alone:  # devices of other aggregators count, too
         return
     for context, leaving in _by_job(session, fleet, [row for row in rows if not row.quarantined]):
         active = select(func.count()).where(devices.belongs(session), Device.quarantined == "")

@@ -44,9 +44,10 @@ def devices(
     else:
         with api.context.store.reading() as session:
             page = queries.device_views(session, api.fleet, window, only)
-    if api.fleet.leaves is not None and not page.next:
+    leaves = api.fleet.peers.all()
+    if leaves and not page.next:
         query = {"name": name, "status": status, "precision": precision, "group": group, "job": job}
-        page = from_thread.run(leaf_routes.with_devices_of_leaves, request, api.fleet.leaves, page, window, query)
+        page = from_thread.run(leaf_routes.with_devices_of_leaves, request, leaves, page, window, query)
     return pager.show(page)
 
 

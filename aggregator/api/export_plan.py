@@ -11,7 +11,7 @@ from sqlalchemy import select
 from bitfleet.aggregator import devices, ladder
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.ladder import activity, freshness, requests, status, work
+from bitfleet.aggregator.ladder import activity, freshness, requests, status
 from bitfleet.aggregator.ladder.activity import RungActivity
 from bitfleet.aggregator.ladder.sums import wanted_sums
 from bitfleet.aggregator.ladder.training import paused_training
@@ -19,7 +19,7 @@ from bitfleet.aggregator.models import card_facts, export_set, forgotten, quanti
 from bitfleet.aggregator.models.export_order import BoardCost, Order
 from bitfleet.aggregator.policy.freshness import Freshness
 from bitfleet.aggregator.policy.reasons import LEAF, Wait, Why, some_of
-from bitfleet.aggregator.rounds import eligibility
+from bitfleet.aggregator.rounds import eligibility, schedulers
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_sums
 from bitfleet.aggregator.storage.store import JobSession
@@ -166,7 +166,7 @@ def _can_advance(view: FleetView, row: Model, assessed: Freshness) -> bool:
     session = view.session
     context = view.context
     is_failing = context.failure or failed_in_a_row(session) or not wanted_sums.has_files(session, context, row)
-    if is_failing or not work.has_ladder(context):
+    if is_failing or not schedulers.of(context).plans_rungs:
         return False
     if wanted_sums.has_changed(session, context, row) or wanted_sums.can_ask(view, row):
         return True

@@ -32,12 +32,12 @@ def set_budget(fleet: FleetContext, device: str, joules: float | str | None) -> 
 
 def forget_leaf(fleet: FleetContext, name: str) -> None:
     """Remove a leaf aggregator that will not come back."""
-    leaf = fleet.leaves.get(name) if fleet.leaves else None
-    if fleet.leaves is None or leaf is None:
+    leaf = fleet.peers.get(name)
+    if leaf is None:
         raise CommandRefused(Fault.NOT_FOUND, f"leaf aggregator {name!r} is not known")
     if leaf.is_there:
         raise CommandRefused(Fault.CONFLICT, f"leaf aggregator {name} is running: stop it first")
-    fleet.leaves.forget(name)
+    fleet.peers.forget(name)
 
 
 def set_training_budget(fleet: FleetContext, device: str, joules: float | None) -> None:

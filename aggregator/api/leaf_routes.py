@@ -3,7 +3,7 @@
 import asyncio
 import ssl
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from http import HTTPStatus
 from typing import Any, Final
@@ -12,7 +12,7 @@ from urllib.parse import parse_qs, quote, urlencode, urlsplit
 from anyio import from_thread
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
-from fastapi import APIRouter, Depends, HTTPException, Request
+from fastapi import APIRouter, Depends, FastAPI, HTTPException, Request
 from fastapi.responses import RedirectResponse, StreamingResponse
 from pydantic import BaseModel
 from starlette.responses import Response
@@ -20,12 +20,14 @@ from urllib3 import BaseHTTPResponse, HTTPHeaderDict
 
 from bitfleet.aggregator.api import device_schemas, fleet_commands, fleet_schemas, queries
 from bitfleet.aggregator.api.async_http import ERRORS, AsyncRequest
-from bitfleet.aggregator.api.auth import ApiDep, signed_in
+from bitfleet.aggregator.api.auth import AdmitFromRoot, ApiDep, signed_in
 from bitfleet.aggregator.api.client import API, following
 from bitfleet.aggregator.api.paging import LARGEST, BadCursor, Page, Window
 from bitfleet.aggregator.api.routing import MISSING, DeviceName, found, reading_router, writing_router
 from bitfleet.aggregator.leaves import passes
-from bitfleet.aggregator.leaves.registry import Leaf, Leaves
+from bitfleet.aggregator.leaves.client import RootClient
+from bitfleet.aggregator.leaves.peers import Leaf, Peers
+from bitfleet.aggregator.leaves.registry import Leaves
 from bitfleet.aggregator.security.roles import Actor
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.protocol.wire.enrolment import fingerprint
@@ -171,6 +173,15 @@ def _returned_headers(answer: BaseHTTPResponse) -> Iterator[tuple[bytes, bytes]]
             yield name.encode("latin-1"), value.encode("latin-1")
 
 
+def install(app: FastAPI, peers: Peers) -> None:
+    """Let a root's app forward requests, and a leaf's accept them. Call this after adding all other middleware."""
+    app.add_exception_handler(AtLeaf, answer_of_leaf)
+    if isinstance(peers, Leaves):
+        app.state.leaf_requests = LeafRequests(peers)
+    if isinstance(peers, RootClient):
+        app.add_middleware(AdmitFromRoot, peers)
+
+
 @reading.get("/leaves")
 def leaves(api: ApiDep) -> list[fleet_schemas.LeafView]:
     """List the leaf aggregators of a root, by name."""
@@ -191,7 +202,7 @@ def leaf_page(name: DeviceName) -> RedirectResponse:
 @handed_on.api_route("/leaves/{name}/{path:path}", methods=list(METHODS))
 async def of_leaf(api: ApiDep, request: Request, name: DeviceName, path: str) -> Response:
     """Forward a request to a leaf aggregator, which checks the user's role itself."""
-    leaf = found(api.fleet.leaves.get(name) if api.fleet.leaves else None, f"leaf aggregator {name!r}")
+    leaf = found(api.fleet.peers.get(name), f"leaf aggregator {name!r}")
     return await requests_of(request).hand_on(leaf, _user(request), request, f"/{path}")
 
 
@@ -208,22 +219,23 @@ def at_its_leaf(api: ApiDep, request: Request) -> None:
     Raises:
         AtLeaf: handled by `answer_of_leaf`.
     """
-    name = request.path_params.get("name")
-    if api.fleet.leaves is None or name is None:
+    name: str = request.path_params.get("name", "")
+    leaves = api.fleet.peers.in_order_for(name) if name else []
+    if not leaves:
         return
     with api.fleet.store.reading() as session:
         if session.get(Device, name) is not None:
             return
-    leaf = from_thread.run(_find, request, api.fleet.leaves, name)
+    leaf = from_thread.run(_find, request, leaves, name)
     if leaf is not None:
         raise AtLeaf(leaf)
 
 
-async def _find(request: Request, leaves: Leaves, device: str) -> Leaf | None:
+async def _find(request: Request, leaves: Sequence[Leaf], device: str) -> Leaf | None:
     """Find the leaf that knows a device, preferring one that has not revoked it."""
     away = list[str]()
     revoked = None
-    for leaf in leaves.in_order_for(device):
+    for leaf in leaves:
         try:
             answer = await requests_of(request).get(leaf, _user(request), f"/devices/{device}", {})
         except LeafSilent:
@@ -254,12 +266,16 @@ def is_in_leaves(window: Window) -> bool:
 
 
 async def with_devices_of_leaves(
-    request: Request, leaves: Leaves, page: Page[device_schemas.DeviceView], window: Window, query: Mapping[str, str]
+    request: Request,
+    leaves: Sequence[Leaf],
+    page: Page[device_schemas.DeviceView],
+    window: Window,
+    query: Mapping[str, str],
 ) -> Page[device_schemas.DeviceView]:
     """Fill a page with devices from each leaf in turn. The cursor holds the leaf's name and the leaf's cursor."""
     begin, _, cursor = window.cursor.partition(OF_LEAF) if is_in_leaves(window) else ("", "", "")
     rows = page.rows
-    for leaf in leaves.all():
+    for leaf in leaves:
         if leaf.name < begin:
             continue
         left = (window.limit or LARGEST) - len(rows)

@@ -16,7 +16,7 @@ from bitfleet.aggregator.api.leaf_routes import at_its_leaf
 from bitfleet.aggregator.api.problems import documented
 from bitfleet.aggregator.api.routing import COMMAND_PROBLEMS, MISSING, DeviceName, open_to_all, writing_router
 from bitfleet.aggregator.context import FleetContext
-from bitfleet.aggregator.leaves.registry import NoLeaf
+from bitfleet.aggregator.leaves.peers import NoLeaf
 from bitfleet.aggregator.members import joining
 from bitfleet.aggregator.mqtt.broker import BrokerUrl
 
@@ -68,9 +68,8 @@ def join(api: ApiDep, body: members.JoinRequest, request: Request, response: Res
 
 
 def _redirect_to_leaf(fleet: FleetContext, device: str, leaf: joining.LeafToken) -> JSONResponse:
-    assert fleet.leaves is not None
     try:
-        address, token = fleet.leaves.invite(device, leaf.secret, leaf.group)
+        address, token = fleet.peers.invite(device, leaf.secret, leaf.group)
     except (NoLeaf, DBAPIError) as error:
         raise HTTPException(HTTPStatus.SERVICE_UNAVAILABLE, str(error).partition("\n")[0]) from error
     detail = f"this device belongs to the leaf aggregator at {address}; update its agent to follow the redirect"

@@ -339,7 +339,10 @@ def restore(api: JobApiDep, version: Number) -> RestoreAnswer:
         restored = session.get_one(Model, number)
     aborted = before is not None and before.ending == Ending.ABORTED_FOR_RESTORE
     return RestoreAnswer(
-        round=number, aborted=number - 1 if aborted else 0, is_solved=bool(restored.backbone), is_pending=not restored.released
+        round=number,
+        aborted=number - 1 if aborted else 0,
+        is_solved=bool(restored.backbone),
+        is_pending=not restored.released,
     )
 
 

@@ -50,7 +50,6 @@ from bitfleet.aggregator.storage.tables import (
 from bitfleet.aggregator.tasks import newest_round, quarantine
 from bitfleet.protocol.errors import Unsupported
 from bitfleet.protocol.model.rung_names import parse_typed, stored_name
-from bitfleet.protocol.networks import pretrained_of
 from bitfleet.protocol.wire.messages import Purpose, Status
 
 RECEIPTS_SHOWN = 50
@@ -227,7 +226,7 @@ def leaf_views(fleet: FleetContext) -> list[fleet_schemas.LeafView]:
             online=leaf.report.online if leaf.is_there else 0,
             problems=len(leaf.report.problems),
         )
-        for leaf in (fleet.leaves.all() if fleet.leaves else ())
+        for leaf in fleet.peers.all()
     ]
 
 

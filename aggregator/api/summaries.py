@@ -19,7 +19,7 @@ from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import PORTION
 from bitfleet.aggregator.health import Problem, headline, labels
 from bitfleet.aggregator.ladder.activity import of_rungs
-from bitfleet.aggregator.leaves.registry import Leaf
+from bitfleet.aggregator.leaves.peers import Leaf
 from bitfleet.aggregator.maintenance import retention
 from bitfleet.aggregator.models import deployed, evaluation, release, versions
 from bitfleet.aggregator.models.deployed import Deployed
@@ -206,7 +206,7 @@ def leaf_devices(fleet: FleetContext, job: str) -> Counter[str]:
 
 def _at_leaves(fleet: FleetContext, job: str) -> Iterator[tuple[Leaf, SummaryView]]:
     """Yield each leaf aggregator with its latest summary."""
-    for leaf in fleet.leaves.all() if fleet.leaves else ():
+    for leaf in fleet.peers.all():
         if (found := leaf.report.jobs.get(job)) and found.summary:
             yield leaf, SummaryView.model_validate(found.summary)
 

@@ -82,10 +82,6 @@ def accuracy_basis(choice: DeviceChoice) -> str:
     return "Accuracy has not been measured for each precision, so more bits are assumed to be better."
 
 
-def has_energy_bars(choice: DeviceChoice) -> bool:
-    return choice.is_on_ladder
-
-
 def rung_heading(has_rungs: object) -> str:
     """A job that trains from scratch has only precisions."""
     return "rung" if has_rungs else "precision"

@@ -18,8 +18,8 @@ from bitfleet.aggregator.budgets.round_bits import Bits, RoundCost
 from bitfleet.aggregator.budgets.training_budget import COST_KNOWN_S, Account
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.pretrained.credit import last_move
-from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import TOP_RUNG, Device, Round, RoundCode, Task, Update
 from bitfleet.aggregator.tasks import offer_of

@@ -25,7 +25,6 @@ from bitfleet.aggregator.classes.growing import Doubt, GrowingList, begun
 from bitfleet.aggregator.classes.lists import ClassList, Proposal, agreed, own_names
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import AggregatorError, CommandRefused, Fault
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage import columns, entries, outbox
 from bitfleet.aggregator.storage.queries import once_per_reading
 from bitfleet.aggregator.storage.store import JobSession, per_job
@@ -88,8 +87,6 @@ def for_models(session: JobSession) -> tuple[str, ...] | None:
         is_solved = exists().where(columns.ROUND_HELD_OUT != "")
         return found.titles[: max(found.classes, default=-1) + 1] if session.scalar(select(is_solved)) else None
     return None if found is None or found.names == positions(len(found.names)) else found.names
-
-
 
 
 def grows(session: JobSession) -> bool:
@@ -203,8 +200,6 @@ def settle(context: JobContext) -> None:
 
     A growing list is extended with new classes from leaf aggregators and sent to all devices.
     """
-    if context.fleet.root is not None:
-        return
     with context.store.reading() as session:
         found = known(session)
     if found is None:
@@ -234,8 +229,7 @@ def _begin(context: JobContext) -> None:
 
 def _grow(context: JobContext, before: GrowingList) -> None:
     """Check all devices for new classes, after startup and when leaves report. Each is also checked as it connects."""
-    leaves = context.fleet.leaves
-    reported = leaves.classes(context.name) if leaves is not None else []
+    reported = context.fleet.peers.classes(context.name)
     found = before
     if _REPORTED.get(context) != reported:
         with context.store.reading() as session:
@@ -259,7 +253,11 @@ def name_classes(context: JobContext, names: Sequence[str]) -> None:
     with context.store.reading() as session:
         before = known(session)
         has_begun = session.scalar(select(exists().select_from(Round)))
-    new = GrowingList.of(names, outputs, confirmed=True) if context.job.strategy.classes_grow else ClassList(names, confirmed=True)
+    new = (
+        GrowingList.of(names, outputs, confirmed=True)
+        if context.job.strategy.classes_grow
+        else ClassList(names, confirmed=True)
+    )
     if isinstance(before, GrowingList):
         new = _allowed(partial(before.called, names))
     elif before and has_begun:
@@ -276,8 +274,7 @@ def change_class(context: JobContext, name: str, same_as: str = "", new_name: st
     """
     if not context.job.strategy.classes_grow:
         raise CommandRefused(Fault.CONFLICT, "this job's classes are fixed: name all of them, in order")
-    if context.fleet.root is not None:
-        raise CommandRefused(Fault.CONFLICT, "this is a leaf aggregator: manage classes at its root")
+    context.fleet.peers.refuse_at_leaf("this is a leaf aggregator: manage classes at its root")
     with context.store.reading() as session:
         before = known(session)
         proposed = _all_proposals(session, context)
@@ -415,8 +412,7 @@ def _listeners(session: JobSession) -> Select[str]:
 
 def _all_proposals(session: JobSession, context: JobContext) -> tuple[Proposal, ...]:
     """Combine the proposals of local devices with those from leaf aggregators."""
-    leaves = context.fleet.leaves
-    others = leaves.classes(context.name) if leaves is not None else []
+    others = context.fleet.peers.classes(context.name)
     return tuple(
         sorted([*proposals(session), *(Proposal(**{**each, "names": tuple(each["names"])}) for each in others)])
     )

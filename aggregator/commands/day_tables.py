@@ -2,13 +2,12 @@
 
 from collections.abc import Callable, Mapping
 
-from bitfleet.aggregator.api.words import Json, day_joules, rung_heading
+from bitfleet.aggregator.api.words import Json, choice_heading, day_joules
 from bitfleet.aggregator.commands.console import bar
 from bitfleet.aggregator.storage.records import Alternative, DeviceChoice
 from bitfleet.common.number_formats import figure, size
 from bitfleet.common.terminal import Table, shown
 from bitfleet.protocol.model.rung_names import RungNamer
-from bitfleet.aggregator.api.words import choice_heading, has_energy_bars
 
 
 def day_table(day: Json, used_j: float | None) -> Table:
@@ -49,7 +48,7 @@ def detailed_table(day: Json | None, choice: DeviceChoice, accuracies: Mapping[s
         "traffic/month": lambda need: "" if need.download_bytes is None else size(need.download_bytes),
         "exceeds": lambda need: ", ".join(need.exceeds),
     }
-    if day and has_energy_bars(choice) and (most_j := max(days_j.values())):
+    if day and choice.is_on_ladder and (most_j := max(days_j.values())):
         columns["energy"] = lambda need: bar(days_j[need.precision], most_j, day["limit_j"])
     table = Table(*columns)
     for need in needs:

@@ -15,6 +15,7 @@ from bitfleet.aggregator.allocation.savings import credited
 from bitfleet.aggregator.api.columns import Columns
 from bitfleet.aggregator.api.words import (
     Json,
+    accuracy_basis,
     ago,
     expected_accuracies,
     model_accuracy,
@@ -54,7 +55,6 @@ from bitfleet.common.spelling import spell
 from bitfleet.common.terminal import console, say, shown
 from bitfleet.protocol.model.rung_names import parse_typed
 from bitfleet.protocol.wire.messages import NEEDS_OPERATOR
-from bitfleet.aggregator.api.words import accuracy_basis
 
 
 class DeviceState(StrEnum):

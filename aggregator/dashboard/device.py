@@ -16,6 +16,7 @@ from bitfleet.aggregator.api.day_views import DayView, RungDayView
 from bitfleet.aggregator.api.device_schemas import DeviceAgentView, DeviceDetail, Receipt, limit_j
 from bitfleet.aggregator.api.ladder import LadderView, ladder_view
 from bitfleet.aggregator.api.words import (
+    choice_heading,
     day_joules,
     expected_accuracies,
     model_title,
@@ -61,7 +62,6 @@ from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Export, Round, Update
 from bitfleet.aggregator.tasks.quarantine import Cause
 from bitfleet.common.number_formats import plural
-from bitfleet.aggregator.api.words import choice_heading
 
 PACE_ROUNDS: Final = 5
 PACE_SAMPLE: Final = 100

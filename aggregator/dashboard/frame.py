@@ -121,8 +121,8 @@ def _draw_top(context: PageContext, page: Page) -> None:
                 for _ in range(4):
                     box(tag="i")
             say(context.api.fleet.topics.fleet)
-            if context.api.fleet.root:
-                say(f"leaf {context.api.fleet.root.name}", "soft small")
+            if own_title := context.api.fleet.peers.title:
+                say(own_title, "soft small")
         with box("nav", "nav") as navigation:
             navigation.props["aria-label"] = "Pages"
             for title, target in NAVIGATION.items():

@@ -159,7 +159,7 @@ def _model(model: RunningModel) -> None:
 
 
 def _offer_job(context: PageContext, view: View) -> None:
-    if context.may("add_job") and not (context.api.fleet.root or context.api.fleet.leaves):
+    if context.may("add_job") and context.api.fleet.peers.is_alone:
         offer(context, "add_job", "Add job", dialogs.add_job(view.groups))
 
 

@@ -120,8 +120,8 @@ class Sessions:
         """Return the user signed in here, at the root or in Home Assistant, with their current role, or ANONYMOUS."""
         if visit := visit_of(connection):
             return visit.actor
-        if (visitor := sent_by_root(connection)) and self._api.fleet.root:
-            return visitor if self._api.fleet.root.vouches_for(visitor) else ANONYMOUS
+        if visitor := sent_by_root(connection):
+            return visitor if self._api.fleet.peers.vouches_for(visitor) else ANONYMOUS
         session = self._known.get(self._key_of(connection))
         if session is None or not self._is_valid(session):
             return ANONYMOUS

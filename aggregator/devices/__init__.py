@@ -10,7 +10,6 @@ from sqlalchemy import ColumnElement, func, select, true
 from sqlalchemy.orm import defer
 
 from bitfleet.aggregator.allocation import days
-from bitfleet.aggregator.pretrained.layout import has_layout
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.job_state import stored_devices

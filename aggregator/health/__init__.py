@@ -44,7 +44,7 @@ def current(session: JobSession, fleet: FleetContext) -> list[Problem]:
 
     Also updates `fleet.well_since`.
     """
-    leaves = fleet.leaves.all() if fleet.leaves else ()
+    leaves = fleet.peers.all()
     of_leaves = [_of_leaf(leaf.name, each) for leaf in leaves if leaf.is_there for each in leaf.report.problems]
     before = session.job
     of_budgets = list[Problem]()
@@ -58,10 +58,14 @@ def current(session: JobSession, fleet: FleetContext) -> list[Problem]:
     found = [*find(facts), *of_labels, *of_leaves]
     for name, context in fleet.jobs.items():
         session.enter(name)
-        own = [*accuracy.problems(session, context, of_leaves), *breakdowns.problems(session, context)]
+        own = [
+            *accuracy.problems(session, context, of_leaves),
+            *breakdowns.problems(session, context, is_leaf=facts.is_leaf),
+        ]
         own += differences.problems(session, context, [*found, *own])
-        own += site_classes.problems(session, context)
-        own += camera_folders.problems(session, context)
+        if not facts.is_leaf:  # only the root knows all classes, and manages them
+            own += site_classes.problems(session, context)
+            own += camera_folders.problems(session, context)
         own += unknown.problems(session, context)
         found += (of_job(each, name, len(fleet.jobs)) for each in own)
     session.enter(before)

@@ -1,6 +1,6 @@
 """Problems that stop a job from learning: rounds that keep failing, and files that cannot be rebuilt."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from sqlalchemy import select
@@ -17,7 +17,7 @@ from bitfleet.aggregator.policy.reasons import LEAF, some_of
 from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import MAIN, MASKED, Bundle, Device, DeviceSums, Pause
+from bitfleet.aggregator.storage.tables import MAIN, MASKED, Bundle, Device, DeviceSums, Pause, Round
 from bitfleet.common.number_formats import plural
 from bitfleet.common.spelling import spell
 
@@ -28,7 +28,8 @@ STUCK_S: Final = 10.0
 CHECK_LOG: Final = "Check the aggregator's log. Devices keep running their models."
 
 
-def problems(session: JobSession, context: JobContext) -> Iterator[Problem]:
+def problems(session: JobSession, context: JobContext, *, is_leaf: bool = False) -> Iterator[Problem]:
+    """A leaf's rounds also fail when its root goes on without it, so only the root counts failures."""
     yield from aggregator_problems(context)
     yield from _lost_files(session, context)
     yield from _lost_sums(session, context)
@@ -37,7 +38,7 @@ def problems(session: JobSession, context: JobContext) -> Iterator[Problem]:
     if context.job.helpers:
         yield from _missing_under_masks(session, context)
     if not (context.lost or context.fleet.blobs.awaited or session.get(Pause, ())):
-        yield from _failing(session, context)
+        yield from _failing(context, () if is_leaf else tasks.failed_in_a_row(session))
 
 
 def _lost_files(session: JobSession, context: JobContext) -> Iterator[Problem]:
@@ -111,14 +112,13 @@ def _missing_under_masks(session: JobSession, context: JobContext) -> Iterator[P
     yield Problem(Kind.MISSING_PICTURES, Severity.WARNING, summary, remedy, devices=names)
 
 
-def _failing(session: JobSession, context: JobContext) -> Iterator[Problem]:
+def _failing(context: JobContext, failed: Sequence[Round]) -> Iterator[Problem]:
     why, since = context.failure or ("", 0.0)
-    failed = tasks.failed_in_a_row(session)
     if why and abs(context.fleet.clock() - since) >= STUCK_S:
         yield Problem(Kind.FAILING, Severity.CRITICAL, f"Rounds do not move on: {why}", CHECK_LOG, since=since)
     elif quantizing.has_failed(context, str(TOP)):
         yield Problem(Kind.FAILING, Severity.CRITICAL, quantizing.progress(context, str(TOP)).rstrip("."), CHECK_LOG)
-    elif len(failed) >= REPEATS and context.fleet.root is None:
+    elif len(failed) >= REPEATS:
         count = f"{len(failed)}{' or more' * (len(failed) == tasks.COUNTED_FAILURES)}"
         summary = f"{count} rounds in a row have failed; the last: {failed[0].note}"
         command = spell("rounds")

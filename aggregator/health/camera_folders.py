@@ -16,9 +16,7 @@ from bitfleet.protocol.classifier.class_names import listed, quoted
 
 
 def problems(session: JobSession, context: JobContext) -> Iterator[Problem]:
-    """Yield at most one problem. A leaf aggregator leaves this to its root, which manages the classes."""
-    if not context.job.strategy.classes_grow or context.fleet.root is not None:
-        return
+    """Yield at most one problem."""
     known = classes.known(session)
     if not isinstance(known, GrowingList):
         return

@@ -18,11 +18,10 @@ from bitfleet.aggregator.health.problem import Kind, Problem, Severity
 from bitfleet.aggregator.health.wordings import subject
 from bitfleet.aggregator.ladder import freshness
 from bitfleet.aggregator.ladder.sums import wanted_sums
-from bitfleet.aggregator.ladder.work import has_ladder
 from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.policy.freshness import Change
 from bitfleet.aggregator.policy.reasons import Why
-from bitfleet.aggregator.rounds import eligibility
+from bitfleet.aggregator.rounds import eligibility, schedulers
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import MAIN, TOP_RUNG, Device, DeviceSums, Export, Model, Pause
@@ -140,7 +139,7 @@ def _differences(session: JobSession, context: JobContext) -> Iterator[Differenc
         return
     for row in in_use:
         yield from _of_sums(session, context, row)
-    if has_ladder(context):
+    if schedulers.of(context).plans_rungs:
         explained = {wait.rung for wait in context.waits if wait.why is Why.LACKS_ENERGY}
         for each in _of_versions(session, context, in_use):
             if each.kind is DriftKind.LAYERS or each.rung not in explained:  # withdrawn layers always matter

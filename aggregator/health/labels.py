@@ -59,15 +59,7 @@ def _describe_lost(session: JobSession, context: JobContext, objection: Objectio
 
 def describe_unchecked(context: JobContext) -> str:
     """Say which mistakes in labels this aggregator cannot find."""
-    if not context.job.solves:
-        return ""
-    if context.job.helpers:
-        return "Labels are not compared between devices, because their feature sums are masked."
-    if context.fleet.root is not None:
-        return "Labels are compared between this leaf's devices, but not with other devices or with test pictures."
-    if context.fleet.leaves and context.fleet.leaves.all():
-        return "The labels of each leaf aggregator are compared as a whole, so a mistake on one device may be missed."
-    return ""
+    return context.job.strategy.unchecked_labels(otherwise=context.fleet.peers.unchecked_labels)
 
 
 def without_explained(facts: FleetFacts, explained: Iterable[Problem]) -> FleetFacts:

@@ -87,7 +87,7 @@ def read(session: JobSession, fleet: FleetContext) -> FleetFacts:
         version=installed_version(),
         leaves=_leaves(fleet, now),
         is_leaf=fleet.root is not None,
-        exchange=next((side.complaint for side in (fleet.root, fleet.leaves) if side is not None), ""),
+        exchange=fleet.peers.complaint,
         without_clock=_without_clock(session, found),
         is_settling=fleet.presence.is_settling,
         broker_is_down=fleet.broker_is_down(),
@@ -101,7 +101,7 @@ def read(session: JobSession, fleet: FleetContext) -> FleetFacts:
 
 
 def _leaves(fleet: FleetContext, now: float) -> tuple[LeafFacts, ...]:
-    known = fleet.leaves.all() if fleet.leaves else ()
+    known = fleet.peers.all()
     return tuple(LeafFacts(leaf.name, leaf.report.members, leaf.is_there, now - leaf.seen_s) for leaf in known)
 
 
@@ -330,8 +330,8 @@ def _at_leaves(context: JobContext) -> int | None:
 
     Online devices count even if their leaf offers none: it may be waiting for more devices or for new pictures.
     """
-    leaves = context.fleet.leaves
-    if leaves is None or not leaves.all():
+    leaves = context.fleet.peers
+    if not leaves.all():
         return None
     reports = [
         leaf.report.jobs[context.name] for leaf in leaves.all() if leaf.is_there and context.name in leaf.report.jobs
@@ -341,7 +341,7 @@ def _at_leaves(context: JobContext) -> int | None:
 
 def _unable(session: JobSession, context: JobContext, newest: Round | None, members: int) -> Mapping[str, Exclusion]:
     """Find the devices that cannot take part in a first round. Empty as soon as enough others can."""
-    if MANY < members < context.job.least and context.fleet.leaves is None:
+    if MANY < members < context.job.least and not context.fleet.peers.expects_sums:
         return {}  # a large fleet is still joining, and is reported as too small anyway
     model = versions.newest(session)
     if model is None or model.version or (newest is not None and newest.state not in FINISHED):

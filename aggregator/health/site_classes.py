@@ -35,9 +35,7 @@ Pictures = Mapping[str, Counter[str]]
 
 
 def problems(session: JobSession, context: JobContext) -> Iterator[Problem]:
-    """Yield at most one problem. A leaf aggregator does not know which classes other devices have."""
-    if context.fleet.root is not None:
-        return
+    """Yield at most one problem."""
     top = versions.current(session)
     if not top.held_out or stored_devices.count_members(session) > MOST_DEVICES:
         return

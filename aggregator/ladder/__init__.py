@@ -71,5 +71,5 @@ def _in_order(session: JobSession, context: JobContext, names: set[str]) -> list
 
 
 def wanted_at_leaves(fleet: FleetContext, job: str) -> set[str]:
-    ladders = fleet.leaves.ladders(job, online=False) if fleet.leaves else {}
+    ladders = fleet.peers.ladders(job, online=False)
     return {name for each in ladders.values() for name in each.wanted}

@@ -47,8 +47,6 @@ class RungActivity:
 
 def of_rungs(session: JobSession, context: JobContext, also: Sequence[str] = ()) -> list[RungActivity]:
     """Describe the job's rungs from the top, and `also` these. Empty if it trains from scratch."""
-    if not context.job.rungs:
-        return []
     newest = versions.released(session) | {row.rung: row for row in versions.candidates(session)}
     requested = session.once(requests.stored)
     in_use = {TOP_RUNG, *ladder.in_demand(session, context)}
@@ -112,8 +110,8 @@ def _work(session: JobSession, context: JobContext, rung: str, rounds: Sequence[
 
 
 def _wait(session: JobSession, context: JobContext, rung: str, *, is_in_use: bool) -> Wait:
-    if context.fleet.root is not None:
-        return Wait(Why.FOLLOWS_ROOT, rung)
+    if wait := context.fleet.peers.wait_for_root(rung):
+        return wait
     if not is_in_use:
         running = quantizing.as_wait(context)
         return running if running and running.rung == rung else Wait(Why.UNUSED, rung)

@@ -25,9 +25,9 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.ladder import fixed_rungs, status
 from bitfleet.aggregator.ladder.places import Ladder, Place
 from bitfleet.aggregator.models import exports, versions
-from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.settings.mains import MAINS_J_PER_DAY
+from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_models, stored_tasks
 from bitfleet.aggregator.storage.records import DeviceChoice
@@ -116,8 +116,6 @@ def choose_rungs(session: JobSession, context: JobContext) -> set[str]:
     `choose_next_rungs` to do so.
     """
     job = context.job
-    if context.fleet.root is not None:
-        fixed_rungs.drop_unlisted(session, job)
     # Choosing again also passes on what others have left of a shared limit, which is worth more time.
     is_large = stored_devices.count_members(session) > (devices.PORTION if job.chooses_together else devices.PER_TURN)
     statuses = status.of_rungs(session, job, fixed_rungs.unlisted(session, job))

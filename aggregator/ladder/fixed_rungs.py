@@ -25,9 +25,11 @@ def checked_rung(context: JobContext, typed: str) -> Precision:
     job = context.job
     job.strategy.require_rungs(context.name)
     rung = rungs_at_precision(typed, job)[0] if integer_bits(typed) else parse_possible(typed, job)
-    if rung not in (*job.rungs, *job.precisions) and (rung.is_float or context.fleet.root is not None):
-        cause = "fp32 is" if rung.is_float else "behind a leaf aggregator, a rung is"
-        raise CommandRefused(Fault.CONFLICT, f"rung {typed!r}: {cause} available only if the job's precisions list it")
+    if rung not in (*job.rungs, *job.precisions):
+        if_listed = "available only if the job's precisions list it"
+        if rung.is_float:
+            raise CommandRefused(Fault.CONFLICT, f"rung {typed!r}: fp32 is {if_listed}")
+        context.fleet.peers.refuse_at_leaf(f"rung {typed!r}: behind a leaf aggregator, a rung is {if_listed}")
     return rung
 
 

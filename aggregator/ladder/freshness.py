@@ -60,8 +60,7 @@ def _present(session: JobSession, row: Model, context: JobContext | None) -> Pre
 
 def _outdated_leaves(session: JobSession, row: Model, context: JobContext | None) -> set[str]:
     """A leaf's total does not identify its pictures. Without a report, it must be no older than the top rung's."""
-    leaves = context.fleet.leaves if context else None
-    ladders = leaves.ladders(row.job) if leaves else {}
+    ladders = context.fleet.peers.ladders(row.job) if context else {}
     reports = {name: own for name, report in ladders.items() if (own := report.backbones.get(row.backbone))}
     names = {name for name, own in reports.items() if own.news or own.outdated}
     totals = stored_sums.of_leaves(session)

@@ -5,7 +5,15 @@ from typing import Final
 from bitfleet.aggregator import ladder
 from bitfleet.aggregator.budgets import centres, training_limit
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.ladder import assignment, candidates, freshness, stages, version_state, wanted_scores
+from bitfleet.aggregator.ladder import (
+    assignment,
+    candidates,
+    fixed_rungs,
+    freshness,
+    stages,
+    version_state,
+    wanted_scores,
+)
 from bitfleet.aggregator.ladder.stages import Stage
 from bitfleet.aggregator.ladder.sums import wanted_sums
 from bitfleet.aggregator.ladder.sums.wanted_sums import changed_devices
@@ -49,7 +57,7 @@ def adopt(context: JobContext, state: JobState) -> None:
         _copy(context, state)
     if paused is not None and terms_of(paused).first_round != state.training:
         paused_training.end(context, paused, Ending.SUPERSEDED, "the root has gone on without these updates")
-    paused_training.settle(context)
+    paused_training.cancel_unwanted(context)
 
 
 def _is_level(session: JobSession, state: JobState) -> bool:
@@ -96,6 +104,7 @@ def _copy(context: JobContext, state: JobState) -> None:
                 exports.register(session, context, version.number, version.files)
         session.flush()
         candidates.forget_others(session)
+        fixed_rungs.drop_unlisted(session, context.job)
         moved = assignment.choose_rungs(session, context)
         for row in versions.released(session).values():
             if not row.is_top or not moved.isdisjoint(row.precisions):

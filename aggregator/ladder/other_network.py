@@ -15,8 +15,8 @@ from bitfleet.aggregator.allocation.options import memory_bytes
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.ladder.training import training_team
 from bitfleet.aggregator.pretrained.layout import layout_spec
-from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.storage.records import Alternative
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import MAIN, Device
@@ -49,7 +49,7 @@ def advise(session: JobSession, context: JobContext, rows: Sequence[Device]) -> 
     """Say what another network would do for these members of a job, and how to move. Empty if none would help."""
     job = context.job
     own = job.strategy.pretrained_network
-    if own is None or context.fleet.root or context.fleet.leaves:
+    if own is None or not context.fleet.peers.is_alone:
         return ""
     placed = [row for row in rows if row.choice.alternative(row.precision)]
     for other in networks.PRETRAINED.values():

@@ -12,8 +12,8 @@ from bitfleet.aggregator.allocation.objections import UNMEASURED, Objection
 from bitfleet.aggregator.ladder import status
 from bitfleet.aggregator.ladder.status import LEAD_POINTS, RungStatus
 from bitfleet.aggregator.models import versions
-from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.storage.job_state import stored_rounds
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device

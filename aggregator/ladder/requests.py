@@ -107,8 +107,7 @@ def _read(session: JobSession, entry: _Requests) -> dict[str, bool]:
 
 def checked_name(context: JobContext, rung: str) -> str:
     context.job.strategy.require_rungs(context.name, several=True)
-    if context.fleet.root is not None:
-        raise CommandRefused(Fault.CONFLICT, "this is a leaf aggregator: ask its root for the rung")
+    context.fleet.peers.refuse_at_leaf("this is a leaf aggregator: ask its root for the rung")
     name = stored_name(rung, context.job.network)
     if name in map(str, context.job.rungs):
         return name

@@ -6,7 +6,7 @@ from typing import Final
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.ladder import version_state
 from bitfleet.aggregator.ladder.sums import budgeted, wanted_sums
-from bitfleet.aggregator.leaves.registry import AWAY_S
+from bitfleet.aggregator.leaves.peers import AWAY_S
 from bitfleet.aggregator.models import scores, stored_accuracy, versions
 from bitfleet.aggregator.models.scores import DeviceScore
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_tasks

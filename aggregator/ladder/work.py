@@ -49,11 +49,6 @@ class _Standing(NamedTuple):
         return cls(tuple(row.version for row in rows), paused.number if paused else None)
 
 
-def has_ladder(context: JobContext) -> bool:
-    """Whether the policy decides on a job's rounds. Masked sums have only one rung, and a leaf follows its root."""
-    return context.job.solves and not context.job.helpers and context.fleet.root is None
-
-
 def settle(context: JobContext) -> None:
     """Bring the stored state up to date with what leaves and devices have done since the last round."""
     forgetting.follow_leaves(context)
@@ -108,8 +103,6 @@ def _lacks_devices(view: FleetView, found: Due | None) -> bool:
 
 def must_yield(view: FleetView, current: Round) -> bool:
     """Whether an open round stops waiting for its devices, because other work is due."""
-    if not has_ladder(view.context):
-        return False
     if current.kind == RoundCode.TUNE:
         can_pause = paused_training.in_fleet(view.session, view.context, current).can_pause
         return can_pause and _plan(view, trains=False).action is not None

@@ -9,11 +9,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from threading import Event, Thread
-from typing import Final
+from typing import Final, Self
 
+from bitfleet.aggregator.errors import AggregatorError, CommandRefused, Fault
 from bitfleet.aggregator.leaves import passes
 from bitfleet.aggregator.leaves.exchange import Exchange, ExchangeError, Invitation, described
 from bitfleet.aggregator.leaves.messages import JobState, LeafReport, ModelFile, SumNote
+from bitfleet.aggregator.leaves.peers import Peers
+from bitfleet.aggregator.policy.reasons import Wait, Why
 from bitfleet.aggregator.security.roles import Actor, Role
 from bitfleet.aggregator.security.secret_files import read_or_create
 from bitfleet.aggregator.storage.blobs import Blobs
@@ -42,7 +45,7 @@ class _Waiting:
     data: bytes
 
 
-class RootClient:
+class RootClient(Peers):
     """A leaf's connection to its root.
 
     Args:
@@ -53,6 +56,9 @@ class RootClient:
         expect: prepares to accept a device that the root sends here.
         on_change: called after a job's state has changed or a sum was submitted.
     """
+
+    is_alone = False
+    scheduler = "root"
 
     def __init__(
         self,
@@ -66,7 +72,9 @@ class RootClient:
         expect: Callable[[Invitation], None],
         on_change: Callable[[], object],
     ) -> None:
+        super().__init__()
         self.name = name
+        self.title = f"leaf {name}"
         self._exchange = exchange
         self._blobs = blobs
         self._key = key
@@ -81,8 +89,13 @@ class RootClient:
         self._done = set[tuple[str, int]]()
         self._stopping = Event()
         self._thread = Thread(target=self._run, name="root", daemon=True)
-        self.complaint = ""
-        """Why the root cannot be reached; empty if it can."""
+
+    @classmethod
+    def of(cls, peers: Peers) -> Self:
+        """Return a leaf's connection. Raises AggregatorError on any other aggregator."""
+        if not isinstance(peers, cls):
+            raise AggregatorError("this aggregator is not a leaf")
+        return peers
 
     def start(self) -> None:
         self._thread.start()
@@ -101,6 +114,28 @@ class RootClient:
         state = self.state(job)
         versions = state.versions if state else []
         return [file for version in versions if version.number == number for file in version.files]
+
+    def files_of_root(self, job: str) -> set[str]:
+        state = self.state(job)
+        return state.digests if state else set()
+
+    def fetch_again(self, job: str) -> bool:
+        self._seen.pop(job, None)
+        return True
+
+    def refuse_at_leaf(self, why: str) -> None:
+        raise CommandRefused(Fault.CONFLICT, why)
+
+    def wait_for_root(self, rung: str) -> Wait:
+        return Wait(Why.FOLLOWS_ROOT, rung)
+
+    def has_other_trainers(self, job: str, rung: str) -> bool:  # noqa: ARG002
+        """Only the root knows. It turns to the slow devices here if it finds no others."""
+        return True
+
+    @property
+    def unchecked_labels(self) -> str:
+        return "Labels are compared between this leaf's devices, but not with other devices or with test pictures."
 
     def hand_in(self, note: SumNote, data: bytes) -> None:
         """Submit a sum in the background. `has_sum` becomes true once it is in the queue."""
@@ -126,7 +161,6 @@ class RootClient:
         return actor
 
     def vouches_for(self, actor: Actor) -> bool:
-        """Return whether the root recently forwarded a request from this user with this role."""
         role, at = self._vouched.get(actor.name, (None, 0.0))
         return role is actor.role and time.monotonic() - at < VOUCHED_S
 
@@ -194,10 +228,6 @@ class RootClient:
             data = patch.apply(self._blobs.get(base), self._exchange.get(changes), MAX_PAYLOAD_BYTES)
             if self._blobs.put(data, like=[base]) != digest:
                 raise ExchangeError(f"{self._exchange}: the patch of file {digest} is damaged")
-
-    def fetch_again(self, job: str) -> None:
-        """Download a job's files again, because they were deleted before they were used."""
-        self._seen.pop(job, None)
 
     def _accept_invitations(self) -> None:
         for invitation in self._exchange.invited(self.name):

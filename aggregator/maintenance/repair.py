@@ -100,10 +100,8 @@ def mend(context: JobContext) -> None:
         context.mended = damaged, now_s
         return
     _request_sums(context)
-    if context.fleet.root is None:
+    if not _fetch_again(context):
         context.lost = dict(_rebuild(context))
-    else:
-        _fetch_again(context)
     blobs.damaged &= retention.all_in_use(context.fleet).keys()
     context.mended = set(blobs.damaged), now_s
 
@@ -134,13 +132,13 @@ def _request_sums(context: JobContext) -> None:
             session.execute(update(DeviceSums).where(DeviceSums.digest == digest).values(is_damaged=True))
 
 
-def _fetch_again(context: JobContext) -> None:
-    root = context.fleet.root
+def _fetch_again(context: JobContext) -> bool:
+    """Replace the files that came from a root aggregator. Return False if there is none."""
     blobs = context.fleet.blobs
-    if root is not None and (state := root.state(context.name)):
-        _verify(context, state.digests)
-        blobs.remove(digest for digest in state.digests & blobs.damaged if blobs.file(digest).exists())
-        root.fetch_again(context.name)
+    digests = context.fleet.peers.files_of_root(context.name)
+    _verify(context, digests)
+    blobs.remove(digest for digest in digests & blobs.damaged if blobs.file(digest).exists())
+    return context.fleet.peers.fetch_again(context.name)
 
 
 def _verify(context: JobContext, digests: Collection[str]) -> None:

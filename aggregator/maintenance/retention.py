@@ -25,7 +25,7 @@ from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.ladder import kept_backbones
 from bitfleet.aggregator.ladder.training import paused_training
 from bitfleet.aggregator.maintenance import missing_files, pruning
-from bitfleet.aggregator.models import backbone, base_models, forgotten, ratings, versions
+from bitfleet.aggregator.models import backbone, base_models, forgotten, ratings, release, versions
 from bitfleet.aggregator.rounds.paths import leaves
 from bitfleet.aggregator.rounds.paths.direct import may_wait
 from bitfleet.aggregator.storage.blobs import BlobReader
@@ -40,7 +40,6 @@ from bitfleet.aggregator.storage.tables import (
 )
 from bitfleet.aggregator.tasks import mark_missed, newest_round
 from bitfleet.aggregator.tasks.planning import terms_of
-from bitfleet.aggregator.models import release
 
 log = logging.getLogger("bitfleet.aggregator")
 
@@ -207,8 +206,9 @@ def in_use(session: JobSession, context: JobContext | None, *, keeps_all_version
         models += [] if forgotten.is_withheld(session, good) else [good]
     for _, files in _with_exports(session, models):
         found |= files
-    if context is not None and context.fleet.root is not None and (state := context.fleet.root.state(context.name)):
-        found = dict.fromkeys(state.digests, Kind.MODEL) | found  # fetched from the root, but not yet adopted
+    if context is not None:
+        fetched = context.fleet.peers.files_of_root(context.name)  # they may not be adopted yet
+        found = dict.fromkeys(fetched, Kind.MODEL) | found
     if (training := paused_training.under_way(session)) is not None:
         found[terms_of(training).start] = Kind.MODEL
         of_training = stored_digests.of_updates(session, stored_rounds.with_pauses(session, training))

@@ -135,7 +135,7 @@ def _for_a_leaf(
     session: JobSession, fleet: FleetContext, secret: str, good: Token | None, *, used: bool
 ) -> Token | None:
     """Return the token if this new device should be sent to a leaf. None if it joins here or may not join."""
-    if fleet.leaves is None or not fleet.leaves.take_devices or not (good or used):
+    if not fleet.peers.take_devices or not (good or used):
         return None
     return good or session.get(Token, _digest(secret))
 

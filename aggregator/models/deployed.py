@@ -82,7 +82,7 @@ def precisions(session: JobSession, rows: Sequence[Device]) -> dict[str, str]:
 def in_fleet(session: JobSession, context: JobContext) -> list[Deployed]:
     """Like `here`, but include leaf aggregators and evaluations by devices. The most common file comes first."""
     found = here(session)
-    for leaf in context.fleet.leaves.all() if context.fleet.leaves else ():
+    for leaf in context.fleet.peers.all():
         if report := leaf.report.jobs.get(context.name):
             found += (from_stored(Deployed, each) for each in report.summary.get("running", ()))
     policy = release.of(context.job)

@@ -251,9 +251,8 @@ def by_version(session: JobSession, context: JobContext) -> dict[int, Evaluation
 
 
 def _reports(session: JobSession, context: JobContext | None) -> list[dict[str, Any]]:
-    if context is None or context.fleet.leaves is None:
-        return session.once(reports)
-    return [*session.once(reports), *context.fleet.leaves.judged(context.name)]
+    at_leaves = context.fleet.peers.judged(context.name) if context else []
+    return session.once(reports) + at_leaves
 
 
 def _held_out(found: Iterable[Mapping[str, Any]]) -> set[str]:

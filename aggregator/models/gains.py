@@ -30,8 +30,7 @@ def here(session: JobSession) -> list[Gain]:
 
 def in_fleet(session: JobSession, context: JobContext) -> Gain | None:
     """Return the total that says the most, including the devices of leaves."""
-    leaves = context.fleet.leaves
-    totals = _totals([*here(session), *(leaves.gains(context.name) if leaves else ())])
+    totals = _totals([*here(session), *context.fleet.peers.gains(context.name)])
     if not totals:
         return None
     least = LEAST_SHARE * max(each.devices for each in totals)

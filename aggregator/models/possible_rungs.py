@@ -3,12 +3,12 @@
 import re
 
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.export.graph import is_signed_recode
 from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.architecture import Architecture
-from bitfleet.protocol.model.precision import FP32, OF_AGENTS, Precision
+from bitfleet.protocol.model.precision import OF_AGENTS, Precision
 from bitfleet.protocol.model.rung_names import network_title, parse_typed, stored_name
 from bitfleet.protocol.model.rungs import Resized, network_of, precision_of
 

@@ -153,7 +153,7 @@ def _reported(session: JobSession, context: JobContext) -> Evaluation | None:
     return None
 
 
-def save_reports(session: JobSession, context: JobContext) -> None:
+def save_reports(session: JobSession, context: JobContext, *, is_whole_fleet: bool = True) -> None:
     """Save the devices' evaluation of their version, before reports on a new version replace it."""
     if found := _reported(session, context):
         if _held_back(found) != _compared_on(session):  # a second day usually lowers the figure, and that is no fall
@@ -164,7 +164,7 @@ def save_reports(session: JobSession, context: JobContext) -> None:
         model = session.get_one(Model, rating.version)
         model.rated_accuracy = rating.accuracy
         model.rated_pictures = rating.pictures
-        if context.fleet.root is None:
+        if is_whole_fleet:
             stored_accuracy.store_validated(model, found.validated)
 
 

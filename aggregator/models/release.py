@@ -1,19 +1,15 @@
 """The rules for release that a strategy can name: what is exported when, and who evaluates it."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from bitfleet.aggregator import devices
-from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import backbone, versions
-from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.settings.job import HOLD_OUT, Job
+from bitfleet.aggregator.settings.strategies import ReleaseName
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model, Round
-from collections.abc import Mapping
-from typing import Final
-from bitfleet.aggregator.settings.job import HOLD_OUT
-from bitfleet.aggregator.settings.strategies import ReleaseName
 
 
 @dataclass(frozen=True)
@@ -36,8 +32,6 @@ class Release:
     prunes: ClassVar[bool] = False
     devices_evaluate: ClassVar[bool] = False
     suspects_did: ClassVar[str] = "sent updates unlike all others"
-
-
 
     def newest_for(self, session: JobSession, precision: str) -> Model:  # noqa: ARG002
         """Return the newest version that has a precision."""
@@ -89,8 +83,6 @@ class SolvedRelease(Release):
     prunes = True
     suspects_did = "added or changed pictures"
 
-
-
     def newest_for(self, session: JobSession, precision: str) -> Model:
         top = session.once(versions.current)
         return top if precision in self.job.top_precisions else session.once(versions.released).get(precision, top)
@@ -105,7 +97,6 @@ class SolvedRelease(Release):
     def can_classify(self, session: JobSession, version: int) -> bool:
         row = session.get(Model, version)
         return row is not None and bool(row.held_out)
-
 
     @property
     def uses_hold_out(self) -> bool:

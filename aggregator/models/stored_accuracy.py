@@ -150,8 +150,7 @@ def _results(measured: Scores, *, is_trained: bool = False) -> Results:
 
 def needs_test(context: JobContext, row: Model) -> bool:
     """Whether the job's test pictures were added, changed or removed since a version was exported."""
-    is_own = context.fleet.root is None
-    return is_own and bool(row.held_out) and row.accuracies.get(_TEST_SET, "") != _test_set(context)
+    return bool(row.held_out) and row.accuracies.get(_TEST_SET, "") != _test_set(context)
 
 
 def record_test(session: JobSession, context: JobContext, row: Model, file: ModelFile | None) -> None:

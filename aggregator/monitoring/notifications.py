@@ -110,7 +110,7 @@ class Notifier:
                 found = health.current(session, self._fleet)
         except (SQLAlchemyError, StoreError):
             return {"/database": NO_DATABASE}, set(self._state.open)
-        leaves = self._fleet.leaves.all() if self._fleet.leaves else ()
+        leaves = self._fleet.peers.all()
         offline = tuple(f"{leaf.name}/" for leaf in leaves if not leaf.is_there)
         critical = {_key(each): each for each in reversed(found) if each.severity is Severity.CRITICAL}
         return critical, {key for key in self._state.open if key.startswith(offline)}

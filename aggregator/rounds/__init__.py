@@ -14,7 +14,7 @@ same result, because it depends only on what is on disk.
 
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
-from typing import Final
+from typing import Final, NamedTuple
 
 from bitfleet.aggregator import background
 from bitfleet.aggregator.background import NotYet
@@ -70,14 +70,24 @@ def advance(context: JobContext) -> bool:
     if background.is_running(context, background.Lane.EXPORT):  # the next step waits for these files
         return False
     try:
-        return _step(context, current) or exports.keep_missing(context)
+        return _step(context, current)
     except NotYet:
         return False
 
 
 def _step(context: JobContext, current: Round | None) -> bool:
-    steps, begin = (_STEPS, plan) if context.fleet.root is None else (_LEAF_STEPS, leaf.plan)
-    return steps[current.state](context, current) if current and current.state in steps else begin(context, current)
+    machine = _OWN if context.fleet.root is None else _OF_LEAF
+    if current is not None and current.state in machine.steps:
+        return machine.steps[current.state](context, current) or machine.add_files(context)
+    return machine.plan(context, current) or machine.add_files(context)
+
+
+class _Machine(NamedTuple):
+    """The step to run in each state, what follows a finished round, and what to do while the round cannot move."""
+
+    steps: Mapping[RoundState, Callable[[JobContext, Round], bool]]
+    plan: Callable[[JobContext, Round | None], bool]
+    add_files: Callable[[JobContext], bool]
 
 
 _STEPS: Final[Mapping[RoundState, Callable[[JobContext, Round], bool]]] = MappingProxyType(
@@ -93,8 +103,10 @@ _STEPS: Final[Mapping[RoundState, Callable[[JobContext, Round], bool]]] = Mappin
         RoundState.COMMITTED: announce,
     }
 )
-"""The step to run in each state. After a finished round, a new one is planned."""
-_LEAF_STEPS: Final = MappingProxyType(
+_OWN: Final = _Machine(_STEPS, plan, exports.keep_missing)
+_OF_LEAF: Final = _Machine(
     {state: leaf.unless_over(step) for state, step in _STEPS.items()}
-    | {RoundState.MERGING: leaf.merge, RoundState.VALIDATING: leaf.validate}
+    | {RoundState.MERGING: leaf.merge, RoundState.VALIDATING: leaf.validate},
+    leaf.plan,
+    leaf.keep_missing,
 )

@@ -6,7 +6,7 @@ from sqlalchemy import ColumnElement, select
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.rounds import eligibility, kinds
+from bitfleet.aggregator.rounds import eligibility, kinds, schedulers
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Device, Round, RoundState, Task, TaskState
@@ -45,7 +45,8 @@ def progressing(session: JobSession, context: JobContext, current: Round) -> boo
     It does so for the job's `deadline_s` at most. A leaf has to keep the deadline of its root.
     """
     now = context.fleet.clock()
-    if not kinds.of_round(current).is_patient or context.fleet.root or now - current.opened_at > context.job.deadline_s:
+    may_go_on = kinds.of_round(current).is_patient and schedulers.of(context).extends_rounds
+    if not may_go_on or now - current.opened_at > context.job.deadline_s:
         return False
     has_moved = columns.MOVED_AT > now - REPORTS * max(TELEMETRY_S, context.fleet.presence.interval_s)
     working = (

@@ -8,7 +8,6 @@ from bitfleet.aggregator.merge import MergeError
 from bitfleet.aggregator.merge.global_model import ModelError
 from bitfleet.aggregator.rounds import kinds, paths
 from bitfleet.aggregator.rounds.failing import abort, fail
-from bitfleet.aggregator.rounds.kinds.base import RoundKind
 from bitfleet.aggregator.rounds.moves import move
 from bitfleet.aggregator.rounds.paths import masked
 from bitfleet.aggregator.rounds.restoring import _begin_withdrawal, roll_back, withdraw_model
@@ -44,13 +43,13 @@ def merge(context: JobContext, current: Round) -> bool:
     return True
 
 
-def validate(context: JobContext, current: Round, kind: RoundKind | None = None) -> bool:
+def validate(context: JobContext, current: Round) -> bool:
     """VALIDATING → COMMITTED if all exports pass their check and the gate accepts the candidate, or → ROLLED_BACK."""
     masked.discard(context, current)
     with context.store.reading() as session:
         base = session.get_one(Model, current.base_version)
     try:
-        rejection = (kind or kinds.of_round(current)).commit(context, current, base)
+        rejection = kinds.of_round(current).commit(context, current, base)
     except (BlobError, ModelError, ExportError) as error:
         abort(context, f"validation failed: {error}")
         return True

@@ -8,9 +8,8 @@ from sqlalchemy import bindparam, distinct, func, select, update
 
 from bitfleet.aggregator.budgets import energy_ledger
 from bitfleet.aggregator.context import FleetContext, JobContext
-from bitfleet.aggregator.ladder import work
 from bitfleet.aggregator.ladder.training import paused_training
-from bitfleet.aggregator.rounds import absence, eligibility, kinds
+from bitfleet.aggregator.rounds import absence, eligibility, kinds, schedulers
 from bitfleet.aggregator.rounds.failing import abort
 from bitfleet.aggregator.rounds.kinds.base import Tally
 from bitfleet.aggregator.rounds.moves import move
@@ -94,7 +93,7 @@ def close(context: JobContext, current: Round) -> bool:
     with context.store.reading() as session:
         view = eligibility.fleet_view(session, context, current.number)
         tally = _tally(session, context, current)
-        if tally.is_waiting and work.must_yield(view, current):
+        if tally.is_waiting and schedulers.of(context).must_yield(view, current):
             tally = replace(tally, must_yield=True)
         verdict = kinds.of_round(current).verdict(view, current, tally)
     if isinstance(verdict, Rejection):

@@ -1,11 +1,11 @@
 """End a round on the ladder: keep its version as a candidate, or release it."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import nullcontext
 
 from bitfleet.aggregator import ladder
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.ladder import assignment, candidates, freshness, next_network, requests, stages
+from bitfleet.aggregator.ladder import assignment, candidates, fixed_rungs, freshness, next_network, requests, stages
 from bitfleet.aggregator.ladder.stages import Stage
 from bitfleet.aggregator.ladder.sums import collected_sums, wanted_sums
 from bitfleet.aggregator.leaves.messages import ModelFile
@@ -37,8 +37,7 @@ def release(
     `must_pass` says whether it is released even if it is worse. So is a backbone that the fleet goes back to, and
     the network that it moves to.
     """
-    if context.fleet.root is None:  # a leaf releases what its root has
-        stages.require_move(base, Stage.RELEASED)
+    stages.require_move(base, Stage.RELEASED)
     is_move = context.move is not None and context.move.backbone == made.backbone
     job = context.configured_job if is_move else context.job
     made.precisions = job.top_precisions if made.is_top else [made.rung]
@@ -58,11 +57,12 @@ def release(
         stages.retire(session, version=base.version)
         if is_move:
             next_network.complete(session, context, made.version)
-        _take_scores(session, context, made, base)
+        if made.held_out == base.held_out:
+            scores.renumber(session, base, made.version)
         if stored_accuracy.needs_test(context, made):
             own = next((file for file in kept if file.precision == made.rung), None)
             stored_accuracy.record_test(session, context, made, own)
-        if made.is_top and context.fleet.root is None:
+        if made.is_top:
             _outdate_unused(session, context, made)
             if goes_back:
                 ratings.set_baseline(session, made.version)
@@ -71,18 +71,22 @@ def release(
     return None
 
 
-def _take_scores(session: JobSession, context: JobContext, made: Model, base: Model) -> None:
-    if context.fleet.root is not None:
+def adopt(context: JobContext, current: Round, made: Model, base: Model, files: Collection[ModelFile]) -> None:
+    """VALIDATING → COMMITTED on a leaf: offer devices the root's version, with the root's files and scores."""
+    made.precisions = context.job.top_precisions if made.is_top else [made.rung]
+    made.is_approved = False
+    made.missing = {}
+    with releasing(context, made, files, is_own=False) as session:
+        stages.retire(session, version=base.version)
         scores.store_for(session, made.backbone, made.scores)
-    elif made.held_out == base.held_out:
-        scores.renumber(session, base, made.version)
+        candidates.forget_others(session)
+        fixed_rungs.drop_unlisted(session, context.job)
+        assignment.offer_rungs(session, context, current.number, made)
 
 
 def _missing(session: JobSession, context: JobContext, base: Model) -> dict[str, int]:
     """Return the pictures that a version's successor lacks, although the fleet has learned them."""
     before = versions.released(session).get(base.rung)
-    if context.fleet.root is not None:
-        return {}
     carried = wanted_sums.still_missing(session, before, base.backbone) if before else {}
     return carried | wanted_sums.of_absent(session, context, base) if base.on_trial else carried
 

@@ -23,7 +23,7 @@ from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.merge.outliers import find_outliers
 from bitfleet.aggregator.models import forgotten, ratings, release
 from bitfleet.aggregator.models.regressions import Drop, Rating
-from bitfleet.aggregator.settings.job import DEVICES, HOLD_OUT
+from bitfleet.aggregator.settings.job import DEVICES
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, Update
 from bitfleet.aggregator.tasks.planning import terms_of

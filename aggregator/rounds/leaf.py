@@ -19,7 +19,8 @@ from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.ladder import forgetting, leaf_ladder
 from bitfleet.aggregator.leaves.client import RootClient
 from bitfleet.aggregator.leaves.messages import JobState, RootRound, SumNote, Version
-from bitfleet.aggregator.models import exports, versions
+from bitfleet.aggregator.merge.global_model import ModelError
+from bitfleet.aggregator.models import exports, release, versions
 from bitfleet.aggregator.policy.reasons import Ending
 from bitfleet.aggregator.rounds import closing, kinds, opening, paths
 from bitfleet.aggregator.rounds.failing import abort
@@ -27,6 +28,7 @@ from bitfleet.aggregator.rounds.kinds.base import Sum
 from bitfleet.aggregator.rounds.moves import ACCEPTING, changed, move
 from bitfleet.aggregator.rounds.paths import leaves
 from bitfleet.aggregator.settings import defaults, shared_job
+from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.tables import Model, Round, RoundCode, RoundState
 from bitfleet.aggregator.tasks import committed, mean_loss, was_put_off
 from bitfleet.aggregator.tasks.planning import terms_of
@@ -47,9 +49,10 @@ def plan(context: JobContext, last: Round | None) -> bool:
         return True
     with context.store.reading() as session:
         is_behind = versions.current(session).digest != state.versions[-1].digest  # its files are being fetched again
-    if is_behind or (context.job.solves and not _has_files(context, root, state)):
+    has_backbone = bool(state.versions[-1].backbone)
+    if is_behind or (has_backbone and not _has_files(context, root, state)):
         return False
-    if context.job.solves:
+    if has_backbone:
         leaf_ladder.adopt(context, state)
     given = state.round
     if given is None or not given.left_s:
@@ -173,12 +176,23 @@ def _take(context: JobContext, version: Version | None) -> bool:
 
 
 def validate(context: JobContext, current: Round) -> bool:
-    """VALIDATING → COMMITTED. Whichever round made it, the root's version is released like any of the job."""
-    if current.candidate:
-        return closing.validate(context, current, kinds.of_job(context.job)[0])
-    with move(context, RoundState.COMMITTED) as (_, moved):
-        moved.closed_at = context.fleet.clock()
+    """VALIDATING → COMMITTED. Whichever round made it, the root's version is adopted by the job's main kind."""
+    if not current.candidate:
+        with move(context, RoundState.COMMITTED) as (_, moved):
+            moved.closed_at = context.fleet.clock()
+        return True
+    with context.store.reading() as session:
+        base = session.get_one(Model, current.base_version)
+    try:
+        kinds.of_job(context.job)[0].adopt(context, current, base, _root(context).files(context.name, current.number))
+    except (BlobError, ModelError) as error:
+        abort(context, f"validation failed: {error}")
     return True
+
+
+def keep_missing(context: JobContext) -> bool:
+    """Export a precision that the root has not, if a leaf can do so."""
+    return release.of(context.job).leaves_export and exports.keep_missing(context)
 
 
 def _learned(version: Version) -> dict[str, Any]:
@@ -269,7 +283,4 @@ def note_settings(context: JobContext) -> None:
 
 
 def _root(context: JobContext) -> RootClient:
-    root = context.fleet.root
-    if root is None:
-        raise AggregatorError("this aggregator is not a leaf")
-    return root
+    return RootClient.of(context.fleet.peers)

@@ -87,12 +87,17 @@ def move(context: JobContext, to: RoundState) -> Iterator[tuple[JobSession, Roun
 
 
 @contextmanager
-def releasing(context: JobContext, made: Model, files: Collection[ModelFile]) -> Iterator[JobSession]:
-    """VALIDATING → COMMITTED with a version for devices. The block offers it to them."""
+def releasing(
+    context: JobContext, made: Model, files: Collection[ModelFile], *, is_own: bool = True
+) -> Iterator[JobSession]:
+    """VALIDATING → COMMITTED with a version for devices. The block offers it to them.
+
+    A version is not the aggregator's own if it comes from a root.
+    """
     with move(context, RoundState.COMMITTED) as (session, moved):
         moved.closed_at = made.made_at = context.fleet.clock()
         if made.is_top:
-            ratings.save_reports(session, context)
+            ratings.save_reports(session, context, is_whole_fleet=is_own)
         session.add(made)
         session.flush()
         exports.register(session, context, made.version, files)

@@ -22,8 +22,8 @@ from bitfleet.aggregator.rounds.failing import abort
 from bitfleet.aggregator.rounds.moves import MOVES, newest
 from bitfleet.aggregator.settings import defaults
 from bitfleet.aggregator.settings.initial_model import is_other_network, model_of, origin_of, starting_model
-from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.settings.stored_jobs import precisions_in
+from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.entries import NextNetwork

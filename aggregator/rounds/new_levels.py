@@ -23,8 +23,7 @@ log = logging.getLogger("bitfleet.aggregator")
 
 def follow_devices(context: JobContext) -> bool:
     """Between rounds, begin a move if the devices' pictures need other levels. Return whether one has begun."""
-    fleet = context.fleet
-    if not context.has_new_levels or not context.job.solves or context.move or fleet.root or fleet.leaves:
+    if not context.has_new_levels or context.move or not context.fleet.peers.is_alone:
         return False
     with context.store.reading() as session:
         levels = covering(map(_parsed, stored_devices.reported_levels(session)))

@@ -5,19 +5,18 @@ from dataclasses import asdict, replace
 from functools import partial
 from typing import Final
 
-from bitfleet.aggregator import classes, devices
+from bitfleet.aggregator import devices
 from bitfleet.aggregator import draft as draft_module
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.ladder import work
 from bitfleet.aggregator.ladder.training import training_team
+from bitfleet.aggregator.leaves.client import RootClient
 from bitfleet.aggregator.leaves.messages import RootRound, RoundTerms
 from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.rates.base import BudgetError
-from bitfleet.aggregator.rounds import eligibility, kinds, new_levels
+from bitfleet.aggregator.rounds import eligibility, kinds, schedulers
 from bitfleet.aggregator.rounds.moves import ACCEPTING, move
 from bitfleet.aggregator.rounds.paths import leaves, masked
 from bitfleet.aggregator.rounds.paths.masked import Masking
-from bitfleet.aggregator.rounds.restoring import _restore_kept_backbone
 from bitfleet.aggregator.storage import history, training_log
 from bitfleet.aggregator.storage.job_state import stored_devices
 from bitfleet.aggregator.storage.store import JobSession
@@ -32,7 +31,7 @@ from bitfleet.aggregator.tasks import (
     tasks_of,
     trains_everything,
 )
-from bitfleet.aggregator.tasks.view import Due, FleetView, Step
+from bitfleet.aggregator.tasks.view import FleetView, Step
 
 OF_ROOT: Final = 0.9
 """The fraction of the root's remaining time that a leaf spends collecting. The rest is for submitting its sum."""
@@ -55,14 +54,9 @@ def plan(context: JobContext, last: Round | None, given: RootRound | None = None
         if not given and (_resting(context, last) or not _enough_are_there(session, context, number, last)):
             context.waits = ()
             return False
-        is_large = context.job.solves and stored_devices.count_members(session) > devices.PORTION
-    if new_levels.follow_devices(context):
+        is_large = bool(context.job.rungs) and stored_devices.count_members(session) > devices.PORTION
+    if schedulers.of(context).prepare(context):
         return True
-    classes.settle(context)
-    if work.has_ladder(context):
-        work.settle(context)
-        if _restore_kept_backbone(context):
-            return True
     if draft is None or draft.number != number:
         draft = draft_module.Draft(number, is_large)
     try:
@@ -76,7 +70,7 @@ def plan(context: JobContext, last: Round | None, given: RootRound | None = None
 def _begin_due_work(context: JobContext, number: int, given: RootRound | None) -> bool:
     with context.store.reading() as session:
         view = eligibility.fleet_view(session, context, number)
-        step = _given(view, given) if given and given.terms.ladder else _due(view)
+        step = _given(view, given) if given and given.terms.ladder else schedulers.of(context).due(view)
         if step is None or masked.absent(session, context.job):
             return False
         if isinstance(step, Step):
@@ -110,15 +104,6 @@ def _terms(context: JobContext, number: int, step: Step) -> RoundTerms:
     return terms
 
 
-def _due(view: FleetView) -> Due | None:
-    """Return the most urgent work, if there is any."""
-    if work.has_ladder(view.context):
-        return work.due(view)
-    if making := work.prepare_masked_move(view):
-        return making
-    return next((each for kind in kinds.of_job(view.context.job) for each in kind.due(view)), None)
-
-
 def _given(view: FleetView, given: RootRound) -> Step | None:
     """Return a leaf's part in a round that its root has opened on the ladder."""
     kind = kinds.of_ladder(given.terms)
@@ -129,8 +114,7 @@ def _given(view: FleetView, given: RootRound) -> Step | None:
         base = versions.released(view.session).get(rung)
     if base is None:
         return None
-    root = view.context.fleet.root
-    most = given.terms.leaves[root.name] if root and kind.is_sampled else None
+    most = given.terms.leaves[RootClient.of(view.context.fleet.peers).name] if kind.is_sampled else None
     invited = () if given.terms.only_merges else kind.devices_for(view, base)[:most]
     return Step(kind.name, base, invited, rung=rung)
 
@@ -163,11 +147,8 @@ def _open(context: JobContext, current: Round, step: Step) -> bool:
 
 
 def _enough_are_there(session: JobSession, context: JobContext, number: int, last: Round | None) -> bool:
-    """Whether enough devices are online; before the first round, also whether others have stopped joining.
-
-    Once a ladder has a classifier, it keeps the sums of the others, so that one device is enough, or none.
-    """
-    if work.has_ladder(context) and versions.current(session).held_out:
+    """Whether enough devices are online; before the first round, also whether others have stopped joining."""
+    if not schedulers.of(context).needs_devices(session):
         return True
     at_leaves = leaves.available(eligibility.fleet_view(session, context, number))
     there = devices.may_be_available(session, context.fleet.clock(), context.job.least) + at_leaves
@@ -192,7 +173,7 @@ def outdated(context: JobContext, current: Round) -> str:
     is_open = current.state in ACCEPTING | {RoundState.PLANNED}
     if is_open and (bool(job.private) != bool(current.votes) or job.helpers != helpers):
         return "the settings for privacy changed during the round"
-    return kinds.of_round(current).outdated(context, current)
+    return kinds.of_round(current).outdated(context, current) or schedulers.of(context).outdated(context, current)
 
 
 def offer(context: JobContext, current: Round) -> bool:

@@ -84,8 +84,7 @@ def reset(context: JobContext, rung: str | None = None) -> list[str]:
     """Return one rung or all to the pretrained network, and name those that change. Raises CommandRefused."""
     if not context.job.rungs:
         raise CommandRefused(Fault.CONFLICT, f"job {context.name} trains from scratch: restore a version instead")
-    if context.fleet.root is not None:
-        raise CommandRefused(Fault.CONFLICT, "this is a leaf aggregator: reset the model at its root")
+    context.fleet.peers.refuse_at_leaf("this is a leaf aggregator: reset the model at its root")
     name = None if rung is None else requests.checked_name(context, rung)
     with context.store.transaction() as session:
         return forgetting.reset(session, context.fleet, name)
@@ -118,7 +117,7 @@ def withdraw_model(context: JobContext, origin: int, why: str) -> None:
     inherited.release(context)
 
 
-def _restore_kept_backbone(context: JobContext) -> bool:
+def restore_kept_backbone(context: JobContext) -> bool:
     """If deleted pictures have returned, restore or give up one of their backbones. Return whether there was one.
 
     Raises:

@@ -10,6 +10,7 @@ from bitfleet.aggregator.budgets import training_cost
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.ladder.training import paused_training
 from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.rounds import schedulers
 from bitfleet.aggregator.rounds.failing import abort
 from bitfleet.aggregator.rounds.moves import MOVES
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
@@ -35,7 +36,7 @@ def check(context: JobContext) -> None:
         if row is None or row.state is RoundState.PLANNED:
             return
         names = _still_training(session, row)
-        if names and not paused_training.must_stop(session, context, row):
+        if names and not schedulers.of(context).stops_training(session, context, row):
             names = _over_budget(session, context, row, names)
     if names:
         with context.store.transaction() as session:

@@ -101,7 +101,7 @@ def connect_to_root(
     """Make the fleet a leaf with this name and public key. The caller starts the returned client."""
     for context in fleet.jobs.values():
         leaf.note_settings(context)
-    fleet.root = RootClient(
+    root = RootClient(
         exchange,
         fleet.blobs,
         name=name,
@@ -111,14 +111,16 @@ def connect_to_root(
         expect=lambda invitation: submit(partial(joining.expect, fleet, invitation)),
         on_change=fleet.wake,
     )
-    return fleet.root
+    fleet.peers = root
+    return root
 
 
 def connect_to_leaves(fleet: FleetContext, exchange: Exchange, submit: Submit, key: SigningKey) -> Leaves:
     """Make the fleet a root. The caller starts the returned registry."""
     states = {name: partial(leaves.state, context) for name, context in fleet.jobs.items()}
-    fleet.leaves = Leaves(exchange, fleet.blobs, states, partial(leaves.take, fleet, submit), key)
-    return fleet.leaves
+    registry = Leaves(exchange, fleet.blobs, states, partial(leaves.take, fleet, submit), key)
+    fleet.peers = registry
+    return registry
 
 
 def _require_new_plugins(context: JobContext) -> None:

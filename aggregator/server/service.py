@@ -19,7 +19,6 @@ import numpy as np
 from fastapi import FastAPI
 from numpy.lib.npyio import NpzFile
 
-from bitfleet.aggregator import classes
 from bitfleet.aggregator.addresses import ports
 from bitfleet.aggregator.addresses.beacon import announcing
 from bitfleet.aggregator.api import large_changes
@@ -270,14 +269,11 @@ def _other_aggregators(
         )
     if config.leaves:
         connect_to_leaves(fleet, Exchange(config.leaves), commands.submit, key)
-    threads = [each for each in (fleet.root, fleet.leaves) if each is not None]
-    for each in threads:
-        each.start()
+    fleet.peers.start()
     try:
         yield
     finally:
-        for each in threads:
-            each.stop()
+        fleet.peers.stop()
 
 
 def _free_ports(config: Config, last: Endpoint | None) -> tuple[int, int]:

@@ -16,15 +16,14 @@ from bitfleet.aggregator.pretrained import layout
 from bitfleet.aggregator.pretrained import network as pretrained
 from bitfleet.aggregator.pretrained.network import SPARE, Repository, _weights_in
 from bitfleet.aggregator.pretrained.own_model import OwnModel
+from bitfleet.aggregator.settings import defaults
 from bitfleet.export.errors import ExportError
 from bitfleet.export.read_back import at_eight_bits, exported_facts
 from bitfleet.export.weights import Weights, load_weights
-from bitfleet.protocol.model.architecture import Tensors
+from bitfleet.protocol.model.architecture import Architecture, Tensors
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.networks import DEFAULT_NETWORK, PRETRAINED, pretrained_of, variant
 from bitfleet.protocol.networks.pretrained import PretrainedNetwork
-from bitfleet.aggregator.settings import defaults
-from bitfleet.protocol.model.architecture import Architecture
 
 USUAL: Final = Path(pretrained.DEFAULT.name)
 """The starting point if the settings give neither `start` nor an architecture."""

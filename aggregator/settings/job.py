@@ -10,11 +10,12 @@ from bitfleet.aggregator.allocation.rules import POLICIES
 from bitfleet.aggregator.merge import MAX_UPDATES, learning_rate, optimizers
 from bitfleet.aggregator.merge.outliers import OFF, Strikes
 from bitfleet.aggregator.merge.robust import MEAN, Merging
+from bitfleet.aggregator.pretrained.layout import has_layout
 from bitfleet.aggregator.rates import BY_STEPS, FIXED, policy
 from bitfleet.aggregator.settings.checked import Numbers, Precisions, Texts, checked
 from bitfleet.aggregator.settings.downlink import Downlink
 from bitfleet.aggregator.settings.private import CLASSIFIER, PrivateTable
-from bitfleet.aggregator.storage.tables import TOP_RUNG
+from bitfleet.aggregator.settings.strategies import TOP, FromScratch, Masked, Pretrained, Private, Strategy
 from bitfleet.common.hours import Hours
 from bitfleet.export.arithmetic import require_supported
 from bitfleet.export.errors import ExportError
@@ -27,12 +28,10 @@ from bitfleet.protocol.costs.link_energy import CELL, Link, link_of
 from bitfleet.protocol.model.architecture import Architecture, Norm
 from bitfleet.protocol.model.method import DEFAULT_METHOD, Method
 from bitfleet.protocol.model.precision import FP32, MAX_PROFILES, Precision
-from bitfleet.protocol.model.rung_names import network_title, with_pixels
-from bitfleet.protocol.model.rungs import Resized, needs_training, network_of
+from bitfleet.protocol.model.rung_names import network_title
+from bitfleet.protocol.model.rungs import Resized, network_of
 from bitfleet.protocol.privacy import votes
 from bitfleet.protocol.wire.messages import MAX_HELPERS, MAX_RUNGS
-from bitfleet.aggregator.settings.strategies import TOP, FromScratch, Masked, Pretrained, Private, Strategy
-from bitfleet.aggregator.pretrained.layout import has_layout
 
 DEFAULT_PRECISIONS: Final = (Precision(8, 8), Precision(4, 8), Precision(2, 8), Precision(1, 8))
 NORM_LIMIT: Final = 1e4
@@ -325,9 +324,10 @@ class Job:
 
     @property
     def strategy(self) -> Strategy:
+        chosen: type[Strategy] = Private if self.private else FromScratch
         if self.solves:
-            return Masked(self) if self.helpers else Pretrained(self)
-        return Private(self) if self.private else FromScratch(self)
+            chosen = Masked if self.helpers else Pretrained
+        return chosen(self.architecture, self.precisions, self.method)
 
     def rung_name(self, rung: str) -> str:
         return self.strategy.rung_name(rung)

@@ -15,14 +15,16 @@ def to_plain(job: Job) -> dict[str, Any]:
 
 
 def from_plain(settings: Mapping[str, Any]) -> Job:
-    """Build the job that a leaf runs. The root alone checks the device count and evaluates versions.
+    """Build the job that a leaf runs.
+
+    The root alone checks the device count and the hours, evaluates versions, and has unlabelled pictures labelled.
 
     Raises:
         ValueError, RemoteProtocolError: the settings come from an incompatible version.
     """
     known = {item.name for item in fields(Job)}
     given: dict[str, Any] = {name: value for name, value in settings.items() if name in known}
-    return Job(**{**given, "gate_points": 0.0, "min_devices": 1})
+    return Job(**{**given, "gate_points": 0.0, "min_devices": 1, "hours": "", "unlabelled_pictures": 0})
 
 
 def objection(job: Job) -> str:

@@ -11,7 +11,7 @@ rule for release (`aggregator.models.release`), since those need the database.
 """
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar, Final, Literal
+from typing import ClassVar, Final, Literal
 
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.storage.tables import TOP_RUNG
@@ -21,9 +21,6 @@ from bitfleet.protocol.model.precision import FP32, Precision
 from bitfleet.protocol.model.rung_names import with_pixels
 from bitfleet.protocol.model.rungs import needs_training
 from bitfleet.protocol.networks.pretrained import PretrainedNetwork
-
-if TYPE_CHECKING:
-    from bitfleet.aggregator.settings.job import Job
 
 TOP: Final = Precision.parse(TOP_RUNG)
 """The top rung of a job with a solved classifier. It always exists, and devices run it until another is measured."""
@@ -38,6 +35,7 @@ class Strategy:
     """How a job learns. The methods are those of a job that trains all layers, and so has no ladder.
 
     Attributes:
+        architecture, precisions, method: the job's settings.
         kinds: the kinds of round, the most urgent first. The first is the main one.
         scheduler: what decides on the next work.
         release: which versions reach the devices, and who evaluates them.
@@ -45,7 +43,9 @@ class Strategy:
         takes_late_answers: whether an upload still counts after its round has closed, whatever `max_staleness` says.
     """
 
-    job: "Job"
+    architecture: str
+    precisions: tuple[Precision, ...]
+    method: str
     kinds: ClassVar[tuple[KindName, ...]]
     scheduler: ClassVar[SchedulerName] = "in_order"
     release: ClassVar[ReleaseName] = "some_versions"
@@ -108,21 +108,21 @@ class _Solved(Strategy):
 
     @property
     def rung_architecture(self) -> str:
-        return self.job.architecture
+        return self.architecture
 
     @property
     def pretrained_network(self) -> PretrainedNetwork | None:
-        return networks.pretrained_of(self.job.architecture)
+        return networks.pretrained_of(self.architecture)
 
     @property
     def sharing_rungs(self) -> tuple[Precision, ...]:
         """Rungs below four bits always train alone: they move the weights much further than the others can bear."""
-        if Method.parse(self.job.method).base != "mqat":
+        if Method.parse(self.method).base != "mqat":
             return ()
         return (TOP, *(each for each in self.rungs[1:] if not needs_training(each)))
 
     def rung_name(self, rung: str) -> str:
-        return with_pixels(rung, self.job.network)
+        return with_pixels(rung, networks.parse(self.architecture))
 
 
 class Pretrained(_Solved):
@@ -135,7 +135,7 @@ class Pretrained(_Solved):
 
     @property
     def rungs(self) -> tuple[Precision, ...]:
-        return (TOP, *(each for each in self.job.precisions if each != TOP and each.activation_bits <= 8))
+        return (TOP, *(each for each in self.precisions if each != TOP and each.activation_bits <= 8))
 
     def why_no_rung(self, rung: Precision) -> str:  # noqa: ARG002
         return ""

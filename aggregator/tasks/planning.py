@@ -75,8 +75,8 @@ def terms_of(current: Round) -> RoundTerms:
 
 
 def resumes_at(context: JobContext) -> float:
-    """Return when the job's `hours` next begin. 0 during those hours, and on a leaf, which follows its root."""
-    if context.fleet.root or not context.job.hours:
+    """Return when the job's `hours` next begin. 0 during those hours."""
+    if not context.job.hours:
         return 0.0
     return Hours.parse(context.job.hours).opens_at(context.fleet.clock())
 

@@ -70,10 +70,9 @@ class FleetView:
     @cached_property
     def leaves(self) -> dict[str, int]:
         """The leaves that have ready devices for the job's main kind of round, with their number of devices."""
-        leaves = self.context.fleet.leaves
-        if leaves is None or ((question := classes.standing(self.session, self.context)) and isinstance(question, str)):
-            return {}
-        return leaves.with_devices(self.context.name)
+        ready = self.context.fleet.peers.with_devices(self.context.name)
+        question = classes.standing(self.session, self.context) if ready else ""
+        return {} if question and isinstance(question, str) else ready
 
     def select(self, ready: Sequence[Device]) -> list[Device]:
         """Select as many of these devices as the job wants in a round."""

@@ -119,8 +119,8 @@ class _Turns:
 
 def exchange_once(aggregator: Aggregator, *, expects_errors: bool) -> None:
     """Run one turn of the threads that connect a root and its leaves."""
-    side = aggregator.fleet.leaves or aggregator.fleet.root
-    if side is None:
+    side = aggregator.fleet.peers
+    if side.is_alone:
         return
     if isinstance(side, Leaves):
         side._stopping = _Turns(2)

@@ -37,7 +37,7 @@ MOST_GROWTH: Final = 2
 
 def teachers_for(context: JobContext, base: Model, rows: Sequence[Device]) -> dict[Device, Teacher]:
     """Select the devices that label their pictures for a version: those without a limit on their energy."""
-    if base.is_top or not context.job.unlabelled_pictures or context.fleet.root is not None:
+    if base.is_top or not context.job.unlabelled_pictures:
         return {}
     able = [row for row in rows if model_labelled.CAPABILITY in row.info.codecs]
     with context.store.reading() as session:

@@ -13,7 +13,7 @@ from bitfleet.aggregator.ladder import stages
 from bitfleet.aggregator.ladder.stages import Stage
 from bitfleet.aggregator.ladder.sums import accepted_sums, budgeted, collected_sums, inputs, wanted_flips
 from bitfleet.aggregator.ladder.sums.inputs import NO_SUMS
-from bitfleet.aggregator.leaves.registry import AWAY_S
+from bitfleet.aggregator.leaves.peers import AWAY_S
 from bitfleet.aggregator.merge import MAX_UPDATES
 from bitfleet.aggregator.models import backbone, versions
 from bitfleet.aggregator.policy.coverage import MissingData, gap_of
@@ -293,7 +293,7 @@ def last_turn(session: JobSession, context: JobContext, model: Model) -> tuple[i
 
 def fleet_pace_s(session: JobSession, context: JobContext) -> float:
     """Return the time that the aggregator with the most devices gets to deliver a version."""
-    leaves = context.fleet.leaves.all() if context.fleet.leaves else ()
+    leaves = context.fleet.peers.all()
     return DEVICE_PACE_S * max([stored_devices.count_members(session), *(leaf.report.members for leaf in leaves)])
 
 

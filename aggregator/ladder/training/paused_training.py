@@ -49,9 +49,6 @@ def held_s(context: JobContext, row: Round | None) -> float:
 
 def must_stop(session: JobSession, context: JobContext, row: Round) -> bool:
     """Whether a round's devices stop: it was aborted, nobody needs its rung, or the fleet's energy is used up."""
-    if context.fleet.root is not None:
-        state = context.fleet.root.state(context.name)
-        return state is not None and (state.stops_training or state.training != terms_of(row).first_round)
     if held_s(context, row) or not training_limit.left_j(session, context):
         return True
     return not _is_wanted(session, context, row)
@@ -118,8 +115,7 @@ def in_fleet(session: JobSession, context: JobContext, row: Round) -> TrainingPr
     reports = at_leaves(context, row)
     answered = {submitted.leaf for submitted in stored_tasks.leaf_sums(session, (row.number,))}
     silent = terms_of(row).leaves.keys() - reports.keys() - answered
-    leaves = context.fleet.leaves
-    is_heard = not any(leaves.is_there(name) for name in silent) if leaves else True
+    is_heard = not any(map(context.fleet.peers.is_there, silent))
     parts = [progress(session, context, row), *reports.values()]
     return TrainingProgress(
         first_round=terms_of(row).first_round,
@@ -156,7 +152,13 @@ def end_energy_pauses(context: JobContext, row: Round) -> None:
 
 
 def settle(context: JobContext) -> None:
-    """Between rounds, cancel training that is overdue or no longer needed, and end a paused round that has nothing."""
+    """Between rounds, cancel unwanted tasks, and end a paused round that has nothing."""
+    if current := cancel_unwanted(context):
+        _end_if_empty(context, current)
+
+
+def cancel_unwanted(context: JobContext) -> Round | None:
+    """Cancel training that is overdue or no longer needed. Return the round that is still under way."""
     with context.store.reading() as session:
         current = under_way(session)
         wanted = stored_rounds.with_pauses(session, current) if current else ()
@@ -169,8 +171,7 @@ def settle(context: JobContext) -> None:
             stored_tasks.discard_leaf_sums(session, unwanted_rounds)
     if current is not None:
         end_energy_pauses(context, current)
-    if current is not None and context.fleet.root is None:
-        _end_if_empty(context, current)
+    return current
 
 
 def _is_overdue(session: JobSession, context: JobContext, task: OpenTask) -> bool:

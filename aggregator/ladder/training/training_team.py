@@ -83,7 +83,9 @@ def choose(view: FleetView, able: Sequence[Device], rung: str) -> Team:
     ladders = view.context.leaf_ladders()
     leaves = {name: count for name, each in ladders.items() if (count := each.trainers.get(rung))}
     willing = {name: count for name, count in leaves.items() if rung not in ladders[name].last_resort}
-    slow = _too_slow(job, concerned, rung, accounts, has_others=bool(willing or view.context.fleet.root))
+    slow = _too_slow(
+        job, concerned, rung, accounts, has_others=view.context.fleet.peers.has_other_trainers(view.context.name, rung)
+    )
     best = Team(rung, affording([row for row in concerned if row.id not in slow]), willing)
     reasons = dict.fromkeys(slow, LeftOut.TOO_SLOW) | excused
     reachable = [row for row in able if excused.get(row.id) is not LeftOut.METERED]

@@ -15,10 +15,10 @@ from bitfleet.aggregator.rounds.kinds.train import TRAIN
 from bitfleet.aggregator.rounds.kinds.tune import TUNE
 from bitfleet.aggregator.rounds.kinds.vote import VOTE
 from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.settings.strategies import KindName
 from bitfleet.aggregator.storage.tables import Round, RoundCode
 from bitfleet.aggregator.tasks.view import Step
 from bitfleet.protocol.model.method import Method
-from bitfleet.aggregator.settings.strategies import KindName
 
 SHARED: Final = frozenset(
     {"architecture", "classifier", "classes", "groups", "private", "helpers", "seed", "rounds", "hours", "gather_s"}

@@ -9,7 +9,7 @@ from sqlalchemy import ColumnElement, false
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.leaves.messages import RoundTerms
+from bitfleet.aggregator.leaves.messages import ModelFile, RoundTerms
 from bitfleet.aggregator.merge import MergeError
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.store import JobSession
@@ -225,6 +225,10 @@ class RoundKind(ABC):
     def devices_for(self, view: FleetView, base: Model) -> Sequence[Device]:  # noqa: ARG002
         """Select the devices for a round on the ladder. A leaf does so when its root has opened one."""
         return view.ready
+
+    def adopt(self, context: JobContext, current: Round, base: Model, files: Sequence[ModelFile]) -> None:
+        """VALIDATING → COMMITTED on a leaf, with the root's version and its `files`. Only a main kind needs this."""
+        raise NotImplementedError
 
     @abstractmethod
     def check_sum(self, context: JobContext, terms: RoundTerms, data: bytes) -> None:

@@ -246,7 +246,7 @@ def _possible_trainers(session: JobSession, context: JobContext, base: Model, ro
     if not backbone.is_trained(session, base):
         return set()
     trainers = stored_tasks.devices_merged_in(session, tuple(base.trained_in))
-    is_known = trainers and context.fleet.root is None and context.fleet.leaves is None
+    is_known = trainers and context.fleet.peers.is_alone
     if is_known and stored_devices.trusted_among(session, frozenset(trainers)) == trainers:
         return trainers
     return {row.id for row in rows}

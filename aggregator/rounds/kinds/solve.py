@@ -33,7 +33,7 @@ from bitfleet.aggregator.ladder.sums import (
 from bitfleet.aggregator.ladder.sums.inputs import NO_SUMS
 from bitfleet.aggregator.ladder.sums.total_sums import Combine, Trusted
 from bitfleet.aggregator.ladder.sums.wanted_sums import WAIT_S
-from bitfleet.aggregator.leaves.messages import RoundTerms
+from bitfleet.aggregator.leaves.messages import ModelFile, RoundTerms
 from bitfleet.aggregator.models import backbone, test_features, version_files, versions
 from bitfleet.aggregator.models.base_models import BaseModel
 from bitfleet.aggregator.models.features import feature_scale, feature_shape
@@ -102,7 +102,7 @@ class FeatureTotal(Sum):
 
     def _hold_out(self) -> HoldOutCodes | None:
         """Return the test pictures that judge each device's labels. A fleet of one always follows its owner."""
-        if len(self._all) == 1 or self.context.fleet.root is not None or not gate.uses_hold_out(self.context):
+        if len(self._all) == 1 or not gate.uses_hold_out(self.context):
             return None
         with self.context.store.reading() as session:
             base = session.get_one(Model, self.current.base_version)
@@ -345,11 +345,7 @@ class Solve(RoundKind):
 
     def commit(self, context: JobContext, current: Round, base: Model) -> Rejection | None:
         """Release a new classifier for a backbone in use. A candidate stays one until the policy lets it go."""
-        terms = terms_of(current)
-        made = candidates.successor(current, base, backbone=terms.backbone, held_out=terms.held_out, **terms.solved)
-        if context.fleet.root is not None:
-            made.trained = terms.trained
-            return committing.release(context, current, made, base)
+        made = _solved_version(current, base)
         with context.store.reading() as session:
             stays_candidate = base.on_trial and not can_release(*version_state.with_candidate(session, context, base))
             top = versions.current(session)
@@ -359,6 +355,11 @@ class Solve(RoundKind):
         if base.is_top:
             _drop_unused_classes(context, _labels(context, top) - _labels(context, made))
         return committing.release(context, current, made, base, lambda: _must_pass(context, current, base))
+
+    def adopt(self, context: JobContext, current: Round, base: Model, files: Sequence[ModelFile]) -> None:
+        made = _solved_version(current, base)
+        made.trained = terms_of(current).trained
+        committing.adopt(context, current, made, base, [file for file in files if file.digest in context.fleet.blobs])
 
     def ready_devices(self, view: FleetView) -> int:
         if classes.known(view.session) is None:
@@ -385,6 +386,11 @@ def with_features(context: JobContext, model: Model) -> Work:
         "table": network.digest,
     }
     return Work(str(backbone.precision_at(model)), BaseModel(file.digest, file.model_bytes), str(FP32), fields=fields)
+
+
+def _solved_version(current: Round, base: Model) -> Model:
+    terms = terms_of(current)
+    return candidates.successor(current, base, backbone=terms.backbone, held_out=terms.held_out, **terms.solved)
 
 
 def _has_enough(view: FleetView, current: Round, base: Model) -> bool:

@@ -15,7 +15,7 @@ from sqlalchemy import ColumnElement, false, select
 from bitfleet.aggregator import background, devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.ladder import assignment
-from bitfleet.aggregator.leaves.messages import RoundTerms
+from bitfleet.aggregator.leaves.messages import ModelFile, RoundTerms
 from bitfleet.aggregator.merge import MergeError, learning_rate
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.merge.robust import Merging
@@ -197,28 +197,19 @@ class Train(WeightKind):
 
     def commit(self, context: JobContext, current: Round, base: Model) -> Rejection | None:  # noqa: ARG002
         """Export the candidate if it is its turn, and offer it to devices unless the gate holds it back."""
-        job = context.job
-        number = current.number
-        root = context.fleet.root
-        policy = release.of(context.job)
-        made = Model(version=number, digest=current.candidate, rung=TOP_RUNG, backbone="")
-        made.precisions = sorted(context.models.read(made.digest).profiles)
-        with context.store.reading() as session:
-            choices = assignment.choose_all(session, job, made.precisions, over=number == job.last_round)
-            to_run = policy.to_run(session, number, made.precisions)
-        if root is not None and root.files(context.name, number):
-            to_run = number  # a version restored by the root is released immediately
+        made, choices, to_run = _next_version(context, current)
         chosen = {str(choice.option.precision) for _, choice in choices if not isinstance(choice, str)}
-        kept = exports.for_release(context, made, chosen) if to_run == number else []
+        kept = exports.for_release(context, made, chosen) if to_run == made.version else []
         if (fall := gate.lost_on_hold_out(context, current, kept)) is not None:
             return Rejection(gate.note(context, fall), fall, ending=Ending.HELD_BACK)
-        with releasing(context, made, kept) as session:
-            too_old = select(Round.number).where(Round.base_version < number - job.max_staleness)
-            mark_missed(session, Task.round.in_(too_old) if job.buffer else Task.round == number)
-            session.add_all(assignment.apply(choices))  # they were read outside of this transaction
-            session.flush()
-            exports.offer_to_members(session, context, to_run, round=number)
+        _release(context, made, kept, choices, to_run)
         return None
+
+    def adopt(self, context: JobContext, current: Round, base: Model, files: Sequence[ModelFile]) -> None:  # noqa: ARG002
+        """A version that the root has exported, or restored, is released immediately."""
+        made, choices, to_run = _next_version(context, current)
+        kept = [file for file in files if file.digest in context.fleet.blobs]
+        _release(context, made, kept, choices, made.version if files else to_run)
 
     def pause_s(self, job: Job, *, was_harmful: bool) -> float:
         """A calibrating job goes on after the gate has found harm: several rounds pass before the next evaluation."""
@@ -247,6 +238,29 @@ def _learning_rate(context: JobContext, number: int) -> float:
         last = terms_of(rows[0]).learning_rate if rows else 0.0
         rounds = [row.number for row in rows]
         return job.learning_rate_for(number, last, [mean_loss(session, earlier) for earlier in reversed(rounds)])
+
+
+def _next_version(context: JobContext, current: Round) -> tuple[Model, assignment.Choices, int]:
+    """Return a round's version, the devices' precisions with it, and the version that they should run."""
+    job = context.job
+    made = Model(version=current.number, digest=current.candidate, rung=TOP_RUNG, backbone="")
+    made.precisions = sorted(context.models.read(made.digest).profiles)
+    with context.store.reading() as session:
+        choices = assignment.choose_all(session, job, made.precisions, over=made.version == job.last_round)
+        return made, choices, release.of(job).to_run(session, made.version, made.precisions)
+
+
+def _release(
+    context: JobContext, made: Model, files: Sequence[ModelFile], choices: assignment.Choices, to_run: int
+) -> None:
+    job = context.job
+    number = made.version
+    with releasing(context, made, files) as session:
+        too_old = select(Round.number).where(Round.base_version < number - job.max_staleness)
+        mark_missed(session, Task.round.in_(too_old) if job.buffer else Task.round == number)
+        session.add_all(assignment.apply(choices))  # they were read outside of this transaction
+        session.flush()
+        exports.offer_to_members(session, context, to_run, round=number)
 
 
 def _codec_steps(context: JobContext, model: Model) -> tuple[float, ...]:

@@ -187,11 +187,8 @@ class Tune(WeightKind):
         """The rounds before it were far shorter."""
         return 0.0, job.deadline_s
 
-    def outdated(self, context: JobContext, current: Round) -> str:
-        if not terms_of(current).start:
-            return candidates.OF_EARLIER_RELEASE
-        with context.store.reading() as session:
-            return "" if context.fleet.root or paused_training.is_of_use(session, current) else candidates.SUPERSEDED
+    def outdated(self, context: JobContext, current: Round) -> str:  # noqa: ARG002
+        return "" if terms_of(current).start else candidates.OF_EARLIER_RELEASE
 
     def offer_again(self, session: JobSession, context: JobContext, device: Device) -> None:
         paused_training.offer_again(session, context, device)

@@ -54,15 +54,15 @@ def available(view: FleetView) -> int:
     arrived late, or the new pictures of a few devices, would never open a round.
     """
     context = view.context
-    leaves = view.context.fleet.leaves
-    if leaves is None or not kinds.of_job(context.job)[0].keeps_sums:
+    if not kinds.of_job(context.job)[0].keeps_sums:
         return sum(view.leaves.values())
-    return sum(max(online, view.leaves.get(name, 0)) for name, online in leaves.online_devices(context.name).items())
+    online = context.fleet.peers.online_devices(context.name)
+    return sum(max(count, view.leaves.get(name, 0)) for name, count in online.items())
 
 
 def tally(session: JobSession, context: JobContext, current: Round) -> Tally:
-    leaves = context.fleet.leaves
-    if leaves is None or not current.terms:
+    leaves = context.fleet.peers
+    if not (leaves.expects_sums and current.terms):
         return Tally()
     devices = terms_of(current).leaves
     answered = set(session.scalars(select(LeafSum.leaf).where(LeafSum.round == current.number)))

@@ -2,7 +2,6 @@
 
 from dataclasses import asdict, replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -22,7 +21,9 @@ from bitfleet.aggregator.dashboard import attention
 from bitfleet.aggregator.dashboard.forms import Question
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.health import Kind, Problem
-from bitfleet.aggregator.leaves.registry import Leaf, Leaves
+from bitfleet.aggregator.leaves.client import RootClient
+from bitfleet.aggregator.leaves.peers import Leaf
+from bitfleet.aggregator.leaves.registry import Leaves
 from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.monitoring import leaf_report
 from bitfleet.aggregator.rounds import eligibility
@@ -381,11 +382,13 @@ def test_the_setting_starts_a_list_that_operators_can_change(open_fleet: Opener)
 def test_the_root_adds_what_leaves_report(open_fleet: Opener) -> None:
     root, leaf = open_fleet(SOLVED), open_fleet(SOLVED)
     joined(root, {"a": ("cat", "dog")})
-    leaf.shared.root = SimpleNamespace(complaint="")  # whose list it waits for
+    leaf.shared.peers = RootClient(
+        None, leaf.shared.blobs, name="north", key=b"", folder=Path(), report=None, expect=None, on_change=None
+    )  # whose list it waits for
     joined(leaf, {"b": ("cat", "fox"), "c": ("cats",)})
     assert classes_of(leaf) == ()
-    root.shared.leaves = Leaves(None, root.shared.blobs, {}, lambda *_: None, SERVER_KEY)
-    root.shared.leaves._known = {"north": Leaf("north", 0.0, leaf_report.report(leaf.shared, "", 1, ""))}
+    root.shared.peers = Leaves(None, root.shared.blobs, {}, lambda *_: None, SERVER_KEY)
+    root.shared.peers._known = {"north": Leaf("north", 0.0, leaf_report.report(leaf.shared, "", 1, ""))}
     settle(root.context)
     assert classes_of(root) == ("cat", "dog", "fox")
     classes.adopt(leaf.context, asdict(list_of(root)) | {"of a newer program": 1})

@@ -14,8 +14,8 @@ from bitfleet.aggregator.models import backbone
 from bitfleet.aggregator.policy.reasons import Why
 from bitfleet.aggregator.pretrained import credit
 from bitfleet.aggregator.rounds import new_features
-from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.settings.stored_jobs import stored_jobs
+from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.tables import MAIN, DeviceSums, Model, Round, RoundCode, RoundState
 

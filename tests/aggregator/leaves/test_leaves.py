@@ -30,7 +30,8 @@ from bitfleet.aggregator.ladder.training.history import recent
 from bitfleet.aggregator.leaves import client, registry
 from bitfleet.aggregator.leaves.exchange import Exchange, ExchangeError
 from bitfleet.aggregator.leaves.messages import JobState, LeafReport, RootRound, RoundTerms, SumNote
-from bitfleet.aggregator.leaves.registry import NoLeaf, SumRejected
+from bitfleet.aggregator.leaves.peers import NoLeaf
+from bitfleet.aggregator.leaves.registry import SumRejected
 from bitfleet.aggregator.maintenance import repair, retention
 from bitfleet.aggregator.members import joining
 from bitfleet.aggregator.merge import PartialSum

@@ -68,7 +68,7 @@ def fleet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[WholeFleet]:
             found.services[name], found.http[name] = stack.enter_context(running(config))
 
         start("root", leaves=url, job=PLAIN_JOB | {"architecture": NETWORK, "min_devices": 9})
-        eventually(lambda: found.services["root"].api.fleet.leaves.is_ready, "the root publishes its job")
+        eventually(lambda: found.services["root"].api.fleet.peers.is_ready, "the root publishes its job")
         for name, devices in DEVICES.items():
             start(name, root=url, leaf=name)
             found.services[name].api.submit(partial(add, found.services[name], devices))
@@ -207,7 +207,7 @@ def test_commands_for_a_device_reach_its_leaf(fleet: WholeFleet) -> None:
 
 @pytest.mark.processes
 def test_a_pass_allows_one_request_to_one_leaf_for_a_short_time(fleet: WholeFleet) -> None:
-    leaves, path = fleet.services["root"].api.fleet.leaves, "/api/v1/audit"
+    leaves, path = fleet.services["root"].api.fleet.peers, "/api/v1/audit"
     assert leaves is not None
 
     def status(name: str, target: str, request: Request) -> int:
@@ -224,7 +224,7 @@ def test_a_pass_allows_one_request_to_one_leaf_for_a_short_time(fleet: WholeFlee
 
 @pytest.mark.processes
 def test_an_opened_page_loses_the_rights_that_its_user_loses_at_the_root(fleet: WholeFleet) -> None:
-    leaves, root = fleet.services["root"].api.fleet.leaves, fleet.services["north"].api.fleet.root
+    leaves, root = fleet.services["root"].api.fleet.peers, fleet.services["north"].api.fleet.root
     assert leaves is not None
     assert root is not None
     request = Request("north", "GET", "/")

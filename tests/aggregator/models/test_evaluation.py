@@ -15,7 +15,8 @@ from typer.testing import CliRunner
 from bitfleet.aggregator.api import fleet_commands, gains
 from bitfleet.aggregator.classes import change_class, settle
 from bitfleet.aggregator.leaves.messages import LEAF_REPORT
-from bitfleet.aggregator.leaves.registry import Leaf, Leaves
+from bitfleet.aggregator.leaves.peers import Leaf
+from bitfleet.aggregator.leaves.registry import Leaves
 from bitfleet.aggregator.models import evaluation, ratings
 from bitfleet.aggregator.models.evaluation import Evaluation
 from bitfleet.aggregator.monitoring import home_assistant, leaf_report
@@ -204,8 +205,8 @@ def test_a_root_counts_the_devices_of_its_leaves(fleet: Fleet, open_fleet: Opene
     (a,), (b,) = fleet.join("a"), leaf.join("b")
     judges(a, 1, {("cup", "cup"): 9, ("cup", "bowl"): 1})
     judges(b, 1, {("cup", "cup"): 10, ("plate", "plate"): 4})
-    fleet.shared.leaves = Leaves(None, fleet.shared.blobs, {}, lambda *_: None, SERVER_KEY)
-    fleet.shared.leaves._known = {"north": Leaf("north", 0.0, leaf_report.report(leaf.shared, "", 1, ""))}
+    fleet.shared.peers = Leaves(None, fleet.shared.blobs, {}, lambda *_: None, SERVER_KEY)
+    fleet.shared.peers._known = {"north": Leaf("north", 0.0, leaf_report.report(leaf.shared, "", 1, ""))}
     found = newest(fleet)
     assert (found.devices, found.accuracy.right, found.accuracy.pictures) == (2, 23, 24)
 
@@ -317,8 +318,8 @@ def test_a_root_adds_the_gains_at_its_leaves(fleet: Fleet, open_fleet: Opener) -
     reports_gain(fleet.devices["first"], {"alone": 40, "fleet": 60})
     reports_gain(leaf.devices["first"], {"alone": 50, "fleet": 80})
     report = LEAF_REPORT.validate_json(LEAF_REPORT.dump_json(leaf_report.report(leaf.shared, "", 1, "")))
-    fleet.shared.leaves = Leaves(None, fleet.shared.blobs, {}, lambda *_: None, SERVER_KEY)
-    fleet.shared.leaves._known = {"north": Leaf("north", 0.0, report)}
+    fleet.shared.peers = Leaves(None, fleet.shared.blobs, {}, lambda *_: None, SERVER_KEY)
+    fleet.shared.peers._known = {"north": Leaf("north", 0.0, report)}
     with fleet.context.store.reading() as session:
         found = gains.of_fleet(session, fleet.context)
     assert (found.devices, found.alone.right, found.fleet.right) == (2, 90, 140)
