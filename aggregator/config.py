@@ -31,14 +31,15 @@ from sqlalchemy.exc import DBAPIError
 from bitfleet.aggregator.addresses.ports import LOOPBACK
 from bitfleet.aggregator.errors import AggregatorError, StartError
 from bitfleet.aggregator.leaves.exchange import Exchange
+from bitfleet.aggregator.models import initial_model
+from bitfleet.aggregator.models.initial_model import is_other_network
 from bitfleet.aggregator.mqtt.broker import AUTO, EMBEDDED, MOSQUITTO, BrokerUrl
 from bitfleet.aggregator.pretrained import layout
 from bitfleet.aggregator.pretrained.own_model import OwnModel
 from bitfleet.aggregator.security.authority import DEVICE_DAYS, check_names
-from bitfleet.aggregator.settings import defaults, initial_model, shared_job
+from bitfleet.aggregator.settings import defaults, shared_job
 from bitfleet.aggregator.settings.checked import FilePath, Texts, checked
 from bitfleet.aggregator.settings.inheritance import inherit
-from bitfleet.aggregator.settings.initial_model import is_other_network
 from bitfleet.aggregator.settings.job import SOLVED, TRAINED, Job
 from bitfleet.aggregator.settings.presets import PRESETS
 from bitfleet.aggregator.settings.stored_jobs import StoredJob, stored_jobs

@@ -12,9 +12,9 @@ from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.errors import AggregatorError, CommandRefused, Fault
 from bitfleet.aggregator.members import labels, placing
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.models import backbone, ratings, versions
+from bitfleet.aggregator.models import backbone, initial_model, ratings, versions
 from bitfleet.aggregator.pretrained import credit
-from bitfleet.aggregator.settings import defaults, initial_model
+from bitfleet.aggregator.settings import defaults
 from bitfleet.aggregator.settings.inheritance import inherit
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage import entries
@@ -103,7 +103,7 @@ def add_job(fleet: FleetContext, name: str, new: NewJob) -> None:
     """Start a job, and move the devices of its groups to it."""
     _check(fleet, name, new.job.groups)
     context = JobContext(fleet, new.job, name, start=new.start, is_listed=False)  # until it has a model
-    versions.prepare(context, new.start, new.first)
+    initial_model.prepare(context, new.start, new.first)
     ratings.record_settings(context)
     with fleet.store.of(None).transaction() as session:
         entries.ADDED_GROUPS.put(session, new.job.groups, name)

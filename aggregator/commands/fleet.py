@@ -113,15 +113,15 @@ def status_table(answer: Json, url: str = "", *, every: bool = False, verbose: b
     others = answer["leaves"]
     well = _all_is_well(answer.get("headline"))
     parts: list[RenderableType] = [*well, *_problems(found, url)]
-    has_ladder = bool(answer.get("progress"))
-    if verbose or not has_ladder or answer.get("next_round_at") or not answer["devices"]:
+    has_progress = bool(answer.get("progress"))
+    if verbose or not has_progress or answer.get("next_round_at") or not answer["devices"]:
         parts.append(_fleet(answer))
     if not (answer["live"] or answer.get("unlisted") or others):
         has_applicants = any(problem["kind"] == "approval" for problem in found)
         return Group(*parts, *([] if has_applicants else first_device(url)))
     live = answer["live"]
     count = len(live) + answer.get("unlisted", 0)
-    if has_ladder:
+    if has_progress:
         named = rung_namer(answer["architecture"])
         records = {model["rung"]: model["accuracy_record"] for model in answer["models"]}
         accuracies = {rung: short_accuracy(record) for rung, record in records.items() if record}
@@ -139,8 +139,10 @@ def status_table(answer: Json, url: str = "", *, every: bool = False, verbose: b
         parts += gain_table(live) if every or 1 < count <= MOST_ROWS else []
     if others:
         parts.append(_leaf_table(others))
-    columns = DEVICES if verbose or not has_ladder else _FEW_COLUMNS
-    headed = {rung_heading(has_ladder) if title == "precision" else title: cell for title, cell in columns.items()}
+    columns = DEVICES if verbose or not has_progress else _FEW_COLUMNS
+    headed = {
+        rung_heading(answer.get("rungs")) if title == "precision" else title: cell for title, cell in columns.items()
+    }
     parts += _devices(live, found, count=count, every=every, columns=headed)
     return Group(*parts)
 

@@ -20,9 +20,9 @@ from bitfleet.aggregator.ladder import assignment, requests
 from bitfleet.aggregator.ladder.sums import inputs
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import backbone, exports, version_files, versions
+from bitfleet.aggregator.models.initial_model import model_of
 from bitfleet.aggregator.policy.snapshot import Training
 from bitfleet.aggregator.pretrained.own_model import OwnModel
-from bitfleet.aggregator.settings.initial_model import model_of
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.entries import (
     _START_CLASSIFIERS,

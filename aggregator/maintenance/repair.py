@@ -29,7 +29,7 @@ from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.ladder import few_bits, forgetting, stages
 from bitfleet.aggregator.maintenance import missing_files, retention
 from bitfleet.aggregator.maintenance.retention import Kind
-from bitfleet.aggregator.models import backbone, exports, quantizing, versions
+from bitfleet.aggregator.models import backbone, exports, initial_model, quantizing, versions
 from bitfleet.aggregator.policy.reasons import Ending
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.job_state import stored_sums
@@ -164,7 +164,7 @@ def _rebuild(context: JobContext) -> Iterator[tuple[str, str]]:
     pretrained = set[str]()
     for origin in origins:
         pretrained |= {origin.digest, *integers[origin].values()}
-        if origin.digest in damaged and not _tried(partial(versions.read_start_again, context, origin)):
+        if origin.digest in damaged and not _tried(partial(initial_model.read_start_again, context, origin)):
             yield origin.digest, "the pretrained network"
         for rung, digest in integers[origin].items():
             if digest in damaged and not _quantize_again(context, origin, rung, digest):
@@ -226,7 +226,7 @@ def _rebuild_version(context: JobContext, row: Model, of_origin: Collection[str]
         elif not _tried(lambda: _restore_older(context, row)):
             yield weights, f"the fine-tuned weights of version {row.version}"
         return
-    for file in files if damaged.isdisjoint(row.files) else ():  # otherwise a round solves the classifier again
+    for file in files if damaged.isdisjoint(row.files) else ():  # otherwise the classifier is solved again
         if file.digest in damaged and not _tried(partial(_export_again, context, row, file)):
             yield file.digest, f"the ONNX file of version {row.version} at {file.precision}"
 

@@ -1,102 +1,15 @@
 """The committed versions of the fleet's model."""
 
 from collections.abc import Sequence
-from contextlib import suppress
-from dataclasses import replace
-from hashlib import sha256
-from pathlib import Path
 from typing import Final
 
-from sqlalchemy import Select, bindparam, delete, func, select
+from sqlalchemy import Select, bindparam, func, select
 
-from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.errors import AggregatorError, StartError
-from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.models import backbone
-from bitfleet.aggregator.pretrained import credit
-from bitfleet.aggregator.pretrained.own_model import OwnModel
-from bitfleet.aggregator.settings import defaults
-from bitfleet.aggregator.settings.initial_model import defaults_for, is_pretrained, origin_of, starting_model
-from bitfleet.aggregator.settings.job import Job
-from bitfleet.aggregator.storage import entries
-from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.queries import once_per_reading
 from bitfleet.aggregator.storage.store import JobSession, per_job
-from bitfleet.aggregator.storage.tables import MASKED, TOP_RUNG, DeviceSums, Export, Model
-from bitfleet.protocol.model.precision import MAX_PROFILES, Precision
-from bitfleet.protocol.networks import with_levels
-
-
-class JobMismatch(AggregatorError):
-    """The job cannot train the stored model. The message says what to change."""
-
-
-def prepare(context: JobContext, start: Path | None = None, first: GlobalModel | None = None) -> None:
-    """Create version 0 in an empty store, or check that the stored model fits the job. Call once at startup.
-
-    `start` is what version 0 comes from: a weights file, or a pretrained network. `first` is that model, if loaded.
-
-    Raises:
-        JobMismatch: the stored model, or the start, differs from the job in architecture; or the stored model started
-            from something else.
-        StartError: the start cannot be used.
-    """
-    with context.store.reading() as session:
-        model = newest(session)
-    if model is not None:
-        with suppress(BlobError):  # `aggregator.maintenance.repair` replaces the file
-            _check_architecture(context, context.models.read(model.digest))
-        if start is not None and not _began_with(context, start):
-            raise JobMismatch(
-                f"start = {str(start)!r}: this fleet began without it and keeps its own model; start a new fleet with"
-                " another --state, or leave --start out"
-            )
-        _forget_other_sums(context)
-        return
-    solves = context.job.solves
-    first = first or _first(context.job, start, () if solves else context.job.precisions)
-    digest = context.models.write(first)
-    origin = origin_of(start) if start else ""
-    facts = _credit_of(start, origin) if start else {}
-    with context.store.transaction() as session:
-        trained = context.job.top_precisions if solves else sorted(first.profiles)
-        key = backbone.key_of(first) if solves else ""
-        session.add(Model(version=0, digest=digest, made_at=context.fleet.clock(), precisions=trained, backbone=key))
-        defaults.note(session, context.name, defaults_for(start, context.job.network, solves=solves))
-        if start is not None:
-            credit.store(session, context.name, facts, origin)
-
-
-def _credit_of(start: Path, origin: str) -> dict[str, str]:
-    own = OwnModel.at(start)
-    return own.credit if own else credit.read(start, origin)
-
-
-def read_start_again(context: JobContext, origin: Model) -> None:
-    """Store the pretrained network again, from where the fleet got it.
-
-    Raises:
-        AggregatorError: it cannot be read, or is no longer the same.
-    """
-    with context.store.reading() as session:
-        move = entries.NEXT_NETWORK.get(session)
-        is_next = move is not None and move.backbone == origin.backbone
-        noted = move.origin if move and is_next else entries.ORIGIN.get(session)
-    start = context.start if is_next or move is None else None
-    if start is None and noted:
-        start = Path(noted)  # for a network from the hub, that is its name
-    data = _first(context.configured_job if is_next else context.job, start, ()).to_bytes()
-    if sha256(data).hexdigest() != origin.digest:
-        raise StartError(f"{start} is not the network that this fleet began with")
-    context.fleet.blobs.put(data, origin.digest)
-
-
-def _forget_other_sums(context: JobContext) -> None:
-    """Delete unmasked feature sums if the job now has helpers, and masked ones if it no longer does."""
-    is_masked = DeviceSums.digest.startswith(MASKED)
-    with context.store.transaction() as session:
-        session.execute(delete(DeviceSums).where(~is_masked if context.job.helpers else is_masked))
-
+from bitfleet.aggregator.storage.tables import TOP_RUNG, Export, Model
 
 _LATEST: Final = select(Model).where(Model.rung == TOP_RUNG).order_by(Model.version.desc()).limit(1)
 _RELEASED: Final = per_job(lambda session: _LATEST.where(Model.of_job(session), Model.released))
@@ -122,7 +35,7 @@ def current(session: JobSession) -> Model:
     """
     model = newest(session)
     if model is None:
-        raise JobMismatch("the store holds no model: call prepare first")
+        raise AggregatorError("the store holds no model: call prepare first")
     return model
 
 
@@ -136,56 +49,6 @@ def exported(session: JobSession) -> int | None:
 def candidates(session: JobSession) -> Sequence[Model]:
     """List the versions that are neither released nor dropped yet, oldest first."""
     return session.scalars(_CANDIDATES).all()
-
-
-def _first(job: Job, start: Path | None, trained: Sequence[Precision]) -> GlobalModel:
-    if start is None:
-        return GlobalModel.fresh(job.architecture, job.seed)
-    model = starting_model(start, job.architecture, solves=job.solves)
-    if job.solves and (model.network.classes < job.network.classes or OwnModel.at(start)):
-        model = backbone.without_classes(model, job.network.classes)
-    if job.network.levels:
-        model = replace(model, architecture=with_levels(model.architecture, job.network.levels))
-    if model.architecture != job.architecture:
-        raise JobMismatch(
-            f"job architecture {job.architecture!r}: {start} holds {model.architecture!r}; leave the"
-            " architecture out to take the file's, or start from another file"
-        )
-    profiles = {*model.profiles, *map(str, trained)}
-    if len(profiles) > MAX_PROFILES:
-        raise JobMismatch(
-            f"job precisions and those of {start} are {len(profiles)} together, {', '.join(sorted(profiles))}:"
-            f" expected at most {MAX_PROFILES}"
-        )
-    return model
-
-
-def _began_with(context: JobContext, start: Path) -> bool:
-    """Whether version 0 came from `start`. True if the file is gone, since there is nothing to compare.
-
-    Older fleets did not record their starting point, so their first model is compared instead.
-    """
-    origin = origin_of(start)
-    if not origin:
-        return True
-    with context.store.reading() as session:
-        move = entries.NEXT_NETWORK.get(session)
-        noted = move.origin if move else entries.ORIGIN.get(session)
-        first = session.scalar(select(Model.digest).where(Model.version == 0))
-    if noted is not None:
-        return noted == origin
-    try:
-        return not is_pretrained(start) and first == sha256(starting_model(start).to_bytes()).hexdigest()
-    except StartError:
-        return False
-
-
-def _check_architecture(context: JobContext, model: GlobalModel) -> None:
-    if model.architecture != context.job.architecture:
-        raise JobMismatch(
-            f"job architecture {context.job.architecture!r}: the fleet's model in {context.store.database} is"
-            f" {model.architecture!r}; go back to that architecture, or start a new fleet in another state folder"
-        )
 
 
 @once_per_reading

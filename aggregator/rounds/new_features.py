@@ -15,13 +15,13 @@ from bitfleet.aggregator.errors import StartError
 from bitfleet.aggregator.ladder import assignment, candidates, next_network, stages
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import backbone, versions
+from bitfleet.aggregator.models.initial_model import is_other_network, model_of, origin_of, starting_model
 from bitfleet.aggregator.policy.reasons import Ending
 from bitfleet.aggregator.pretrained import credit, layout
 from bitfleet.aggregator.rounds import moves
 from bitfleet.aggregator.rounds.failing import abort
 from bitfleet.aggregator.rounds.moves import MOVES, newest
 from bitfleet.aggregator.settings import defaults
-from bitfleet.aggregator.settings.initial_model import is_other_network, model_of, origin_of, starting_model
 from bitfleet.aggregator.settings.stored_jobs import precisions_in
 from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.storage import entries

@@ -17,7 +17,7 @@ from bitfleet.aggregator.leaves.exchange import Exchange
 from bitfleet.aggregator.leaves.registry import Leaves
 from bitfleet.aggregator.maintenance import conversion
 from bitfleet.aggregator.members import joining, placing
-from bitfleet.aggregator.models import ratings, versions
+from bitfleet.aggregator.models import initial_model, ratings
 from bitfleet.aggregator.monitoring import leaf_report
 from bitfleet.aggregator.rounds import kinds, leaf, new_features
 from bitfleet.aggregator.rounds.paths import leaves
@@ -137,7 +137,7 @@ def _prepare(context: JobContext, *, inherits_classes: bool) -> None:
     conversion.finish_migration(context)
     with suppress(BlobError):  # `repair` replaces the file
         new_features.move_if_asked(context)
-    versions.prepare(context, context.start)
+    initial_model.prepare(context, context.start)
     inherited.begin(context, with_classes=inherits_classes)
     classes.adopt_setting(context)
     ratings.record_settings(context)

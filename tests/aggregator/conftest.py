@@ -13,7 +13,7 @@ from support.fleets.leaf_tree import Tree
 from support.servers.programs import needs
 
 from bitfleet.aggregator.leaves import client, registry
-from bitfleet.aggregator.settings import initial_model
+from bitfleet.aggregator.models import initial_model
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import Store

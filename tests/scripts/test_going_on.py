@@ -22,7 +22,7 @@ from bitfleet.aggregator.config import ConfigError
 from bitfleet.aggregator.ladder.training import schedule
 from bitfleet.aggregator.ladder.training.rungs import ROUNDS
 from bitfleet.aggregator.models import evaluation, versions
-from bitfleet.aggregator.models.versions import JobMismatch
+from bitfleet.aggregator.models.initial_model import JobMismatch
 from bitfleet.aggregator.policy import candidates
 from bitfleet.aggregator.policy.accuracy import Basis
 from bitfleet.aggregator.policy.reasons import Why

@@ -68,7 +68,7 @@ from bitfleet.protocol.wire.messages import Manifest, Offer
 
 MANY_SITES: Final = 100
 NEW_SITE_GROWTH: Final = 1.1
-"""The accuracy at a new site takes up to six solves. While pictures are added, it is renewed at each power of this."""
+"""The accuracy at a new site needs up to six fits. While pictures are added, it is renewed at each power of this."""
 TOO_FEW: Final = "the fleet no longer has pictures of two classes"
 
 log = logging.getLogger("bitfleet.aggregator")

@@ -15,10 +15,10 @@ from typing import Any, Final, Self
 
 from bitfleet.aggregator.merge import optimizers
 from bitfleet.aggregator.merge.robust import MEAN, Merging
+from bitfleet.aggregator.models.initial_model import USUAL
 from bitfleet.aggregator.privacy.accountant import Noise
 from bitfleet.aggregator.rates import FIXED, policy
 from bitfleet.aggregator.settings.downlink import Downlink
-from bitfleet.aggregator.settings.initial_model import USUAL
 from bitfleet.aggregator.settings.private import Private
 from bitfleet.errors import Error
 from bitfleet.protocol import networks

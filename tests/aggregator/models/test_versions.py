@@ -6,7 +6,7 @@ import pytest
 from support.fleets.fleet import JOB, Fleet
 
 from bitfleet.aggregator.models import versions
-from bitfleet.aggregator.models.versions import JobMismatch
+from bitfleet.aggregator.models.initial_model import JobMismatch
 from bitfleet.aggregator.storage.tables import MAIN, Model
 
 

@@ -24,11 +24,10 @@ from support.inputs.strategies import SMALL, random_tensors
 
 from bitfleet.aggregator.config import ConfigError, load
 from bitfleet.aggregator.errors import StartError
-from bitfleet.aggregator.models.versions import JobMismatch
+from bitfleet.aggregator.models.initial_model import USUAL, JobMismatch, architecture_of, starting_model
 from bitfleet.aggregator.pretrained.layout import layout_spec
 from bitfleet.aggregator.pretrained.network import DEFAULT_ARCHITECTURE, DEFAULT_CONFIG, SPARE
 from bitfleet.aggregator.settings.defaults import NEW_FLEET, SOLVED, STARTED
-from bitfleet.aggregator.settings.initial_model import USUAL, architecture_of, starting_model
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.export.foreign.names import foreign_name

@@ -27,7 +27,7 @@ from support.servers.programs import needs_mosquitto
 
 from bitfleet.aggregator.addresses import ports
 from bitfleet.aggregator.config import Config, ConfigError, load
-from bitfleet.aggregator.models.versions import JobMismatch
+from bitfleet.aggregator.models.initial_model import JobMismatch
 from bitfleet.aggregator.security.secret_files import admin_token
 from bitfleet.aggregator.server import job_loop
 from bitfleet.aggregator.server.service import Service, _free_ports, load_hold_out, next_boot, open_service

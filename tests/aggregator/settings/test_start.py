@@ -13,8 +13,7 @@ from support.inputs.strategies import SHALLOW, random_tensors
 from bitfleet.aggregator.config import ConfigError, load
 from bitfleet.aggregator.errors import StartError
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.models.versions import JobMismatch
-from bitfleet.aggregator.settings.initial_model import starting_model
+from bitfleet.aggregator.models.initial_model import JobMismatch, starting_model
 from bitfleet.aggregator.storage.tables import KeyValue, Model
 from bitfleet.protocol.codec.payload import Content, Header, decode, encode
 from bitfleet.protocol.model.architecture import Role

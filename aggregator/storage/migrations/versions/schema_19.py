@@ -75,7 +75,7 @@ def _execute(statement: str, **values: object) -> sa.CursorResult[Any]:
 
 
 def _newest_solved(job: str) -> int | None:
-    """Return the top rung's newest release, if the job solves its classifier."""
+    """Return the top rung's newest release, if its classifier is solved."""
     solved = "SELECT max(version) FROM models WHERE job = :job AND released AND rung = '' AND backbone != ''"
     version: int | None = _execute(solved, job=job).scalar()
     return version
