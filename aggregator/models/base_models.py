@@ -11,7 +11,7 @@ from sqlalchemy import select
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload
-from bitfleet.aggregator.settings.downlink import Downlink, next_step
+from bitfleet.aggregator.settings.downlink import Downlink, next_step, offered_steps
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import BaseStep, Model, Round
@@ -125,15 +125,13 @@ def _device_state(context: JobContext, newest: BaseStep | None) -> tuple[str, by
 
 
 def _steps(session: JobSession, newest: BaseStep) -> tuple[Step, ...]:
-    """Return the latest steps to a state, oldest first, as long as their total is smaller than the state itself."""
+    """Return the steps to a state that devices are offered."""
     rows = select(BaseStep).where(BaseStep.precision == newest.precision, BaseStep.id <= newest.id)
     chain: list[Step] = []
     wanted = newest.state
-    left_bytes = newest.state_bytes
     for row in session.scalars(rows.order_by(BaseStep.id.desc()).limit(MAX_STEPS)):
-        left_bytes -= row.payload_bytes
-        if row.state != wanted or left_bytes <= 0:
+        if row.state != wanted:
             break
         chain.append(Step(bytes.fromhex(row.before), bytes.fromhex(row.digest), row.payload_bytes))
         wanted = row.before
-    return tuple(reversed(chain))
+    return offered_steps(chain[::-1], newest.state_bytes)

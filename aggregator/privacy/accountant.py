@@ -7,7 +7,7 @@ noise, so the total survives restarts and changed settings.
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, lru_cache
 from math import ceil, exp, inf, sqrt
 from typing import Any, Final, Self
 
@@ -65,6 +65,20 @@ def values_of(job: Job) -> int:
     return sum(spec.size for spec in layout.specs)
 
 
+_least_noise: Final = lru_cache(maxsize=16)(Noise.within)
+"""Cached, because the search takes as long as several training steps."""
+
+
+def noise_of_round(job: Job, number: int) -> Noise | None:
+    """Return the noise of a round's votes, or None if the job is not private.
+
+    The clip and step shrink with the learning rate, so the smaller updates of late rounds get less noise.
+    """
+    if job.private is None:
+        return None
+    return _least_noise(job.private, values_of(job)).scaled(job.learning_rate_for(number) / job.learning_rate)
+
+
 @dataclass(frozen=True)
 class Account:
     """A job's privacy budget and how much of it is spent.
@@ -119,7 +133,7 @@ def account(session: JobSession, job: Job) -> Account | None:
     private = job.private
     if private is None:
         return None
-    noise = Noise.within(private, values_of(job))
+    noise = _least_noise(private, values_of(job))
     drawn = Counter(Noise.stored(votes) for votes in session.scalars(select(Round.votes)) if votes)
     drawn[noise] += private.earlier
     asked = select(Task.round).distinct()
@@ -130,8 +144,6 @@ def account(session: JobSession, job: Job) -> Account | None:
 
 def require_budget(session: JobSession, job: Job, number: int) -> Noise | None:
     """Return the noise for the next round, `number`, or None if the job is not private.
-
-    The clip and step shrink with the learning rate, so the smaller updates of late rounds get less noise.
 
     Raises:
         BudgetError: the round would exceed the budget.
@@ -151,7 +163,7 @@ def require_budget(session: JobSession, job: Job, number: int) -> Noise | None:
             f"ε = {spent} of {budget} is spent after {plural(found.rounds, 'private round')}, and one more would exceed"
             " it"
         )
-    return found.noise.scaled(job.learning_rate_for(number) / job.learning_rate)
+    return noise_of_round(job, number)
 
 
 def summary(found: Account) -> str:

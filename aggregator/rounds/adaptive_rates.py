@@ -5,7 +5,7 @@ inputs, but their energy counts. Energy here is the modelled cost of updates and
 in the ledger, since no policy can change them.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Any
 
@@ -21,24 +21,21 @@ from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import backbone, versions
 from bitfleet.aggregator.rates import FIXED, policy
 from bitfleet.aggregator.rates.base import (
-    PolicyInput,
     Rates,
     Spreads,
     from_plain,
-    prices_of,
     side_bytes,
     spreads_of_model,
     to_plain,
 )
+from bitfleet.aggregator.rates.history import CHANNEL, MergedRound, NextRound, choose_rates
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Round, Update
 from bitfleet.aggregator.tasks import mean_loss, offer_of, tasks_of
 from bitfleet.aggregator.tasks.planning import terms_of
-from bitfleet.protocol.costs.channel import Channel
 from bitfleet.protocol.model.precision import parse_several
 
-CHANNEL = Channel()
 SOME_PICTURES = 1
 """Any number above 0 means that an update has moments."""
 
@@ -71,8 +68,12 @@ def decide(
         else:
             earlier = session.scalars(select(Round).where(Round.number < number).order_by(Round.number)).all()
             left = job.rounds and max(job.rounds - number, 0) + 1
-        seen = _seen(session, job, left, earlier, weights, invited, side)
-    rates = policy(job.rates, job.recipe, job.downlink).rates(seen)
+        spent = {row.number: row.coding.get("air_mj") or air_mj(session, job, row.number) for row in earlier}
+        merged = [_merged_round(session, row, *spent[row.number]) for row in earlier if "updates" in row.coding]
+        members = len(devices.members(session))
+    samples = [device.info.samples for device in invited]
+    upcoming = NextRound(weights, samples, [job.distance_km] * len(invited), [job.distance_km] * members, left, side)
+    rates = choose_rates(policy(job.rates, job.recipe, job.downlink), merged, upcoming, sum(map(sum, spent.values())))
     ups = dict(zip((device.id for device in invited), rates.up, strict=True))
     return {**asdict(rates), "up": ups, "weights": to_plain(weights)}
 
@@ -113,37 +114,8 @@ def air_mj(session: JobSession, job: Job, number: int) -> tuple[float, float]:
     return sum(CHANNEL.up_mj(size, distance_km) for size in sent), down_mj
 
 
-def _seen(
-    session: JobSession,
-    job: Job,
-    rounds_left: int,
-    earlier: Sequence[Round],
-    weights: Spreads,
-    invited: Sequence[Device],
-    side: tuple[int, int],
-) -> PolicyInput:
-    spent = {row.number: row.coding.get("air_mj") or air_mj(session, job, row.number) for row in earlier}
-    merged = [row for row in earlier if "updates" in row.coding]
-    samples = [device.info.samples for device in invited]
-    total = sum(samples)
-    distances_km = [job.distance_km] * len(invited)
-    last_up_mj, last_down_mj = spent[merged[-1].number] if merged else (0.0, 0.0)
-    return PolicyInput(
-        number=len(merged) + 1,
-        rounds=rounds_left and len(merged) + rounds_left,
-        shares=[count / total for count in samples],
-        loss=[mean_loss(session, row.number) for row in merged],
-        weights=[*(from_plain(row.coding["weights"]) for row in merged), weights],
-        updates=[from_plain(row.coding["updates"]) for row in merged],
-        spent_j=sum(map(sum, spent.values())) / 1e3,
-        last_j=(last_up_mj / 1e3, last_down_mj / 1e3),
-        last=_rates(merged[-1].coding) if merged else None,
-        fleet=len(devices.members(session)),
-        prices=prices_of(CHANNEL, distances_km, distances_km),
-        side_bytes=side,
-        decisions=[_rates(row.coding) for row in merged],
-    )
-
-
-def _rates(decided: Mapping[str, Any]) -> Rates:
-    return Rates(tuple(decided["up"].values()), decided["down"], decided["reason"], decided["up_step"])
+def _merged_round(session: JobSession, row: Round, up_mj: float, down_mj: float) -> MergedRound:
+    coding = row.coding
+    rates = Rates(tuple(coding["up"].values()), coding["down"], coding["reason"], coding["up_step"])
+    loss = mean_loss(session, row.number)
+    return MergedRound(rates, from_plain(coding["weights"]), from_plain(coding["updates"]), loss, up_mj, down_mj)

@@ -17,9 +17,10 @@ from bitfleet.protocol.codec.payload import Content, Header, decode, encode, hea
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.errors import Unsupported
 from bitfleet.protocol.model.architecture import Architecture
-from bitfleet.protocol.model.base_model import apply_step, state_of
+from bitfleet.protocol.model.base_model import apply_step, length, state_of
 from bitfleet.protocol.model.precision import Precision, join
 from bitfleet.protocol.model.trained_weights import trained_part
+from bitfleet.protocol.wire.messages import MAX_STEPS, Step
 
 WHOLE: Final = frozenset({"fp32", "half", "uniform", "step"})
 """The quantizers that suit full models, because they assume nothing about the mean of the values."""
@@ -98,6 +99,14 @@ def next_step(
         return payload, state_of(payload)
     payload = _changes(part_of(model, trained or model.network), precisions, state, recipe, seed)
     return payload, apply_step(state, payload)
+
+
+def offered_steps(chain: Sequence[Step], state_bytes: int) -> tuple[Step, ...]:
+    """Return the latest steps of a chain, oldest first, as long as their total is smaller than the whole state."""
+    steps = tuple(chain[-MAX_STEPS:])
+    while steps and length(steps) >= state_bytes:
+        steps = steps[1:]
+    return steps
 
 
 def _changes(model: GlobalModel, precisions: Sequence[Precision], state: bytes, recipe: Recipe, seed: int) -> bytes:

@@ -4,23 +4,18 @@ from dataclasses import asdict
 from typing import Any, Final
 
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.merge import MergeError
-from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.merge.vote_sum import VoteSum
+from bitfleet.aggregator.merge.robust import Entry
 from bitfleet.aggregator.privacy import accountant
 from bitfleet.aggregator.privacy.accountant import Noise
 from bitfleet.aggregator.rounds.kinds import weights
 from bitfleet.aggregator.rounds.kinds.base import Checked, Collect, Sum
 from bitfleet.aggregator.rounds.kinds.train import Train
+from bitfleet.aggregator.rounds.merging import VoteCounts
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Round, RoundCode
-from bitfleet.aggregator.tasks import classifier_only
 from bitfleet.aggregator.tasks.view import Part, Step
-from bitfleet.common.number_formats import plural
-from bitfleet.protocol.codec.payload import Content, Header, fp32_bytes
-from bitfleet.protocol.model.initial import derive_profile
-from bitfleet.protocol.model.precision import FP32
+from bitfleet.protocol.codec.payload import fp32_bytes
 from bitfleet.protocol.privacy import masked_update, votes
 from bitfleet.protocol.privacy.masks import Lanes, MaskedSum, lane_bits
 from bitfleet.protocol.wire.messages import Manifest, Offer
@@ -31,32 +26,16 @@ class Votes(Sum):
 
     def __init__(self, context: JobContext, current: Round) -> None:
         super().__init__(context, current)
-        content = Content.HEAD_VOTES if context.job.trains_classifier_alone else Content.VOTES
-        self._counts = VoteSum(Header(context.job.architecture, votes.RECIPE, str(FP32), content, pictures=0).layout)
+        self.votes = VoteCounts(context.job, _noise(current), context.job.precisions)
 
     def add(self, update: Part) -> None:
-        self._counts.add(votes.read(self.read(update.digest))[1])
+        self.votes.add(Entry(update.task, update.digest, update.samples), self.read)
 
     def lanes_in(self, device: str, payload: bytes) -> memoryview:  # noqa: ARG002
         return masked_update.read(payload, self.current.masks["lane_bits"])[1]
 
     def add_unmasked(self, total: MaskedSum, count: int) -> None:
-        self._counts.add_counts(total.counts(), count)
-
-    def model(self, base: GlobalModel) -> GlobalModel:
-        """Apply the votes to the base. Fewer votes than planned would weaken privacy, so they are not merged."""
-        job = self.context.job
-        noise = _noise(self.current)
-        if self._counts.devices < noise.least:
-            raise MergeError(f"{plural(self._counts.devices, 'vote')}: expected at least {noise.least}")
-        shared = base.shared | self._counts.moved(base.shared, noise.step)
-        if job.trains_classifier_alone:
-            return classifier_only.covered(GlobalModel(base.architecture, shared, base.profiles))
-        profiles = {  # profiles are not learned: weight steps are derived from the weights, and the rest is kept
-            str(precision): derive_profile(base.network, precision, shared, base.profiles.get(str(precision)))
-            for precision in job.precisions
-        }
-        return GlobalModel(base.architecture, shared, profiles)
+        self.votes.counts.add_counts(total.counts(), count)
 
 
 class Vote(Train):
@@ -97,7 +76,7 @@ class Vote(Train):
     def finish(self, context: JobContext, current: Round, collect: Collect) -> None:
         collect(total := self.new_sum(context, current))
         base = weights.base_of(context, current)
-        weights.propose(context, total, *weights.stepped(context, current, base, total.model(base)))
+        weights.propose(context, total, *weights.stepped(context, current, base, total.votes.applied_to(base)))
 
 
 VOTE: Final = Vote()

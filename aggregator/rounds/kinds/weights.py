@@ -6,18 +6,17 @@ from typing import Final
 
 import numpy as np
 
-from bitfleet.aggregator.budgets import sparse_coding
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.leaves.messages import RoundTerms
-from bitfleet.aggregator.merge import MergeError, PartialSum, check_headroom, optimizers
+from bitfleet.aggregator.merge import MergeError, optimizers
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.merge.robust import Entry, Merging, merge_robustly
-from bitfleet.aggregator.merge.robust.clipping import whole_norm
-from bitfleet.aggregator.merge.serialization import from_bytes, to_bytes
+from bitfleet.aggregator.merge.robust import Entry, Merging
+from bitfleet.aggregator.merge.serialization import from_bytes
 from bitfleet.aggregator.models.regressions import Drop
 from bitfleet.aggregator.rates.base import BudgetError, Reach
 from bitfleet.aggregator.rounds import adaptive_rates, gate
 from bitfleet.aggregator.rounds.kinds.base import Checked, RoundKind, Sum
+from bitfleet.aggregator.rounds.merging import WeightChanges, checked_norm
 from bitfleet.aggregator.rounds.moves import move
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.blobs import BlobError
@@ -42,7 +41,7 @@ class WeightSum(Sum):
     """Changes to the weights of `base`, except those of the tasks in `without`.
 
     Updates are read from disk when the round closes, not added up as they arrive: a restart needs no partial sum, and
-    memory does not grow with the number of devices. A robust rule reads them later, since it needs all at once.
+    memory does not grow with the number of devices.
     """
 
     def __init__(self, context: JobContext, current: Round, base: GlobalModel, without: Collection[str] = ()) -> None:
@@ -50,52 +49,29 @@ class WeightSum(Sum):
         self.base = base
         self.reach = Reach()
         self._without = without
-        self._rule = Merging.parse(context.job.merge)
-        self._total = PartialSum(base.architecture, vote=context.job.vote)
-        self._alone = set[str]()
-        self._sparse = set[str]()
-        self._distances = dict[str, float]()
+        reach = self.reach if adaptive_rates.is_decided(current) else None
+        self._changes = WeightChanges(context.job, base.architecture, context.fleet.blobs.folder, reach)
 
     def add(self, update: Part) -> None:
         if update.task in self._without:
             return
         self.parts.append(update)
-        if self._rule.is_plain:
-            payload = read(self.read(update.digest))
-            self._total.add(payload, update.samples)
-            self._measure(payload)
-            if Recipe.parse(payload.header.recipe).quantizer == sparse_coding.QUANTIZER:
-                self._sparse.add(update.task)
-            if payload.header.content is Content.HEAD:
-                self._alone.add(update.task)
-                self.classifier_alone = True
+        self._changes.add(Entry(update.task, update.digest, update.samples), self.read)
+        self.classifier_alone |= update.task in self._changes.classifier_only
 
     def merge(self, of_leaf: Part) -> None:
-        self._total.merge(from_bytes(self.read(of_leaf.digest)))
+        self._changes.merge(self.read(of_leaf.digest))
         self.classifier_alone |= of_leaf.classifier_alone
 
     def to_bytes(self) -> bytes:
         if not self.parts:
             raise MergeError("no update to add up: expected at least one")
-        return to_bytes(self._total)
+        return self._changes.to_bytes()
 
     def model(self) -> GlobalModel:
         """Apply the changes to the base, once. Raises OSError if the disk is full; nothing is left on it."""
-        if self._rule.is_plain:
-            model = self._total.finish(self.base)
-            self._total = PartialSum(self.base.architecture)  # it is twice the model's size, and no longer needed
-        else:
-            entries = [Entry(part.task, part.digest, part.samples) for part in self.parts]
-            folder = self.context.fleet.blobs.folder
-            settled = merge_robustly(self.base, self._rule, entries, self.read, folder, self._measure)
-            model = settled.model
-            self._alone = set(settled.alone)
-            self._distances = dict(settled.distances)
-        return classifier_only.covered(model) if self._alone or self.classifier_alone else model
-
-    def _measure(self, update: CodedPayload) -> None:
-        if adaptive_rates.is_decided(self.current) and update.header.content is not Content.HEAD:
-            self.reach.add(update)
+        model = self._changes.applied_to(self.base)
+        return classifier_only.covered(model) if self._changes.classifier_only or self.classifier_alone else model
 
     @property
     def doubts(self) -> Mapping[str, str]:
@@ -104,13 +80,13 @@ class WeightSum(Sum):
             part.task: gate.Size(
                 part.norm,
                 part.samples,
-                gate.HEAD_KIND if part.task in self._alone else part.precision,
-                is_sparse=part.task in self._sparse,
+                gate.HEAD_KIND if part.task in self._changes.classifier_only else part.precision,
+                is_sparse=part.task in self._changes.sparse,
                 steps=part.steps,
             )
             for part in self.parts
         }
-        return gate.outliers(sizes, self._distances)
+        return gate.outliers(sizes, self._changes.distances)
 
     def record(self, session: JobSession, current: Round) -> None:
         """Record the outliers, and quarantine devices that sent too many."""
@@ -130,15 +106,7 @@ class WeightKind(RoundKind):
         header = checked_header(offer, data)
         payload = read(data)
         _require_steps(offer, payload)
-        norm = whole_norm(payload)
-        limit = context.job.norm_limit
-        if not norm <= limit:
-            raise RemoteProtocolError(f"norm of the update is {norm:g}: expected at most {limit:g}", Refusal.NORM)
-        try:
-            check_headroom(payload, manifest.samples)
-        except MergeError as error:
-            raise RemoteProtocolError(str(error), Refusal.NORM) from error
-        return Checked(fp32_bytes(header), norm)
+        return Checked(fp32_bytes(header), checked_norm(context.job, payload, manifest.samples))
 
     def check_sum(self, context: JobContext, terms: RoundTerms, data: bytes) -> None:
         total = from_bytes(data)

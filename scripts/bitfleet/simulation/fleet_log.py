@@ -15,7 +15,8 @@ from bitfleet.aggregator.api.round_figures import result_of
 from bitfleet.aggregator.api.round_results import RoundResult
 from bitfleet.aggregator.models.weight_prediction import Source
 from bitfleet.aggregator.policy.accuracy import Basis
-from bitfleet.aggregator.rounds.adaptive_rates import CHANNEL, air_mj
+from bitfleet.aggregator.rates.history import CHANNEL
+from bitfleet.aggregator.rounds.adaptive_rates import air_mj
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Export, Model, Round, Update
 from bitfleet.aggregator.tasks.planning import terms_of
