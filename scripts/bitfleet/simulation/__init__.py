@@ -1,4 +1,4 @@
-"""Simulates a fleet with the product's own trainer, codec and merge, but without a network.
+"""Simulates a fleet with the agent's trainer and codecs and the aggregator's decisions, but without a network.
 
 outcomes = run(setups, folder, workers, device, show)
 model = final_model(setup, folder)

@@ -19,8 +19,8 @@ import shutil
 import socket
 import zipfile
 import zlib
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -28,6 +28,8 @@ import numpy as np
 from pydantic import TypeAdapter
 
 from bitfleet.aggregator.merge.global_model import GlobalModel, ModelError
+from bitfleet.aggregator.rates.base import Rates, from_plain, to_plain
+from bitfleet.aggregator.rates.history import MergedRound
 from bitfleet.common.files.arrays import DamagedArrays, read_arrays, write_arrays
 from bitfleet.common.files.outputs import write_output
 from bitfleet.edge.storage.files import remove
@@ -36,7 +38,6 @@ from bitfleet.protocol.model.architecture import Tensors
 from bitfleet.protocol.model.precision import Float32
 from bitfleet.simulation.downlink import Chain
 from bitfleet.simulation.fleet_log import FleetResult
-from bitfleet.simulation.rates import Past
 from bitfleet.simulation.setup import Outcome, Setup, SimulationError
 
 _MODEL: Final = "model"
@@ -109,6 +110,7 @@ class State:
         calibration_bytes: the size of all updates in one calibration.
         chain: the base models that devices hold, with a delta downlink.
         steps: the quantization steps announced for the next round, if the recipe uses them.
+        past: what the rate policy sees of each round.
         devices: the number of accepted updates.
         correct: by precision, in how many of the last rounds each test picture was classified correctly.
         optimizer: the state of the server's optimizer.
@@ -126,7 +128,7 @@ class State:
     wall_s: float = 0.0
     chain: Chain = field(default_factory=Chain)
     steps: tuple[float, ...] = ()
-    past: Past = field(default_factory=Past)
+    past: tuple[MergedRound, ...] = ()
     devices: tuple[int, ...] = ()
     correct: Mapping[str, list[int]] = field(default_factory=dict)
     optimizer: bytes = b""
@@ -142,7 +144,7 @@ class State:
         plain = ("accuracy", "correct", "calibration_bytes", "wall_s", *_SEQUENCES)
         history = {name: getattr(self, name) for name in plain} | {
             "chain": self.chain.to_json(),
-            "past": self.past.to_json(),
+            "past": _past_to_json(self.past),
             "residual_of": {str(device): number for device, number in self.residuals.items()},
         }
         parts = {_MODEL: self.model.to_bytes(), _STATE: self.chain.state, _OPTIMIZER: self.optimizer}
@@ -173,10 +175,27 @@ class State:
                 _move(arrays, left, residuals)
             accuracy = {name: tuple(values) for name, values in history.pop("accuracy").items()}
             sequences = {name: tuple(history.pop(name, ())) for name in _SEQUENCES}
-            past = Past.from_json(history.pop("past"))
+            past = _past_from_json(history.pop("past"), sequences["loss"])
             return cls(model, left, accuracy, chain=chain, past=past, **history | sequences | states)
         except _DAMAGED as error:
             raise SimulationError(f"checkpoint of {len(data)} bytes cannot be read: {error}") from error
+
+
+def _past_to_json(past: Sequence[MergedRound]) -> dict[str, Any]:
+    return {
+        "rates": [asdict(each.rates) for each in past],
+        "weights": [to_plain(each.weights) for each in past],
+        "updates": [to_plain(each.updates) for each in past],
+        "up_mj": [each.up_mj for each in past],
+        "down_mj": [each.down_mj for each in past],
+    }
+
+
+def _past_from_json(columns: Mapping[str, Any], loss: Sequence[float]) -> tuple[MergedRound, ...]:
+    rates = [Rates(**{**each, "up": tuple(each["up"])}) for each in columns["rates"]]
+    weights = map(from_plain, columns["weights"])
+    updates = map(from_plain, columns["updates"])
+    return tuple(map(MergedRound, rates, weights, updates, loss, columns["up_mj"], columns["down_mj"]))
 
 
 def _pop_named(arrays: dict[str, Any], prefix: str) -> dict[str, bytes]:

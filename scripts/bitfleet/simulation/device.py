@@ -8,7 +8,7 @@ results depend neither on the process nor on interruptions.
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from bitfleet.aggregator.privacy.accountant import Noise
+from bitfleet.aggregator.privacy.accountant import Noise, noise_of_round
 from bitfleet.datasets import Dataset
 from bitfleet.edge.training.process import TRAINABLE, uses_engine
 from bitfleet.edge.training.task import TrainingResult, TrainingTask
@@ -71,7 +71,7 @@ def learn(order: Order, residual: Tensors, steps: Sequence[float] = ()) -> Updat
     setup = order.setup
     base = decode(order.base)
     result = _train(order, base, _pictures(order), epochs=setup.epochs, moment_pictures=0)
-    noise = setup.noise(order.number)
+    noise = noise_of_round(setup.job, order.number)
     if noise is not None:
         return Update(_voted(order, base.header, result.tensors, noise), 1, result.report.loss, {})
     recipe = Recipe.parse(order.recipe).in_round(order.number)
@@ -100,16 +100,11 @@ def measure(order: Order) -> Update:
     rng = generator(setup.seed, order.number, f"calibration {order.device}")
     drawn = pictures.take(rng.permutation(len(pictures))[: setup.calibration_pictures])
     result = _train(order, base, drawn, epochs=0, moment_pictures=None)
-    header = _calibration_header(base.header, setup.recipe, result.report.samples)
+    recipe = setup.job.recipe_for(setup.calibration_round)
+    header = replace(base.header, recipe=recipe, content=Content.PROFILES, pictures=result.report.samples)
     attack = setup.attack_of(order.device)
     payload = attack.payload(encode(header, attack.tensors(result.tensors, rng), rng))
     return Update(payload, result.report.samples, result.report.loss, {})
-
-
-def _calibration_header(base: Header, recipe: str, pictures: int) -> Header:
-    """Make a header without error feedback: that applies to weights, and a calibration sends none."""
-    plain = str(Recipe.parse(recipe).without_feedback)
-    return replace(base, recipe=plain, content=Content.PROFILES, pictures=pictures)
 
 
 def _pictures(order: Order) -> Dataset:
@@ -128,7 +123,7 @@ def _train(
         precision=base.header.precision,
         epochs=epochs,
         batch=setup.batch,
-        learning_rate=setup.learning_rate * setup.decay ** (order.number - 1),
+        learning_rate=setup.job.learning_rate_for(order.number),
         seed=seed_of(setup.seed, order.number, f"training {order.device}"),
         calibrate_steps=order.fresh,
         held_out=0.0,

@@ -6,10 +6,10 @@ from hashlib import sha256
 from typing import Any, Self
 
 from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload
-from bitfleet.aggregator.settings.downlink import Downlink, next_step
+from bitfleet.aggregator.settings.downlink import Downlink, next_step, offered_steps
 from bitfleet.protocol.model.base_model import cheapest, length
 from bitfleet.protocol.model.precision import Precision, join
-from bitfleet.protocol.wire.messages import MAX_STEPS, Step
+from bitfleet.protocol.wire.messages import Step
 from bitfleet.simulation.seeds import seed_of
 from bitfleet.simulation.setup import Setup
 
@@ -53,14 +53,14 @@ def send_base(
 ) -> tuple[bytes, Chain, Fetched]:
     """The base model of round `number`, the chain after it, and the bytes that `devices` download."""
     downlink = Downlink.parse(way)
-    if not downlink.by_steps:
-        base = base_payload(model, setup.precisions, str(downlink.recipe), _seed(setup, setup.precisions, number))
-        return base, chain, Fetched(len(base), dict.fromkeys(devices, len(base)))
     seed = _seed(setup, setup.precisions, number)
+    if not downlink.by_steps:
+        base = base_payload(model, setup.precisions, str(downlink.recipe), seed)
+        return base, chain, Fetched(len(base), dict.fromkeys(devices, len(base)))
     payload, state = next_step(model, setup.precisions, chain.state or None, downlink.recipe, seed)
     before = sha256(chain.state).digest() if chain.state else b""
     name = sha256(state).digest()
-    steps = (*chain.steps, Step(before, sha256(payload).digest(), len(payload)))[-MAX_STEPS:]
+    steps = offered_steps([*chain.steps, Step(before, sha256(payload).digest(), len(payload))], len(state))
     fetched = {}
     for device in devices:
         missed = cheapest(steps, name, len(state), {chain.held.get(device, b"")})
@@ -69,9 +69,9 @@ def send_base(
     return state, Chain(state, steps, held), Fetched(len(payload), fetched)
 
 
-def whole(setup: Setup, model: GlobalModel, precisions: Sequence[Precision], number: int) -> bytes:
-    """The whole model, for devices that have no earlier state or only measure it."""
-    recipe = str(Downlink.parse(setup.downlink).whole.recipe)
+def calibration_base(setup: Setup, model: GlobalModel, precisions: Sequence[Precision], number: int) -> bytes:
+    """The base model of a calibration."""
+    recipe = str(setup.job.downlink_for(setup.calibration_round).recipe)
     return base_payload(model, precisions, recipe, _seed(setup, precisions, number))
 
 

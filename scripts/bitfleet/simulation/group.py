@@ -1,4 +1,4 @@
-"""Runs groups of simulated devices in workers, sums the updates of each group there, and merges the sums.
+"""Runs groups of simulated devices in workers. Like a leaf aggregator, each group sends the sum of its updates.
 
 Sums are exact, so the model depends on neither the size of the groups nor the order of their answers. Workers read and
 write residuals as files. The memory of the main process therefore does not grow with the number of devices.
@@ -9,24 +9,21 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from functools import partial
 from hashlib import sha256
+from pathlib import Path
 from queue import SimpleQueue
+from tempfile import gettempdir
 from typing import TypeVar
 
-from bitfleet.aggregator.merge import MergeError, PartialSum, check_headroom
+from bitfleet.aggregator.merge import MergeError
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.merge.robust import Entry, Merging, merge_robustly
-from bitfleet.aggregator.merge.robust.clipping import whole_norm
-from bitfleet.aggregator.merge.serialization import from_bytes, to_bytes, votes_from_bytes, votes_to_bytes
-from bitfleet.aggregator.merge.vote_sum import VoteSum
+from bitfleet.aggregator.merge.robust import Entry
+from bitfleet.aggregator.privacy.accountant import noise_of_round
 from bitfleet.aggregator.rates import FIXED
 from bitfleet.aggregator.rates.base import Reach
-from bitfleet.aggregator.settings.job import NORM_LIMIT
-from bitfleet.edge.storage.temporary import temporary_folder
+from bitfleet.aggregator.rounds.merging import VoteCounts, WeightChanges, checked_norm
 from bitfleet.edge.training.task import TrainerError
-from bitfleet.protocol.codec.layout import layout_of_shared
-from bitfleet.protocol.codec.payload import VOTED, read, read_header
+from bitfleet.protocol.codec.payload import read
 from bitfleet.protocol.errors import ProtocolError
-from bitfleet.protocol.privacy import votes
 from bitfleet.simulation import device
 from bitfleet.simulation.checkpoint import ResidualFolder
 from bitfleet.simulation.device import Order, Update
@@ -36,38 +33,6 @@ Delivery = tuple[int, Callable[[], Update]]
 """A device's index, and a function that makes its update."""
 
 T = TypeVar("T")
-
-
-class Total:
-    """The sum of updates, or of votes in a private run."""
-
-    def __init__(self, setup: Setup, number: int) -> None:
-        self._noise = setup.noise(number)
-        self._sum = PartialSum(setup.network, vote=setup.vote)
-        self._votes = VoteSum(layout_of_shared(setup.network))
-
-    def add(self, payload: bytes, samples: int) -> None:
-        """Add one update. Raises MergeError if it does not fit."""
-        if self._noise is None:
-            self._sum.add(read(payload), samples)
-        else:
-            self._votes.add(votes.read(payload)[1])
-
-    def merge(self, data: bytes) -> None:
-        """Add a sum that `to_bytes` serialized. Raises MergeError if it does not fit."""
-        if self._noise is None:
-            self._sum.merge(from_bytes(data))
-        else:
-            self._votes.merge(votes_from_bytes(data, self._votes.layout))
-
-    def to_bytes(self) -> bytes:
-        return to_bytes(self._sum) if self._noise is None else votes_to_bytes(self._votes)
-
-    def finish(self, base: GlobalModel) -> GlobalModel:
-        """The merged model; raises MergeError if nothing was added."""
-        if self._noise is None:
-            return self._sum.finish(base)
-        return replace(base, shared=self._votes.moved(base.shared, self._noise.step))
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,9 +53,9 @@ class Answer:
 
     Attributes:
         reports: one for each accepted update.
-        total: their sum (`Total.to_bytes`), or empty if `payloads` is used.
+        total: their sum, or empty if `payloads` is used.
         payloads: the individual updates, if there is only one or the merge rule needs them.
-        reach: the value ranges of the updates, if a rate policy needs them.
+        reach: the value ranges of the updates in `total`, if a rate policy needs them.
     """
 
     reports: Sequence[Report]
@@ -136,39 +101,29 @@ def added(setup: Setup, number: int, deliveries: Sequence[Delivery]) -> Answer:
     Without an attack, any failure is an error and ends the run. Under an attack, rejected updates are left out, and so
     are devices whose training diverged, since a real device would decline.
     """
-    is_single = len(deliveries) == 1 or bool(Merging.parse(setup.merge).why_single)
-    total = Total(setup, number)
     reach = Reach()
+    total = _new_sum(setup, number, reach)
+    sends_sum = total.is_summable and len(deliveries) > 1
     reports = []
     payloads = []
     for index, deliver in deliveries:
         try:
             update = deliver()
-            _admit(update)
-            if is_single:
-                payloads.append(update.payload)
+            if not setup.private:
+                checked_norm(setup.job, read(update.payload), update.samples)
+            report = Report(
+                index, len(update.payload), update.samples, update.loss, bool(update.residual), update.codec
+            )
+            if sends_sum:
+                _add(total, report, update.payload)
             else:
-                total.add(update.payload, update.samples)
+                payloads.append(update.payload)
         except (TrainerError, ProtocolError, MergeError) as error:
             if setup.attack:
                 continue
             raise SimulationError(f"round {number}, device {index}: {error}") from error
-        has_residual = bool(update.residual)
-        reports.append(Report(index, len(update.payload), update.samples, update.loss, has_residual, update.codec))
-        if setup.rates != FIXED:
-            reach.add(read(update.payload))
-    return Answer(reports, b"" if is_single or not reports else total.to_bytes(), payloads, reach)
-
-
-def _admit(update: Update) -> None:
-    """Check an update as `aggregator.server.ingest` does; votes are checked as they are added up."""
-    if read_header(update.payload)[0].content in VOTED:
-        return
-    payload = read(update.payload)
-    norm = whole_norm(payload)
-    if not norm <= NORM_LIMIT:
-        raise MergeError(f"norm of the update is {norm:g}: expected at most {NORM_LIMIT:g}")
-    check_headroom(payload, update.samples)
+        reports.append(report)
+    return Answer(reports, total.to_bytes() if sends_sum and reports else b"", payloads, reach)
 
 
 def merged(
@@ -178,38 +133,32 @@ def merged(
 
     This empties `answers`, so that an answer is freed as soon as it has been merged.
     """
-    total = Total(setup, number)
     reach = Reach()
+    total = _new_sum(setup, number, reach)
     reports: list[Report] = []
-    payloads: list[tuple[bytes, int]] = []
-    merging = Merging.parse(setup.merge)
     try:
         for answer in _completed(answers):
             reports += answer.reports
             reach.merge(answer.reach)
             if answer.total:
                 total.merge(answer.total)
-            for payload, report in zip(answer.payloads, answer.reports if answer.payloads else (), strict=True):
-                if merging.why_single:
-                    payloads.append((payload, report.samples))
-                else:
-                    total.add(payload, report.samples)
-        reports.sort(key=lambda report: report.device)
-        if not reports:
-            return base, reach, reports
-        model = _merge_robustly(base, merging, payloads) if payloads else total.finish(base)
+            for report, payload in zip(answer.reports, answer.payloads, strict=not answer.total):
+                _add(total, report, payload)
+        model = total.applied_to(base) if reports else base
     except MergeError as error:
         raise SimulationError(f"round {number}: {error}") from error
-    return model, reach, reports
+    return model, reach, sorted(reports, key=lambda report: report.device)
 
 
-def _merge_robustly(base: GlobalModel, merging: Merging, payloads: list[tuple[bytes, int]]) -> GlobalModel:
-    by_digest = {sha256(payload).hexdigest(): payload for payload, _ in payloads}
-    entries = [
-        Entry(str(index), sha256(payload).hexdigest(), samples) for index, (payload, samples) in enumerate(payloads)
-    ]
-    with temporary_folder() as folder:
-        return merge_robustly(base, merging, entries, by_digest.__getitem__, folder).model
+def _new_sum(setup: Setup, number: int, reach: Reach) -> WeightChanges | VoteCounts:
+    job = setup.job
+    if noise := noise_of_round(job, number):
+        return VoteCounts(job, noise, setup.precisions)
+    return WeightChanges(job, setup.network, Path(gettempdir()), None if job.rates == FIXED else reach)
+
+
+def _add(total: WeightChanges | VoteCounts, report: Report, payload: bytes) -> None:
+    total.add(Entry(str(report.device), sha256(payload).hexdigest(), report.samples), lambda _: payload)
 
 
 def _completed(futures: list["Future[T]"]) -> Iterator[T]:

@@ -1,10 +1,14 @@
-"""A round as the aggregator sees it: select devices, send a base model, merge the updates, and evaluate.
+"""A simulated round from scratch: hand the work to groups of devices in the workers, and collect their sums.
 
     state = learn(setup, state, …)                 every round
     state, calibrated = evaluated(setup, state, …) after each of the last ones
 
-Training continues from the merged model. Evaluation uses a copy that the same devices have calibrated first, as the
-product's last round does (`aggregator.settings.job.Job.calibrate_last`).
+The aggregator's code decides the rates, the base model, the checks, the merge and the optimizer's step, with the
+settings of `Setup.job`. Its state machine is left out: it would store every device, task and update in one process,
+which takes longer than training a small device. A checkpoint replaces its database.
+
+Training continues from the merged model. Evaluation uses a copy that the same devices have calibrated first, as a
+fleet's last round does.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -18,6 +22,7 @@ import numpy as np
 from bitfleet.aggregator.merge import optimizers
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.rates.base import BudgetError, spreads_of_model
+from bitfleet.aggregator.rates.history import MergedRound
 from bitfleet.aggregator.rounds.steps import announced
 from bitfleet.export.errors import ExportError
 from bitfleet.protocol import networks
@@ -28,12 +33,12 @@ from bitfleet.protocol.model.precision import MAX_PROFILES, Precision
 from bitfleet.simulation import evaluation
 from bitfleet.simulation.checkpoint import ResidualFolder, State
 from bitfleet.simulation.device import Order
-from bitfleet.simulation.downlink import send_base, whole
+from bitfleet.simulation.downlink import calibration_base, send_base
 from bitfleet.simulation.group import Answer, Report, merged
 from bitfleet.simulation.group import learn as learn_together
 from bitfleet.simulation.group import measure as measure_together
 from bitfleet.simulation.pool import Workers
-from bitfleet.simulation.rates import decide, spent_mj
+from bitfleet.simulation.rates import decide, radio_mj
 from bitfleet.simulation.seeds import generator
 from bitfleet.simulation.setup import Setup, SimulationError
 
@@ -48,15 +53,16 @@ def start(setup: Setup) -> State:
 
 def learn(setup: Setup, state: State, pool: Workers, tick: Callable[[int], None], residuals: ResidualFolder) -> State:
     """Train the next round. `tick` is called with the number of devices in each group that finishes."""
+    job = setup.job
     number = state.number + 1
     devices = sampled(setup, number)
     weights = spreads_of_model(state.model)
     try:
-        rates = decide(setup, state.past, state.loss, weights, devices)
+        rates = decide(setup, state.past, weights, devices)
     except BudgetError as error:
         raise SimulationError(f"round {number}: {error}") from error
     base, chain, fetched = send_base(setup, rates.down, state.model, state.chain, number, devices)
-    fresh = number == 1 and Method.parse(setup.method).learns_steps
+    fresh = job.calibrates_steps(number, state.model.profiles, setup.precisions)
     orders = [
         Order(setup, number, index, b"", fresh, pool.processor, recipe, state.codecs.get(index, b""))
         for index, recipe in zip(devices, rates.up, strict=True)
@@ -72,21 +78,23 @@ def learn(setup: Setup, state: State, pool: Workers, tick: Callable[[int], None]
     model, reach, reports = merged(setup, state.model, answers, number)
     optimizer = state.optimizer
     if reports:
-        model, optimizer = optimizers.stepped(state.model, model, optimizers.parse(setup.optimizer), optimizer)
+        model, optimizer = optimizers.stepped(state.model, model, optimizers.parse(job.optimizer), optimizer)
     sent_bytes = {report.device: report.payload_bytes for report in reports}
+    loss = _loss(reports, state.loss)
+    this_round = MergedRound(rates, weights, reach.mean, loss, *radio_mj(setup, sent_bytes, fetched))
     return replace(
         state,
         model=model,
-        steps=announced(state.model, model) if Recipe.parse(setup.recipe).takes_steps else (),
+        steps=announced(state.model, model) if Recipe.parse(job.recipe).takes_steps else (),
         residuals={**state.residuals, **{report.device: number for report in reports if report.has_residual}},
-        loss=(*state.loss, _loss(reports, state.loss)),
+        loss=(*state.loss, loss),
         up_bytes=(*state.up_bytes, sum(sent_bytes.values())),
         down_bytes=(*state.down_bytes, fetched.total_bytes),
         devices=(*state.devices, len(reports)),
         optimizer=optimizer,
         codecs={**state.codecs, **{report.device: report.codec for report in reports if report.codec}},
         chain=chain,
-        past=state.past.then(rates, weights, reach.mean, *spent_mj(setup, sent_bytes, fetched)),
+        past=(*map(_with_first_recipe, state.past), this_round),
     )
 
 
@@ -126,17 +134,19 @@ def calibrated(setup: Setup, model: GlobalModel, number: int, pool: Workers) -> 
     A precision whose steps were learned keeps them and gets moments. Any other is quantized after training: its
     weight steps follow from the weights as they are now, its activation steps from the devices' pictures.
     """
-    if setup.private:  # a calibration would leak information about the pictures
+    job = setup.job
+    if not job.calibrate_last:  # it would reveal a private run's pictures
         own = {name: derive_profile(model.network, Precision.parse(name), model.shared) for name in setup.evaluate}
         return replace(model, profiles=own), 0
     learned = set(setup.precisions) if Method.parse(setup.method).learns_steps else set[Precision]()
     model = replace(model, profiles={str(p): model.profiles[str(p)] for p in learned})
     wanted = [Precision.parse(name) for name in setup.evaluate]
+    is_fresh = {each: job.calibrates_steps(setup.calibration_round, model.profiles, [each]) for each in wanted}
     answers = []
     for fresh in (False, True):
         orders = [Order(setup, number, index, b"", fresh, pool.processor) for index in sampled(setup, number)]
-        for part in _parts([p for p in wanted if (p not in learned) is fresh]):
-            shared = pool.share(whole(setup, model, part, number))
+        for part in _parts([each for each in wanted if is_fresh[each] is fresh]):
+            shared = pool.share(calibration_base(setup, model, part, number))
             answers += [pool.submit(measure_together, shared, group) for group in _groups(orders, pool.workers)]
     measured, _, reports = merged(setup, model, answers, number)
     for precision in wanted:  # a precision that no device could calibrate is evaluated as it is
@@ -145,9 +155,14 @@ def calibrated(setup: Setup, model: GlobalModel, number: int, pool: Workers) -> 
 
 
 def sampled(setup: Setup, number: int) -> list[int]:
-    """The devices of a round, drawn uniformly, in ascending order."""
+    """The devices that are available in a round, in ascending order. They are drawn uniformly, as in the papers."""
     drawn = generator(setup.seed, number, "sampling").choice(setup.devices, setup.sampled, replace=False)
     return sorted(int(index) for index in drawn)
+
+
+def _with_first_recipe(earlier: MergedRound) -> MergedRound:
+    """Forget the recipes of the other devices, or checkpoints would grow with devices times rounds."""
+    return replace(earlier, rates=replace(earlier.rates, up=earlier.rates.up[:1]))
 
 
 def _tick(tick: Callable[[int], None], devices: int, _: "Future[Answer]") -> None:

@@ -10,25 +10,22 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from enum import StrEnum
-from functools import cache
+from functools import lru_cache
 from typing import Any, Final, Self
 
 from bitfleet.aggregator.merge import optimizers
 from bitfleet.aggregator.merge.robust import MEAN, Merging
 from bitfleet.aggregator.models.initial_model import USUAL
-from bitfleet.aggregator.privacy.accountant import Noise
 from bitfleet.aggregator.rates import FIXED, policy
 from bitfleet.aggregator.settings.downlink import Downlink
+from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.settings.private import Private
 from bitfleet.errors import Error
 from bitfleet.protocol import networks
-from bitfleet.protocol.codec.layout import layout_of_shared
 from bitfleet.protocol.codec.recipe import Recipe
-from bitfleet.protocol.model.architecture import Norm
 from bitfleet.protocol.model.method import Method
 from bitfleet.protocol.model.precision import Precision, parse_several
 from bitfleet.protocol.model.rungs import parse_rung
-from bitfleet.protocol.privacy import votes
 from bitfleet.simulation.attack import Attack
 
 POOLED: Final = -1
@@ -110,16 +107,11 @@ class Setup:
             (parse_rung if self.start else Precision.parse)(name)
         _check("rounds", self.rounds, self.rounds >= 1, "1 or more")
         _check("last", self.last, 1 <= self.last <= self.rounds, f"1 to the number of rounds, {self.rounds}")
-        _check(
-            "vote", self.vote, Recipe.parse(self.recipe).is_one_bit or not self.vote, "false, or recipe sign or stosign"
-        )
         _checked("merge", self.merge, Merging.parse)
-        _checked("optimizer", self.optimizer, optimizers.parse)
         _checked("attack", self.attack, Attack.parse)
-        objection = Merging.parse(self.merge).objection(Recipe.parse(self.recipe))
-        _check("merge", self.merge, not objection, f"mean, a clip or Krum: {objection}")
-        _check("merge", self.merge, self.merge == MEAN or not self.vote, "mean with a vote")
-        self._check_private()
+        _check("private", self.private, self.private >= 0, "0 (no limit) or more")
+        _check("private", self.private, not (self.private and self.attack), "0 with an attack")
+        _check("clip", self.clip, self.clip > 0, "above 0")
         _check("judged", self.judged, 0 <= self.judged <= self.rounds, f"0 to the number of rounds, {self.rounds}")
         _check("devices", self.devices, self.devices >= 1, "1 or more")
         _check("sampled", self.sampled, 1 <= self.sampled <= self.devices, f"1 to the devices, {self.devices}")
@@ -127,6 +119,13 @@ class Setup:
         each_once = 0 < len(set(self.evaluate)) == len(self.evaluate)
         _check("evaluate", self.evaluate, each_once, "at least one precision, each once")
         _check("calibration_pictures", self.calibration_pictures, self.calibration_pictures >= 2, "2 or more")
+        if not self.start:
+            _job_of(self)
+
+    @property
+    def job(self) -> Job:
+        """The aggregator's settings for a run from scratch. They decide its rounds, as they do in a fleet."""
+        return _job_of(self)
 
     @property
     def digest(self) -> str:
@@ -135,24 +134,10 @@ class Setup:
         values = {name: value for name, value in asdict(self).items() if name not in unset}
         return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()[:12]
 
-    def _check_private(self) -> None:
-        _check("private", self.private, self.private >= 0, "0 (no limit) or more")
-        _check("clip", self.clip, self.clip > 0, "above 0")
-        if self.private:
-            grouped = networks.parse(self.network).norm is Norm.GROUP
-            _check("network", self.network, grouped, "norm=group with private")
-            _check("recipe", self.recipe, self.recipe == votes.RECIPE, f"{votes.RECIPE} with private")
-            plain = self.merge == MEAN and not (self.vote or self.attack) and self.rates == FIXED
-            _check("private", self.private, plain, "0 with a robust merge rule, a vote, rates or an attack")
-            _check("sampled", self.sampled, self.sampled >= 2, "2 or more with private")
-
-    def noise(self, number: int) -> Noise | None:
-        """Return the noise parameters for a round's votes, or None if the run is not private."""
-        if not self.private:
-            return None
-        values = sum(spec.size for spec in layout_of_shared(self.network).specs)
-        budget = Private(epsilon=self.private, rounds=self.rounds, least=self.sampled, clip=self.clip)
-        return _noise_within(budget, values).scaled(self.decay ** (number - 1))
+    @property
+    def calibration_round(self) -> int:
+        """The job's last round, which calibrates. Its settings apply to the calibration before every evaluation."""
+        return self.rounds + 1
 
     @property
     def evaluated_rounds(self) -> int:
@@ -234,8 +219,49 @@ def _check(name: str, value: object, good: bool, expected: str) -> None:
         raise ValueError(f"setup {name} = {value!r}: expected {expected}")
 
 
-_noise_within: Final = cache(Noise.within)
-"""Cached, because every device of a round needs it and the search takes as long as several training steps."""
+_FIELD_OF_SETTING: Final = {
+    "architecture": "network",
+    "learning_rate_decay": "decay",
+    "epsilon": "private",
+    "least": "sampled",
+}
+
+
+@lru_cache(maxsize=64)
+def _job_of(setup: Setup) -> Job:
+    """Raises ValueError if no fleet could have these settings.
+
+    The job leaves out the method and the precisions, since simulated devices also train some that agents do not.
+    """
+    recipe = str(Recipe.parse(setup.recipe))
+    downlink = str(Downlink.parse(setup.downlink))
+    budget: dict[str, Any] = {
+        "epsilon": setup.private,
+        "rounds": setup.rounds,
+        "least": setup.sampled,
+        "clip": setup.clip,
+    }
+    try:
+        return Job(
+            setup.network,
+            rounds=setup.rounds,
+            recipe=recipe,
+            downlink=downlink,
+            rates=setup.rates,
+            learning_rate=setup.learning_rate,
+            learning_rate_decay=setup.decay,
+            merge=setup.merge,
+            min_devices=Merging.parse(setup.merge).least,
+            vote=setup.vote,
+            optimizer=setup.optimizer,
+            calibrate_first=Method.parse(setup.method).learns_steps,
+            calibrate_last=not setup.private,
+            private=Private(**budget) if setup.private else None,
+            classes=tuple(map(str, range(networks.parse(setup.network).classes))) if setup.private else (),
+        )
+    except ValueError as error:
+        setting, _, complaint = str(error).removeprefix("job ").partition(" ")
+        raise ValueError(f"setup {_FIELD_OF_SETTING.get(setting, setting)} {complaint}") from error
 
 
 class Tier(StrEnum):

@@ -129,8 +129,8 @@ def test_a_policy_sees_the_earlier_rounds_and_chooses_for_each_device(simulate):
             return super().bits(info) if info.number == 1 else [1, np.int64(2), 3.0, "stc:0.1", "eden:1"]
 
     state = simulate(rates=Watching())
-    assert state.past.rates[0].up[0] == "uniform:2"
-    assert state.past.rates[1].up == ("uniform:1", "uniform:2", "uniform:3", "stc:0.1", "eden:1")
+    assert state.past[0].rates.up[0] == "uniform:2"
+    assert state.past[1].rates.up == ("uniform:1", "uniform:2", "uniform:3", "stc:0.1", "eden:1")
     info = seen[1]
     assert (info.number, info.rounds, list(info.losses)) == (2, 2, [state.loss[0]])
     assert info.shares.sum() == pytest.approx(1)

@@ -22,6 +22,7 @@ import pytest
 from rich.console import Console
 
 from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.privacy.accountant import noise_of_round
 from bitfleet.datasets import DataError
 from bitfleet.edge.storage.files import exclusive_lock
 from bitfleet.protocol import networks
@@ -255,7 +256,7 @@ def test_a_private_run_sends_votes_and_calibrates_nothing(pool: WorkerPool, tmp_
     (setup,) = setups_of(TIERS[Tier.F1], [0], given)
     assert (setup.network, setup.recipe) == (f"{SPEC},norm=group", "stosign")
     state = rounds.learn(setup, rounds.start(setup), pool, lambda _: None, ResidualFolder(tmp_path))
-    noise = setup.noise(1)
+    noise = noise_of_round(setup.job, 1)
     assert noise is not None
     moved_N = np.concatenate(
         [(state.model.shared[name] - values).reshape(-1) for name, values in rounds.start(setup).model.shared.items()]
