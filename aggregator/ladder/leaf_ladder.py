@@ -8,7 +8,6 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.ladder import (
     assignment,
     candidates,
-    fixed_rungs,
     freshness,
     stages,
     version_state,
@@ -104,7 +103,6 @@ def _copy(context: JobContext, state: JobState) -> None:
                 exports.register(session, context, version.number, version.files)
         session.flush()
         candidates.forget_others(session)
-        fixed_rungs.drop_unlisted(session, context.job)
         moved = assignment.choose_rungs(session, context)
         for row in versions.released(session).values():
             if not row.is_top or not moved.isdisjoint(row.precisions):

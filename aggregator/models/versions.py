@@ -31,7 +31,7 @@ def current(session: JobSession) -> Model:
     """Return the newest released version.
 
     Raises:
-        JobMismatch: `prepare` was never called.
+        AggregatorError: `initial_model.prepare` was never called.
     """
     model = newest(session)
     if model is None:

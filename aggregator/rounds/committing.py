@@ -5,7 +5,7 @@ from contextlib import nullcontext
 
 from bitfleet.aggregator import ladder
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.ladder import assignment, candidates, fixed_rungs, freshness, next_network, requests, stages
+from bitfleet.aggregator.ladder import assignment, candidates, freshness, next_network, requests, stages
 from bitfleet.aggregator.ladder.stages import Stage
 from bitfleet.aggregator.ladder.sums import collected_sums, wanted_sums
 from bitfleet.aggregator.leaves.messages import ModelFile
@@ -80,7 +80,6 @@ def adopt(context: JobContext, current: Round, made: Model, base: Model, files: 
         stages.retire(session, version=base.version)
         scores.store_for(session, made.backbone, made.scores)
         candidates.forget_others(session)
-        fixed_rungs.drop_unlisted(session, context.job)
         assignment.offer_rungs(session, context, current.number, made)
 
 

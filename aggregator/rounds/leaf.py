@@ -16,7 +16,7 @@ from bitfleet.aggregator import classes
 from bitfleet.aggregator.background import NotYet
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import AggregatorError
-from bitfleet.aggregator.ladder import forgetting, leaf_ladder
+from bitfleet.aggregator.ladder import fixed_rungs, forgetting, leaf_ladder
 from bitfleet.aggregator.leaves.client import RootClient
 from bitfleet.aggregator.leaves.messages import JobState, RootRound, SumNote, Version
 from bitfleet.aggregator.merge.global_model import ModelError
@@ -280,6 +280,7 @@ def note_settings(context: JobContext) -> None:
     """Store the root's job settings, so that the leaf can start while the root's database is down."""
     with context.store.transaction() as session:
         defaults.note(session, context.name, shared_job.to_plain(context.job))
+        fixed_rungs.drop_unlisted(session, context.job)
 
 
 def _root(context: JobContext) -> RootClient:

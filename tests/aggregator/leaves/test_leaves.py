@@ -27,7 +27,7 @@ from bitfleet.aggregator.health.problem import Kind
 from bitfleet.aggregator.ladder import assignment
 from bitfleet.aggregator.ladder.sums import wanted_sums
 from bitfleet.aggregator.ladder.training.history import recent
-from bitfleet.aggregator.leaves import client, registry
+from bitfleet.aggregator.leaves import client, peers, registry
 from bitfleet.aggregator.leaves.exchange import Exchange, ExchangeError
 from bitfleet.aggregator.leaves.messages import JobState, LeafReport, RootRound, RoundTerms, SumNote
 from bitfleet.aggregator.leaves.peers import NoLeaf
@@ -39,7 +39,7 @@ from bitfleet.aggregator.merge.serialization import to_bytes
 from bitfleet.aggregator.models import deployed, forgotten, scores
 from bitfleet.aggregator.mqtt.presence import GRACE_S
 from bitfleet.aggregator.policy.reasons import Ending
-from bitfleet.aggregator.rounds import stopping
+from bitfleet.aggregator.rounds import leaf, stopping
 from bitfleet.aggregator.rounds.paths import leaves
 from bitfleet.aggregator.server.service import open_service
 from bitfleet.aggregator.settings import shared_job
@@ -230,6 +230,8 @@ def test_the_root_makes_a_rung_that_is_fixed_at_a_leaf_but_only_a_listed_one(tre
 
     with north.context.store.transaction() as session:
         session.get_one(Device, "a").fixed_rung = "W4A8"  # as if it had been listed
+    leaf.note_settings(north.context)
+    with north.context.store.transaction() as session:
         assignment.choose_rungs(session, north.context)
     assert (north.device("a").fixed_rung, north.device("a").precision) == ("", "W8A8")
 
@@ -309,7 +311,7 @@ def test_devices_without_new_pictures_count_when_the_root_opens_a_round(tree):
     def next_layer() -> dict[str, bytes]:
         version = root.version() + 1
         root.clock.pass_(wanted_sums.PACE_S)
-        grown.until(lambda: grown.have(version) and not root.shared.leaves.with_devices("main"))
+        grown.until(lambda: grown.have(version) and not root.shared.peers.with_devices("main"))
         return solved_fleet.layer(north)
 
     a = solved_fleet.joined(north, "a", ant=range(20))
@@ -353,7 +355,7 @@ def test_nothing_is_lost_or_counted_twice_if_root_and_leaf_restart(tree, states)
 
 
 def test_an_offline_leaf_delays_no_round_and_counts_in_the_next(tree, monkeypatch):
-    monkeypatch.setattr(registry, "AWAY_S", 8.0)
+    monkeypatch.setattr(peers, "AWAY_S", 8.0)
     grown = tree("north", "east", devices=2)
     root, north, east = grown.fleets.values()
     north.connected("a")
@@ -632,7 +634,7 @@ def test_a_root_raises_no_alarm_while_the_first_devices_gather(tree):
     grown = tree("north", job=replace(SHARED, gather_s=20.0))
     grown.fleets["north"].connected("a")
     root = grown.fleets[ROOT].shared
-    grown.until(lambda: any(leaf.report.online and leaf.report.jobs["main"].precisions for leaf in root.leaves.all()))
+    grown.until(lambda: any(leaf.report.online and leaf.report.jobs["main"].precisions for leaf in root.peers.all()))
     with root.store.reading() as session:
         assert [problem for problem in health.current(session, root) if not problem.leaf] == []
 

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 from support.fleets.fleet import JOB, Fleet
 
+from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.models.initial_model import JobMismatch
 from bitfleet.aggregator.storage.tables import MAIN, Model
@@ -34,5 +35,5 @@ def test_a_damaged_model_is_noticed_at_start(fleet: Fleet) -> None:
 def test_a_store_that_was_not_prepared_says_so(fleet: Fleet) -> None:
     with fleet.context.store.transaction() as session:
         session.delete(session.get_one(Model, 0))
-    with fleet.context.store.reading() as session, pytest.raises(JobMismatch, match="prepare"):
+    with fleet.context.store.reading() as session, pytest.raises(AggregatorError, match="prepare"):
         versions.current(session)
