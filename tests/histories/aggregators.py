@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from histories.pictures import PIXELS
 from histories.violation import Code, Violation
 from sqlalchemy import text
-from support.fleets.fleet import SERVER_KEY, assemble
+from support.fleets.fleet import settings_of
 from support.fleets.leaf_tree import LEAF_URL
 
 from bitfleet.aggregator import health
@@ -21,7 +21,8 @@ from bitfleet.aggregator.server.assembly import connect_to_leaves, connect_to_ro
 from bitfleet.aggregator.settings import defaults
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.blobs import BlobError
-from bitfleet.local.stepper import Stepper
+from bitfleet.local import in_process
+from bitfleet.local.in_process import SERVER_KEY
 
 if TYPE_CHECKING:
     from histories.world import World
@@ -42,13 +43,14 @@ ROOT = "root"
 LEAVES = ("north", "south")
 
 
-class Aggregator(Stepper):
+class Aggregator(in_process.Aggregator):
     """One aggregator's process, from its start to its end."""
 
     def __init__(self, world: "World", name: str) -> None:
         self._world = world
         self.folder = world.folder / name
-        super().__init__(assemble(self.folder, world.jobs, world.clock), partial(world.receive, name))
+        settings = settings_of(self.folder, world.jobs)
+        super().__init__(settings, clock=world.clock, on_message=partial(world.receive, name))
         liveness.start(self.fleet, own_broker=True)
         self.fleet.presence.on_connected()
         self.scrubber = repair.Scrubber(self.fleet)
@@ -59,9 +61,6 @@ class Aggregator(Stepper):
             connect_to_leaves(self.fleet, exchange, call, SERVER_KEY)
         else:
             connect_to_root(self.fleet, exchange, call, name=name, key=name.encode(), url=LEAF_URL)
-
-    def close(self) -> None:
-        self.fleet.store.close()
 
     def advance(self) -> bool:
         has_moved = super().advance()

@@ -16,7 +16,6 @@ from histories.spending import DAY_S, INSTALL_J, TASK_J, TRAINING_INFERENCES, Ex
 from support.fleets.fleet import TOPICS
 
 from bitfleet.aggregator.context import FleetContext
-from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.tables import MAIN
 from bitfleet.edge.daemon.birth import abilities
@@ -27,9 +26,8 @@ from bitfleet.edge.policy.payment import Payment
 from bitfleet.edge.policy.snapshot import Installed, Run, Tasks
 from bitfleet.edge.policy.work import Course
 from bitfleet.edge.training.task import TrainerError
-from bitfleet.local.stand_in import BIRTH, key_of, manifest_of
+from bitfleet.local.stand_in import BIRTH, StandIn, manifest_of
 from bitfleet.protocol.wire.chunks import chunk_at, chunk_count
-from bitfleet.protocol.wire.envelope import Stamp, seal
 from bitfleet.protocol.wire.messages import (
     TELEMETRY_S,
     Birth,
@@ -74,7 +72,7 @@ def _usual_birth() -> Birth:
 
 
 @dataclass
-class Device:
+class Device(StandIn):
     """What the owner has done to a device, and what its agent remembers.
 
     Attributes:
@@ -92,7 +90,6 @@ class Device:
         loses_offer: whether its next task is lost. After `lost_at`, it sends the telemetry that shows this.
     """
 
-    name: str
     home: str
     pictures: frozenset[Picture] = frozenset()
     announced: frozenset[Picture] = frozenset()
@@ -114,7 +111,6 @@ class Device:
 
     scanned: Scanned = field(default_factory=Scanned)
     session: int = 0
-    sequence: int = 0
     model: ModelFile | None = None
     to_install: ModelOffer | None = None
     backbones: dict[str, bytes] = field(default_factory=dict)
@@ -193,10 +189,7 @@ class Device:
         return world.aggregators[self.home].fleet
 
     def _send(self, world: "World", topic: str, message: Message) -> None:
-        self.sequence += 1
-        stamp = Stamp(1, self.sequence)
-        data = seal(message, topic=topic, sender=self.name, stamp=stamp, time_ms=0, key=key_of(self.name))
-        handlers.on_message(self._fleet(world), topic, data)
+        world.aggregators[self.home].receive(topic, self.seal(topic, message))
         world.awake.add(self.home)
 
     # --- messages ---
@@ -453,9 +446,9 @@ class Device:
     def _upload(self, world: "World", offer: Offer, payload: bytes, samples: int) -> None:
         manifest = replace(manifest_of(offer, payload, samples), unasked=True)
         self.uploaded[offer.task] = offer
-        fleet = self._fleet(world)
-        with fleet.store.together():  # as the coordinator does with messages that arrive together
+        aggregator = world.aggregators[self.home]
+        with aggregator.fleet.store.together():  # as the coordinator does with messages that arrive together
             self._send(world, TOPICS.manifest(offer.shard, self.name, offer.task), manifest)
             for number in range(chunk_count(len(payload), manifest.chunk_bytes)):
                 topic = TOPICS.chunk(offer.shard, self.name, offer.task, number)
-                handlers.on_message(fleet, topic, chunk_at(payload, manifest.chunk_bytes, number))
+                aggregator.receive(topic, chunk_at(payload, manifest.chunk_bytes, number))

@@ -19,9 +19,8 @@ from unittest.mock import patch
 
 from histories.fixed import HISTORIES
 
-from bitfleet.aggregator.context import FleetContext
 from bitfleet.export import check
-from bitfleet.local.stepper import Receiver, Stepper
+from bitfleet.local.in_process import Aggregator
 from bitfleet.protocol.wire.messages import Classes, Message, ModelOffer, Offer, RoundState
 
 FOLDER = Path(__file__).parents[2] / "build" / "replay"
@@ -39,18 +38,15 @@ def transcript(kind: str) -> list[str]:
     """Play a fixed history, and return a line for each decision that the aggregators have sent."""
     lines = []
     left_out = LEFT_OUT_WITH_LEAVES if kind == "leaves" else LEFT_OUT
-    connect = Stepper.__init__
+    send = Aggregator.send
 
-    def connect_and_listen(stepper: Stepper, fleet: FleetContext, receive: Receiver) -> None:
-        def listen(device: str, message: Message) -> None:
-            if isinstance(message, DECISIONS):
-                lines.append(f"{device or 'all'}: {_described(message, left_out)}")
-            receive(device, message)
-
-        connect(stepper, fleet, listen)
+    def note_and_send(aggregator: Aggregator, device: str, message: Message) -> None:
+        if isinstance(message, DECISIONS):
+            lines.append(f"{device or 'all'}: {_described(message, left_out)}")
+        send(aggregator, device, message)
 
     with (
-        patch.object(Stepper, "__init__", connect_and_listen),
+        patch.object(Aggregator, "send", note_and_send),
         patch.object(check, "installed_version", lambda: VERSION),
         TemporaryDirectory() as folder,
     ):

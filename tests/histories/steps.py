@@ -23,12 +23,10 @@ from bitfleet.aggregator.api.export_plan import ExportState
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.ladder import requests
-from bitfleet.aggregator.members import joining
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models.export_order import Order
 from bitfleet.aggregator.rounds import new_features
 from bitfleet.aggregator.storage.tables import MAIN, Model
-from bitfleet.local.stand_in import key_of
 
 NAMES = ("oak", "fir", "yew", "teak", "lime", "plum")
 MOST_MEMBERS = 4
@@ -162,9 +160,7 @@ def _newcomers(world: World) -> Iterable[tuple[str, ...]]:
 @step(2, _newcomers)
 def join(world: World, name: str, *kinds: str) -> None:
     home = LEAVES[NAMES.index(name) % len(LEAVES)] if world.has_leaves else ROOT
-    fleet = world.aggregators[home].fleet
-    token = joining.create_token(fleet, uses=1, ttl_s=60.0)
-    joining.join(fleet, device=name, public_key=key_of(name).public.raw, token=token)
+    world.aggregators[home].admit(name)
     device = world.devices[name] = Device(name, home)
     for kind in kinds:
         world.label(device, kind, 12)

@@ -12,14 +12,14 @@ from typing import Final
 import numpy as np
 
 from bitfleet.edge.storage.lifecycle import Lifecycle
-from bitfleet.local.stand_in import BIRTH, key_of, manifest_of
+from bitfleet.local.stand_in import BIRTH, StandIn, manifest_of
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import Content, Header, encode
 from bitfleet.protocol.model.architecture import Architecture, Role, Tensors
 from bitfleet.protocol.model.precision import Precision, parse_several
 from bitfleet.protocol.privacy import votes
 from bitfleet.protocol.wire.chunks import UNASKED_BYTES, chunk_at, chunk_count, from_bitmap
-from bitfleet.protocol.wire.envelope import Stamp, open_envelope, seal
+from bitfleet.protocol.wire.envelope import open_envelope
 from bitfleet.protocol.wire.messages import (
     TELEMETRY_S,
     Birth,
@@ -77,16 +77,14 @@ class Entry:
 
 
 @dataclass
-class VirtualAgent:
+class VirtualAgent(StandIn):
     """The device with this `index` in the fleet. It claims to have 50 + `index` pictures."""
 
-    name: str
     index: int
     topics: Topics
     ledger: Ledger
     server_key: VerifyKey | None = None
     session: int = 0
-    sequence: int = 0
     reports: int = 0
     model_digest: bytes = b""
     telemetry_s: float = TELEMETRY_S
@@ -96,9 +94,6 @@ class VirtualAgent:
     """Tasks with a receipt."""
     working: dict[str, Offer] = field(default_factory=dict)
     """The offers that it works on: at most one in the background, and one other."""
-
-    def __post_init__(self) -> None:
-        self.key = key_of(self.name)
 
     @property
     def samples(self) -> int:
@@ -215,9 +210,7 @@ class VirtualAgent:
         return replace(self.sealed(self.topics.device(self.name, leaf), message), retain=True)
 
     def sealed(self, topic: str, message: Message) -> Outgoing:
-        self.sequence += 1
-        stamp = Stamp(1, self.sequence)
-        return Outgoing(topic, seal(message, topic=topic, sender=self.name, stamp=stamp, time_ms=0, key=self.key))
+        return Outgoing(topic, self.seal(topic, message))
 
     def opened(self, topic: str, data: bytes) -> Message:
         return open_envelope(data, topic=topic, key_of=lambda _: self.server_key).message

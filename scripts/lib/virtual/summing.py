@@ -86,7 +86,6 @@ class SummingAgent(VirtualAgent):
     _rated: bytes = b""
 
     def __post_init__(self) -> None:
-        super().__post_init__()
         self.kind = self.index % KINDS
         self.board = Board(self.index)
 

@@ -11,7 +11,7 @@ import pytest
 from sqlalchemy import update
 from support.fleets import api_contexts
 from support.fleets.api_contexts import ADMIN, TOKEN, api_context_of, is_problem, never
-from support.fleets.fleet import SERVER_KEY, Fleet
+from support.fleets.fleet import Fleet
 from support.servers.mqtt_client import eventually
 
 from bitfleet.aggregator import rounds
@@ -22,6 +22,7 @@ from bitfleet.aggregator.members import joining
 from bitfleet.aggregator.mqtt.broker import BrokerUrl
 from bitfleet.aggregator.server.service import broker_address
 from bitfleet.aggregator.storage.tables import MAIN, Pause, Round
+from bitfleet.local.in_process import SERVER_KEY
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.wire.enrolment import join_bytes
 from bitfleet.protocol.wire.messages import Offer

@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import event
 from support.commands.in_process import app
 from support.fleets.api_contexts import ADMIN, TOKEN, WITHOUT_TLS, api_context_of, served
-from support.fleets.fleet import JOB, SERVER_KEY, Fleet, Opener, ScriptedDevice
+from support.fleets.fleet import JOB, Fleet, Opener, ScriptedDevice
 from typer.testing import CliRunner
 
 from bitfleet.aggregator import classes, health
@@ -29,6 +29,7 @@ from bitfleet.aggregator.monitoring import leaf_report
 from bitfleet.aggregator.rounds import eligibility
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.tables import Audit, Device, DeviceSums, Outgoing, Round, RoundState
+from bitfleet.local.in_process import SERVER_KEY
 from bitfleet.protocol.classifier.feature_sums import FeatureSums, encode
 from bitfleet.protocol.wire.messages import MAX_CLASS_NAME, Classes
 

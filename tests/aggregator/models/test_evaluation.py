@@ -9,7 +9,7 @@ import httpx
 import pytest
 from support.commands.in_process import app
 from support.fleets.api_contexts import TOKEN, api_context_of, served
-from support.fleets.fleet import JOB, SERVER_KEY, TOPICS, Fleet, Opener, ScriptedDevice
+from support.fleets.fleet import JOB, TOPICS, Fleet, Opener, ScriptedDevice
 from typer.testing import CliRunner
 
 from bitfleet.aggregator.api import fleet_commands, gains
@@ -22,6 +22,7 @@ from bitfleet.aggregator.models.evaluation import Evaluation
 from bitfleet.aggregator.monitoring import home_assistant, leaf_report
 from bitfleet.aggregator.monitoring.metrics import Metrics
 from bitfleet.aggregator.storage.tables import DeviceSums, Export, Model
+from bitfleet.local.in_process import SERVER_KEY
 from bitfleet.protocol.classifier.accuracy import Accuracy
 from bitfleet.protocol.classifier.held_out import Score
 from bitfleet.protocol.wire.messages import Answers, StageResult, Telemetry

@@ -78,7 +78,7 @@ class Fleet:
             _, version, file = device.assigned()
             device.evaluate(version, file)
             report = replace(Telemetry("idle", "", 0.0, 0, 0, 0, 0.0), model_version=version.version)
-            self.aggregator._send(name, self.context.fleet.topics.device(name, "tele"), report)
+            self.aggregator.receive_from(name, self.context.fleet.topics.device(name, "tele"), report)
 
     def settle(self) -> None:
         self.aggregator.settle(self.devices)
@@ -204,7 +204,7 @@ def test_a_device_is_shown_its_own_accuracy_and_without_labels_none(fleet: Fleet
     birth = replace(fleet.devices["porch"]._birth, samples=0, answers=(), model_digest=bytes.fromhex(file.digest))
     fleet.aggregator.join("shed", birth)
     report = replace(Telemetry("idle", "", 0.0, 0, 0, 0, 0.0), model_version=version.version)
-    fleet.aggregator._send("shed", fleet.context.fleet.topics.device("shed", "tele"), report)
+    fleet.aggregator.receive_from("shed", fleet.context.fleet.topics.device("shed", "tele"), report)
     fleet.aggregator.next_offers()
     with fleet.context.store.reading() as session:
         porch, shed = (session.get_one(Device, name) for name in ("porch", "shed"))

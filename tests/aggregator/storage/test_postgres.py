@@ -64,9 +64,8 @@ def test_a_fleet_learns_and_is_shown_and_moves_by_a_backup(
     begun = stored_jobs(again)[MAIN]
     assert (begun.version, begun.architecture, begun.defaults) == (1, SHALLOW.spec, dict(NEW_FLEET))
     model = fleet.model().to_bytes()
-    fleet.context.store.close()
     fleet.folder, fleet.database = again, url
-    fleet.context = fleet._open()
+    fleet.restart()
     assert fleet.model().to_bytes() == model
     for device in fleet.devices.values():
         device.connect()

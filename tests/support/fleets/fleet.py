@@ -1,7 +1,4 @@
-"""A whole fleet in one process: the real aggregator on a real disk, and scripted devices that sign and upload.
-
-Only the clocks and the broker are simulated: `Fleet.deliver` passes the outbox's rows to their devices.
-"""
+"""Scripted devices for an aggregator in this process, which act only when a test tells them to, and shortcuts."""
 
 import shutil
 from collections.abc import Callable, Mapping
@@ -16,24 +13,20 @@ from virtual.agent import invented_tensors
 
 from bitfleet.aggregator import rounds
 from bitfleet.aggregator.config import KEEP, Config, SecondaryJob
-from bitfleet.aggregator.context import FleetContext, HoldOut, JobContext
-from bitfleet.aggregator.members import joining
+from bitfleet.aggregator.context import FleetContext
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import versions
-from bitfleet.aggregator.server import handlers
-from bitfleet.aggregator.server.assembly import assemble_fleet
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.disk_space import Keep
 from bitfleet.aggregator.storage.tables import MAIN, Device, RefusalCount, Round, Task, Update
 from bitfleet.edge.daemon.voting import masked_sums_of
-from bitfleet.local.stand_in import BIRTH, PRECISIONS, key_of, manifest_of
-from bitfleet.local.stepper import Clock, Stepper
+from bitfleet.local.in_process import Aggregator, Clock
+from bitfleet.local.stand_in import BIRTH, PRECISIONS, StandIn, manifest_of
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import Header, decode, encode
 from bitfleet.protocol.model.architecture import Architecture, Tensors
 from bitfleet.protocol.model.precision import Precision, parse_several
 from bitfleet.protocol.wire.chunks import chunk_at, chunk_count, from_bitmap
-from bitfleet.protocol.wire.envelope import Stamp, seal
 from bitfleet.protocol.wire.messages import (
     Cost,
     Decline,
@@ -53,7 +46,6 @@ from bitfleet.protocol.wire.topics import Topics
 
 JOB = Job(architecture=SHALLOW.spec, rounds=1, deadline_s=100.0, extension_s=20.0, min_devices=1, recipe="sign")
 TOPICS = Topics("test")
-SERVER_KEY = SigningKey(bytes(range(32)))
 COSTS = tuple(
     Cost(name, latency_ms, 1.0, EnergySource.MODELLED)
     for name, latency_ms in (("W8A8", 8.0), ("W4A8", 4.0), ("W2A8", 2.0), ("W1A8", 1.0))
@@ -66,37 +58,22 @@ STRAIGHT = ["planned", "offered", "collecting", "merging", "validating", "commit
 
 
 @dataclass
-class ScriptedDevice:
+class ScriptedDevice(StandIn):
     """A device with its own key and counters, which acts only when a test tells it to."""
 
-    name: str
     fleet: "Fleet"
     samples: int = 100
     precisions: tuple[str, ...] = PRECISIONS
     birth: dict[str, Any] = field(default_factory=dict)
     inbox: list[Message] = field(default_factory=list)
     session: int = 0
-    stamp: Stamp = field(default_factory=lambda: Stamp(1, 0))
     add_up: Callable[[Offer], bytes] | None = None
     """Computes the sums over its pictures (`solved_fleet`)."""
 
-    @property
-    def key(self) -> SigningKey:
-        return key_of(self.name)
-
-    def send(
-        self,
-        topic: str,
-        message: Message,
-        *,
-        sender: str = "",
-        key: SigningKey | None = None,
-        at_s: float | None = None,
-    ) -> bytes:
+    def send(self, topic: str, message: Message, *, key: SigningKey | None = None, at_s: float | None = None) -> bytes:
         """Seal and deliver a message; returns the bytes, for replays."""
-        self.stamp = replace(self.stamp, sequence=self.stamp.sequence + 1)
-        data = seal(message, topic=topic, sender=sender or self.name, stamp=self.stamp, time_ms=0, key=key or self.key)
-        handlers.on_message(self.fleet.shared, topic, data, at_s)
+        data = self.seal(topic, message, key)
+        self.fleet.aggregator.receive(topic, data, at_s)
         return data
 
     def connect(self) -> None:
@@ -167,7 +144,7 @@ class ScriptedDevice:
 
     def send_chunk(self, task: str, payload: bytes, number: int, chunk_bytes: int = 1024) -> None:
         topic = TOPICS.chunk("0", self.name, task, number)
-        handlers.on_message(self.fleet.shared, topic, chunk_at(payload, chunk_bytes, number))
+        self.fleet.aggregator.receive(topic, chunk_at(payload, chunk_bytes, number))
 
     def upload(self, offer: Offer, payload: bytes, **changes: Any) -> None:
         """Manifest and every chunk."""
@@ -204,29 +181,20 @@ def delta_tensors(*precisions: Precision, seed: int, network: Architecture = SMA
     return invented_tensors(network, precisions, np.random.default_rng(seed))
 
 
-def assemble(
-    folder: Path,
-    jobs: Mapping[str, Job],
-    clock: Clock,
-    start: Path | None = None,
-    hold_out: HoldOut | None = None,
-    keep: Keep = KEEP,
-    **settings: Any,
-) -> FleetContext:
-    """Assemble a fleet with the tests' name and key. All its jobs get `start` and `hold_out`."""
+def settings_of(
+    folder: Path, jobs: Mapping[str, Job], start: Path | None = None, keep: Keep = KEEP, **settings: Any
+) -> Config:
+    """The settings of a fleet with the tests' name. All its jobs get `start`."""
     others = {name: SecondaryJob(job, start=start) for name, job in jobs.items() if name != MAIN}
     usual = {"fleet": TOPICS.fleet, "keep_free_mb": 0, "keep_rounds": keep.rounds, "keep_mb": keep.mb}
-    return assemble_fleet(
-        Config(jobs[MAIN], others, state_dir=folder, start=start, **usual | settings),
-        hold_outs=dict.fromkeys(jobs, hold_out) if hold_out else {},
-        server_key=SERVER_KEY.public,
-        clock=clock.wall,
-        monotonic=clock.steady,
-    )
+    return Config(jobs[MAIN], others, state_dir=folder, start=start, **usual | settings)
 
 
 class Fleet:
-    """An aggregator in a folder, without broker or HTTP, together with its devices and a record of its transitions."""
+    """An aggregator in a folder, together with its devices and a record of its transitions.
+
+    `surroundings` are a `hold_out` for all jobs, and the arguments of `settings_of`.
+    """
 
     def __init__(
         self,
@@ -243,13 +211,20 @@ class Fleet:
         self.clock = clock or Clock()
         self.devices: dict[str, ScriptedDevice] = {}
         self.transitions: list[tuple[int, str]] = []
-        self.context = self._open()
+        self._open()
 
-    def _open(self) -> JobContext:
-        fleet = assemble(self.folder, self.jobs, self.clock, database=self.database, **self.surroundings)
-        fleet.on_transition = lambda _, number, state: self.transitions.append((number, state.value))
-        self._stepper = Stepper(fleet, self._receive)
-        return fleet.jobs[MAIN]
+    def _open(self) -> None:
+        others = dict(self.surroundings)
+        hold_out = others.pop("hold_out", None)
+        self.aggregator = Aggregator(
+            settings_of(self.folder, self.jobs, database=self.database, **others),
+            clock=self.clock,
+            on_message=self._receive,
+            hold_outs=dict.fromkeys(self.jobs, hold_out) if hold_out else {},
+            waits_for_space=True,
+        )
+        self.context = self.aggregator.context
+        self.shared.on_transition = lambda _, number, state: self.transitions.append((number, state.value))
 
     @property
     def shared(self) -> FleetContext:
@@ -258,9 +233,9 @@ class Fleet:
 
     def restart(self) -> None:
         """Simulate a crash and restart: only the disk survives, and the monotonic clock is reset."""
-        self.context.store.close()
+        self.aggregator.close()
         self.clock.steady_s = 1.0
-        self.context = self._open()
+        self._open()
 
     def upgrade(self) -> None:
         """Restart, and migrate the rows as if schema 18 had stored them."""
@@ -270,18 +245,15 @@ class Fleet:
 
     def copied(self, folder: Path) -> "Fleet":
         """Close this fleet, and return a copy that continues in another folder."""
-        self.context.store.close()
+        self.aggregator.close()
         other = Fleet(Path(shutil.copytree(self.folder, folder)), self.job, self.jobs, **self.surroundings)
         other.devices = {name: replace(device, fleet=other) for name, device in self.devices.items()}
         return other
 
     def join(self, *names: str, **options: Any) -> list[ScriptedDevice]:
         """New devices that join with a token, but do not connect yet."""
-        token = joining.create_token(self.shared, uses=len(names), ttl_s=60.0)
-        for name in names:
-            device = ScriptedDevice(name, self, **options)
-            joining.join(self.shared, device=name, public_key=device.key.public.raw, token=token)
-            self.devices[name] = device
+        self.aggregator.admit(*names)
+        self.devices |= {name: ScriptedDevice(name, self, **options) for name in names}
         return [self.devices[name] for name in names]
 
     def connected(self, *names: str, **options: Any) -> list[ScriptedDevice]:
@@ -296,17 +268,17 @@ class Fleet:
             self.devices[name].inbox.append(message)
 
     def deliver(self) -> bool:
-        return self._stepper.deliver()
+        return self.aggregator.deliver()
 
     def advance(self) -> bool:
-        return self._stepper.advance()
+        return self.aggregator.advance()
 
     def run(self) -> None:
-        self._stepper.run_until_idle()
+        self.aggregator.run_until_idle()
 
     def run_and_quantize(self) -> None:
         self.run()
-        while self._stepper.finish_quantizing():
+        while self.aggregator.finish_quantizing():
             self.run()
 
     def until(self, state: str) -> None:

@@ -8,12 +8,13 @@ from operator import call
 from pathlib import Path
 from queue import Empty, SimpleQueue
 
-from support.fleets.fleet import JOB, SERVER_KEY, Fleet, ScriptedDevice
+from support.fleets.fleet import JOB, Fleet, ScriptedDevice
 
 from bitfleet.aggregator.leaves.exchange import Exchange
 from bitfleet.aggregator.server.assembly import connect_to_leaves, connect_to_root
 from bitfleet.aggregator.settings import shared_job
 from bitfleet.aggregator.settings.job import Job
+from bitfleet.local.in_process import SERVER_KEY
 
 PATIENCE_S = 120.0
 REST_S = 0.1
