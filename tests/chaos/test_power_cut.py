@@ -59,7 +59,7 @@ def cut_power(fleet: LocalFleet) -> None:
     assert broker is not None
     broker.send_signal(signal.SIGKILL)
     doomed = fleet.crowds.pop(0)
-    doomed.process.kill()
+    doomed.kill()
     doomed.end()
 
 

@@ -13,7 +13,7 @@ from support.servers.programs import needs
 
 from bitfleet.aggregator.leaves.exchange import Exchange, ExchangeError
 from bitfleet.local.photo_fleet import link
-from bitfleet.local.processes import AggregatorApi, Children, configure
+from bitfleet.local.processes import AggregatorApi, Children
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
 WITHIN_S = 300.0
@@ -28,8 +28,8 @@ def test_its_device_gets_a_model_and_fine_tunes_it(tmp_path):
     write_network(tmp_path / "small")
 
     def serve(name, settings, job, **options):
-        path = configure(tmp_path / name, {"broker": "embedded", "page": False, **settings}, job)
-        child = children.start(name, "serve", "--config", str(path), **options)
+        settings = {"broker": "embedded", "page": False, **settings}
+        child = children.start_aggregator(tmp_path / name, settings, job, name, **options)
         return child, AggregatorApi.awaited(tmp_path / name / "aggregator", child, WITHIN_S)
 
     def has_fine_tuned():

@@ -1,4 +1,7 @@
-"""Starts an aggregator and agents as local processes, each with settings and a log, and stops them together."""
+"""A fleet of real processes: starts an aggregator and agents, each with settings and a log, and stops them together.
+
+`in_process` is the other way to run a local fleet.
+"""
 
 import json
 import os
@@ -11,7 +14,7 @@ from contextlib import AbstractContextManager, ExitStack
 from math import inf
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Final, Self
+from typing import Any, ClassVar, Final, Self
 
 import psutil
 import urllib3
@@ -54,7 +57,12 @@ def private_environment() -> dict[str, str]:
 
 
 class Child:
-    """A child process that writes its output to `log`. `environment` adds to `private_environment`."""
+    """A child process that writes its output to `log`. `environment` adds to `private_environment`.
+
+    If it `has_pipes`, only its errors go to the log, and a subclass talks to it through standard input and output.
+    """
+
+    has_pipes: ClassVar[bool] = False
 
     def __init__(self, name: str, command: Sequence[str], log: Path, environment: Mapping[str, str] = NOTHING) -> None:
         self.name = name
@@ -68,9 +76,9 @@ class Child:
         with self.log.open("ab") as output:
             self._process = subprocess.Popen(
                 (sys.executable, "-I", str(EXIT_WITH_PARENT), str(os.getpid()), *self.command),
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=subprocess.STDOUT,
+                stdin=subprocess.PIPE if self.has_pipes else subprocess.DEVNULL,
+                stdout=subprocess.PIPE if self.has_pipes else output,
+                stderr=output,
                 env=private_environment() | dict(self._environment),
                 start_new_session=True,  # a Ctrl-C reaches this process alone, which then ends all children in order
             )
@@ -95,6 +103,14 @@ class Child:
         if self._process:
             self._process.kill()
             self._process.wait()
+
+    def send_signal(self, number: int) -> None:
+        if self._process:
+            self._process.send_signal(number)
+
+    def wait(self, within_s: float) -> int | None:
+        """Return the exit code, or None before the first start. Raises TimeoutExpired."""
+        return self._process.wait(within_s) if self._process else None
 
     def stop(self) -> None:
         """Send SIGTERM, then SIGKILL if the process does not exit in time."""
@@ -200,6 +216,8 @@ class AggregatorApi:
 class Children(AbstractContextManager["Children"]):
     """A group of child processes. Leaving the block stops them in reverse order. All get `environment`."""
 
+    child_type: type[Child] = Child
+
     def __init__(self, logs: Path) -> None:
         self.environment = dict[str, str]()
         self._logs = logs
@@ -208,7 +226,7 @@ class Children(AbstractContextManager["Children"]):
     def start(self, name: str, *arguments: str, environment: Mapping[str, str] = NOTHING) -> Child:
         """Start `bitfleet` with these arguments."""
         command = bitfleet_command(*arguments)
-        return self.add(Child(name, command, self._logs / f"{name}.log", {**self.environment, **environment}))
+        return self.add(self.child_type(name, command, self._logs / f"{name}.log", {**self.environment, **environment}))
 
     def add(self, child: Child) -> Child:
         """Start a child as part of the group."""
@@ -216,10 +234,17 @@ class Children(AbstractContextManager["Children"]):
         child.start()
         return child
 
-    def start_aggregator(self, folder: Path, settings: Mapping[str, Any], job: Mapping[str, Any]) -> Child:
+    def start_aggregator(
+        self,
+        folder: Path,
+        settings: Mapping[str, Any],
+        job: Mapping[str, Any],
+        name: str = "aggregator",
+        environment: Mapping[str, str] = NOTHING,
+    ) -> Child:
         """Start an aggregator on free ports whose state is in `folder / "aggregator"`."""
         path = configure(folder, settings, job)
-        return self.start("aggregator", "serve", "--config", str(path))
+        return self.start(name, "serve", "--config", str(path), environment=environment)
 
     def start_agent(
         self, api: AggregatorApi, name: str, folder: Path, environment: Mapping[str, str] = NOTHING, **settings: Any

@@ -217,7 +217,7 @@ class _Trial:
 
     def _relabel(self) -> None:
         fleet = self.fleet
-        fleet.homes[0].crowds[-1].command("relabel")
+        fleet.homes[0].crowds[-1].tell("relabel")
         fleet.until(lambda: fleet.told("offered") == fleet.size and fleet.is_at_rest(), "all have a new offer")
 
     def _install(self) -> None:
@@ -274,7 +274,7 @@ class _Trial:
             nonlocal label_at_s
             if time.monotonic() >= label_at_s:
                 label_at_s = time.monotonic() + LABEL_S
-                fleet.homes[0].crowds[-1].command("relabel")
+                fleet.homes[0].crowds[-1].tell("relabel")
                 self._time_command("resume")
             return bool(fleet.root.read(trained))
 

@@ -28,7 +28,7 @@ from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import StoreReader
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.aggregator.tasks import newest_round
-from bitfleet.local.processes import Child, bitfleet_command, configure
+from bitfleet.local.processes import Child
 from bitfleet.protocol.wire.signing import SigningKey
 from bitfleet.protocol.wire.topics import Topics
 from virtual import accountant, ledger
@@ -85,9 +85,8 @@ class CrashingFleet(LocalFleet):
     """A fleet whose service is forked, and may be killed."""
 
     def start_aggregator(self) -> Child:
-        config = configure(self.folder, self.settings, self.job)
-        command = [*bitfleet_command(), "serve", "--config", str(config)]
-        return self.children.add(ForkedChild("aggregator", command, self.folder / "logs" / "aggregator.log"))
+        self.children.child_type = ForkedChild
+        return super().start_aggregator()
 
     def crash(self) -> str:
         """Kill and restart the service. Return the state that its round was in."""

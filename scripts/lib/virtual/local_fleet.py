@@ -2,7 +2,6 @@
 
 import json
 import os
-import subprocess
 import sys
 import threading
 import time
@@ -10,9 +9,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, Final
+from typing import IO, Any, Final
 
 import psutil
+from fleets.launcher import LIBRARY
 from fleets.plain_job import PLAIN_JOB
 from sqlalchemy import insert
 
@@ -20,12 +20,11 @@ from bitfleet.aggregator.mqtt.broker import AGGREGATOR_URL
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import Device
-from bitfleet.local.processes import EXIT_WITH_PARENT, NOTHING, ProcessFailed, ProcessFleet
+from bitfleet.local.processes import NOTHING, Child, ProcessFleet
 from bitfleet.local.stand_in import key_of
 from virtual.agent import name_of
 from virtual.crowd import Plan
 
-HERE: Final = Path(__file__).parent.parent
 FLEET: Final = "load"
 GROUP: Final = "enrolled"
 """Of the devices that are enrolled in advance. One request cannot name thousands."""
@@ -35,41 +34,40 @@ DEVICES_PER_PROCESS: Final = 500
 """Devices that one process can serve."""
 
 
-class CrowdProcess:
+class CrowdProcess(Child):
     """A process of virtual devices, and its last report. `prefix` precedes its command, to enter a namespace."""
+
+    has_pipes = True
 
     def __init__(self, plan: Plan, folder: Path, prefix: Sequence[str]) -> None:
         self.plan = plan
         self.told = dict[str, int]()
         settings = folder / f"crowd-{plan.first}.json"
         settings.write_text(json.dumps(asdict(plan)))
-        self.log = settings.with_suffix(".log")
-        child = (sys.executable, "-I", str(EXIT_WITH_PARENT), str(os.getpid()))
-        command = [*prefix, *child, sys.executable, "-m", "virtual.crowd", str(settings)]
-        with self.log.open("ab") as log:
-            self.process = subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True, cwd=HERE
-            )
-        self._listener = threading.Thread(target=self._listen, daemon=True)
+        command = [*prefix, sys.executable, "-P", "-m", "virtual.crowd", str(settings)]
+        search_path = os.pathsep.join(filter(None, [str(LIBRARY), os.environ.get("PYTHONPATH")]))
+        super().__init__("a crowd", command, settings.with_suffix(".log"), {"PYTHONPATH": search_path})
+        self.start()
+        assert self._process is not None
+        assert self._process.stdin is not None
+        self._commands = self._process.stdin
+        self._listener = threading.Thread(target=self._listen, args=(self._process.stdout,), daemon=True)
         self._listener.start()
 
-    def command(self, word: str) -> None:
+    def tell(self, word: str) -> None:
         """Send one of the commands of `virtual.crowd`."""
-        assert self.process.stdin is not None
-        self.process.stdin.write(f"{word}\n")
-        self.process.stdin.flush()
+        self._commands.write(f"{word}\n".encode())
+        self._commands.flush()
 
     def end(self) -> None:
         """Shut the process down cleanly, so that its ledger is complete."""
-        assert self.process.stdin is not None
-        self.process.stdin.close()
-        self.process.wait(30)
+        self._commands.close()
+        self.wait(30)
         self._listener.join()
 
-    def _listen(self) -> None:
-        assert self.process.stdout is not None
-        with self.process.stdout as lines:
-            for line in lines:
+    def _listen(self, reports: IO[bytes]) -> None:
+        with reports:
+            for line in reports:
                 self.told = json.loads(line)
 
 
@@ -97,7 +95,7 @@ class LocalFleet(ProcessFleet):
 
     def __exit__(self, *_: object) -> None:
         for crowd in self.crowds:
-            crowd.process.terminate()
+            crowd.stop()
             crowd.end()
         super().__exit__()
 
@@ -146,7 +144,7 @@ class LocalFleet(ProcessFleet):
 
     def command(self, word: str) -> None:
         for crowd in self.crowds:
-            crowd.command(word)
+            crowd.tell(word)
 
     def told(self, what: str) -> int:
         """Sum a field of the last reports over all crowds."""
@@ -169,10 +167,7 @@ class LocalFleet(ProcessFleet):
     def check(self) -> None:
         super().check()
         for crowd in self.crowds:
-            if crowd.process.poll() is not None:
-                raise ProcessFailed(
-                    f"a crowd ended with status {crowd.process.returncode}: {crowd.log.read_text()[-2000:]}"
-                )
+            crowd.check()
 
     def broker(self) -> psutil.Process | None:
         children = psutil.Process(self.aggregator.pid).children()

@@ -15,7 +15,7 @@ from bitfleet.aggregator.leaves.exchange import Exchange, ExchangeError
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import Device
-from bitfleet.local.processes import AggregatorApi, Children, configure
+from bitfleet.local.processes import AggregatorApi, Children
 
 pytestmark = pytest.mark.processes
 NETWORK = "resnet18:width=0.0625,stem=3x3,input=1x8x8,classes=10"
@@ -38,8 +38,7 @@ def test_an_operator_signs_in_once_and_acts_at_a_leaf(tmp_path: Path) -> None:
         url = server.new_database()
 
         def started(name: str, settings: dict[str, str], job: dict[str, object]) -> AggregatorApi:
-            path = configure(tmp_path / name, {"broker": "embedded", **settings}, job)
-            child = children.start(name, "serve", "--config", str(path))
+            child = children.start_aggregator(tmp_path / name, {"broker": "embedded", **settings}, job, name)
             return AggregatorApi.awaited(tmp_path / name / "aggregator", child, WITHIN_S)
 
         (tmp_path / "north" / "aggregator").mkdir(parents=True)

@@ -5,7 +5,6 @@ import signal
 import socket
 import stat
 import subprocess
-import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -35,12 +34,12 @@ from bitfleet.aggregator.storage import state_dir
 from bitfleet.aggregator.storage.databases import StoreError
 from bitfleet.aggregator.storage.state_dir import StateDirError, locked
 from bitfleet.aggregator.storage.store import Store
+from bitfleet.local.processes import Child, Children
 from bitfleet.protocol.wire.envelope import open_envelope
 from bitfleet.protocol.wire.messages import RoundState, ServerState
 from bitfleet.protocol.wire.signing import VerifyKey
 from bitfleet.protocol.wire.topics import Topics
 
-ROOT = Path(__file__).parents[3]
 TOPICS = Topics("test")
 BROKERS = [
     pytest.param(
@@ -132,18 +131,12 @@ def test_two_devices_on_the_wire_train_a_round_and_get_their_models(tmp_path: Pa
 
 
 @contextmanager
-def process(config: Config) -> Iterator[tuple[subprocess.Popen[bytes], httpx.Client]]:
-    """Run the service in a separate process, as `serve` does, and kill it when the block ends."""
-    folder, job = config.state_dir.parent, config.job
-    (folder / "config.toml").write_text(
-        f'state_dir = "{config.state_dir}"\nfleet = "test"\nbroker = "{config.broker}"\n'
-        "http_port = 0\nbroker_port = 0\npage = false\n"
-        f'[job]\narchitecture = "{job.architecture}"\nrounds = 1\nrecipe = "sign"\nmin_devices = 2\ndeadline_s = 60\n'
-        "calibrate_every = 0\n"
-    )
-    command = [Path(sys.executable).with_name("bitfleet"), "serve"]
-    with (folder / "log").open("ab") as log:
-        child = subprocess.Popen([*command, "--config", str(folder / "config.toml")], cwd=ROOT, stderr=log)
+def process(config: Config) -> Iterator[tuple[Child, httpx.Client]]:
+    """Run the service in a separate process, and kill it when the block ends."""
+    folder = config.state_dir.parent
+    settings = {"state_dir": str(config.state_dir), "fleet": "test", "broker": config.broker, "page": False}
+    job = {"architecture": config.job.architecture, "rounds": 1, "recipe": "sign", "calibrate_every": 0}
+    child = Children(folder).start_aggregator(folder, settings, job | {"min_devices": 2, "deadline_s": 60})
     try:
         endpoint = eventually(lambda: ready_endpoint(config.state_dir, child), "the service", within_s=30)
         headers = {"Authorization": f"Bearer {admin_token(config.state_dir)}"}
@@ -151,11 +144,10 @@ def process(config: Config) -> Iterator[tuple[subprocess.Popen[bytes], httpx.Cli
             yield child, http
     finally:
         child.kill()
-        child.wait()
 
 
-def ready_endpoint(folder: Path, child: subprocess.Popen[bytes]) -> state_dir.Endpoint | None:
-    assert child.poll() is None, (folder.parent / "log").read_text()
+def ready_endpoint(folder: Path, child: Child) -> state_dir.Endpoint | None:
+    assert child.exit_code is None, child.last_lines()
     endpoint = state_dir.read_endpoint(folder)
     try:  # plain HTTP, for which httpx would still load all certificates in each poll
         ready = endpoint and httpx.get(f"{endpoint.http}/readyz", trust_env=False, verify=False).status_code == 200

@@ -1,7 +1,6 @@
 """A real service running in this process, and real agents in separate processes."""
 
 import signal
-import subprocess
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,11 +10,11 @@ from typing import Any
 import httpx
 from fleets.plain_job import PLAIN_JOB
 from PIL import Image
-from support.commands.edge_command import COMMAND, ENVIRONMENT, ROOT
 
 from bitfleet.aggregator.config import Config, load
 from bitfleet.aggregator.security.secret_files import admin_token
 from bitfleet.aggregator.server.service import Service, open_service
+from bitfleet.local.processes import Child, bitfleet_command
 
 NETWORK = "cnn4:width=0.625,input=1x32x32,classes=10"
 
@@ -69,23 +68,17 @@ def token_of(http: httpx.Client, **fields: Any) -> str:
 
 
 @contextmanager
-def agent(folder: Path, *arguments: str | Path, **environment: str) -> Iterator[subprocess.Popen[str]]:
+def agent(folder: Path, *arguments: str | Path, **environment: str) -> Iterator[Child]:
     """Run `bitfleet run` as a process for the duration of the block."""
-    log = folder / "agent.log"
-    with log.open("w") as output:
-        process = subprocess.Popen(
-            [*COMMAND, "run", "--state", folder, *arguments],
-            cwd=ROOT,
-            env=ENVIRONMENT | environment,
-            stderr=output,
-            text=True,
-        )
-        try:
-            yield process
-        finally:
-            if process.poll() is None:
-                process.send_signal(signal.SIGTERM)
-            process.wait(60)
+    command = bitfleet_command("run", "--state", str(folder), *map(str, arguments))
+    child = Child("agent", command, folder / "agent.log", {"COLUMNS": "200", **environment})
+    child.log.write_text("")
+    child.start()
+    try:
+        yield child
+    finally:
+        child.send_signal(signal.SIGTERM)
+        child.wait(60)
 
 
 def write_pictures(folder: Path, *names: str) -> Path:
