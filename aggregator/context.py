@@ -23,7 +23,7 @@ from bitfleet.aggregator.leaves.messages import LeafBackbone, LeafLadder
 from bitfleet.aggregator.leaves.peers import Peers
 from bitfleet.aggregator.merge.global_model import ModelFiles
 from bitfleet.aggregator.mqtt.presence import Presence, Rival
-from bitfleet.aggregator.policy.reasons import Wait
+from bitfleet.aggregator.planner.waits import Wait
 from bitfleet.aggregator.security.authority import DEVICE_DAYS
 from bitfleet.aggregator.security.duplicates import Duplicates
 from bitfleet.aggregator.security.keyring import Keyring

@@ -9,7 +9,7 @@ from pydantic import BaseModel, Field
 from bitfleet.aggregator.api.auth import ApiDep
 from bitfleet.aggregator.api.paging import PAGED, PagerDep, page_of, view
 from bitfleet.aggregator.api.routing import MISSING, OfDevice, reading_router, require_device
-from bitfleet.aggregator.budgets.balance import Balance, balances
+from bitfleet.aggregator.scheduler.balance import Balance, balances
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device

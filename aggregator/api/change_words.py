@@ -4,11 +4,11 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from typing import Final
 
-from bitfleet.aggregator.allocation import wording
-from bitfleet.aggregator.allocation.wording import at_least
 from bitfleet.aggregator.api.bulk_schemas import Change, ChangeAnswer, Choice, Effect
 from bitfleet.aggregator.api.words import some_of
 from bitfleet.aggregator.context import FleetContext
+from bitfleet.aggregator.planner.rungs import reasons
+from bitfleet.aggregator.planner.rungs.reasons import at_least
 from bitfleet.common.number_formats import figure, plural
 from bitfleet.protocol.costs.budget import J_PER_WH
 from bitfleet.protocol.model.rung_names import RungNamer
@@ -112,7 +112,7 @@ def _warnings(effects: Sequence[Effect]) -> Iterator[str]:
             " change that: let the board sleep between pictures with --sleep."
         )
     for same in _grouped((each for each in effects if each.fixed_exceeds), lambda each: tuple(each.fixed_exceeds)):
-        yield wording.fixed_rung_exceeds(_names(same), same[0].fixed_exceeds)
+        yield reasons.fixed_rung_exceeds(_names(same), same[0].fixed_exceeds)
     short = [each for each in effects if each.needs_j_per_day and not each.is_below_idle]
     for same in _grouped(short, lambda each: each.fits_answers):
         yield " ".join(_too_small(same))
@@ -133,7 +133,7 @@ def _too_small(same: Sequence[Effect]) -> Iterator[str]:
     if neediest.waiting_j_per_day:
         takes = "takes" if neediest.is_waiting_measured else "is predicted to take"
         yield f"The idle agent {takes} {figure(neediest.waiting_j_per_day)} J/day."
-    yield wording.smallest_budget(neediest.smallest_budget)
+    yield reasons.describe_smallest_budget(neediest.smallest_budget)
 
 
 def _loss(before: Choice | None, after: Choice | None) -> float:

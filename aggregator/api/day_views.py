@@ -4,10 +4,11 @@ from collections.abc import Iterator
 
 from pydantic import BaseModel, Field
 
-from bitfleet.aggregator.allocation import days, wording
-from bitfleet.aggregator.allocation.reasons import PREPARING
-from bitfleet.aggregator.budgets.used_days import used_day
-from bitfleet.aggregator.storage.records import Alternative
+from bitfleet.aggregator.planner import budgets
+from bitfleet.aggregator.planner.budgets import used_day
+from bitfleet.aggregator.planner.records import Alternative
+from bitfleet.aggregator.planner.rungs import reasons
+from bitfleet.aggregator.planner.rungs.reasons import PREPARING
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.protocol.costs.day import NONE, PART_NAMES, Day
 from bitfleet.protocol.costs.inference import Source
@@ -49,7 +50,7 @@ class DayView(BaseModel):
 
 def day_view(device: Device, runs: str, *, is_use_known: bool) -> DayView | None:
     """Describe the day at the chosen precision, if there is one. The device still `runs` another while it moves."""
-    planned = days.planned_day(device)
+    planned = budgets.planned_day(device)
     if planned is None:
         return None
     running = device.choice.alternative(runs) or device.choice.alternative(device.precision) or Alternative()
@@ -59,10 +60,10 @@ def day_view(device: Device, runs: str, *, is_use_known: bool) -> DayView | None
         parts=list(_parts(planned, used)),
         planned_j=planned.total_j,
         used_j=used.total_j if used else None,
-        limit_j=days.limit_j(device),
+        limit_j=budgets.day_limit_j(device),
         pictures=round(planned.pictures),
         used_s=used_s,
-        basis=wording.basis(planned, used, used_s),
+        basis=reasons.basis(planned, used, used_s),
         rungs=sorted(_rungs(device, planned, runs), key=lambda each: -each.planned_j),
     )
 
@@ -87,8 +88,8 @@ def _rungs(device: Device, planned: Day, runs: str) -> Iterator[RungDayView]:
     for need in choice.alternatives:
         name = need.precision
         is_chosen = name == device.precision
-        day = planned if is_chosen else days.day_at(device, choice, need)
-        state = wording.rung_state(
+        day = planned if is_chosen else budgets.day_at(device, need)
+        state = reasons.rung_state(
             () if is_chosen and choice.feasible else need.exceeds,
             runs=name == runs,
             is_next=is_chosen and name != runs,

@@ -8,8 +8,6 @@ from typing import Final
 from sqlalchemy import func, select
 
 from bitfleet.aggregator import devices
-from bitfleet.aggregator.allocation import advice, allowance, days
-from bitfleet.aggregator.allocation.reasons import PREPARING, Code
 from bitfleet.aggregator.api.bulk_schemas import (
     Change,
     ChangeAnswer,
@@ -24,18 +22,21 @@ from bitfleet.aggregator.api.bulk_schemas import (
 )
 from bitfleet.aggregator.api.change_words import describe, rung_namer_of
 from bitfleet.aggregator.api.words import some_of
-from bitfleet.aggregator.budgets import training_budget, usage
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import suggestion
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.ladder import assignment, fixed_rungs, forgetting, other_network
 from bitfleet.aggregator.members import certificates, labels, placing
 from bitfleet.aggregator.models import exports, stored_accuracy, versions
+from bitfleet.aggregator.planner import budgets
+from bitfleet.aggregator.planner.records import Alternative, DeviceChoice
+from bitfleet.aggregator.planner.rungs import advice
+from bitfleet.aggregator.planner.rungs.reasons import PREPARING, Code
+from bitfleet.aggregator.scheduler import decisions, energy_ledger, training_budget
+from bitfleet.aggregator.scheduler.ladder import fixed_rungs, forgetting, other_network
+from bitfleet.aggregator.scheduler.tasks import mark_missed, quarantine
 from bitfleet.aggregator.storage import entries
-from bitfleet.aggregator.storage.records import Alternative, DeviceChoice
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Export, Model, Task
-from bitfleet.aggregator.tasks import mark_missed, quarantine
 from bitfleet.common.number_formats import plural
 from bitfleet.common.spelling import spell
 from bitfleet.protocol.costs.budget import J_PER_WH, MAINS_J_PER_DAY, Budget
@@ -259,7 +260,7 @@ def _choose(session: JobSession, fleet: FleetContext, rows: Sequence[Device]) ->
     """Choose precisions again, and return the devices for which that is possible."""
     chosen = []
     for context, members in _by_job(session, fleet, [row for row in rows if row.has_info]):
-        assignment.assign(session, context.job, *members)
+        decisions.assign(session, context.job, *members)
         chosen += members
     return chosen
 
@@ -268,8 +269,8 @@ def _set_budget(
     session: JobSession, fleet: FleetContext, rows: Sequence[Device], budget: Budget | None
 ) -> list[Device]:
     for row in rows:
-        allowance.set_budget(row, budget)
-    usage.renew(session, rows, fleet.clock())
+        row.override = budget
+    energy_ledger.renew_usage(session, rows, fleet.clock())
     return _choose(session, fleet, rows)
 
 
@@ -351,10 +352,10 @@ def effect_on(session: JobSession, device: Device, before: Choice | None, named:
     choice = device.choice
     fixed = choice.alternative(device.fixed_rung)
     awaited = choice.alternative(choice.why["rung"]) if choice.code in {Code.AWAITS, Code.AWAITS_FIXED} else None
-    day = days.day_at(device, choice, awaited) if awaited else days.planned_day(device)
+    day = budgets.day_at(device, awaited) if awaited else budgets.planned_day(device)
     better = None if fixed or awaited else _next_better(device)
-    budget = allowance.budget_of(device)
-    knows_idle = bool(device.report.idle_j_per_day) or not allowance.sleeps(device)
+    budget = budgets.budget_of(device)
+    knows_idle = bool(device.report.idle_j_per_day) or not budgets.sleeps(device)
     knows_board = budget.includes_idle and device.has_info and knows_idle
     advised = advice.smallest_budget(device) if advice.is_too_small(device) and not _awaits_fitting(choice) else None
     return Effect(
@@ -367,15 +368,15 @@ def effect_on(session: JobSession, device: Device, before: Choice | None, named:
         smallest_budget=str(advised or ""),
         loss=advice.describe_loss(device, named),
         fits_answers=not advice.fits_no_precision(device),
-        waiting_j_per_day=allowance.expected_waiting_j(device),
-        is_waiting_measured=bool(allowance.measured_waiting_j(device)),
+        waiting_j_per_day=budgets.expected_waiting_j(device),
+        is_waiting_measured=bool(budgets.measured_waiting_j(device)),
         awaited=_choice(session, device, awaited) if awaited else None,
         closer_rung=choice.why["rung"] if choice.code == Code.AWAITS_CLOSER else "",
         fixed=_choice(session, device, fixed) if fixed else None,
         fixed_exceeds=[each for each in fixed.exceeds if not _is_paced(device, each)] if fixed else [],
         pictures_per_day=round(day.pictures) if day else 0,
-        idle_wh_per_day=allowance.idle_j(device) / J_PER_WH if knows_board else None,
-        is_below_idle=allowance.is_below_idle(device),
+        idle_wh_per_day=budgets.idle_j(device) / J_PER_WH if knows_board else None,
+        is_below_idle=budgets.is_below_idle(device),
         battery_days=budget.battery_days(_whole_board_j(device, day)) if knows_board else None,
     )
 
@@ -395,12 +396,12 @@ def _awaits_fitting(choice: DeviceChoice) -> bool:
 
 
 def _is_paced(device: Device, limit: str) -> bool:
-    return limit == ENERGY and allowance.paces_itself(device)
+    return limit == ENERGY and budgets.paces_itself(device)
 
 
 def _whole_board_j(device: Device, day: Day | None) -> float:
     """Count the idle power that the board draws, and not what the budget would allow it."""
-    return allowance.idle_j(device) + allowance.expected_waiting_j(device) + (day.pictures_j if day else 0.0)
+    return budgets.idle_j(device) + budgets.expected_waiting_j(device) + (day.pictures_j if day else 0.0)
 
 
 def _chosen(device: Device) -> Alternative | None:
@@ -411,8 +412,8 @@ def _choice(session: JobSession, device: Device, need: Alternative) -> Choice:
     session.enter(device.job)
     measured = session.once(_accuracies)
     precision = need.precision
-    pictures = allowance.answers_per_day(device) if precision == device.precision else None
-    day = days.day_at(device, device.choice, need, pictures)
+    pictures = budgets.answers_per_day(device) if precision == device.precision else None
+    day = budgets.day_at(device, need, pictures)
     if device.choice.is_on_ladder:
         is_known = need.accuracy_source == "rated" and not session.once(_has_too_few_pictures)
         measured = {precision: need.accuracy or 0.0} if is_known else {}
@@ -434,3 +435,18 @@ def _has_too_few_pictures(session: JobSession) -> bool:
 def _accuracies(session: JobSession) -> dict[str, float | None]:
     rated = select(Export.precision, Export.accuracy).join(Model).where(Model.released, Export.accuracy.is_not(None))
     return dict(reversed(session.execute(rated.order_by(Export.version.desc()).limit(NEWEST_FILES)).all()))
+
+
+def set_budget(fleet: FleetContext, device: str, joules: float | str | None) -> None:
+    """Set a device's budget, as `Budget.for_api` gives it; None restores the device's own, 0 allows no energy."""
+    apply(fleet, [device], SetBudget(action="set_budget", joules_per_day=joules))
+
+
+def set_training_budget(fleet: FleetContext, device: str, joules: float | None) -> None:
+    """Limit the energy of taking part in rounds, in J per day; None restores the device's own limit, 0 excludes it."""
+    apply(fleet, [device], SetBudget(action="set_training_budget", joules_per_day=joules))
+
+
+def set_rung(fleet: FleetContext, device: str, rung: str | None) -> None:
+    """Fix a device's rung; None lets the fleet choose again."""
+    apply(fleet, [device], SetRung(action="set_rung", rung=rung))

@@ -7,7 +7,7 @@ from typing import Annotated
 from anyio import from_thread
 from fastapi import Depends, Query, Request
 
-from bitfleet.aggregator.api import device_schemas, fleet_commands, leaf_routes, queries
+from bitfleet.aggregator.api import device_changes, device_schemas, fleet_commands, leaf_routes, queries
 from bitfleet.aggregator.api.auth import ApiDep
 from bitfleet.aggregator.api.context import ApiContext
 from bitfleet.aggregator.api.fleet_commands import request_log
@@ -68,19 +68,19 @@ def log_of_device(api: ApiDep, name: DeviceName) -> device_schemas.LogView:
 @writing.put("/devices/{name}/budget", status_code=HTTPStatus.NO_CONTENT, responses=MISSING)
 def set_budget(api: ApiDep, name: DeviceName, body: device_schemas.BudgetRequest) -> None:
     """Set a device's energy budget, which determines its precision and training. Takes effect immediately."""
-    api.command(fleet_commands.set_budget, name, body.joules_per_day)
+    api.command(device_changes.set_budget, name, body.joules_per_day)
 
 
 @writing.put("/devices/{name}/training-budget", status_code=HTTPStatus.NO_CONTENT, responses=MISSING)
 def set_training_budget(api: ApiDep, name: DeviceName, body: device_schemas.TrainingBudgetRequest) -> None:
     """Limit the energy that a device spends on taking part in rounds; it takes effect with the next round."""
-    api.command(fleet_commands.set_training_budget, name, body.joules_per_day)
+    api.command(device_changes.set_training_budget, name, body.joules_per_day)
 
 
 @writing.put("/devices/{name}/rung", status_code=HTTPStatus.NO_CONTENT, responses=MISSING)
 def set_rung(api: ApiDep, name: DeviceName, body: device_schemas.FixedRungRequest) -> None:
     """Fix a device's rung, which then wins over its budget. The fleet makes the rung if it is missing."""
-    api.command(fleet_commands.set_rung, name, body.rung)
+    api.command(device_changes.set_rung, name, body.rung)
 
 
 @writing.post("/devices/{name}/revoke", status_code=HTTPStatus.NO_CONTENT, responses=MISSING)

@@ -8,24 +8,27 @@ from typing import Annotated, Final
 from pydantic import Field
 from sqlalchemy import select
 
-from bitfleet.aggregator import devices, ladder
+from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.ladder import activity, freshness, requests, status
-from bitfleet.aggregator.ladder.activity import RungActivity
-from bitfleet.aggregator.ladder.sums import wanted_sums
-from bitfleet.aggregator.ladder.training import paused_training
 from bitfleet.aggregator.models import card_facts, export_set, forgotten, quantizing, versions
 from bitfleet.aggregator.models.export_order import BoardCost, Order
-from bitfleet.aggregator.policy.freshness import Freshness
-from bitfleet.aggregator.policy.reasons import LEAF, Wait, Why, some_of
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.planner.rungs import standing
+from bitfleet.aggregator.planner.versions.freshness import Freshness
+from bitfleet.aggregator.planner.waits import LEAF, Wait, Why, some_of
 from bitfleet.aggregator.rounds import eligibility, schedulers
+from bitfleet.aggregator.scheduler import ladder
+from bitfleet.aggregator.scheduler.ladder import activity, freshness, requests, status
+from bitfleet.aggregator.scheduler.ladder.activity import RungActivity
+from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
+from bitfleet.aggregator.scheduler.ladder.training import paused_training
+from bitfleet.aggregator.scheduler.tasks import failed_in_a_row, newest_round
+from bitfleet.aggregator.scheduler.tasks.view import FleetView
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_sums
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import TOP_RUNG, Device, Model
-from bitfleet.aggregator.tasks import failed_in_a_row, newest_round
-from bitfleet.aggregator.tasks.view import FleetView
+from bitfleet.aggregator.storage.tables import Device, Model
 from bitfleet.common.spelling import spell
 from bitfleet.export.writer import attach_metadata
 from bitfleet.protocol.classifier.metadata import PREFIX
@@ -178,7 +181,7 @@ def _can_advance(view: FleetView, row: Model, assessed: Freshness) -> bool:
 
 def _best(session: JobSession, job: Job, rows: Mapping[str, Model], context: JobContext | None) -> ExportPlan:
     statuses = status.of_rungs(session, job, (row.rung for row in rows.values()))
-    accuracies = status.credited(statuses)
+    accuracies = standing.credited_accuracies(statuses)
     objections = {name: each.blocked_reason for name, each in statuses.items() if each.blocked_reason}
     assessed = {name: freshness.assess_version(session, row, context) for name, row in rows.items()}
 

@@ -6,15 +6,15 @@ from sqlalchemy import select
 
 from bitfleet.aggregator import rounds
 from bitfleet.aggregator.api import device_changes
-from bitfleet.aggregator.api.bulk_schemas import Release, Revoke, SetBudget, SetGroup, SetQuarantine, SetRung
+from bitfleet.aggregator.api.bulk_schemas import Release, Revoke, SetGroup, SetQuarantine
 from bitfleet.aggregator.context import LOG_WAIT_S, FleetContext, JobContext
 from bitfleet.aggregator.devices import suggestion
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.ladder import forgetting
 from bitfleet.aggregator.maintenance import retention
 from bitfleet.aggregator.members import labels, placing
-from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import stopping
+from bitfleet.aggregator.scheduler.ladder import forgetting
 from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.store import JobSession
@@ -25,11 +25,6 @@ from bitfleet.protocol.wire.messages import LogRequest, Status
 BY_OPERATOR: Final = "an operator restored it"
 
 
-def set_budget(fleet: FleetContext, device: str, joules: float | str | None) -> None:
-    """Set a device's budget, as `Budget.for_api` gives it; None restores the device's own, 0 allows no energy."""
-    device_changes.apply(fleet, [device], SetBudget(action="set_budget", joules_per_day=joules))
-
-
 def forget_leaf(fleet: FleetContext, name: str) -> None:
     """Remove a leaf aggregator that will not come back."""
     leaf = fleet.peers.get(name)
@@ -38,16 +33,6 @@ def forget_leaf(fleet: FleetContext, name: str) -> None:
     if leaf.is_there:
         raise CommandRefused(Fault.CONFLICT, f"leaf aggregator {name} is running: stop it first")
     fleet.peers.forget(name)
-
-
-def set_training_budget(fleet: FleetContext, device: str, joules: float | None) -> None:
-    """Limit the energy of taking part in rounds, in J per day; None restores the device's own limit, 0 excludes it."""
-    device_changes.apply(fleet, [device], SetBudget(action="set_training_budget", joules_per_day=joules))
-
-
-def set_rung(fleet: FleetContext, device: str, rung: str | None) -> None:
-    """Fix a device's rung; None lets the fleet choose again."""
-    device_changes.apply(fleet, [device], SetRung(action="set_rung", rung=rung))
 
 
 def rename(fleet: FleetContext, device: str, name: str) -> None:

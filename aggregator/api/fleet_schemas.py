@@ -10,8 +10,8 @@ from bitfleet.aggregator.api.progress import Progress
 from bitfleet.aggregator.api.rounds import EnergyTotal
 from bitfleet.aggregator.api.running import RunningModel
 from bitfleet.aggregator.health import Headline, Problem
-from bitfleet.aggregator.ladder.activity import RungActivity
 from bitfleet.aggregator.models.deployed import Deployed
+from bitfleet.aggregator.scheduler.ladder.activity import RungActivity
 from bitfleet.protocol.networks import PRETRAINED
 
 

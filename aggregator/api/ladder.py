@@ -11,20 +11,20 @@ from pydantic import BaseModel, ConfigDict, Field, StrictBool
 from sqlalchemy import select
 
 from bitfleet.aggregator import devices
-from bitfleet.aggregator.allocation import allowance, days
-from bitfleet.aggregator.allocation.objections import Blocked
 from bitfleet.aggregator.api.auth import JobApiDep
 from bitfleet.aggregator.api.routing import MISSING, reading_router, writing_router
 from bitfleet.aggregator.api.words import rung_namer
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.ladder import activity, requests, status
-from bitfleet.aggregator.ladder.activity import RungActivity
-from bitfleet.aggregator.ladder.flips import words as turn_words
 from bitfleet.aggregator.models import evaluation, exports, versions
-from bitfleet.aggregator.policy.accuracy import ModelAccuracy
+from bitfleet.aggregator.planner import budgets
+from bitfleet.aggregator.planner.records import Alternative
+from bitfleet.aggregator.planner.rungs.reasons import Blocked
+from bitfleet.aggregator.planner.versions.accuracy import ModelAccuracy
+from bitfleet.aggregator.scheduler.ladder import activity, requests, status
+from bitfleet.aggregator.scheduler.ladder.activity import RungActivity
+from bitfleet.aggregator.scheduler.ladder.flips import words as turn_words
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.blobs import BlobError
-from bitfleet.aggregator.storage.records import Alternative
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Export, Model
 from bitfleet.protocol.classifier import model_labelled
@@ -171,9 +171,9 @@ def _model_labelled(session: JobSession, context: JobContext, version: int) -> i
 
 
 def _place(row: Device, need: Alternative) -> PlaceView:
-    for_pictures_j = allowance.for_answers_j(row)
+    for_pictures_j = budgets.for_answers_j(row)
     pictures = row.choice.inferences_per_day
-    reading_mj = days.reading_mj(row, need)
+    reading_mj = budgets.reading_mj_of(row, need)
     allowed_mj = for_pictures_j * MJ_PER_J / pictures if for_pictures_j is not None and pictures else None
     return PlaceView(
         device=row.id,

@@ -20,15 +20,15 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.health import Kind, incidents
 from bitfleet.aggregator.health.incidents import Incident
-from bitfleet.aggregator.ladder.sums import label_check
 from bitfleet.aggregator.models import evaluation, forgotten, ratings
 from bitfleet.aggregator.models.evaluation import Evaluation
-from bitfleet.aggregator.policy.accuracy import ModelAccuracy
-from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.planner.versions.accuracy import ModelAccuracy
+from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import gate
+from bitfleet.aggregator.scheduler.ladder.sums import label_check
+from bitfleet.aggregator.scheduler.tasks import quarantine
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Export, Model, Round
-from bitfleet.aggregator.tasks import quarantine
 from bitfleet.protocol.model.network_table import network_table
 from bitfleet.protocol.model.precision import FP32
 from bitfleet.protocol.model.rungs import precision_of

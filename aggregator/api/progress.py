@@ -8,18 +8,18 @@ from typing import Final, NamedTuple
 from sqlalchemy import select
 
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.ladder.training import paused_training
-from bitfleet.aggregator.ladder.training.schedule import began_at, of_round
 from bitfleet.aggregator.models import quantizing, versions
-from bitfleet.aggregator.policy.reasons import NAMED
-from bitfleet.aggregator.policy.runs import Kind
+from bitfleet.aggregator.planner.records import DeviceReport
+from bitfleet.aggregator.planner.runs import Kind
+from bitfleet.aggregator.planner.waits import NAMED
+from bitfleet.aggregator.scheduler.ladder.training import paused_training
+from bitfleet.aggregator.scheduler.ladder.training.schedule import began_at, of_round
+from bitfleet.aggregator.scheduler.tasks import OPEN_TASKS, newest_round
+from bitfleet.aggregator.scheduler.tasks.planning import resumes_at, terms_of
 from bitfleet.aggregator.storage import columns, entries
 from bitfleet.aggregator.storage.job_state import stored_rounds
-from bitfleet.aggregator.storage.records import DeviceReport
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Device, Model, Pause, Round, RoundCode, RoundState, Task
-from bitfleet.aggregator.tasks import OPEN_TASKS, newest_round
-from bitfleet.aggregator.tasks.planning import resumes_at, terms_of
 from bitfleet.common.spelling import spell
 from bitfleet.protocol.model.rung_names import with_pixels
 from bitfleet.protocol.wire.messages import Status

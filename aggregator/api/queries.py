@@ -9,8 +9,6 @@ from sqlalchemy import ColumnElement, exists, func, or_, select
 from sqlalchemy.orm import InstrumentedAttribute, defer
 
 from bitfleet.aggregator import classes, devices, health
-from bitfleet.aggregator.allocation import advice, allowance, days
-from bitfleet.aggregator.allocation.reasons import PREPARING
 from bitfleet.aggregator.api import device_schemas, fleet_schemas, gains
 from bitfleet.aggregator.api.day_views import day_view
 from bitfleet.aggregator.api.members import device_agent_view
@@ -18,25 +16,29 @@ from bitfleet.aggregator.api.models import ClassesView, ClassView, DoubtView
 from bitfleet.aggregator.api.paging import ALL, Page, Window, page_of, view
 from bitfleet.aggregator.api.rounds import update_bytes
 from bitfleet.aggregator.api.running import _accuracy_on, model_on
-from bitfleet.aggregator.budgets import balance, training_budget
-from bitfleet.aggregator.budgets.training_budget import DAY_S
 from bitfleet.aggregator.classes.lists import ClassList
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import liveness
 from bitfleet.aggregator.health.reading import last_updates
-from bitfleet.aggregator.ladder import other_network
-from bitfleet.aggregator.ladder.flips import words as turn_words
-from bitfleet.aggregator.ladder.training import training_team
 from bitfleet.aggregator.members import rollout
 from bitfleet.aggregator.models import deployed, evaluation, versions
 from bitfleet.aggregator.models.gains import MOST_DEVICES
+from bitfleet.aggregator.planner import budgets
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.planner.rungs import advice
+from bitfleet.aggregator.planner.rungs.reasons import PREPARING
+from bitfleet.aggregator.planner.trainers import cost, team
+from bitfleet.aggregator.planner.trainers.eligibility import Exclusions
 from bitfleet.aggregator.rounds import eligibility, kinds
 from bitfleet.aggregator.rounds.kinds import masked_solve, tune
+from bitfleet.aggregator.scheduler import balance, trainers, training_budget
+from bitfleet.aggregator.scheduler.ladder import other_network
+from bitfleet.aggregator.scheduler.ladder.flips import words as turn_words
+from bitfleet.aggregator.scheduler.tasks import newest_round, quarantine
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.job_state import stored_sums
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import (
-    TOP_RUNG,
     Device,
     DeviceSums,
     Energy,
@@ -47,7 +49,7 @@ from bitfleet.aggregator.storage.tables import (
     Round,
     Update,
 )
-from bitfleet.aggregator.tasks import newest_round, quarantine
+from bitfleet.protocol.costs.budget import DAY_S
 from bitfleet.protocol.errors import Unsupported
 from bitfleet.protocol.model.rung_names import parse_typed, stored_name
 from bitfleet.protocol.wire.messages import Purpose, Status
@@ -165,7 +167,7 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> device
         update_fp32_bytes=fp32_bytes,
         spent_in_a_day_mj=spent_in_a_day_mj(session, name, now),
         training_budget_j_per_day=training_budget.set_by_operator(session, name),
-        stated_training_j_per_day=training_budget.stated(row),
+        stated_training_j_per_day=cost.stated_training_j(row),
         trained_in_a_day_mj=spent_in_a_day_mj(session, name, now, training_budget.COUNTED),
         gain=gains.of_device(session, context, row),
         network_advice=other_network.advise(session, context, [row]),
@@ -173,7 +175,7 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> device
         model=model,
         accuracy=_accuracy_on(session, row, model),
         rung_accuracies=evaluation.of_rungs(session, context),
-        not_fine_tuning=training_team.why_left_out(session, row, context.job.rung_name),
+        not_fine_tuning=trainers.why_left_out(session, row, context.job.rung_name),
         receipts=[view(device_schemas.Receipt, update) for update in session.scalars(newest)],
         refusals={count.refusal: count.count for count in counts},
         quarantine=_quarantine(session, row),
@@ -288,7 +290,7 @@ def live(session: JobSession, context: JobContext, names: Collection[str] | None
             progress=row.report.progress,
             not_asked=excluded.get(row.id),
             gain=gains.of_device(session, context, row) if at < MOST_DEVICES else None,
-            not_fine_tuning=training_team.why_left_out(session, row, context.job.rung_name),
+            not_fine_tuning=trainers.why_left_out(session, row, context.job.rung_name),
         )
         for at, row in enumerate(rows)
     ]
@@ -334,22 +336,22 @@ def _standing(session: JobSession, rows: Sequence[Device], now: float) -> dict[s
             "error": error,
             "error_at": error_at,
             "budget_used": used.get(row.id),
-            "planned_j_per_day": days.planned_j(row),
+            "planned_j_per_day": budgets.planned_j(row),
             "used_j_per_day": used_j.get(row.id),
-            "day_limit_j": days.limit_j(row),
+            "day_limit_j": budgets.day_limit_j(row),
         }
     return found
 
 
-def _device(fleet: FleetContext, row: Device, excluded: eligibility.Exclusions) -> dict[str, Any]:
+def _device(fleet: FleetContext, row: Device, excluded: Exclusions) -> dict[str, Any]:
     """Return the fields of `DeviceView` that are not columns of the row."""
     report = row.report
-    budget = allowance.budget_of(row)
+    budget = budgets.budget_of(row)
     job = fleet.jobs[row.job].job
     return {
         "architecture": job.strategy.rung_architecture,
         "budget": str(budget),
-        "above_idle_j_per_day": allowance.above_idle_j(row) if budget.includes_idle else None,
+        "above_idle_j_per_day": budgets.above_idle_j(row) if budget.includes_idle else None,
         "stated_j_per_day": row.info_or_blank.budget_j_per_day,
         "lifecycle": report.lifecycle,
         "progress": report.progress,
@@ -369,7 +371,7 @@ def _trained_by(row: Device, context: JobContext) -> str:
         return devices.part(context.job, row)
     if not (tune.TUNE in own and context.job.training_share and row.has_info):
         return SUMS
-    reasons = [training_team.why_unable(context.job, row, str(rung)) for rung in context.job.rungs]
+    reasons = [team.why_unable(context.job, row, str(rung)) for rung in context.job.rungs]
     return f"{SUMS} ({reasons[-1]})" if all(reasons) else LAYERS
 
 

@@ -7,14 +7,14 @@ from sqlalchemy import func, select
 from bitfleet.aggregator.api.round_results import RoundResult, bits_per_value
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import evaluation
-from bitfleet.aggregator.policy.accuracy import Basis
+from bitfleet.aggregator.planner.versions.accuracy import Basis
 from bitfleet.aggregator.rounds import kinds
 from bitfleet.aggregator.rounds.kinds.train import Train
+from bitfleet.aggregator.scheduler.tasks import mean_loss, offer_of, tasks_of
+from bitfleet.aggregator.scheduler.tasks.planning import terms_of
 from bitfleet.aggregator.storage import training_log
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Energy, Export, Model, Round, RoundCode, Update
-from bitfleet.aggregator.tasks import mean_loss, offer_of, tasks_of
-from bitfleet.aggregator.tasks.planning import terms_of
 from bitfleet.protocol import networks
 from bitfleet.protocol.wire.messages import EnergySource, Purpose
 

@@ -3,7 +3,7 @@
 from typing import Final
 
 from bitfleet.aggregator.api.words import Json
-from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.common.number_formats import plural, size, span
 from bitfleet.protocol.classifier.change import Change
 from bitfleet.protocol.costs.energy import MJ_PER_J

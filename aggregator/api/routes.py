@@ -18,10 +18,10 @@ from bitfleet.aggregator.api.problems import documented
 from bitfleet.aggregator.api.routing import MISSING, REFUSED, DeviceName, open_to_all, reading_router, writing_router
 from bitfleet.aggregator.devices import PORTION
 from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.scheduler.tasks import newest_round
+from bitfleet.aggregator.scheduler.tasks.planning import terms_of
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.audit import AuditedCommand
-from bitfleet.aggregator.tasks import newest_round
-from bitfleet.aggregator.tasks.planning import terms_of
 
 figures = APIRouter(dependencies=[Depends(authorized)], responses=documented(*REFUSED))
 reading = reading_router()

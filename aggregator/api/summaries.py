@@ -18,7 +18,6 @@ from bitfleet.aggregator.api.running import running_models
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import PORTION
 from bitfleet.aggregator.health import Problem, headline, labels
-from bitfleet.aggregator.ladder.activity import of_rungs
 from bitfleet.aggregator.leaves.peers import Leaf
 from bitfleet.aggregator.maintenance import retention
 from bitfleet.aggregator.models import deployed, evaluation, release, versions
@@ -26,11 +25,12 @@ from bitfleet.aggregator.models.deployed import Deployed
 from bitfleet.aggregator.models.evaluation import Evaluation
 from bitfleet.aggregator.privacy import accountant
 from bitfleet.aggregator.rounds.activity import activity
+from bitfleet.aggregator.scheduler.ladder.activity import of_rungs
+from bitfleet.aggregator.scheduler.tasks import newest_round
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import MAIN, Device, Energy, Export, Model, Pause, Update
-from bitfleet.aggregator.tasks import newest_round
 from bitfleet.common.urls import without_login
 from bitfleet.common.version import installed_version
 from bitfleet.protocol.model.rungs import parse_rung

@@ -14,7 +14,7 @@ from bitfleet.aggregator.api.members import AuditView
 from bitfleet.aggregator.api.paging import view
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import evaluation, scores, versions
-from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.storage.audit import DONE
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import MAIN, Audit, Device, Model, Round, RoundState

@@ -7,8 +7,6 @@ from typing import Annotated, Final
 
 from fastapi import APIRouter, Header, HTTPException, Response
 
-from bitfleet.aggregator.allocation import advice, allowance
-from bitfleet.aggregator.allocation import days as days_module
 from bitfleet.aggregator.api.auth import ApiDep
 from bitfleet.aggregator.api.blob_routes import _CONTENT, BINARY
 from bitfleet.aggregator.api.problems import documented
@@ -16,7 +14,10 @@ from bitfleet.aggregator.api.routing import DeviceName
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.models import evaluation, timing_store
-from bitfleet.aggregator.policy.accuracy import Basis
+from bitfleet.aggregator.planner import budgets
+from bitfleet.aggregator.planner import budgets as days_module
+from bitfleet.aggregator.planner.rungs import advice
+from bitfleet.aggregator.planner.versions.accuracy import Basis
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.protocol.costs.day import Day, Part
@@ -56,21 +57,21 @@ def timing_files(api: ApiDep, name: DeviceName, signature: _Signature) -> Respon
 
 def listing_for(device: Device, files: tuple[TimingFile, ...], network: Architecture) -> LadderListing:
     days = {each.rung: _day_without_network(device, each.rung, network) for each in files}
-    limit_j = allowance.for_model_j(device)
+    limit_j = budgets.for_model_j(device)
     return LadderListing(
         files=tuple(replace(each, day=_parts(days[each.rung])) for each in files),
-        pictures_per_day=allowance.pictures_per_day(device),
+        pictures_per_day=budgets.pictures_per_day(device),
         has_budget=limit_j is not None,
         j_per_day=limit_j or 0.0,
         max_latency_ms=device.info_or_blank.max_latency_ms,
         smallest_budget=advice.smallest(device),
         rest_mj=device.info_or_blank.frame_mj,
-        budget_j=min(MAX_JOULES, days_module.limit_j(device) or 0.0),
+        budget_j=min(MAX_JOULES, days_module.day_limit_j(device) or 0.0),
     )
 
 
 def _day_without_network(device: Device, rung: str, network: Architecture) -> Day:
-    pictures = allowance.pictures_per_day(device)
+    pictures = budgets.pictures_per_day(device)
     side = network_of(parse_rung(rung), network).input_shape[-2]
     reading = Part(daily_j(device.info_or_blank.frame_mj_at(side), pictures))
     return replace(days_module.idle_day(device), pictures=pictures, reading=reading)

@@ -5,8 +5,8 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
-from bitfleet.aggregator.policy.reasons import Why
-from bitfleet.aggregator.storage.records import DeviceChoice
+from bitfleet.aggregator.planner.records import DeviceChoice
+from bitfleet.aggregator.planner.waits import Why
 from bitfleet.common.number_formats import figure, span
 from bitfleet.common.spelling import spell
 from bitfleet.protocol import networks

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 
 from bitfleet.aggregator.api.words import Json, choice_heading, day_joules
 from bitfleet.aggregator.commands.console import bar
-from bitfleet.aggregator.storage.records import Alternative, DeviceChoice
+from bitfleet.aggregator.planner.records import Alternative, DeviceChoice
 from bitfleet.common.number_formats import figure, size
 from bitfleet.common.terminal import Table, shown
 from bitfleet.protocol.model.rung_names import RungNamer

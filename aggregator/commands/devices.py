@@ -10,8 +10,6 @@ import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from bitfleet.aggregator.allocation.backends import described
-from bitfleet.aggregator.allocation.savings import credited
 from bitfleet.aggregator.api.columns import Columns
 from bitfleet.aggregator.api.words import (
     Json,
@@ -48,8 +46,10 @@ from bitfleet.aggregator.commands.console import (
 from bitfleet.aggregator.commands.day_tables import day_table, detailed_table, rung_table
 from bitfleet.aggregator.commands.fleet import first_device
 from bitfleet.aggregator.commands.gains import gain_lines
+from bitfleet.aggregator.planner.records import DeviceChoice, DeviceInfo
+from bitfleet.aggregator.planner.rungs.measurements import described
+from bitfleet.aggregator.planner.rungs.savings import credited
 from bitfleet.aggregator.settings.mains import MAINS_J_PER_DAY
-from bitfleet.aggregator.storage.records import DeviceChoice
 from bitfleet.common.number_formats import plural, size
 from bitfleet.common.spelling import spell
 from bitfleet.common.terminal import console, say, shown
@@ -202,7 +202,7 @@ def _details(device: Json, choice: DeviceChoice) -> list[RenderableType]:
         *([shown(device["turns"])] if device.get("turns") else []),
         detailed_table(device.get("day"), choice, accuracies, named),
         *map(shown, (*credited(choice, named), *objections)),
-        *map(shown, described(device["birth"], device["precision"])),
+        *map(shown, described(DeviceInfo.view(device["birth"]), device["precision"])),
         shown(accuracy_basis(choice)),
     ]
 

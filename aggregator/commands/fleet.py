@@ -38,7 +38,7 @@ from bitfleet.aggregator.api.words import (
 from bitfleet.aggregator.commands.console import JobOption, JsonOption, Server, VerboseOption, query, show, table_of
 from bitfleet.aggregator.commands.gains import gain_lines, gain_table
 from bitfleet.aggregator.commands.invitation import url_for_devices
-from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.planner.waits import Why
 from bitfleet.common.number_formats import plural, span
 from bitfleet.common.spelling import PROGRAM, spell
 from bitfleet.common.terminal import Table, say, shown

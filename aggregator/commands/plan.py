@@ -129,7 +129,7 @@ def mixed(
 
     [bold]bitfleet model mixed sensitivities.json --bytes 400000[/bold]
     """
-    from bitfleet.aggregator.allocation import mixed as widths
+    from bitfleet.aggregator.planner.bits import layers as widths
 
     network, losses, activation_bits = widths.read(text_of(sensitivities.read_bytes()))
     found = widths.plan(network, losses, activation_bits=activation_bits, weight_bytes=weight_bytes, bops=bops)

@@ -5,11 +5,9 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from bitfleet.aggregator import classes, health
-from bitfleet.aggregator.allocation import allowance
 from bitfleet.aggregator.api import queries
 from bitfleet.aggregator.api.context import ApiContext
 from bitfleet.aggregator.api.models import DoubtView, accept_fall, accept_labels, undo_fall
-from bitfleet.aggregator.budgets import training_budget
 from bitfleet.aggregator.dashboard import dialogs
 from bitfleet.aggregator.dashboard.forms import Field, Question, Values, offer
 from bitfleet.aggregator.dashboard.live import PageContext
@@ -18,6 +16,8 @@ from bitfleet.aggregator.health import Headline, Kind, Problem, Severity, incide
 from bitfleet.aggregator.health.accuracy import describe_undo
 from bitfleet.aggregator.health.incidents import Incident
 from bitfleet.aggregator.health.wordings import NAMED
+from bitfleet.aggregator.planner import budgets
+from bitfleet.aggregator.scheduler import training_budget
 from bitfleet.aggregator.security.roles import least
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device
@@ -55,7 +55,7 @@ def _budget(session: JobSession, problem: Problem) -> float | None:
     if problem.action != "set_budget":
         return None
     row = session.get_one(Device, device)
-    return None if allowance.budget_of(row).includes_idle else row.budget_j_per_day
+    return None if budgets.budget_of(row).includes_idle else row.budget_j_per_day
 
 
 def show_well(headline: Headline) -> None:

@@ -9,8 +9,6 @@ from typing import Final
 
 from sqlalchemy import select
 
-from bitfleet.aggregator.allocation.backends import described
-from bitfleet.aggregator.allocation.savings import credited
 from bitfleet.aggregator.api import queries, summaries
 from bitfleet.aggregator.api.day_views import DayView, RungDayView
 from bitfleet.aggregator.api.device_schemas import DeviceAgentView, DeviceDetail, Receipt, limit_j
@@ -25,7 +23,6 @@ from bitfleet.aggregator.api.words import (
     short_accuracies,
     used,
 )
-from bitfleet.aggregator.budgets import energy_ledger
 from bitfleet.aggregator.dashboard import dialogs, ladder, words
 from bitfleet.aggregator.dashboard.day import show_day
 from bitfleet.aggregator.dashboard.devices import budget, runs
@@ -55,12 +52,15 @@ from bitfleet.aggregator.health import Kind
 from bitfleet.aggregator.health.wordings import WORDINGS
 from bitfleet.aggregator.members.rollout import RolloutState
 from bitfleet.aggregator.models import forgotten
-from bitfleet.aggregator.rounds.eligibility import ENERGY, Exclusion
+from bitfleet.aggregator.planner.records import Alternative, DeviceChoice, DeviceInfo, DeviceReport
+from bitfleet.aggregator.planner.rungs.measurements import described
+from bitfleet.aggregator.planner.rungs.savings import credited
+from bitfleet.aggregator.planner.trainers.eligibility import ENERGY, Exclusion
+from bitfleet.aggregator.scheduler import energy_ledger
+from bitfleet.aggregator.scheduler.tasks.quarantine import Cause
 from bitfleet.aggregator.storage.history import DAY_S
-from bitfleet.aggregator.storage.records import Alternative, DeviceChoice, DeviceInfo, DeviceReport
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Export, Round, Update
-from bitfleet.aggregator.tasks.quarantine import Cause
 from bitfleet.common.number_formats import plural
 
 PACE_ROUNDS: Final = 5
@@ -383,7 +383,12 @@ def _comparison(view: View) -> None:
             {named(need.precision): need.objection for need in choice.barred if not need.is_pending}
         )
         savings = credited(choice, named)
-        for note in (*objections, *savings, *described(device.birth, device.precision), *device.doubts):
+        for note in (
+            *objections,
+            *savings,
+            *described(DeviceInfo.view(device.birth), device.precision),
+            *device.doubts,
+        ):
             say(note, "inset soft small", "p")
 
 

@@ -18,9 +18,9 @@ from bitfleet.aggregator.dashboard.live import PageContext
 from bitfleet.aggregator.dashboard.parts import box, command, facts, link, say
 from bitfleet.aggregator.dashboard.virtual_dom import Node
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.ladder import requests
 from bitfleet.aggregator.models import card_facts
 from bitfleet.aggregator.models.export_order import Order
+from bitfleet.aggregator.scheduler.ladder import requests
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.common.spelling import spell

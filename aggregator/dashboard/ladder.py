@@ -5,7 +5,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from bitfleet.aggregator.allocation.objections import Blocked
 from bitfleet.aggregator.api.ladder import LadderView, RungView
 from bitfleet.aggregator.api.words import is_unused, unused_rungs
 from bitfleet.aggregator.context import JobContext
@@ -14,8 +13,9 @@ from bitfleet.aggregator.dashboard.parts import Column, box, card, choice, discl
 from bitfleet.aggregator.models import forgotten
 from bitfleet.aggregator.models.deployed import Deployed
 from bitfleet.aggregator.models.versions import released
-from bitfleet.aggregator.policy.accuracy import ModelAccuracy
-from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.planner.rungs.reasons import Blocked
+from bitfleet.aggregator.planner.versions.accuracy import ModelAccuracy
+from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Export
 from bitfleet.common.number_formats import plural

@@ -40,9 +40,9 @@ from bitfleet.aggregator.dashboard.parts import (
     table,
     when,
 )
-from bitfleet.aggregator.ladder.training.history import recent
 from bitfleet.aggregator.models import deployed, versions
 from bitfleet.aggregator.models.versions import released
+from bitfleet.aggregator.scheduler.ladder.training.history import recent
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Export, Model
 from bitfleet.common.number_formats import plural

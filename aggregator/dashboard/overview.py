@@ -40,9 +40,9 @@ from bitfleet.aggregator.dashboard.presence import COLUMNS, doing, presence_of, 
 from bitfleet.aggregator.dashboard.rounds import answer_bar, show_state
 from bitfleet.aggregator.health import Kind, headline
 from bitfleet.aggregator.models import deployed, evaluation
+from bitfleet.aggregator.planner.records import DeviceReport
 from bitfleet.aggregator.rounds import ACCEPTING
 from bitfleet.aggregator.rounds.activity import activity
-from bitfleet.aggregator.storage.records import DeviceReport
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Task, TaskState
 from bitfleet.common.number_formats import plural

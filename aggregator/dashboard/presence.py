@@ -10,8 +10,8 @@ from sqlalchemy import select
 from bitfleet.aggregator.api.words import PAUSED_FOR_ENERGY
 from bitfleet.aggregator.dashboard.parts import badge, box, link, say, when
 from bitfleet.aggregator.devices.liveness import back_at
+from bitfleet.aggregator.planner.records import DeviceReport
 from bitfleet.aggregator.storage.columns import SYNC_S
-from bitfleet.aggregator.storage.records import DeviceReport
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.protocol.wire.messages import Status

@@ -6,7 +6,7 @@ from bitfleet.aggregator.api.ladder import LadderView
 from bitfleet.aggregator.api.progress import Progress
 from bitfleet.aggregator.api.words import outlook
 from bitfleet.aggregator.dashboard.parts import bar, card, disclosure, say
-from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.planner.waits import Why
 
 
 def show(progress: Progress, activity: str, ladder: LadderView) -> None:

@@ -15,8 +15,8 @@ from bitfleet.aggregator.dashboard import charts, words
 from bitfleet.aggregator.dashboard.live import PageContext
 from bitfleet.aggregator.dashboard.parts import Column, box, card, choice, table, tabs, when
 from bitfleet.aggregator.models import evaluation
+from bitfleet.aggregator.scheduler.tasks import newest_round
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.tasks import newest_round
 
 LATEST: Final = 5
 """Changes listed at first."""

@@ -1,34 +1,22 @@
 """Properties of a device, from its birth message and telemetry."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from difflib import get_close_matches
-from functools import lru_cache
-from math import prod
-from typing import Any, Final
+from typing import Final
 
 from sqlalchemy import ColumnElement, func, select, true
 from sqlalchemy.orm import defer
 
-from bitfleet.aggregator.allocation import days
+from bitfleet.aggregator.planner.capabilities import rests, why_classifier
+from bitfleet.aggregator.planner.records import DeviceInfo, DeviceReport
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.job_state import stored_devices
-from bitfleet.aggregator.storage.records import DeviceInfo, DeviceReport
 from bitfleet.aggregator.storage.store import JobSession, per_job
 from bitfleet.aggregator.storage.tables import Device
-from bitfleet.protocol import networks
-from bitfleet.protocol.costs.limits import Limits
-from bitfleet.protocol.costs.training_memory import AGENT_BYTES, ENGINE, TORCH_MEMORY_BYTES, peak_bytes
 from bitfleet.protocol.model import rungs
-from bitfleet.protocol.model.architecture import Architecture
-from bitfleet.protocol.model.method import Method
-from bitfleet.protocol.model.precision import FP32, Precision
 from bitfleet.protocol.wire.messages import TELEMETRY_S, Birth, Cost, State, Status, Telemetry
 
-MODEL_MEMORY: Final = 0.5
-"""The fraction of a device's memory that a model may use. The agent, trainer and pictures need the rest."""
-PICTURE_SHARE: Final = 4
-"""A device loads pictures into at most a quarter of its memory."""
 SUGGESTED_FROM: Final = 1000
 """Comparing a mistyped name with more devices would hold up other commands."""
 PORTION: Final = 500
@@ -37,8 +25,6 @@ PER_TURN: Final = 50
 """Devices that get a new rung in one turn of the coordinator. Each takes 3 to 8 ms."""
 SAME_ERROR_S: Final = 30.0
 """The tolerance for recognizing a repeated error. Telemetry is buffered, so the computed start time varies."""
-MAX_RETRY_S: Final = 24 * 3600.0
-"""The longest pause that a device can request. It also limits the effect of a clock that jumps back."""
 MAX_TELEMETRY_PER_S: Final = 100
 """The maximum telemetry rate of the whole fleet. Handling it takes about 5 % of a core."""
 _ALL: Final = true()
@@ -142,11 +128,6 @@ def precisions_in_use(session: JobSession) -> set[str]:
     return set(session.scalars(rows))
 
 
-def rests(retry_at: Any, now: float) -> Any:
-    """Whether a device's requested pause is still running. `retry_at` may be a time or a column."""
-    return (retry_at > now) & (retry_at <= now + MAX_RETRY_S)
-
-
 def are_there(session: JobSession, now: float) -> ColumnElement[bool]:
     """SQL condition: the device is online and has not requested a pause."""
     is_online = Device.status == Status.ONLINE.value
@@ -170,46 +151,6 @@ def newest_joined_at(session: JobSession) -> float:
     return session.scalar(select(func.max(Device.joined_at)).where(belongs(session))) or 0.0
 
 
-def why_classifier(job: Job, device: Device) -> str:
-    """Say why a device trains only the classifier. Empty if it trains more or nothing."""
-    info = device.info_or_blank
-    if not info.trains_classifier or not info.samples:
-        return ""
-    if not info.trains:
-        return "it has neither compiled kernels nor PyTorch"
-    memory_bytes = info.memory_bytes
-    if ENGINE not in info.codecs:
-        return (
-            f"{memory_bytes >> 20} MB of memory is too little for PyTorch" if memory_bytes < TORCH_MEMORY_BYTES else ""
-        )
-    if job.rungs:  # the memory that fine-tuning needs depends on the rung
-        return ""
-    return lacks_memory(device, job.network, job.precisions, job.method, job.batch)
-
-
-def lacks_memory(
-    device: Device, network: Architecture, precisions: tuple[Precision, ...], method: str, batch: int
-) -> str:
-    """Say how much memory the engine needs for a task. Empty if the device has enough."""
-    samples = device.info.samples
-    memory_bytes = device.info.memory_bytes
-    needed_bytes = _training_bytes(network.spec, precisions, method, min(batch, samples))
-    needed_bytes += min(samples * prod(network.input_shape), memory_bytes // PICTURE_SHARE)
-    too_little = f"{memory_bytes >> 20} MB of memory is too little; training needs {needed_bytes >> 20} MB"
-    return too_little if memory_bytes < needed_bytes else ""
-
-
-@lru_cache(maxsize=256)
-def _training_bytes(architecture: str, precisions: tuple[Precision, ...], method: str, batch: int) -> int:
-    parsed = Method.parse(method)
-    trained = (FP32,) if parsed.base == "fp32" else precisions
-    return AGENT_BYTES + peak_bytes(networks.parse(architecture), trained, parsed, batch)
-
-
-def trains_everything(job: Job, device: Device) -> bool:
-    return device.info.trains and not why_classifier(job, device)
-
-
 def part(job: Job, device: Device) -> str:
     why = why_classifier(job, device) if device.has_info else ""
     if why:
@@ -217,39 +158,10 @@ def part(job: Job, device: Device) -> str:
     return "everything" if device.info_or_blank.trains else "nothing"
 
 
-def runnable(device: Device, precisions: Iterable[Precision]) -> list[Precision]:
-    known = (each for each in precisions if knows_rungs(device) or not isinstance(each, rungs.Resized))
-    return [each for each in known if str(rungs.precision_of(each)) in device.info.precisions]
-
-
-def knows_rungs(device: Device) -> bool:
-    return rungs.CAPABILITY in device.info.codecs
-
-
-def knows_network(job: Job, device: Device) -> bool:
-    lacks_layout = job.needs_layout and not knows_rungs(device)
-    return knows_family(device, job.architecture) and not lacks_layout
-
-
-def knows_family(device: Device, spec: str) -> bool:
-    family = spec.partition(":")[0]
-    return family not in rungs.LISTED_FAMILIES or family in device.info.codecs
-
-
 def capability_for(job: Job) -> str:
     """Return what an agent lists among its codecs if it knows a job's pretrained network with its layout."""
     family = job.architecture.partition(":")[0]
     return family if family in rungs.LISTED_FAMILIES else rungs.CAPABILITY
-
-
-def limits(device: Device) -> Limits:
-    """Return a device's limits. A 0 from the device means no limit, whereas a 0 from the operator means zero."""
-    info = device.info
-    return Limits(
-        j_per_day=days.limit_j(device),
-        latency_ms=info.max_latency_ms or None,
-        memory_bytes=MODEL_MEMORY * info.memory_bytes or None,
-    )
 
 
 def training_budgets(session: JobSession) -> dict[str, float]:

@@ -12,7 +12,7 @@ from bitfleet.aggregator.health.incidents import Incident
 from bitfleet.aggregator.health.problem import Kind, Problem, Severity
 from bitfleet.aggregator.health.wordings import NAMED, subject
 from bitfleet.aggregator.models import exports, ratings, release, versions
-from bitfleet.aggregator.models.regressions import FALL_POINTS, Drop
+from bitfleet.aggregator.planner.versions.regressions import FALL_POINTS, Drop
 from bitfleet.aggregator.rounds import gate
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import IS_OUTLIER, MAIN, Device, Round, Update

@@ -5,7 +5,7 @@ from typing import Final
 
 from sqlalchemy import select
 
-from bitfleet.aggregator import classes, devices, ladder, tasks
+from bitfleet.aggregator import classes, devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.health.aggregator import aggregator_problems
 from bitfleet.aggregator.health.plugins import plugin_problems
@@ -13,8 +13,9 @@ from bitfleet.aggregator.health.problem import Kind, Problem, Severity
 from bitfleet.aggregator.health.wordings import subject
 from bitfleet.aggregator.maintenance.missing_files import describe_loss, describe_remedy
 from bitfleet.aggregator.models import quantizing, versions
-from bitfleet.aggregator.policy.reasons import LEAF, some_of
-from bitfleet.aggregator.settings.strategies import TOP
+from bitfleet.aggregator.planner.inputs import TOP
+from bitfleet.aggregator.planner.waits import LEAF, some_of
+from bitfleet.aggregator.scheduler import ladder, tasks
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import MAIN, MASKED, Bundle, Device, DeviceSums, Pause, Round

@@ -12,20 +12,23 @@ from typing import Final
 
 from sqlalchemy import select, tuple_
 
-from bitfleet.aggregator import devices, ladder
+from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.health.problem import Kind, Problem, Severity
 from bitfleet.aggregator.health.wordings import subject
-from bitfleet.aggregator.ladder import freshness
-from bitfleet.aggregator.ladder.sums import wanted_sums
 from bitfleet.aggregator.models import versions
-from bitfleet.aggregator.policy.freshness import Change
-from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.planner.trainers.eligibility import AT_WORK, ENERGY
+from bitfleet.aggregator.planner.versions.freshness import Change
+from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.rounds import eligibility, schedulers
+from bitfleet.aggregator.scheduler import ladder
+from bitfleet.aggregator.scheduler.ladder import freshness
+from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
+from bitfleet.aggregator.scheduler.tasks import has_ended, newest_round, planning
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import MAIN, TOP_RUNG, Device, DeviceSums, Export, Model, Pause
-from bitfleet.aggregator.tasks import has_ended, newest_round, planning
+from bitfleet.aggregator.storage.tables import MAIN, Device, DeviceSums, Export, Model, Pause
 from bitfleet.common.spelling import spell
 from bitfleet.protocol.wire.messages import Status
 
@@ -211,6 +214,6 @@ def _problem(session: JobSession, context: JobContext, kind: DriftKind, ages_s: 
 
 def _why_not_asked(session: JobSession, context: JobContext, name: str) -> str:
     found = eligibility.excluded_of_all_jobs(session, context.fleet, [session.get_one(Device, name)]).get(name)
-    if found is None or found.code in {eligibility.AT_WORK, eligibility.ENERGY}:  # neither holds up sums
+    if found is None or found.code in {AT_WORK, ENERGY}:  # neither holds up sums
         return ""
     return f": {name} is not asked, because {found.reason}"

@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from bitfleet.aggregator.budgets.training_budget import DAY_S
 from bitfleet.aggregator.classes.growing import COMMAND
 from bitfleet.aggregator.devices.failures import Shortage, decline_reason, shortage_in
 from bitfleet.aggregator.health.facts import CLOCK_OFF_S, DeviceFacts, FleetFacts, GroupFacts, JobFacts
@@ -21,11 +20,12 @@ from bitfleet.aggregator.health.wordings import (
     subject,
 )
 from bitfleet.aggregator.members.rollout import version_order
-from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.rounds.moves import ACCEPTING
 from bitfleet.aggregator.storage.tables import MAIN, RoundState
 from bitfleet.common.number_formats import plural, span
 from bitfleet.common.spelling import spell
+from bitfleet.protocol.costs.budget import DAY_S
 from bitfleet.protocol.costs.limits import ENERGY
 from bitfleet.protocol.wire.messages import NEEDS_OPERATOR, DeclineReason, Status
 from bitfleet.protocol.wire.release import release_of

@@ -7,16 +7,16 @@ from typing import Final
 from sqlalchemy import ColumnElement, func, select
 
 from bitfleet.aggregator import classes, devices
-from bitfleet.aggregator.budgets.training_budget import DAY_S
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.health.problem import Kind
 from bitfleet.aggregator.models import forgotten, ratings, versions
-from bitfleet.aggregator.models.regressions import Drop
+from bitfleet.aggregator.planner.versions.regressions import Drop
 from bitfleet.aggregator.rounds import gate
 from bitfleet.aggregator.storage import audit, columns
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import IS_OUTLIER, Audit, Device, Model, Round, RoundState, Update
 from bitfleet.protocol.classifier.class_names import quoted
+from bitfleet.protocol.costs.budget import DAY_S
 
 RECENT_ROUNDS: Final = 100
 """Harmful updates are reported for this many rounds, because a device may be selected only rarely."""

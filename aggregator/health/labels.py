@@ -8,11 +8,12 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.health.facts import FleetFacts
 from bitfleet.aggregator.health.problem import Kind, Problem, Severity
 from bitfleet.aggregator.health.wordings import NAMED
-from bitfleet.aggregator.ladder.sums import inputs, label_check
-from bitfleet.aggregator.policy.objections import Objection
-from bitfleet.aggregator.policy.reasons import LEAF, some_of
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.planner.versions.objections import Objection
+from bitfleet.aggregator.planner.waits import LEAF, some_of
+from bitfleet.aggregator.scheduler.ladder.sums import inputs, label_check
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import MAIN, TOP_RUNG
+from bitfleet.aggregator.storage.tables import MAIN
 from bitfleet.common.spelling import spell
 from bitfleet.protocol.classifier.class_names import quoted
 from bitfleet.protocol.classifier.conflicts import Cause

@@ -8,13 +8,14 @@ from typing import Any, Final, NamedTuple
 from sqlalchemy import select
 
 from bitfleet.aggregator import devices
-from bitfleet.aggregator.allocation import advice, allowance
-from bitfleet.aggregator.allocation.reasons import PREPARING
-from bitfleet.aggregator.budgets import balance, energy_ledger
-from bitfleet.aggregator.budgets.balance import Reading
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.health.problem import Kind, Problem, Severity
 from bitfleet.aggregator.health.wordings import subject
+from bitfleet.aggregator.planner import budgets
+from bitfleet.aggregator.planner.rungs import advice
+from bitfleet.aggregator.planner.rungs.reasons import PREPARING
+from bitfleet.aggregator.scheduler import balance, energy_ledger
+from bitfleet.aggregator.scheduler.balance import Reading
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.history import DAY_S, HOUR_S
 from bitfleet.aggregator.storage.store import JobSession
@@ -90,8 +91,8 @@ def _budgeted(session: JobSession) -> Iterator[_Budgeted]:
     ).where(devices.belongs(session), columns.HAS_BUDGET, columns.CODECS.is_not(None))
     found: Iterable[Any] = session.execute(rows.order_by(Device.id))
     for name, operators, own, own_j, processor, stated_w, idle_j, waiting_j, *use in found:
-        reading = Reading(name, allowance.budget_in_force(operators, own, own_j), *use)
-        yield _Budgeted(reading, allowance.awake_j(processor, reading.sync_s, idle_j, stated_w), waiting_j)
+        reading = Reading(name, budgets.budget_in_force(operators, own, own_j), *use)
+        yield _Budgeted(reading, budgets.awake_j(processor, reading.sync_s, idle_j, stated_w), waiting_j)
 
 
 def _cause(device: _Budgeted, used_j: float) -> Cause | None:
@@ -109,10 +110,10 @@ def _cause(device: _Budgeted, used_j: float) -> Cause | None:
 
 def _over_budget(session: JobSession, cause: Cause, names: tuple[str, ...], used_j: float, now: float) -> Problem:
     device = session.get_one(Device, names[0])
-    budget = allowance.budget_of(device)
+    budget = budgets.budget_of(device)
     match cause:
         case Cause.IDLE:
-            detail = f"idle power alone takes about {figure(allowance.idle_j(device) / J_PER_WH)} Wh a day"
+            detail = f"idle power alone takes about {figure(budgets.idle_j(device) / J_PER_WH)} Wh a day"
         case Cause.ZERO:
             detail = "it still waits, learns its own labels, and runs inference for your programs"
         case Cause.WAITING:

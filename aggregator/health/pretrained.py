@@ -6,8 +6,8 @@ from typing import Final
 from bitfleet.aggregator.health.facts import FleetFacts, JobFacts
 from bitfleet.aggregator.health.problem import Kind, Problem, Severity
 from bitfleet.aggregator.health.unmet_limits import is_obstacle
-from bitfleet.aggregator.policy.reasons import Why
-from bitfleet.aggregator.storage.tables import TOP_RUNG
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.planner.waits import Why
 from bitfleet.common.spelling import spell
 
 _FOR_START: Final = (

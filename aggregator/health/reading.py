@@ -13,9 +13,6 @@ from sqlalchemy import case, exists, func, or_, select
 from sqlalchemy.orm import aliased, load_only
 
 from bitfleet.aggregator import classes, devices
-from bitfleet.aggregator.allocation.reasons import PREPARING, Code
-from bitfleet.aggregator.budgets import training_budget
-from bitfleet.aggregator.budgets.training_budget import DAY_S
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import liveness
 from bitfleet.aggregator.health.facts import (
@@ -30,12 +27,16 @@ from bitfleet.aggregator.health.facts import (
 from bitfleet.aggregator.members import rollout
 from bitfleet.aggregator.merge import kernel
 from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.planner import capabilities
+from bitfleet.aggregator.planner.records import DeviceChoice, read_fault
+from bitfleet.aggregator.planner.rungs.reasons import PREPARING, Code
+from bitfleet.aggregator.planner.trainers.eligibility import UNABLE, Exclusion
 from bitfleet.aggregator.rounds import eligibility
-from bitfleet.aggregator.rounds.eligibility import Exclusion
 from bitfleet.aggregator.rounds.paths import leaves, masked
+from bitfleet.aggregator.scheduler import training_budget
+from bitfleet.aggregator.scheduler.tasks import declined, has_ended, newest_round, planning
 from bitfleet.aggregator.storage import audit, columns
 from bitfleet.aggregator.storage.job_state import stored_devices
-from bitfleet.aggregator.storage.records import DeviceChoice, read_fault
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import (
     FINISHED,
@@ -52,8 +53,8 @@ from bitfleet.aggregator.storage.tables import (
     TaskState,
     Update,
 )
-from bitfleet.aggregator.tasks import declined, has_ended, newest_round, planning
 from bitfleet.common.version import installed_version
+from bitfleet.protocol.costs.budget import DAY_S
 from bitfleet.protocol.model.rungs import LISTED_FAMILIES
 from bitfleet.protocol.wire.messages import NEEDS_OPERATOR, Status
 from bitfleet.protocol.wire.release import release_of
@@ -168,13 +169,13 @@ def _devices(session: JobSession, fleet: FleetContext, now: float) -> list[Devic
         columns.TRAINING_BUDGET_J_PER_DAY,
         columns.SAMPLES,
         columns.VERSION,
-        ~devices.rests(Device.retry_at, now),
+        ~capabilities.rests(Device.retry_at, now),
     )
     suspect = or_(
         status != Status.ONLINE.value,
         Device.quarantined != "",
-        devices.rests(Device.retry_at, now),
-        devices.rests(Device.train_retry_at, now),
+        capabilities.rests(Device.retry_at, now),
+        capabilities.rests(Device.train_retry_at, now),
         columns.NOTE.startswith(NEEDS_OPERATOR),
         columns.ERROR_AT > now - DAY_S,
         columns.HAS_FAULTS,
@@ -189,7 +190,7 @@ def _devices(session: JobSession, fleet: FleetContext, now: float) -> list[Devic
     told_in_groups = (status == Status.OFFLINE.value) & (Device.quarantined == "")
     rows = [_facts(row) for row in session.execute(selected.where(~Device.revoked, ~told_in_groups, suspect))]
     found: dict[str, Mapping[str, Any]] = {
-        "declined": _reasons_for_resting(session, [row for row in rows if devices.rests(row.retry_at, now)]),
+        "declined": _reasons_for_resting(session, [row for row in rows if capabilities.rests(row.retry_at, now)]),
         "delivered_at": last_updates(session, [row.name for row in rows if row.error_at > now - DAY_S]),
         "refused": refused,
         **_exceeded(session, [row.name for row in rows if row.feasible is False]),
@@ -354,7 +355,7 @@ def _unable(session: JobSession, context: JobContext, newest: Round | None, memb
         examined += len(rows)
         if examined - len(found) >= context.job.least:
             return {}
-    return {name: exclusion for name, exclusion in found.items() if exclusion.code in eligibility.UNABLE}
+    return {name: exclusion for name, exclusion in found.items() if exclusion.code in UNABLE}
 
 
 def _refused_sums(session: JobSession, newest: int) -> dict[str, str]:

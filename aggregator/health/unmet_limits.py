@@ -4,7 +4,7 @@ from typing import Final
 
 from bitfleet.aggregator.health.facts import DeviceFacts, FleetFacts, JobFacts
 from bitfleet.aggregator.health.problem import Kind
-from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.planner.waits import Why
 from bitfleet.protocol.costs.limits import ENERGY
 from bitfleet.protocol.model.rungs import needs_training, parse_rung
 

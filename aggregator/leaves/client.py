@@ -16,7 +16,7 @@ from bitfleet.aggregator.leaves import passes
 from bitfleet.aggregator.leaves.exchange import Exchange, ExchangeError, Invitation, described
 from bitfleet.aggregator.leaves.messages import JobState, LeafReport, ModelFile, SumNote
 from bitfleet.aggregator.leaves.peers import Peers
-from bitfleet.aggregator.policy.reasons import Wait, Why
+from bitfleet.aggregator.planner.waits import Wait, Why
 from bitfleet.aggregator.security.roles import Actor, Role
 from bitfleet.aggregator.security.secret_files import read_or_create
 from bitfleet.aggregator.storage.blobs import Blobs

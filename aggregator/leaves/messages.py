@@ -73,8 +73,8 @@ class RoundTerms:
         trained_pictures, trained_classes: the size of the fleet's data when it was tuned.
         trained: on a leaf, that of the version that the round has brought.
         solved: `Model.solved` of its classifier.
-        rounds, rounds_done, rate_share, round_passes, run, length, goes_on: see `aggregator.ladder.training.schedule`.
-        outcome: in the last round of a training, how its result compared (`aggregator.policy.candidates.Outcome`).
+        rounds, rounds_done, rate_share, round_passes, run, length, goes_on: see `aggregator.planner.runs.Schedule`.
+        outcome: in the last round of a training, how its result compared (`planner.versions.candidates.Outcome`).
         rungs: the rungs that share this training, beginning with `rung`; empty if that trains alone.
         is_turning: whether a round of sums was opened only for turned copies or probes.
     """

@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Final, Literal
 
 from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.leaves.messages import LeafJob, LeafLadder, LeafReport
-from bitfleet.aggregator.policy.reasons import Wait
+from bitfleet.aggregator.planner.waits import Wait
 from bitfleet.aggregator.security.roles import Actor
 from bitfleet.protocol.classifier.gain import Gain
 from bitfleet.protocol.wire.messages import Status

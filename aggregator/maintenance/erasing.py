@@ -10,15 +10,15 @@ from sqlalchemy import delete, select
 
 from bitfleet.aggregator import rounds
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.ladder import candidates, kept_backbones
 from bitfleet.aggregator.maintenance import retention
 from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.scheduler.ladder import candidates, kept_backbones
+from bitfleet.aggregator.scheduler.tasks.planning import terms_of
 from bitfleet.aggregator.storage.blobs import Blobs
 from bitfleet.aggregator.storage.entries import _Withdrawal
 from bitfleet.aggregator.storage.job_state import stored_digests, stored_models, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import BaseStep, Round, Task
-from bitfleet.aggregator.tasks.planning import terms_of
 
 log = logging.getLogger("bitfleet.aggregator")
 

@@ -13,11 +13,12 @@ from typing import Final
 
 from sqlalchemy import delete, func, select
 
-from bitfleet.aggregator import ladder
-from bitfleet.aggregator.budgets.training_budget import COST_KNOWN_S, DAY_S
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.ladder.training import rungs
 from bitfleet.aggregator.models import backbone, ratings, versions
+from bitfleet.aggregator.planner import runs
+from bitfleet.aggregator.planner.trainers.cost import COST_KNOWN_S
+from bitfleet.aggregator.scheduler import ladder
+from bitfleet.aggregator.scheduler.tasks import mark_missed
 from bitfleet.aggregator.storage import columns, training_log
 from bitfleet.aggregator.storage.job_state import stored_tasks
 from bitfleet.aggregator.storage.job_state.stored_rounds import IS_TUNING
@@ -37,7 +38,7 @@ from bitfleet.aggregator.storage.tables import (
     Task,
     Update,
 )
-from bitfleet.aggregator.tasks import mark_missed
+from bitfleet.protocol.costs.budget import DAY_S
 
 KEPT_S: Final = COST_KNOWN_S + DAY_S
 """Training budgets read the energy of rounds for `COST_KNOWN_S`."""
@@ -129,7 +130,7 @@ def _needed_training(session: JobSession, context: JobContext) -> set[int]:
     for number, state, rung in rows:
         if state is RoundState.ANNOUNCED:
             merged[rung].append(number)
-    found = {number for numbers in merged.values() for number in numbers[-rungs.ROUNDS :]}
+    found = {number for numbers in merged.values() for number in numbers[-runs.ROUNDS :]}
     found.update(number for number, _, _ in rows[-1:])
     return _with_pauses(session, found)
 

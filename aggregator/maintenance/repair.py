@@ -26,11 +26,11 @@ from sqlalchemy import select, update
 from bitfleet.aggregator import rounds
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.errors import AggregatorError
-from bitfleet.aggregator.ladder import few_bits, forgetting, stages
 from bitfleet.aggregator.maintenance import missing_files, retention
 from bitfleet.aggregator.maintenance.retention import Kind
 from bitfleet.aggregator.models import backbone, exports, initial_model, quantizing, versions
-from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.planner.waits import Ending
+from bitfleet.aggregator.scheduler.ladder import few_bits, forgetting, stages
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.job_state import stored_sums
 from bitfleet.aggregator.storage.tables import MASKED, DeviceSums, Export, Model

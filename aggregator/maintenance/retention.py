@@ -22,12 +22,14 @@ from enum import StrEnum
 
 from bitfleet.aggregator import rounds
 from bitfleet.aggregator.context import FleetContext, JobContext
-from bitfleet.aggregator.ladder import kept_backbones
-from bitfleet.aggregator.ladder.training import paused_training
 from bitfleet.aggregator.maintenance import missing_files, pruning
 from bitfleet.aggregator.models import backbone, base_models, forgotten, ratings, release, versions
 from bitfleet.aggregator.rounds.paths import leaves
 from bitfleet.aggregator.rounds.paths.direct import may_wait
+from bitfleet.aggregator.scheduler.ladder import kept_backbones
+from bitfleet.aggregator.scheduler.ladder.training import paused_training
+from bitfleet.aggregator.scheduler.tasks import mark_missed, newest_round
+from bitfleet.aggregator.scheduler.tasks.planning import terms_of
 from bitfleet.aggregator.storage.blobs import BlobReader
 from bitfleet.aggregator.storage.disk_space import MB
 from bitfleet.aggregator.storage.job_state import stored_digests, stored_models, stored_rounds, stored_tasks
@@ -38,8 +40,6 @@ from bitfleet.aggregator.storage.tables import (
     Round,
     Task,
 )
-from bitfleet.aggregator.tasks import mark_missed, newest_round
-from bitfleet.aggregator.tasks.planning import terms_of
 
 log = logging.getLogger("bitfleet.aggregator")
 

@@ -7,12 +7,12 @@ from sqlalchemy import select
 
 from bitfleet.aggregator import classes
 from bitfleet.aggregator.context import FleetContext, JobContext
-from bitfleet.aggregator.ladder import assignment
 from bitfleet.aggregator.models import exports
-from bitfleet.aggregator.storage.records import DeviceChoice
+from bitfleet.aggregator.planner.records import DeviceChoice
+from bitfleet.aggregator.scheduler import decisions
+from bitfleet.aggregator.scheduler.tasks import cancel
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Task
-from bitfleet.aggregator.tasks import cancel
 
 BATCH: Final = 100
 """Devices between two flushes. `JobSession.get` is slow with thousands of pending rows."""
@@ -57,7 +57,7 @@ def welcome(session: JobSession, fleet: FleetContext, moved: Sequence[Device]) -
         members = [row for row in moved if row.job == name and row.has_info and not row.revoked]
         session.enter(name)
         if members:
-            assignment.assign(session, context.job, *members)
+            decisions.assign(session, context.job, *members)
         for count, row in enumerate(members, 1):
             exports.offer_model(session, context, row)
             classes.send_class_names(session, context, row)

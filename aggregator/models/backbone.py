@@ -16,13 +16,13 @@ import numpy.typing as npt
 from sqlalchemy import bindparam, select
 
 from bitfleet.aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
+from bitfleet.aggregator.planner.inputs import TOP, TOP_RUNG
 from bitfleet.aggregator.pretrained import credit
 from bitfleet.aggregator.pretrained.layout import has_layout
-from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.queries import once_per_reading
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import TOP_RUNG, Export, Model, QuantizedBackbone
+from bitfleet.aggregator.storage.tables import Export, Model, QuantizedBackbone
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.architecture import Role, TensorSpec
 from bitfleet.protocol.model.initial import derive_profile

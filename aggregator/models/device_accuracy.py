@@ -1,6 +1,6 @@
 """The accuracy of a model on one device, which may be far from that on the whole fleet's pictures."""
 
-from bitfleet.aggregator.policy.accuracy import Basis, ModelAccuracy
+from bitfleet.aggregator.planner.versions.accuracy import Basis, ModelAccuracy
 from bitfleet.aggregator.storage.tables import Device, Model
 from bitfleet.protocol.classifier.accuracy import APPLIES_TO
 

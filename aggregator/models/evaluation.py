@@ -20,10 +20,10 @@ from sqlalchemy import ColumnElement, exists, select
 from bitfleet.aggregator import classes, devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import scores, stored_accuracy, versions
-from bitfleet.aggregator.policy.accuracy import GROUPED_SHARE, Basis, ModelAccuracy, Result, best_of, estimate
+from bitfleet.aggregator.planner.records import read_answers
+from bitfleet.aggregator.planner.versions.accuracy import GROUPED_SHARE, Basis, ModelAccuracy, Result, best_of, estimate
 from bitfleet.aggregator.pretrained import credit
 from bitfleet.aggregator.storage import columns
-from bitfleet.aggregator.storage.records import read_answers
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, DeviceSums, Model
 from bitfleet.protocol.classifier.accuracy import APPLIES_TO, CURE, NOT_KNOWN, Accuracy, ClassAccuracy

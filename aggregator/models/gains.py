@@ -8,8 +8,8 @@ from sqlalchemy import select
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models.evaluation import is_trusted
+from bitfleet.aggregator.planner.records import read_stage
 from bitfleet.aggregator.storage import columns
-from bitfleet.aggregator.storage.records import read_stage
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.protocol.classifier.gain import Gain, Verdict

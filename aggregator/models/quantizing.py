@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.models import calibrating
-from bitfleet.aggregator.policy.reasons import Wait, Why
+from bitfleet.aggregator.planner.waits import Wait, Why
 from bitfleet.aggregator.pretrained import cache
 from bitfleet.aggregator.storage.tables import QuantizedBackbone
 from bitfleet.common.progress import Progress, ProgressLog

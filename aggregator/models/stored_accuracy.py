@@ -11,7 +11,14 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.leaves.messages import ModelFile
 from bitfleet.aggregator.models import scores, test_pictures, versions
 from bitfleet.aggregator.models.scores import Scores
-from bitfleet.aggregator.policy.accuracy import ModelAccuracy, Result, Results, estimate, on_test_pictures, paired_with
+from bitfleet.aggregator.planner.versions.accuracy import (
+    ModelAccuracy,
+    Result,
+    Results,
+    estimate,
+    on_test_pictures,
+    paired_with,
+)
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_models, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession

@@ -16,7 +16,7 @@ from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.models import backbone
 from bitfleet.aggregator.models.quantizing import _run_task
 from bitfleet.aggregator.models.timing_files import timed_rungs, timing_file
-from bitfleet.aggregator.storage.tables import TOP_RUNG
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.common.progress import ignore
 from bitfleet.protocol.wire.ladder import TimingFile
 

@@ -7,9 +7,10 @@ from sqlalchemy import Select, bindparam, func, select
 
 from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.models import backbone
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.storage.queries import once_per_reading
 from bitfleet.aggregator.storage.store import JobSession, per_job
-from bitfleet.aggregator.storage.tables import TOP_RUNG, Export, Model
+from bitfleet.aggregator.storage.tables import Export, Model
 
 _LATEST: Final = select(Model).where(Model.rung == TOP_RUNG).order_by(Model.version.desc()).limit(1)
 _RELEASED: Final = per_job(lambda session: _LATEST.where(Model.of_job(session), Model.released))

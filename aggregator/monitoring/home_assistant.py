@@ -27,10 +27,10 @@ from bitfleet.aggregator import health
 from bitfleet.aggregator.api import queries
 from bitfleet.aggregator.api.history import whole_history
 from bitfleet.aggregator.api.words import USES
-from bitfleet.aggregator.budgets.balance import balances
 from bitfleet.aggregator.context import FleetContext
 from bitfleet.aggregator.health import Problem, Severity
 from bitfleet.aggregator.models import deployed, device_accuracy, evaluation
+from bitfleet.aggregator.scheduler.balance import balances
 from bitfleet.aggregator.storage.feed import Change
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Energy, Export, Model

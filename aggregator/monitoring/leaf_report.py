@@ -7,10 +7,10 @@ from sqlalchemy import func, select
 from bitfleet.aggregator import classes, devices, health
 from bitfleet.aggregator.api import summaries
 from bitfleet.aggregator.context import FleetContext, JobContext
-from bitfleet.aggregator.ladder import leaf_ladder
 from bitfleet.aggregator.leaves.messages import LeafJob, LeafReport
 from bitfleet.aggregator.models import evaluation, gains
 from bitfleet.aggregator.rounds import absence, eligibility, kinds, opening
+from bitfleet.aggregator.scheduler import leaf_ladder
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.common.version import installed_version
 from bitfleet.protocol.wire.messages import Status

@@ -24,15 +24,15 @@ from bitfleet.aggregator.api.history import whole_history
 from bitfleet.aggregator.api.models import model_view
 from bitfleet.aggregator.api.rounds import energy_totals, update_bytes, update_counts
 from bitfleet.aggregator.api.words import USES
-from bitfleet.aggregator.budgets.balance import Balance, balances, used_shares
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import in_portions, liveness
 from bitfleet.aggregator.models import deployed, evaluation, versions
+from bitfleet.aggregator.scheduler.balance import Balance, balances, used_shares
+from bitfleet.aggregator.scheduler.tasks import newest_round
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.history import DAY_S
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Outgoing, RefusalCount, Round
-from bitfleet.aggregator.tasks import newest_round
 from bitfleet.common.spelling import spell
 from bitfleet.protocol.classifier.accuracy import Accuracy
 from bitfleet.protocol.wire.messages import Status

@@ -15,8 +15,8 @@ from sqlalchemy import select
 
 from bitfleet.aggregator.merge import MAX_UPDATES
 from bitfleet.aggregator.merge.fixed_point import Float64
+from bitfleet.aggregator.planner.bits.policy import BudgetError
 from bitfleet.aggregator.privacy.loss import NOTHING, epsilon, loss, step_for
-from bitfleet.aggregator.rates.base import BudgetError
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.settings.private import Private
 from bitfleet.aggregator.storage.store import JobSession

@@ -19,9 +19,8 @@ from typing import Final, NamedTuple
 from bitfleet.aggregator import background
 from bitfleet.aggregator.background import NotYet
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.ladder import assignment
 from bitfleet.aggregator.models import exports
-from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import leaf, stopping
 from bitfleet.aggregator.rounds.closing import announce, merge, validate
 from bitfleet.aggregator.rounds.collecting import close, collect, offer_rest
@@ -30,8 +29,9 @@ from bitfleet.aggregator.rounds.moves import ACCEPTING, MOVES, IllegalMove, newe
 from bitfleet.aggregator.rounds.opening import offer, outdated, plan
 from bitfleet.aggregator.rounds.paths.masked import unmask
 from bitfleet.aggregator.rounds.restoring import _resume_withdrawal, aborted_for, reset, roll_back
+from bitfleet.aggregator.scheduler import decisions
+from bitfleet.aggregator.scheduler.tasks import mark_missed
 from bitfleet.aggregator.storage.tables import Round, RoundState, Task
-from bitfleet.aggregator.tasks import mark_missed
 
 __all__ = [
     "ACCEPTING",
@@ -64,7 +64,7 @@ def advance(context: JobContext) -> bool:
         return True
     if current is not None and _resume_withdrawal(context, current):
         return True
-    if assignment.choose_next_rungs(context):
+    if decisions.choose_next_rungs(context):
         return True
     stopping.check(context)
     if background.is_running(context, background.Lane.EXPORT):  # the next step waits for these files

@@ -7,10 +7,10 @@ from sqlalchemy import ColumnElement, select
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.rounds import eligibility, kinds, schedulers
+from bitfleet.aggregator.scheduler.tasks import OPEN_TASKS, newest_round
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Device, Round, RoundState, Task, TaskState
-from bitfleet.aggregator.tasks import OPEN_TASKS, newest_round
 from bitfleet.protocol.wire.messages import TELEMETRY_S, Status
 
 WENT_OFFLINE: Final = "went offline"

@@ -9,11 +9,13 @@ from sqlalchemy import func, select
 from bitfleet.aggregator import classes, devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import backbone, quantizing, versions
-from bitfleet.aggregator.policy.reasons import Wait, Why
+from bitfleet.aggregator.planner.inputs import TOP
+from bitfleet.aggregator.planner.waits import Wait, Why
 from bitfleet.aggregator.rounds import absence, kinds
 from bitfleet.aggregator.rounds.moves import ACCEPTING
 from bitfleet.aggregator.rounds.paths import leaves, masked
-from bitfleet.aggregator.settings.strategies import TOP
+from bitfleet.aggregator.scheduler.tasks import OPEN_TASKS, has_ended, newest_round
+from bitfleet.aggregator.scheduler.tasks.planning import resumes_at, terms_of
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import (
     FINISHED,
@@ -26,8 +28,6 @@ from bitfleet.aggregator.storage.tables import (
     Task,
     TaskState,
 )
-from bitfleet.aggregator.tasks import OPEN_TASKS, has_ended, newest_round
-from bitfleet.aggregator.tasks.planning import resumes_at, terms_of
 from bitfleet.common.number_formats import plural, span
 
 FEW: Final = 2

@@ -13,27 +13,20 @@ from sqlalchemy import select
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.ladder import stages
-from bitfleet.aggregator.ladder.stages import Stage
-from bitfleet.aggregator.ladder.training import schedule
-from bitfleet.aggregator.ladder.training.rungs import ROUNDS
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import backbone, versions
-from bitfleet.aggregator.rates import FIXED, policy
-from bitfleet.aggregator.rates.base import (
-    Rates,
-    Spreads,
-    from_plain,
-    side_bytes,
-    spreads_of_model,
-    to_plain,
-)
-from bitfleet.aggregator.rates.history import CHANNEL, MergedRound, NextRound, choose_rates
+from bitfleet.aggregator.planner.bits.choice import CHANNEL, MergedRound, NextRound, choose_rates
+from bitfleet.aggregator.planner.bits.policy import Rates, Spreads, from_plain, side_bytes, spreads_of_model, to_plain
+from bitfleet.aggregator.planner.bits.rates import FIXED, policy
+from bitfleet.aggregator.planner.runs import ROUNDS
+from bitfleet.aggregator.scheduler.ladder import stages
+from bitfleet.aggregator.scheduler.ladder.stages import Stage
+from bitfleet.aggregator.scheduler.ladder.training import schedule
+from bitfleet.aggregator.scheduler.tasks import mean_loss, offer_of, tasks_of
+from bitfleet.aggregator.scheduler.tasks.planning import terms_of
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Round, Update
-from bitfleet.aggregator.tasks import mean_loss, offer_of, tasks_of
-from bitfleet.aggregator.tasks.planning import terms_of
 from bitfleet.protocol.model.precision import parse_several
 
 SOME_PICTURES = 1
@@ -60,7 +53,7 @@ def decide(
     job = context.job
     if job.rates == FIXED or not invited:
         return {}
-    weights = spreads_of_model(model)
+    weights = spreads_of_model(model.network, model.shared)
     side = side_bytes(model.architecture, names, SOME_PICTURES)
     with context.store.reading() as session:
         if among_others:

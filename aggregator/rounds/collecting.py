@@ -6,22 +6,22 @@ from typing import Final
 
 from sqlalchemy import bindparam, distinct, func, select, update
 
-from bitfleet.aggregator.budgets import energy_ledger
 from bitfleet.aggregator.context import FleetContext, JobContext
-from bitfleet.aggregator.ladder.training import paused_training
 from bitfleet.aggregator.rounds import absence, eligibility, kinds, schedulers
 from bitfleet.aggregator.rounds.failing import abort
 from bitfleet.aggregator.rounds.kinds.base import Tally
 from bitfleet.aggregator.rounds.moves import move
 from bitfleet.aggregator.rounds.paths import direct, leaves, masked
 from bitfleet.aggregator.rounds.paths.masked import Masking
+from bitfleet.aggregator.scheduler import energy_ledger
+from bitfleet.aggregator.scheduler.ladder.training import paused_training
+from bitfleet.aggregator.scheduler.tasks import OPEN_TASKS, at_work, mark_missed, offer_of, planning, tasks_of
+from bitfleet.aggregator.scheduler.tasks.planning import remaining_s
+from bitfleet.aggregator.scheduler.tasks.view import Rejection, read_histories, select_among
 from bitfleet.aggregator.storage import history, outbox
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Task, TaskState, Update
-from bitfleet.aggregator.tasks import OPEN_TASKS, at_work, mark_missed, offer_of, planning, selection, tasks_of
-from bitfleet.aggregator.tasks.planning import remaining_s
-from bitfleet.aggregator.tasks.view import Rejection
 from bitfleet.protocol.wire.chunks import DEFAULT_CHUNK_BYTES, chunk_at, chunk_count
 
 SHORTEST_REST_S: Final = 5.0
@@ -171,7 +171,7 @@ def _to_ask(session: JobSession, context: JobContext, current: Round, *, has_res
         return []
     served = set(session.scalars(select(Task.device).where(Task.round == number, Task.state == TaskState.ACCEPTED)))
     others = [device for device in ready if device.id not in served]
-    asked = selection.among(session, context, number, others, selection.histories(session, number), len(served))
+    asked = select_among(session, context, number, others, read_histories(session, number), len(served))
     return asked[: max(0, Masking.of(current.masks).most_devices - len(served))] if current.masks else asked
 
 

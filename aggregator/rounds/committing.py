@@ -3,20 +3,20 @@
 from collections.abc import Callable, Collection
 from contextlib import nullcontext
 
-from bitfleet.aggregator import ladder
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.ladder import assignment, candidates, freshness, next_network, requests, stages
-from bitfleet.aggregator.ladder.stages import Stage
-from bitfleet.aggregator.ladder.sums import collected_sums, wanted_sums
 from bitfleet.aggregator.leaves.messages import ModelFile
 from bitfleet.aggregator.models import exports, ratings, scores, stored_accuracy, versions
-from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import gate
 from bitfleet.aggregator.rounds.moves import move, releasing
+from bitfleet.aggregator.scheduler import decisions, ladder
+from bitfleet.aggregator.scheduler.ladder import candidates, freshness, next_network, requests, stages
+from bitfleet.aggregator.scheduler.ladder.stages import Stage
+from bitfleet.aggregator.scheduler.ladder.sums import collected_sums, wanted_sums
+from bitfleet.aggregator.scheduler.tasks.view import Rejection
 from bitfleet.aggregator.storage.job_state import stored_models
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model, QuantizedBackbone, Round, RoundState
-from bitfleet.aggregator.tasks.view import Rejection
 
 
 def keep(context: JobContext, made: Model, file: ModelFile | None = None) -> None:
@@ -67,7 +67,7 @@ def release(
             if goes_back:
                 ratings.set_baseline(session, made.version)
         candidates.forget_others(session)
-        assignment.offer_rungs(session, context, current.number, made)
+        decisions.offer_rungs(session, context, current.number, made)
     return None
 
 
@@ -80,7 +80,7 @@ def adopt(context: JobContext, current: Round, made: Model, base: Model, files: 
         stages.retire(session, version=base.version)
         scores.store_for(session, made.backbone, made.scores)
         candidates.forget_others(session)
-        assignment.offer_rungs(session, context, current.number, made)
+        decisions.offer_rungs(session, context, current.number, made)
 
 
 def _missing(session: JobSession, context: JobContext, base: Model) -> dict[str, int]:

@@ -4,12 +4,12 @@ import logging
 from typing import Any
 
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import kinds
 from bitfleet.aggregator.rounds.moves import FAILED, changed, move, newest
 from bitfleet.aggregator.rounds.summary import summary
+from bitfleet.aggregator.scheduler.tasks import has_ended, mark_missed
 from bitfleet.aggregator.storage.tables import Round, RoundState, Task
-from bitfleet.aggregator.tasks import has_ended, mark_missed
 
 log = logging.getLogger("bitfleet.aggregator")
 

@@ -7,7 +7,6 @@ its workers. Sums are exact, so they may be made in parts, in any order.
 from collections.abc import Sequence
 from pathlib import Path
 
-from bitfleet.aggregator.budgets import sparse_coding
 from bitfleet.aggregator.merge import MergeError, PartialSum, check_headroom
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.merge.robust import Entry, Merging, merge_robustly
@@ -15,10 +14,11 @@ from bitfleet.aggregator.merge.robust.clipping import whole_norm
 from bitfleet.aggregator.merge.robust.settling import Fetch
 from bitfleet.aggregator.merge.serialization import from_bytes, to_bytes, votes_from_bytes, votes_to_bytes
 from bitfleet.aggregator.merge.vote_sum import VoteSum
+from bitfleet.aggregator.planner.bits import choice
+from bitfleet.aggregator.planner.bits.policy import Reach
 from bitfleet.aggregator.privacy.accountant import Noise
-from bitfleet.aggregator.rates.base import Reach
+from bitfleet.aggregator.scheduler.tasks import classifier_only
 from bitfleet.aggregator.settings.job import Job
-from bitfleet.aggregator.tasks import classifier_only
 from bitfleet.common.number_formats import plural
 from bitfleet.protocol.codec.payload import CodedPayload, Content, Header, read
 from bitfleet.protocol.codec.recipe import Recipe
@@ -73,7 +73,7 @@ class WeightChanges:
         update = read(fetch(entry.digest))
         self._total.add(update, entry.samples)
         self._measure(update)
-        if Recipe.parse(update.header.recipe).quantizer == sparse_coding.QUANTIZER:
+        if Recipe.parse(update.header.recipe).quantizer == choice.QUANTIZER:
             self.sparse.add(entry.name)
         if update.header.content is Content.HEAD:
             self.classifier_only.add(entry.name)

@@ -8,9 +8,9 @@ from typing import Final
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.leaves.messages import ModelFile
 from bitfleet.aggregator.models import exports, ratings
+from bitfleet.aggregator.scheduler.tasks import announce_state, committed, newest_round
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model, Round, RoundState
-from bitfleet.aggregator.tasks import announce_state, committed, newest_round
 
 MOVES: Final[Mapping[RoundState, frozenset[RoundState]]] = MappingProxyType(
     {

@@ -1,8 +1,9 @@
 """Move a job with a solved classifier to new features: those of another pretrained network, a layout, or other levels.
 
 Classes, names and labels do not depend on the features, so they stay. The new network becomes a candidate
-(`aggregator.ladder.next_network`). Until it has the same pictures, the job goes on with its old network and rungs. The
-move begins with one transaction, after the network is stored, so a kill or a failed download leaves the job as it was.
+(`aggregator.scheduler.ladder.next_network`). Until it has the same pictures, the job goes on with its old
+network and rungs. The move begins with one transaction, after the network is stored, so a kill or a failed download
+leaves the job as it was.
 """
 
 import logging
@@ -12,24 +13,25 @@ from typing import Any
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext, Move
 from bitfleet.aggregator.errors import StartError
-from bitfleet.aggregator.ladder import assignment, candidates, next_network, stages
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import backbone, versions
 from bitfleet.aggregator.models.initial_model import is_other_network, model_of, origin_of, starting_model
-from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.planner.inputs import TOP, TOP_RUNG
+from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.pretrained import credit, layout
 from bitfleet.aggregator.rounds import moves
 from bitfleet.aggregator.rounds.failing import abort
 from bitfleet.aggregator.rounds.moves import MOVES, newest
+from bitfleet.aggregator.scheduler import decisions
+from bitfleet.aggregator.scheduler.ladder import candidates, next_network, stages
+from bitfleet.aggregator.scheduler.tasks import committed, mark_missed
 from bitfleet.aggregator.settings import defaults
 from bitfleet.aggregator.settings.stored_jobs import precisions_in
-from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.entries import NextNetwork
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import TOP_RUNG, Model, Round, RoundCode, RoundState, Task
-from bitfleet.aggregator.tasks import committed, mark_missed
+from bitfleet.aggregator.storage.tables import Model, Round, RoundCode, RoundState, Task
 from bitfleet.export.weights import Weights
 from bitfleet.protocol.model.precision import FP32
 from bitfleet.protocol.model.rungs import parse_rung
@@ -162,7 +164,7 @@ def _move_at_once(context: JobContext, move: NextNetwork, note: str) -> None:
         _note_network(session, context, move)
         entries.NEXT_NETWORK.put(session, move)
         next_network.complete(session, context, number)
-        assignment.assign(session, context.job, *devices.members(session))
+        decisions.assign(session, context.job, *devices.members(session))
     committed(context, row)
     log.info("job %s: %s", context.name, note)
 

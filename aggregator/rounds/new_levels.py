@@ -9,9 +9,9 @@ from contextlib import suppress
 from dataclasses import replace
 
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.ladder import inherited
 from bitfleet.aggregator.models import backbone, ratings, versions
 from bitfleet.aggregator.rounds.new_features import begin_move
+from bitfleet.aggregator.scheduler import inherited
 from bitfleet.aggregator.storage.job_state import stored_devices
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.protocol.errors import Malformed

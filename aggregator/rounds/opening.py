@@ -8,30 +8,31 @@ from typing import Final
 from bitfleet.aggregator import devices
 from bitfleet.aggregator import draft as draft_module
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.ladder.training import training_team
 from bitfleet.aggregator.leaves.client import RootClient
 from bitfleet.aggregator.leaves.messages import RootRound, RoundTerms
 from bitfleet.aggregator.models import versions
-from bitfleet.aggregator.rates.base import BudgetError
+from bitfleet.aggregator.planner.bits.policy import BudgetError
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.planner.trainers import selection
 from bitfleet.aggregator.rounds import eligibility, kinds, schedulers
 from bitfleet.aggregator.rounds.moves import ACCEPTING, move
 from bitfleet.aggregator.rounds.paths import leaves, masked
 from bitfleet.aggregator.rounds.paths.masked import Masking
-from bitfleet.aggregator.storage import history, training_log
-from bitfleet.aggregator.storage.job_state import stored_devices
-from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import FINISHED, TOP_RUNG, Model, Pause, Round, RoundCode, RoundState
-from bitfleet.aggregator.tasks import (
+from bitfleet.aggregator.scheduler import trainers
+from bitfleet.aggregator.scheduler.tasks import (
     announce_state,
     committed,
     holds,
     planning,
     quarantine,
-    selection,
     tasks_of,
     trains_everything,
 )
-from bitfleet.aggregator.tasks.view import FleetView, Step
+from bitfleet.aggregator.scheduler.tasks.view import FleetView, Step
+from bitfleet.aggregator.storage import history, training_log
+from bitfleet.aggregator.storage.job_state import stored_devices
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import FINISHED, Model, Pause, Round, RoundCode, RoundState
 
 OF_ROOT: Final = 0.9
 """The fraction of the root's remaining time that a leaf spends collecting. The rest is for submitting its sum."""
@@ -133,7 +134,7 @@ def _open(context: JobContext, current: Round, step: Step) -> bool:
     Masking.of(current.masks).add_to(tasks)
     with context.store.transaction() as session:
         if step.left_out is not None:
-            training_team.record_left_out(session, step.rung, step.left_out)
+            trainers.record_left_out(session, step.rung, step.left_out)
         current.opened_at = context.fleet.clock()
         session.add(current)
         if kind.name == RoundCode.TUNE or (step.model.on_trial and step.model.trained):

@@ -8,33 +8,27 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from bitfleet.aggregator import devices, ladder
+from bitfleet.aggregator import devices
 from bitfleet.aggregator.background import Lane
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.ladder import assignment, candidates, forgetting, inherited, kept_backbones, requests, stages
-from bitfleet.aggregator.ladder.candidates import _export_backbone
 from bitfleet.aggregator.leaves.messages import ModelFile
 from bitfleet.aggregator.merge.global_model import ModelError
 from bitfleet.aggregator.models import backbone, exports, forgotten, ratings, release, scores, versions
-from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.pretrained import credit
 from bitfleet.aggregator.pretrained.layout import has_layout
 from bitfleet.aggregator.rounds.failing import abort
 from bitfleet.aggregator.rounds.moves import newest
+from bitfleet.aggregator.scheduler import decisions, inherited, ladder
+from bitfleet.aggregator.scheduler.ladder import candidates, forgetting, kept_backbones, requests, stages
+from bitfleet.aggregator.scheduler.ladder.candidates import _export_backbone
+from bitfleet.aggregator.scheduler.tasks import announce_state, committed
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.job_state import stored_models
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import (
-    FINISHED,
-    TOP_RUNG,
-    Model,
-    QuantizedBackbone,
-    Round,
-    RoundCode,
-    RoundState,
-)
-from bitfleet.aggregator.tasks import announce_state, committed
+from bitfleet.aggregator.storage.tables import FINISHED, Model, QuantizedBackbone, Round, RoundCode, RoundState
 from bitfleet.export.errors import ExportError
 
 log = logging.getLogger("bitfleet.aggregator")
@@ -171,8 +165,8 @@ def _release_again(context: JobContext, asked: Model, old: Model, why: str, endi
                 scores.renumber(session, old, made.version)
             else:
                 stored_models.delete_other_scores(session, ())
-            choices = assignment.choose_all(session, context.job, (), over=False)
-            assignment.apply(choices, context.job.rung_name)
+            choices = decisions.choose_all(session, context.job, (), over=False)
+            decisions.apply(choices)
         exports.offer_to_members(session, context, release.of(context.job).to_run(session, row.number, old.precisions))
         if old.is_top:
             ratings.set_baseline(session, row.number)

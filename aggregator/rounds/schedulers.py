@@ -5,16 +5,17 @@ from typing import ClassVar, Final
 
 from bitfleet.aggregator import classes
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.ladder import candidates, work
-from bitfleet.aggregator.ladder.training import paused_training
 from bitfleet.aggregator.leaves.client import RootClient
 from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.rounds import kinds, new_levels
 from bitfleet.aggregator.rounds.restoring import restore_kept_backbone
+from bitfleet.aggregator.scheduler import work
+from bitfleet.aggregator.scheduler.ladder import candidates
+from bitfleet.aggregator.scheduler.ladder.training import paused_training
+from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.scheduler.tasks.view import Due, FleetView
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Round, RoundCode
-from bitfleet.aggregator.tasks.planning import terms_of
-from bitfleet.aggregator.tasks.view import Due, FleetView
 
 
 class InOrder:

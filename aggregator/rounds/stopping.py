@@ -6,19 +6,19 @@ merged round.
 
 from typing import Final
 
-from bitfleet.aggregator.budgets import training_cost
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.ladder.training import paused_training
-from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import schedulers
 from bitfleet.aggregator.rounds.failing import abort
 from bitfleet.aggregator.rounds.moves import MOVES
+from bitfleet.aggregator.scheduler import trainers
+from bitfleet.aggregator.scheduler.ladder.training import paused_training
+from bitfleet.aggregator.scheduler.tasks import PUT_OFF, cancel
+from bitfleet.aggregator.scheduler.tasks.planning import terms_of
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.job_state.stored_tasks import OpenTask
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Round, RoundState, Task, TaskState
-from bitfleet.aggregator.tasks import PUT_OFF, cancel
-from bitfleet.aggregator.tasks.planning import terms_of
 
 CHECK_EVERY_S: Final = 4.0
 """A check reads a column of every device. This is a little less than the coordinator's longest rest."""
@@ -60,8 +60,8 @@ def _over_budget(session: JobSession, context: JobContext, row: Round, names: li
         return []
     job = context.job
     terms = terms_of(row)
-    accounts = training_cost.accounts(session, context, older)
-    return training_cost.unable_to_finish(job, older, terms.rung, accounts, terms.most_steps * job.batch)
+    costs = trainers.read_costs(session, context, older, terms.rung)
+    return costs.unable_to_finish(older, terms.most_steps * job.batch)
 
 
 def _cancel(session: JobSession, context: JobContext, row: Round, names: list[str]) -> None:

@@ -2,9 +2,10 @@
 
 from typing import Final
 
-from bitfleet.aggregator.policy.reasons import Ending
-from bitfleet.aggregator.storage.tables import FINISHED, TOP_RUNG, Round, RoundCode
-from bitfleet.aggregator.tasks.planning import terms_of
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.planner.waits import Ending
+from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.storage.tables import FINISHED, Round, RoundCode
 from bitfleet.common.number_formats import plural
 from bitfleet.protocol.model.rung_names import RungNamer
 

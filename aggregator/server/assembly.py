@@ -11,7 +11,6 @@ from typing import Any
 from bitfleet.aggregator import classes
 from bitfleet.aggregator.config import Config, ConfigError, SecondaryJob
 from bitfleet.aggregator.context import Clock, FleetContext, HoldOut, JobContext, ignore
-from bitfleet.aggregator.ladder import inherited
 from bitfleet.aggregator.leaves.client import RootClient
 from bitfleet.aggregator.leaves.exchange import Exchange
 from bitfleet.aggregator.leaves.registry import Leaves
@@ -21,6 +20,7 @@ from bitfleet.aggregator.models import initial_model, ratings
 from bitfleet.aggregator.monitoring import leaf_report
 from bitfleet.aggregator.rounds import kinds, leaf, new_features
 from bitfleet.aggregator.rounds.paths import leaves
+from bitfleet.aggregator.scheduler import inherited
 from bitfleet.aggregator.security import secret_files
 from bitfleet.aggregator.settings import defaults
 from bitfleet.aggregator.settings.plugin_settings import missing_plugins

@@ -17,6 +17,7 @@ from bitfleet.aggregator.devices import liveness
 from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.mqtt.connection import Connection, ForeignState, Link, Received, Sent
 from bitfleet.aggregator.mqtt.presence import REMEDY, FleetNameTaken
+from bitfleet.aggregator.scheduler.tasks import announce_state, newest_round
 from bitfleet.aggregator.server.command_queue import CommandQueue
 from bitfleet.aggregator.server.error_guard import ErrorGuard
 from bitfleet.aggregator.server.housekeeping import Housekeeping
@@ -24,7 +25,6 @@ from bitfleet.aggregator.server.inbox import Inbox, Turns
 from bitfleet.aggregator.server.job_loop import STEPS_S, JobLoop
 from bitfleet.aggregator.server.publisher import Publisher
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.tasks import announce_state, newest_round
 
 log = logging.getLogger("bitfleet.aggregator")
 

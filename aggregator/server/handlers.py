@@ -10,26 +10,27 @@ from typing import Final
 from sqlalchemy import select, tuple_
 
 from bitfleet.aggregator import classes, devices, rounds
-from bitfleet.aggregator.budgets import energy_ledger, usage
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import liveness
-from bitfleet.aggregator.ladder import assignment, forgetting, wanted_scores
-from bitfleet.aggregator.ladder.sums.collected_sums import has_no_labels
 from bitfleet.aggregator.members import placing, rollout
 from bitfleet.aggregator.models import deployed, exports
+from bitfleet.aggregator.planner import capabilities
+from bitfleet.aggregator.planner.records import DeviceChoice, DeviceInfo, DeviceReport
 from bitfleet.aggregator.rounds import kinds
 from bitfleet.aggregator.rounds.paths import masked
 from bitfleet.aggregator.rounds.paths.masked import Masking
+from bitfleet.aggregator.scheduler import decisions, energy_ledger
+from bitfleet.aggregator.scheduler.ladder import forgetting, wanted_scores
+from bitfleet.aggregator.scheduler.ladder.sums.collected_sums import has_no_labels
+from bitfleet.aggregator.scheduler.tasks import OPEN_TASKS, has_open_task, offer_of, planning
 from bitfleet.aggregator.security import duplicates
 from bitfleet.aggregator.server import ingest
 from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.job_state import stored_tasks
 from bitfleet.aggregator.storage.job_state.stored_tasks import OpenTask
-from bitfleet.aggregator.storage.records import DeviceChoice, DeviceInfo, DeviceReport
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, MaskSum, Round, RoundCode, Task, TaskState
 from bitfleet.aggregator.storage.uploads import Upload
-from bitfleet.aggregator.tasks import OPEN_TASKS, has_open_task, offer_of, planning
 from bitfleet.protocol.errors import Malformed, Refusal, RemoteProtocolError
 from bitfleet.protocol.privacy.masks import check_size
 from bitfleet.protocol.wire.envelope import Envelope, Stamp, only, open_envelope
@@ -238,7 +239,7 @@ def _on_birth(session: JobSession, context: JobContext, device: Device, birth: B
     _forget_other_energy(session, device, before)
     wanted_scores.take_from_birth(session, context, device)
     if not device.choice.code or device.info.inputs_to_choice != before.inputs_to_choice:
-        assignment.assign(session, context.job, device)
+        decisions.assign(session, context.job, device)
     exports.offer_model(session, context, device)
     if returned or classes.own_names(device) != named:
         classes.send_class_names(session, context, device)
@@ -255,8 +256,8 @@ def _on_telemetry(
     before = device.report
     energy_ledger.book_telemetry(session, context.job, device, telemetry, now)
     devices.on_telemetry(device, telemetry, now, clock_s)
-    if usage.on_telemetry(session, device, before, now):
-        assignment.assign(session, context.job, device)
+    if energy_ledger.follow_usage(session, device, before, now):
+        decisions.assign(session, context.job, device)
         exports.offer_model(session, context, device)
     offered = session.once(_offered_tasks).get(device.id, [])
     if _has_lost_offer(telemetry, [task for task in offered if task.offered_at <= now - ACCEPTED_WITHIN_S]):
@@ -322,7 +323,7 @@ def _on_decline(session: JobSession, context: JobContext, device: Device, declin
     if task is None or task.device != device.id:
         raise RemoteProtocolError(f"task {decline.task} was not offered to {device.id}", Refusal.UNKNOWN_TASK)
     asked_in = session.get_one(Round, task.round)
-    retry_at = context.fleet.clock() + min(decline.retry_after_s, devices.MAX_RETRY_S)
+    retry_at = context.fleet.clock() + min(decline.retry_after_s, capabilities.MAX_RETRY_S)
     if asked_in.kind == RoundCode.TUNE:
         device.train_retry_at = retry_at
     elif decline.reason is DeclineReason.THROTTLED and offer_of(task).may_wait:

@@ -13,15 +13,15 @@ Mask sums from helpers arrive like updates, and share `expect`, `payload_of` and
 import math
 from typing import Final
 
-from bitfleet.aggregator.budgets import energy_ledger
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.rounds import ACCEPTING, kinds
 from bitfleet.aggregator.rounds.kinds.base import RoundKind
+from bitfleet.aggregator.scheduler import energy_ledger
+from bitfleet.aggregator.scheduler.tasks import OPEN_TASKS, offer_of, quarantine
 from bitfleet.aggregator.storage import history, outbox
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, RefusalCount, Round, Task, TaskState, Update
 from bitfleet.aggregator.storage.uploads import Upload
-from bitfleet.aggregator.tasks import OPEN_TASKS, offer_of, quarantine
 from bitfleet.protocol.errors import Malformed, Refusal, RemoteProtocolError
 from bitfleet.protocol.privacy.sealing import require_boxes
 from bitfleet.protocol.wire.messages import Manifest, Need, Outcome, Receipt

@@ -6,8 +6,8 @@ delta:<recipe>            only the changes, with error feedback; the first step 
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
-from typing import Final, Self
+from dataclasses import replace
+from typing import Final
 
 import numpy as np
 
@@ -15,58 +15,16 @@ from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload
 from bitfleet.aggregator.merge.trained_part import part_of
 from bitfleet.protocol.codec.payload import Content, Header, decode, encode, header_seed
 from bitfleet.protocol.codec.recipe import Recipe
-from bitfleet.protocol.errors import Unsupported
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.base_model import apply_step, length, state_of
 from bitfleet.protocol.model.precision import Precision, join
 from bitfleet.protocol.model.trained_weights import trained_part
 from bitfleet.protocol.wire.messages import MAX_STEPS, Step
 
-WHOLE: Final = frozenset({"fp32", "half", "uniform", "step"})
-"""The quantizers that suit full models, because they assume nothing about the mean of the values."""
 FIRST: Final = "uniform:8"
 """The recipe for the first step, which has no previous state. The next step corrects its error."""
 SOME: Final = 1
 """The picture count in a step's header. Any positive number will do: it makes the payload include the moments."""
-_BY_STEPS: Final = "delta:"
-
-
-@dataclass(frozen=True)
-class Downlink:
-    """The parsed `downlink` setting. If `by_steps` is true, `recipe` encodes changes instead of full models."""
-
-    recipe: Recipe
-    by_steps: bool
-
-    @classmethod
-    def parse(cls, text: str) -> Self:
-        """Parse the setting.
-
-        Raises:
-            Unsupported: neither a recipe for whole models nor `delta:` and a recipe without error feedback.
-        """
-        by_steps = text.startswith(_BY_STEPS)
-        recipe = Recipe.parse(text.removeprefix(_BY_STEPS))
-        if recipe.is_plugin:
-            raise Unsupported(f"downlink {text!r}: expected a built-in recipe, which all devices can decode")
-        if recipe.feedback or not (by_steps or (recipe.quantizer in WHOLE and not recipe.is_sparse)):
-            raise Unsupported(
-                f"downlink {text!r}: expected fp32, half, uniform:b, step:s, or delta: and a recipe without ef or dgc"
-            )
-        return cls(recipe, by_steps)
-
-    @property
-    def whole(self) -> Self:
-        """This downlink, or `half` if it uses steps."""
-        return replace(self, recipe=Recipe.parse("half"), by_steps=False) if self.by_steps else self
-
-    @property
-    def stages(self) -> frozenset[str]:
-        """The codecs that a device needs. Steps are optional, because a device can download the full state."""
-        return Recipe.parse("fp32").stages if self.by_steps else self.recipe.stages
-
-    def __str__(self) -> str:
-        return f"{_BY_STEPS * self.by_steps}{self.recipe}"
 
 
 def first(recipe: Recipe) -> Recipe:

@@ -6,16 +6,18 @@ from typing import Annotated, Final, Literal
 
 from pydantic import Field
 
-from bitfleet.aggregator.allocation.rules import POLICIES
 from bitfleet.aggregator.merge import MAX_UPDATES, learning_rate, optimizers
 from bitfleet.aggregator.merge.outliers import OFF, Strikes
 from bitfleet.aggregator.merge.robust import MEAN, Merging
+from bitfleet.aggregator.planner.bits.policy import Downlink
+from bitfleet.aggregator.planner.bits.rates import BY_STEPS, FIXED, policy
+from bitfleet.aggregator.planner.inputs import TOP
+from bitfleet.aggregator.planner.rungs.choice import POLICIES
 from bitfleet.aggregator.pretrained.layout import has_layout
-from bitfleet.aggregator.rates import BY_STEPS, FIXED, policy
 from bitfleet.aggregator.settings.checked import Numbers, Precisions, Texts, checked
-from bitfleet.aggregator.settings.downlink import Downlink
+from bitfleet.aggregator.settings.defaults import NEW_FLEET
 from bitfleet.aggregator.settings.private import CLASSIFIER, PrivateTable
-from bitfleet.aggregator.settings.strategies import TOP, FromScratch, Masked, Pretrained, Private, Strategy
+from bitfleet.aggregator.settings.strategies import FromScratch, Masked, Pretrained, Private, Strategy
 from bitfleet.common.hours import Hours
 from bitfleet.export.arithmetic import require_supported
 from bitfleet.export.errors import ExportError
@@ -380,6 +382,22 @@ class Job:
         """Whether fleet-wide limits make each device's precision depend on the others."""
         limits_updates = self.fleet_uplink_bytes and not self.solves
         return bool(self.fleet_j_per_day or limits_updates or self.min_per_precision)
+
+    @property
+    def fine_tunes(self) -> bool:
+        """Whether training has rounds of its own, among others that bring labels and scores."""
+        return "tune" in self.strategy.kinds
+
+    @property
+    def averages_updates(self) -> bool:
+        """Whether updates are merged without a rule that compares them with each other."""
+        return Merging.parse(self.merge).is_plain
+
+    @property
+    def has_default_coding(self) -> bool:
+        """Whether the owner has left the coding to bitfleet. Other recipes were chosen for updates of all weights."""
+        is_usual = (self.recipe, self.downlink) == (NEW_FLEET["recipe"], NEW_FLEET["downlink"])
+        return is_usual and not self.recipes and self.rates == FIXED
 
     @property
     def link(self) -> Link:

@@ -5,7 +5,7 @@ from dataclasses import fields
 from typing import Any
 
 from bitfleet.aggregator.merge.robust import Merging
-from bitfleet.aggregator.rates import FIXED
+from bitfleet.aggregator.planner.bits.rates import FIXED
 from bitfleet.aggregator.settings.job import DEVICES, Job
 
 

@@ -11,19 +11,16 @@ rule for release (`aggregator.models.release`), since those need the database.
 """
 
 from dataclasses import dataclass
-from typing import ClassVar, Final, Literal
+from typing import ClassVar, Literal
 
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.storage.tables import TOP_RUNG
+from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.method import Method
 from bitfleet.protocol.model.precision import FP32, Precision
 from bitfleet.protocol.model.rung_names import with_pixels
 from bitfleet.protocol.model.rungs import needs_training
 from bitfleet.protocol.networks.pretrained import PretrainedNetwork
-
-TOP: Final = Precision.parse(TOP_RUNG)
-"""The top rung of a job with a solved classifier. It always exists, and devices run it until another is measured."""
 
 KindName = Literal["train", "calibrate", "vote", "solve", "masked_solve", "score", "tune"]
 SchedulerName = Literal["in_order", "masked", "planned"]

@@ -11,8 +11,8 @@ from typing import Any, Final, Generic, TypeVar
 from pydantic import TypeAdapter
 from sqlalchemy import Select, bindparam, delete, select
 
-from bitfleet.aggregator.policy.flips import Decision
-from bitfleet.aggregator.policy.objections import Acceptances, Objection
+from bitfleet.aggregator.planner.versions.flips import Decision
+from bitfleet.aggregator.planner.versions.objections import Acceptances, Objection
 from bitfleet.aggregator.storage.queries import as_dict, once_per_reading
 from bitfleet.aggregator.storage.store import ONLY_READS, JobSession
 from bitfleet.aggregator.storage.tables import KeyValue
@@ -96,7 +96,7 @@ class NextNetwork:
 
 @dataclass(frozen=True, slots=True)
 class _Withdrawal:
-    """A model that was withdrawn because its pictures were deleted (`aggregator.ladder.kept_backbones`).
+    """A model that was withdrawn because its pictures were deleted (`aggregator.scheduler.ladder.kept_backbones`).
 
     Attributes:
         version: the version without classes that has replaced it.

@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import get_history
 from sqlalchemy.orm.base import PASSIVE_NO_INITIALIZE
 
-from bitfleet.aggregator.storage.records import DeviceReport
+from bitfleet.aggregator.planner.records import DeviceReport
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import Base, Device, Export, Model, Pause, Round, Task, Update
 

@@ -13,7 +13,7 @@ from sqlalchemy import Insert, Table, delete
 from sqlalchemy.dialects import postgresql, sqlite
 from sqlalchemy.orm import Session
 
-from bitfleet.aggregator.storage.records import DeviceReport
+from bitfleet.aggregator.planner.records import DeviceReport
 from bitfleet.aggregator.storage.tables import History, HistoryDay, Task
 from bitfleet.protocol.wire.messages import Telemetry
 

@@ -1,11 +1,11 @@
 """A device's day at one rung: what it spends on each part of its work, as planned or as used."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from types import MappingProxyType
-from typing import Final
+from typing import Final, Self
 
-from bitfleet.protocol.costs.inference import Source
+from bitfleet.protocol.costs.inference import Source, daily_j
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +37,15 @@ class Day:
     network: Part = NONE
     learning: Part = NONE
     training: Part = NONE
+
+    def with_pictures(self, pictures: float, reading_mj: float, network_mj: float, source: Source) -> Self:
+        """Return this day with so many pictures, given what one takes. `source` is that of the network's energy."""
+        return replace(
+            self,
+            pictures=pictures,
+            reading=Part(daily_j(reading_mj, pictures)),
+            network=Part(daily_j(network_mj, pictures), source),
+        )
 
     @property
     def parts(self) -> dict[str, Part]:

@@ -7,9 +7,8 @@ import numpy.typing as npt
 
 from bitfleet.aggregator.merge.robust import Merging, clipping
 from bitfleet.aggregator.merge.robust.settling import squares_of
-from bitfleet.aggregator.rates import policy
-from bitfleet.aggregator.rates.base import PolicyInput, Prices
-from bitfleet.aggregator.rates.uplink import AdaQuantFl, DAdaQuant, FedDq
+from bitfleet.aggregator.planner.bits.policy import PolicyInput, Prices
+from bitfleet.aggregator.planner.bits.rates import AdaQuantFl, DAdaQuant, FedDq, policy
 from bitfleet.errors import Error, as_error
 from bitfleet.methods import BitPolicy, MergeRule, RoundInfo
 

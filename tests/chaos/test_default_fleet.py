@@ -10,7 +10,7 @@ from fleets.digit_fleet import DEVICES, DigitFleet
 from fleets.mortal import AGGREGATOR, STOP
 from sqlalchemy import select
 
-from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.storage.tables import Round, RoundCode
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]

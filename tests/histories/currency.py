@@ -11,9 +11,9 @@ from histories.violation import Code, Violation
 from histories.world import World
 
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.ladder import freshness
-from bitfleet.aggregator.ladder.flips.decisions import plan_of
 from bitfleet.aggregator.models import exports, versions
+from bitfleet.aggregator.scheduler.ladder import freshness
+from bitfleet.aggregator.scheduler.ladder.flips.decisions import plan_of
 from bitfleet.aggregator.storage.blobs import BlobError, BlobReader
 from bitfleet.aggregator.storage.tables import Export
 

@@ -13,7 +13,7 @@ from support.fleets.mask_helpers import answer_all, with_helpers
 from support.fleets.solved_fleet import SOLVED, has, joined, ready, round_of
 from support.inputs.strategies import random_tensors
 
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api import device_changes
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.settings.private import Private
 from bitfleet.edge.daemon.voting import vote
@@ -80,7 +80,7 @@ def from_scratch(folder: Path) -> None:
         fleet.connected("a", "b", samples=100)
         (late,) = fleet.connected("c", samples=40)
         fleet.complete()
-        fleet_commands.set_budget(fleet.shared, "b", 0.5)
+        device_changes.set_budget(fleet.shared, "b", 0.5)
         fleet.complete()
         fleet.restart()
         fleet.connected("d", precisions=("W4A8", "W1A8"))

@@ -20,7 +20,7 @@ from bitfleet.aggregator.api import device_changes, queries
 from bitfleet.aggregator.api.bulk_schemas import SetBudget
 from bitfleet.aggregator.api.ladder import ladder_view
 from bitfleet.aggregator.health import Kind, Problem
-from bitfleet.aggregator.policy.reasons import LEAF
+from bitfleet.aggregator.planner.waits import LEAF
 from bitfleet.aggregator.storage.tables import MAIN, DeviceSums
 from bitfleet.protocol.wire.messages import Offer
 

@@ -18,14 +18,14 @@ from histories.world import World
 from sqlalchemy import select
 
 from bitfleet.aggregator import classes, rounds
-from bitfleet.aggregator.api import added_jobs, export_plan, fleet_commands, models
+from bitfleet.aggregator.api import added_jobs, device_changes, export_plan, fleet_commands, models
 from bitfleet.aggregator.api.export_plan import ExportState
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.errors import CommandRefused
-from bitfleet.aggregator.ladder import requests
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models.export_order import Order
 from bitfleet.aggregator.rounds import new_features
+from bitfleet.aggregator.scheduler.ladder import requests
 from bitfleet.aggregator.storage.tables import MAIN, Model
 
 NAMES = ("oak", "fir", "yew", "teak", "lime", "plum")
@@ -316,7 +316,7 @@ def budget(world: World, name: str, joules: str) -> None:
 
 @step(1, _members(lambda _: True, ("none", 0, 1000)))
 def training_budget(world: World, name: str, joules: str) -> None:
-    fleet_commands.set_training_budget(_home(world, name), name, _joules(joules))
+    device_changes.set_training_budget(_home(world, name), name, _joules(joules))
     world.devices[name].training_budget_j = _joules(joules)
     world.judge.excuse_trainings()
 

@@ -21,11 +21,11 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_sta
 from support.commands.documents import ROOT
 from support.servers.programs import needs
 
-from bitfleet.aggregator.ladder import freshness, kept_backbones
-from bitfleet.aggregator.ladder.sums import inputs
 from bitfleet.aggregator.models import versions
-from bitfleet.aggregator.policy.coverage import covers
-from bitfleet.aggregator.policy.freshness import Change, Freshness
+from bitfleet.aggregator.planner.versions.coverage import covers
+from bitfleet.aggregator.planner.versions.freshness import Change, Freshness
+from bitfleet.aggregator.scheduler.ladder import freshness, kept_backbones
+from bitfleet.aggregator.scheduler.ladder.sums import inputs
 from bitfleet.edge.policy.work import Course
 
 REGRESSIONS = {

@@ -17,7 +17,7 @@ from histories.model_files import ModelFile, Provenance, facts_of
 from histories.pictures import Picture
 from histories.violation import Code, Violation
 
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api import device_changes
 from bitfleet.aggregator.devices import liveness
 from bitfleet.aggregator.health import CHECK_EVERY_S, Problem
 from bitfleet.aggregator.storage.blobs import BlobError
@@ -150,7 +150,7 @@ class World:
         self.judge.note_change()
 
     def set_budget(self, device: Device, budget_j: float | None) -> None:
-        fleet_commands.set_budget(self.aggregators[device.home].fleet, device.name, budget_j)
+        device_changes.set_budget(self.aggregators[device.home].fleet, device.name, budget_j)
         device.budget_j = budget_j
         self.judge.excuse_trainings()
         self.judge.note_change()

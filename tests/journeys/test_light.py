@@ -18,7 +18,7 @@ from support.servers.programs import HEADERS, needs
 
 from bitfleet.aggregator.merge import PartialSum
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.tasks import classifier_only
+from bitfleet.aggregator.scheduler.tasks import classifier_only
 from bitfleet.edge.classifier.trainer import Extractor
 from bitfleet.protocol.codec.payload import Content, read
 from bitfleet.protocol.model.precision import Precision

@@ -11,8 +11,8 @@ from support.inputs.plugins import install, on_path
 from support.servers.mqtt_client import eventually
 
 from bitfleet.aggregator.config import load
+from bitfleet.aggregator.scheduler.tasks import offer_of
 from bitfleet.aggregator.storage.tables import Task, Update
-from bitfleet.aggregator.tasks import offer_of
 from bitfleet.protocol.wire.tasks import is_tuning
 
 pytestmark = pytest.mark.processes

@@ -44,11 +44,11 @@ import bitfleet
 from bitfleet.aggregator.api.accounts import account_views
 from bitfleet.aggregator.config import load
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.ladder import requests
 from bitfleet.aggregator.models import scores
+from bitfleet.aggregator.scheduler.ladder import requests
+from bitfleet.aggregator.scheduler.tasks import offer_of
 from bitfleet.aggregator.settings.stored_jobs import stored_jobs
 from bitfleet.aggregator.storage.tables import CALIBRATION, MAIN, Device, Round, Task
-from bitfleet.aggregator.tasks import offer_of
 from bitfleet.common.files.tar import tarfile
 from bitfleet.edge.budget import read_offered
 from bitfleet.edge.config import read_config
@@ -150,7 +150,7 @@ def test_a_fleet_continues_with_the_settings_that_it_had(stored: Path) -> None:
 def test_a_pretrained_fleet_and_its_camera_go_on_learning(
     tmp_path: Path, features: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("bitfleet.aggregator.ladder.sums.wanted_sums.PACE_S", 1.0)
+    monkeypatch.setattr("bitfleet.aggregator.scheduler.ladder.sums.wanted_sums.PACE_S", 1.0)
     expected = unpack("bbac9d40/pretrained.tar.xz", tmp_path)
     assert answers(tmp_path / "probe", "--state", tmp_path / "door") == expected["answers"]
     job = {"features": "layout"} if features == "layout" else {}

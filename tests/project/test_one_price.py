@@ -9,11 +9,12 @@ from PIL import Image
 from support.inputs.measure_support import document as measured_document
 from support.inputs.measure_support import measured
 
-from bitfleet.aggregator.allocation import allowance, rungs
-from bitfleet.aggregator.allocation.options import Common, Member, options_of
 from bitfleet.aggregator.api.timing_routes import listing_for
 from bitfleet.aggregator.models.export_order import Order
-from bitfleet.aggregator.storage.records import DeviceInfo
+from bitfleet.aggregator.planner import budgets
+from bitfleet.aggregator.planner.records import DeviceInfo
+from bitfleet.aggregator.planner.rungs import ladder
+from bitfleet.aggregator.planner.rungs.options import Common, Member, options_of
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.edge.board_check.synthetic import NETWORK, RUNGS
 from bitfleet.edge.measure import document
@@ -38,7 +39,7 @@ from bitfleet.protocol.wire.tasks import KEEPS_BUDGET
 
 RESNET = networks.parse(NETWORK)
 LADDER = tuple(map(parse_rung, RUNGS))
-COMMON = Common(RESNET, rungs.expected(LADDER, {}))
+COMMON = Common(RESNET, ladder.expected_accuracies(LADDER, {}))
 PI = Member("pi", LADDER, 1000, processor="Raspberry Pi 4", kernels="neon")
 
 
@@ -71,8 +72,8 @@ def test_measure_counts_the_reading_that_the_fleet_does(rung: str, reading_mj: f
     reading = (FrameCost(96, 20.0), FrameCost(224, 36.0))
     birth = replace(BIRTH, codecs=(KEEPS_BUDGET,), frame_mj=36.0, frame_costs=reading, inferences_per_day=1000)
     device = Device(id="pi", info=DeviceInfo.of(birth))
-    needed_j = allowance.expected_waiting_j(device) + reading_mj + 0.5  # a measured row takes 0.5 mJ
-    allowance.set_budget(device, Budget(joules=needed_j + spare_j))
+    needed_j = budgets.expected_waiting_j(device) + reading_mj + 0.5  # a measured row takes 0.5 mJ
+    device.override = Budget(joules=needed_j + spare_j)
     listing = listing_for(device, (TimingFile(rung, bytes(32), 1),), RESNET)
     received = from_map(LadderListing, to_map(listing))
     row = measured([5.0], rung=rung, architecture=file_at(parse_rung(rung))[0].spec)
@@ -80,7 +81,7 @@ def test_measure_counts_the_reading_that_the_fleet_does(rung: str, reading_mj: f
     day = run.subjects[0].day
     assert day.total_j == pytest.approx(needed_j)
     assert marks_of(run.subjects[0], run.limits) == [mark]
-    assert (day.pictures_j <= allowance.for_answers_j(device)) is (mark is Mark.FITS)
+    assert (day.pictures_j <= budgets.for_answers_j(device)) is (mark is Mark.FITS)
     assert listing.rest_mj == 36.0  # for older agents
 
 

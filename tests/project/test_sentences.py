@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from bitfleet.aggregator.policy import reasons
+from bitfleet.aggregator.planner import waits
 from bitfleet.aggregator.rounds import absence, gate
 from bitfleet.aggregator.rounds.paths import leaves
 from bitfleet.protocol.classifier.accuracy import NOT_KNOWN
@@ -25,7 +25,7 @@ STORED = {
     gate.FAR_LARGER: "its update is far larger than the others",
     gate.MORE_PICTURES: "its update is larger than the others, but it also has more pictures",
     leaves.TOO_LATE: "came too late to count",
-    reasons.LEAF: "leaf aggregator ",
+    waits.LEAF: "leaf aggregator ",
 }
 """Databases hold these phrases as codes, so changing one needs a migration."""
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from bitfleet.aggregator.storage.records import (
+from bitfleet.aggregator.planner.records import (
     Alternative,
     DeviceChoice,
     DeviceInfo,

@@ -11,7 +11,7 @@ from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 
 import bitfleet
-from bitfleet.aggregator.storage.tables import TOP_RUNG
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.export.card import card
 from bitfleet.export.read_back import exported_facts
 from bitfleet.learning import birth_of

@@ -19,15 +19,16 @@ import bitfleet
 from bitfleet.aggregator import classes, config, health
 from bitfleet.aggregator.api import fleet_commands
 from bitfleet.aggregator.config import ConfigError
-from bitfleet.aggregator.ladder.training import schedule
-from bitfleet.aggregator.ladder.training.rungs import ROUNDS
 from bitfleet.aggregator.models import evaluation, versions
 from bitfleet.aggregator.models.initial_model import JobMismatch
-from bitfleet.aggregator.policy import candidates
-from bitfleet.aggregator.policy.accuracy import Basis
-from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.planner import runs
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.planner.runs import ROUNDS
+from bitfleet.aggregator.planner.versions import candidates
+from bitfleet.aggregator.planner.versions.accuracy import Basis
+from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.rounds.kinds import tune
-from bitfleet.aggregator.storage.tables import TOP_RUNG, Device, Export
+from bitfleet.aggregator.storage.tables import Device, Export
 from bitfleet.commands.learn import learn
 from bitfleet.commands.model_file import ModelFile
 from bitfleet.common.files.tar import tarfile
@@ -365,7 +366,7 @@ def test_a_search_goes_on_where_it_was_interrupted(home, work, tmp_path, monkeyp
 def test_ctrl_c_keeps_the_first_run_of_a_fine_tuning(home, work, tmp_path, monkeypatch, caplog, rounds) -> None:
     monkeypatch.setattr(candidates, "outcome_of", lambda _: candidates.Outcome.LEVEL)  # random weights gain by chance
     monkeypatch.setattr(tune, "_divergence", lambda *_: "")
-    monkeypatch.setattr(schedule, "usual_passes", lambda *_: 16)
+    monkeypatch.setattr(runs, "usual_passes", lambda *_: 16)
     monkeypatch.setattr(task_costs, "_LEAST_ROUND_S", 0.0)
     steps = []
 

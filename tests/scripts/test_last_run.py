@@ -5,8 +5,8 @@ from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 
 import bitfleet
-from bitfleet.aggregator.policy import candidates
-from bitfleet.aggregator.policy.candidates import Outcome
+from bitfleet.aggregator.planner.versions import candidates
+from bitfleet.aggregator.planner.versions.candidates import Outcome
 from bitfleet.edge.training import session
 from bitfleet.edge.training.task import TrainerError
 from bitfleet.local import last_run

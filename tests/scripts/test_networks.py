@@ -11,15 +11,15 @@ from support.inputs.photographs import photographs
 
 import bitfleet
 from bitfleet.aggregator import config, health
-from bitfleet.aggregator.allocation.options import memory_bytes
 from bitfleet.aggregator.api import added_jobs
 from bitfleet.aggregator.commands.export_rung import stored_job
-from bitfleet.aggregator.devices import MODEL_MEMORY
 from bitfleet.aggregator.errors import CommandRefused
-from bitfleet.aggregator.ladder.requests import request_rung
 from bitfleet.aggregator.models import card_facts, versions
+from bitfleet.aggregator.planner.budgets import MODEL_MEMORY
+from bitfleet.aggregator.planner.inputs import TOP
+from bitfleet.aggregator.planner.rungs.options import memory_bytes
 from bitfleet.aggregator.rounds import roll_back
-from bitfleet.aggregator.settings.strategies import TOP
+from bitfleet.aggregator.scheduler.ladder.requests import request_rung
 from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.common.spelling import NETWORKS

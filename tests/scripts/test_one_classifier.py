@@ -9,8 +9,8 @@ from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 
 import bitfleet
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.server.service import load_hold_out
-from bitfleet.aggregator.storage.tables import TOP_RUNG
 from bitfleet.datasets.picture_file import read_picture
 from bitfleet.edge.camera.learning import Learner
 from bitfleet.edge.camera.library import Library

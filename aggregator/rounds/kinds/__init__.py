@@ -5,7 +5,7 @@ from dataclasses import fields
 from typing import Any, Final
 
 from bitfleet.aggregator.leaves.messages import RoundTerms
-from bitfleet.aggregator.rates import FIXED
+from bitfleet.aggregator.planner.bits.rates import FIXED
 from bitfleet.aggregator.rounds.kinds.base import RoundKind
 from bitfleet.aggregator.rounds.kinds.calibrate import CALIBRATE
 from bitfleet.aggregator.rounds.kinds.masked_solve import MASKED_SOLVE
@@ -14,10 +14,10 @@ from bitfleet.aggregator.rounds.kinds.solve import SOLVE
 from bitfleet.aggregator.rounds.kinds.train import TRAIN
 from bitfleet.aggregator.rounds.kinds.tune import TUNE
 from bitfleet.aggregator.rounds.kinds.vote import VOTE
+from bitfleet.aggregator.scheduler.tasks.view import Step
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.settings.strategies import KindName
 from bitfleet.aggregator.storage.tables import Round, RoundCode
-from bitfleet.aggregator.tasks.view import Step
 from bitfleet.protocol.model.method import Method
 
 SHARED: Final = frozenset(

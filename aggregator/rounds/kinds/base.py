@@ -11,11 +11,11 @@ from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.leaves.messages import ModelFile, RoundTerms
 from bitfleet.aggregator.merge import MergeError
+from bitfleet.aggregator.scheduler.tasks.planning import Work
+from bitfleet.aggregator.scheduler.tasks.view import Due, FleetView, Part, Rejection, Step
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, RoundState, Update
-from bitfleet.aggregator.tasks.planning import Work
-from bitfleet.aggregator.tasks.view import Due, FleetView, Part, Rejection, Step
 from bitfleet.protocol.model.precision import parse_several
 from bitfleet.protocol.privacy.masks import Lanes, MaskedSum
 from bitfleet.protocol.wire.messages import Manifest, Offer
@@ -141,7 +141,7 @@ class RoundKind(ABC):
     # --- opening ---
 
     def due(self, view: FleetView) -> Iterator[Due]:  # noqa: ARG002
-        """Yield what is due, the most urgent first. On a ladder, `aggregator.policy` decides instead."""
+        """Yield what is due, the most urgent first. On a ladder, `aggregator.-` decides instead."""
         return iter(())
 
     @abstractmethod

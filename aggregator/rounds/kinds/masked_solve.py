@@ -13,21 +13,21 @@ from typing import Final
 from bitfleet.aggregator import classes, devices
 from bitfleet.aggregator.classes.naming import _hides_classes
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.ladder import next_network
-from bitfleet.aggregator.ladder.sums import collected_sums, wanted_sums
 from bitfleet.aggregator.merge import MAX_UPDATES
 from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.models.features import feature_shape
 from bitfleet.aggregator.rounds.kinds.base import Checked, Tally
 from bitfleet.aggregator.rounds.kinds.solve import FeatureTotal, Solve
+from bitfleet.aggregator.scheduler.ladder import next_network
+from bitfleet.aggregator.scheduler.ladder.sums import collected_sums, wanted_sums
+from bitfleet.aggregator.scheduler.tasks import offer_of, tasks_of
+from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.scheduler.tasks.view import Due, FleetView, Part, Rejection, Step
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.job_state import stored_rounds, stored_sums, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import MASKED, Device, DeviceSums, LeafSum, Model, Round, RoundState, Update
-from bitfleet.aggregator.tasks import offer_of, tasks_of
-from bitfleet.aggregator.tasks.planning import terms_of
-from bitfleet.aggregator.tasks.view import Due, FleetView, Part, Rejection, Step
 from bitfleet.common.number_formats import plural
 from bitfleet.protocol import networks
 from bitfleet.protocol.classifier.feature_sums import FeatureSums

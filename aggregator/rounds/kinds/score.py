@@ -11,33 +11,32 @@ from typing import Final
 
 from pydantic import TypeAdapter
 
-from bitfleet.aggregator import ladder
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.ladder import assignment, candidates, stages, version_state, wanted_scores
-from bitfleet.aggregator.ladder.flips.decisions import plan_of
-from bitfleet.aggregator.ladder.sums import budgeted, wanted_sums
-from bitfleet.aggregator.ladder.training import schedule
 from bitfleet.aggregator.leaves.messages import RoundTerms
 from bitfleet.aggregator.models import backbone, scores, stored_accuracy, versions
 from bitfleet.aggregator.models.scores import DeviceScore
-from bitfleet.aggregator.policy.candidates import Judgement, Outcome, outcome_of
-from bitfleet.aggregator.policy.pretrained import can_release, judgement
-from bitfleet.aggregator.policy.reasons import Ending
-from bitfleet.aggregator.policy.snapshot import Comparison
+from bitfleet.aggregator.planner.next_work import can_release, judgement
+from bitfleet.aggregator.planner.versions.candidates import Comparison, Judgement, Outcome, outcome_of
+from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import committing
 from bitfleet.aggregator.rounds.kinds import solve
 from bitfleet.aggregator.rounds.kinds.base import Checked, Collect, RoundKind, Sum, Tally
 from bitfleet.aggregator.rounds.kinds.solve import SOLVE
 from bitfleet.aggregator.rounds.moves import move
+from bitfleet.aggregator.scheduler import decisions, ladder
+from bitfleet.aggregator.scheduler.ladder import candidates, stages, version_state, wanted_scores
+from bitfleet.aggregator.scheduler.ladder.flips.decisions import plan_of
+from bitfleet.aggregator.scheduler.ladder.sums import budgeted, wanted_sums
+from bitfleet.aggregator.scheduler.ladder.training import schedule
+from bitfleet.aggregator.scheduler.tasks import mark_missed, tasks_of, was_put_off
+from bitfleet.aggregator.scheduler.tasks.planning import Work, terms_of
+from bitfleet.aggregator.scheduler.tasks.view import FleetView, Part, Rejection, Step
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage import columns, training_log
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Task
 from bitfleet.aggregator.storage.training_log import Validation
-from bitfleet.aggregator.tasks import mark_missed, tasks_of, was_put_off
-from bitfleet.aggregator.tasks.planning import Work, terms_of
-from bitfleet.aggregator.tasks.view import FleetView, Part, Rejection, Step
 from bitfleet.protocol.classifier import held_out
 from bitfleet.protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
 from bitfleet.protocol.classifier.grouping import decode_with_score
@@ -184,7 +183,7 @@ class Score(RoundKind):
                         last.terms = last.terms | {"outcome": outcome.value}
                     _log_result(session, base, outcome)
                     if found is Judgement.NO_BETTER and needs_training(parse_rung(base.rung)):
-                        assignment.offer_rungs(session, context, current.number)  # devices may now run it untrained
+                        decisions.offer_rungs(session, context, current.number)  # devices may now run it untrained
             if found in {Judgement.NO_BETTER, Judgement.NOT_COMPARED}:
                 objection = _objection(context.job.rung_name(rung.name), found, candidate.comparison)
                 return candidates.drop(context, current, objection, Ending.NO_BETTER)
@@ -199,7 +198,7 @@ class Score(RoundKind):
             if is_approved:
                 stages.approve(session.get_one(Model, base.version))
             if base.released:
-                assignment.offer_rungs(session, context, current.number)
+                decisions.offer_rungs(session, context, current.number)
         return None
 
 

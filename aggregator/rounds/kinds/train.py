@@ -12,41 +12,33 @@ from typing import Any, Final
 
 from sqlalchemy import ColumnElement, false, select
 
-from bitfleet.aggregator import background, devices
+from bitfleet.aggregator import background
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.ladder import assignment
 from bitfleet.aggregator.leaves.messages import ModelFile, RoundTerms
 from bitfleet.aggregator.merge import MergeError, learning_rate
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.merge.robust import Merging
 from bitfleet.aggregator.models import base_models, exports, release, versions
-from bitfleet.aggregator.models.regressions import Drop
-from bitfleet.aggregator.policy.reasons import Ending
-from bitfleet.aggregator.rates import FIXED
+from bitfleet.aggregator.planner import capabilities
+from bitfleet.aggregator.planner.bits.policy import Downlink
+from bitfleet.aggregator.planner.bits.rates import FIXED
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.planner.versions.regressions import Drop
+from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import adaptive_rates, gate
 from bitfleet.aggregator.rounds.kinds import weights
 from bitfleet.aggregator.rounds.kinds.base import Collect, Sum, Tally
 from bitfleet.aggregator.rounds.kinds.weights import WeightKind, WeightSum, base_of
 from bitfleet.aggregator.rounds.moves import ACCEPTING, releasing
 from bitfleet.aggregator.rounds.steps import announced
-from bitfleet.aggregator.settings.downlink import Downlink
+from bitfleet.aggregator.scheduler import decisions
+from bitfleet.aggregator.scheduler.tasks import at_work, classifier_only, mark_missed, mean_loss, trains_everything
+from bitfleet.aggregator.scheduler.tasks.planning import Coding, Work, seed_of, terms_of
+from bitfleet.aggregator.scheduler.tasks.view import Due, FleetView, Rejection, Step
 from bitfleet.aggregator.settings.job import SETTLE, Job
 from bitfleet.aggregator.settings.plugin_settings import usable_recipe
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import (
-    TOP_RUNG,
-    Device,
-    LeafSum,
-    Model,
-    Round,
-    RoundCode,
-    RoundState,
-    Task,
-    Update,
-)
-from bitfleet.aggregator.tasks import at_work, classifier_only, mark_missed, mean_loss, trains_everything
-from bitfleet.aggregator.tasks.planning import Coding, Work, seed_of, terms_of
-from bitfleet.aggregator.tasks.view import Due, FleetView, Rejection, Step
+from bitfleet.aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.model.method import STORED, Method
 from bitfleet.protocol.model.precision import Precision, join, parse_several
@@ -87,7 +79,7 @@ class Train(WeightKind):
         number = current.number
         weights.require_merge_rule(job)
         if job.rates != FIXED:
-            whole = [device for device in step.devices if devices.trains_everything(job, device)]
+            whole = [device for device in step.devices if capabilities.trains_everything(job, device)]
             names = max((_profiles_of(job, number, device, step.model) for device in whole), key=len, default="")
             current.coding = adaptive_rates.decide(
                 context, number, context.models.read(step.model.digest), whole, names
@@ -131,7 +123,7 @@ class Train(WeightKind):
 
     def why_unable(self, job: Job, device: Device) -> str:
         """Training only the classifier needs no codec."""
-        if not devices.trains_everything(job, device):
+        if not capabilities.trains_everything(job, device):
             return ""
         codecs = set(device.info.codecs)
         recipes = (Recipe.parse(usable_recipe(recipe, codecs)) for recipe in job.all_recipes)
@@ -198,7 +190,7 @@ class Train(WeightKind):
     def commit(self, context: JobContext, current: Round, base: Model) -> Rejection | None:  # noqa: ARG002
         """Export the candidate if it is its turn, and offer it to devices unless the gate holds it back."""
         made, choices, to_run = _next_version(context, current)
-        chosen = {str(choice.option.precision) for _, choice in choices if not isinstance(choice, str)}
+        chosen = {each.precision for _, each in choices if each.precision}
         kept = exports.for_release(context, made, chosen) if to_run == made.version else []
         if (fall := gate.lost_on_hold_out(context, current, kept)) is not None:
             return Rejection(gate.note(context, fall), fall, ending=Ending.HELD_BACK)
@@ -240,25 +232,25 @@ def _learning_rate(context: JobContext, number: int) -> float:
         return job.learning_rate_for(number, last, [mean_loss(session, earlier) for earlier in reversed(rounds)])
 
 
-def _next_version(context: JobContext, current: Round) -> tuple[Model, assignment.Choices, int]:
+def _next_version(context: JobContext, current: Round) -> tuple[Model, decisions.Choices, int]:
     """Return a round's version, the devices' precisions with it, and the version that they should run."""
     job = context.job
     made = Model(version=current.number, digest=current.candidate, rung=TOP_RUNG, backbone="")
     made.precisions = sorted(context.models.read(made.digest).profiles)
     with context.store.reading() as session:
-        choices = assignment.choose_all(session, job, made.precisions, over=made.version == job.last_round)
+        choices = decisions.choose_all(session, job, made.precisions, over=made.version == job.last_round)
         return made, choices, release.of(job).to_run(session, made.version, made.precisions)
 
 
 def _release(
-    context: JobContext, made: Model, files: Sequence[ModelFile], choices: assignment.Choices, to_run: int
+    context: JobContext, made: Model, files: Sequence[ModelFile], choices: decisions.Choices, to_run: int
 ) -> None:
     job = context.job
     number = made.version
     with releasing(context, made, files) as session:
         too_old = select(Round.number).where(Round.base_version < number - job.max_staleness)
         mark_missed(session, Task.round.in_(too_old) if job.buffer else Task.round == number)
-        session.add_all(assignment.apply(choices))  # they were read outside of this transaction
+        session.add_all(decisions.apply(choices))  # they were read outside of this transaction
         session.flush()
         exports.offer_to_members(session, context, to_run, round=number)
 

@@ -11,10 +11,10 @@ from bitfleet.aggregator.rounds.kinds import weights
 from bitfleet.aggregator.rounds.kinds.base import Checked, Collect, Sum
 from bitfleet.aggregator.rounds.kinds.train import Train
 from bitfleet.aggregator.rounds.merging import VoteCounts
+from bitfleet.aggregator.scheduler.tasks.view import Part, Step
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Round, RoundCode
-from bitfleet.aggregator.tasks.view import Part, Step
 from bitfleet.protocol.codec.payload import fp32_bytes
 from bitfleet.protocol.privacy import masked_update, votes
 from bitfleet.protocol.privacy.masks import Lanes, MaskedSum, lane_bits

@@ -12,18 +12,18 @@ from bitfleet.aggregator.merge import MergeError, optimizers
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.merge.robust import Entry, Merging
 from bitfleet.aggregator.merge.serialization import from_bytes
-from bitfleet.aggregator.models.regressions import Drop
-from bitfleet.aggregator.rates.base import BudgetError, Reach
+from bitfleet.aggregator.planner.bits.policy import BudgetError, Reach
+from bitfleet.aggregator.planner.versions.regressions import Drop
 from bitfleet.aggregator.rounds import adaptive_rates, gate
 from bitfleet.aggregator.rounds.kinds.base import Checked, RoundKind, Sum
 from bitfleet.aggregator.rounds.merging import WeightChanges, checked_norm
 from bitfleet.aggregator.rounds.moves import move
+from bitfleet.aggregator.scheduler.tasks import classifier_only, quarantine
+from bitfleet.aggregator.scheduler.tasks.view import Part
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundState, Update
-from bitfleet.aggregator.tasks import classifier_only, quarantine
-from bitfleet.aggregator.tasks.view import Part
 from bitfleet.protocol import plugins
 from bitfleet.protocol.codec.payload import CodedPayload, Content, Header, fp32_bytes, read, read_header
 from bitfleet.protocol.codec.recipe import Recipe

@@ -23,11 +23,11 @@ from bitfleet.aggregator.rounds import kinds
 from bitfleet.aggregator.rounds.failing import abort
 from bitfleet.aggregator.rounds.kinds.base import Sum
 from bitfleet.aggregator.rounds.moves import move
+from bitfleet.aggregator.scheduler.tasks import offer_of, quarantine
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Device, MaskSum, Round, RoundState, Task, TaskState, Update
-from bitfleet.aggregator.tasks import offer_of, quarantine
 from bitfleet.protocol.codec.payload import decode
 from bitfleet.protocol.privacy.device_set import DeviceSet, Member
 from bitfleet.protocol.privacy.masks import Lanes, MaskedSum

@@ -6,7 +6,7 @@ from typing import Final
 
 from sqlalchemy import ColumnElement, Select, case, select, update
 
-from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.queries import as_dict, as_first, as_list, as_rows, as_set
 from bitfleet.aggregator.storage.store import JobSession
@@ -130,7 +130,7 @@ def failed_tuning() -> Select[Round]:
 
 @as_set
 def withdrawn_tuning() -> Select[int]:
-    """Return the rounds whose results must not be used (`aggregator.ladder.forgetting`)."""
+    """Return the rounds whose results must not be used (`aggregator.scheduler.ladder.forgetting`)."""
     return select(Round.number).where(IS_TUNING, Round.is_withdrawn)
 
 

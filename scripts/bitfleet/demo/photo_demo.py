@@ -9,10 +9,10 @@ from itertools import cycle
 from pathlib import Path
 from typing import Final
 
-from bitfleet.aggregator.allocation.savings import credited
-from bitfleet.aggregator.policy.reasons import Why
-from bitfleet.aggregator.storage.records import DeviceChoice, Saving
-from bitfleet.aggregator.storage.tables import TOP_RUNG
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.planner.records import DeviceChoice, Saving
+from bitfleet.aggregator.planner.rungs.savings import credited
+from bitfleet.aggregator.planner.waits import Why
 from bitfleet.common.files.outputs import write_output
 from bitfleet.demo import results
 from bitfleet.demo.alone import accuracy_alone

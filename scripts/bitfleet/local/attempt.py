@@ -7,8 +7,8 @@ from pathlib import Path
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import CommandRefused
-from bitfleet.aggregator.ladder import requests
 from bitfleet.aggregator.models.evaluation import Evaluation
+from bitfleet.aggregator.scheduler.ladder import requests
 from bitfleet.common.spelling import spell
 from bitfleet.errors import Error
 from bitfleet.local.in_process import Aggregator

@@ -16,14 +16,15 @@ from sqlalchemy.orm import Session
 
 from bitfleet.aggregator.config import Config
 from bitfleet.aggregator.context import HoldOut, JobContext, ignore
-from bitfleet.aggregator.ladder.sums.wanted_sums import PACE_S
 from bitfleet.aggregator.members import joining
 from bitfleet.aggregator.models import quantizing, versions
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.scheduler.ladder.sums.wanted_sums import PACE_S
 from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.server.assembly import assemble_fleet
 from bitfleet.aggregator.server.stepping import step
 from bitfleet.aggregator.storage import outbox
-from bitfleet.aggregator.storage.tables import MAIN, TOP_RUNG, Export, Model
+from bitfleet.aggregator.storage.tables import MAIN, Export, Model
 from bitfleet.edge.daemon.tasks import STEPS, Encoded, Site
 from bitfleet.edge.training.process import FeaturesRequest, TrainingRequest, threads_for
 from bitfleet.edge.training.task import Report, Send, TrainingResult, read_result

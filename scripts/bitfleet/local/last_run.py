@@ -11,10 +11,10 @@ from typing import Final
 
 import numpy as np
 
-from bitfleet.aggregator.ladder import candidates
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import backbone
 from bitfleet.aggregator.rounds.moves import newest
+from bitfleet.aggregator.scheduler.ladder import candidates
 from bitfleet.aggregator.storage.tables import Model, QuantizedBackbone, Round
 from bitfleet.edge.training.task import TrainerError
 from bitfleet.export.errors import ExportError

@@ -7,11 +7,12 @@ from typing import Final
 
 from bitfleet.aggregator import classes, health
 from bitfleet.aggregator.classes import fold_orders
-from bitfleet.aggregator.ladder import requests, status
-from bitfleet.aggregator.ladder.activity import RungActivity, of_rungs
 from bitfleet.aggregator.models import evaluation, versions
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.scheduler.ladder import requests, status
+from bitfleet.aggregator.scheduler.ladder.activity import RungActivity, of_rungs
 from bitfleet.aggregator.storage.job_state import stored_models
-from bitfleet.aggregator.storage.tables import TOP_RUNG, Device, Export, Model
+from bitfleet.aggregator.storage.tables import Device, Export, Model
 from bitfleet.datasets import fold_order
 from bitfleet.edge.cores import usable_cores
 from bitfleet.edge.daemon.birth import fitting

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from bitfleet.aggregator.storage.records import Alternative, DeviceChoice
+from bitfleet.aggregator.planner.records import Alternative, DeviceChoice
 from bitfleet.datasets.labelled_files import labelled_files
 from bitfleet.local.processes import (
     NOTHING,

@@ -5,11 +5,11 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Final
 
-from bitfleet.aggregator.ladder.flips import words as turn_words
-from bitfleet.aggregator.ladder.training import schedule
 from bitfleet.aggregator.models import evaluation as held_back
-from bitfleet.aggregator.policy.reasons import Why
-from bitfleet.aggregator.policy.runs import Kind, Run
+from bitfleet.aggregator.planner.runs import Kind, Run
+from bitfleet.aggregator.planner.waits import Why
+from bitfleet.aggregator.scheduler.ladder.flips import words as turn_words
+from bitfleet.aggregator.scheduler.ladder.training import schedule
 from bitfleet.aggregator.storage.tables import Export, Round
 from bitfleet.aggregator.storage.tables import Model as Version
 from bitfleet.common.number_formats import span

@@ -7,9 +7,8 @@ from typing import Final
 
 from bitfleet.aggregator.api.round_words import MORE_PICTURES, UNPROVEN, accuracy_change, training_state
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.ladder.training import schedule
-from bitfleet.aggregator.ladder.training.history import TrainingState, TrainingView, recent
-from bitfleet.aggregator.policy.runs import Result, next_run
+from bitfleet.aggregator.scheduler.ladder.training import schedule
+from bitfleet.aggregator.scheduler.ladder.training.history import TrainingState, TrainingView, recent
 from bitfleet.aggregator.storage.tables import Round
 from bitfleet.edge.machine.board import work_mj
 from bitfleet.model import Training
@@ -53,7 +52,7 @@ class TaskCosts:
             return 0.0
         with context.store.reading() as session:
             place = schedule.of_round(session.get_one(Round, offer.round))
-        following = next_run(place.run, Result.RELEASED)
+        following = place.run.second
         rounds = place.rounds - place.done + (following.length * place.rounds if following else 0)
         return rounds * last.wall_s * offer.most_steps / last.offer.most_steps
 

@@ -10,7 +10,7 @@ import numpy as np
 
 from bitfleet.aggregator.merge.optimizers import FEDAVG
 from bitfleet.aggregator.merge.robust import MEAN
-from bitfleet.aggregator.rates import FIXED
+from bitfleet.aggregator.planner.bits.rates import FIXED
 from bitfleet.simulation.partition import gather
 from bitfleet.simulation.runs import Run, clients_of, run_of_outcome
 from bitfleet.simulation.setup import Outcome, Setup, SimulationError

@@ -28,8 +28,8 @@ import numpy as np
 from pydantic import TypeAdapter
 
 from bitfleet.aggregator.merge.global_model import GlobalModel, ModelError
-from bitfleet.aggregator.rates.base import Rates, from_plain, to_plain
-from bitfleet.aggregator.rates.history import MergedRound
+from bitfleet.aggregator.planner.bits.choice import MergedRound
+from bitfleet.aggregator.planner.bits.policy import Rates, from_plain, to_plain
 from bitfleet.common.files.arrays import DamagedArrays, read_arrays, write_arrays
 from bitfleet.common.files.outputs import write_output
 from bitfleet.edge.storage.files import remove

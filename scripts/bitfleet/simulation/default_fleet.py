@@ -18,9 +18,10 @@ import numpy as np
 from bitfleet.aggregator import classes, config
 from bitfleet.aggregator.merge.robust import Merging
 from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.settings.presets import PRESETS
-from bitfleet.aggregator.storage.tables import TOP_RUNG, Model
+from bitfleet.aggregator.storage.tables import Model
 from bitfleet.demo.ladder_fleet import resized_network
 from bitfleet.edge.classifier.feature_cache import SUFFIX
 from bitfleet.edge.daemon.tasks import Site

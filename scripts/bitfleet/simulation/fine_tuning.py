@@ -7,9 +7,9 @@ from typing import Any, Final
 from bitfleet.aggregator import config
 from bitfleet.aggregator.context import ignore
 from bitfleet.aggregator.errors import AggregatorError
-from bitfleet.aggregator.ladder import requests
+from bitfleet.aggregator.scheduler.ladder import requests
+from bitfleet.aggregator.scheduler.tasks.planning import terms_of
 from bitfleet.aggregator.storage import tables
-from bitfleet.aggregator.tasks.planning import terms_of
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.steps import Steps
 from bitfleet.protocol.wire.messages import Offer

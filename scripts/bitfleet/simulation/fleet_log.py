@@ -14,12 +14,12 @@ from sqlalchemy import select
 from bitfleet.aggregator.api.round_figures import result_of
 from bitfleet.aggregator.api.round_results import RoundResult
 from bitfleet.aggregator.models.weight_prediction import Source
-from bitfleet.aggregator.policy.accuracy import Basis
-from bitfleet.aggregator.rates.history import CHANNEL
+from bitfleet.aggregator.planner.bits.choice import CHANNEL
+from bitfleet.aggregator.planner.versions.accuracy import Basis
 from bitfleet.aggregator.rounds.adaptive_rates import air_mj
+from bitfleet.aggregator.scheduler.tasks.planning import terms_of
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Export, Model, Round, Update
-from bitfleet.aggregator.tasks.planning import terms_of
 from bitfleet.local.in_process import Aggregator
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.recipe import Recipe

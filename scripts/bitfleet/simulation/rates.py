@@ -6,10 +6,9 @@ need is broadcast once, at the rate of the farthest device. Data that a device m
 
 from collections.abc import Mapping, Sequence
 
-from bitfleet.aggregator.rates import policy
-from bitfleet.aggregator.rates.base import Rates, Spreads, side_bytes
-from bitfleet.aggregator.rates.history import CHANNEL, MergedRound, NextRound, choose_rates
-from bitfleet.aggregator.rates.uplink import Fixed
+from bitfleet.aggregator.planner.bits.choice import CHANNEL, MergedRound, NextRound, choose_rates
+from bitfleet.aggregator.planner.bits.policy import Rates, Spreads, side_bytes
+from bitfleet.aggregator.planner.bits.rates import Fixed, policy
 from bitfleet.protocol.costs.channel import FARTHEST_KM, NEAREST_KM
 from bitfleet.protocol.model.precision import join
 from bitfleet.simulation.downlink import Fetched

@@ -21,8 +21,8 @@ import numpy as np
 
 from bitfleet.aggregator.merge import optimizers
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.rates.base import BudgetError, spreads_of_model
-from bitfleet.aggregator.rates.history import MergedRound
+from bitfleet.aggregator.planner.bits.choice import MergedRound
+from bitfleet.aggregator.planner.bits.policy import BudgetError, spreads_of_model
 from bitfleet.aggregator.rounds.steps import announced
 from bitfleet.export.errors import ExportError
 from bitfleet.protocol import networks
@@ -56,7 +56,7 @@ def learn(setup: Setup, state: State, pool: Workers, tick: Callable[[int], None]
     job = setup.job
     number = state.number + 1
     devices = sampled(setup, number)
-    weights = spreads_of_model(state.model)
+    weights = spreads_of_model(state.model.network, state.model.shared)
     try:
         rates = decide(setup, state.past, weights, devices)
     except BudgetError as error:

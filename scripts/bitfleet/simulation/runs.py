@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 
 from bitfleet.aggregator.api.round_results import RoundResult, bits_per_value
-from bitfleet.aggregator.policy.accuracy import Basis
+from bitfleet.aggregator.planner.versions.accuracy import Basis
 from bitfleet.aggregator.storage.tables import RoundCode
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.energy import inference_energy, model_bytes

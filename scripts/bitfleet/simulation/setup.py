@@ -16,8 +16,8 @@ from typing import Any, Final, Self
 from bitfleet.aggregator.merge import optimizers
 from bitfleet.aggregator.merge.robust import MEAN, Merging
 from bitfleet.aggregator.models.initial_model import USUAL
-from bitfleet.aggregator.rates import FIXED, policy
-from bitfleet.aggregator.settings.downlink import Downlink
+from bitfleet.aggregator.planner.bits.policy import Downlink
+from bitfleet.aggregator.planner.bits.rates import FIXED, policy
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.settings.private import Private
 from bitfleet.errors import Error

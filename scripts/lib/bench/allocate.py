@@ -26,11 +26,11 @@ from typing import Final
 from evidence import Bound, Figure, at_least, measured, typical
 
 from bench.harness import console, finish, in_new_process, options, peak_mb, progress, ratios, timed
-from bitfleet.aggregator.allocation import Program
-from bitfleet.aggregator.allocation.accuracy import UNIT, expected
-from bitfleet.aggregator.allocation.options import Common, Member, Option, options_of
-from bitfleet.aggregator.allocation.program import Choice, Groups, brute_force, solve, whole
-from bitfleet.aggregator.allocation.training_options import TrainingOption
+from bitfleet.aggregator.planner.bits.recipes import TrainingOption
+from bitfleet.aggregator.planner.rungs.choice import Program
+from bitfleet.aggregator.planner.rungs.options import UNIT, Common, Member, Option, options_of
+from bitfleet.aggregator.planner.rungs.profiles import expected
+from bitfleet.aggregator.planner.solver import Choice, Groups, brute_force, solve, whole
 from bitfleet.protocol.costs.limits import Limits
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.networks import parse

@@ -14,9 +14,9 @@ from typing import Final
 from evidence import Figure, at_most, measured, typical
 
 from bench.harness import inference_ms, progress
-from bitfleet.aggregator.allocation import Decision, Program
-from bitfleet.aggregator.allocation.accuracy import expected
-from bitfleet.aggregator.allocation.options import Common, Member, options_of
+from bitfleet.aggregator.planner.rungs.choice import Decision, Program
+from bitfleet.aggregator.planner.rungs.options import Common, Member, options_of
+from bitfleet.aggregator.planner.rungs.profiles import expected
 from bitfleet.edge.machine.binaries import installed_version
 from bitfleet.edge.machine.board import processor
 from bitfleet.export import ort

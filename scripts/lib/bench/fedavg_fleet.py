@@ -7,7 +7,8 @@ from typing import Final
 
 from bench.fedavg_runs import MB, RUNG, Costs, Outcome, PictureSet, Usage
 from bench.traffic_fleet import UNREACHABLE_MS, CountedFleet
-from bitfleet.aggregator.storage.tables import TOP_RUNG, RoundCode
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.storage.tables import RoundCode
 from bitfleet.local.photo_fleet import TRAINING_S
 
 JOB: Final = {"precisions": [TOP_RUNG, RUNG], "training_share": 1.0}

@@ -23,7 +23,7 @@ from evidence import Figure, at_least, at_most, measured
 from sqlalchemy import Select, select
 
 from bench.harness import console, finish, limited, options, scratch
-from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import StoreReader
 from bitfleet.aggregator.storage.tables import MAIN, Model, Round, RoundCode, Task, TaskState, Update

@@ -30,9 +30,9 @@ from evidence import Bound, Figure, at_most, measured
 
 from bench import ladder_memory, ladder_start
 from bench.harness import console, finish, limited, options, resident_peak_mb, scratch
-from bitfleet.aggregator.allocation import options as allocation
-from bitfleet.aggregator.models.regressions import Drop, Rating
-from bitfleet.aggregator.storage.records import DeviceChoice
+from bitfleet.aggregator.planner.records import DeviceChoice
+from bitfleet.aggregator.planner.rungs import options as allocation
+from bitfleet.aggregator.planner.versions.regressions import Drop, Rating
 from bitfleet.common.terminal import shown
 from bitfleet.edge.machine.board import processor
 from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in, need_of

@@ -9,8 +9,8 @@ import psutil
 from evidence import Figure, at_most, measured
 
 from bench.harness import console
-from bitfleet.aggregator.policy.reasons import Why
-from bitfleet.aggregator.storage.tables import TOP_RUNG
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.planner.waits import Why
 from bitfleet.edge.inference.runtime import SLOTS_FILE, model_path, read_slots
 from bitfleet.edge.storage.files import MODELS_FOLDER
 from bitfleet.local.photo_fleet import TRAINING_S, PhotoFleet, found_in

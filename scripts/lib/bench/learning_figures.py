@@ -11,8 +11,8 @@ from evidence import Bound, Figure, at_least, at_most, measured
 from scipy.special import stdtrit
 
 from bench.learning_runs import Outcome, Run, Score
-from bitfleet.aggregator.budgets.centres import wants_centres
 from bitfleet.aggregator.config import usual_job
+from bitfleet.aggregator.planner.bits.choice import wants_centres
 from bitfleet.protocol.networks import DEFAULT_NETWORK
 
 MOST_BITS: Final = {"resnet18": at_most(1.1), "mobilenetv2": at_most(1.9)}

@@ -20,11 +20,11 @@ from bench.learning_pictures import deal, score
 from bench.learning_runs import Outcome, Run, Score
 from bitfleet.aggregator import config
 from bitfleet.aggregator.models import scores
+from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.pretrained import cache
-from bitfleet.aggregator.settings.strategies import TOP
+from bitfleet.aggregator.scheduler.tasks.planning import terms_of
 from bitfleet.aggregator.storage import tables
 from bitfleet.aggregator.storage.tables import Round
-from bitfleet.aggregator.tasks.planning import terms_of
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.demo.ladder_fleet import resized_network
 from bitfleet.edge.classifier import feature_cache

@@ -28,7 +28,7 @@ from bench.harness import console, finish, limited, options
 from bitfleet.aggregator.context import noise
 from bitfleet.aggregator.merge import PartialSum
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.tasks import classifier_only
+from bitfleet.aggregator.scheduler.tasks import classifier_only
 from bitfleet.datasets import Dataset
 from bitfleet.edge.classifier.feature_model import Extractor
 from bitfleet.edge.classifier.trainer import train as train_classifier

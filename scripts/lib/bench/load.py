@@ -41,10 +41,10 @@ from bench import default_load
 from bench.harness import console, finish, options, scratch
 from bench.journal_cost import Cost, journal_cost
 from bitfleet.aggregator.merge import MAX_UPDATES
+from bitfleet.aggregator.scheduler.tasks import newest_round
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import StoreReader
 from bitfleet.aggregator.storage.tables import MAIN, Device, Outgoing
-from bitfleet.aggregator.tasks import newest_round
 from bitfleet.local.processes import AggregatorApiError, cpu_s
 from bitfleet.protocol.wire.messages import Status
 from bitfleet.report.plots import svg

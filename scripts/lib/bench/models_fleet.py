@@ -7,7 +7,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from bitfleet.aggregator import config
-from bitfleet.aggregator.settings.strategies import TOP
+from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.demo.ladder_fleet import resized_network
 from bitfleet.learning import birth_of
 from bitfleet.local.in_process import Aggregator

@@ -24,7 +24,7 @@ from bench.harness import console, finish, limited, options, scratch
 from bench.learning_fleet import METERED_MB
 from bench.traffic_fleet import UNREACHABLE_MS, CountedFleet
 from bench.traffic_kinds import Kind, Traffic
-from bitfleet.aggregator.storage.tables import TOP_RUNG
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.demo.ladder_fleet import resized_network
 from bitfleet.local.photo_fleet import found_in
 from bitfleet.model import load

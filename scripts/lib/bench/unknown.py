@@ -27,10 +27,11 @@ import bitfleet
 from bench.best_seeds import training_seed
 from bench.harness import finish, limited, options, progress, scratch
 from bench.sets import SITE_SOURCES, SOURCES
-from bitfleet.aggregator.policy import candidates, training
-from bitfleet.aggregator.policy.reasons import Wait
-from bitfleet.aggregator.policy.runs import Run
-from bitfleet.aggregator.policy.snapshot import RungState, Snapshot, Version
+from bitfleet.aggregator.planner import next_work
+from bitfleet.aggregator.planner.runs import Run
+from bitfleet.aggregator.planner.snapshot import RungState, Snapshot, Version
+from bitfleet.aggregator.planner.versions import candidates
+from bitfleet.aggregator.planner.waits import Wait
 from bitfleet.datasets.load import open_source
 from bitfleet.edge.classifier.feature_cache import Features, features_of
 from bitfleet.edge.classifier.feature_model import FeatureModel
@@ -162,14 +163,14 @@ class Trial:
 
 @contextmanager
 def _always_fine_tuning() -> Iterator[None]:
-    new_run = training._new_run  # noqa: SLF001
+    new_run = next_work._new_run  # noqa: SLF001
 
     def despite_few_errors(fleet: Snapshot, rung: RungState, released: Version) -> Run | Wait:
-        enough = replace(released, score=replace(released.score, held_back=training.LEAST_HELD_BACK))
+        enough = replace(released, score=replace(released.score, held_back=next_work.LEAST_HELD_BACK))
         return new_run(fleet, replace(rung, is_training_requested=True), enough)
 
     accepting = patch.object(candidates, "outcome_of", return_value=candidates.Outcome.LEVEL)
-    with accepting, patch.object(training, "_new_run", despite_few_errors):
+    with accepting, patch.object(next_work, "_new_run", despite_few_errors):
         yield
 
 

@@ -13,9 +13,10 @@ import numpy as np
 from PIL import Image
 from sqlalchemy import select
 
-from bitfleet.aggregator.ladder.training.rungs import ROUNDS
-from bitfleet.aggregator.policy.reasons import Ending
-from bitfleet.aggregator.storage.tables import TOP_RUNG, Device, Export, Model, Round, RoundCode, Update
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.planner.runs import ROUNDS
+from bitfleet.aggregator.planner.waits import Ending
+from bitfleet.aggregator.storage.tables import Device, Export, Model, Round, RoundCode, Update
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import Content, Header, encode
 from bitfleet.protocol.model.initial import initial_tensors

@@ -22,12 +22,12 @@ from sqlalchemy import select
 
 from bitfleet.aggregator.addresses.ports import quiet_port
 from bitfleet.aggregator.mqtt.broker import open_broker
+from bitfleet.aggregator.scheduler.tasks import newest_round
 from bitfleet.aggregator.security.logins import Logins
 from bitfleet.aggregator.storage.databases import StoreError
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import StoreReader
 from bitfleet.aggregator.storage.tables import Model
-from bitfleet.aggregator.tasks import newest_round
 from bitfleet.local.processes import Child
 from bitfleet.protocol.wire.signing import SigningKey
 from bitfleet.protocol.wire.topics import Topics

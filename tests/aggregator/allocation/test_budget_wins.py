@@ -11,12 +11,12 @@ from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 from support.fleets.shared_starts import built_once
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.allocation import advice
 from bitfleet.aggregator.api import device_changes, progress
 from bitfleet.aggregator.api.bulk_schemas import ChangeAnswer, SetBudget
 from bitfleet.aggregator.health import Kind, Problem
-from bitfleet.aggregator.ladder.requests import request_rung
 from bitfleet.aggregator.models.calibrating import quantize
+from bitfleet.aggregator.planner.rungs import advice
+from bitfleet.aggregator.scheduler.ladder.requests import request_rung
 from bitfleet.protocol.wire.messages import Cost, EnergySource
 
 pytestmark = pytest.mark.scenario

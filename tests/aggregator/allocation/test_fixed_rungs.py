@@ -10,14 +10,14 @@ from support.fleets.ladder_fleet import Ladder
 from support.fleets.shared_starts import built_once
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.allocation import advice
-from bitfleet.aggregator.allocation.reasons import Code
 from bitfleet.aggregator.api import device_changes
 from bitfleet.aggregator.api.bulk_schemas import ChangeAnswer, SetRung
 from bitfleet.aggregator.commands.export import _over_limits
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.health import Kind
-from bitfleet.aggregator.ladder import in_demand
+from bitfleet.aggregator.planner.rungs import advice
+from bitfleet.aggregator.planner.rungs.reasons import Code
+from bitfleet.aggregator.scheduler.ladder import in_demand
 from bitfleet.aggregator.storage.tables import MAIN
 from bitfleet.protocol.model import rungs
 from bitfleet.protocol.model.rungs import parse_rung

@@ -2,7 +2,7 @@
 
 import pytest
 
-from bitfleet.aggregator.allocation.options import filter_measurements
+from bitfleet.aggregator.planner.rungs.measurements import filter_measurements
 from bitfleet.protocol.wire.messages import Cost, EnergySource
 
 

@@ -10,7 +10,6 @@ from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.shared_starts import built_once
 
-from bitfleet.aggregator.allocation.objections import UNMEASURED, Blocked, Objection
 from bitfleet.aggregator.api import progress, queries
 from bitfleet.aggregator.api.ladder import ladder_view
 from bitfleet.aggregator.commands.devices import explanation
@@ -18,12 +17,13 @@ from bitfleet.aggregator.dashboard import charts
 from bitfleet.aggregator.dashboard import device as device_page
 from bitfleet.aggregator.dashboard.ladder import chart
 from bitfleet.aggregator.dashboard.virtual_dom import drawn
-from bitfleet.aggregator.ladder.requests import request_rung
-from bitfleet.aggregator.ladder.status import RungStatus, credited, objections_for
 from bitfleet.aggregator.models import evaluation
 from bitfleet.aggregator.models.export_set import Selection, hand_out
-from bitfleet.aggregator.models.regressions import Rating
+from bitfleet.aggregator.planner.rungs.reasons import UNMEASURED, Blocked, Objection
+from bitfleet.aggregator.planner.rungs.standing import RungStatus, credited_accuracies, objections_for
+from bitfleet.aggregator.planner.versions.regressions import Rating
 from bitfleet.aggregator.rounds import closing
+from bitfleet.aggregator.scheduler.ladder.requests import request_rung
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.common.progress import ignore
 from bitfleet.protocol.classifier import feature_sums
@@ -114,7 +114,7 @@ def test_no_device_moves_while_harder_pictures_lower_one_rung_after_another(ladd
 def test_a_small_lead_must_hold_on_the_same_pictures(validation_lead: float, ranked: float) -> None:
     top = RungStatus(Rating(1, "W8A8", 0.64, 300))
     lower = RungStatus(Rating(2, "W4A4", 0.7, 75), validation_lead=validation_lead)
-    assert credited({"W8A8": top, "W4A4": lower})["W4A4"] == ranked
+    assert credited_accuracies({"W8A8": top, "W4A4": lower})["W4A4"] == ranked
 
 
 @pytest.mark.scenario

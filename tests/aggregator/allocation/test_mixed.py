@@ -5,8 +5,8 @@ from itertools import product
 import pytest
 from support.inputs.strategies import SMALL
 
-from bitfleet.aggregator.allocation.mixed import Plan, plan
-from bitfleet.aggregator.allocation.program import Infeasible
+from bitfleet.aggregator.planner.bits.layers import Plan, plan
+from bitfleet.aggregator.planner.solver import Infeasible
 from bitfleet.protocol.costs.energy import bops, model_bytes
 from bitfleet.protocol.model.precision import Precision
 

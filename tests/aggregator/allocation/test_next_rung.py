@@ -4,8 +4,8 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
-from bitfleet.aggregator.allocation.reasons import Code
-from bitfleet.aggregator.storage.records import Alternative, DeviceChoice
+from bitfleet.aggregator.planner.records import Alternative, DeviceChoice
+from bitfleet.aggregator.planner.rungs.reasons import Code
 
 
 def test_a_rung_that_nobody_makes_is_not_awaited() -> None:

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bitfleet.aggregator.allocation.program import (
+from bitfleet.aggregator.planner.solver import (
     PARTS,
     Choice,
     Groups,

@@ -10,12 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.inputs.strategies import SMALL
 
-from bitfleet.aggregator.allocation import BestThatFits, Decision, Policy, Program
-from bitfleet.aggregator.allocation.accuracy import UNIT, beaten, expected
-from bitfleet.aggregator.allocation.limits import EQUAL
-from bitfleet.aggregator.allocation.options import Common, Member, Previous, options_of
-from bitfleet.aggregator.allocation.training_options import TrainingOption
-from bitfleet.aggregator.allocation.wording import FLEET_ENERGY
+from bitfleet.aggregator.planner.bits.recipes import TrainingOption
+from bitfleet.aggregator.planner.rungs.choice import BestThatFits, Decision, Policy, Program
+from bitfleet.aggregator.planner.rungs.options import EQUAL, UNIT, Common, Member, Previous, options_of
+from bitfleet.aggregator.planner.rungs.profiles import beaten, expected
+from bitfleet.aggregator.planner.rungs.reasons import FLEET_ENERGY
 from bitfleet.protocol.costs.boards import board_of
 from bitfleet.protocol.costs.day import Day, Part
 from bitfleet.protocol.costs.limits import Limits
@@ -288,7 +287,8 @@ WAYS = (
 def test_the_engine_is_predicted_to_train_with_less_energy() -> None:
     common, in_torch = replace(COMMON, rounds_per_day=10.0), member(None, samples=100, ways=WAYS[:1])
     engine_j, torch_j = (
-        one(Program(), each, common).option.training_j for each in (replace(in_torch, has_engine=True), in_torch)
+        one(Program(), each, common).option.day.training.joules
+        for each in (replace(in_torch, has_engine=True), in_torch)
     )
     assert 0 < engine_j < torch_j / 2
 

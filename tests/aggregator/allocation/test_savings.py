@@ -3,13 +3,13 @@
 import pytest
 from support.inputs.strategies import random_tensors
 
-from bitfleet.aggregator.allocation.options import Common, Member
-from bitfleet.aggregator.allocation.rungs import expected
-from bitfleet.aggregator.allocation.savings import credited, savings
 from bitfleet.aggregator.dashboard.words import bits_and_pixels
+from bitfleet.aggregator.planner.inputs import TOP
+from bitfleet.aggregator.planner.records import DeviceChoice
+from bitfleet.aggregator.planner.rungs.ladder import expected_accuracies
+from bitfleet.aggregator.planner.rungs.options import Common, Member
+from bitfleet.aggregator.planner.rungs.savings import credited, savings
 from bitfleet.aggregator.settings.defaults import of_pretrained
-from bitfleet.aggregator.settings.strategies import TOP
-from bitfleet.aggregator.storage.records import DeviceChoice
 from bitfleet.edge.board_check.synthetic import NETWORK
 from bitfleet.export.passes import to_onnx
 from bitfleet.protocol import networks
@@ -22,7 +22,7 @@ RUNGS = tuple(map(parse_rung, of_pretrained(DEFAULT)["precisions"]))
 
 
 def sentences(rungs=RUNGS, **known) -> dict[str, str]:
-    found = savings(Common(DEFAULT, expected(rungs, {})), Member("a", rungs, 1000, **known), TOP, rungs)
+    found = savings(Common(DEFAULT, expected_accuracies(rungs, {})), Member("a", rungs, 1000, **known), TOP, rungs)
     return dict(each.split(" takes ") for each in credited(DeviceChoice(savings=found)))
 
 
@@ -40,7 +40,7 @@ def test_the_saving_of_a_file_is_that_of_real_files() -> None:
     network = networks.parse("mobilenetv2-layout:width=1,input=3x32x32,classes=4")
     rungs = TOP, parse_rung("W1A8")
     top, low = (len(to_onnx(network, rung, random_tensors(network, rung))) for rung in rungs)
-    (saving,) = savings(Common(network, expected(rungs, {})), Member("a", rungs, 1000), TOP, rungs)
+    (saving,) = savings(Common(network, expected_accuracies(rungs, {})), Member("a", rungs, 1000), TOP, rungs)
     assert saving.of_file == pytest.approx(top / low, rel=0.05)
 
 
@@ -66,6 +66,8 @@ def test_the_page_asks_about_what_sets_a_rung_apart() -> None:
 
 @pytest.mark.parametrize(("board", "kernels"), SHORT_NAMES.values())
 def test_a_fleet_predicts_a_board_as_learn_does(board: str, kernels: str) -> None:
-    found = Common(DEFAULT, expected(RUNGS, {})).inferences(Member("a", RUNGS, 1, processor=board, kernels=kernels))
+    found = Common(DEFAULT, expected_accuracies(RUNGS, {})).inferences(
+        Member("a", RUNGS, 1, processor=board, kernels=kernels)
+    )
     for rung in RUNGS:
         assert found[str(rung)].time_ms == pytest.approx(predicted_ms(BOARDS[board], DEFAULT, rung, kernels))

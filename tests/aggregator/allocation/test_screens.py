@@ -11,10 +11,6 @@ from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.allocation import allowance
-from bitfleet.aggregator.allocation.objections import NEVER_TRAINED
-from bitfleet.aggregator.allocation.reasons import Code, Reason
-from bitfleet.aggregator.allocation.wording import FLEET_ENERGY, FLEET_UPLINK, describe
 from bitfleet.aggregator.api import device_changes, queries
 from bitfleet.aggregator.api.bulk_schemas import SetBudget, SetRung
 from bitfleet.aggregator.commands import fleet as status_command
@@ -22,6 +18,8 @@ from bitfleet.aggregator.commands.devices import explanation
 from bitfleet.aggregator.dashboard.day import show_day
 from bitfleet.aggregator.dashboard.virtual_dom import drawn
 from bitfleet.aggregator.health import Kind
+from bitfleet.aggregator.planner.budgets import budget_of
+from bitfleet.aggregator.planner.rungs.reasons import FLEET_ENERGY, FLEET_UPLINK, NEVER_TRAINED, Code, Reason, describe
 from bitfleet.protocol.costs.budget import DAY_S, MAINS_J_PER_DAY
 from bitfleet.protocol.costs.limits import DOWNLOADS, ENERGY, LATENCY, MEMORY
 from bitfleet.protocol.wire.messages import FrameCost, Telemetry
@@ -50,7 +48,7 @@ def test_every_decision_is_one_short_sentence(code: Code) -> None:
 
 
 def report(ladder: Ladder, name: str, used_j: float, account: Spending, seconds: float = DAY_S) -> None:
-    use = BudgetUse(str(allowance.budget_of(ladder.fleet.device(name))), used_j, seconds, 500.0)
+    use = BudgetUse(str(budget_of(ladder.fleet.device(name))), used_j, seconds, 500.0)
     telemetry = Telemetry("idle", "", 0.0, 0, 0, 0, 0.0, budget_use=use, account=account)
     ladder.fleet.devices[name].send(TOPICS.device(name, "tele"), telemetry)
 

@@ -6,7 +6,7 @@ import sys
 import numpy as np
 import pytest
 
-from bitfleet.aggregator.allocation.solver import milp
+from bitfleet.aggregator.planner.solver import milp
 
 PRINTS = """
 import ctypes

@@ -5,13 +5,14 @@ from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.allocation import advice
-from bitfleet.aggregator.allocation.pins import LONGEST_WAIT_S
-from bitfleet.aggregator.allocation.reasons import Code
 from bitfleet.aggregator.api import progress
 from bitfleet.aggregator.health import Kind
-from bitfleet.aggregator.ladder.requests import request_rung
-from bitfleet.aggregator.ladder.training.training_team import LeftOut, record_left_out
+from bitfleet.aggregator.planner.rungs import advice
+from bitfleet.aggregator.planner.rungs.ladder import LONGEST_WAIT_S
+from bitfleet.aggregator.planner.rungs.reasons import Code
+from bitfleet.aggregator.planner.trainers.team import LeftOut
+from bitfleet.aggregator.scheduler.ladder.requests import request_rung
+from bitfleet.aggregator.scheduler.trainers import record_left_out
 from bitfleet.protocol.costs.budget import Budget
 from bitfleet.protocol.wire.messages import Telemetry
 

@@ -16,7 +16,7 @@ from sqlalchemy import select
 from support.fleets.api_contexts import ADMIN, TOKEN, api_context_of, client_of, is_problem, run_command
 from support.fleets.fleet import JOB, Fleet, Opener
 
-from bitfleet.aggregator.api import device_changes, fleet_commands, users
+from bitfleet.aggregator.api import device_changes, users
 from bitfleet.aggregator.api.bulk_schemas import SetBudget
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.storage.tables import Applicant, Audit, Device, Export, Outgoing
@@ -195,7 +195,7 @@ def test_a_mistyped_device_gets_a_suggestion(fleet: Fleet) -> None:
     with client_of(api_context_of(fleet)) as http:
         is_problem(http.get("/api/v1/devices/celar"), 404, "did you mean cellar?")
     with pytest.raises(CommandRefused, match="did you mean cellar"):
-        fleet_commands.set_budget(fleet.shared, "celar", 30)
+        device_changes.set_budget(fleet.shared, "celar", 30)
 
 
 LATIN_1 = "Küche".encode("latin-1").decode(errors="surrogateescape")

@@ -14,7 +14,7 @@ from support.inputs.schema_4 import downgrade
 from support.inputs.strategies import SMALL
 
 from bitfleet.aggregator.api.history import HistoryView, Step, history_view
-from bitfleet.aggregator.budgets import energy_ledger
+from bitfleet.aggregator.scheduler import energy_ledger
 from bitfleet.aggregator.storage import history
 from bitfleet.aggregator.storage.history import DAY_S, HOUR_S
 from bitfleet.aggregator.storage.state_dir import DATABASE

@@ -12,12 +12,12 @@ from support.fleets.ladder_fleet import LADDER, Ladder
 from support.fleets.solved_fleet import problems, ready
 
 from bitfleet.aggregator import devices
-from bitfleet.aggregator.allocation import allowance
 from bitfleet.aggregator.api import large_changes, summaries
 from bitfleet.aggregator.api.context import ApiContext
 from bitfleet.aggregator.errors import Busy, CommandRefused
 from bitfleet.aggregator.health import Kind
-from bitfleet.aggregator.ladder import assignment
+from bitfleet.aggregator.planner import budgets as allowance
+from bitfleet.aggregator.scheduler import decisions
 from bitfleet.aggregator.security.roles import Actor, Role
 from bitfleet.aggregator.storage import audit, entries
 from bitfleet.aggregator.storage.tables import Audit, Device
@@ -76,8 +76,8 @@ def test_a_change_in_turns_has_the_effect_and_the_answer_of_one_made_at_once(lad
 
 def test_a_label_that_changes_no_accuracy_does_not_choose_all_rungs_again(ladder: Ladder, monkeypatch) -> None:
     before = ladder.released().version
-    choose_again = Mock(wraps=assignment._choose_again)
-    monkeypatch.setattr(assignment, "_choose_again", choose_again)
+    choose_again = Mock(wraps=decisions._choose_again)
+    monkeypatch.setattr(decisions, "_choose_again", choose_again)
     ladder.label("a", ant=range(51))
     ladder.rest()
     assert all(ladder.models[name][-1].version > before for name in NAMES)

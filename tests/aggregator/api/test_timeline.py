@@ -7,7 +7,7 @@ from support.fleets.api_contexts import api_context_of
 from support.fleets.fleet import JOB, Fleet, Opener, collecting
 from support.fleets.solved_fleet import SOLVED, joined, ready, round_of
 
-from bitfleet.aggregator.api import fleet_commands, timeline
+from bitfleet.aggregator.api import device_changes, fleet_commands, timeline
 from bitfleet.aggregator.dashboard.device import pace_of
 from bitfleet.aggregator.security.roles import LOCAL
 from bitfleet.aggregator.storage.tables import Model
@@ -27,7 +27,7 @@ def test_each_job_has_its_own_changes_newest_first(open_fleet: Opener) -> None:
     fleet_commands.set_group(fleet.shared, "owl", "cellar")
     fleet.complete()
     for step in (
-        lambda: api.command(fleet_commands.set_budget, "a", 250.0),
+        lambda: api.command(device_changes.set_budget, "a", 250.0),
         lambda: api.command(fleet_commands.shut_out, "owl", "wet"),
         lambda: (lost.connect(), lost.say_state(Status.OFFLINE)),
         lambda: api.of("night").job_command(fleet_commands.pause),

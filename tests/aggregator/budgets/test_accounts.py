@@ -10,10 +10,10 @@ from support.fleets.fleet import TOPICS, Fleet, ScriptedDevice
 from typer.testing import CliRunner
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.api import fleet_commands
-from bitfleet.aggregator.budgets.energy_ledger import RecentSpending, recent_spending
+from bitfleet.aggregator.api import device_changes
 from bitfleet.aggregator.monitoring.home_assistant import state_of
 from bitfleet.aggregator.monitoring.metrics import Metrics
+from bitfleet.aggregator.scheduler.energy_ledger import RecentSpending, recent_spending
 from bitfleet.aggregator.security.secret_files import admin_token
 from bitfleet.aggregator.storage.history import DAY_S, HOUR_S
 from bitfleet.aggregator.storage.state_dir import Endpoint, write_endpoint
@@ -93,9 +93,9 @@ def test_an_older_agents_account_beyond_the_budget_is_a_problem_until_it_is_a_da
     assert overspending(fleet) == [
         "a exceeds its energy budget of 64 J a day: it has used 80 J, mainly for classifying pictures"
     ]
-    fleet_commands.set_training_budget(fleet.shared, "a", 20)
+    device_changes.set_training_budget(fleet.shared, "a", 20)
     assert overspending(fleet) == [], "training now has its own budget"
-    fleet_commands.set_training_budget(fleet.shared, "a", None)
+    device_changes.set_training_budget(fleet.shared, "a", None)
     report(a, AN_HOUR * 5, DAY_S)
     assert overspending(fleet) == []
 

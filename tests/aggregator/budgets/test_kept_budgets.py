@@ -8,11 +8,9 @@ from support.fleets.ladder_fleet import Ladder
 from support.fleets.shared_starts import built_once
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.allocation import advice, allowance, days
-from bitfleet.aggregator.api import device_changes, fleet_commands, queries
+from bitfleet.aggregator.api import device_changes, queries
 from bitfleet.aggregator.api.accounts import account_views
 from bitfleet.aggregator.api.bulk_schemas import ChangeAnswer, SetBudget
-from bitfleet.aggregator.budgets.used_days import used_day
 from bitfleet.aggregator.commands.export import _over_limits
 from bitfleet.aggregator.dashboard import energy
 from bitfleet.aggregator.dashboard.virtual_dom import drawn
@@ -20,7 +18,10 @@ from bitfleet.aggregator.health import Kind, Problem, Severity
 from bitfleet.aggregator.health.differences import GRACE_S
 from bitfleet.aggregator.monitoring.home_assistant import state_of
 from bitfleet.aggregator.monitoring.metrics import Metrics
-from bitfleet.aggregator.policy.reasons import Wait, Why
+from bitfleet.aggregator.planner import budgets
+from bitfleet.aggregator.planner.budgets import used_day
+from bitfleet.aggregator.planner.rungs import advice
+from bitfleet.aggregator.planner.waits import Wait, Why
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.protocol.costs.budget import DAY_S, HOUR_S
 from bitfleet.protocol.wire.messages import Telemetry
@@ -50,7 +51,7 @@ def set_budget(ladder: Ladder, typed: float | str) -> ChangeAnswer:
 
 
 def report(ladder: Ladder, used_j: float = 0.0, waiting_j: float = 0.0, seconds: float = HOUR_S, **more: Any) -> None:
-    use = BudgetUse(str(allowance.budget_of(ladder.fleet.device("a"))), used_j, seconds, waiting_j)
+    use = BudgetUse(str(budgets.budget_of(ladder.fleet.device("a"))), used_j, seconds, waiting_j)
     telemetry = Telemetry("idle", "", 0.0, 0, 0, 0, 0.0, budget_use=use, **more)
     ladder.fleet.devices["a"].send(TOPICS.device("a", "tele"), telemetry)
 
@@ -104,13 +105,13 @@ def test_export_warns_of_a_file_over_the_budget_although_the_fleet_raises_no_ala
 def test_measured_waiting_lowers_the_rung_and_its_noise_does_not_raise_it_again(ladder: Ladder) -> None:
     report(ladder, waiting_j=100)
     set_budget(ladder, 600)
-    assert days.spare_j(ladder.fleet.device("a")) == 400
+    assert budgets.spare_j(ladder.fleet.device("a")) == 400
     for waiting_j in (480, 520, 470, 530, 0, 480):
         report(ladder, waiting_j=waiting_j)
         ladder.rest()
     precisions = [offer.precision for offer in ladder.models["a"]]
     assert set(precisions[precisions.index("W4A4") :]) == {"W4A4"}
-    assert days.spare_j(ladder.fleet.device("a")) == 600 - 520 - 40
+    assert budgets.spare_j(ladder.fleet.device("a")) == 600 - 520 - 40
     report(ladder, waiting_j=400)
     assert ladder.fleet.device("a").precision == "W8A8"
 
@@ -302,7 +303,7 @@ def test_a_rung_that_nobody_can_measure_is_an_alarm(ladder: Ladder) -> None:
 
 @pytest.mark.scenario
 def test_a_training_budget_that_is_used_up_is_no_alarm(ladder: Ladder) -> None:
-    fleet_commands.set_training_budget(ladder.fleet.shared, "a", 1e-6)
+    device_changes.set_training_budget(ladder.fleet.shared, "a", 1e-6)
     with ladder.fleet.context.store.transaction() as session:
         session.get_one(Device, "a").train_retry_at = ladder.fleet.clock.wall() + 600
     assert not alarms(ladder)

@@ -7,7 +7,7 @@ from support.fleets.shared_starts import built_once
 from support.fleets.solved_fleet import INPUTS
 
 from bitfleet.aggregator import health
-from bitfleet.aggregator.budgets.downloads import MODELS_SHARE, TRAINED_SHARE, Month, monthly_bytes
+from bitfleet.aggregator.planner.rungs.traffic import MODELS_SHARE, TRAINED_SHARE, Month, monthly_bytes
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.protocol.classifier import sums_patch
 from bitfleet.protocol.costs.budget import DAY_S

@@ -8,16 +8,16 @@ from support.fleets.ladder_fleet import ENERGY_MJ, LADDER, Ladder
 from support.fleets.month import BOARD, OWNERS, RIGHT, Month
 from support.fleets.shared_starts import built_once
 
-from bitfleet.aggregator.allocation import advice
-from bitfleet.aggregator.allocation.options import Common, Member, options_of
-from bitfleet.aggregator.allocation.rungs import expected
-from bitfleet.aggregator.api import device_changes, fleet_commands, queries
+from bitfleet.aggregator.api import device_changes, queries
 from bitfleet.aggregator.api.bulk_schemas import ChangeAnswer, SetBudget
-from bitfleet.aggregator.budgets import round_bits
 from bitfleet.aggregator.commands.export import _over_limits
 from bitfleet.aggregator.config import ConfigError, load
 from bitfleet.aggregator.errors import CommandRefused
-from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.planner.bits import choice
+from bitfleet.aggregator.planner.rungs import advice
+from bitfleet.aggregator.planner.rungs.ladder import expected_accuracies
+from bitfleet.aggregator.planner.rungs.options import Common, Member, options_of
+from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.storage.tables import Energy, Model, Round
 from bitfleet.protocol.costs.limits import Limits
 from bitfleet.protocol.model.rungs import parse_rung
@@ -77,7 +77,7 @@ def test_a_budget_below_idle_says_that_only_sleep_helps(zero: Ladder) -> None:
     (warning,) = answer.warnings
     assert warning.startswith("Idle power alone exceeds the budget of a, with about 14.4 Wh a day")
     with pytest.raises(CommandRefused, match="expected joules a day"):
-        fleet_commands.set_training_budget(zero.fleet.shared, "a", "5Wh")
+        device_changes.set_training_budget(zero.fleet.shared, "a", "5Wh")
 
 
 @pytest.mark.scenario
@@ -136,7 +136,7 @@ def test_a_rung_that_saves_nothing_is_not_made(open_fleet: Opener) -> None:
 
 def test_an_unmeasured_rung_is_too_slow_if_a_smaller_one_was() -> None:
     rungs = tuple(map(parse_rung, ("W8A8", "W8A8@160", "W8A8@96")))
-    common = Common(resnet18_layout(width=0.125, input_shape=(3, 224, 224), classes=4), expected(rungs, {}))
+    common = Common(resnet18_layout(width=0.125, input_shape=(3, 224, 224), classes=4), expected_accuracies(rungs, {}))
     member = Member("a", rungs, 1000, Limits(latency_ms=3.0), latency_ms={"W8A8@96": 4.0})
     assert [member.limits.broken(each.needs) for each in options_of(common, member)] == [("latency",)] * 3
 
@@ -159,7 +159,7 @@ def test_a_device_that_cannot_afford_one_bit_sends_half_a_bit_and_is_merged(open
     round_j = (job.link.down_mj(job.network.parameters) + 0.75 * job.link.up_mj(job.network.parameters // 8)) / 1000
     while not ladder.rung("W8A8").trained:
         spent_j = sum(row.energy_mj for row in ladder.fleet.rows(Energy) if row.device == "b") / 1000
-        fleet_commands.set_training_budget(ladder.fleet.shared, "b", spent_j + round_j)
+        device_changes.set_training_budget(ladder.fleet.shared, "b", spent_j + round_j)
         ladder.fleet.clock.pass_(60)
         ladder.step()
     assert {offer.recipe for offer in ladder.trainings("a")} == {"eden:1"}
@@ -172,5 +172,5 @@ def test_a_device_that_cannot_afford_one_bit_sends_half_a_bit_and_is_merged(open
 )
 def test_bits_fall_only_if_that_pays_for_a_round(left_j: float, bits: tuple[float, float]) -> None:
     job = replace(LADDER, downlink="delta:eden:2")
-    cost = round_bits.RoundCost(training_j=100, reserve_j=12, up_j=5, down_j=3)
-    assert round_bits.best(job, cost, left_j, rounds_left=4) == bits
+    cost = choice.RoundCost(training_j=100, reserve_j=12, up_j=5, down_j=3)
+    assert choice.best(job, cost, left_j, rounds_left=4) == bits

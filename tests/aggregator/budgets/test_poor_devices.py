@@ -9,9 +9,9 @@ from bitfleet.aggregator.api.ladder import ladder_view
 from bitfleet.aggregator.api.words import doing
 from bitfleet.aggregator.dashboard import progress as now_card
 from bitfleet.aggregator.dashboard.virtual_dom import drawn
-from bitfleet.aggregator.ladder.sums.wanted_sums import PACE_S
-from bitfleet.aggregator.ladder.training.schedule import usual_passes
-from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.planner.runs import usual_passes
+from bitfleet.aggregator.planner.waits import Ending
+from bitfleet.aggregator.scheduler.ladder.sums.wanted_sums import PACE_S
 from bitfleet.aggregator.storage.tables import Round
 from bitfleet.protocol.wire.messages import Offer, Telemetry
 from bitfleet.protocol.wire.tasks import ENDS_EARLY, SAVING_ENERGY

@@ -4,9 +4,9 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 
-from bitfleet.aggregator.api import fleet_commands
-from bitfleet.aggregator.ladder.training.training_team import LeftOut
+from bitfleet.aggregator.api import device_changes
 from bitfleet.aggregator.models import card_facts
+from bitfleet.aggregator.planner.trainers.team import LeftOut
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.job_state import stored_tasks
 from bitfleet.export.card import card
@@ -88,9 +88,9 @@ def test_who_stays_out_of_another_rung(open_fleet: Opener, device: dict, why: st
 def test_a_budget_that_is_added_in_mid_run_shortens_the_next_task(open_fleet: Opener) -> None:
     ladder = fleet_of(open_fleet, "m")
     join(ladder, "a", "W8A8", POOR)
-    fleet_commands.set_budget(ladder.fleet.shared, "a", MAINS_J_PER_DAY)
+    device_changes.set_budget(ladder.fleet.shared, "a", MAINS_J_PER_DAY)
     ladder.until_training()
-    fleet_commands.set_budget(ladder.fleet.shared, "a", 8000)
+    device_changes.set_budget(ladder.fleet.shared, "a", 8000)
     ladder.rest()
     assert [offer.most_steps for offer in ladder.trainings("a")] == [15, 3, 3, 3]
     assert merged_into(ladder, "W8A8") == {"a", "m"}

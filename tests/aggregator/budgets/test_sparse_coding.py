@@ -6,7 +6,7 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
-from bitfleet.aggregator.budgets import sparse_coding
+from bitfleet.aggregator.planner.bits import choice
 from bitfleet.aggregator.storage.tables import Round, Update
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.model.architecture import Tensors
@@ -17,7 +17,7 @@ METERED = {"metered_mb_per_month": 10_000.0}
 
 @pytest.fixture(autouse=True)
 def small_networks_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sparse_coding, "LEAST_PARAMETERS", 0)
+    monkeypatch.setattr(choice, "LEAST_PARAMETERS", 0)
 
 
 def fleet_of(open_fleet: Opener, metered: str, others: str, **job) -> Ladder:
@@ -64,7 +64,7 @@ def test_other_fleets_keep_their_coding(open_fleet: Opener, metered: str, job: d
 
 @pytest.mark.scenario
 def test_a_small_network_keeps_one_bit(open_fleet: Opener, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sparse_coding, "LEAST_PARAMETERS", 1 << 20)
+    monkeypatch.setattr(choice, "LEAST_PARAMETERS", 1 << 20)
     ladder = fleet_of(open_fleet, "a", "")
     ladder.until_training()
     assert recipes(ladder, "a") == {"eden:1"}

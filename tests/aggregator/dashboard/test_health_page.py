@@ -12,8 +12,8 @@ from support.fleets.ladder_fleet import Ladder
 from support.fleets.rated_fleet import after_one_round, play
 from support.servers.chromium import chromium
 
-from bitfleet.aggregator.ladder.training.rungs import ROUNDS
 from bitfleet.aggregator.members import joining
+from bitfleet.aggregator.planner.runs import ROUNDS
 
 pytestmark = pytest.mark.processes
 

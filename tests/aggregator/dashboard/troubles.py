@@ -4,8 +4,7 @@ from sqlalchemy import select
 from support.fleets.fleet import Fleet
 from support.inputs.bundles import small_bundle
 
-from bitfleet.aggregator.budgets import training_budget
-from bitfleet.aggregator.ladder import assignment
+from bitfleet.aggregator.scheduler import decisions, training_budget
 from bitfleet.aggregator.storage.tables import (
     Applicant,
     Bundle,
@@ -107,7 +106,7 @@ def cause(fleet: Fleet) -> None:
         training_budget.set_limit(session, "cam-gate-1", 100.0)
         greedy = session.get_one(Device, "greedy")
         greedy.budget_j_per_day = 0.1
-        assignment.assign(session, fleet.context.job, greedy)
+        decisions.assign(session, fleet.context.job, greedy)
         clock = session.get_one(Device, "late-clock")
         clock.telemetry = clock.telemetry | {"clock_ahead_s": -7300.0}
         session.add(Applicant(device="pi-attic", public_key=bytes(32), asked_at=now - 600.0))

@@ -19,7 +19,7 @@ from bitfleet.aggregator.context import HoldOut
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.health import Kind, Severity
 from bitfleet.aggregator.models import ratings
-from bitfleet.aggregator.models.regressions import Rating
+from bitfleet.aggregator.planner.versions.regressions import Rating
 from bitfleet.aggregator.rounds import gate
 from bitfleet.aggregator.rounds.gate import Size
 from bitfleet.aggregator.settings.defaults import NEW_FLEET

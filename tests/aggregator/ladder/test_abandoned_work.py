@@ -6,11 +6,11 @@ import pytest
 from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import Ladder
 
-from bitfleet.aggregator.ladder import requests
-from bitfleet.aggregator.ladder.training import history
 from bitfleet.aggregator.models import calibrating, quantizing
-from bitfleet.aggregator.policy.reasons import Why
-from bitfleet.aggregator.settings.strategies import TOP
+from bitfleet.aggregator.planner.inputs import TOP
+from bitfleet.aggregator.planner.waits import Why
+from bitfleet.aggregator.scheduler.ladder import requests
+from bitfleet.aggregator.scheduler.ladder.training import history
 from bitfleet.protocol.wire.messages import Offer, Telemetry
 
 

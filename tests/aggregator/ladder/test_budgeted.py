@@ -5,11 +5,12 @@ from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.solved_fleet import has, problems
 
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api import device_changes
 from bitfleet.aggregator.health import Kind
-from bitfleet.aggregator.ladder.status import credited, of_rungs
 from bitfleet.aggregator.models import scores
-from bitfleet.aggregator.policy.reasons import Ending, Why
+from bitfleet.aggregator.planner.rungs.standing import credited_accuracies
+from bitfleet.aggregator.planner.waits import Ending, Why
+from bitfleet.aggregator.scheduler.ladder.status import of_rungs
 from bitfleet.aggregator.storage.tables import Model, Round
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
 from bitfleet.protocol.wire.messages import DeclineReason, ModelOffer
@@ -40,7 +41,7 @@ def test_a_training_budget_is_offered_until_the_device_repeats_it(ladder: Ladder
     device = ladder.join_on_budget("a", AT_TOP_J)
     ladder.rest()
     for joules, text in ((0.0, "0 J a day"), (None, ""), (MAINS_J_PER_DAY, "mains")):
-        fleet_commands.set_training_budget(ladder.fleet.shared, "a", joules)
+        device_changes.set_training_budget(ladder.fleet.shared, "a", joules)
         device.say_birth()
         device.say_birth(offered_training_budget=text)
         ladder.fleet.deliver()
@@ -134,7 +135,7 @@ def test_rungs_are_compared_on_the_devices_that_measured_both(ladder: Ladder) ->
         scores.store_for(session, row.backbone, row.scores | {"a": row.scores["a"] | {"right": 30}})
         found = of_rungs(session, ladder.fleet.job)
     assert found["W4A4"].blocked_reason is None
-    assert credited(found) == {"W8A8": 0.9, "W4A4": 0.88}
+    assert credited_accuracies(found) == {"W8A8": 0.9, "W4A4": 0.88}
 
 
 @pytest.mark.scenario

@@ -9,13 +9,13 @@ from support.fleets.shared_starts import built_once
 
 from bitfleet.aggregator.api import fleet_commands
 from bitfleet.aggregator.errors import CommandRefused
-from bitfleet.aggregator.ladder import activity
-from bitfleet.aggregator.ladder.requests import request_rung
-from bitfleet.aggregator.ladder.training.rungs import ROUNDS
 from bitfleet.aggregator.models import calibrating
-from bitfleet.aggregator.policy.reasons import Ending, Why
+from bitfleet.aggregator.planner.runs import ROUNDS
+from bitfleet.aggregator.planner.waits import Ending, Why
+from bitfleet.aggregator.scheduler.ladder import activity
+from bitfleet.aggregator.scheduler.ladder.requests import request_rung
+from bitfleet.aggregator.scheduler.tasks.planning import terms_of
 from bitfleet.aggregator.storage.tables import QuantizedBackbone, Round, RoundCode
-from bitfleet.aggregator.tasks.planning import terms_of
 from bitfleet.export.calibration import refit
 
 RESNET = "resnet18-8:width=0.0625,stem=3x3,input=1x8x8,classes=12"

@@ -16,13 +16,14 @@ from support.inputs.photographs import photographs
 
 from bitfleet.aggregator import config
 from bitfleet.aggregator.api import export_plan
-from bitfleet.aggregator.ladder import freshness, requests, state
-from bitfleet.aggregator.ladder.flips.decisions import Basis, plan_of
-from bitfleet.aggregator.ladder.sums import collected_sums, inputs
 from bitfleet.aggregator.models import scores, versions
 from bitfleet.aggregator.models.export_order import Order
-from bitfleet.aggregator.policy import flips as rule
-from bitfleet.aggregator.policy.freshness import Change
+from bitfleet.aggregator.planner.versions import flips as rule
+from bitfleet.aggregator.planner.versions.freshness import Change
+from bitfleet.aggregator.scheduler import snapshot
+from bitfleet.aggregator.scheduler.ladder import freshness, requests
+from bitfleet.aggregator.scheduler.ladder.flips.decisions import Basis, plan_of
+from bitfleet.aggregator.scheduler.ladder.sums import collected_sums, inputs
 from bitfleet.aggregator.storage.tables import Device, DeviceSums
 from bitfleet.edge.classifier import feature_tasks, flipped_copies
 from bitfleet.edge.classifier.feature_cache import cache_in
@@ -379,7 +380,7 @@ def test_flips_is_the_same_setting_as_turns(start) -> None:
 
 @pytest.mark.scenario
 def test_flips_wait_until_a_device_on_a_budget_has_timed_its_model_and_runs_its_rung(start, monkeypatch) -> None:
-    monkeypatch.setattr(state, "_INSTALLING_S", 3600.0)  # an idle fleet's clock skips a minute
+    monkeypatch.setattr(snapshot, "_INSTALLING_S", 3600.0)  # an idle fleet's clock skips a minute
     fleet = start(precisions=["W8A8", "W8A8@24"])
 
     def asks_for_flips(runs: str = "") -> bool:

@@ -14,11 +14,11 @@ from support.fleets.fleet import JOB, Fleet, Opener
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.solved_fleet import SOLVED, has, joined, ready, round_of
 
-from bitfleet.aggregator import ladder
 from bitfleet.aggregator.api import fleet_commands
 from bitfleet.aggregator.api.client import ClientError
 from bitfleet.aggregator.context import Keep
 from bitfleet.aggregator.models import export_set
+from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.storage import blobs
 from bitfleet.aggregator.storage.tables import Audit, Export, KeyValue, Model
 from bitfleet.common.progress import ignore

@@ -5,7 +5,7 @@ from support.fleets.ladder_fleet import PICTURES, Ladder
 from support.fleets.solved_fleet import has, problems
 
 from bitfleet.aggregator.health import Kind
-from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.storage.tables import Model
 
 pytestmark = pytest.mark.scenario

@@ -7,15 +7,15 @@ from support.fleets.fleet import Fleet, Opener
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.shared_starts import built_once
 
-from bitfleet.aggregator.ladder import assignment
 from bitfleet.aggregator.maintenance import repair
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import backbone
-from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.planner.inputs import TOP
+from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.pretrained import credit
 from bitfleet.aggregator.rounds import new_features
+from bitfleet.aggregator.scheduler import decisions
 from bitfleet.aggregator.settings.stored_jobs import stored_jobs
-from bitfleet.aggregator.settings.strategies import TOP
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.tables import MAIN, DeviceSums, Model, Round, RoundCode, RoundState
 
@@ -106,7 +106,7 @@ def test_a_release_that_fails_leaves_the_old_network_and_is_repeated(ladder: Lad
     begin_move(ladder.fleet)
     ladder.wake("b")
     with monkeypatch.context() as patch:
-        patch.setattr(assignment, "offer_rungs", fill_disk)
+        patch.setattr(decisions, "offer_rungs", fill_disk)
         with pytest.raises(OSError, match="full"):
             ladder.rest()
     if is_killed:

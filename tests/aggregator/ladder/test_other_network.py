@@ -9,7 +9,7 @@ from support.fleets.ladder_fleet import Ladder
 from bitfleet.aggregator import config, devices
 from bitfleet.aggregator.api import device_changes, queries
 from bitfleet.aggregator.api.bulk_schemas import SetBudget
-from bitfleet.aggregator.settings.strategies import TOP
+from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.protocol.model.rungs import LISTED_FAMILIES
 
 

@@ -11,9 +11,9 @@ from support.fleets.solved_fleet import SOLVED, has, joined, problems, ready, ro
 from bitfleet.aggregator import classes, rounds
 from bitfleet.aggregator.api import fleet_commands
 from bitfleet.aggregator.errors import CommandRefused
-from bitfleet.aggregator.ladder.kept_backbones import KEPT_S
 from bitfleet.aggregator.maintenance import repair
 from bitfleet.aggregator.models import exports
+from bitfleet.aggregator.scheduler.ladder.kept_backbones import KEPT_S
 from bitfleet.aggregator.storage.tables import BaseStep, Export, Model
 from bitfleet.protocol.operators import onnx_file
 from bitfleet.protocol.wire.messages import NO_PICTURES

@@ -4,12 +4,12 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
-from bitfleet.aggregator.ladder.requests import request_rung
-from bitfleet.aggregator.ladder.sums.wanted_sums import PACE_S
-from bitfleet.aggregator.ladder.training.rungs import ROUNDS
-from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.planner.runs import ROUNDS
+from bitfleet.aggregator.planner.waits import Why
+from bitfleet.aggregator.scheduler.ladder.requests import request_rung
+from bitfleet.aggregator.scheduler.ladder.sums.wanted_sums import PACE_S
+from bitfleet.aggregator.scheduler.tasks.planning import terms_of
 from bitfleet.aggregator.storage.tables import Round, RoundCode
-from bitfleet.aggregator.tasks.planning import terms_of
 
 pytestmark = pytest.mark.scenario
 

@@ -9,8 +9,8 @@ from support.fleets.fleet import TOPICS, Opener, ScriptedDevice
 from support.fleets.ladder_fleet import Ladder
 
 from bitfleet.aggregator.api import fleet_commands
-from bitfleet.aggregator.ladder.sums.wanted_sums import PACE_S
-from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.planner.waits import Why
+from bitfleet.aggregator.scheduler.ladder.sums.wanted_sums import PACE_S
 from bitfleet.aggregator.storage.disk_space import Space
 from bitfleet.protocol.wire.messages import Decline, DeclineReason, Status, Telemetry
 

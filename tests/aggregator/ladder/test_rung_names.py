@@ -4,7 +4,7 @@ from support.fleets.api_contexts import ADMIN, api_context_of, client_of, is_pro
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import LADDER, Ladder
 
-from bitfleet.aggregator.policy.reasons import Wait, Why
+from bitfleet.aggregator.planner.waits import Wait, Why
 from bitfleet.aggregator.storage.tables import Device
 
 RIGHT = {"W8A8": (100,), "W4A4": (92, 92)}

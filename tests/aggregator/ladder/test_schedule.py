@@ -5,12 +5,12 @@ from sqlalchemy import select
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import LADDER, Ladder
 
-from bitfleet.aggregator.api import fleet_commands, progress
+from bitfleet.aggregator.api import device_changes, fleet_commands, progress
 from bitfleet.aggregator.config import load
-from bitfleet.aggregator.ladder.training.history import recent
-from bitfleet.aggregator.ladder.training.rungs import ROUNDS
-from bitfleet.aggregator.policy.reasons import Ending, Why
+from bitfleet.aggregator.planner.runs import ROUNDS
+from bitfleet.aggregator.planner.waits import Ending, Why
 from bitfleet.aggregator.rounds.summary import summary
+from bitfleet.aggregator.scheduler.ladder.training.history import recent
 from bitfleet.aggregator.storage.tables import Round
 
 LEVEL = {"W8A8": (90, 90)}
@@ -56,7 +56,7 @@ def test_many_pictures_get_more_rounds_and_one_falling_rate(open_fleet: Opener) 
 def test_rounds_get_longer_only_if_every_device_can_afford_that(open_fleet: Opener) -> None:
     ladder = fleet_of(open_fleet, training_passes=1440)
     ladder.until_training()
-    fleet_commands.set_training_budget(ladder.fleet.shared, "a", 120.0)
+    device_changes.set_training_budget(ladder.fleet.shared, "a", 120.0)
     while len(ladder.trainings("b")) < 3:
         ladder.step()
     assert passes(ladder, "a")[::2] == passes(ladder, "b")[::2] == [248, 120]

@@ -4,8 +4,8 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
-from bitfleet.aggregator.ladder import version_state, wanted_scores
 from bitfleet.aggregator.models import scores
+from bitfleet.aggregator.scheduler.ladder import version_state, wanted_scores
 from bitfleet.protocol.classifier.held_out import Score, encode_score
 
 PERFECT = encode_score(Score(100, 100, 25, 50.0))

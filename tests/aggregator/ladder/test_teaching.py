@@ -12,11 +12,11 @@ from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 
 from bitfleet.aggregator import config
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api import device_changes, fleet_commands
 from bitfleet.aggregator.api.ladder import ladder_view
-from bitfleet.aggregator.ladder.sums import teaching
 from bitfleet.aggregator.models import backbone, scores, versions
-from bitfleet.aggregator.storage.tables import TOP_RUNG
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.scheduler.ladder.sums import teaching
 from bitfleet.datasets.class_folders import NEW_PICTURES
 from bitfleet.edge.camera.model import fleet_classifiers
 from bitfleet.edge.classifier.feature_model import FeatureModel
@@ -136,7 +136,7 @@ def test_those_of_a_camera_count_only_if_it_shares_them(school: School, *, is_sh
 @pytest.mark.scenario
 def test_a_device_with_a_budget_is_spared(school: School) -> None:
     school.join("a", unlabelled=UNLABELLED)
-    fleet_commands.set_training_budget(school.fleet.context.fleet, "a", 1000.0)
+    device_changes.set_training_budget(school.fleet.context.fleet, "a", 1000.0)
     assert school.model_labelled() == [0, 0]
 
 

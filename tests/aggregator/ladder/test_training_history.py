@@ -9,11 +9,11 @@ from bitfleet.aggregator.api.round_words import training_facts
 from bitfleet.aggregator.api.timeline import accuracy_by_rung
 from bitfleet.aggregator.dashboard import trainings as card
 from bitfleet.aggregator.dashboard.virtual_dom import drawn
-from bitfleet.aggregator.ladder.sums.wanted_sums import PACE_S
-from bitfleet.aggregator.ladder.training.history import TrainingView, recent
 from bitfleet.aggregator.models import scores
 from bitfleet.aggregator.models.scores import DeviceScore
 from bitfleet.aggregator.models.versions import released
+from bitfleet.aggregator.scheduler.ladder.sums.wanted_sums import PACE_S
+from bitfleet.aggregator.scheduler.ladder.training.history import TrainingView, recent
 from bitfleet.aggregator.storage import training_log
 from bitfleet.aggregator.storage.tables import Round, Update
 from bitfleet.protocol.classifier.held_out import Score

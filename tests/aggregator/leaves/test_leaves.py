@@ -20,13 +20,10 @@ from support.fleets.ladder_fleet import LADDER, Ladder
 from support.fleets.leaf_tree import ROOT, SHARED
 
 from bitfleet.aggregator import classes, health
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api import device_changes, fleet_commands
 from bitfleet.aggregator.config import ConfigError, load
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.health.problem import Kind
-from bitfleet.aggregator.ladder import assignment
-from bitfleet.aggregator.ladder.sums import wanted_sums
-from bitfleet.aggregator.ladder.training.history import recent
 from bitfleet.aggregator.leaves import client, peers, registry
 from bitfleet.aggregator.leaves.exchange import Exchange, ExchangeError
 from bitfleet.aggregator.leaves.messages import JobState, LeafReport, RootRound, RoundTerms, SumNote
@@ -38,9 +35,12 @@ from bitfleet.aggregator.merge import PartialSum
 from bitfleet.aggregator.merge.serialization import to_bytes
 from bitfleet.aggregator.models import deployed, forgotten, scores
 from bitfleet.aggregator.mqtt.presence import GRACE_S
-from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import leaf, stopping
 from bitfleet.aggregator.rounds.paths import leaves
+from bitfleet.aggregator.scheduler import decisions
+from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
+from bitfleet.aggregator.scheduler.ladder.training.history import recent
 from bitfleet.aggregator.server.service import open_service
 from bitfleet.aggregator.settings import shared_job
 from bitfleet.aggregator.settings.job import Job
@@ -224,15 +224,15 @@ def test_the_root_makes_a_rung_that_is_fixed_at_a_leaf_but_only_a_listed_one(tre
     grown.answer = ladder.answer
     ladder.join("a", precisions=("W8A8", "W4A8", "W4A4"))
     with pytest.raises(CommandRefused, match="behind a leaf"):
-        fleet_commands.set_rung(north.shared, "a", "W4A8")
-    fleet_commands.set_rung(north.shared, "a", "W4A4")
+        device_changes.set_rung(north.shared, "a", "W4A8")
+    device_changes.set_rung(north.shared, "a", "W4A4")
     grown.until(lambda: north.device("a").precision == "W4A4")
 
     with north.context.store.transaction() as session:
         session.get_one(Device, "a").fixed_rung = "W4A8"  # as if it had been listed
     leaf.note_settings(north.context)
     with north.context.store.transaction() as session:
-        assignment.choose_rungs(session, north.context)
+        decisions.choose_all_again(session, north.context)
     assert (north.device("a").fixed_rung, north.device("a").precision) == ("", "W8A8")
 
 

@@ -8,9 +8,9 @@ from support.fleets.ladder_fleet import Ladder
 from bitfleet.aggregator.api import fleet_commands
 from bitfleet.aggregator.api.rounds import energy_totals, update_bytes, update_counts
 from bitfleet.aggregator.health.reading import last_updates
-from bitfleet.aggregator.ladder.training.rungs import ROUNDS
 from bitfleet.aggregator.maintenance import pruning, retention
-from bitfleet.aggregator.policy.reasons import Why
+from bitfleet.aggregator.planner.runs import ROUNDS
+from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.storage.disk_space import Keep
 from bitfleet.aggregator.storage.tables import Base, Model, Round, Task, TaskState
 from bitfleet.protocol.wire.messages import Offer

@@ -13,8 +13,8 @@ from typer.testing import CliRunner
 from bitfleet.aggregator.config import load
 from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.health import Kind, Severity
-from bitfleet.aggregator.ladder.sums import wanted_sums
 from bitfleet.aggregator.maintenance import repair
+from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
 from bitfleet.aggregator.security import secret_files
 from bitfleet.aggregator.server.service import open_service
 from bitfleet.aggregator.storage import state_dir

@@ -7,7 +7,7 @@ from hashlib import sha256
 import pytest
 from support.fleets.fleet import TOPICS, Fleet, ScriptedDevice
 
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api import device_changes, fleet_commands
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.members import joining
@@ -118,7 +118,7 @@ def test_a_revoked_device_rejoins_with_a_newer_token(fleet: Fleet, approve: str,
     """It keeps its name but may have a new key, as when a board is replaced or its card is rewritten."""
     old = joining.create_token(fleet.shared, uses=9, ttl_s=600.0)
     (a,) = fleet.connected("a")
-    fleet_commands.set_budget(fleet.shared, "a", 40.0)
+    device_changes.set_budget(fleet.shared, "a", 40.0)
     fleet.clock.pass_(1.0)
     fleet_commands.revoke(fleet.shared, "a")
     key = SIGNING if reflashed else a.key

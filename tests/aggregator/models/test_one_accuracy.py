@@ -12,7 +12,7 @@ from support.inputs.foreign_networks import write_network
 
 import bitfleet
 from bitfleet.aggregator import config
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api import device_changes, fleet_commands
 from bitfleet.aggregator.dashboard import device as device_page
 from bitfleet.aggregator.dashboard import models as models_page
 from bitfleet.aggregator.dashboard import overview
@@ -64,7 +64,7 @@ class Fleet:
         self.aggregator = Aggregator(config.load(environment={}, overrides=given))
         self.context = self.aggregator.context
         self.devices = {name: self._join(name) for name in DEVICES}
-        fleet_commands.set_training_budget(self.context.fleet, "cellar", 0.001)
+        device_changes.set_training_budget(self.context.fleet, "cellar", 0.001)
         self.api = api_context_of(self.aggregator)
 
     def _join(self, name: str) -> LoneDevice:
@@ -171,14 +171,14 @@ def test_all_surfaces_agree_through_fine_tuning_a_move_and_test_pictures(fleet: 
     assert after["measured"] < after["pictures"] == 120
     assert fleet.devices["cellar"].assigned()[1].scores["cellar"]["pictures"] == 40, "it has not trained"
     assert f"{before['figure']} → {after['text']}: too few to tell" in run_command(http, "rounds")
-    fleet_commands.set_training_budget(fleet.context.fleet, "cellar", None)
+    device_changes.set_training_budget(fleet.context.fleet, "cellar", None)
     assert "left out of the last fine-tuning of W8A8@32, because its budget" in run_command(http, "explain", "cellar")
     assert "W8A8@32 was fine-tuned without the pictures of cellar." in run_command(http, "status")
     for command in (["status"], ["explain", "attic"], ["explain", "cellar"]):
         assert len(words_outside_tables(run_command(http, *command))) <= MOST_WORDS
 
     fleet.context.job = replace(fleet.context.job, training_share=0.0)
-    fleet_commands.set_budget(fleet.context.fleet, "cellar", 60)
+    device_changes.set_budget(fleet.context.fleet, "cellar", 60)
     fleet.settle()
     assert agreed(fleet, http, "cellar")["version"] > after["version"]
     assert agreed(fleet, http, "attic") == after

@@ -13,11 +13,11 @@ from support.fleets.api_contexts import api_context_of, served
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
-from bitfleet.aggregator.ladder.sums import wanted_sums
-from bitfleet.aggregator.ladder.training.training_base import FIRST
 from bitfleet.aggregator.models.trainable import trainable
 from bitfleet.aggregator.models.weight_prediction import Source
-from bitfleet.aggregator.policy.reasons import Ending
+from bitfleet.aggregator.planner.waits import Ending
+from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
+from bitfleet.aggregator.scheduler.ladder.training.training_base import FIRST
 from bitfleet.aggregator.storage.tables import BaseStep, DeviceSums, Round
 from bitfleet.edge.connection.downloads import BaseModels, Broadcasts, Downloads
 from bitfleet.edge.storage.weight_sources import weight_sources

@@ -4,8 +4,14 @@ from dataclasses import replace
 
 import pytest
 
-from bitfleet.aggregator.policy.accuracy import Basis, Result, best_of, estimate, on_test_pictures
-from bitfleet.aggregator.policy.pairing import pair_results
+from bitfleet.aggregator.planner.versions.accuracy import (
+    Basis,
+    Result,
+    best_of,
+    estimate,
+    on_test_pictures,
+    pair_results,
+)
 from bitfleet.protocol.classifier import grouping as grouping_module
 from bitfleet.protocol.classifier.accuracy import Claim
 from bitfleet.protocol.classifier.change import Change, judge_change

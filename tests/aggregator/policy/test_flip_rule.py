@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from bitfleet.aggregator.policy.flips import Decision, allowed, helpful
+from bitfleet.aggregator.planner.versions.flips import Decision, allowed, helpful
 from bitfleet.protocol.classifier import flip_probe
 from bitfleet.protocol.classifier.flips import Turn
 

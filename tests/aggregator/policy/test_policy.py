@@ -1,24 +1,25 @@
-"""The decisions of `aggregator.policy`, from snapshots written by hand."""
+"""The decisions of `aggregator.-`, from snapshots written by hand."""
 
 from dataclasses import replace
 
 import pytest
 
-from bitfleet.aggregator.policy import training
-from bitfleet.aggregator.policy.actions import MakeRung, Measure, Merge, Solve, Train, TurnPictures
-from bitfleet.aggregator.policy.candidates import ENOUGH_DEVICES, PATIENCE_S, Judgement, judge
-from bitfleet.aggregator.policy.coverage import MissingData, covers, gap_of
-from bitfleet.aggregator.policy.pretrained import next_action, reasons
-from bitfleet.aggregator.policy.reasons import LEAF, Wait, Why
-from bitfleet.aggregator.policy.snapshot import (
-    Comparison,
-    PausedRound,
-    RungState,
-    Snapshot,
-    Trainers,
-    Training,
-    Version,
+from bitfleet.aggregator.planner import next_work
+from bitfleet.aggregator.planner.next_work import (
+    MakeRung,
+    Measure,
+    Merge,
+    Solve,
+    Train,
+    TurnPictures,
+    next_action,
+    reasons,
 )
+from bitfleet.aggregator.planner.runs import LastRun
+from bitfleet.aggregator.planner.snapshot import PausedRound, RungState, Snapshot, Trainers, Version
+from bitfleet.aggregator.planner.versions.candidates import ENOUGH_DEVICES, PATIENCE_S, Comparison, Judgement, judge
+from bitfleet.aggregator.planner.versions.coverage import MissingData, covers, gap_of
+from bitfleet.aggregator.planner.waits import LEAF, Wait, Why
 from bitfleet.protocol.classifier.held_out import Score
 
 pytestmark = pytest.mark.quick
@@ -62,16 +63,16 @@ def with_released(**changes):
         (Why.QUEUED, replace(FLEET, is_quantizing=True)),
         (Why.NO_ERRORS, with_released(score=Score(pictures=100, right=100, held_back=25))),
         (Why.TOO_FEW_PICTURES, with_released(score=Score(pictures=28, right=20, held_back=7))),
-        (Why.UP_TO_DATE, with_top(last_training=Training(81, 2, took_s=10, age_s=1000))),
-        (Why.RESTING, with_top(last_training=Training(80, 2, took_s=10, age_s=89))),
+        (Why.UP_TO_DATE, with_top(last_training=LastRun(81, 2, took_s=10, age_s=1000))),
+        (Why.RESTING, with_top(last_training=LastRun(80, 2, took_s=10, age_s=89))),
         (Why.GONE_DEVICES, replace(FLEET, gone=MissingData(classes=("cat",)))),
-        (Why.TOO_MANY_FAILURES, replace(FLEET, failures=["late"] * training.MOST_FAILURES)),
+        (Why.TOO_MANY_FAILURES, replace(FLEET, failures=["late"] * next_work.MOST_FAILURES)),
         (Why.JUST_FAILED, with_released(just_failed=True)),
         (Why.NO_TRAINER, replace(FLEET, least_trainers=2)),
     ],
 )
 def test_each_obstacle_to_training_has_its_reason(why, fleet):
-    assert training.next_round(fleet, fleet.top).why is why
+    assert next_work.next_round(fleet, fleet.top).why is why
     if why not in {
         Why.NOT_MEASURED,
         Why.BEING_TRIED,
@@ -83,7 +84,7 @@ def test_each_obstacle_to_training_has_its_reason(why, fleet):
 def test_the_top_rung_is_trained_without_errors_for_a_requested_rung_that_shares_its_training():
     top = with_released(score=Score(pictures=100, right=100, held_back=25)).top
     lower = RungState("int4", top.released, shares_training=True, is_training_requested=True)
-    assert training.next_round(replace(FLEET, rungs=[lower, top]), top) == Train("int8", 5)
+    assert next_work.next_round(replace(FLEET, rungs=[lower, top]), top) == Train("int8", 5)
 
 
 def test_each_rung_keeps_its_own_reason_while_another_is_trained():
@@ -96,15 +97,15 @@ def test_each_rung_keeps_its_own_reason_while_another_is_trained():
     ("fleet", "action"),
     [
         (FLEET, Train("int8", 5)),
-        (with_top(last_training=Training(80, 2, took_s=10, age_s=91)), Train("int8", 5)),
-        (with_top(last_training=Training(100, 1, took_s=10, age_s=91)), Train("int8", 5)),
+        (with_top(last_training=LastRun(80, 2, took_s=10, age_s=91)), Train("int8", 5)),
+        (with_top(last_training=LastRun(100, 1, took_s=10, age_s=91)), Train("int8", 5)),
         (with_top(candidate=Version(6, is_in_training=True)), Train("int8", 6)),
         (replace(FLEET, paused=PausedRound("int8", 4)), Train("int8", 4)),
         (replace(FLEET, paused=PausedRound("int8", 4, updates=1)), Merge("int8", 4)),
     ],
 )
 def test_training_begins_and_goes_on(fleet, action):
-    assert training.next_round(fleet, fleet.top) == action
+    assert next_work.next_round(fleet, fleet.top) == action
 
 
 def test_endless_labels_and_training_take_turns():

@@ -3,14 +3,14 @@
 from dataclasses import replace
 from inspect import getdoc
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from bitfleet.aggregator.policy.actions import Train
-from bitfleet.aggregator.policy.reasons import Wait, Why
-from bitfleet.aggregator.policy.runs import Kind, Result, Run, next_run, rate_factor
-from bitfleet.aggregator.policy.snapshot import RungState, Snapshot, Trainers, Training, Version
-from bitfleet.aggregator.policy.training import awaits_teacher, next_round
+from bitfleet.aggregator.planner.next_work import Train, awaits_teacher, next_round
+from bitfleet.aggregator.planner.runs import RETRY_S, Kind, LastRun, Outset, Run, next_run, plan_second_run, rate_factor
+from bitfleet.aggregator.planner.snapshot import RungState, Snapshot, Trainers, Version
+from bitfleet.aggregator.planner.waits import Wait, Why
 from bitfleet.protocol.classifier.held_out import Score
 
 pytestmark = pytest.mark.quick
@@ -22,24 +22,59 @@ SECOND = Run(Kind.SECOND, plans_second=False)
 REPEAT = Run(Kind.REPEAT, plans_second=False)
 
 
+OUTDATED = [{"pictures": 80}, {"classes": 1}, {"is_refitted": True}]
+DIVERGED = {"has_diverged": True}
+REJECTED = {}
+RELEASED = {"is_released": True}
+GAINED = RELEASED | {"has_gained": True}
+METERED = {"has_metered_links": True}
+
+
 @pytest.mark.parametrize(
-    ("last", "result", "expected"),
+    ("last", "facts", "expected"),
     [
-        *((last, Result.OUTDATED, FIRST) for last in (Run(rate_share=1 / 9), ALONE, SECOND, REPEAT)),
-        (FIRST, Result.DIVERGED, Run(rate_share=1 / 3)),
-        (Run(rate_share=1 / 3), Result.DIVERGED, Run(rate_share=1 / 9)),
-        (Run(rate_share=1 / 9), Result.DIVERGED, None),
-        (FIRST, Result.RELEASED, SECOND),
-        (FIRST, Result.GAINED, SECOND),
-        (Run(rate_share=1 / 3), Result.RELEASED, replace(SECOND, rate_share=1 / 3)),
-        (ALONE, Result.GAINED, REPEAT),
-        (ALONE, Result.RELEASED, None),
-        (FIRST, Result.FINAL, None),
-        *((last, result, None) for last in (SECOND, REPEAT) for result in Result if result is not Result.OUTDATED),
+        *((last, facts, FIRST) for last in (Run(rate_share=1 / 9), ALONE, SECOND, REPEAT) for facts in OUTDATED),
+        (FIRST, DIVERGED, Run(rate_share=1 / 3)),
+        (Run(rate_share=1 / 3), DIVERGED, Run(rate_share=1 / 9)),
+        (Run(rate_share=1 / 9), DIVERGED, None),
+        (FIRST, RELEASED, SECOND),
+        (FIRST, GAINED, SECOND),
+        (Run(rate_share=1 / 3), RELEASED, replace(SECOND, rate_share=1 / 3)),
+        (ALONE, GAINED, REPEAT),
+        (ALONE, RELEASED, None),
+        (FIRST, GAINED | METERED, REPEAT),
+        (FIRST, RELEASED | METERED, None),
+        (FIRST, REJECTED, None),
+        (FIRST, GAINED | {"is_in_use": False}, None),
+        (FIRST, GAINED | {"has_fixed_length": True}, None),
+        *((last, facts, None) for last in (SECOND, REPEAT) for facts in (DIVERGED, REJECTED, RELEASED, GAINED)),
     ],
 )
-def test_the_next_run(last: Run, result: Result, expected: Run | None) -> None:
-    assert next_run(last, result) == expected
+def test_the_next_run(last: Run, facts: dict, expected: Run | None) -> None:
+    assert next_run(replace(CURRENT, run=last, **facts), 100, 2) == expected
+
+
+def test_only_a_useless_rung_is_tried_again_after_a_day() -> None:
+    rejected = replace(CURRENT, age_s=RETRY_S)
+    assert next_run(rejected, 100, 2) is None
+    assert next_run(rejected, 100, 2, is_useless=True) == FIRST
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({}, FIRST),
+        ({"short_of_credit": lambda _: {"a"}}, FIRST),
+        ({"short_of_credit": lambda _: {"a", "b"}}, ALONE),
+        ({"at_leaves": 1}, ALONE),
+        ({"is_derived": True}, ALONE),
+        ({"has_metered_links": True}, ALONE),
+    ],
+)
+def test_a_first_run_plans_a_second(changes: dict, expected: Run) -> None:
+    job = SimpleNamespace(passes_per_picture=3, training_passes=2880)
+    outset = Outset(2, 0, is_derived=False, has_metered_links=False, short_of_credit=lambda _: ())
+    assert plan_second_run(job, FIRST, replace(outset, **changes)) == expected
 
 
 def test_only_a_second_run_is_longer_and_must_not_lose() -> None:
@@ -53,7 +88,7 @@ def test_the_manual_prints_the_same_table() -> None:
 
 TRAINED = Version(5, is_trained=True, score=Score(pictures=100, right=80, held_back=25))
 PERFECT = replace(TRAINED, score=Score(pictures=100, right=100, held_back=25))
-CURRENT = Training(100, 2, took_s=10, age_s=1000)
+CURRENT = LastRun(100, 2, took_s=10, age_s=1000)
 OUTGROWN = replace(CURRENT, pictures=80)
 ONE_BIT = RungState("W1A4", TRAINED, last_training=OUTGROWN, teacher="W4A4")
 TEACHER = RungState("W4A4", TRAINED, last_training=OUTGROWN)
@@ -69,7 +104,7 @@ def fleet_of(*rungs: RungState, without_trainers: str = "") -> Snapshot:
     [
         (TEACHER, True),
         (replace(TEACHER, last_training=None), True),
-        (replace(TEACHER, last_training=replace(CURRENT, age_s=1, result=Result.RELEASED)), True),
+        (replace(TEACHER, last_training=replace(CURRENT, age_s=1, is_released=True)), True),
         (replace(TEACHER, last_training=CURRENT, candidate=Version(6)), True),
         (replace(TEACHER, shares_training=True, lacks_shared_layers=True), True),
         (replace(TEACHER, shares_training=True), False),

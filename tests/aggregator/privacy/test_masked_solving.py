@@ -9,10 +9,10 @@ from support.fleets.solved_fleet import SOLVED, has, joined, layer, ready, right
 
 from bitfleet.aggregator.api import fleet_commands, queries
 from bitfleet.aggregator.health import breakdowns
-from bitfleet.aggregator.ladder.sums import wanted_sums
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.rounds import new_features
 from bitfleet.aggregator.rounds.kinds import solve
+from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
 from bitfleet.aggregator.storage.tables import MAIN, DeviceSums, Model, Round, Update
 from bitfleet.protocol.classifier import feature_sums
 from bitfleet.protocol.model import rungs

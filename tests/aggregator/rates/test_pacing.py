@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from support.fleets.fleet import JOB, STRAIGHT, Fleet, Opener
 
-from bitfleet.aggregator.rates.base import from_plain
+from bitfleet.aggregator.planner.bits.policy import from_plain
 from bitfleet.aggregator.rounds import adaptive_rates
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.tables import Pause, Round

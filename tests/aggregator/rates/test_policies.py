@@ -8,12 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from bitfleet.aggregator.rates import policy
-from bitfleet.aggregator.rates.base import BudgetError, PolicyInput, Prices, Spread, Spreads
-from bitfleet.aggregator.rates.budget import DOWN_COUNTS, HEAD_BYTES, expected
-from bitfleet.aggregator.rates.budget import bits_of as bits_of_reach
-from bitfleet.aggregator.rates.uplink import bits_of, by_share, doubled
-from bitfleet.aggregator.settings.downlink import Downlink
+from bitfleet.aggregator.planner.bits.fedaq import DOWN_COUNTS, HEAD_BYTES, expected
+from bitfleet.aggregator.planner.bits.fedaq import bits_of as bits_of_reach
+from bitfleet.aggregator.planner.bits.policy import BudgetError, Downlink, PolicyInput, Prices, Spread, Spreads
+from bitfleet.aggregator.planner.bits.rates import bits_of, by_share, doubled, policy
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.errors import Unsupported
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from bitfleet.aggregator.rates.budget import HIGHEST, LOWEST, Term, real_bits, whole_bits
+from bitfleet.aggregator.planner.bits.fedaq import HIGHEST, LOWEST, Term, real_bits, whole_bits
 
 TERMS = st.lists(st.builds(Term, st.floats(1e-4, 1e4), st.floats(0.1, 10.0)), min_size=1, max_size=4)
 SHARES = st.floats(0.0, 1.2)

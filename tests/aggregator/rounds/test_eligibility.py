@@ -8,16 +8,17 @@ import pytest
 from rich.console import Console
 from support.fleets.fleet import JOB, Fleet, Opener
 
-from bitfleet.aggregator.api import fleet_commands, queries, summaries
+from bitfleet.aggregator.api import device_changes, fleet_commands, queries, summaries
 from bitfleet.aggregator.api.device_schemas import DeviceDetail
 from bitfleet.aggregator.api.words import not_asked
-from bitfleet.aggregator.budgets.training_budget import COST_KNOWN_S, DAY_S, Account
 from bitfleet.aggregator.commands.devices import explanation
 from bitfleet.aggregator.commands.fleet import status_table
+from bitfleet.aggregator.planner.trainers.cost import COST_KNOWN_S, Account
+from bitfleet.aggregator.planner.trainers.eligibility import Exclusion
 from bitfleet.aggregator.rounds import eligibility
-from bitfleet.aggregator.rounds.eligibility import Exclusion
 from bitfleet.aggregator.settings.mains import MAINS_J_PER_DAY
 from bitfleet.aggregator.storage.tables import Energy, Round, Task
+from bitfleet.protocol.costs.budget import DAY_S
 from bitfleet.protocol.wire.messages import Status
 
 
@@ -66,7 +67,7 @@ def test_a_budget_for_inference_keeps_no_device_out_of_rounds(open_fleet: Opener
     fleet = open_fleet(replace(JOB, rounds=6))
     fleet.connected("a", "b")
     fleet.devices["a"].say_birth(budget_j_per_day=1e-6)
-    fleet_commands.set_budget(fleet.shared, "b", 0.0)
+    device_changes.set_budget(fleet.shared, "b", 0.0)
     play(fleet, 6)
     assert asked_by_round(fleet) == dict.fromkeys(range(1, 7), "ab")
     assert excluded(fleet) == {}
@@ -95,12 +96,12 @@ def test_a_device_over_its_training_budget_is_selected_again_when_a_round_fits(o
 def test_the_remedy_is_a_command_that_helps(open_fleet: Opener) -> None:
     fleet = open_fleet(replace(JOB, rounds=9))
     fleet.connected("a", "b")
-    fleet_commands.set_training_budget(fleet.shared, "a", 1e-6)
+    device_changes.set_training_budget(fleet.shared, "a", 1e-6)
     play(fleet, 2)
     assert asked_by_round(fleet) == {1: "ab", 2: "b", 3: "b"}
     command, _, joules = excluded(fleet)["a"].remedy.rpartition(" ")
     assert command == "bitfleet device training-budget a"
-    fleet_commands.set_training_budget(fleet.shared, "a", float(joules))
+    device_changes.set_training_budget(fleet.shared, "a", float(joules))
     assert excluded(fleet) == {}
     play(fleet, 1)
     assert asked_by_round(fleet)[4] == "ab"
@@ -109,13 +110,13 @@ def test_the_remedy_is_a_command_that_helps(open_fleet: Opener) -> None:
 def test_an_operators_training_budget_overrides_the_devices_own(fleet: Fleet) -> None:
     (a,) = fleet.connected("a")
     a.say_birth(training_budget_j_per_day=5.0)
-    fleet_commands.set_training_budget(fleet.shared, "a", 0.0)
+    device_changes.set_training_budget(fleet.shared, "a", 0.0)
     fleet.restart()
     assert excluded(fleet)["a"].reason == "its training budget is 0"
     assert (detail(fleet, "a").training_budget_j_per_day, detail(fleet, "a").stated_training_j_per_day) == (0.0, 5.0)
-    fleet_commands.set_training_budget(fleet.shared, "a", MAINS_J_PER_DAY)
+    device_changes.set_training_budget(fleet.shared, "a", MAINS_J_PER_DAY)
     assert excluded(fleet) == {}
-    fleet_commands.set_training_budget(fleet.shared, "a", None)
+    device_changes.set_training_budget(fleet.shared, "a", None)
     assert detail(fleet, "a").training_budget_j_per_day is None
 
 
@@ -195,7 +196,7 @@ def test_status_explain_log_and_list_say_the_same(open_fleet: Opener, caplog: py
     fleet = open_fleet(replace(JOB, rounds=9))
     fleet.connected("a", "b")
     play(fleet, 1)
-    fleet_commands.set_training_budget(fleet.shared, "a", 0.0)
+    device_changes.set_training_budget(fleet.shared, "a", 0.0)
     caplog.set_level(logging.INFO, "bitfleet.aggregator.rounds.eligibility")
     play(fleet, 3)
     reason, command = "its training budget is 0", "bitfleet device training-budget a mains"
@@ -211,7 +212,7 @@ def test_status_explain_log_and_list_say_the_same(open_fleet: Opener, caplog: py
     assert f"It is not asked to train: {told}" in explained
     assert "It trains everything" not in explained
     assert [row.not_asked and row.not_asked.reason for row in listed] == [reason, None]
-    fleet_commands.set_training_budget(fleet.shared, "a", None)
+    device_changes.set_training_budget(fleet.shared, "a", None)
     play(fleet, 1)
     assert caplog.records[-1].getMessage() == "device a can be asked to train again"
     assert "It trains everything." in printed(explanation(detail(fleet, "a").model_dump(), verbose=True))
@@ -228,7 +229,7 @@ def test_a_training_device_is_not_over_budget_for_its_current_round(open_fleet: 
     fleet = open_fleet(replace(JOB, rounds=9))
     fleet.connected("a", "b")
     play(fleet, 1)
-    fleet_commands.set_training_budget(fleet.shared, "a", 1.2 * cost_j(fleet, "a"))
+    device_changes.set_training_budget(fleet.shared, "a", 1.2 * cost_j(fleet, "a"))
     assert fleet.state() == "collecting"
     assert excluded(fleet) == {}
     for name in "ab":

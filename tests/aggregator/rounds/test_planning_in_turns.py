@@ -5,13 +5,13 @@ from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
 from bitfleet.aggregator import devices, draft, rounds
-from bitfleet.aggregator.budgets import training_budget
-from bitfleet.aggregator.ladder.requests import cancel_rung_request, request_rung
-from bitfleet.aggregator.ladder.training import training_team
 from bitfleet.aggregator.maintenance import retention
 from bitfleet.aggregator.rounds import eligibility
+from bitfleet.aggregator.scheduler import training_budget
+from bitfleet.aggregator.scheduler.ladder.requests import cancel_rung_request, request_rung
+from bitfleet.aggregator.scheduler.tasks import quarantine
+from bitfleet.aggregator.scheduler.trainers import has_enough_among_few
 from bitfleet.aggregator.storage.tables import Device, Round, RoundCode, Task
-from bitfleet.aggregator.tasks import quarantine
 from bitfleet.protocol.model.rungs import parse_rung
 from bitfleet.protocol.wire.messages import Status
 
@@ -111,9 +111,9 @@ def test_the_round_opens_even_if_its_answers_keep_expiring(ladder: Ladder) -> No
 def test_a_few_devices_show_that_an_ample_limit_allows_a_round(
     open_fleet: Opener, monkeypatch: pytest.MonkeyPatch, limit_j: float, is_known: bool
 ) -> None:
-    monkeypatch.setattr(training_team, "_FEW", 2)
+    monkeypatch.setattr("bitfleet.aggregator.scheduler.trainers._FEW", 2)
     ladder = Ladder.of(open_fleet, {"W8A8": (100,)}, "abcd", precisions=(parse_rung("W8A8"),), fleet_j_per_day=limit_j)
     ladder.rest()
     context = ladder.fleet.context
     with context.store.reading() as session:
-        assert training_team.has_enough_among_few(eligibility.fleet_view(session, context, 99), "W8A8") is is_known
+        assert has_enough_among_few(eligibility.fleet_view(session, context, 99), "W8A8") is is_known

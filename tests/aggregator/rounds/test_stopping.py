@@ -6,10 +6,10 @@ from support.fleets.ladder_fleet import ONE_CHUNK, Ladder
 from support.fleets.solved_fleet import problems
 
 from bitfleet.aggregator import rounds
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api import device_changes, fleet_commands
 from bitfleet.aggregator.health.problem import Kind
-from bitfleet.aggregator.policy.reasons import Ending, Why
-from bitfleet.aggregator.policy.training import MOST_FAILURES
+from bitfleet.aggregator.planner.next_work import MOST_FAILURES
+from bitfleet.aggregator.planner.waits import Ending, Why
 from bitfleet.aggregator.rounds.stopping import CHECK_EVERY_S
 from bitfleet.aggregator.storage import history
 from bitfleet.aggregator.storage.tables import MAIN, Round, Update
@@ -70,7 +70,7 @@ def test_a_lower_budget_cancels_only_the_task_of_an_older_agent(open_fleet: Open
     ladder.join_on_budget("b", 1e6)
     offers = training(ladder, is_paused=is_paused)
     for name in offers:
-        fleet_commands.set_training_budget(ladder.fleet.shared, name, 0.0)
+        device_changes.set_training_budget(ladder.fleet.shared, name, 0.0)
     assert is_cancelled(ladder, "a", offers["a"])
     assert not is_cancelled(ladder, "b", offers["b"])
     ladder.wake("a")
@@ -129,7 +129,7 @@ def test_declines_for_energy_are_no_failures_and_a_new_budget_ends_the_pause(ope
         device.decline(training(ladder)["a"], 3600.0, DeclineReason.THROTTLED)
         ladder.rest()
         assert "a has put it off" in ladder.says()
-        fleet_commands.set_budget(ladder.fleet.shared, "a", 2e5 + attempt)
+        device_changes.set_budget(ladder.fleet.shared, "a", 2e5 + attempt)
     assert not has_failed(ladder)
 
 
@@ -149,7 +149,7 @@ def test_a_failed_training_is_a_problem_until_it_is_repeated_even_if_labels_arri
 @pytest.mark.scenario
 def test_the_next_round_is_estimated_from_what_the_last_one_cost(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, RIGHT, "a")
-    fleet_commands.set_training_budget(ladder.fleet.shared, "a", 1500.0)
+    device_changes.set_training_budget(ladder.fleet.shared, "a", 1500.0)
     finish(ladder, "a", training(ladder)["a"], energy_mj=900_000.0)
     ladder.rest()
     assert "about 938 J, and it has 600 J left" in ladder.says()

@@ -7,7 +7,7 @@ from support.fleets.fleet import BIRTH, JOB, Opener
 from support.inputs.service_memory import PI_3_BYTES, ZERO_2_W_BYTES, reported_bytes
 
 from bitfleet.aggregator import devices
-from bitfleet.aggregator.ladder.training import training_team
+from bitfleet.aggregator.planner.trainers import team
 from bitfleet.aggregator.settings.defaults import NEW_FLEET, SOLVED
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.tables import Device
@@ -67,7 +67,7 @@ def test_the_smallest_board_trains_only_the_centres_of_low_rungs(
     settings = {**NEW_FLEET, **SOLVED, "method": method}
     job = Job(architecture=PHOTOGRAPHS, **settings)
     device = board(memory_bytes, ENGINE, TUNE, rungs.CAPABILITY, trained_weights.CAPABILITY)
-    assert tuple(name for name in RESNET_RUNGS if not training_team.why_unable(job, device, name)) == able
+    assert tuple(name for name in RESNET_RUNGS if not team.why_unable(job, device, name)) == able
 
 
 @pytest.mark.parametrize(("method", "too_large"), [("oqfl", 0), ("mqat", 1), ("qat", 2)])
@@ -75,7 +75,7 @@ def test_the_smallest_board_trains_every_rung_of_mobilenet_by_default(method: st
     ladder = tuple(map(rungs.parse_rung, MOBILENET_V2.rungs))
     job = Job(architecture=MOBILENET_V2.imported, precisions=ladder, method=method, classifier="solved", batch=8)
     device = board(ZERO_2_W, ENGINE, TUNE, SHARED, rungs.CAPABILITY)
-    assert tuple(rung for rung in ladder if training_team.why_unable(job, device, str(rung))) == ladder[:too_large]
+    assert tuple(rung for rung in ladder if team.why_unable(job, device, str(rung))) == ladder[:too_large]
 
 
 def test_a_small_board_with_the_engine_is_offered_the_whole_network(open_fleet: Opener) -> None:

@@ -10,7 +10,7 @@ from sqlalchemy import Engine, event, insert, select
 from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 
-from bitfleet.aggregator.budgets import training_budget
+from bitfleet.aggregator.scheduler import training_budget
 from bitfleet.aggregator.storage.job_state import stored_devices
 from bitfleet.aggregator.storage.tables import Base, Device, DeviceSums
 from bitfleet.protocol.classifier.held_out import Score, encode_score

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from sqlalchemy import func, select
 from support.fleets.fleet import JOB, TOPICS, Fleet, Opener, ScriptedDevice
 
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api import device_changes, fleet_commands
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.storage.tables import Outgoing, RefusalCount
@@ -156,13 +156,13 @@ def test_a_new_budget_brings_another_precision_and_its_model(open_fleet: Opener)
     fleet.run()
     a.inbox.clear()
     b.say_birth(precisions=("W8A8",))
-    fleet_commands.set_budget(fleet.shared, "a", 1e-9)
+    device_changes.set_budget(fleet.shared, "a", 1e-9)
     assert fleet.device("a").precision == "W1A8"
     assert fleet.device("a").decision["feasible"] is False
     fleet.run()
     (offer,) = a.take(ModelOffer)
     assert offer.precision == "W1A8"
-    fleet_commands.set_budget(fleet.shared, "a", None)
+    device_changes.set_budget(fleet.shared, "a", None)
     assert fleet.device("a").precision == "W8A8"
 
 
@@ -170,19 +170,19 @@ def test_an_operators_budget_overrides_the_devices_own(fleet: Fleet) -> None:
     (a,) = fleet.connected("a")
     a.say_birth(budget_j_per_day=1e-9)
     assert fleet.device("a").precision == "W1A8"
-    fleet_commands.set_budget(fleet.shared, "a", MAINS_J_PER_DAY)
+    device_changes.set_budget(fleet.shared, "a", MAINS_J_PER_DAY)
     assert fleet.device("a").precision == "W8A8"
 
 
 def test_an_operators_budget_of_zero_is_zero_and_reported_with_the_nearest_that_works(fleet: Fleet) -> None:
     fleet.connected("a")
-    fleet_commands.set_budget(fleet.shared, "a", 0.0)
+    device_changes.set_budget(fleet.shared, "a", 0.0)
     device = fleet.device("a")
     assert (device.precision, device.decision["feasible"]) == ("W1A8", False)
     assert device.reason.startswith("nothing fits its budget of 0 J a day")
     smallest = device.decision["smallest_j_per_day"]
     assert smallest > 0
-    fleet_commands.set_budget(fleet.shared, "a", smallest)
+    device_changes.set_budget(fleet.shared, "a", smallest)
     assert fleet.device("a").decision["feasible"] is True
 
 
@@ -190,19 +190,19 @@ def test_an_operators_budget_of_zero_is_zero_and_reported_with_the_nearest_that_
 def test_an_invalid_budget_is_rejected(fleet: Fleet, joules: float) -> None:
     fleet.connected("a")
     with pytest.raises(CommandRefused, match="budget") as refusal:
-        fleet_commands.set_budget(fleet.shared, "a", joules)
+        device_changes.set_budget(fleet.shared, "a", joules)
     assert refusal.value.fault is Fault.INVALID
 
 
 def test_a_budget_may_be_set_before_the_device_has_introduced_itself(fleet: Fleet) -> None:
     (a,) = fleet.join("a")
-    fleet_commands.set_budget(fleet.shared, "a", 1e-9)
+    device_changes.set_budget(fleet.shared, "a", 1e-9)
     a.connect()
     assert fleet.device("a").precision == "W1A8"
 
 
 @pytest.mark.parametrize(
-    "command", [fleet_commands.revoke, lambda context, device: fleet_commands.set_budget(context, device, 1.0)]
+    "command", [fleet_commands.revoke, lambda context, device: device_changes.set_budget(context, device, 1.0)]
 )
 def test_commands_on_an_unknown_device_name_it(fleet: Fleet, command: Callable[..., None]) -> None:
     with pytest.raises(CommandRefused, match="'ghost'") as refusal:

@@ -7,9 +7,9 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
-from bitfleet.aggregator.budgets import round_bits
 from bitfleet.aggregator.config import ConfigError, load, usual_job
-from bitfleet.aggregator.ladder.training.rungs import ROUNDS
+from bitfleet.aggregator.planner.bits import choice
+from bitfleet.aggregator.planner.runs import ROUNDS
 from bitfleet.aggregator.storage.tables import Pause, Round
 from bitfleet.protocol.model.method import TUNE
 
@@ -87,4 +87,4 @@ def test_fedaq_plans_each_training_by_itself(open_fleet: Opener) -> None:
 
 
 def test_a_budget_must_cover_the_most_bits_that_fedaq_may_choose() -> None:
-    assert round_bits.choices(usual_job({"preset": "fedaq"})) == [(8, 8)]
+    assert choice.choices(usual_job({"preset": "fedaq"})) == [(8, 8)]

@@ -11,13 +11,13 @@ import pytest
 from fleets import postgres
 from sqlalchemy import insert, select, text
 
+from bitfleet.aggregator.scheduler.tasks import offer_of
+from bitfleet.aggregator.scheduler.tasks.planning import terms_of
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.backup import restore
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import JobSession, Store
 from bitfleet.aggregator.storage.tables import MAIN, Audit, Base, Round, RoundCode, Task
-from bitfleet.aggregator.tasks import offer_of
-from bitfleet.aggregator.tasks.planning import terms_of
 from bitfleet.common.files.tar import tarfile
 
 pytestmark = pytest.mark.scenario

@@ -8,8 +8,8 @@ from support.fleets.fleet import JOB, Fleet, Opener, ScriptedDevice
 
 from bitfleet.aggregator.api import queries
 from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.scheduler.tasks import classifier_only
 from bitfleet.aggregator.storage.tables import Export, Update
-from bitfleet.aggregator.tasks import classifier_only
 from bitfleet.protocol.codec.payload import Content, decode
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.model.weights import coded_weight

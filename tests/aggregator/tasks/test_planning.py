@@ -13,8 +13,8 @@ from bitfleet.aggregator.context import HoldOut
 from bitfleet.aggregator.members import joining
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.rounds import eligibility
+from bitfleet.aggregator.scheduler.tasks import planning, view
 from bitfleet.aggregator.storage.tables import Export, Task
-from bitfleet.aggregator.tasks import planning, selection
 from bitfleet.protocol.codec.payload import decode
 from bitfleet.protocol.costs.boards import board_of
 from bitfleet.protocol.model.precision import Precision
@@ -99,7 +99,7 @@ def test_a_device_that_does_not_train_runs_what_others_trained(open_fleet: Opene
 
 
 def test_a_large_fleet_is_sampled_again_each_round(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(selection, "MAX_UPDATES", 3)
+    monkeypatch.setattr(view, "MAX_UPDATES", 3)
     fleet.connected(*"abcdefgh")
     with fleet.context.store.reading() as session:
         occasions = [eligibility.fleet_view(session, fleet.context, number) for number in range(20)]

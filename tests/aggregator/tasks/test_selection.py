@@ -5,9 +5,10 @@ from dataclasses import replace
 import pytest
 from support.fleets.fleet import JOB, Opener
 
+from bitfleet.aggregator.planner.trainers import selection
+from bitfleet.aggregator.planner.trainers.selection import History, choose, deadline_s
+from bitfleet.aggregator.scheduler.tasks import view
 from bitfleet.aggregator.storage.tables import Device
-from bitfleet.aggregator.tasks import selection
-from bitfleet.aggregator.tasks.selection import History, choose, deadline_s
 
 NOBODY_KNOWN: dict[str, History] = {}
 
@@ -72,4 +73,4 @@ def test_a_device_that_drops_out_gets_a_lower_weight(open_fleet: Opener) -> None
     fleet.run()
     with fleet.context.store.reading() as session:
         assert fleet.tasks()[silent] in {"offered", "missed"}
-        assert selection.histories(session, 3).get(silent, selection.NEW).answered == 0
+        assert view.read_histories(session, 3).get(silent, selection.NEW).answered == 0

@@ -12,9 +12,9 @@ import pytest
 from PIL import Image
 from support.inputs.foreign_networks import write_network
 
-from bitfleet.aggregator.ladder.training import schedule
 from bitfleet.aggregator.models import scores
-from bitfleet.aggregator.policy import candidates
+from bitfleet.aggregator.planner import runs
+from bitfleet.aggregator.planner.versions import candidates
 from bitfleet.aggregator.rounds.kinds import tune
 from bitfleet.datasets.captures import DAY_S
 from bitfleet.edge.classifier import feature_tasks
@@ -114,7 +114,7 @@ def test_no_history_validates_a_backbone_with_its_training_pictures(home, tmp_pa
         return evaluate(request, model, features, *rest)
 
     monkeypatch.setattr(tune, "_divergence", lambda *_: "")
-    monkeypatch.setattr(schedule, "LEAST_PASSES", 16)
+    monkeypatch.setattr(runs, "LEAST_PASSES", 16)
     monkeypatch.setattr(session, "_without_held_back", note_training)
     monkeypatch.setattr(feature_tasks, "evaluate", note_validation)
     monkeypatch.setattr(candidates, "outcome_of", lambda _: candidates.Outcome.LEVEL)  # random weights gain by chance

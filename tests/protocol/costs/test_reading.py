@@ -2,7 +2,7 @@
 
 import pytest
 
-from bitfleet.aggregator.storage.records import DeviceInfo
+from bitfleet.aggregator.planner.records import DeviceInfo
 from bitfleet.protocol.wire.messages import FrameCost
 
 pytestmark = pytest.mark.quick

@@ -19,7 +19,7 @@ import pytest
 from support.inputs.methods_with_state import Momentum
 
 import bitfleet
-from bitfleet.aggregator.ladder.training.rungs import ROUNDS
+from bitfleet.aggregator.planner.runs import ROUNDS
 from bitfleet.export.weights import Weights, weights_file
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.initial import initial_tensors

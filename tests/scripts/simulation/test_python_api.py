@@ -17,7 +17,7 @@ from sqlalchemy import select
 import bitfleet
 from bitfleet.aggregator.api.round_figures import result_of
 from bitfleet.aggregator.models import evaluation
-from bitfleet.aggregator.policy import candidates
+from bitfleet.aggregator.planner.versions import candidates
 from bitfleet.aggregator.storage.tables import Round
 from bitfleet.local.steps import Steps
 from bitfleet.samples import load_digits

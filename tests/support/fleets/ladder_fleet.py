@@ -6,14 +6,15 @@ from dataclasses import dataclass, field, replace
 from support.fleets.fleet import ONE_CHUNK, TOPICS, Fleet, Opener, ScriptedDevice
 from support.fleets.solved_fleet import SOLVED, has, joined, ready
 
-from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.api import device_changes
 from bitfleet.aggregator.api.ladder import ladder_view
-from bitfleet.aggregator.ladder.activity import RungActivity, of_rungs
-from bitfleet.aggregator.ladder.sums import wanted_sums
 from bitfleet.aggregator.models.versions import released
-from bitfleet.aggregator.policy.reasons import Wait, Why
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.planner.waits import Wait, Why
 from bitfleet.aggregator.rounds.activity import activity
-from bitfleet.aggregator.storage.tables import TOP_RUNG, Model, Round
+from bitfleet.aggregator.scheduler.ladder.activity import RungActivity, of_rungs
+from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
+from bitfleet.aggregator.storage.tables import Model, Round
 from bitfleet.protocol.classifier.held_out import Score, encode_score
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
 from bitfleet.protocol.model import rungs
@@ -98,8 +99,8 @@ class Ladder:
 
     def budget(self, name: str, j_per_day: float) -> None:
         """Limit a device's answers, but not its training."""
-        fleet_commands.set_training_budget(self.fleet.shared, name, MAINS_J_PER_DAY)
-        fleet_commands.set_budget(self.fleet.shared, name, j_per_day)
+        device_changes.set_training_budget(self.fleet.shared, name, MAINS_J_PER_DAY)
+        device_changes.set_budget(self.fleet.shared, name, j_per_day)
 
     def step(self) -> bool:
         """Let the devices answer what they have been offered. Return whether there was anything."""

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from support.fleets.fleet import TOPICS, Opener, ScriptedDevice
 from support.fleets.ladder_fleet import ENERGY_MJ, PICTURES, Ladder
 
-from bitfleet.aggregator.api import fleet_commands
-from bitfleet.aggregator.budgets.training_cost import PASS_COST
+from bitfleet.aggregator.api import device_changes
+from bitfleet.aggregator.planner.trainers.cost import PASS_COST
 from bitfleet.protocol.costs.boards import idle_watts
 from bitfleet.protocol.costs.budget import Budget
 from bitfleet.protocol.wire.messages import Offer, Telemetry
@@ -59,7 +59,7 @@ class Month(Ladder):
         for name, owner in owners.items():
             camera = {"camera": "http://camera", "inferences_per_day": owner.pictures} if owner.has_camera else {}
             month.join(name, processor=BOARD, **camera)
-            fleet_commands.set_budget(month.fleet.shared, name, Budget.parse(owner.budget).for_api)
+            device_changes.set_budget(month.fleet.shared, name, Budget.parse(owner.budget).for_api)
         month.rest()
         month._pass_hours(24)
         month.days.clear()

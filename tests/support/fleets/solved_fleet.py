@@ -9,9 +9,9 @@ from support.fleets.fleet import JOB, Fleet, ScriptedDevice
 
 from bitfleet.aggregator import classes, health
 from bitfleet.aggregator.health import Kind, Problem
-from bitfleet.aggregator.ladder.sums import wanted_sums
 from bitfleet.aggregator.models import backbone, versions
-from bitfleet.aggregator.settings.strategies import TOP
+from bitfleet.aggregator.planner.inputs import TOP
+from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.local.stand_in import BIRTH
 from bitfleet.protocol.classifier import feature_sums, held_out

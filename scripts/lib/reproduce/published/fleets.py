@@ -8,11 +8,12 @@ from statistics import fmean
 from typing import Any, Final
 
 import bitfleet
-from bitfleet.aggregator.ladder import candidates, requests
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import backbone
-from bitfleet.aggregator.storage.tables import TOP_RUNG, Model, QuantizedBackbone, Round
-from bitfleet.aggregator.tasks import newest_round
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.scheduler.ladder import candidates, requests
+from bitfleet.aggregator.scheduler.tasks import newest_round
+from bitfleet.aggregator.storage.tables import Model, QuantizedBackbone, Round
 from bitfleet.datasets import Dataset
 from bitfleet.local.steps import Steps
 from bitfleet.package import source

@@ -8,10 +8,10 @@ import pytest
 from support.fleets.fleet import ONE_CHUNK, Opener
 from support.fleets.ladder_fleet import LADDER, Ladder
 
-from bitfleet.aggregator.budgets import centres
-from bitfleet.aggregator.ladder.training import training_base
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models.trainable import trainable
+from bitfleet.aggregator.planner.bits import choice
+from bitfleet.aggregator.scheduler.ladder.training import training_base
 from bitfleet.aggregator.settings import shared_job
 from bitfleet.aggregator.settings.presets import PRESETS
 from bitfleet.aggregator.storage.tables import Model, Round
@@ -90,13 +90,13 @@ def test_centres_are_a_seventh_of_the_default_network() -> None:
     ],
 )
 def test_which_rungs_train_only_centres(changes: dict, rung: str, is_constrained: bool, expected: bool) -> None:
-    assert centres.wants_centres(replace(DEFAULT, **changes), rung, is_constrained=is_constrained) == expected
+    assert choice.wants_centres(replace(DEFAULT, **changes), rung, is_constrained=is_constrained) == expected
 
 
 @pytest.mark.parametrize("name", PRESETS)
 def test_presets_train_all_weights(name: str) -> None:
     job = replace(DEFAULT, method=PRESETS[name].pretrained_job["method"])
-    assert not centres.wants_centres(job, "W4A4", is_constrained=True)
+    assert not choice.wants_centres(job, "W4A4", is_constrained=True)
     assert "+all" not in shared_job.to_plain(job)["method"], "older leaves would reject it"
 
 

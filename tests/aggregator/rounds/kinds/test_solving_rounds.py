@@ -10,9 +10,9 @@ from support.fleets.solved_fleet import SOLVED, has, joined, layer, ready, right
 
 from bitfleet.aggregator import classes
 from bitfleet.aggregator.api import fleet_commands
-from bitfleet.aggregator.ladder.forgetting import Forgotten
-from bitfleet.aggregator.ladder.sums import total_sums, wanted_sums
 from bitfleet.aggregator.rounds.kinds import solve
+from bitfleet.aggregator.scheduler.ladder.forgetting import Forgotten
+from bitfleet.aggregator.scheduler.ladder.sums import total_sums, wanted_sums
 from bitfleet.aggregator.storage import uploads
 from bitfleet.aggregator.storage.tables import DeviceSums, Model, Update
 from bitfleet.protocol.model import patch

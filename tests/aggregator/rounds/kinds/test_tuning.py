@@ -6,19 +6,17 @@ from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, LADDER, PICTURES, Ladder
 from support.fleets.solved_fleet import joined, problems
 
-from bitfleet.aggregator.api import fleet_commands, queries
+from bitfleet.aggregator.api import device_changes, fleet_commands, queries
 from bitfleet.aggregator.health import Kind
-from bitfleet.aggregator.ladder.sums import wanted_sums
-from bitfleet.aggregator.ladder.training import training_team
-from bitfleet.aggregator.ladder.training.history import recent
-from bitfleet.aggregator.ladder.training.rungs import ROUNDS
 from bitfleet.aggregator.maintenance import retention
 from bitfleet.aggregator.models.trainable import trainable
 from bitfleet.aggregator.mqtt.presence import GRACE_S
-from bitfleet.aggregator.policy.candidates import Judgement
-from bitfleet.aggregator.policy.reasons import Ending, Why
-from bitfleet.aggregator.policy.snapshot import Comparison
+from bitfleet.aggregator.planner.runs import ROUNDS
+from bitfleet.aggregator.planner.versions.candidates import Comparison, Judgement
+from bitfleet.aggregator.planner.waits import Ending, Why
 from bitfleet.aggregator.rounds.kinds.score import _objection
+from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
+from bitfleet.aggregator.scheduler.ladder.training.history import recent
 from bitfleet.aggregator.settings.mains import MAINS_J_PER_DAY
 from bitfleet.aggregator.storage import uploads
 from bitfleet.aggregator.storage.disk_space import Keep
@@ -105,7 +103,7 @@ def test_fewer_bits_need_no_gain(open_fleet: Opener) -> None:
 def test_one_bit_weights_are_offered_once_mains_devices_have_trained_them(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER | {"W8A8": (90, 80)}, "ab")
     ladder.budget("a", 25)
-    fleet_commands.set_training_budget(ladder.fleet.shared, "a", 1.0)
+    device_changes.set_training_budget(ladder.fleet.shared, "a", 1.0)
     ladder.rest()
     assert ladder.runs("a") == "W1A4"
     assert not ladder.trainings("a")
@@ -126,7 +124,7 @@ def test_a_budget_that_changes_in_mid_round_is_followed(open_fleet: Opener) -> N
 @pytest.mark.scenario
 def test_a_paused_round_that_nobody_needs_does_not_wait_for_its_devices(open_fleet: Opener) -> None:
     ladder = Ladder.of(open_fleet, BETTER | {"W8A8": (100, 100), "W4A4": (96, 99)}, "a")
-    fleet_commands.set_training_budget(ladder.fleet.shared, "a", MAINS_J_PER_DAY)
+    device_changes.set_training_budget(ladder.fleet.shared, "a", MAINS_J_PER_DAY)
     ladder.budget("a", 60)
     ladder.until_training()
     ladder.fleet.run()  # the next round is offered
@@ -400,7 +398,7 @@ def test_preparing_a_network_for_training_does_not_change_its_answers(name: str)
 
 @pytest.mark.scenario
 def test_devices_take_turns_if_a_round_cannot_merge_all(open_fleet: Opener, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(training_team, "MAX_UPDATES", 1)
+    monkeypatch.setattr("bitfleet.aggregator.scheduler.trainers.MAX_UPDATES", 1)
     ladder = Ladder.of(open_fleet, BETTER, "abc")
     ladder.rest()
     assert len(ladder.trainings()) == 4

@@ -1,0 +1,13 @@
+"""Every decision of the aggregator, as pure functions of a snapshot: no database, settings, files or clock.
+
+    what                      where                       entry
+    the next work             `next_work`                 `next_action`, from a `snapshot.Snapshot`
+    a first or second run     `runs`                      `next_run`, `plan_second_run`
+    a round's trainers        `trainers`                  `eligibility.exclusions`, `team.choose_team`
+    their bits                `bits.choice`               `coding_by_budgets`, `choose_rates`
+    each device's rung        `rungs.choice`              `choose_rungs`, from a `RungSnapshot`
+    a version's release       `versions.candidates`       `judge`
+
+`inputs` says what these may read of a job and a device. `budgets` turns a device's budget into the limit for its day.
+`aggregator.scheduler` reads the snapshots, and carries out the decisions.
+"""

@@ -1,0 +1,1 @@
+"""Choose each device's rung. `choice.choose_rungs` is the entry."""

@@ -1,1 +1,0 @@
-"""Decide what a pretrained fleet does next: pure functions from a snapshot to an action, without database or clock."""

@@ -1,0 +1,210 @@
+"""Remove what the fleet has learned from a device, or all of its training.
+
+Feature sums are deleted, and the next classifier is solved without them. Training cannot be subtracted, so its rounds
+are marked as withdrawn. The policy then replaces every rung that descends from one with the pretrained network.
+The versions that it has taught until then are withheld (`aggregator.models.forgotten`).
+"""
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.models import forgotten, scores, stored_accuracy, versions
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.scheduler import ladder
+from bitfleet.aggregator.scheduler.ladder import candidates, few_bits, kept_backbones, next_network, stages
+from bitfleet.aggregator.scheduler.tasks import newest_round
+from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.job_state import (
+    stored_devices,
+    stored_digests,
+    stored_models,
+    stored_rounds,
+    stored_sums,
+    stored_tasks,
+)
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import FINISHED, MAIN, Device, RoundCode
+
+
+@dataclass(frozen=True, slots=True)
+class Forgotten:
+    """What forgetting a device removed, and what remains.
+
+    Attributes:
+        pictures: how many pictures the next version no longer uses.
+        trained_rounds: how many rounds trained a model from scratch with its updates; their effect remains.
+        before: the newest version from before those rounds; None if there is none, or no such round.
+        rungs: those that were trained with its updates, and return to the pretrained network.
+        first_version: the oldest version that it may have taught; None if there is none.
+    """
+
+    pictures: int
+    trained_rounds: int
+    before: int | None
+    rungs: tuple[str, ...] = ()
+    first_version: int | None = None
+
+
+def delete_sums(session: JobSession, context: JobContext, member: Device) -> int:
+    """Delete a device's feature sums in all jobs, and return their pictures."""
+    job = session.job
+    session.enter(None)
+    rows = stored_sums.of_sender(session, member.id)
+    if rows:
+        used_before = stored_digests.of_sums(session)
+        stored_sums.delete_of_sender(session, member.id)
+        unused = used_before - stored_digests.of_sums(session)
+        context.fleet.blobs.remove(digest for digest in unused if digest in context.fleet.blobs)
+        if context.fleet.root is None:
+            _solve_again(session, context.fleet, {row.job for row in rows})
+    session.enter(job)
+    _leave_out(session, member.id)
+    return rows[0].pictures if rows else 0
+
+
+def _solve_again(session: JobSession, fleet: FleetContext, jobs: Collection[str]) -> None:
+    """Outdate all classifiers of these jobs, including any that is being solved."""
+    stored_rounds.withdraw_solving(session, jobs)
+    for name in jobs:
+        entries.SUMS_DELETED_AT.put(session, fleet.clock(), name)
+
+
+def _leave_out(session: JobSession, device: str) -> None:
+    """Delete a device's scores, and stop counting its pictures as missing."""
+    stored_accuracy.forget_device(session, device)
+    for row in (*versions.released(session).values(), *versions.candidates(session)):
+        scores.remove_devices(session, row, [device])
+        if device in row.missing:
+            row.missing = {name: each for name, each in row.missing.items() if name != device}
+
+
+def forget(session: JobSession, context: JobContext, member: Device) -> Forgotten:
+    """Forget a device in every job that it has worked for."""
+    pictures = delete_sums(session, context, member)
+    session.enter(None)
+    jobs = stored_tasks.jobs_with_updates(session, member.id)
+    rungs = list[str]()
+    first_versions = dict[str, int | None]()
+    for job in sorted(jobs):
+        session.enter(job)
+        if versions.current(session).backbone:
+            rungs += _withdraw_updates(session, context.fleet, member.id)
+        first_versions[job] = _withhold_taught(session, context.fleet, member.id)
+    entries.DEVICE_FORGOTTEN_AT.put(session, context.fleet.clock(), member.id)
+    session.enter(context.name)
+    trained = stored_tasks.rounds_that_merged(session, member.id, RoundCode.TRAIN, RoundCode.CALIBRATE, RoundCode.VOTE)
+    before = stored_models.released_before(session, TOP_RUNG, trained[0]) if trained else None
+    return Forgotten(pictures, len(trained), before, tuple(dict.fromkeys(rungs)), first_versions.get(context.name))
+
+
+def _withhold_taught(session: JobSession, fleet: FleetContext, device: str) -> int | None:
+    """Withhold the job's versions that a device has taught since it was last forgotten, and return the first."""
+    first = stored_tasks.first_taught(session, device, entries.DEVICE_FORGOTTEN_AT.get(session, device) or 0.0)
+    if first is None or first > forgotten.newest_version(session):
+        return None
+    _withhold_from(session, fleet, first)
+    return max(first, 1)
+
+
+def _withhold_from(session: JobSession, fleet: FleetContext, first: int) -> None:
+    """Withhold all versions from `first` on. The newest needs a successor even if the sums are as before."""
+    job = session.job or MAIN
+    forgotten.add_spans(session, {forgotten.newest_version(session): first})
+    if fleet.root is None and versions.current(session).backbone:
+        _solve_again(session, fleet, [job])
+    if context := fleet.jobs.get(job):
+        context.tidied_after = -1
+
+
+def _withdraw_updates(session: JobSession, fleet: FleetContext, device: str) -> list[str]:
+    stored_tasks.reject_unmerged(session, device, "its device was forgotten")
+    _leave_out(session, device)
+    _withdraw_masked_round(session, device)
+    return withdraw(session, fleet, stored_tasks.rounds_that_merged(session, device, RoundCode.TUNE))
+
+
+def _withdraw_masked_round(session: JobSession, device: str) -> None:
+    """Masked sums are not stored, so only their open round has them."""
+    current = newest_round(session)
+    if current is None or not current.masks or current.state in FINISHED:
+        return
+    if device in stored_tasks.accepted_digests(session, current.number):
+        current.is_withdrawn = True
+
+
+def reset(session: JobSession, fleet: FleetContext, rung: str | None = None) -> list[str]:
+    """Withdraw the training of one rung or of all, and return the rungs that go back to the pretrained network."""
+    found = withdraw(session, fleet, stored_rounds.tuning_numbers(session, rung))
+    for name in versions.released(session):
+        if rung in {None, name} and name not in found and few_bits.discard_old_rounding(session, name):
+            found.append(name)
+    return found
+
+
+def withdraw(session: JobSession, fleet: FleetContext, numbers: Collection[int]) -> list[str]:
+    """Withdraw training rounds, and drop the candidates that descend from them. Return the rungs that lose layers."""
+    if not numbers:
+        return []
+    kept = [row for row in kept_backbones.kept(session) if not set(numbers).isdisjoint(row.trained_in)]
+    stored_rounds.withdraw_tuning(session, numbers)
+    for row in versions.candidates(session):
+        if ladder.is_withdrawn(session, row):
+            stages.retire(session, version=row.version)
+    affected = [row for row in versions.released(session).values() if not set(numbers).isdisjoint(row.trained_in)]
+    in_use = stored_devices.run_or_wanted(session) | ladder.wanted_at_leaves(fleet, session.job or MAIN)
+    for row in affected:
+        few_bits.discard_old_rounding(session, row.rung)
+        if row.is_top and (of_move := next_network.candidate(session)):  # forgetting comes first
+            stages.retire(session, version=of_move.version)
+        if not row.is_top and row.rung not in in_use:
+            scores.store_for(session, row.backbone, {})  # so that no device moves there before it is replaced
+    candidates.forget_others(session)
+    return list(dict.fromkeys(row.rung for row in (*affected, *kept)))
+
+
+def follow_leaves(context: JobContext) -> None:
+    """On a root, forget what the leaves have forgotten."""
+    _withdraw_like_leaves(context)
+    _withhold_like_leaves(context)
+
+
+def _withhold_like_leaves(context: JobContext) -> None:
+    """Only an online leaf counts, since the next version must get its new total."""
+    reported = {name: dict(each.forgotten) for name, each in context.leaf_ladders().items() if each.forgotten}
+    if not reported:
+        return
+    with context.store.reading() as session:
+        known = entries.FORGOTTEN_AT_LEAVES.get(session) or {}
+    new = [first for name, own in reported.items() for _, first in own.items() - known.get(name, {}).items()]
+    if new:
+        with context.store.transaction() as session:
+            _withhold_from(session, context.fleet, min(new))
+            entries.FORGOTTEN_AT_LEAVES.put(session, known | reported)
+
+
+def follow_root(context: JobContext, reported: Sequence[tuple[int, int]]) -> None:
+    """On a leaf, withhold the versions that its root withholds."""
+    if not reported:
+        return
+    with context.store.reading() as session:
+        known = entries.FORGOTTEN_AT_ROOT.get(session) or {}
+    found = forgotten.united(known, dict(reported))
+    if found != known:
+        with context.store.transaction() as session:
+            entries.FORGOTTEN_AT_ROOT.put(session, found)
+        context.tidied_after = -1
+
+
+def _withdraw_like_leaves(context: JobContext) -> None:
+    """Withdraw the rounds that have merged, or would merge, what a leaf has withdrawn."""
+    ladders = context.leaf_ladders(online=False)
+    numbers = set[int]()
+    with context.store.reading() as session:
+        for leaf, reported in ((name, each.withdrawn) for name, each in ladders.items() if each.withdrawn):
+            sums = stored_tasks.leaf_sums(session, tuple(reported))
+            numbers.update(row.merged or row.round for row in sums if row.leaf == leaf and row.digest)
+        numbers -= stored_rounds.withdrawn_tuning(session) if numbers else set()
+    if numbers:
+        with context.store.transaction() as session:
+            withdraw(session, context.fleet, numbers)

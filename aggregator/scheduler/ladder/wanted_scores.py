@@ -1,0 +1,135 @@
+"""Which scores a version lacks, and who can measure them."""
+
+from contextlib import suppress
+from typing import Final
+
+from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.leaves.peers import AWAY_S
+from bitfleet.aggregator.models import scores, stored_accuracy, versions
+from bitfleet.aggregator.models.scores import DeviceScore
+from bitfleet.aggregator.scheduler.ladder import version_state
+from bitfleet.aggregator.scheduler.ladder.sums import budgeted, wanted_sums
+from bitfleet.aggregator.scheduler.tasks.view import FleetView
+from bitfleet.aggregator.storage.job_state import stored_devices, stored_tasks
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import Device, DeviceSums, Model
+from bitfleet.protocol.classifier import held_out
+from bitfleet.protocol.classifier.grouping import Grouping, class_bits
+from bitfleet.protocol.errors import RemoteProtocolError
+
+EVALUATION_S: Final = 60.0
+"""How long after a release the devices that run the version are not asked, because they evaluate it anyway."""
+
+
+def waiting_for_energy(view: FleetView, model: Model) -> set[str]:
+    """Name the devices that have yet to measure a version, and do so when they have the energy."""
+    unscored = budgeted.without_energy(view.session) - _have_measured(view.session, model)
+    if not (unscored and model.held_out):
+        return set()
+    expected = version_state.expected_to_score(view.session, view.context, model)
+    return budgeted.waiting_to_score(view.session, model, unscored & expected)
+
+
+def can_measure(view: FleetView, model: Model) -> bool:
+    """Whether a round would bring more scores for a version."""
+    if not model.held_out or model.held_out in view.context.fleet.blobs.damaged:
+        return False
+    if _has_late_scores(view, model):
+        return True
+    if not room_for(view.session, view.context, model):
+        return False
+    able = version_state.able_to_score(view.session, model)
+    return bool(leaves_for(view, model) or view.first(1, _to_ask(view, model, able)))
+
+
+def scorers_at_leaf(view: FleetView, model: Model, able: set[str]) -> int:
+    """Count the devices that a leaf could ask, or 1 for scores that it has not submitted."""
+    if not model.held_out:
+        return 0
+    return len(_to_ask(view, model, able)) or int(_has_late_scores(view, model))
+
+
+def leaves_for(view: FleetView, model: Model) -> dict[str, int]:
+    """Return the leaves that can add scores. A report on the version before it, or from before a round, is stale."""
+    parts = view.context.leaf_backbones(model.backbone)
+    able = {name: part.scorers for name, part in parts.items() if part.version == model.version}
+    if not any(able.values()) or wanted_sums.awaits_reports(view.context, model):
+        return {}
+    since = view.context.fleet.clock() - AWAY_S
+    answered = {row.leaf for row in stored_tasks.leaf_scores(view.session, model.version) if row.received_at > since}
+    return {name: count for name, count in able.items() if count and name not in answered}
+
+
+def scorers(view: FleetView, model: Model) -> list[Device]:
+    """Select devices whose sums the classifier was solved from, first those that have measured its rung before."""
+    session = view.session
+    room = room_for(session, view.context, model)
+    due = _to_ask(view, model, version_state.able_to_score(session, model))
+    in_use = versions.released(session).get(model.rung, model)
+    usual = due & scores.of_backbone(session, in_use.backbone).keys()
+    selected = view.first(room, usual)
+    return selected + view.first(room - len(selected), due - usual)
+
+
+def room_for(session: JobSession, context: JobContext, model: Model) -> int:
+    return max(0, scores.MOST_DEVICES - len(_have_measured(session, model) | evaluating(session, context, model)))
+
+
+def _have_measured(session: JobSession, model: Model) -> set[str]:
+    """Name the devices that have measured this very version, on the pictures that they have now."""
+    last = scores.of_backbone(session, model.backbone)
+    names = {device for device, measured in last.items() if measured.version == model.version}
+    states = stored_devices.evaluation_states(session, frozenset(last)) if names else ()
+    return names - {state.id for state in states if not last[state.id].may_be_of(state.source)}
+
+
+def evaluating(session: JobSession, context: JobContext, model: Model) -> set[str]:
+    """Name the devices that are about to send a new version's score unasked, as they did for the last one."""
+    if not (model.released and 0 <= context.fleet.clock() - model.made_at < EVALUATION_S):
+        return set()
+    last = scores.of_backbone(session, model.backbone)
+    names = {device for device, measured in last.items() if measured.is_unasked and measured.version < model.version}
+    states = stored_devices.evaluation_states(session, frozenset(last)) if names else ()
+    names &= {state.id for state in states if state.precision == model.rung and state.rated != model.held_out}
+    return names and names & stored_devices.online_members(session).keys()
+
+
+def take_from_birth(session: JobSession, context: JobContext, device: Device) -> None:
+    """Renew a device's score from its evaluation of the installed model. A leaf only copies its root's scores."""
+    info = device.info
+    if not info.score or device.quarantined or context.fleet.root is not None:
+        return
+    model = session.once(versions.released).get(device.precision)
+    if model is None or model.held_out != info.rated or device.id not in scores.stored_for(session, model.backbone):
+        return
+    with suppress(RemoteProtocolError):  # a round asks for it instead
+        score = held_out.decode_score(bytes.fromhex(info.score))
+        sums = session.get(DeviceSums, (device.id, "", model.backbone))
+        last = scores.stored_for(session, model.backbone)[device.id]
+        omits_folds = model.trained and score.pictures == score.held_back and last["pictures"] > last["held_back"]
+        if score.pictures <= info.samples and sums is not None and not (sums.doubt or omits_folds):
+            classes = class_bits(answer.label for answer in info.answers)
+            grouping = Grouping(info.held_back, info.groups, classes) if classes or not score.pictures else None
+            measured = DeviceScore(
+                score, model.version, info.source, info.validation_accuracy, is_unasked=True, grouping=grouping
+            )
+            before = model.scores.get(device.id)
+            stored_accuracy.record_scores(session, model.backbone, {device.id: measured})
+            context.has_new_scores |= model.scores[device.id] != before
+
+
+def _to_ask(view: FleetView, model: Model, able: set[str]) -> set[str]:
+    """Name those that are `able` and online, and have neither measured this version nor just been asked."""
+    due = able - _have_measured(view.session, model) - evaluating(view.session, view.context, model)
+    if not due:
+        return due
+    if not model.on_trial:  # all devices measure a new backbone once, while they have its features
+        due -= budgeted.spared_scores(view.session, view.context, model, able)
+    due -= budgeted.waiting_to_score(view.session, model, due)
+    since = view.context.fleet.clock() - wanted_sums.WAIT_S
+    asked = (task for task in stored_tasks.open_tasks(view.session) if task.scored_backbone == model.backbone)
+    return (due & view.names_there) - {task.device for task in asked if task.offered_at > since}
+
+
+def _has_late_scores(view: FleetView, model: Model) -> bool:
+    return any(backbone == model.backbone for backbone, _ in stored_tasks.late_scores(view.session))
