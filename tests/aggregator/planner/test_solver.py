@@ -10,7 +10,7 @@ from bitfleet.aggregator.planner.solver import milp
 
 PRINTS = """
 import ctypes
-from bitfleet.aggregator.allocation import solver
+from bitfleet.aggregator.planner import solver
 with solver._notes_to_stderr():
     ctypes.CDLL(None).puts(b"a note of HiGHS")
 print("[1, 2]")

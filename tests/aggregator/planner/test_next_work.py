@@ -1,4 +1,4 @@
-"""The decisions of `aggregator.-`, from snapshots written by hand."""
+"""The decisions of `aggregator.planner.next_work`, from snapshots written by hand."""
 
 from dataclasses import replace
 
