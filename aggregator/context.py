@@ -276,8 +276,8 @@ class JobContext:
         tidied_after: the round after which this process last removed old files; `pruned_s`, when old rows.
         paced_until: the wall-clock time at which the next pause between two versions ends.
         training_checked_s: when `aggregator.rounds.stopping` has last looked at the training.
-        waits: why work on the ladder could not go on when the policy was last asked.
-        reasons: the main reason of each rung, from when the policy was last asked between rounds.
+        waits: why work on the ladder could not go on when the planner was last asked.
+        reasons: the main reason of each rung, from when the planner was last asked between rounds.
         trains_for_devices: false if only requested rungs are trained, because the devices just lend their pictures.
         differences: what is not as it should be (`aggregator.health.differences`).
     """

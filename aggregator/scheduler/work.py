@@ -1,4 +1,4 @@
-"""Ask the policy what a pretrained fleet does next, and turn its answer into a round."""
+"""Ask the planner what a pretrained fleet does next, and turn its answer into a round."""
 
 from functools import partial
 from typing import Final, NamedTuple, Self, assert_never
@@ -36,7 +36,7 @@ _MAKERS: Final = {
 
 
 class _Standing(NamedTuple):
-    """The versions and the paused round that an action may refer to. The policy is asked again if they change."""
+    """The versions and the paused round that an action may refer to. The planner is asked again if they change."""
 
     versions: tuple[int, ...]
     paused: int | None

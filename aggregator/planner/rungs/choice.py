@@ -281,7 +281,7 @@ def _first(case: _Case) -> Option | None:
 
 
 class Program:
-    """The options with the highest expected accuracy of the whole fleet (`program`)."""
+    """The options with the highest expected accuracy of the whole fleet (`aggregator.planner.solver`)."""
 
     def choose(self, common: Common, members: Sequence[Member]) -> list[Decision]:
         cases = [_Case.of(common, member) for member in members]

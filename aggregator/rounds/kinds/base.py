@@ -141,7 +141,7 @@ class RoundKind(ABC):
     # --- opening ---
 
     def due(self, view: FleetView) -> Iterator[Due]:  # noqa: ARG002
-        """Yield what is due, the most urgent first. On a ladder, `aggregator.-` decides instead."""
+        """Yield what is due, the most urgent first. On a ladder, the planner decides instead."""
         return iter(())
 
     @abstractmethod

@@ -1,4 +1,4 @@
-"""The ladder of a job with a solved classifier: the stages of its rungs, its queries, and the policy's work.
+"""The ladder of a job with a solved classifier: the stages of its rungs, and its queries.
 
 Each version is a model of one rung, with its own backbone and classifier. The top rung is the job's main model
 (`versions.current`). A lower one is made when a device needs it or it is requested, and is released once measured.

@@ -1,7 +1,7 @@
 """Remove what the fleet has learned from a device, or all of its training.
 
 Feature sums are deleted, and the next classifier is solved without them. Training cannot be subtracted, so its rounds
-are marked as withdrawn. The policy then replaces every rung that descends from one with the pretrained network.
+are marked as withdrawn. The planner then replaces every rung that descends from one with the pretrained network.
 The versions that it has taught until then are withheld (`aggregator.models.forgotten`).
 """
 

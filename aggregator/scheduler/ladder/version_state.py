@@ -1,4 +1,4 @@
-"""Read what the policy needs to judge a candidate. It is checked again before a candidate is released."""
+"""Read what the planner needs to judge a candidate. It is checked again before a candidate is released."""
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import scores, versions

@@ -44,7 +44,7 @@ class FleetView:
     _answers: dict[Hashable, Any] = field(default_factory=dict, init=False)
 
     def once(self, question: Callable[["FleetView", *Ts], T], *arguments: *Ts) -> T:
-        """Ask a costly question only once, although both the policy and the round need the answer."""
+        """Ask a costly question only once, although both the planner and the round need the answer."""
         key = question, arguments
         if key not in self._answers:
             self._answers[key] = question(self, *arguments)
