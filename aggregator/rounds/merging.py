@@ -5,6 +5,7 @@ its workers. Sums are exact, so they may be made in parts, in any order.
 """
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from bitfleet.aggregator.merge import MergeError, PartialSum, check_headroom
@@ -105,14 +106,13 @@ class WeightChanges:
 
 
 class VoteCounts:
-    """The votes of a private round, with the methods of `WeightChanges`. The model gets profiles of `precisions`."""
+    """The votes of a private round, with the methods of `WeightChanges`."""
 
     is_summable = True
 
-    def __init__(self, job: Job, noise: Noise, precisions: Sequence[Precision]) -> None:
+    def __init__(self, job: Job, noise: Noise) -> None:
         self._job = job
         self._noise = noise
-        self._precisions = precisions
         content = Content.HEAD_VOTES if job.trains_classifier_alone else Content.VOTES
         self.counts = VoteSum(Header(job.architecture, votes.RECIPE, str(FP32), content, pictures=0).layout)
 
@@ -129,11 +129,14 @@ class VoteCounts:
         """Fewer votes than planned would weaken privacy, so they are not merged."""
         if self.counts.devices < self._noise.least:
             raise MergeError(f"{plural(self.counts.devices, 'vote')}: expected at least {self._noise.least}")
-        shared = base.shared | self.counts.moved(base.shared, self._noise.step)
-        if self._job.trains_classifier_alone:
-            return classifier_only.covered(GlobalModel(base.architecture, shared, base.profiles))
-        profiles = {  # profiles are not learned: weight steps are derived from the weights, and the rest is kept
-            str(precision): derive_profile(base.network, precision, shared, base.profiles.get(str(precision)))
-            for precision in self._precisions
-        }
-        return GlobalModel(base.architecture, shared, profiles)
+        model = replace(base, shared=base.shared | self.counts.moved(base.shared, self._noise.step))
+        return classifier_only.covered(model) if self._job.trains_classifier_alone else model
+
+
+def with_derived_profiles(model: GlobalModel, precisions: Sequence[Precision]) -> GlobalModel:
+    """Votes change no profiles. Derive the weight steps from the weights as they are now, and keep the rest."""
+    profiles = {
+        str(precision): derive_profile(model.network, precision, model.shared, model.profiles.get(str(precision)))
+        for precision in precisions
+    }
+    return replace(model, profiles=profiles)

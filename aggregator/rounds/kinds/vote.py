@@ -10,7 +10,7 @@ from bitfleet.aggregator.privacy.accountant import Noise
 from bitfleet.aggregator.rounds.kinds import weights
 from bitfleet.aggregator.rounds.kinds.base import Checked, Collect, Sum
 from bitfleet.aggregator.rounds.kinds.train import Train
-from bitfleet.aggregator.rounds.merging import VoteCounts
+from bitfleet.aggregator.rounds.merging import VoteCounts, with_derived_profiles
 from bitfleet.aggregator.scheduler.tasks.view import Part, Step
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.store import JobSession
@@ -26,7 +26,7 @@ class Votes(Sum):
 
     def __init__(self, context: JobContext, current: Round) -> None:
         super().__init__(context, current)
-        self.votes = VoteCounts(context.job, _noise(current), context.job.precisions)
+        self.votes = VoteCounts(context.job, _noise(current))
 
     def add(self, update: Part) -> None:
         self.votes.add(Entry(update.task, update.digest, update.samples), self.read)
@@ -76,7 +76,10 @@ class Vote(Train):
     def finish(self, context: JobContext, current: Round, collect: Collect) -> None:
         collect(total := self.new_sum(context, current))
         base = weights.base_of(context, current)
-        weights.propose(context, total, *weights.stepped(context, current, base, total.votes.applied_to(base)))
+        model, memory = weights.stepped(context, current, base, total.votes.applied_to(base))
+        if not context.job.trains_classifier_alone:
+            model = with_derived_profiles(model, context.job.precisions)
+        weights.propose(context, total, model, memory)
 
 
 VOTE: Final = Vote()

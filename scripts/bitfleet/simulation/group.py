@@ -153,7 +153,7 @@ def merged(
 def _new_sum(setup: Setup, number: int, reach: Reach) -> WeightChanges | VoteCounts:
     job = setup.job
     if noise := noise_of_round(job, number):
-        return VoteCounts(job, noise, setup.precisions)
+        return VoteCounts(job, noise)
     return WeightChanges(job, setup.network, Path(gettempdir()), None if job.rates == FIXED else reach)
 
 

@@ -23,11 +23,11 @@ from bitfleet.aggregator.merge import optimizers
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.planner.bits.choice import MergedRound
 from bitfleet.aggregator.planner.bits.policy import BudgetError, spreads_of_model
+from bitfleet.aggregator.rounds.merging import with_derived_profiles
 from bitfleet.aggregator.rounds.steps import announced
 from bitfleet.export.errors import ExportError
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.recipe import Recipe
-from bitfleet.protocol.model.initial import derive_profile
 from bitfleet.protocol.model.method import Method
 from bitfleet.protocol.model.precision import MAX_PROFILES, Precision
 from bitfleet.simulation import evaluation
@@ -79,6 +79,8 @@ def learn(setup: Setup, state: State, pool: Workers, tick: Callable[[int], None]
     optimizer = state.optimizer
     if reports:
         model, optimizer = optimizers.stepped(state.model, model, optimizers.parse(job.optimizer), optimizer)
+    if job.private:
+        model = with_derived_profiles(model, setup.precisions)
     sent_bytes = {report.device: report.payload_bytes for report in reports}
     loss = _loss(reports, state.loss)
     this_round = MergedRound(rates, weights, reach.mean, loss, *radio_mj(setup, sent_bytes, fetched))
@@ -135,12 +137,11 @@ def calibrated(setup: Setup, model: GlobalModel, number: int, pool: Workers) -> 
     weight steps follow from the weights as they are now, its activation steps from the devices' pictures.
     """
     job = setup.job
+    wanted = [Precision.parse(name) for name in setup.evaluate]
     if not job.calibrate_last:  # it would reveal a private run's pictures
-        own = {name: derive_profile(model.network, Precision.parse(name), model.shared) for name in setup.evaluate}
-        return replace(model, profiles=own), 0
+        return with_derived_profiles(replace(model, profiles={}), wanted), 0
     learned = set(setup.precisions) if Method.parse(setup.method).learns_steps else set[Precision]()
     model = replace(model, profiles={str(p): model.profiles[str(p)] for p in learned})
-    wanted = [Precision.parse(name) for name in setup.evaluate]
     is_fresh = {each: job.calibrates_steps(setup.calibration_round, model.profiles, [each]) for each in wanted}
     answers = []
     for fresh in (False, True):

@@ -5,6 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 from bitfleet.aggregator.config import Config
@@ -12,6 +13,7 @@ from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import versions
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.stand_in import BIRTH
+from bitfleet.protocol.model.initial import derive_profile
 from bitfleet.simulation import Setup, device, rounds
 from bitfleet.simulation.checkpoint import ResidualFolder
 from bitfleet.simulation.partition import gather
@@ -30,6 +32,7 @@ SETUP = Setup(
     last=1,
     batch=10,
 )
+PRIVATE = {"network": f"{NETWORK},norm=group", "recipe": "stosign", "private": 8.0, "optimizer": "fedadam:0.01"}
 
 
 def simulated(setup: Setup, folder: Path) -> GlobalModel:
@@ -68,13 +71,20 @@ def merged_by_aggregator(setup: Setup, folder: Path) -> GlobalModel:
         {"recipe": "stosign", "vote": True},
         {"merge": "clip:median+median", "attack": "sign-flip:0.4"},
         {"rates": "dadaquant:2"},
-        {"network": f"{NETWORK},norm=group", "recipe": "stosign", "private": 8.0},
+        PRIVATE,
     ],
     ids=["optimizer", "announced steps", "robust rule", "rate policy", "private"],
 )
 def test_the_aggregator_makes_the_model_of_the_simulation(changes: dict[str, object], tmp_path: Path) -> None:
     setup = replace(SETUP, **changes)
     assert merged_by_aggregator(setup, tmp_path / "state").to_bytes() == simulated(setup, tmp_path).to_bytes()
+
+
+@pytest.mark.scenario
+def test_a_private_fleet_derives_its_weight_steps_from_the_weights_after_the_optimizer(tmp_path: Path) -> None:
+    setup = replace(SETUP, rounds=1, **PRIVATE)
+    model = merged_by_aggregator(setup, tmp_path)
+    np.testing.assert_equal(model.profiles["W4A8"], derive_profile(model.network, *setup.precisions, model.shared))
 
 
 @pytest.mark.parametrize(
