@@ -93,7 +93,7 @@ def test_indices_choose_the_pictures_and_a_file_may_hold_them(tmp_path):
         ({"recipe": "sign", "preset": "fedaq"}, "recipe sign would never run"),
         ({"preset": "fedzip", "rates": "dadaquant"}, "recipe fedzip.* would never run"),
         ({"downlink": "half", "preset": "fedaq"}, "downlink half would never run"),
-        ({"recipe": "sign", "private": 8}, "stosign with private"),
+        ({"recipe": "sign", "private": 8}, "recipe = .sign.: expected stosign.*private"),
         ({"clip": 2}, "private with it"),
         ({"size": 16}, "none with network"),
     ],
