@@ -19,7 +19,7 @@ LONG_S: Final = 0.25
 VALID_S: Final = 5.0
 """How long answers are kept. A new budget or request in that time counts as if it had come just after the plan."""
 MOST_TURNS: Final = 8
-"""A plan whose answers keep expiring is then finished in one turn."""
+"""A plan whose answers keep expiring then keeps them until it is finished."""
 
 
 class NextTurn(Exception):
@@ -43,13 +43,13 @@ _CURRENT: Final = ContextVar[Draft | None]("draft", default=None)
 
 
 @contextmanager
-def working_on(draft: Draft, now_s: float) -> Iterator[None]:
-    """Outside this block, nothing is remembered, and no turn ends early."""
-    if not 0 <= now_s - draft.began_s < VALID_S:
+def working_on(draft: Draft, now_s: float, used_s: float = 0.0) -> Iterator[None]:
+    """Outside this block, nothing is remembered, and no turn ends early. `used_s` of the turn are already over."""
+    if draft.turns < MOST_TURNS and not 0 <= now_s - draft.began_s < VALID_S:
         draft.began_s = now_s
         draft.answers.clear()
         draft.passed.clear()
-    draft.turn_ends_s = time.thread_time() + LONG_S
+    draft.turn_ends_s = time.thread_time() + LONG_S - used_s
     token = _CURRENT.set(draft)
     try:
         yield
@@ -86,6 +86,6 @@ def end_turn_if_long(after: Hashable) -> None:
     if draft is None or not draft.may_take_turns or after in draft.passed:
         return
     draft.passed.add(after)
-    if draft.turns < MOST_TURNS and time.thread_time() >= draft.turn_ends_s:
+    if time.thread_time() >= draft.turn_ends_s:
         draft.turns += 1
         raise NextTurn

@@ -1,6 +1,7 @@
 """Open a round: select its devices and send their offers."""
 
 import logging
+import time
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Final
@@ -46,6 +47,7 @@ def plan(context: JobContext, last: Round | None, given: RootRound | None = None
     A large round takes several calls, which all return True.
     """
     number = given.number if given else 1 if last is None else last.number + 1
+    began_s = time.thread_time()
     draft = context.draft
     context.draft = None
     quarantine.release_expired(context)
@@ -61,7 +63,8 @@ def plan(context: JobContext, last: Round | None, given: RootRound | None = None
     if draft is None or draft.number != number:
         draft = draft_module.Draft(number, is_large)
     try:
-        with draft_module.working_on(draft, context.fleet.monotonic()):
+        with draft_module.working_on(draft, context.fleet.monotonic(), time.thread_time() - began_s):
+            draft_module.end_turn_if_long(after="the preparation")
             return _begin_due_work(context, number, given)
     except draft_module.NextTurn:
         context.draft = draft

@@ -199,9 +199,7 @@ class Tune(WeightKind):
         return paused_training.without_updates(left)
 
     def new_sum(self, context: JobContext, current: Round) -> WeightSum:
-        terms = terms_of(current)
-        start = context.models.read(terms.start)
-        return WeightSum(context, current, part_of(start, networks.parse(terms.update_architecture)))
+        return _sum_from(context, current, context.models.read(terms_of(current).start))
 
     def finish(self, context: JobContext, current: Round, collect: Collect) -> Rejection | None:
         if divergence := _divergence(context, current):
@@ -209,11 +207,12 @@ class Tune(WeightKind):
             return candidates.drop(context, current, f"fine-tuning of {rung} {divergence}", Ending.DIVERGED)
 
         def merge() -> tuple[WeightSum, GlobalModel, bytes]:
-            collect(total := self.new_sum(context, current))
-            part, memory = weights.stepped(context, current, total.base, total.model())
             terms = terms_of(current)
+            start = context.models.read(terms.start)
+            collect(total := _sum_from(context, current, start))
+            part, memory = weights.stepped(context, current, total.base, total.model())
             part = backbone.with_frozen(part, total.base, terms.method)
-            return total, with_part(context.models.read(terms.start), part), memory
+            return total, with_part(start, part), memory
 
         weights.propose(context, *background.result_of(context, background.Lane.WEIGHTS, current.number, merge))
         return None
@@ -228,6 +227,10 @@ class Tune(WeightKind):
 
 
 TUNE: Final = Tune()
+
+
+def _sum_from(context: JobContext, current: Round, start: GlobalModel) -> WeightSum:
+    return WeightSum(context, current, part_of(start, networks.parse(terms_of(current).update_architecture)))
 
 
 def _hanging_plugin(job: Job) -> plugins.Plugin | None:
@@ -250,11 +253,17 @@ def _coding(context: JobContext, current: Round, step: Step, place: Schedule) ->
         costs = trainers.read_costs(session, context, step.devices, step.rung)
         steps = trainers.steps_by_device(session, context, costs, step.devices, terms.most_steps)
     draft.end_turn_if_long(after="the steps")
-    limited = {
-        row.id: (costs.of(row, steps[row.id] * job.batch), costs.accounts[row.id].left_j)
-        for row in costs.limited(step.devices)
-    }
-    coding = choice.coding_by_budgets(job, [row.id for row in step.devices], limited, place.rounds - place.done)
+    rounds_left = place.rounds - place.done
+
+    def by_budgets() -> dict[str, Any]:
+        limited = {
+            row.id: (costs.of(row, steps[row.id] * job.batch), costs.accounts[row.id].left_j)
+            for row in costs.limited(step.devices)
+        }
+        return choice.coding_by_budgets(job, list(steps), limited, rounds_left)
+
+    coding = draft.once((_coding, step.rung, rounds_left, *steps.items()), by_budgets)
+    draft.end_turn_if_long(after="the coding")  # the last chance: next, a base model is stored for this very round
     if not Method.parse(terms.method).centres and choice.should_send_sparse(job, step.devices):
         return choice.with_sparse_recipes(coding, job, step.rung, context.models.read(terms.start).shared)
     return coding

@@ -104,6 +104,11 @@ def test_the_round_opens_even_if_its_answers_keep_expiring(ladder: Ladder) -> No
     for _ in range(draft.MOST_TURNS):
         ladder.fleet.clock.pass_(draft.VALID_S)
         rounds.advance(ladder.fleet.context)
+    assert not trainers(ladder), "the rest is not done in one long turn"
+    for _ in range(50):
+        if not trainers(ladder):
+            ladder.fleet.clock.pass_(draft.VALID_S)
+            rounds.advance(ladder.fleet.context)
     assert trainers(ladder) == NAMES
 
 
