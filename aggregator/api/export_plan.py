@@ -12,7 +12,7 @@ from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.models import card_facts, export_set, forgotten, quantizing, versions
-from bitfleet.aggregator.models.export_order import BoardCost, Order
+from bitfleet.aggregator.models.export_order import BoardCost, Order, Reading
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.rungs import standing
 from bitfleet.aggregator.planner.versions.freshness import Freshness
@@ -33,7 +33,7 @@ from bitfleet.common.spelling import spell
 from bitfleet.export.writer import attach_metadata
 from bitfleet.protocol.classifier.metadata import PREFIX
 from bitfleet.protocol.costs.boards import BOARDS, SHORT_NAMES, board_of
-from bitfleet.protocol.costs.inference import predict_reading
+from bitfleet.protocol.costs.inference import Inference, predict_reading
 from bitfleet.protocol.model.precision import FP32, Precision
 from bitfleet.protocol.model.rungs import network_of, parse_rung
 from bitfleet.protocol.operators import onnx_file
@@ -81,8 +81,15 @@ def plan(
     last = newest_round(session)
     number = last.number if last else 0
     view = eligibility.fleet_view(session, context, number + 1) if context else None
-    chosen = _of_ladder(session, job, order, view, after) if job.solves else _of_trained(session, job, order)
-    return replace(chosen, name=job.rung_name(chosen.rung), cost=_cost(session, job, order, chosen.rung), round=number)
+    reading = _reading_on(session, job, order.board) if order.board else None
+    chosen = (
+        _of_ladder(session, job, order, reading, view, after)
+        if job.solves
+        else _of_trained(session, job, order, reading)
+    )
+    cost = order.cost(chosen.rung, job.network, reading)
+    warnings = (*chosen.warnings, *order.warnings(cost))
+    return replace(chosen, name=job.rung_name(chosen.rung), cost=cost, warnings=warnings, round=number)
 
 
 def with_card_facts(
@@ -94,34 +101,39 @@ def with_card_facts(
     return attach_metadata(model, {key: value for key, value in facts.items() if PREFIX + key not in present})
 
 
-def _cost(session: JobSession, job: Job, order: Order, rung: str) -> BoardCost | None:
+def _reading_on(session: JobSession, job: Job, board: str) -> Reading:
     """Predict the reading from the median device. Those of the same board are preferred."""
-    cost = order.cost(rung, job.network)
-    if cost is None:
-        return None
-    side = network_of(parse_rung(rung), job.network).input_shape[-2]
     sample = session.scalars(select(Device).where(devices.belongs(session)).order_by(Device.id).limit(_SAMPLED_DEVICES))
-    infos = (device.info_or_blank for device in sample)
-    reported = [(board_of(info.processor), mj) for info in infos if (mj := info.frame_mj_at(side))]
-    alike = [(board, mj) for board, mj in reported if board == BOARDS[SHORT_NAMES[cost.board][0]]]
-    readings = [predict_reading(cost.board, mj / board.core_w, board) for board, mj in alike or reported]
-    readings.sort(key=lambda reading: reading.time_ms)
-    return cost.with_reading(readings[len(readings) // 2]) if readings else cost
+    infos = [device.info_or_blank for device in sample]
+
+    def reading_at(rung: str) -> Inference | None:
+        side = network_of(parse_rung(rung), job.network).input_shape[-2]
+        reported = [(board_of(info.processor), mj) for info in infos if (mj := info.frame_mj_at(side))]
+        alike = [(own, mj) for own, mj in reported if own == BOARDS[SHORT_NAMES[board][0]]]
+        readings = [predict_reading(board, mj / own.core_w, own) for own, mj in alike or reported]
+        readings.sort(key=lambda reading: reading.time_ms)
+        return readings[len(readings) // 2] if readings else None
+
+    return reading_at
 
 
-def _of_trained(session: JobSession, job: Job, order: Order) -> ExportPlan:
+def _of_trained(session: JobSession, job: Job, order: Order, reading: Reading | None) -> ExportPlan:
     """A job that trains from scratch has no ladder, so take the most bits that fit."""
     row = export_set.model_of(session, None)
     if not row.precisions:
         raise CommandRefused(Fault.CONFLICT, "there is no model yet: the first round makes one")
     trained = sorted(map(Precision.parse, row.precisions), key=lambda each: (-each.weight_bits, -each.activation_bits))
-    return ExportPlan(order.select(list(map(str, trained)), job.network)[0], ExportState.READY, version=row.version)
+    return ExportPlan(
+        order.select(list(map(str, trained)), job.network, reading)[0], ExportState.READY, version=row.version
+    )
 
 
-def _of_ladder(session: JobSession, job: Job, order: Order, view: FleetView | None, after: int | None) -> ExportPlan:
+def _of_ladder(
+    session: JobSession, job: Job, order: Order, reading: Reading | None, view: FleetView | None, after: int | None
+) -> ExportPlan:
     """The highest rung that fits is made first. A lower one is taken if it has measured better."""
     listed = list(dict.fromkeys([*requests.all_rungs(session, job), *job.top_precisions]))
-    fitting = order.candidates(listed, job)
+    fitting = order.candidates(listed, job, reading)
     released = versions.released(session)
     rows = released | {str(FP32): released[TOP_RUNG]}
     usable = [name for name in fitting if name in rows and _is_usable(session, rows[name])]

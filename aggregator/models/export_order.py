@@ -1,6 +1,6 @@
 """The model that a user asks for: a rung, a precision, or whatever fits a board's limits."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from math import inf
 from typing import Self
@@ -11,19 +11,23 @@ from bitfleet.aggregator.pretrained.default_ladders import before_extension
 from bitfleet.aggregator.settings.job import Job
 from bitfleet.protocol.costs.boards import BOARDS, SHORT_NAMES
 from bitfleet.protocol.costs.budget import J_PER_WH, USUAL_INFERENCES, Budget, idle_j_per_day
-from bitfleet.protocol.costs.inference import Inference, daily_j, predict_on_board
-from bitfleet.protocol.costs.limits import ENERGY, LATENCY, Limits
+from bitfleet.protocol.costs.day import Day, Part, describe_excess, fitting_rungs, predicted_idle_day
+from bitfleet.protocol.costs.inference import Inference, Source, daily_j, predict_on_board
+from bitfleet.protocol.costs.limits import Limits
 from bitfleet.protocol.costs.ranges import as_range
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.rung_names import stored_name
 from bitfleet.protocol.model.rungs import parse_rung
+
+Reading = Callable[[str], Inference | None]
+"""Predicts what reading a picture takes on the board of an order, at a rung."""
 
 
 @dataclass(frozen=True, slots=True)
 class BoardCost:
     """What a rung is predicted to take on a board, from published figures. The energy is above idle power.
 
-    The network's time and energy are the best case, and may be `up_to` times as much. Limits apply to them alone.
+    The network's time and energy are the best case, and may be `up_to` times as much.
     Reading is predicted from what the fleet's devices report for their pictures, and is None if none has.
     """
 
@@ -44,6 +48,16 @@ class BoardCost:
         whole_ms = as_range(self.latency_ms, self.up_to, plus=self.reading_ms)
         whole_j = as_range(self.j_per_day, self.up_to, plus=self.reading_j_per_day)
         return f"{network}. With reading pictures like this fleet's, that is {whole_ms} ms and {whole_j} J (predicted)"
+
+    @property
+    def day(self) -> Day:
+        """The day that a fleet would plan for the board, without its idle power."""
+        return replace(
+            predicted_idle_day(SHORT_NAMES[self.board][0]),
+            pictures=self.inferences,
+            reading=Part(self.reading_j_per_day or 0.0, Source.PREDICTED),
+            network=Part(self.j_per_day, Source.PREDICTED),
+        )
 
     def with_reading(self, reading: Inference) -> Self:
         return replace(self, reading_ms=reading.time_ms, reading_j_per_day=daily_j(reading.energy_mj, self.inferences))
@@ -83,7 +97,7 @@ class Order:
             return [str(parse_possible(self.rung, job))]
         return list(map(str, rungs_at_precision(self.rung or self.precision or "", job)))
 
-    def select(self, rungs: Sequence[str], network: Architecture) -> list[str]:
+    def select(self, rungs: Sequence[str], network: Architecture, reading: Reading | None = None) -> list[str]:
         """Return the rungs that fit, in their order. Raises CommandRefused if there is none."""
         self.check()
         named = self._named(rungs, network)
@@ -91,31 +105,41 @@ class Order:
             what = f"precision {self.precision!r}" if self.rung is None else f"rung {self.rung!r}"
             expected = f"expected one of {', '.join(rungs)}; the job's setting 'precisions' can add others"
             raise CommandRefused(Fault.NOT_FOUND, f"the fleet has no {what}: {expected}")
-        costs = {rung: cost for rung in named if (cost := self.cost(rung, network))}
-        fitting = [rung for rung in named if rung not in costs or self._allows(costs[rung])]
+        costs = {rung: cost for rung in named if (cost := self.cost(rung, network, reading))}
+        if not costs:
+            return named
+        days = {rung: cost.day for rung, cost in costs.items()}
+        latencies_ms = {rung: cost.latency_ms for rung, cost in costs.items()}
+        fitting = fitting_rungs(Limits(self._allowed_j(), self.max_ms), days, latencies_ms)
         if not fitting:
             cheapest = min(costs, key=lambda rung: costs[rung].latency_ms)
             raise CommandRefused(Fault.CONFLICT, f"nothing fits: the cheapest, {cheapest}, takes {costs[cheapest]}")
         return fitting
 
-    def candidates(self, listed: Sequence[str], job: Job) -> list[str]:
+    def candidates(self, listed: Sequence[str], job: Job, reading: Reading | None = None) -> list[str]:
         """Return the rungs that an export chooses among, in their order. Raises CommandRefused if there is none.
 
         Programs expect a precision at the sizes that it had before the default ladder was extended, if one fits.
         """
-        fitting = self.select(self.unlisted_rungs(listed, job) or listed, job.network)
+        fitting = self.select(self.unlisted_rungs(listed, job) or listed, job.network, reading)
         if self.rung is None and self.precision is None:
             return fitting
         rungs = list(map(str, job.rungs))
         new_sizes = set(map(_size, rungs)) - set(map(_size, before_extension(rungs, job.network)))
         return [rung for rung in fitting if _size(rung) not in new_sizes] or fitting
 
-    def cost(self, rung: str, network: Architecture) -> BoardCost | None:
+    def cost(self, rung: str, network: Architecture, reading: Reading | None = None) -> BoardCost | None:
         if self.board is None:
             return None
         cost = predict_on_board(self.board, network, parse_rung(rung))
         inferences = self.inferences or USUAL_INFERENCES
-        return BoardCost(self.board, cost.time_ms, daily_j(cost.energy_mj, inferences), inferences, cost.up_to)
+        alone = BoardCost(self.board, cost.time_ms, daily_j(cost.energy_mj, inferences), inferences, cost.up_to)
+        read = reading(rung) if reading else None
+        return alone.with_reading(read) if read else alone
+
+    def warnings(self, cost: BoardCost | None) -> tuple[str, ...]:
+        excess = describe_excess(cost.day, self._allowed_j()) if cost else ""
+        return (excess,) if excess else ()
 
     def _named(self, rungs: Sequence[str], network: Architecture) -> list[str]:
         if bits := integer_bits(self.rung or self.precision or ""):
@@ -126,9 +150,6 @@ class Order:
         name = stored_name(typed, network)
         has_any_size = self.rung is None and "@" not in typed
         return [rung for rung in rungs if name == (rung.partition("@")[0] if has_any_size else rung)]
-
-    def _allows(self, cost: BoardCost) -> bool:
-        return not Limits(self._allowed_j(), self.max_ms).broken({ENERGY: cost.j_per_day, LATENCY: cost.latency_ms})
 
     def _allowed_j(self) -> float:
         if self.budget is None or self.board is None:

@@ -5,7 +5,9 @@ from dataclasses import dataclass, fields, replace
 from types import MappingProxyType
 from typing import Final, Self
 
+from bitfleet.protocol.costs.budget import predicted_waiting_j
 from bitfleet.protocol.costs.inference import Source, daily_j
+from bitfleet.protocol.costs.limits import ENERGY, LATENCY, Limits
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,3 +83,29 @@ PART_NAMES: Final[Mapping[str, str]] = MappingProxyType(
     }
 )
 """What every screen calls the parts."""
+
+
+def predicted_idle_day(processor: str) -> Day:
+    """Return the day without pictures that a fleet plans for a new device, if its budget is in joules."""
+    return Day(idle_agent=Part(predicted_waiting_j(processor, has_camera=False), Source.PREDICTED))
+
+
+def fitting_rungs(limits: Limits, days: Mapping[str, Day], latencies_ms: Mapping[str, float]) -> list[str]:
+    """Select the rungs whose whole day fits, as in a fleet. If there is none, select those whose network fits.
+
+    A model file can run without an agent, and be given pictures that need no reading.
+    """
+
+    def within(joules: Mapping[str, float]) -> list[str]:
+        return [name for name in days if not limits.broken({ENERGY: joules[name], LATENCY: latencies_ms[name]})]
+
+    whole_days = within({name: day.total_j for name, day in days.items()})
+    return whole_days or within({name: day.network.joules for name, day in days.items()})
+
+
+def describe_excess(day: Day, budget_j: float) -> str:
+    """Warn that a budget covers only the network. Empty if it covers the whole day."""
+    if day.total_j <= budget_j:
+        return ""
+    rest_j = day.total_j - day.network.joules
+    return f"the budget covers only the network: in a fleet, the idle agent and reading would add {rest_j:,.0f} J a day"

@@ -76,7 +76,8 @@ def learn(
         best: compare the networks, fine-tune one if that is promising, and return the most accurate model within
             the limits. After Ctrl-C, it returns the best so far.
         minutes: the longest time for that search; 15 by default.
-        budget: the network's joules per day for `inferences` pictures. The most accurate rung that fits is chosen.
+        budget: joules per day for `inferences` pictures, with their reading and a fleet's idle agent. The most accurate
+            rung that fits is chosen. If none does, the budget applies to the network alone, with a warning.
         inferences: pictures per day.
         max_ms: the network's longest time for one picture.
         board: choose by the predicted costs on this board, such as "pi4", instead of those on this machine.

@@ -10,11 +10,13 @@ from support.inputs.measure_support import document as measured_document
 from support.inputs.measure_support import measured
 
 from bitfleet.aggregator.api.timing_routes import listing_for
+from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.models.export_order import Order
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.records import DeviceInfo
 from bitfleet.aggregator.planner.rungs import ladder
-from bitfleet.aggregator.planner.rungs.options import Common, Member, options_of
+from bitfleet.aggregator.planner.rungs.options import Common, Member, member_of, options_of
+from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.edge.board_check.synthetic import NETWORK, RUNGS
 from bitfleet.edge.measure import document
@@ -23,13 +25,14 @@ from bitfleet.edge.measure.marks import Mark, marks_of
 from bitfleet.edge.measure.whole_picture import with_reading
 from bitfleet.export import prediction
 from bitfleet.local import rung_costs
-from bitfleet.local.attempt import _fits
+from bitfleet.local.attempt import days_of, within_limits
+from bitfleet.local.rung_maker import NoFit
 from bitfleet.local.stand_in import BIRTH
 from bitfleet.model import Measurement, Rung
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.boards import board_of
 from bitfleet.protocol.costs.budget import Budget
-from bitfleet.protocol.costs.inference import predict_reading
+from bitfleet.protocol.costs.inference import Inference, Source, predict_reading
 from bitfleet.protocol.costs.limits import Limits
 from bitfleet.protocol.model.rungs import network_of, parse_rung, precision_of
 from bitfleet.protocol.wire.ladder import LadderListing, TimingFile
@@ -45,6 +48,20 @@ PI = Member("pi", LADDER, 1000, processor="Raspberry Pi 4", kernels="neon")
 
 def file_at(rung) -> tuple:
     return network_of(rung, RESNET), precision_of(rung)
+
+
+def exported(order: Order, names, reading=None) -> list[str]:
+    try:
+        return order.select(names, RESNET, reading)
+    except CommandRefused:
+        return []
+
+
+def learnable(rungs: dict[str, Rung], birth) -> list[str]:
+    try:
+        return within_limits(rungs, birth, "pi4")
+    except NoFit:
+        return []
 
 
 def test_inspect_predicts_what_the_allocator_does() -> None:
@@ -94,10 +111,51 @@ def test_learn_and_export_show_the_same_reading_beside_their_limits(tmp_path: Pa
     assert learned.reading.energy_source == "predicted"
     whole = cost.with_reading(predict_reading("pi4", learned.reading.latency_ms, board_of("Raspberry Pi 4")))
     assert whole.reading_j_per_day == pytest.approx(learned.reading.energy_mj)
-    slow = cost.with_reading(predict_reading("pi4", 100.0, board_of("Raspberry Pi 4")))
-    assert order._allows(slow)
+    slow = predict_reading("pi4", 100.0, board_of("Raspberry Pi 4"))
+    assert exported(order, ["W8A8"], lambda _: slow) == ["W8A8"]
     birth = SimpleNamespace(budget_j_per_day=0, max_latency_ms=order.max_ms, inferences_per_day=1000)
-    assert _fits(replace(learned, reading=Measurement(100.0, 100.0, "predicted")), birth)
+    assert learnable({"W8A8": replace(learned, reading=Measurement(100.0, 100.0, "predicted"))}, birth)
+
+
+@pytest.mark.parametrize("highest", RUNGS)
+def test_a_budget_gives_the_same_days_and_rungs_in_a_fleet_in_export_and_in_learn(highest: str) -> None:
+    birth = replace(BIRTH, processor=PI.processor, kernels=PI.kernels, codecs=(KEEPS_BUDGET,), inferences_per_day=5000)
+    member = member_of(Job(NETWORK), Device(id="pi", info=DeviceInfo.of(birth)))
+    reading_mj = {name: file_at(parse_rung(name))[0].input_shape[-1] / 10 for name in RUNGS}
+    member = replace(member, precisions=LADDER, reading_mj=reading_mj)
+    options = {str(option.precision): option for option in options_of(COMMON, member)}
+    budget_j = options[highest].day.total_j + 0.01
+    in_fleet = [name for name, option in options.items() if not Limits(budget_j).broken(option.needs)]
+    assert highest in in_fleet
+
+    def reading(name: str) -> Inference:
+        return Inference(1.0, reading_mj[name], Source.PREDICTED)
+
+    order = Order(board="pi4", budget=str(budget_j), inferences=5000)
+    assert exported(order, RUNGS, reading) == in_fleet
+    assert not order.warnings(order.cost(highest, RESNET, reading))
+    rungs = {
+        name: Rung(
+            name,
+            0,
+            0,
+            Measurement(1.0, option.energy_mj, "predicted"),
+            reading=Measurement(1.0, reading_mj[name], "predicted"),
+        )
+        for name, option in options.items()
+    }
+    assert learnable(rungs, replace(birth, budget_j_per_day=budget_j)) == in_fleet
+    for name, day in days_of(rungs, birth, "pi4").items():
+        assert day == replace(options[name].day, training=day.training)
+        assert order.cost(name, RESNET, reading).day.total_j == pytest.approx(day.total_j)
+
+
+def test_a_budget_below_any_whole_day_limits_the_network_with_a_warning() -> None:
+    order = Order(board="pi4", budget="40")
+    (best, *_) = exported(order, RUNGS)
+    cost = order.cost(best, RESNET)
+    assert cost.j_per_day <= 40 < cost.day.total_j
+    assert order.warnings(cost)[0].startswith("the budget covers only the network")
 
 
 @pytest.mark.parametrize(("of_energy", "of_time", "fits"), [(1.01, 1.01, True), (0.99, 2, False), (2, 0.99, False)])
@@ -110,9 +168,12 @@ def test_the_allocator_export_learn_and_measure_agree(of_energy: float, of_time:
         timed = replace(PI, precisions=(option.precision,), latency_ms={name: cost.time_ms})
         assert (not Limits(budget_j, max_ms).broken(options_of(COMMON, timed)[0].needs)) is fits
         order = Order(board="pi4", max_ms=max_ms, budget=str(budget_j))
-        assert order._allows(order.cost(name, RESNET)) is fits
+        assert bool(exported(order, [name])) is fits
         birth = SimpleNamespace(budget_j_per_day=budget_j, max_latency_ms=max_ms, inferences_per_day=1000)
-        assert _fits(Rung(name, 0, 0, Measurement(cost.time_ms, cost.energy_mj, "modelled")), birth) is fits
+        assert (
+            bool(learnable({name: Rung(name, 0, 0, Measurement(cost.time_ms, cost.energy_mj, "modelled"))}, birth))
+            is fits
+        )
         row = measured([cost.time_ms])
         row = replace(row, energy=replace(row.energy, net_mj=cost.energy_mj))
         assert (marks_of(row, document.Limits(1000, budget_j, max_ms)) == [Mark.FITS]) is fits

@@ -27,12 +27,14 @@ from support.servers.mqtt_client import eventually
 from support.servers.programs import needs, needs_mosquitto
 
 import bitfleet
+from bitfleet.edge.machine.board import processor
 from bitfleet.edge.measure import disturbance
 from bitfleet.export.writer import attach_metadata
 from bitfleet.local import rung_costs
 from bitfleet.local.fleets import fleet_settings
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.photo_fleet import link
+from bitfleet.protocol.costs.day import predicted_idle_day
 from bitfleet.protocol.operators.onnx_file import without_metadata
 
 pytestmark = pytest.mark.timeout(400)
@@ -295,6 +297,15 @@ def test_a_limit_picks_a_lower_rung(home: Path, limit) -> None:
     model = bitfleet.learn(home / "pictures", start=home / "small", **limit)  # a limit ignores cached timings
     assert (model.precision, model.pixels) == ("W8A8", 24)
     assert "Cross-validated on 78 pictures" in model.accuracy.summary
+
+
+@pytest.mark.scenario
+@pytest.mark.usefixtures("steady")
+def test_a_budget_also_pays_for_the_idle_agent_of_a_fleet(home: Path, caplog) -> None:
+    budget_j = predicted_idle_day(processor()).total_j + 28
+    model = bitfleet.learn(home / "pictures", start=home / "small", budget=budget_j, inferences=100)
+    assert (model.precision, model.pixels) == ("W8A8", 24)
+    assert "covers only the network" not in caplog.text
 
 
 @pytest.mark.scenario

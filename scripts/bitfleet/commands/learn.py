@@ -48,7 +48,7 @@ def learn(
     minutes: Annotated[
         float | None, typer.Option(help="Stop that search after this time.", show_default=f"{USUAL_MINUTES:g}")
     ] = None,
-    budget: Annotated[float | None, typer.Option(help="Joules per day that the network may use.")] = None,
+    budget: Annotated[float | None, typer.Option(help="Joules per day, counted as in a fleet.")] = None,
     inferences: Annotated[int, typer.Option(help="Pictures per day that the budget must cover.")] = 1000,
     max_ms: Annotated[float | None, typer.Option(help="Milliseconds that the network may take for a picture.")] = None,
     board: Annotated[

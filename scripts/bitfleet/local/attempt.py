@@ -10,6 +10,7 @@ from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.models.evaluation import Evaluation
 from bitfleet.aggregator.scheduler.ladder import requests
 from bitfleet.common.spelling import spell
+from bitfleet.edge.machine.board import processor
 from bitfleet.errors import Error
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.remembering_device import RememberingDevice
@@ -19,12 +20,14 @@ from bitfleet.local.search_rules import WITHIN_LIMIT_SIGMAS, choose_result
 from bitfleet.local.steps import Steps
 from bitfleet.local.task_costs import TaskCosts
 from bitfleet.model import Measurement, Model, NetworkResult, Rung
-from bitfleet.protocol.costs.inference import daily_j
-from bitfleet.protocol.costs.limits import ENERGY, LATENCY, Limits
+from bitfleet.protocol.costs.boards import SHORT_NAMES
+from bitfleet.protocol.costs.day import Day, describe_excess, fitting_rungs, predicted_idle_day
+from bitfleet.protocol.costs.inference import Source
+from bitfleet.protocol.costs.limits import Limits
 from bitfleet.protocol.model.architecture import Architecture
 from bitfleet.protocol.model.precision import FP32
 from bitfleet.protocol.model.rung_names import network_name, stored_name
-from bitfleet.protocol.wire.messages import Birth, Cost, EnergySource
+from bitfleet.protocol.wire.messages import Birth, Cost, EnergySource, FrameCost
 from bitfleet.selection import Splits
 
 
@@ -42,7 +45,7 @@ class Request:
     rung: str | None
     most_pixels: float = 0
     files: Sequence[Path] = ()
-    """The pictures' files, if each has one. Their reading is timed, but no limit applies to it."""
+    """The pictures' files, if each has one. Their reading is timed, and counts against a budget."""
 
 
 @dataclass(frozen=True)
@@ -121,14 +124,19 @@ def attempt(fleet: Aggregator, folder: Path, request: Request, steps: Steps) -> 
         has_limit = bool(birth.budget_j_per_day or birth.max_latency_ms)
         after_pause = bool(birth.max_latency_ms)
         rungs = measured(fleet.context, request.data, classes, steps.begin, refresh=has_limit, after_pause=after_pause)
-    _require_a_fit(list(rungs.values()), birth, request.board)
     rungs = with_reading(rungs, network, request.files, request.board)
+    fitting = within_limits(rungs, birth, request.board)
+    if birth.budget_j_per_day:
+        day = days_of(rungs, birth, request.board)[fitting[0]]
+        if excess := describe_excess(day, birth.budget_j_per_day):
+            steps.warn(excess)
+        else:
+            birth = _with_whole_day(birth, rungs, day.waiting_j)
     birth = replace(birth, costs=tuple(_cost(name, each.cost) for name, each in rungs.items()))
     device = RememberingDevice(fleet, request.data, folder, birth, steps.on_event)
     maker = RungMaker(fleet, device, steps, request.splits, TaskCosts(has_test_pictures=request.splits is not None))
     if request.rung:
         return Attempt(maker, rungs, maker.insist_on(request.rung))
-    fitting = [name for name, each in rungs.items() if _fits(each, birth)]
     if request.most_pixels:
         highest = next((name for name in fitting if rungs[name].pixels <= request.most_pixels), fitting[0])
         return Attempt(maker, rungs, maker.insist_on(highest))
@@ -153,16 +161,6 @@ def _cost(rung: str, cost: Measurement) -> Cost:
     return Cost(rung, cost.latency_ms, cost.energy_mj, source)
 
 
-def _j_per_day(rung: Rung, birth: Birth) -> float:
-    return daily_j(rung.cost.energy_mj, birth.inferences_per_day)
-
-
-def _fits(rung: Rung, birth: Birth) -> bool:
-    """A limit of 0 means none, as on the wire."""
-    limits = Limits(birth.budget_j_per_day or None, birth.max_latency_ms or None)
-    return not limits.broken({ENERGY: _j_per_day(rung, birth), LATENCY: rung.cost.latency_ms})
-
-
 def _request_rung(context: JobContext, typed: str) -> str:
     """Ask for any rung that the network can have, and return its stored name."""
     if stored_name(typed, context.job.network) == str(FP32):
@@ -174,12 +172,37 @@ def _request_rung(context: JobContext, typed: str) -> str:
         raise Error(str(error)) from error
 
 
-def _require_a_fit(rungs: Sequence[Rung], birth: Birth, board: str | None) -> None:
-    if not any(_fits(rung, birth) for rung in rungs):
-        least = min(rungs, key=lambda rung: rung.cost.latency_ms)
-        where = f"on {board} (predicted best case)" if board else "here"
-        raise NoFit(
-            f"no rung fits: the cheapest, {least}, takes"
-            f" {least.cost.latency_ms:.3g} ms {where}, and {_j_per_day(least, birth):.3g} J for"
-            f" {birth.inferences_per_day:,} pictures a day"
+def days_of(rungs: Mapping[str, Rung], birth: Birth, board: str | None) -> dict[str, Day]:
+    """Return the day that a fleet would plan at each rung, for this machine or a board."""
+    idle = predicted_idle_day(SHORT_NAMES[board][0] if board else processor())
+    return {
+        name: idle.with_pictures(
+            birth.inferences_per_day, _reading_mj(rung), rung.cost.energy_mj, Source(rung.cost.energy_source)
         )
+        for name, rung in rungs.items()
+    }
+
+
+def _reading_mj(rung: Rung) -> float:
+    return rung.reading.energy_mj if rung.reading else 0.0
+
+
+def within_limits(rungs: Mapping[str, Rung], birth: Birth, board: str | None) -> list[str]:
+    """Name the rungs that fit. Raises NoFit if there is none. A limit of 0 means none, as on the wire."""
+    days = days_of(rungs, birth, board)
+    limits = Limits(birth.budget_j_per_day or None, birth.max_latency_ms or None)
+    if fitting := fitting_rungs(limits, days, {name: rung.cost.latency_ms for name, rung in rungs.items()}):
+        return fitting
+    name, least = min(rungs.items(), key=lambda item: item[1].cost.latency_ms)
+    where = f"on {board} (predicted best case)" if board else "here"
+    raise NoFit(
+        f"no rung fits: the cheapest, {least}, takes {least.cost.latency_ms:.3g} ms {where}, and"
+        f" {days[name].network.joules:.3g} J for {birth.inferences_per_day:,} pictures a day"
+    )
+
+
+def _with_whole_day(birth: Birth, rungs: Mapping[str, Rung], idle_j: float) -> Birth:
+    """Let the fleet plan with the reading too. This device has no agent, so its idling comes off the budget."""
+    reading_mj = {rung.pixels: _reading_mj(rung) for rung in rungs.values()}
+    frame_costs = tuple(FrameCost(side, energy_mj) for side, energy_mj in reading_mj.items())
+    return replace(birth, budget_j_per_day=birth.budget_j_per_day - idle_j, frame_costs=frame_costs)
