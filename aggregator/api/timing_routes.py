@@ -15,7 +15,6 @@ from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.models import evaluation, timing_store
 from bitfleet.aggregator.planner import budgets
-from bitfleet.aggregator.planner import budgets as days_module
 from bitfleet.aggregator.planner.rungs import advice
 from bitfleet.aggregator.planner.versions.accuracy import Basis
 from bitfleet.aggregator.storage.blobs import BlobError
@@ -66,7 +65,7 @@ def listing_for(device: Device, files: tuple[TimingFile, ...], network: Architec
         max_latency_ms=device.info_or_blank.max_latency_ms,
         smallest_budget=advice.smallest(device),
         rest_mj=device.info_or_blank.frame_mj,
-        budget_j=min(MAX_JOULES, days_module.day_limit_j(device) or 0.0),
+        budget_j=min(MAX_JOULES, budgets.day_limit_j(device) or 0.0),
     )
 
 
@@ -74,7 +73,7 @@ def _day_without_network(device: Device, rung: str, network: Architecture) -> Da
     pictures = budgets.pictures_per_day(device)
     side = network_of(parse_rung(rung), network).input_shape[-2]
     reading = Part(daily_j(device.info_or_blank.frame_mj_at(side), pictures))
-    return replace(days_module.idle_day(device), pictures=pictures, reading=reading)
+    return replace(budgets.idle_day(device), pictures=pictures, reading=reading)
 
 
 def _parts(day: Day) -> tuple[PlannedPart, ...]:

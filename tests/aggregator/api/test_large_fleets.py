@@ -16,8 +16,7 @@ from bitfleet.aggregator.api import large_changes, summaries
 from bitfleet.aggregator.api.context import ApiContext
 from bitfleet.aggregator.errors import Busy, CommandRefused
 from bitfleet.aggregator.health import Kind
-from bitfleet.aggregator.planner import budgets as allowance
-from bitfleet.aggregator.scheduler import decisions
+from bitfleet.aggregator.scheduler import decisions, energy_ledger
 from bitfleet.aggregator.security.roles import Actor, Role
 from bitfleet.aggregator.storage import audit, entries
 from bitfleet.aggregator.storage.tables import Audit, Device
@@ -143,7 +142,7 @@ def test_a_change_that_is_rejected_half_way_is_a_problem_until_it_is_repeated(la
 
 def test_a_change_that_keeps_failing_is_reported_and_then_given_up(ladder: Ladder, monkeypatch) -> None:
     restarted = interrupted(ladder, LOWER)
-    monkeypatch.setattr(allowance, "set_budget", Mock(side_effect=ZeroDivisionError))
+    monkeypatch.setattr(energy_ledger, "renew_usage", Mock(side_effect=ZeroDivisionError))
     for _ in range(large_changes.MOST_FAILURES):
         with pytest.raises(ZeroDivisionError):
             large_changes.resume(restarted)
