@@ -83,7 +83,8 @@ def write_weights(context: JobContext, like: str, solved: ridge.Solved, outputs:
     base = blobs.base_of(like) or like
     frame = known.frames.get((base, outputs))
     if frame is None or base not in blobs or base in blobs.damaged:
-        frame = _read_frame(blobs.get(base), outputs)
+        frame = _frame_of(context.models.read(base), outputs)
+        context.models.release()
     _remember(known.frames, (base, outputs), frame)
     model = backbone.with_classifier(frame.skeleton, solved.labels_K, solved.layer_KJ, outputs).frozen()
     tail = _tail_of(model)
@@ -101,14 +102,17 @@ def read_classifier(context: JobContext, digest: str) -> GlobalModel:
     return _known(context).newest.get(digest) or context.models.read(digest)
 
 
-def _read_frame(data: bytes, outputs: int) -> _WeightsFrame:
-    model = GlobalModel.from_bytes(data)
+def _frame_of(model: GlobalModel, outputs: int) -> _WeightsFrame:
+    tensors = list(model.tensor_bytes())
+    in_body = sum(spec.owner != model.network.layers[-1].name for spec in shared_specs(model.network))
     tail = _tail_of(model)
-    assert data.endswith(tail), "the classifier is the last layer"
-    body = range(len(model.header_bytes()), len(data) - len(tail))
+    assert tail == b"".join(tensors[in_body:]), "the classifier is the last layer"
     head = replace(model, architecture=networks.variant(model.network, classes=outputs).spec).header_bytes()
     hashed = sha256(head)
-    hashed.update(memoryview(data)[body.start : body.stop])
+    for tensor in tensors[:in_body]:
+        hashed.update(tensor)
+    start = len(model.header_bytes())
+    body = range(start, start + sum(map(len, tensors[:in_body])))
     return _WeightsFrame(backbone.without_weights(model), head, body, hashed, zlib.compress(tail, 1))
 
 

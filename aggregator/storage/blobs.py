@@ -9,7 +9,8 @@ A blob that resembles another is stored as `<digest>.patch` (`protocol.model.pat
 import errno
 import fcntl
 import os
-from collections.abc import Iterable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
@@ -84,10 +85,35 @@ class BlobReader:
     def get(self, digest: str) -> bytes:
         """Return a blob's content; raise BlobError if it is missing or damaged."""
         path = self.file(digest)
-        try:
+        with self._verifying(digest) as add_to_digest:
             data = path.read_bytes()
             if path.suffix:
                 data = patch.apply(self.path(patch.base_of(data).hex()).read_bytes(), data, MAX_PAYLOAD_BYTES)
+            add_to_digest(data)
+        return data
+
+    def stream(self, digest: str) -> Iterator[bytes | memoryview]:
+        """Like `get`, in small pieces. Damage is only reported after the last, so read them all."""
+        with self._verifying(digest) as add_to_digest:
+            for piece in self._pieces(digest):
+                add_to_digest(piece)
+                yield piece
+
+    def is_intact(self, digest: str) -> bool:
+        """Like `get`, but need hardly any memory, and only say whether the blob could be read."""
+        with suppress(BlobError):
+            deque(self.stream(digest), maxlen=0)
+            self.damaged.discard(digest)
+            return True
+        return False
+
+    @contextmanager
+    def _verifying(self, digest: str) -> Iterator[Callable[[bytes | memoryview], None]]:
+        """Raise BlobError unless the block can read the blob, and passes exactly its content to the function."""
+        whole = sha256()
+        try:
+            yield whole.update
+            is_intact = whole.hexdigest() == digest
         except FileNotFoundError:
             self.damaged.add(digest)
             raise BlobError(
@@ -96,27 +122,10 @@ class BlobReader:
         except (RemoteProtocolError, OSError) as error:
             if isinstance(error, OSError) and error.errno != errno.EIO:  # a worn card reports EIO
                 raise
-            data = b"?"
-        if sha256(data).hexdigest() != digest:
+            is_intact = False
+        if not is_intact:
             self.damaged.add(digest)
-            raise BlobError(f"blob {path} is damaged: its content does not match its digest")
-        return data
-
-    def is_intact(self, digest: str) -> bool:
-        """Like `get`, but need hardly any memory, and only say whether the blob could be read."""
-        whole = sha256()
-        with suppress(RemoteProtocolError, FileNotFoundError):
-            try:
-                for piece in self._pieces(digest):
-                    whole.update(piece)
-            except OSError as error:
-                if error.errno != errno.EIO:
-                    raise
-            if whole.hexdigest() == digest:
-                self.damaged.discard(digest)
-                return True
-        self.damaged.add(digest)
-        return False
+            raise BlobError(f"blob {self.file(digest)} is damaged: its content does not match its digest")
 
     def _pieces(self, digest: str) -> Iterator[bytes | memoryview]:
         base = self.base_of(digest)

@@ -1,11 +1,15 @@
 """The global model: its file, its profiles, and what devices download."""
 
+import tracemalloc
+from pathlib import Path
+
 import numpy as np
 import pytest
 from support.fleets.fleet import delta_tensors
 from support.inputs.strategies import SMALL
 
-from bitfleet.aggregator.merge.global_model import GlobalModel, ModelError, base_payload, profile_specs
+from bitfleet.aggregator.merge.global_model import GlobalModel, ModelError, ModelFiles, base_payload, profile_specs
+from bitfleet.aggregator.storage.blobs import BlobError, Blobs
 from bitfleet.protocol.codec.payload import Content, decode
 from bitfleet.protocol.model.precision import Precision
 
@@ -90,3 +94,38 @@ def test_a_base_payload_is_deterministic_and_holds_every_tensor(recipe: str) -> 
         span = float(np.ptp(values))
         atol = 0.0 if recipe == "fp32" else span / 255 + 1e-3 * float(np.abs(values).max())
         np.testing.assert_allclose(payload.tensors[name], values, rtol=0, atol=atol)
+
+
+@pytest.mark.parametrize("size", [7, 4096])
+def test_a_model_is_read_from_pieces_of_any_size(size: int) -> None:
+    data = trained(W8).to_bytes()
+    pieces = [data[at : at + size] for at in range(0, len(data), size)]
+    assert GlobalModel.from_pieces(pieces).to_bytes() == data
+    with pytest.raises(ModelError, match=f"of {len(data) + 1} bytes: 1 bytes left over"):
+        GlobalModel.from_pieces([*pieces, b"!"])
+
+
+def test_loading_a_model_takes_little_more_memory_than_its_tensors(tmp_path: Path) -> None:
+    model = GlobalModel.fresh("resnet18:width=0.5,stem=3x3,input=3x32x32,classes=10", seed=1)
+    blobs = Blobs(tmp_path)
+    data = model.to_bytes()
+    digest = blobs.put(data)
+    tracemalloc.start()
+    try:
+        ModelFiles(blobs).read(digest)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert len(data) < peak_bytes < 1.6 * len(data)
+
+
+@pytest.mark.parametrize("position", [0, 20, -1])
+def test_a_damaged_file_is_reported_as_damaged_wherever_it_is_hit(tmp_path: Path, position: int) -> None:
+    blobs = Blobs(tmp_path)
+    data = bytearray(trained(W8).to_bytes())
+    digest = blobs.put(bytes(data))
+    data[position] ^= 0xFF
+    blobs.path(digest).write_bytes(data)
+    with pytest.raises(BlobError, match="damaged"):
+        ModelFiles(blobs).read(digest)
+    assert blobs.damaged == {digest}

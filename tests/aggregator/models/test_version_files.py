@@ -40,7 +40,7 @@ def assert_equal_to_full_export(fleet: Fleet) -> None:
 def test_a_label_loads_no_weights(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     fleet.context.models.release()
     with monkeypatch.context() as patch:
-        patch.delattr(GlobalModel, "from_bytes")
+        patch.delattr(GlobalModel, "from_pieces")
         add_class(fleet)
     assert_equal_to_full_export(fleet)
 
