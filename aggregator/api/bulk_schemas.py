@@ -3,6 +3,7 @@
 from typing import Annotated, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
+from pydantic.dataclasses import dataclass
 
 from bitfleet.aggregator.api.device_schemas import WattHours
 from bitfleet.aggregator.api.members import Label
@@ -87,7 +88,9 @@ class CancelAnswer(BaseModel):
     unchanged: list[str] = Field(description="the devices that the cancelled changes had not reached")
 
 
-class Choice(BaseModel):
+# Slots take a tenth of a model's memory, and an answer may have ten thousand effects with several choices each.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Choice:
     """A precision for one device."""
 
     job: str
@@ -98,7 +101,8 @@ class Choice(BaseModel):
     day_j: float = Field(description="the total of the device's day at this precision")
 
 
-class Effect(BaseModel):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Effect:
     """What a change does to one device."""
 
     device: str
