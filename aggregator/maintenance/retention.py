@@ -72,12 +72,12 @@ class StoredFiles:
         return [digest for digest in self.sizes if digest not in self.staying]
 
 
-def tidy(context: JobContext) -> None:
-    """Remove old files and rows, once after each round and once at startup."""
+def tidy(context: JobContext) -> bool:
+    """Remove old files and rows, once after each round and once at startup. Return whether this call has done so."""
     last = rounds.newest(context)
     over = last.number if last else 0
     if context.tidied_after == over or (last is not None and last.state not in FINISHED):
-        return
+        return False
     context.tidied_after = over  # set first, so that a file that cannot be removed does not block rounds
     _remove_withheld(context)
     if context.fleet.keep.rounds:
@@ -85,6 +85,7 @@ def tidy(context: JobContext) -> None:
     pruning.end_overdue_tasks(context)
     if release.of(context.job).prunes and context.fleet.keep.rounds and not context.fleet.blobs.awaited:
         pruning.prune(context, over)
+    return context.tidied_after == over
 
 
 def _remove_withheld(context: JobContext) -> None:

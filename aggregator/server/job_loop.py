@@ -8,6 +8,7 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
+from math import inf
 from typing import Final
 
 from bitfleet.aggregator.context import FleetContext, JobContext
@@ -128,20 +129,21 @@ class JobLoop:
     def _step_for_a_turn(self, context: JobContext) -> bool:
         """Return whether the turn has ended before the job's steps."""
         until_s = time.thread_time() + STEPS_S
-        while not self._guard.stopping.is_set() and self._step(context):
-            if context.job.network.parameters >= LARGE:
-                self._publisher.flush()
-                if release.of(context.job).is_rare:
-                    context.models.release()
+        is_large = context.job.network.parameters >= LARGE
+        while not self._guard.stopping.is_set() and self._step(context, until_s):
+            if is_large and release.of(context.job).is_rare:
+                context.models.release()
             if time.thread_time() > until_s:
                 return True
+            if is_large:
+                self._publisher.flush()
         return False
 
-    def _step(self, context: JobContext) -> bool:
+    def _step(self, context: JobContext, until_s: float = inf) -> bool:
         """Take one step, and return whether it did anything. If not, note what it has depended on."""
         self._end_outdated_idling()
         self._tables.take_read()
-        taken = step(context)
+        taken = step(context, until_s)
         if not taken.has_moved:
             self._backoff[context.name].rest(taken.rounds_s)
             rest_s = _until_next([context.deadlines.left_s, context.paced_until - self._fleet.clock()])

@@ -9,8 +9,8 @@ from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.store import JobSession, Store
 from bitfleet.aggregator.storage.tables import Outgoing
 
-SEND_BATCH: Final = 1000
-"""The number of messages signed and sent before events get a turn. This takes about 0.1 s."""
+SEND_BATCH: Final = 250
+"""The number of messages signed and sent before events get a turn. This takes up to 0.1 s."""
 
 log = logging.getLogger("bitfleet.aggregator")
 
@@ -56,6 +56,7 @@ class Publisher:
         if not self._link.connected:
             self._is_behind = True
             return
+        self._is_behind |= len(rows) > SEND_BATCH
         if self._is_behind:
             with self._store.reading() as session:
                 rows = outbox.pending(session, self._handed, SEND_BATCH)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from queue import Queue
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -32,11 +33,12 @@ from bitfleet.aggregator.server.command_queue import CommandQueue
 from bitfleet.aggregator.server.coordinator import Coordinator
 from bitfleet.aggregator.server.inbox import BATCH, PREFETCH_ABOVE
 from bitfleet.aggregator.server.job_loop import POLL_INTERVAL_S, JobLoop
-from bitfleet.aggregator.server.publisher import SEND_BATCH
+from bitfleet.aggregator.server.publisher import SEND_BATCH, Publisher
+from bitfleet.aggregator.server.stepping import step
 from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.blobs import Blobs
 from bitfleet.aggregator.storage.databases import is_disk_full
-from bitfleet.aggregator.storage.tables import MAIN, Device, RefusalCount, Trial
+from bitfleet.aggregator.storage.tables import MAIN, Device, Outgoing, RefusalCount, Round, Trial
 from bitfleet.protocol.wire.messages import Need
 from bitfleet.protocol.wire.signing import SigningKey
 
@@ -182,6 +184,31 @@ def test_unacknowledged_messages_are_sent_again_over_a_new_connection(
         inbox.put(Connection(up=True, detail="again"))
         eventually(lambda: len(sent) > 3, "the messages again")
     assert sent == [first, second, third, first, third]
+
+
+def test_messages_that_were_posted_one_by_one_are_sent_in_batches_too(fleet: Fleet) -> None:
+    sent: list[Outgoing] = []
+    publisher = Publisher(fleet.shared.store, SimpleNamespace(connected=True, publish=sent.append))
+    publisher.flush()
+    sent.clear()
+    topics = [f"t/{number}" for number in range(SEND_BATCH + 7)]
+    with fleet.context.store.transaction() as session:
+        for topic in topics:
+            outbox.post(session, topic, Need("t", b""))
+    publisher.on_commit(session)
+    publisher.flush()
+    assert (len(sent), publisher.has_more) == (SEND_BATCH, True)
+    publisher.flush()
+    assert ([row.topic for row in sent], publisher.has_more) == (topics, False)
+
+
+def test_a_round_waits_for_the_next_step_if_removing_old_files_has_used_up_the_turn(fleet: Fleet) -> None:
+    fleet.connected("a", "b", "c")
+    fleet.context.tidied_after = -1
+    assert step(fleet.context, until_s=0.0).has_moved
+    assert not fleet.rows(Round)
+    assert step(fleet.context, until_s=0.0).has_moved
+    assert fleet.rows(Round)
 
 
 def test_messages_for_a_whole_fleet_are_sent_in_batches_with_commands_in_between(
