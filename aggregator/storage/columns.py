@@ -9,8 +9,7 @@ from typing import Any, Final
 from sqlalchemy import BigInteger, ColumnElement, cast, func
 
 from bitfleet.aggregator.storage.tables import Device, Round
-from bitfleet.protocol.costs.budget import MAINS, MAINS_J_PER_DAY
-from bitfleet.protocol.wire.tasks import KEEPS_BUDGET
+from bitfleet.protocol.costs.budget import MAINS
 
 Text = ColumnElement[str]
 Count = ColumnElement[int]
@@ -63,11 +62,10 @@ IDLE_W: Final = _amount(Device.birth["idle_w"])
 PROCESSOR: Final = _text(Device.birth["processor"])
 OWN_BUDGET: Final = _text(Device.birth["budget"])
 OWN_BUDGET_J_PER_DAY: Final = _amount(Device.birth["budget_j_per_day"])
-KEEPS_ITS_BUDGET: Final[Condition] = CODECS.contains(f'"{KEEPS_BUDGET}"')
+KEEPS_ITS_BUDGET: Final[Condition] = Device.keeps_budget.expression
 LACKS_ENERGY: Final[Condition] = Device.lacks_energy.expression
 GROUPS: Final = _count(Device.birth["groups"])
-_HAS_OWN_BUDGET: Final = (OWN_BUDGET_J_PER_DAY > 0) & (OWN_BUDGET_J_PER_DAY < MAINS_J_PER_DAY)
-HAS_BUDGET: Final[Condition] = (Device.budget != MAINS) & ((Device.budget != "") | _HAS_OWN_BUDGET)
+HAS_BUDGET: Final[Condition] = (Device.budget != MAINS) & ((Device.budget != "") | Device.has_own_budget)
 """The operator's budget, or else the device's own."""
 
 # Device.telemetry

@@ -10,7 +10,9 @@ from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.queries import OWN_JOB, as_dict, as_first, as_rows, as_set
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, DeviceSums, Export
+from bitfleet.protocol.model import rungs
 from bitfleet.protocol.wire.messages import Status
+from bitfleet.protocol.wire.tasks import KEEPS_BUDGET
 
 _IS_ONLINE: Final = Device.status == Status.ONLINE.value
 _IS_OFFLINE: Final = Device.status == Status.OFFLINE.value
@@ -57,7 +59,8 @@ def online_members(*, with_pictures: bool = False) -> Select[str, float]:
 
 @as_set
 def capable_members(capability: str) -> Select[str]:
-    return select(Device.id).where(IS_MEMBER, has_capability(capability))
+    is_indexed = capability == rungs.CAPABILITY  # every plan asks for this one
+    return select(Device.id).where(IS_MEMBER, Device.knows_rungs if is_indexed else has_capability(capability))
 
 
 @as_first
@@ -161,6 +164,16 @@ def _on_budget(among: frozenset[str] | None) -> Select[str, str, str, int | None
 
 
 @as_set
+def on_budget_without(rung: str | None) -> Select[str]:
+    """Name those of `on_budget` that neither run a rung nor wait for it; all of them for None."""
+    rows = select(Device.id).where(IS_MEMBER, columns.HAS_BUDGET, columns.HAS_SAMPLES)
+    if rung is None:
+        return rows
+    waits_for_it = (" " + columns.WANTS + " ").contains(f" {rung} ", autoescape=True)
+    return rows.where(Device.precision != rung, ~waits_for_it)
+
+
+@as_set
 def without_energy() -> Select[str]:
     """Name those of `on_budget` that are online and lack energy."""
     return select(Device.id).where(IS_MEMBER, _LACKS_ENERGY, columns.HAS_BUDGET, columns.HAS_SAMPLES)
@@ -168,7 +181,7 @@ def without_energy() -> Select[str]:
 
 def not_keeping_budget(session: JobSession, names: Collection[str]) -> Sequence[Device]:
     """Load those of the devices whose agent is too old to keep a budget by itself."""
-    return session.scalars(select(Device).where(Device.id.in_(names), ~columns.KEEPS_ITS_BUDGET)).all()
+    return session.scalars(select(Device).where(Device.id.in_(names), ~has_capability(KEEPS_BUDGET))).all()
 
 
 @as_first

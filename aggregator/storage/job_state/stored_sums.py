@@ -205,7 +205,8 @@ def all_sums() -> Select[DeviceSums]:
 def possibly_outdated(backbone: str, classes: int) -> Select[str, bool, int, str]:
     """List the members with pictures that have no intact sums over all of them, in this many classes.
 
-    Each comes with whether its sums are of its present pictures, their number of classes, and its own classes as JSON.
+    Each comes with whether its sums are of its present pictures, and their number of classes.
+    If they are, it also has its own classes as JSON.
     """
     sums = DeviceSums
     own = _IS_ITS_DEVICE & (sums.job == Device.job) & (sums.backbone == backbone) & ~sums.is_damaged
@@ -213,7 +214,7 @@ def possibly_outdated(backbone: str, classes: int) -> Select[str, bool, int, str
     rows = select(Device.id, is_current.label("is_current"), sums.classes).outerjoin(sums, own)
     found = rows.where(IS_MEMBER, ~is_current | (sums.classes < classes), columns.HAS_SAMPLES).subquery()
     own_classes = select(columns.CLASSES).where(Device.id == found.c.id).scalar_subquery()  # the rest is indexed
-    return select(found.c.id, found.c.is_current, found.c.classes, own_classes)
+    return select(found.c.id, found.c.is_current, found.c.classes, case((found.c.is_current, own_classes), else_="[]"))
 
 
 @as_dict

@@ -1,14 +1,18 @@
 """A large round is planned in several turns. Here, three devices are many."""
 
+from unittest.mock import Mock
+
 import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
+from support.fleets.solved_fleet import SOLVED, joined, ready
 
 from bitfleet.aggregator import devices, draft, rounds
 from bitfleet.aggregator.maintenance import retention
 from bitfleet.aggregator.rounds import eligibility
 from bitfleet.aggregator.scheduler import training_budget
 from bitfleet.aggregator.scheduler.ladder.requests import cancel_rung_request, request_rung
+from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
 from bitfleet.aggregator.scheduler.tasks import quarantine
 from bitfleet.aggregator.scheduler.trainers import has_enough_among_few
 from bitfleet.aggregator.storage.tables import Device, Round, RoundCode, Task
@@ -122,3 +126,23 @@ def test_a_few_devices_show_that_an_ample_limit_allows_a_round(
     context = ladder.fleet.context
     with context.store.reading() as session:
         assert has_enough_among_few(eligibility.fleet_view(session, context, 99), "W8A8") is is_known
+
+
+def test_a_large_round_of_sums_looks_for_its_senders_once_and_drops_those_that_leave(
+    open_fleet: Opener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(devices, "PORTION", 2)
+    monkeypatch.setattr(draft, "LONG_S", 0.0)
+    fleet = ready(open_fleet(SOLVED))
+    for name in NAMES:
+        joined(fleet, name, ant=range(20), bee=range(20))
+    search = Mock(wraps=wanted_sums.without_current_sums)
+    monkeypatch.setattr(wanted_sums, "without_current_sums", search)
+    while not (fleet.context.draft and "the devices" in fleet.context.draft.passed):
+        assert rounds.advance(fleet.context)
+    search.reset_mock()
+    fleet.devices["b"].say_state(Status.OFFLINE)
+    while not fleet.rows(Task):
+        assert rounds.advance(fleet.context)
+    assert sorted(task.device for task in fleet.rows(Task)) == ["a", "c", "d"]
+    search.assert_not_called()

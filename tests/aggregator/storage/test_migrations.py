@@ -1,5 +1,6 @@
 """Databases with earlier schemas are either migrated completely, or left unchanged."""
 
+import json
 import os
 import signal
 import sqlite3
@@ -81,6 +82,22 @@ def test_indexed_columns_are_filled_from_what_devices_have_reported(old: Path) -
     with closing(Store(old)) as store, store.reading() as session:
         rows = session.execute(select(Device.samples, Device.source, Device.lacks_energy).order_by(Device.id))
         assert rows.all() == [(5_000_000_000, "ab12", True), (0, "", False)]
+
+
+@pytest.mark.parametrize(
+    ("birth", "flags"),
+    [
+        ({"budget_j_per_day": 50.0, "codecs": ["rungs"]}, (True, False, True)),
+        ({"budget_j_per_day": 1e12, "codecs": ["keeps-budget", "no-rungs"]}, (False, True, False)),
+        ({}, (False, False, False)),
+    ],
+)
+def test_budgets_are_indexed_alike_by_the_migration_and_by_a_birth(old: Path, birth: dict, flags: tuple) -> None:
+    with closing(sqlite3.connect(old)) as connection, connection:
+        connection.execute("UPDATE devices SET birth = ?", [json.dumps(birth)])
+    with closing(Store(old)) as store, store.reading() as session:
+        for row in (session.get_one(Device, "pi-1"), Device(birth=birth)):
+            assert (row.has_own_budget, row.keeps_budget, row.knows_rungs) == flags
 
 
 def test_the_old_database_is_kept_unchanged_beside_the_new_one(old: Path) -> None:

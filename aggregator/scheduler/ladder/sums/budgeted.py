@@ -10,6 +10,7 @@ from math import inf
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.merge import MAX_UPDATES
 from bitfleet.aggregator.models import scores, versions
 from bitfleet.aggregator.planner.next_work import LEAST_HELD_BACK
 from bitfleet.aggregator.planner.versions import coverage, urgency
@@ -37,16 +38,18 @@ def _members_among(session: JobSession, names: Collection[str]) -> list[Budgeted
     """In a large fleet, it is far cheaper to look up a few than to read all `members`."""
     if not names:
         return []
-    found = stored_devices.on_budget(session, frozenset(names)) if len(names) <= devices.PORTION else members(session)
+    found = stored_devices.on_budget(session, frozenset(names)) if len(names) <= MAX_UPDATES else members(session)
     return [found[name] for name in names if name in found]
 
 
 def bystanders(session: JobSession, rung: str, among: Collection[str] | None = None) -> set[str]:
-    rows = members(session).values() if among is None else _members_among(session, among)
-    return {each.name for each in rows if rung not in each.rungs}
+    if among is not None and not among:
+        return set()
+    found = stored_devices.on_budget_without(session, rung)
+    return found if among is None else found.intersection(among)
 
 
-def _keeping(session: JobSession, names: Collection[str]) -> list[BudgetedDevice]:
+def keeping_budget(session: JobSession, names: Collection[str]) -> list[BudgetedDevice]:
     return [each for each in _members_among(session, names) if each.keeps_budget]
 
 
@@ -82,7 +85,7 @@ def _may_wait(urgencies: Mapping[str, Urgency]) -> set[str]:
 
 def urgency_of_sums(session: JobSession, model: Model, names: Collection[str]) -> dict[str, Urgency]:
     """Judge a version's sums for those of the devices that keep a budget."""
-    keeping = _keeping(session, names)
+    keeping = keeping_budget(session, names)
     if not keeping:
         return {}
     target = _target(session, model)
@@ -135,7 +138,7 @@ def _learned(session: JobSession) -> tuple[dict[str, stored_sums.Labels], Pictur
 
 def urgency_of_scores(session: JobSession, model: Model, names: Collection[str]) -> dict[str, Urgency]:
     """Judge a version's scores for those of the devices that keep a budget."""
-    keeping = _keeping(session, names)
+    keeping = keeping_budget(session, names)
     if not keeping:
         return {}
     target = _target(session, model)
@@ -155,7 +158,7 @@ def spared_scores(session: JobSession, context: JobContext, model: Model, able: 
     rungs, can stand in there.
     """
     candidates = bystanders(session, model.rung, able)
-    others = able - (members(session).keys() if model.is_top else candidates)
+    others = able - (stored_devices.on_budget_without(session, None) if model.is_top else candidates)
     if not (candidates and others):
         return set()
     measured = scores.of_backbone(session, model.backbone)

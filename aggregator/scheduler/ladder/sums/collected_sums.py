@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import cache
 from hashlib import sha256
 
 from bitfleet.aggregator import classes
@@ -60,12 +61,16 @@ def naming(session: JobSession) -> Callable[[Mapping[str, int]], dict[str, int]]
     titles = known.classes if known else {}
     same = classes.joined(session)
 
+    @cache
+    def title_of(label: str) -> str | None:
+        return titles.get(same.get(int(label), int(label)))
+
     def by_name(labels: Mapping[str, int]) -> dict[str, int]:
-        found = Counter[str]()
+        found = dict[str, int]()
         for label, pictures in labels.items():
-            if title := titles.get(same.get(int(label), int(label))):
-                found[title] += pictures
-        return dict(found)
+            if title := title_of(label):
+                found[title] = found.get(title, 0) + pictures
+        return found
 
     return by_name
 

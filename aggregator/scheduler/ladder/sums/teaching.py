@@ -43,7 +43,7 @@ def teachers_for(context: JobContext, base: Model, rows: Sequence[Device]) -> di
         top = versions.current(session)
         file = backbone.features_file(session, top.backbone)
         limited = training_budget.with_leftovers(session, able, context.fleet.clock())
-        keeping = {name for name, each in budgeted.members(session).items() if each.keeps_budget}
+        keeping = {each.name for each in budgeted.keeping_budget(session, [row.id for row in able])}
     able = [row for row in able if row.id not in limited and row.id not in keeping]
     if not able or file is None or top.held_out not in context.fleet.blobs:
         return {}

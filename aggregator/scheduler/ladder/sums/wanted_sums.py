@@ -2,12 +2,12 @@
 
 import json
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Hashable
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final
 
-from bitfleet.aggregator import classes, devices
+from bitfleet.aggregator import classes, devices, draft
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.leaves.peers import AWAY_S
 from bitfleet.aggregator.merge import MAX_UPDATES
@@ -65,6 +65,19 @@ def excused(session: JobSession, model: Model) -> dict[str, int]:
 
 
 def _needed(session: JobSession, model: Model) -> set[str]:
+    question = "needed sums", model.version
+    needed = draft.once(question, partial(_find_needed, session, model))
+    _end_turn_after_many(question, needed)
+    return needed
+
+
+def _end_turn_after_many(question: Hashable, names: Collection[str]) -> None:
+    """All devices lack sums for a new backbone. In a large fleet, going through them takes a turn of the plan."""
+    if len(names) > devices.PORTION:
+        draft.end_turn_if_long(after=question)
+
+
+def _find_needed(session: JobSession, model: Model) -> set[str]:
     due = without_current_sums(session, model)
     return due and due - budgeted.spared_sums(session, model, due)
 
@@ -159,6 +172,13 @@ def has_changed(session: JobSession, context: JobContext, model: Model) -> bool:
 
 def gap(session: JobSession, context: JobContext, model: Model) -> MissingData:
     """Compare the sums for a version's backbone with those of the top rung, which has all that the fleet knows."""
+    question = "gap", model.version
+    found = draft.once(question, partial(_find_gap, session, context, model))
+    _end_turn_after_many(question, found.missing)
+    return found
+
+
+def _find_gap(session: JobSession, context: JobContext, model: Model) -> MissingData:
     top = versions.current(session)
     if model.backbone == top.backbone:
         return MissingData()
@@ -167,7 +187,7 @@ def gap(session: JobSession, context: JobContext, model: Model) -> MissingData:
         return lost
     by_name = collected_sums.naming(session)
     missing = {
-        device or f"{LEAF}{leaf}": by_name(Counter(learned) - Counter(summed or {}))
+        device or f"{LEAF}{leaf}": by_name(Counter(learned) - Counter(summed) if summed else learned)
         for device, leaf, learned, summed, _ in stored_sums.possibly_behind(session, model.backbone, top.backbone)
     }
     if not missing:
@@ -222,8 +242,10 @@ def is_main(row: Model) -> bool:
 
 
 def senders(view: FleetView, model: Model) -> list[Device]:
-    """Select the devices that are asked for a version's sums."""
-    return view.first(MAX_UPDATES, _online_to_ask(view, model))
+    """Select the devices that are asked for a version's sums. Later turns of a plan only drop those that have left."""
+    selected = draft.once(("senders", model.version), lambda: view.first(MAX_UPDATES, _online_to_ask(view, model)))
+    there = view.names_there - stored_devices.quarantined_names(view.session) if selected else set()
+    return [row for row in selected if row.id in there]
 
 
 def turners(view: FleetView, model: Model, most: int = MAX_UPDATES) -> list[Device]:
