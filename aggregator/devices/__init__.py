@@ -15,7 +15,7 @@ from bitfleet.aggregator.storage.job_state import stored_devices
 from bitfleet.aggregator.storage.store import JobSession, per_job
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.protocol.model import rungs
-from bitfleet.protocol.wire.messages import TELEMETRY_S, Birth, Cost, State, Status, Telemetry
+from bitfleet.protocol.wire.messages import TELEMETRY_S, Birth, State, Status, Telemetry
 
 SUGGESTED_FROM: Final = 1000
 """Comparing a mistyped name with more devices would hold up other commands."""
@@ -167,10 +167,6 @@ def capability_for(job: Job) -> str:
 def training_budgets(session: JobSession) -> dict[str, float]:
     """Return the daily joules for training that operators have set, by device."""
     return entries.TRAINING_BUDGET_J.by_owner(session)
-
-
-def costs(device: Device) -> list[Cost]:
-    return list(device.info.costs)
 
 
 def telemetry_interval_s(session: JobSession) -> float:

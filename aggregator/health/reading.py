@@ -146,7 +146,7 @@ def _devices(session: JobSession, fleet: FleetContext, now: float) -> list[Devic
     """Read the devices that may have a problem."""
     certificates = _ending_certificates(session, now) if fleet.keyring else {}
     refused = {name: why for context in fleet.jobs.values() for name, why in _refused(session, context).items()}
-    limits = training_budget.set_by_operators(session)
+    limits = devices.training_budgets(session)
     contradicting = _contradicting(session)
     too_old = [name for context in fleet.jobs.values() for name in _lacking_network(session, context)]
     status = case((liveness.are_asleep(now), Status.ONLINE.value), else_=Device.status)

@@ -13,8 +13,6 @@ from bitfleet.protocol.model.precision import Precision
 
 TOP_RUNG: Final = "W8A8"
 """The rung of a job's main model. A job that trains from scratch has no other, whatever its precisions."""
-
-
 TOP: Final = Precision.parse(TOP_RUNG)
 """The top rung of a job with a solved classifier. It always exists, and devices run it until another is measured."""
 

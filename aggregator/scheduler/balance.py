@@ -4,9 +4,10 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple, Self
 
+from bitfleet.aggregator.devices import training_budgets
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.trainers import cost
-from bitfleet.aggregator.scheduler import energy_ledger, training_budget
+from bitfleet.aggregator.scheduler import energy_ledger
 from bitfleet.aggregator.scheduler.energy_ledger import Spent
 from bitfleet.aggregator.storage.history import DAY_S, HOUR_S
 from bitfleet.aggregator.storage.store import JobSession
@@ -66,7 +67,7 @@ def counted(session: JobSession, readings: Collection[Reading], since: float) ->
     if not readings:
         return {}
     spent = energy_ledger.spent_between(session, [each.name for each in readings], since, since + DAY_S)
-    separate = training_budget.set_by_operators(session)
+    separate = training_budgets(session)
     for each in readings:
         if not each.budget.includes_idle:
             spent[each.name] = replace(spent[each.name], idle_j=0.0)

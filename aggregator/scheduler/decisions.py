@@ -24,9 +24,7 @@ from bitfleet.aggregator.storage.tables import Device, Model
 NOTICEABLE: Final = 0.02
 """A change in a rung's accuracy that makes a large fleet choose again."""
 
-
 log = logging.getLogger("bitfleet.aggregator")
-
 
 Choices = list[tuple[Device, Assignment]]
 

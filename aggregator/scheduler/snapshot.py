@@ -7,8 +7,11 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
+from math import ceil, inf
 from statistics import fmean
 from typing import Final
+
+from sqlalchemy import func, select
 
 from bitfleet.aggregator import classes, devices
 from bitfleet.aggregator.models import backbone, quantizing, versions
@@ -18,6 +21,7 @@ from bitfleet.aggregator.planner.rungs.choice import Menu, Others, RungSnapshot
 from bitfleet.aggregator.planner.rungs.ladder import Ladder, LadderMenu
 from bitfleet.aggregator.planner.rungs.profiles import Profiles
 from bitfleet.aggregator.planner.rungs.reasons import FLEET_ENERGY, FLEET_UPLINK
+from bitfleet.aggregator.planner.rungs.traffic import MONTH_DAYS, Month, OwnLabels, Traffic
 from bitfleet.aggregator.planner.runs import LastRun
 from bitfleet.aggregator.planner.snapshot import EnergyWaits, PausedRound, RungState, Snapshot, Version
 from bitfleet.aggregator.planner.versions.candidates import Outcome
@@ -39,9 +43,8 @@ from bitfleet.aggregator.scheduler.ladder.training import paused_training, sched
 from bitfleet.aggregator.scheduler.tasks import has_ended, newest_round, offer_of
 from bitfleet.aggregator.scheduler.tasks.planning import terms_of
 from bitfleet.aggregator.scheduler.tasks.view import FleetView
-from bitfleet.aggregator.scheduler.traffic import read_traffic
 from bitfleet.aggregator.settings.job import Job
-from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage import columns, entries
 from bitfleet.aggregator.storage.entries import _START_TRAINING
 from bitfleet.aggregator.storage.job_state import (
     stored_devices,
@@ -50,7 +53,7 @@ from bitfleet.aggregator.storage.job_state import (
     stored_tasks,
 )
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import FINISHED, Device, Model
+from bitfleet.aggregator.storage.tables import FINISHED, Device, Model, Round, RoundCode, Update
 from bitfleet.protocol.classifier.ridge import LEAST_CLASSES
 from bitfleet.protocol.costs.boards import board_of
 from bitfleet.protocol.costs.budget import DAY_S
@@ -273,7 +276,7 @@ def _read_ladder_menu(session: JobSession, job: Job, rows: Sequence[Device]) -> 
         statuses = status.of_rungs(session, job, map(str, unlisted))
         known[also] = Ladder.of(job, statuses, unlisted, partial(_awaits_first_run, session))
     is_metered = any(row.info.metered_mb_per_month for row in able)
-    return LadderMenu(known[also], fixed, session.once(read_traffic) if is_metered else None)
+    return LadderMenu(known[also], fixed, session.once(_read_traffic) if is_metered else None)
 
 
 def _known_ladders(_: JobSession) -> dict[frozenset[Precision], Ladder]:
@@ -354,3 +357,48 @@ def _pass_mj(session: JobSession, row: Device) -> tuple[float, Source] | None:
     if update.energy_source == EnergySource.MEASURED.value:
         return float(update.energy_mj / pictures), Source.MEASURED
     return float(MJ_PER_J * update.train_s * board_of(row.info.processor).core_w / pictures), Source.MODELLED
+
+
+# --- the last month's traffic, for metered links ---
+
+
+def _read_traffic(session: JobSession) -> Traffic:
+    return Traffic(_last_month(session), _largest_limits(session), _labels_by_device(session))
+
+
+def _labels_by_device(session: JobSession) -> dict[str, OwnLabels]:
+    """Count the labels of metered devices in the month before the newest round."""
+    newest = newest_round(session)
+    since = (newest.opened_at if newest else 0.0) - MONTH_DAYS * DAY_S
+    metered = select(Device.id).where(columns.METERED_MB_PER_MONTH > 0)
+    is_its_round = (Round.job == Update.job) & (Round.number == Update.round) & (Round.kind == RoundCode.SOLVE)
+    repeats = func.count() / func.count(columns.ROUND_BACKBONE.distinct()) - 1
+    counts = select(Update.device, repeats, func.max(Update.samples) - func.min(Update.samples)).join(
+        Round, is_its_round
+    )
+    recent = counts.where(Update.device.in_(metered), Update.received_at > since)
+    rows = session.execute(recent.group_by(Update.device))
+    return {name: OwnLabels(ceil(uploads), added) for name, uploads, added in rows}
+
+
+def _last_month(session: JobSession) -> Month:
+    """Count the changes of the busiest rung in the month before the newest version."""
+    solved = Model.of_job(session), Model.released, Model.held_out != ""
+    newest = session.scalar(select(Model).where(*solved).order_by(Model.version.desc()).limit(1))
+    if newest is None:
+        return Month(0, 0, 0)
+    since = newest.made_at - MONTH_DAYS * DAY_S
+    counts = select(func.count(Model.backbone.distinct()), func.count()).where(*solved, Model.made_at > since)
+    rungs = session.execute(counts.group_by(Model.rung)).all()
+    return Month(
+        trainings=max(backbones - 1 for backbones, _ in rungs),
+        labels=max(versions - backbones for backbones, versions in rungs),
+        classes=len(newest.coverage),
+    )
+
+
+def _largest_limits(session: JobSession) -> dict[str, float]:
+    """Return the largest monthly limit among the devices of each rung, in MB."""
+    limit_mb = columns.METERED_MB_PER_MONTH
+    rows = select(Device.precision, func.min(limit_mb), func.max(limit_mb)).where(devices.belongs(session))
+    return {name: most if least else inf for name, least, most in session.execute(rows.group_by(Device.precision))}

@@ -35,7 +35,6 @@ AHEAD_S: Final = 3600.0
 They are ignored, so as not to block devices.
 """
 COUNTED: Final = (Purpose.TRAINING, Purpose.UP, Purpose.DOWN)
-set_by_operators: Final = training_budgets
 
 
 def set_by_operator(session: JobSession, device: str) -> float | None:
@@ -52,14 +51,14 @@ def set_limit(session: JobSession, device: str, joules: float | None) -> None:
 
 def accounts(session: JobSession, devices: Iterable[Device], now: float) -> dict[str, Account]:
     """Return an account for each device that has a training budget."""
-    operators = set_by_operators(session)
+    operators = training_budgets(session)
     limits = {device.id: operators.get(device.id, stated_training_j(device) or MAINS_J_PER_DAY) for device in devices}
     return _accounts(session, {name: limit_j for name, limit_j in limits.items() if limit_j < MAINS_J_PER_DAY}, now)
 
 
 def with_leftovers(session: JobSession, devices: Collection[Device], now: float) -> dict[str, Account]:
     """Like `accounts`, but also for the devices that have only a budget for everything."""
-    operators = set_by_operators(session)
+    operators = training_budgets(session)
     left = {
         each.id: budgets.spare_j(each) for each in devices if each.id not in operators and not stated_training_j(each)
     }

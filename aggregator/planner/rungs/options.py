@@ -19,7 +19,7 @@ from bitfleet.aggregator.planner.rungs.reasons import PREPARING, Code
 from bitfleet.protocol.costs.boards import board_of
 from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
 from bitfleet.protocol.costs.day import Day, Part
-from bitfleet.protocol.costs.energy import MJ_PER_J, backbone_bytes, inference_energy, model_bytes
+from bitfleet.protocol.costs.energy import MJ_PER_J, backbone_bytes, model_bytes
 from bitfleet.protocol.costs.inference import Inference, Source
 from bitfleet.protocol.costs.limits import DOWNLOADS, ENERGY, LATENCY, MEMORY, Limits
 from bitfleet.protocol.costs.speed import ENGINE_STEP, relative_size, relative_time, speed_up, work
@@ -260,16 +260,6 @@ class Common:
         return _by_rung(memory_bytes, self.network, tuple(self.accuracy))
 
     @cached_property
-    def modelled_mj(self) -> dict[str, float]:
-        """Energy per inference on dedicated hardware, by precision. Used for comparisons, not for decisions."""
-        return {name: inference_energy(self.network, parse_rung(name)).total_mj for name in self.accuracy}
-
-    @cached_property
-    def training_mj(self) -> float:
-        """Training energy per picture and epoch on an unknown device."""
-        return self.predicted_training_mj("")
-
-    @cached_property
     def _training_work(self) -> float:
         return training_work(self.network)
 
@@ -305,11 +295,6 @@ class Option:
     named: RungNamer = field(default=str, compare=False, repr=False)
     beats: Collection[str] = ()
     """The precisions that have measured a lower accuracy."""
-
-    @property
-    def name(self) -> str:
-        """For people."""
-        return self.named(str(self.precision))
 
     @property
     def energy_mj(self) -> float:

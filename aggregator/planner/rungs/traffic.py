@@ -20,8 +20,6 @@ from bitfleet.protocol.model import weight_patch
 MONTH_DAYS: Final = 30
 MODELS_SHARE: Final = 0.5
 """Models and sums may take this share of a link's limit. The rest is for the connection and training."""
-PATCH_BYTES_PER_CLASS: Final = 17_000
-"""What a version takes with whole held-out classifiers, for callers of `monthly_bytes` that give no size."""
 TRAINED_SHARE: Final = 0.5
 """A fine-tuned file's weight patch, as a share of the file. `scripts/bench/traffic` measures less, but longer trainings
 change more."""
@@ -85,13 +83,10 @@ def traffic_of(job: JobSettings, device: DeviceState, classes: int = 0) -> Label
     return LabelTraffic(weight_shape[1], classes, sums_patch.CAPABILITY in device.info.codecs)
 
 
-def monthly_bytes(
-    month: Month, file_bytes: int, for_sums_bytes: int, trained_share: float = 1.0, version_bytes: int = 0
-) -> int:
+def monthly_bytes(month: Month, file_bytes: int, for_sums_bytes: int, trained_share: float, version_bytes: int) -> int:
     """A device that is short of traffic connects once a day, so it skips the versions in between."""
-    patch_bytes = version_bytes or min(file_bytes, PATCH_BYTES_PER_CLASS * month.classes)
     trained_bytes = round(trained_share * (file_bytes + for_sums_bytes))
-    return month.trainings * trained_bytes + min(month.labels, MONTH_DAYS) * patch_bytes
+    return month.trainings * trained_bytes + min(month.labels, MONTH_DAYS) * version_bytes
 
 
 def _sent_bytes(sizes: LabelTraffic, month: Month, labels: OwnLabels, pictures: int) -> int:

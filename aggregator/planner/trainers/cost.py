@@ -14,7 +14,6 @@ from bitfleet.aggregator.planner.rungs.reasons import at_least
 from bitfleet.aggregator.planner.rungs.traffic import traffic_of
 from bitfleet.common.number_formats import figure
 from bitfleet.common.spelling import spell
-from bitfleet.protocol import networks
 from bitfleet.protocol.costs.backends import CPU
 from bitfleet.protocol.costs.budget import BURST_S, DAY_S
 from bitfleet.protocol.costs.energy import MJ_PER_J
@@ -23,8 +22,6 @@ from bitfleet.protocol.model.rungs import network_of, parse_rung
 from bitfleet.protocol.model.trained_weights import centres_of
 from bitfleet.protocol.wire.tasks import ENDS_EARLY, KEEPS_BUDGET
 
-PASS_COST: Final = inferences_per_sample(networks.parse(networks.DEFAULT_NETWORK.imported))
-"""`inferences_per_sample` of the default network."""
 GOOD_PART: Final = 0.5
 """A device that cannot pay this share of a round before the deadline adds too little to it."""
 AMPLE_ROUNDS: Final = 8

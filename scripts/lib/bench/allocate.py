@@ -31,6 +31,7 @@ from bitfleet.aggregator.planner.rungs.choice import Program
 from bitfleet.aggregator.planner.rungs.options import UNIT, Common, Member, Option, options_of
 from bitfleet.aggregator.planner.rungs.profiles import expected
 from bitfleet.aggregator.planner.solver import Choice, Groups, brute_force, solve, whole
+from bitfleet.protocol.costs.energy import inference_energy
 from bitfleet.protocol.costs.limits import Limits
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.networks import parse
@@ -78,6 +79,10 @@ def main() -> None:
     finish(arguments, _figures(turns, devices, agree, used_mb), ("numpy", "scipy"))
 
 
+MODELLED_MJ: Final = {str(each): inference_energy(NETWORK, each).total_mj for each in reversed(PRECISIONS)}
+"""An inference on dedicated hardware, from the narrowest precision."""
+
+
 def fleet(
     devices: int, seed: int, ways: tuple[TrainingOption, ...] = (TrainingOption("sign", 1),)
 ) -> tuple[Common, list[Member]]:
@@ -86,23 +91,23 @@ def fleet(
     common = Common(NETWORK, expected(PRECISIONS, RATED), mean_samples=300.0)
     if len(ways) > 1:
         common = replace(common, rounds_per_day=4.0, uplink_mj=lambda count: 4e-5 * count)
-    members = [_member(draw, common, f"pi-{index:04}", ways) for index in range(devices)]
+    members = [_member(draw, f"pi-{index:04}", ways) for index in range(devices)]
     options = [_allowed(common, member) for member in members]
     most = sum(max(option.j_per_day for option in each) for each in options)
     least = sum(min(option.j_per_day for option in each) for each in options)
     return replace(common, j_per_day=least + TIGHT * (most - least)), members
 
 
-def _member(draw: random.Random, common: Common, name: str, ways: tuple[TrainingOption, ...]) -> Member:
+def _member(draw: random.Random, name: str, ways: tuple[TrainingOption, ...]) -> Member:
     board = draw.choice((40.0, 120.0, 300.0))
     daily = round(draw.lognormvariate(8.5, 1.3))
     costs = {
         name: board * inference_mj * draw.uniform(0.95, 1.05)
-        for name, inference_mj in common.modelled_mj.items()
+        for name, inference_mj in MODELLED_MJ.items()
         if draw.random() < 0.8
     }
     latency_ms = {str(each): draw.uniform(5, 30) for each in PRECISIONS if draw.random() < 0.8}
-    narrowest_j = max(costs.values(), default=board * max(common.modelled_mj.values())) * daily / 1000
+    narrowest_j = max(costs.values(), default=board * max(MODELLED_MJ.values())) * daily / 1000
     limits = Limits(
         narrowest_j * draw.uniform(0.3, 1.2) if draw.random() < 0.6 else None,
         25.0 if draw.random() < 0.4 else None,

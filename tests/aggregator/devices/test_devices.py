@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 from support.fleets.fleet import Fleet
 
-from bitfleet.aggregator import devices
 from bitfleet.aggregator.rounds import eligibility
 from bitfleet.protocol.wire.messages import Cost, EnergySource, Status
 
@@ -54,7 +53,7 @@ def with_costs(fleet: Fleet) -> Callable[..., list[Cost]]:
     def state(*costs: Cost) -> list[Cost]:
         (a,) = fleet.connected("a")
         a.say_birth(costs=costs)
-        return devices.costs(fleet.device("a"))
+        return list(fleet.device("a").info.costs)
 
     return state
 

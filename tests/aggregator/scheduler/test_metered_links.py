@@ -119,4 +119,7 @@ def test_status_names_a_limit_that_no_rung_fits(ladder: Ladder) -> None:
 
 
 def test_labels_count_once_a_day_at_most() -> None:
-    assert monthly_bytes(Month(trainings=2, labels=500, classes=10), 1_000_000, 0) == 2_000_000 + 30 * 170_000
+    assert (
+        monthly_bytes(Month(trainings=2, labels=500, classes=10), 1_000_000, 0, 1.0, 170_000)
+        == 2_000_000 + 30 * 170_000
+    )

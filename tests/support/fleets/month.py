@@ -12,15 +12,17 @@ from support.fleets.fleet import TOPICS, Opener, ScriptedDevice
 from support.fleets.ladder_fleet import ENERGY_MJ, PICTURES, Ladder
 
 from bitfleet.aggregator.api import device_changes
-from bitfleet.aggregator.planner.trainers.cost import PASS_COST
+from bitfleet.protocol import networks
 from bitfleet.protocol.costs.boards import idle_watts
 from bitfleet.protocol.costs.budget import Budget
+from bitfleet.protocol.costs.training_time import inferences_per_sample
 from bitfleet.protocol.wire.messages import Offer, Telemetry
 from bitfleet.protocol.wire.spending import NOTHING, Spending, Use
 
 BOARD = "Raspberry Pi Zero 2 W"
 HOUR_S = 3600
 LABELS_PER_DAY = 4
+PASS_COST = inferences_per_sample(networks.parse(networks.DEFAULT_NETWORK.imported))
 RIGHT = {"W8A8": (90, 94), "W4A4": (86, 91), "W1A4": (50, 88)}
 
 

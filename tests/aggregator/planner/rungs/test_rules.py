@@ -296,7 +296,7 @@ def test_the_engine_is_predicted_to_train_with_less_energy() -> None:
 def test_bits_and_epochs_are_chosen_with_the_precision() -> None:
     """If a cheap recipe would do, an expensive one or more epochs must not cost a device its precision."""
     common = replace(COMMON, rounds_per_day=10.0, uplink_mj=lambda count: 10.0 * count)
-    training_j = 10 * common.training_mj * 100 / 1000
+    training_j = 10 * common.predicted_training_mj("") * 100 / 1000
     left_j = COSTS["W4A8"] * DAILY / 1000 + 10 * 10 * 130 / 1000 + 1.001 * training_j
     decision = one(Program(), member(left_j, samples=100, ways=WAYS), common)
     assert (names([decision]), decision.option.way) == (["W4A8"], WAYS[1])
