@@ -1,6 +1,6 @@
 """The aggregator's settings: read once, from defaults, a TOML file, the environment and the command line.
 
-Later sources win, and `aggregator.starting` adds those of the last start.
+Later sources win, and `aggregator.server.starting` adds those of the last start.
 A wrong value stops the program with the key, the value and what was expected.
 
     fleet = "greenhouse"
@@ -28,24 +28,24 @@ from typing import Annotated, Any, Final, Literal
 from pydantic import AfterValidator, BeforeValidator, Field
 from sqlalchemy.exc import DBAPIError
 
-from bitfleet.aggregator.addresses.ports import LOOPBACK
 from bitfleet.aggregator.errors import AggregatorError, StartError
-from bitfleet.aggregator.leaves.exchange import Exchange
+from bitfleet.aggregator.jobs import defaults, shared_job
+from bitfleet.aggregator.jobs.checked import FilePath, Texts, checked
+from bitfleet.aggregator.jobs.inheritance import inherit
+from bitfleet.aggregator.jobs.job import SOLVED, TRAINED, Job
+from bitfleet.aggregator.jobs.presets import PRESETS
+from bitfleet.aggregator.jobs.pretrained import layout
+from bitfleet.aggregator.jobs.pretrained.own_model import OwnModel
+from bitfleet.aggregator.jobs.stored_jobs import StoredJob, stored_jobs
 from bitfleet.aggregator.models import initial_model
 from bitfleet.aggregator.models.initial_model import is_other_network
-from bitfleet.aggregator.mqtt.broker import AUTO, EMBEDDED, MOSQUITTO, BrokerUrl
-from bitfleet.aggregator.pretrained import layout
-from bitfleet.aggregator.pretrained.own_model import OwnModel
-from bitfleet.aggregator.security.authority import DEVICE_DAYS, check_names
-from bitfleet.aggregator.settings import defaults, shared_job
-from bitfleet.aggregator.settings.checked import FilePath, Texts, checked
-from bitfleet.aggregator.settings.inheritance import inherit
-from bitfleet.aggregator.settings.job import SOLVED, TRAINED, Job
-from bitfleet.aggregator.settings.presets import PRESETS
-from bitfleet.aggregator.settings.stored_jobs import StoredJob, stored_jobs
+from bitfleet.aggregator.ports import LOOPBACK
 from bitfleet.aggregator.storage.disk_space import KEEP_FREE_MB, Keep
 from bitfleet.aggregator.storage.state_dir import default_state_dir, reject_newer
 from bitfleet.aggregator.storage.tables import MAIN, SCHEMA
+from bitfleet.aggregator.transport.authority import DEVICE_DAYS, check_names
+from bitfleet.aggregator.transport.leaves.exchange import Exchange
+from bitfleet.aggregator.transport.mqtt.broker import AUTO, EMBEDDED, MOSQUITTO, BrokerUrl
 from bitfleet.common.files.remembered import Values, flatten, nest
 from bitfleet.common.files.settings_files import read_settings_bytes
 from bitfleet.common.spelling import spell

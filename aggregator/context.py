@@ -18,22 +18,22 @@ import numpy as np
 import numpy.typing as npt
 
 from bitfleet.aggregator import background, draft
-from bitfleet.aggregator.leaves.client import RootClient
-from bitfleet.aggregator.leaves.messages import LeafBackbone, LeafLadder
-from bitfleet.aggregator.leaves.peers import Peers
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.merge.global_model import ModelFiles
-from bitfleet.aggregator.mqtt.presence import Presence, Rival
 from bitfleet.aggregator.planner.waits import Wait
-from bitfleet.aggregator.security.authority import DEVICE_DAYS
-from bitfleet.aggregator.security.duplicates import Duplicates
-from bitfleet.aggregator.security.keyring import Keyring
-from bitfleet.aggregator.security.logins import Logins
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.blobs import Blobs
 from bitfleet.aggregator.storage.disk_space import Keep, Space
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import MAIN, Round, RoundState
 from bitfleet.aggregator.storage.uploads import Uploads
+from bitfleet.aggregator.transport.authority import DEVICE_DAYS
+from bitfleet.aggregator.transport.duplicates import Duplicates
+from bitfleet.aggregator.transport.keyring import Keyring
+from bitfleet.aggregator.transport.leaves.client import RootClient
+from bitfleet.aggregator.transport.leaves.messages import LeafBackbone, LeafLadder
+from bitfleet.aggregator.transport.leaves.peers import Peers
+from bitfleet.aggregator.transport.mqtt.logins import Logins
+from bitfleet.aggregator.transport.mqtt.presence import Presence, Rival
 from bitfleet.protocol.classifier.feature_sums import FeatureSums
 from bitfleet.protocol.classifier.test_labels import select_labelled
 from bitfleet.protocol.model.architecture import Architecture

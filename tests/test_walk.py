@@ -12,8 +12,8 @@ from support.fleets.fleet import Fleet
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.solved_fleet import ready
 
-from bitfleet.aggregator.settings import defaults
-from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.jobs import defaults
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.storage.tables import Export, History, Model, Round
 from bitfleet.datasets.load import open_source
 from bitfleet.datasets.picture_file import read_picture

@@ -6,7 +6,7 @@ from enum import StrEnum
 from typing import Any, Final
 
 from bitfleet.aggregator.api.words import Json, some_of
-from bitfleet.aggregator.settings.mains import MAINS_J_PER_DAY
+from bitfleet.aggregator.jobs.mains import MAINS_J_PER_DAY
 from bitfleet.common.number_formats import (
     size,
     span,

@@ -10,13 +10,13 @@ from sqlalchemy import select
 from bitfleet.aggregator import config
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.errors import AggregatorError, CommandRefused, Fault
+from bitfleet.aggregator.jobs import defaults
+from bitfleet.aggregator.jobs.inheritance import inherit
+from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.members import labels, placing
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import backbone, initial_model, ratings, versions
-from bitfleet.aggregator.pretrained import credit
-from bitfleet.aggregator.settings import defaults
-from bitfleet.aggregator.settings.inheritance import inherit
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.tables import MAIN, Model, QuantizedBackbone
 from bitfleet.protocol.errors import ProtocolError

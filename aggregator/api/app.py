@@ -16,7 +16,7 @@ import uvicorn
 from fastapi import FastAPI, HTTPException
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator import ports
 from bitfleet.aggregator.api import (
     accounts,
     agent_routes,
@@ -39,8 +39,8 @@ from bitfleet.aggregator.api.client import API
 from bitfleet.aggregator.api.context import ApiContext
 from bitfleet.aggregator.api.routing import open_to_all
 from bitfleet.aggregator.api.timing_routes import timing
-from bitfleet.aggregator.security.keyring import SERVER, Keyring
-from bitfleet.aggregator.security.roles import ANONYMOUS
+from bitfleet.aggregator.roles import ANONYMOUS
+from bitfleet.aggregator.transport.keyring import SERVER, Keyring
 from bitfleet.common.version import installed_version
 
 MAX_BODY_BYTES: Final = 64 * 1024

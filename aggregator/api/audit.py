@@ -15,7 +15,7 @@ from bitfleet.aggregator.api.members import AuditView
 from bitfleet.aggregator.api.paging import LARGEST, PAGED, NewestFirst, Page, PagerDep, Window, page_of, view
 from bitfleet.aggregator.api.problems import documented
 from bitfleet.aggregator.api.routing import REFUSED, reading_router
-from bitfleet.aggregator.security.roles import Role
+from bitfleet.aggregator.roles import Role
 from bitfleet.aggregator.storage.audit import DONE
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Audit

@@ -18,10 +18,10 @@ from bitfleet.aggregator.api import problems
 from bitfleet.aggregator.api.context import ApiContext
 from bitfleet.aggregator.api.device_schemas import DEVICE
 from bitfleet.aggregator.api.users import TooManyWrongTokens, digest_of
-from bitfleet.aggregator.leaves import passes
-from bitfleet.aggregator.leaves.client import RootClient
-from bitfleet.aggregator.security.roles import ANONYMOUS, Actor, least
+from bitfleet.aggregator.roles import ANONYMOUS, Actor, least
 from bitfleet.aggregator.storage.tables import MAIN
+from bitfleet.aggregator.transport.leaves import passes
+from bitfleet.aggregator.transport.leaves.client import RootClient
 from bitfleet.common.spelling import spell
 
 RIGHTS_EVERY_S: Final = 3.0

@@ -30,10 +30,10 @@ from bitfleet.aggregator.api.leaf_routes import LeafSilent, requests_of
 from bitfleet.aggregator.api.routing import MISSING, writing_router
 from bitfleet.aggregator.api.words import some_of
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.leaves.peers import Leaf
 from bitfleet.aggregator.members import labels
 from bitfleet.aggregator.storage.audit import AuditedCommand
 from bitfleet.aggregator.storage.tables import Device
+from bitfleet.aggregator.transport.leaves.peers import Leaf
 
 writing = writing_router()
 Aggregator = Callable[[Selection], ChangeAnswer]

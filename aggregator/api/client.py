@@ -14,11 +14,10 @@ import urllib3
 from urllib3.exceptions import ProtocolError, ReadTimeoutError
 
 from bitfleet.aggregator.errors import AggregatorError
-from bitfleet.aggregator.security import secret_files
-from bitfleet.aggregator.security.authority import AUTHORITY
-from bitfleet.aggregator.security.keyring import CERTIFICATES
-from bitfleet.aggregator.storage import state_dir
+from bitfleet.aggregator.storage import secret_files, state_dir
 from bitfleet.aggregator.storage.state_dir import running
+from bitfleet.aggregator.transport.authority import AUTHORITY
+from bitfleet.aggregator.transport.keyring import CERTIFICATES
 from bitfleet.common.spelling import spell
 from bitfleet.common.text_files import NotText, text_of
 from bitfleet.protocol.wire.token_kinds import is_join_token, may_be_plain_join_token

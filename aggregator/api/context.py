@@ -14,7 +14,7 @@ from bitfleet.aggregator.api.users import AuditQuota, Throttle, digest_of, holde
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.errors import Busy, CommandRefused
 from bitfleet.aggregator.members.cards import Cards
-from bitfleet.aggregator.security.roles import ANONYMOUS, Actor, Role
+from bitfleet.aggregator.roles import ANONYMOUS, Actor, Role
 from bitfleet.aggregator.storage import audit
 from bitfleet.aggregator.storage.feed import Feed
 from bitfleet.protocol.wire.ladder import LadderListing

@@ -11,6 +11,7 @@ from sqlalchemy import select
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models import card_facts, export_set, forgotten, quantizing, versions
 from bitfleet.aggregator.models.export_order import BoardCost, Order, Reading
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
@@ -25,7 +26,6 @@ from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
 from bitfleet.aggregator.scheduler.ladder.training import paused_training
 from bitfleet.aggregator.scheduler.tasks import failed_in_a_row, newest_round
 from bitfleet.aggregator.scheduler.tasks.view import FleetView
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_sums
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model

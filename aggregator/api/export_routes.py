@@ -20,7 +20,7 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.models import export_set, versions
 from bitfleet.aggregator.models.export_order import Order
-from bitfleet.aggregator.security.roles import ANONYMOUS
+from bitfleet.aggregator.roles import ANONYMOUS
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.tables import Export, Model
 from bitfleet.common.spelling import spell

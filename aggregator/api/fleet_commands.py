@@ -10,7 +10,7 @@ from bitfleet.aggregator.api.bulk_schemas import Release, Revoke, SetGroup, SetQ
 from bitfleet.aggregator.context import LOG_WAIT_S, FleetContext, JobContext
 from bitfleet.aggregator.devices import suggestion
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.maintenance import retention
+from bitfleet.aggregator.health.maintenance import retention
 from bitfleet.aggregator.members import labels, placing
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import stopping

@@ -5,9 +5,8 @@ from typing import Final
 
 from pydantic import BaseModel, Field
 
-from bitfleet.aggregator import classes
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.models import gains
+from bitfleet.aggregator.models import classes, gains
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.common.number_formats import plural

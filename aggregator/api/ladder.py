@@ -15,6 +15,7 @@ from bitfleet.aggregator.api.auth import JobApiDep
 from bitfleet.aggregator.api.routing import MISSING, reading_router, writing_router
 from bitfleet.aggregator.api.words import rung_namer
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models import evaluation, exports, versions
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.records import Alternative
@@ -23,7 +24,6 @@ from bitfleet.aggregator.planner.versions.accuracy import ModelAccuracy
 from bitfleet.aggregator.scheduler.ladder import activity, requests, status
 from bitfleet.aggregator.scheduler.ladder.activity import RungActivity
 from bitfleet.aggregator.scheduler.ladder.flips import words as turn_words
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Export, Model

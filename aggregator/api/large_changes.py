@@ -22,8 +22,8 @@ from bitfleet.aggregator.api.bulk_schemas import Change, ChangeAnswer, Effect, R
 from bitfleet.aggregator.api.context import ApiContext
 from bitfleet.aggregator.context import FleetContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.roles import Actor, least
 from bitfleet.aggregator.scheduler.ladder import other_network
-from bitfleet.aggregator.security.roles import Actor, least
 from bitfleet.aggregator.storage import audit, entries
 from bitfleet.aggregator.storage.audit import AuditedCommand
 from bitfleet.aggregator.storage.entries import PendingChange

@@ -24,12 +24,12 @@ from bitfleet.aggregator.api.auth import AdmitFromRoot, ApiDep, signed_in
 from bitfleet.aggregator.api.client import API, following
 from bitfleet.aggregator.api.paging import LARGEST, BadCursor, Page, Window
 from bitfleet.aggregator.api.routing import MISSING, DeviceName, found, reading_router, writing_router
-from bitfleet.aggregator.leaves import passes
-from bitfleet.aggregator.leaves.client import RootClient
-from bitfleet.aggregator.leaves.peers import Leaf, Peers
-from bitfleet.aggregator.leaves.registry import Leaves
-from bitfleet.aggregator.security.roles import Actor
+from bitfleet.aggregator.roles import Actor
 from bitfleet.aggregator.storage.tables import Device
+from bitfleet.aggregator.transport.leaves import passes
+from bitfleet.aggregator.transport.leaves.client import RootClient
+from bitfleet.aggregator.transport.leaves.peers import Leaf, Peers
+from bitfleet.aggregator.transport.leaves.registry import Leaves
 from bitfleet.protocol.wire.enrolment import fingerprint
 
 ANSWERS_WITHIN_S: Final = 10.0

@@ -16,9 +16,9 @@ from bitfleet.aggregator.api.leaf_routes import at_its_leaf
 from bitfleet.aggregator.api.problems import documented
 from bitfleet.aggregator.api.routing import COMMAND_PROBLEMS, MISSING, DeviceName, open_to_all, writing_router
 from bitfleet.aggregator.context import FleetContext
-from bitfleet.aggregator.leaves.peers import NoLeaf
 from bitfleet.aggregator.members import joining
-from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.aggregator.transport.leaves.peers import NoLeaf
+from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
 
 identity = writing_router()
 AT_ITS_LEAF = [Depends(at_its_leaf)]

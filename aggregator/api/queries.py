@@ -8,7 +8,7 @@ from typing import Any
 from sqlalchemy import ColumnElement, exists, func, or_, select
 from sqlalchemy.orm import InstrumentedAttribute, defer
 
-from bitfleet.aggregator import classes, devices, health
+from bitfleet.aggregator import devices, health
 from bitfleet.aggregator.api import device_schemas, fleet_schemas, gains
 from bitfleet.aggregator.api.day_views import day_view
 from bitfleet.aggregator.api.members import device_agent_view
@@ -16,12 +16,12 @@ from bitfleet.aggregator.api.models import ClassesView, ClassView, DoubtView
 from bitfleet.aggregator.api.paging import ALL, Page, Window, page_of, view
 from bitfleet.aggregator.api.rounds import update_bytes
 from bitfleet.aggregator.api.running import _accuracy_on, model_on
-from bitfleet.aggregator.classes.lists import ClassList
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import liveness
 from bitfleet.aggregator.health.reading import last_updates
 from bitfleet.aggregator.members import rollout
-from bitfleet.aggregator.models import deployed, evaluation, versions
+from bitfleet.aggregator.models import classes, deployed, evaluation, versions
+from bitfleet.aggregator.models.classes.lists import ClassList
 from bitfleet.aggregator.models.gains import MOST_DEVICES
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.inputs import TOP_RUNG

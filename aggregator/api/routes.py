@@ -9,7 +9,6 @@ from fastapi.responses import PlainTextResponse
 from fastapi.sse import EventSourceResponse, ServerSentEvent
 from prometheus_client.exposition import choose_encoder
 
-from bitfleet.aggregator import classes as fleet_classes
 from bitfleet.aggregator.api import added_jobs, fleet_commands, fleet_schemas, queries, summaries
 from bitfleet.aggregator.api.auth import ApiDep, JobApiDep, authorized, still_authorized, watching
 from bitfleet.aggregator.api.context import ApiContext
@@ -18,6 +17,7 @@ from bitfleet.aggregator.api.problems import documented
 from bitfleet.aggregator.api.routing import MISSING, REFUSED, DeviceName, open_to_all, reading_router, writing_router
 from bitfleet.aggregator.devices import PORTION
 from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.models import classes as fleet_classes
 from bitfleet.aggregator.scheduler.tasks import newest_round
 from bitfleet.aggregator.scheduler.tasks.planning import terms_of
 from bitfleet.aggregator.storage import entries

@@ -1,7 +1,7 @@
 """Name the rung of an earlier round or version."""
 
-from bitfleet.aggregator.pretrained import credit
-from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.protocol.model.rung_names import RungNamer
 

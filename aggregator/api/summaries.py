@@ -18,19 +18,19 @@ from bitfleet.aggregator.api.running import running_models
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import PORTION
 from bitfleet.aggregator.health import Problem, headline, labels
-from bitfleet.aggregator.leaves.peers import Leaf
-from bitfleet.aggregator.maintenance import retention
+from bitfleet.aggregator.health.maintenance import retention
+from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.jobs.privacy import accountant
 from bitfleet.aggregator.models import deployed, evaluation, release, versions
 from bitfleet.aggregator.models.deployed import Deployed
 from bitfleet.aggregator.models.evaluation import Evaluation
-from bitfleet.aggregator.privacy import accountant
 from bitfleet.aggregator.rounds.activity import activity
 from bitfleet.aggregator.scheduler.ladder.activity import of_rungs
 from bitfleet.aggregator.scheduler.tasks import newest_round
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import MAIN, Device, Energy, Export, Model, Pause, Update
+from bitfleet.aggregator.transport.leaves.peers import Leaf
 from bitfleet.common.urls import without_login
 from bitfleet.common.version import installed_version
 from bitfleet.protocol.model.rungs import parse_rung

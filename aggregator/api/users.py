@@ -18,7 +18,7 @@ from sqlalchemy import select
 
 from bitfleet.aggregator.context import FleetContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.security.roles import ANONYMOUS, GIVEN, LOCAL, Actor, Role
+from bitfleet.aggregator.roles import ANONYMOUS, GIVEN, LOCAL, Actor, Role
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import User
 from bitfleet.protocol.errors import ProtocolError

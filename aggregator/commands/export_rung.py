@@ -16,10 +16,10 @@ from bitfleet.aggregator.api import export_plan
 from bitfleet.aggregator.api.client import Client
 from bitfleet.aggregator.api.export_plan import ExportPlan, ExportState
 from bitfleet.aggregator.commands.console import query
+from bitfleet.aggregator.jobs.job import SOLVED, Job
+from bitfleet.aggregator.jobs.stored_jobs import stored_jobs
 from bitfleet.aggregator.models import export_set
 from bitfleet.aggregator.models.export_order import Order
-from bitfleet.aggregator.settings.job import SOLVED, Job
-from bitfleet.aggregator.settings.stored_jobs import stored_jobs
 from bitfleet.aggregator.storage import audit, state_dir
 from bitfleet.aggregator.storage.blobs import BlobReader
 from bitfleet.aggregator.storage.store import StoreReader

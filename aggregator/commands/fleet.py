@@ -11,7 +11,6 @@ import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from bitfleet.aggregator.addresses.ports import LOOPBACK
 from bitfleet.aggregator.api.client import ClientError
 from bitfleet.aggregator.api.columns import Columns
 from bitfleet.aggregator.api.round_words import round_state
@@ -39,6 +38,7 @@ from bitfleet.aggregator.commands.console import JobOption, JsonOption, Server, 
 from bitfleet.aggregator.commands.gains import gain_lines, gain_table
 from bitfleet.aggregator.commands.invitation import url_for_devices
 from bitfleet.aggregator.planner.waits import Why
+from bitfleet.aggregator.ports import LOOPBACK
 from bitfleet.common.number_formats import plural, span
 from bitfleet.common.spelling import PROGRAM, spell
 from bitfleet.common.terminal import Table, say, shown

@@ -9,13 +9,13 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 
 from bitfleet.aggregator.devices import MAX_TELEMETRY_PER_S
+from bitfleet.aggregator.jobs.defaults import NEW_FLEET
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.merge import MAX_UPDATES
 from bitfleet.aggregator.models.features import feature_shape
 from bitfleet.aggregator.planner.bits.policy import Downlink
 from bitfleet.aggregator.planner.bits.recipes import trial
 from bitfleet.aggregator.planner.rungs.options import Common
-from bitfleet.aggregator.settings.defaults import NEW_FLEET
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.common.entry_points import load_installed
 from bitfleet.common.number_formats import figure, plural, size, span
 from bitfleet.common.terminal import shown

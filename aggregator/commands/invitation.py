@@ -4,9 +4,9 @@ import socket
 from contextlib import suppress
 from urllib.parse import urlsplit
 
-from bitfleet.aggregator.addresses.beacon import interfaces
-from bitfleet.aggregator.addresses.ports import LOOPBACK
 from bitfleet.aggregator.api.client import Client
+from bitfleet.aggregator.ports import LOOPBACK
+from bitfleet.aggregator.transport.beacon import interfaces
 from bitfleet.common.spelling import spell
 
 

@@ -19,7 +19,7 @@ from bitfleet.common.terminal import Table, shown
 from bitfleet.common.text_files import text_of
 
 if TYPE_CHECKING:
-    from bitfleet.aggregator.settings.job import Job
+    from bitfleet.aggregator.jobs.job import Job
 
 RECENT: Final = 20
 """The number of recent rounds used to measure a running fleet's pace and update size."""
@@ -66,8 +66,8 @@ def plan(
     [bold]bitfleet service plan --devices 1000000[/bold]
     """
     from bitfleet.aggregator.commands.fleet_needs import PlannedFleet, most_asked, needs_of, table
-    from bitfleet.aggregator.pretrained.network import DEFAULT_ARCHITECTURE
-    from bitfleet.aggregator.settings.job import Job
+    from bitfleet.aggregator.jobs.job import Job
+    from bitfleet.aggregator.jobs.pretrained.network import DEFAULT_ARCHITECTURE
 
     measured = _measure(client(state), job) if state else _Measured()
     devices = devices or measured.devices
@@ -93,7 +93,7 @@ def plan(
 
 def _settings(file: Path | None, state: Path | None, name: str, architecture: str | None) -> "Job":
     from bitfleet.aggregator import config as settings
-    from bitfleet.aggregator import starting
+    from bitfleet.aggregator.server import starting
     from bitfleet.aggregator.storage.tables import MAIN
 
     config = settings.from_table(starting.recall_table(file, os.environ, state))

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 import typer
 
-from bitfleet.aggregator.settings.presets import PRESETS
+from bitfleet.aggregator.jobs.presets import PRESETS
 from bitfleet.common.entry import importing
 from bitfleet.common.spelling import NETWORKS, spell
 from bitfleet.common.terminal import say
@@ -233,10 +233,9 @@ def run(
         AggregatorError: a setting is invalid, or something that the service needs is unavailable.
     """
     with importing():
-        from bitfleet.aggregator import starting
-        from bitfleet.aggregator.monitoring import logs
-        from bitfleet.aggregator.mqtt.broker import check_folder
+        from bitfleet.aggregator.server import logs, starting
         from bitfleet.aggregator.storage.state_dir import note_version, noted
+        from bitfleet.aggregator.transport.mqtt.broker import check_folder
 
     start = starting.prepare(file, os.environ, overrides, unset=unset, defaults=defaults)
     settings = start.config
@@ -285,9 +284,9 @@ def notify_test(
 
     [bold]bitfleet service notify-test --config fleet.toml[/bold]
     """
-    from bitfleet.aggregator import starting
     from bitfleet.aggregator.config import load_notify
-    from bitfleet.aggregator.monitoring.recipients import Notification, NotificationError, recipients_of
+    from bitfleet.aggregator.health.recipients import Notification, NotificationError, recipients_of
+    from bitfleet.aggregator.server import starting
 
     fleet, urls = load_notify(starting.recall_table(config, os.environ, state))
     if not urls:

@@ -11,7 +11,7 @@ from bitfleet.aggregator.api.columns import APPLICANTS, TOKENS, USERS, Columns
 from bitfleet.aggregator.commands.console import DeviceArgument, JsonOption, Server, show
 from bitfleet.aggregator.commands.invitation import invitation
 from bitfleet.aggregator.commands.option_groups import with_groups
-from bitfleet.aggregator.security.roles import Role
+from bitfleet.aggregator.roles import Role
 from bitfleet.common.spelling import spell
 from bitfleet.common.terminal import say
 

@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from bitfleet.aggregator import classes, health
+from bitfleet.aggregator import health
 from bitfleet.aggregator.api import queries
 from bitfleet.aggregator.api.context import ApiContext
 from bitfleet.aggregator.api.models import DoubtView, accept_fall, accept_labels, undo_fall
@@ -16,9 +16,10 @@ from bitfleet.aggregator.health import Headline, Kind, Problem, Severity, incide
 from bitfleet.aggregator.health.accuracy import describe_undo
 from bitfleet.aggregator.health.incidents import Incident
 from bitfleet.aggregator.health.wordings import NAMED
+from bitfleet.aggregator.models import classes
 from bitfleet.aggregator.planner import budgets
+from bitfleet.aggregator.roles import least
 from bitfleet.aggregator.scheduler import training_budget
-from bitfleet.aggregator.security.roles import least
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device
 

@@ -11,7 +11,6 @@ from urllib.parse import quote, urlsplit
 from fastapi import APIRouter, Form, Request, Response
 from sqlalchemy import select
 
-from bitfleet.aggregator.addresses.beacon import interfaces
 from bitfleet.aggregator.api import problems
 from bitfleet.aggregator.api.bulk_schemas import ChangeAnswer
 from bitfleet.aggregator.api.context import ApiContext
@@ -27,6 +26,7 @@ from bitfleet.aggregator.members.cards import Build, Cards, Order, Pictures
 from bitfleet.aggregator.storage.state_dir import RELEASE_KEY_FILE
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Applicant, Device, Token
+from bitfleet.aggregator.transport.beacon import interfaces
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.common.urls import is_loopback
 from bitfleet.protocol.errors import ExpectedError, ProtocolError

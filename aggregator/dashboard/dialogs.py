@@ -7,8 +7,6 @@ from functools import partial
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from bitfleet.aggregator import classes
-from bitfleet.aggregator.addresses.ports import LOOPBACK
 from bitfleet.aggregator.api import bulk, device_routes, fleet_commands, large_changes, routes, users
 from bitfleet.aggregator.api.agent_routes import roll_out
 from bitfleet.aggregator.api.bulk_schemas import (
@@ -30,7 +28,9 @@ from bitfleet.aggregator.dashboard.forms import Field, Question, Values
 from bitfleet.aggregator.dashboard.parts import box, command, say
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.members import joining, rollout
-from bitfleet.aggregator.security.roles import GIVEN
+from bitfleet.aggregator.models import classes
+from bitfleet.aggregator.ports import LOOPBACK
+from bitfleet.aggregator.roles import GIVEN
 from bitfleet.common.number_formats import plural, size
 from bitfleet.common.spelling import spell
 from bitfleet.protocol.costs.budget import MAINS, MAINS_J_PER_DAY, Budget

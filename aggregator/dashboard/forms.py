@@ -28,7 +28,7 @@ from bitfleet.aggregator.dashboard.parts import Draw, box, button, empty, say
 from bitfleet.aggregator.dashboard.sessions import Sessions
 from bitfleet.aggregator.dashboard.virtual_dom import Branch, Node, drawn
 from bitfleet.aggregator.errors import Busy, CommandRefused, storage_failure
-from bitfleet.aggregator.security.roles import least
+from bitfleet.aggregator.roles import least
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.protocol.text import printable
 

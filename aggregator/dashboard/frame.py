@@ -24,7 +24,7 @@ from bitfleet.aggregator.dashboard.parts import box, link, say
 from bitfleet.aggregator.dashboard.reverse_proxy import outside
 from bitfleet.aggregator.dashboard.sessions import Sessions
 from bitfleet.aggregator.dashboard.virtual_dom import Branch, drawn
-from bitfleet.aggregator.security.roles import Role
+from bitfleet.aggregator.roles import Role
 from bitfleet.common.version import installed_version
 
 NOTICES: Final = {"primary": "#0a6e6e", "positive": "#0a6e6e", "negative": "#b3261e"}

@@ -15,7 +15,7 @@ from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from bitfleet.aggregator.dashboard import reverse_proxy
-from bitfleet.aggregator.security.roles import Actor, Role
+from bitfleet.aggregator.roles import Actor, Role
 
 NAME_AT_MOST: Final = 40
 _VISIT: Final = "bitfleet.ingress"

@@ -15,6 +15,7 @@ from nicegui.client import Client
 from nicegui.element import Element
 from starlette.requests import Request
 
+from bitfleet.aggregator import roles
 from bitfleet.aggregator.api.auth import watching
 from bitfleet.aggregator.api.context import ApiContext
 from bitfleet.aggregator.api.time_zones import zone_of
@@ -23,8 +24,7 @@ from bitfleet.aggregator.dashboard.reverse_proxy import inside
 from bitfleet.aggregator.dashboard.sessions import Sessions
 from bitfleet.aggregator.dashboard.virtual_dom import Branch, Node, drawn
 from bitfleet.aggregator.errors import storage_failure
-from bitfleet.aggregator.security import roles
-from bitfleet.aggregator.security.roles import Actor
+from bitfleet.aggregator.roles import Actor
 from bitfleet.aggregator.storage.feed import HELLO
 from bitfleet.aggregator.storage.store import JobSession
 

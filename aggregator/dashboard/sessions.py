@@ -19,7 +19,7 @@ from bitfleet.aggregator.api.context import ApiContext
 from bitfleet.aggregator.api.users import digest_of
 from bitfleet.aggregator.dashboard.ingress import visit_of
 from bitfleet.aggregator.errors import Busy, CommandRefused, Fault
-from bitfleet.aggregator.security.roles import ANONYMOUS, Actor, least
+from bitfleet.aggregator.roles import ANONYMOUS, Actor, least
 from bitfleet.aggregator.storage import entries
 
 LIVES_S: Final = 12 * 3600

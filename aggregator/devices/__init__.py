@@ -7,9 +7,9 @@ from typing import Final
 from sqlalchemy import ColumnElement, func, select, true
 from sqlalchemy.orm import defer
 
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.planner.capabilities import rests, why_classifier
 from bitfleet.aggregator.planner.records import DeviceInfo, DeviceReport
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.job_state import stored_devices
 from bitfleet.aggregator.storage.store import JobSession, per_job

@@ -1,4 +1,4 @@
-"""Keep each device's stored status accurate: online means recently heard from (`aggregator.mqtt.presence`)."""
+"""Keep each device's status accurate: online means recently heard from (`aggregator.transport.mqtt.presence`)."""
 
 from typing import Any, Final
 

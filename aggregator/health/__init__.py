@@ -22,9 +22,9 @@ from bitfleet.aggregator.health import (
     unknown,
 )
 from bitfleet.aggregator.health.finding import find, of_job, urgency, verdict
+from bitfleet.aggregator.health.maintenance.repair import Scrubber
 from bitfleet.aggregator.health.problem import Kind, Problem, Severity
 from bitfleet.aggregator.health.reading import read
-from bitfleet.aggregator.maintenance.repair import Scrubber
 from bitfleet.aggregator.models import deployed
 from bitfleet.aggregator.models.deployed import Deployed
 from bitfleet.aggregator.storage.store import JobSession

@@ -5,14 +5,14 @@ from typing import Final
 
 from sqlalchemy import select
 
-from bitfleet.aggregator import classes, devices
+from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.health.aggregator import aggregator_problems
+from bitfleet.aggregator.health.maintenance.missing_files import describe_loss, describe_remedy
 from bitfleet.aggregator.health.plugins import plugin_problems
 from bitfleet.aggregator.health.problem import Kind, Problem, Severity
 from bitfleet.aggregator.health.wordings import subject
-from bitfleet.aggregator.maintenance.missing_files import describe_loss, describe_remedy
-from bitfleet.aggregator.models import quantizing, versions
+from bitfleet.aggregator.models import classes, quantizing, versions
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.planner.waits import LEAF, some_of
 from bitfleet.aggregator.scheduler import ladder, tasks

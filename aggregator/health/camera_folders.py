@@ -6,10 +6,10 @@ A folder of such a name that is left out is a question of its device.
 import shlex
 from collections.abc import Iterator
 
-from bitfleet.aggregator import classes
-from bitfleet.aggregator.classes.growing import COMMAND, GrowingList
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.health.problem import Kind, Problem, Severity
+from bitfleet.aggregator.models import classes
+from bitfleet.aggregator.models.classes.growing import COMMAND, GrowingList
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import MAIN
 from bitfleet.protocol.classifier.class_names import listed, quoted

@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from bitfleet.aggregator.classes.growing import COMMAND
 from bitfleet.aggregator.devices.failures import Shortage, decline_reason, shortage_in
 from bitfleet.aggregator.health.facts import CLOCK_OFF_S, DeviceFacts, FleetFacts, GroupFacts, JobFacts
 from bitfleet.aggregator.health.pretrained import waiting_work
@@ -20,6 +19,7 @@ from bitfleet.aggregator.health.wordings import (
     subject,
 )
 from bitfleet.aggregator.members.rollout import version_order
+from bitfleet.aggregator.models.classes.growing import COMMAND
 from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.rounds.moves import ACCEPTING
 from bitfleet.aggregator.storage.tables import MAIN, RoundState

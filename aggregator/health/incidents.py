@@ -6,10 +6,10 @@ from typing import Final
 
 from sqlalchemy import ColumnElement, func, select
 
-from bitfleet.aggregator import classes, devices
+from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.health.problem import Kind
-from bitfleet.aggregator.models import forgotten, ratings, versions
+from bitfleet.aggregator.models import classes, forgotten, ratings, versions
 from bitfleet.aggregator.planner.versions.regressions import Drop
 from bitfleet.aggregator.rounds import gate
 from bitfleet.aggregator.storage import audit, columns

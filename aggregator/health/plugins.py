@@ -7,8 +7,8 @@ from sqlalchemy import select
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.health.problem import Kind, Problem, Severity
 from bitfleet.aggregator.health.wordings import subject
+from bitfleet.aggregator.jobs.plugin_settings import missing_plugins
 from bitfleet.aggregator.planner.bits.rates import FIXED
-from bitfleet.aggregator.settings.plugin_settings import missing_plugins
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.job_state import stored_devices
 from bitfleet.aggregator.storage.store import JobSession

@@ -12,7 +12,7 @@ from typing import Any, Final
 from sqlalchemy import case, exists, func, or_, select
 from sqlalchemy.orm import aliased, load_only
 
-from bitfleet.aggregator import classes, devices
+from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import liveness
 from bitfleet.aggregator.health.facts import (
@@ -26,7 +26,7 @@ from bitfleet.aggregator.health.facts import (
 )
 from bitfleet.aggregator.members import rollout
 from bitfleet.aggregator.merge import kernel
-from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.models import classes, versions
 from bitfleet.aggregator.planner import capabilities
 from bitfleet.aggregator.planner.records import DeviceChoice, read_fault
 from bitfleet.aggregator.planner.rungs.reasons import PREPARING, Code

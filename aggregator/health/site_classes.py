@@ -10,12 +10,12 @@ from typing import Final
 
 from sqlalchemy import select
 
-from bitfleet.aggregator import classes, devices
-from bitfleet.aggregator.classes.growing import GrowingList
+from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.health.problem import Kind, Problem, Severity
 from bitfleet.aggregator.health.wordings import NAMED
-from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.models import classes, versions
+from bitfleet.aggregator.models.classes.growing import GrowingList
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_sums
 from bitfleet.aggregator.storage.store import JobSession

@@ -7,9 +7,9 @@ from pathlib import Path
 from sqlalchemy import select
 
 from bitfleet.aggregator.context import FleetContext
-from bitfleet.aggregator.mqtt.broker import BrokerUrl, NoBroker, take_over
-from bitfleet.aggregator.security.logins import Logins
 from bitfleet.aggregator.storage.tables import Device
+from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl, NoBroker, take_over
+from bitfleet.aggregator.transport.mqtt.logins import Logins
 from bitfleet.protocol.wire.signing import SigningKey
 
 log = logging.getLogger("bitfleet.aggregator")

@@ -17,16 +17,16 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from sqlalchemy import select
 
-from bitfleet.aggregator.addresses.ports import EVERY_ADDRESS
 from bitfleet.aggregator.config import Config
 from bitfleet.aggregator.context import FleetContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.mqtt.broker import BrokerUrl, NoBroker, take_over
-from bitfleet.aggregator.security.authority import Authority, RequestRefused, backdated, private_pem, requested_key
-from bitfleet.aggregator.security.keyring import CERTIFICATES, Keyring
+from bitfleet.aggregator.ports import EVERY_ADDRESS
 from bitfleet.aggregator.storage import audit
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Certificate
+from bitfleet.aggregator.transport.authority import Authority, RequestRefused, backdated, private_pem, requested_key
+from bitfleet.aggregator.transport.keyring import CERTIFICATES, Keyring
+from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl, NoBroker, take_over
 from bitfleet.common.files.writing import write_atomic
 
 DAY_S: Final = 86_400.0

@@ -14,14 +14,14 @@ from sqlalchemy import delete, select
 
 from bitfleet.aggregator.context import MANUAL, FleetContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.leaves.exchange import Invitation
 from bitfleet.aggregator.members import certificates, labels, placing
 from bitfleet.aggregator.planner.records import DeviceChoice, DeviceInfo, DeviceReport
 from bitfleet.aggregator.scheduler.tasks import quarantine
-from bitfleet.aggregator.security.logins import Login
 from bitfleet.aggregator.storage import audit
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Applicant, Device, Token, TokenUse
+from bitfleet.aggregator.transport.leaves.exchange import Invitation
+from bitfleet.aggregator.transport.mqtt.logins import Login
 from bitfleet.common.spelling import spell
 from bitfleet.protocol.errors import Forged, ProtocolError
 from bitfleet.protocol.wire.enrolment import join_bytes, join_token, proof_bytes, split_token

@@ -5,9 +5,8 @@ from typing import Final
 
 from sqlalchemy import select
 
-from bitfleet.aggregator import classes
 from bitfleet.aggregator.context import FleetContext, JobContext
-from bitfleet.aggregator.models import exports
+from bitfleet.aggregator.models import classes, exports
 from bitfleet.aggregator.planner.records import DeviceChoice
 from bitfleet.aggregator.scheduler import decisions
 from bitfleet.aggregator.scheduler.tasks import cancel

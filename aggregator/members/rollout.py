@@ -25,7 +25,7 @@ from bitfleet.aggregator.context import FleetContext
 from bitfleet.aggregator.devices import telemetry_interval_s
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.members.stages import Plan
-from bitfleet.aggregator.security.roles import Actor, Role
+from bitfleet.aggregator.roles import Actor, Role
 from bitfleet.aggregator.storage import audit, outbox
 from bitfleet.aggregator.storage.audit import AuditedCommand
 from bitfleet.aggregator.storage.store import JobSession

@@ -15,10 +15,10 @@ import numpy as np
 import numpy.typing as npt
 from sqlalchemy import bindparam, select
 
+from bitfleet.aggregator.jobs.pretrained import credit
+from bitfleet.aggregator.jobs.pretrained.layout import has_layout
 from bitfleet.aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
 from bitfleet.aggregator.planner.inputs import TOP, TOP_RUNG
-from bitfleet.aggregator.pretrained import credit
-from bitfleet.aggregator.pretrained.layout import has_layout
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.queries import once_per_reading
 from bitfleet.aggregator.storage.store import JobSession

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from sqlalchemy import select
 
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.jobs.downlink import next_step, offered_steps
 from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload
 from bitfleet.aggregator.planner.bits.policy import Downlink
-from bitfleet.aggregator.settings.downlink import next_step, offered_steps
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import BaseStep, Model, Round

@@ -5,8 +5,8 @@ from math import ceil
 from pathlib import Path
 from typing import Final
 
+from bitfleet.aggregator.jobs.pretrained import cache
 from bitfleet.aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
-from bitfleet.aggregator.pretrained import cache
 from bitfleet.aggregator.storage.blobs import BlobReader
 from bitfleet.common.heap import keep_small
 from bitfleet.common.progress import Progress, ignore

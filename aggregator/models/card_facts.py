@@ -1,9 +1,9 @@
 """What a version's model card says besides the metadata of its stored file."""
 
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.models import evaluation
 from bitfleet.aggregator.models.untrained_sites import fine_tuned_without
-from bitfleet.aggregator.pretrained import credit
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.export.card_facts import FLEET_ACCURACY, FLEET_RECORD, FLEET_UNTRAINED_SITES, FLEET_VALIDATION

@@ -9,8 +9,8 @@ from sqlalchemy import func, select
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.models import evaluation, release
-from bitfleet.aggregator.pretrained import credit
 from bitfleet.aggregator.storage.job_state import stored_models
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Export, Model

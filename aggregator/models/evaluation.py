@@ -17,12 +17,12 @@ from typing import Any, Final, Self
 
 from sqlalchemy import ColumnElement, exists, select
 
-from bitfleet.aggregator import classes, devices
+from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.models import scores, stored_accuracy, versions
+from bitfleet.aggregator.jobs.pretrained import credit
+from bitfleet.aggregator.models import classes, scores, stored_accuracy, versions
 from bitfleet.aggregator.planner.records import read_answers
 from bitfleet.aggregator.planner.versions.accuracy import GROUPED_SHARE, Basis, ModelAccuracy, Result, best_of, estimate
-from bitfleet.aggregator.pretrained import credit
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, DeviceSums, Model

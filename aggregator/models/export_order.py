@@ -6,9 +6,9 @@ from math import inf
 from typing import Self
 
 from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.jobs.pretrained.default_ladders import before_extension
 from bitfleet.aggregator.models.possible_rungs import integer_bits, parse_possible, rungs_at_precision
-from bitfleet.aggregator.pretrained.default_ladders import before_extension
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.protocol.costs.boards import BOARDS, SHORT_NAMES
 from bitfleet.protocol.costs.budget import J_PER_WH, USUAL_INFERENCES, Budget, idle_j_per_day
 from bitfleet.protocol.costs.day import Day, Part, describe_excess, fitting_rungs, predicted_idle_day

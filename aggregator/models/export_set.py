@@ -11,12 +11,12 @@ from hashlib import sha256
 
 from sqlalchemy import select
 
-from bitfleet.aggregator import classes, devices
+from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import HoldOut, noise
 from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.models import backbone, card_facts, exports, forgotten, test_pictures, versions
-from bitfleet.aggregator.pretrained import credit
+from bitfleet.aggregator.models import backbone, card_facts, classes, exports, forgotten, test_pictures, versions
 from bitfleet.aggregator.storage.blobs import BlobError, BlobReader
 from bitfleet.aggregator.storage.store import JobSession, StoreReader
 from bitfleet.aggregator.storage.tables import Device, Export, Model, Round

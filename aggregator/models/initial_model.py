@@ -17,14 +17,14 @@ from sqlalchemy import delete, select
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import AggregatorError, StartError
+from bitfleet.aggregator.jobs import defaults
+from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.jobs.pretrained import credit, layout
+from bitfleet.aggregator.jobs.pretrained import network as pretrained
+from bitfleet.aggregator.jobs.pretrained.network import SPARE, Repository, _weights_in
+from bitfleet.aggregator.jobs.pretrained.own_model import OwnModel
 from bitfleet.aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
 from bitfleet.aggregator.models import backbone, versions
-from bitfleet.aggregator.pretrained import credit, layout
-from bitfleet.aggregator.pretrained import network as pretrained
-from bitfleet.aggregator.pretrained.network import SPARE, Repository, _weights_in
-from bitfleet.aggregator.pretrained.own_model import OwnModel
-from bitfleet.aggregator.settings import defaults
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.tables import MASKED, DeviceSums, Model
@@ -163,7 +163,7 @@ def prepare(context: JobContext, start: Path | None = None, first: GlobalModel |
     with context.store.reading() as session:
         model = versions.newest(session)
     if model is not None:
-        with suppress(BlobError):  # `aggregator.maintenance.repair` replaces the file
+        with suppress(BlobError):  # `aggregator.health.maintenance.repair` replaces the file
             _check_architecture(context, context.models.read(model.digest))
         if start is not None and not _began_with(context, start):
             raise JobMismatch(

@@ -3,8 +3,8 @@
 import re
 
 from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.planner.inputs import TOP
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.export.graph import is_signed_recode
 from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.architecture import Architecture

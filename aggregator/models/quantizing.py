@@ -16,9 +16,9 @@ from weakref import WeakKeyDictionary
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import AggregatorError
+from bitfleet.aggregator.jobs.pretrained import cache
 from bitfleet.aggregator.models import calibrating
 from bitfleet.aggregator.planner.waits import Wait, Why
-from bitfleet.aggregator.pretrained import cache
 from bitfleet.aggregator.storage.tables import QuantizedBackbone
 from bitfleet.common.progress import Progress, ProgressLog
 from bitfleet.export.blas import one_thread

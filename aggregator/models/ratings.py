@@ -12,16 +12,16 @@ from typing import Final
 from sqlalchemy import Subquery, func, literal, select
 
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.leaves.messages import ModelFile
+from bitfleet.aggregator.jobs import shared_job
 from bitfleet.aggregator.models import evaluation, exports, release, stored_accuracy, versions
 from bitfleet.aggregator.models.evaluation import Evaluation
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.versions.regressions import FALL_POINTS, Drop, Rating
-from bitfleet.aggregator.security.roles import Actor, Role
-from bitfleet.aggregator.settings import shared_job
+from bitfleet.aggregator.roles import Actor, Role
 from bitfleet.aggregator.storage import audit, entries
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Export, Model
+from bitfleet.aggregator.transport.leaves.messages import ModelFile
 from bitfleet.protocol.classifier.accuracy import APPLIES_TO
 
 BY_DEVICES: Final = ""

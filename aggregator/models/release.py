@@ -5,9 +5,9 @@ from dataclasses import dataclass
 from typing import ClassVar, Final
 
 from bitfleet.aggregator import devices
+from bitfleet.aggregator.jobs.job import HOLD_OUT, Job
+from bitfleet.aggregator.jobs.strategies import ReleaseName
 from bitfleet.aggregator.models import backbone, versions
-from bitfleet.aggregator.settings.job import HOLD_OUT, Job
-from bitfleet.aggregator.settings.strategies import ReleaseName
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model, Round
 

@@ -8,7 +8,6 @@ from typing import Final
 import numpy as np
 
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.leaves.messages import ModelFile
 from bitfleet.aggregator.models import scores, test_pictures, versions
 from bitfleet.aggregator.models.scores import Scores
 from bitfleet.aggregator.planner.versions.accuracy import (
@@ -23,6 +22,7 @@ from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_models, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model
+from bitfleet.aggregator.transport.leaves.messages import ModelFile
 from bitfleet.protocol.classifier.accuracy import are_most
 from bitfleet.protocol.classifier.few_pictures import are_too_few
 from bitfleet.protocol.wire.tasks import REMEMBERS_FOLDS

@@ -6,9 +6,9 @@ from hashlib import sha256
 import numpy as np
 import numpy.typing as npt
 
-from bitfleet.aggregator import classes
-from bitfleet.aggregator.classes.growing import GrowingList
 from bitfleet.aggregator.context import HoldOut, JobContext
+from bitfleet.aggregator.models import classes
+from bitfleet.aggregator.models.classes.growing import GrowingList
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.protocol.classifier.test_labels import select_labelled
 

@@ -8,10 +8,10 @@ from typing import Final
 
 import numpy as np
 
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import backbone, calibrating
 from bitfleet.aggregator.planner.inputs import TOP
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.blobs import BlobReader
 from bitfleet.common.progress import Progress, ignore
 from bitfleet.export.passes import to_onnx

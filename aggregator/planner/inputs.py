@@ -67,7 +67,7 @@ AnyDevice = TypeVar("AnyDevice", bound=DeviceState)
 
 
 class JobSettings(Protocol):
-    """A job. `aggregator.settings.job.Job` explains the attributes."""
+    """A job. `aggregator.jobs.job.Job` explains the attributes."""
 
     @property
     def architecture(self) -> str: ...

@@ -6,9 +6,9 @@ from typing import Final
 
 from sqlalchemy import func, select
 
-from bitfleet.aggregator import classes, devices
+from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.models import backbone, quantizing, versions
+from bitfleet.aggregator.models import backbone, classes, quantizing, versions
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.planner.waits import Wait, Why
 from bitfleet.aggregator.rounds import absence, kinds

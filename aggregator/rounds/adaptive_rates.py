@@ -13,6 +13,7 @@ from sqlalchemy import select
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import backbone, versions
 from bitfleet.aggregator.planner.bits.choice import CHANNEL, MergedRound, NextRound, choose_rates
@@ -24,7 +25,6 @@ from bitfleet.aggregator.scheduler.ladder.stages import Stage
 from bitfleet.aggregator.scheduler.ladder.training import schedule
 from bitfleet.aggregator.scheduler.tasks import mean_loss, offer_of, tasks_of
 from bitfleet.aggregator.scheduler.tasks.planning import terms_of
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Round, Update
 from bitfleet.protocol.model.precision import parse_several

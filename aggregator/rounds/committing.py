@@ -4,7 +4,6 @@ from collections.abc import Callable, Collection
 from contextlib import nullcontext
 
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.leaves.messages import ModelFile
 from bitfleet.aggregator.models import exports, ratings, scores, stored_accuracy, versions
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import gate
@@ -17,6 +16,7 @@ from bitfleet.aggregator.scheduler.tasks.view import Rejection
 from bitfleet.aggregator.storage.job_state import stored_models
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model, QuantizedBackbone, Round, RoundState
+from bitfleet.aggregator.transport.leaves.messages import ModelFile
 
 
 def keep(context: JobContext, made: Model, file: ModelFile | None = None) -> None:

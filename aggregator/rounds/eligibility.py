@@ -10,8 +10,10 @@ from operator import attrgetter
 
 from sqlalchemy import func, select
 
-from bitfleet.aggregator import classes, devices
+from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.models import classes
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.inputs import DeviceState
 from bitfleet.aggregator.planner.rungs.choice import why_no_precision
@@ -29,7 +31,6 @@ from bitfleet.aggregator.rounds.kinds.base import RoundKind
 from bitfleet.aggregator.scheduler import snapshot, training_budget
 from bitfleet.aggregator.scheduler.tasks import OPEN_TASKS, at_work, classifier_only, declined, newest_round, tasks_of
 from bitfleet.aggregator.scheduler.tasks.view import FleetView
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Device, Update
 from bitfleet.common.spelling import spell

@@ -16,17 +16,17 @@ from typing import Final, NamedTuple
 
 from sqlalchemy import select
 
-from bitfleet.aggregator import classes, devices
+from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.leaves.messages import ModelFile
+from bitfleet.aggregator.jobs.job import DEVICES
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.merge.outliers import find_outliers
-from bitfleet.aggregator.models import forgotten, ratings, release
+from bitfleet.aggregator.models import classes, forgotten, ratings, release
 from bitfleet.aggregator.planner.versions.regressions import Drop, Rating
 from bitfleet.aggregator.scheduler.tasks.planning import terms_of
-from bitfleet.aggregator.settings.job import DEVICES
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, Update
+from bitfleet.aggregator.transport.leaves.messages import ModelFile
 from bitfleet.common.number_formats import plural
 from bitfleet.export.check import export_model
 from bitfleet.export.errors import ExportError

@@ -12,14 +12,12 @@ from collections.abc import Callable
 from hashlib import sha256
 from typing import Any, Final
 
-from bitfleet.aggregator import classes
 from bitfleet.aggregator.background import NotYet
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import AggregatorError
-from bitfleet.aggregator.leaves.client import RootClient
-from bitfleet.aggregator.leaves.messages import JobState, RootRound, SumNote, Version
+from bitfleet.aggregator.jobs import defaults, shared_job
 from bitfleet.aggregator.merge.global_model import ModelError
-from bitfleet.aggregator.models import exports, release, versions
+from bitfleet.aggregator.models import classes, exports, release, versions
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import closing, kinds, opening, paths
 from bitfleet.aggregator.rounds.failing import abort
@@ -30,9 +28,10 @@ from bitfleet.aggregator.scheduler import leaf_ladder
 from bitfleet.aggregator.scheduler.ladder import fixed_rungs, forgetting
 from bitfleet.aggregator.scheduler.tasks import committed, mean_loss, was_put_off
 from bitfleet.aggregator.scheduler.tasks.planning import terms_of
-from bitfleet.aggregator.settings import defaults, shared_job
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.tables import Model, Round, RoundCode, RoundState
+from bitfleet.aggregator.transport.leaves.client import RootClient
+from bitfleet.aggregator.transport.leaves.messages import JobState, RootRound, SumNote, Version
 
 COUNTS_LATER: Final = "these updates count in its next round"
 Step = Callable[[JobContext, Round], bool]

@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.jobs.privacy.accountant import Noise
 from bitfleet.aggregator.merge import MergeError, PartialSum, check_headroom
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.merge.robust import Entry, Merging, merge_robustly
@@ -17,9 +19,7 @@ from bitfleet.aggregator.merge.serialization import from_bytes, to_bytes, votes_
 from bitfleet.aggregator.merge.vote_sum import VoteSum
 from bitfleet.aggregator.planner.bits import choice
 from bitfleet.aggregator.planner.bits.policy import Reach
-from bitfleet.aggregator.privacy.accountant import Noise
 from bitfleet.aggregator.scheduler.tasks import classifier_only
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.common.number_formats import plural
 from bitfleet.protocol.codec.payload import CodedPayload, Content, Header, read
 from bitfleet.protocol.codec.recipe import Recipe

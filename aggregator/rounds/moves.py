@@ -6,11 +6,11 @@ from types import MappingProxyType
 from typing import Final
 
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.leaves.messages import ModelFile
 from bitfleet.aggregator.models import exports, ratings
 from bitfleet.aggregator.scheduler.tasks import announce_state, committed, newest_round
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model, Round, RoundState
+from bitfleet.aggregator.transport.leaves.messages import ModelFile
 
 MOVES: Final[Mapping[RoundState, frozenset[RoundState]]] = MappingProxyType(
     {

@@ -13,20 +13,20 @@ from typing import Any
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext, Move
 from bitfleet.aggregator.errors import StartError
+from bitfleet.aggregator.jobs import defaults
+from bitfleet.aggregator.jobs.pretrained import credit, layout
+from bitfleet.aggregator.jobs.stored_jobs import precisions_in
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import backbone, versions
 from bitfleet.aggregator.models.initial_model import is_other_network, model_of, origin_of, starting_model
 from bitfleet.aggregator.planner.inputs import TOP, TOP_RUNG
 from bitfleet.aggregator.planner.waits import Ending
-from bitfleet.aggregator.pretrained import credit, layout
 from bitfleet.aggregator.rounds import moves
 from bitfleet.aggregator.rounds.failing import abort
 from bitfleet.aggregator.rounds.moves import MOVES, newest
 from bitfleet.aggregator.scheduler import decisions
 from bitfleet.aggregator.scheduler.ladder import candidates, next_network, stages
 from bitfleet.aggregator.scheduler.tasks import committed, mark_missed
-from bitfleet.aggregator.settings import defaults
-from bitfleet.aggregator.settings.stored_jobs import precisions_in
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.entries import NextNetwork

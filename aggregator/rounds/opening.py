@@ -9,8 +9,6 @@ from typing import Final
 from bitfleet.aggregator import devices
 from bitfleet.aggregator import draft as draft_module
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.leaves.client import RootClient
-from bitfleet.aggregator.leaves.messages import RootRound, RoundTerms
 from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.planner.bits.policy import BudgetError
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
@@ -34,6 +32,8 @@ from bitfleet.aggregator.storage import history, training_log
 from bitfleet.aggregator.storage.job_state import stored_devices
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Model, Pause, Round, RoundCode, RoundState
+from bitfleet.aggregator.transport.leaves.client import RootClient
+from bitfleet.aggregator.transport.leaves.messages import RootRound, RoundTerms
 
 OF_ROOT: Final = 0.9
 """The fraction of the root's remaining time that a leaf spends collecting. The rest is for submitting its sum."""

@@ -12,13 +12,12 @@ from bitfleet.aggregator import devices
 from bitfleet.aggregator.background import Lane
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.leaves.messages import ModelFile
+from bitfleet.aggregator.jobs.pretrained import credit
+from bitfleet.aggregator.jobs.pretrained.layout import has_layout
 from bitfleet.aggregator.merge.global_model import ModelError
 from bitfleet.aggregator.models import backbone, exports, forgotten, ratings, release, scores, versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.waits import Ending
-from bitfleet.aggregator.pretrained import credit
-from bitfleet.aggregator.pretrained.layout import has_layout
 from bitfleet.aggregator.rounds.failing import abort
 from bitfleet.aggregator.rounds.moves import newest
 from bitfleet.aggregator.scheduler import decisions, inherited, ladder
@@ -29,6 +28,7 @@ from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.job_state import stored_models
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Model, QuantizedBackbone, Round, RoundCode, RoundState
+from bitfleet.aggregator.transport.leaves.messages import ModelFile
 from bitfleet.export.errors import ExportError
 
 log = logging.getLogger("bitfleet.aggregator")

@@ -3,10 +3,8 @@
 from collections.abc import Mapping
 from typing import ClassVar, Final
 
-from bitfleet.aggregator import classes
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.leaves.client import RootClient
-from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.models import classes, versions
 from bitfleet.aggregator.rounds import kinds, new_levels
 from bitfleet.aggregator.rounds.restoring import restore_kept_backbone
 from bitfleet.aggregator.scheduler import work
@@ -16,6 +14,7 @@ from bitfleet.aggregator.scheduler.tasks.planning import terms_of
 from bitfleet.aggregator.scheduler.tasks.view import Due, FleetView
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Round, RoundCode
+from bitfleet.aggregator.transport.leaves.client import RootClient
 
 
 class InOrder:

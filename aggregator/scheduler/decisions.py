@@ -8,6 +8,7 @@ from typing import Final
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models import exports, versions
 from bitfleet.aggregator.planner.rungs import choice, standing
 from bitfleet.aggregator.planner.rungs.choice import Assignment
@@ -15,7 +16,6 @@ from bitfleet.aggregator.planner.rungs.ladder import LadderMenu
 from bitfleet.aggregator.planner.rungs.profiles import Profiles
 from bitfleet.aggregator.scheduler import snapshot
 from bitfleet.aggregator.scheduler.ladder import fixed_rungs, status
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.job_state import stored_devices
 from bitfleet.aggregator.storage.store import JobSession

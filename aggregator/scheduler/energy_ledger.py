@@ -17,11 +17,11 @@ from typing import Final, Self
 
 from sqlalchemy import func, select
 
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.records import DeviceReport
 from bitfleet.aggregator.planner.rungs.ladder import LONGEST_WAIT_S
 from bitfleet.aggregator.scheduler.tasks import offer_of
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage import history, training_log
 from bitfleet.aggregator.storage.history import DAY_S, FLEET, HOUR_S, HOURS
 from bitfleet.aggregator.storage.store import JobSession

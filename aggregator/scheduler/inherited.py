@@ -14,13 +14,12 @@ from typing import Any, Final
 
 import numpy as np
 
-from bitfleet.aggregator import classes
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.jobs.pretrained.own_model import OwnModel
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.models import backbone, exports, version_files, versions
+from bitfleet.aggregator.models import backbone, classes, exports, version_files, versions
 from bitfleet.aggregator.models.initial_model import model_of
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
-from bitfleet.aggregator.pretrained.own_model import OwnModel
 from bitfleet.aggregator.scheduler import decisions
 from bitfleet.aggregator.scheduler.ladder import requests
 from bitfleet.aggregator.scheduler.ladder.sums import inputs

@@ -3,7 +3,6 @@
 from typing import Final
 
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.leaves.messages import JobState, LeafBackbone, LeafLadder, TrainingProgress, Version
 from bitfleet.aggregator.models import exports, forgotten, scores, versions
 from bitfleet.aggregator.planner.bits import choice
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
@@ -19,6 +18,7 @@ from bitfleet.aggregator.scheduler.tasks.view import FleetView
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_sums
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model
+from bitfleet.aggregator.transport.leaves.messages import JobState, LeafBackbone, LeafLadder, TrainingProgress, Version
 
 MOST_NAMED: Final = 20
 """A report is sent every few seconds, so it names only this many devices that wait."""

@@ -13,8 +13,9 @@ from typing import Final
 
 from sqlalchemy import func, select
 
-from bitfleet.aggregator import classes, devices
-from bitfleet.aggregator.models import backbone, quantizing, versions
+from bitfleet.aggregator import devices
+from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.models import backbone, classes, quantizing, versions
 from bitfleet.aggregator.planner import capabilities, runs
 from bitfleet.aggregator.planner.inputs import TOP, TOP_RUNG
 from bitfleet.aggregator.planner.rungs.choice import Menu, Others, RungSnapshot
@@ -43,7 +44,6 @@ from bitfleet.aggregator.scheduler.ladder.training import paused_training, sched
 from bitfleet.aggregator.scheduler.tasks import has_ended, newest_round, offer_of
 from bitfleet.aggregator.scheduler.tasks.planning import terms_of
 from bitfleet.aggregator.scheduler.tasks.view import FleetView
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage import columns, entries
 from bitfleet.aggregator.storage.entries import _START_TRAINING
 from bitfleet.aggregator.storage.job_state import (

@@ -17,6 +17,7 @@ from sqlalchemy import func, select
 from bitfleet.aggregator import draft
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.devices.failures import decline_detail, decline_reason
+from bitfleet.aggregator.jobs.pretrained.credit import last_move
 from bitfleet.aggregator.merge import MAX_UPDATES
 from bitfleet.aggregator.planner import capabilities, runs
 from bitfleet.aggregator.planner.runs import Schedule
@@ -24,7 +25,6 @@ from bitfleet.aggregator.planner.snapshot import Trainers
 from bitfleet.aggregator.planner.trainers import team, workload
 from bitfleet.aggregator.planner.trainers.cost import COST_KNOWN_S, Account, PassCost, RoundCosts, top_inference_j
 from bitfleet.aggregator.planner.trainers.team import Elsewhere, Team, describe_left_out
-from bitfleet.aggregator.pretrained.credit import last_move
 from bitfleet.aggregator.scheduler import training_budget
 from bitfleet.aggregator.scheduler.tasks import offer_of
 from bitfleet.aggregator.scheduler.tasks.view import FleetView, Step

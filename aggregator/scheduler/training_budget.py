@@ -18,11 +18,11 @@ from sqlalchemy import func, select
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.devices import training_budgets
+from bitfleet.aggregator.jobs.mains import MAINS_J_PER_DAY
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.rungs.reasons import FLEET_ENERGY
 from bitfleet.aggregator.planner.trainers.cost import COST_KNOWN_S, Account, stated_training_j
 from bitfleet.aggregator.scheduler.energy_ledger import spent_by_job
-from bitfleet.aggregator.settings.mains import MAINS_J_PER_DAY
 from bitfleet.aggregator.storage import columns, entries
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Energy, Round

@@ -8,27 +8,25 @@ from functools import partial
 from types import MappingProxyType
 from typing import Any
 
-from bitfleet.aggregator import classes
 from bitfleet.aggregator.config import Config, ConfigError, SecondaryJob
 from bitfleet.aggregator.context import Clock, FleetContext, HoldOut, JobContext, ignore
-from bitfleet.aggregator.leaves.client import RootClient
-from bitfleet.aggregator.leaves.exchange import Exchange
-from bitfleet.aggregator.leaves.registry import Leaves
-from bitfleet.aggregator.maintenance import conversion
+from bitfleet.aggregator.health.maintenance import conversion
+from bitfleet.aggregator.jobs import defaults
+from bitfleet.aggregator.jobs.plugin_settings import missing_plugins
 from bitfleet.aggregator.members import joining, placing
-from bitfleet.aggregator.models import initial_model, ratings
-from bitfleet.aggregator.monitoring import leaf_report
+from bitfleet.aggregator.models import classes, initial_model, ratings
 from bitfleet.aggregator.rounds import kinds, leaf, new_features
 from bitfleet.aggregator.rounds.paths import leaves
 from bitfleet.aggregator.scheduler import inherited
-from bitfleet.aggregator.security import secret_files
-from bitfleet.aggregator.settings import defaults
-from bitfleet.aggregator.settings.plugin_settings import missing_plugins
-from bitfleet.aggregator.storage import entries, state_dir
+from bitfleet.aggregator.server import leaf_report
+from bitfleet.aggregator.storage import entries, secret_files, state_dir
 from bitfleet.aggregator.storage.blobs import BlobError, Blobs
 from bitfleet.aggregator.storage.disk_space import Keep
 from bitfleet.aggregator.storage.identity import open_own_store
 from bitfleet.aggregator.storage.tables import MAIN, RoundState
+from bitfleet.aggregator.transport.leaves.client import RootClient
+from bitfleet.aggregator.transport.leaves.exchange import Exchange
+from bitfleet.aggregator.transport.leaves.registry import Leaves
 from bitfleet.common.entry_points import load_installed
 from bitfleet.protocol import plugins
 from bitfleet.protocol.wire.signing import SigningKey, VerifyKey

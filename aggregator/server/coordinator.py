@@ -15,8 +15,6 @@ from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import liveness
 from bitfleet.aggregator.models import versions
-from bitfleet.aggregator.mqtt.connection import Connection, ForeignState, Link, Received, Sent
-from bitfleet.aggregator.mqtt.presence import REMEDY, FleetNameTaken
 from bitfleet.aggregator.scheduler.tasks import announce_state, newest_round
 from bitfleet.aggregator.server.command_queue import CommandQueue
 from bitfleet.aggregator.server.error_guard import ErrorGuard
@@ -25,6 +23,8 @@ from bitfleet.aggregator.server.inbox import Inbox, Turns
 from bitfleet.aggregator.server.job_loop import STEPS_S, JobLoop
 from bitfleet.aggregator.server.publisher import Publisher
 from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.transport.mqtt.connection import Connection, ForeignState, Link, Received, Sent
+from bitfleet.aggregator.transport.mqtt.presence import REMEDY, FleetNameTaken
 
 log = logging.getLogger("bitfleet.aggregator")
 

@@ -9,11 +9,11 @@ from typing import Final
 
 from sqlalchemy import select, tuple_
 
-from bitfleet.aggregator import classes, devices, rounds
+from bitfleet.aggregator import devices, rounds
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import liveness
 from bitfleet.aggregator.members import placing, rollout
-from bitfleet.aggregator.models import deployed, exports
+from bitfleet.aggregator.models import classes, deployed, exports
 from bitfleet.aggregator.planner import capabilities
 from bitfleet.aggregator.planner.records import DeviceChoice, DeviceInfo, DeviceReport
 from bitfleet.aggregator.rounds import kinds
@@ -23,7 +23,6 @@ from bitfleet.aggregator.scheduler import decisions, energy_ledger
 from bitfleet.aggregator.scheduler.ladder import forgetting, wanted_scores
 from bitfleet.aggregator.scheduler.ladder.sums.collected_sums import has_no_labels
 from bitfleet.aggregator.scheduler.tasks import OPEN_TASKS, has_open_task, offer_of, planning
-from bitfleet.aggregator.security import duplicates
 from bitfleet.aggregator.server import ingest
 from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.job_state import stored_tasks
@@ -31,6 +30,7 @@ from bitfleet.aggregator.storage.job_state.stored_tasks import OpenTask
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, MaskSum, Round, RoundCode, Task, TaskState
 from bitfleet.aggregator.storage.uploads import Upload
+from bitfleet.aggregator.transport import duplicates
 from bitfleet.protocol.errors import Malformed, Refusal, RemoteProtocolError
 from bitfleet.protocol.privacy.masks import check_size
 from bitfleet.protocol.wire.envelope import Envelope, Stamp, only, open_envelope

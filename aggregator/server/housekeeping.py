@@ -8,9 +8,9 @@ from typing import Final
 from bitfleet.aggregator.context import FleetContext
 from bitfleet.aggregator.devices import telemetry_interval_s
 from bitfleet.aggregator.members import rollout
-from bitfleet.aggregator.mqtt.connection import Link
 from bitfleet.aggregator.server.error_guard import ErrorGuard
 from bitfleet.aggregator.storage import audit, history
+from bitfleet.aggregator.transport.mqtt.connection import Link
 from bitfleet.common.heap import release_memory
 
 INTERVAL_S: Final = 10.0

@@ -15,10 +15,10 @@ from queue import Queue
 from typing import Any, Final
 
 from bitfleet.aggregator.context import FleetContext
-from bitfleet.aggregator.mqtt.connection import Received, Sent
 from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.server.error_guard import ErrorGuard
 from bitfleet.aggregator.server.publisher import Publisher
+from bitfleet.aggregator.transport.mqtt.connection import Received, Sent
 from bitfleet.protocol.wire.topics import TopicKind
 
 TICK_S: Final = 0.2

@@ -13,7 +13,7 @@ from typing import Final
 
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.errors import AggregatorError
-from bitfleet.aggregator.maintenance import repair
+from bitfleet.aggregator.health.maintenance import repair
 from bitfleet.aggregator.models import release
 from bitfleet.aggregator.server.error_guard import ErrorGuard
 from bitfleet.aggregator.server.publisher import Publisher

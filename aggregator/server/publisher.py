@@ -4,10 +4,10 @@ import logging
 from collections import defaultdict
 from typing import Final
 
-from bitfleet.aggregator.mqtt.connection import Link, PacketTooLarge, Sent
 from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.store import JobSession, Store
 from bitfleet.aggregator.storage.tables import Outgoing
+from bitfleet.aggregator.transport.mqtt.connection import Link, PacketTooLarge, Sent
 
 SEND_BATCH: Final = 250
 """The number of messages signed and sent before events get a turn. This takes up to 0.1 s."""

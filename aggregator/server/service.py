@@ -19,8 +19,7 @@ import numpy as np
 from fastapi import FastAPI
 from numpy.lib.npyio import NpzFile
 
-from bitfleet.aggregator.addresses import ports
-from bitfleet.aggregator.addresses.beacon import announcing
+from bitfleet.aggregator import ports
 from bitfleet.aggregator.api import large_changes
 from bitfleet.aggregator.api.app import build_app, serve_http
 from bitfleet.aggregator.api.context import ApiContext
@@ -28,28 +27,28 @@ from bitfleet.aggregator.config import FLEET, SYSTEM, Config, ConfigError
 from bitfleet.aggregator.context import FleetContext, HoldOut, ignore
 from bitfleet.aggregator.devices import liveness
 from bitfleet.aggregator.health import watching
-from bitfleet.aggregator.leaves.exchange import Exchange
+from bitfleet.aggregator.health.notifications import notifying
 from bitfleet.aggregator.members.broker_access import disconnect_revoked, open_logins
 from bitfleet.aggregator.members.cards import CardMaker, Cards
 from bitfleet.aggregator.members.certificates import guarding, open_keyring
-from bitfleet.aggregator.monitoring import logs
-from bitfleet.aggregator.monitoring.home_assistant import HomeAssistant, earlier_prefixes
-from bitfleet.aggregator.monitoring.metrics import Metrics
-from bitfleet.aggregator.monitoring.notifications import notifying
-from bitfleet.aggregator.mqtt.broker import BrokerUrl, Guard, open_broker
-from bitfleet.aggregator.mqtt.connection import Link
-from bitfleet.aggregator.security import secret_files
-from bitfleet.aggregator.security.keyring import Keyring
+from bitfleet.aggregator.server import logs
 from bitfleet.aggregator.server.assembly import assemble_fleet, configured_jobs, connect_to_leaves, connect_to_root
 from bitfleet.aggregator.server.command_queue import CommandQueue
 from bitfleet.aggregator.server.coordinator import Coordinator
 from bitfleet.aggregator.server.hold_out_watch import HoldOutFiles, watching_hold_outs
+from bitfleet.aggregator.server.home_assistant import HomeAssistant, earlier_prefixes
+from bitfleet.aggregator.server.metrics import Metrics
 from bitfleet.aggregator.server.plugin_calls import call_with_limit
-from bitfleet.aggregator.storage import state_dir
+from bitfleet.aggregator.storage import secret_files, state_dir
 from bitfleet.aggregator.storage.feed import Feed, watch_changes
 from bitfleet.aggregator.storage.state_dir import Endpoint
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import MAIN, RoundState
+from bitfleet.aggregator.transport.beacon import announcing
+from bitfleet.aggregator.transport.keyring import Keyring
+from bitfleet.aggregator.transport.leaves.exchange import Exchange
+from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl, Guard, open_broker
+from bitfleet.aggregator.transport.mqtt.connection import Link
 from bitfleet.common.entry import importing
 from bitfleet.common.urls import BROKER_PORTS
 from bitfleet.export.errors import ExportError

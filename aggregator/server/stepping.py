@@ -6,7 +6,7 @@ from math import inf
 
 from bitfleet.aggregator import rounds
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.maintenance import erasing, repair, retention
+from bitfleet.aggregator.health.maintenance import erasing, repair, retention
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ from typing import Any, Final
 from sqlalchemy import delete, update
 from sqlalchemy.orm import Session
 
-from bitfleet.aggregator.security.roles import Actor, Role
+from bitfleet.aggregator.roles import Actor, Role
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import Audit
 

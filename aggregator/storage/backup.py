@@ -26,7 +26,6 @@ from typing import BinaryIO, Final
 from sqlalchemy import insert, select
 from sqlalchemy.exc import DBAPIError
 
-from bitfleet.aggregator.security.secret_files import SERVER_KEY
 from bitfleet.aggregator.storage import state_dir
 from bitfleet.aggregator.storage.backup_contents import (
     BackupError,
@@ -37,6 +36,7 @@ from bitfleet.aggregator.storage.backup_contents import (
 from bitfleet.aggregator.storage.blobs import DIGEST_LENGTH, BlobReader
 from bitfleet.aggregator.storage.databases import StoreError, is_disk_full
 from bitfleet.aggregator.storage.identity import FLEET_ID, assign_id
+from bitfleet.aggregator.storage.secret_files import SERVER_KEY
 from bitfleet.aggregator.storage.store import Store, StoreReader
 from bitfleet.aggregator.storage.tables import BOOT, Base, KeyValue, Pause, Round
 from bitfleet.common.files.formats import TAR

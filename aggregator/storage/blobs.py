@@ -37,8 +37,8 @@ class BlobReader:
     """Read-only access to files named by their SHA-256, in up to 256 subfolders. Safe while an aggregator runs.
 
     Attributes:
-        damaged: the blobs that could not be read, until they are stored again (`aggregator.maintenance.repair`).
-        awaited: the missing blobs for which work is suspended (`aggregator.maintenance.missing_files`).
+        damaged: the blobs that could not be read, until they are stored again (`aggregator.health.maintenance.repair`).
+        awaited: the missing blobs for which work is suspended (`aggregator.health.maintenance.missing_files`).
     """
 
     def __init__(self, folder: Path) -> None:

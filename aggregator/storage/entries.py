@@ -172,7 +172,7 @@ LAST_SETTINGS: Final = Entry[dict[str, str]]("settings:")
 ADDED_GROUPS: Final = Entry[Sequence[str]]("groups:")
 """Only a job that an operator has added has this entry."""
 UNCONVERTED: Final = Entry[bool]("unconverted:")
-"""Set by a migration, until `aggregator.maintenance.conversion` has read the job's files."""
+"""Set by a migration, until `aggregator.health.maintenance.conversion` has read the job's files."""
 CLASS_LIST: Final = Entry[JsonObject]("classes:")
 FOLD_ORDERS: Final = Entry[list[str]]("fold-orders:")
 ORIGIN: Final = Entry[str]("start:", str, str)

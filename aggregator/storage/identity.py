@@ -13,9 +13,9 @@ from typing import Final
 
 from sqlalchemy import Connection, inspect, text
 
-from bitfleet.aggregator.security.secret_files import SERVER_KEY
 from bitfleet.aggregator.storage import state_dir
 from bitfleet.aggregator.storage.blobs import DIGEST_LENGTH, BlobReader
+from bitfleet.aggregator.storage.secret_files import SERVER_KEY
 from bitfleet.aggregator.storage.state_dir import StateDirError
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import KeyValue

@@ -21,9 +21,9 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator import ports
 from bitfleet.aggregator.errors import AggregatorError, of_file
-from bitfleet.aggregator.security.secret_files import make_private
+from bitfleet.aggregator.storage.secret_files import make_private
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.common.os_errors import naming, without_locks
 from bitfleet.protocol.stored import from_stored

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from pydantic import PositiveFloat, PositiveInt
 
+from bitfleet.aggregator.jobs.presets import PRESETS
 from bitfleet.aggregator.planner.inputs import TOP
-from bitfleet.aggregator.settings.presets import PRESETS
 from bitfleet.common.number_formats import plural
 from bitfleet.common.terminal import say
 from bitfleet.edge.storage.temporary import temporary_folder

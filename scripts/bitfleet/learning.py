@@ -9,9 +9,9 @@ from numbers import Real
 from pathlib import Path
 
 from bitfleet.aggregator.errors import StartError
+from bitfleet.aggregator.jobs.pretrained.own_model import OwnModel
 from bitfleet.aggregator.models import backbone, versions
 from bitfleet.aggregator.models.timing_files import FITTED_INPUTS  # noqa: F401 (a released name)
-from bitfleet.aggregator.pretrained.own_model import OwnModel
 from bitfleet.common.files.cache import delete_expired
 from bitfleet.datasets.dataset import DataError
 from bitfleet.datasets.load import open_source

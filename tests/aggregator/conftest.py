@@ -12,11 +12,11 @@ from support.fleets.fleet import JOB, Fleet, Opener
 from support.fleets.leaf_tree import Tree
 from support.servers.programs import needs
 
-from bitfleet.aggregator.leaves import client, registry
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models import initial_model
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import Store
+from bitfleet.aggregator.transport.leaves import client, registry
 from bitfleet.export.calibration import synthetic
 
 

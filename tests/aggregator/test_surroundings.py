@@ -23,13 +23,13 @@ from support.servers.brokers import home_broker, url_in
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 
-from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator import ports
 from bitfleet.aggregator.config import Config
-from bitfleet.aggregator.mqtt.broker import BrokerUrl, Guard, open_broker, protocol_level
-from bitfleet.aggregator.mqtt.presence import FleetNameTaken
-from bitfleet.aggregator.mqtt.supervisor import Child, ChildError
-from bitfleet.aggregator.security.keyring import REVOKED, Keyring
 from bitfleet.aggregator.server.service import Service, open_service
+from bitfleet.aggregator.transport.keyring import REVOKED, Keyring
+from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl, Guard, open_broker, protocol_level
+from bitfleet.aggregator.transport.mqtt.presence import FleetNameTaken
+from bitfleet.aggregator.transport.mqtt.supervisor import Child, ChildError
 from bitfleet.protocol.errors import Forged
 from bitfleet.protocol.wire.envelope import AGGREGATOR, Stamp, open_envelope, seal
 from bitfleet.protocol.wire.messages import ServerState

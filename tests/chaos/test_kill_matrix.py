@@ -108,6 +108,8 @@ def _broker_of(parent: int) -> int:
         ["ps", "-o", "pid=,args=", "--ppid", str(parent)], capture_output=True, text=True, check=True
     )
     (line,) = [
-        line for line in found.stdout.splitlines() if "mosquitto" in line or "bitfleet.aggregator.mqtt.embedded" in line
+        line
+        for line in found.stdout.splitlines()
+        if "mosquitto" in line or "bitfleet.aggregator.transport.mqtt.embedded" in line
     ]
     return int(line.split()[0])

@@ -26,7 +26,7 @@ from support.servers.mqtt_client import eventually
 from support.servers.programs import HEADERS, needs, needs_mosquitto
 from test_vectors import body_of
 
-from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
 from bitfleet.edge.classifier.trainer import Extractor
 from bitfleet.edge.connection.trust import Trust
 from bitfleet.edge.joining.join import join as edge_join

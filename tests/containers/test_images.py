@@ -28,7 +28,7 @@ from support.servers.ingress_proxy import PATH, ingress
 from support.servers.mqtt_client import MqttClient
 from support.servers.programs import needs
 
-from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
 from bitfleet.machine.extension import modules
 from bitfleet.package import slot
 from bitfleet.package.source import ROOT

@@ -7,7 +7,7 @@ from pathlib import Path
 from board import Board
 from support.servers.programs import needs
 
-from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator import ports
 from bitfleet.machine.debian_archive import RELEASE, mirror
 
 SYSTEM = Path("~/.cache/bitfleet/tested-pc.img").expanduser()

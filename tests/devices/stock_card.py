@@ -15,7 +15,7 @@ from zlib import crc32
 
 from board import MEMORY_MB, Board
 
-from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator import ports
 from bitfleet.flash.pi_os import MEMORY_LIMITS
 from bitfleet.image.build import ROOT_START, finish
 from bitfleet.machine.debian_archive import RELEASE, mirror

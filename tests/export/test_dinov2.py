@@ -10,7 +10,7 @@ from samples.foreign_dinov2 import Dinov2
 from support.inputs.foreign_networks import write_dinov2
 from support.inputs.photographs import photographs
 
-from bitfleet.aggregator.pretrained.network import load
+from bitfleet.aggregator.jobs.pretrained.network import load
 from bitfleet.datasets.picture_file import read_picture
 from bitfleet.edge.classifier.feature_model import Extractor
 from bitfleet.export.backbone import export_backbone, replace_classifier

@@ -14,13 +14,13 @@ from bitfleet.aggregator import health
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.devices import liveness
 from bitfleet.aggregator.health import Problem
-from bitfleet.aggregator.leaves.exchange import Exchange
-from bitfleet.aggregator.leaves.registry import Leaves
-from bitfleet.aggregator.maintenance import repair
+from bitfleet.aggregator.health.maintenance import repair
+from bitfleet.aggregator.jobs import defaults
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.server.assembly import connect_to_leaves, connect_to_root
-from bitfleet.aggregator.settings import defaults
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.blobs import BlobError
+from bitfleet.aggregator.transport.leaves.exchange import Exchange
+from bitfleet.aggregator.transport.leaves.registry import Leaves
 from bitfleet.local import in_process
 from bitfleet.local.in_process import SERVER_KEY
 

@@ -17,12 +17,13 @@ from histories.violation import Code, Violation
 from histories.world import World
 from sqlalchemy import select
 
-from bitfleet.aggregator import classes, rounds
+from bitfleet.aggregator import rounds
 from bitfleet.aggregator.api import added_jobs, device_changes, export_plan, fleet_commands, models
 from bitfleet.aggregator.api.export_plan import ExportState
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.merge.global_model import GlobalModel
+from bitfleet.aggregator.models import classes
 from bitfleet.aggregator.models.export_order import Order
 from bitfleet.aggregator.rounds import new_features
 from bitfleet.aggregator.scheduler.ladder import requests

@@ -19,7 +19,7 @@ from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 
 import bitfleet
-from bitfleet.aggregator.mqtt.broker import AGGREGATOR_URL
+from bitfleet.aggregator.transport.mqtt.broker import AGGREGATOR_URL
 from bitfleet.edge.config import Config
 from bitfleet.edge.first_boot.boot_file import BootFile
 from bitfleet.edge.joining.sharing import fleet_contact

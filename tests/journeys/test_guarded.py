@@ -13,7 +13,7 @@ from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 from typer.testing import CliRunner
 
-from bitfleet.aggregator.mqtt.broker import BrokerError, BrokerUrl
+from bitfleet.aggregator.transport.mqtt.broker import BrokerError, BrokerUrl
 from bitfleet.edge.connection.trust import Trust
 from bitfleet.edge.joining.join import join
 from bitfleet.edge.joining.membership import load_membership

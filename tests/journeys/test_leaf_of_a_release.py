@@ -11,7 +11,7 @@ from support.inputs.foreign_networks import write_network
 from support.inputs.photographs import photographs
 from support.servers.programs import needs
 
-from bitfleet.aggregator.leaves.exchange import Exchange, ExchangeError
+from bitfleet.aggregator.transport.leaves.exchange import Exchange, ExchangeError
 from bitfleet.local.photo_fleet import link
 from bitfleet.local.processes import AggregatorApi, Children
 

@@ -14,7 +14,7 @@ from support.fleets.real_fleet import agent, config_of, running, token_of
 from support.servers.mqtt_client import eventually
 from support.servers.programs import needs, needs_mosquitto
 
-from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator import ports
 from bitfleet.aggregator.storage.backup import back_up, restore
 from bitfleet.common.progress import ignore
 from bitfleet.edge.config import Config
@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, needs_mosquitto]
 KEY = SigningKey(bytes(32))
 IN_NAMESPACE = """
 import subprocess
-from bitfleet.aggregator.addresses import beacon
+from bitfleet.aggregator.transport import beacon
 from bitfleet.edge.joining.locator import Beacons
 from bitfleet.protocol.wire.signing import SigningKey
 from time import sleep

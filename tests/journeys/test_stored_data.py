@@ -44,10 +44,10 @@ import bitfleet
 from bitfleet.aggregator.api.accounts import account_views
 from bitfleet.aggregator.config import load
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.jobs.stored_jobs import stored_jobs
 from bitfleet.aggregator.models import scores
 from bitfleet.aggregator.scheduler.ladder import requests
 from bitfleet.aggregator.scheduler.tasks import offer_of
-from bitfleet.aggregator.settings.stored_jobs import stored_jobs
 from bitfleet.aggregator.storage.tables import CALIBRATION, MAIN, Device, Round, Task
 from bitfleet.common.files.tar import tarfile
 from bitfleet.edge.budget import read_offered

@@ -8,7 +8,7 @@ from support.commands.documents import ROOT, rows, section
 from support.fleets.fleet import Fleet
 
 from bitfleet.aggregator.health import Kind
-from bitfleet.aggregator.monitoring.metrics import Metrics
+from bitfleet.aggregator.server.metrics import Metrics
 
 PREFIX = "bitfleet_"
 

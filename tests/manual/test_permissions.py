@@ -14,8 +14,8 @@ from support.inputs.bundles import small_bundle
 from support.servers.certificates import certificate_rejected
 from support.servers.programs import needs_mosquitto
 
-from bitfleet.aggregator.mqtt.broker import BrokerUrl
-from bitfleet.aggregator.security.roles import GIVEN
+from bitfleet.aggregator.roles import GIVEN
+from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
 from bitfleet.edge.connection.trust import FLEET, Trust
 from bitfleet.edge.joining.join import Pending, join
 from bitfleet.protocol.wire.enrolment import join_bytes, split_token
@@ -102,7 +102,7 @@ def _status(http: httpx.Client, caller: Caller, route: APIRoute) -> int:
 @needs_mosquitto
 @pytest.mark.parametrize("who", permissions.WHO)
 def test_only_members_reach_the_broker(fleet: tuple[httpx.Client, str, dict[str, Caller]], who: str) -> None:
-    """tests/aggregator/mqtt/test_access.py checks their rights for each topic."""
+    """tests/aggregator/transport/mqtt/test_access.py checks their rights for each topic."""
     _, broker, people = fleet
     refusal = certificate_rejected(BrokerUrl.parse(broker), people[who].trust.broker(FLEET))
     assert (refusal == "") == (who == "member"), refusal

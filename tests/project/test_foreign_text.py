@@ -35,9 +35,9 @@ from bitfleet.aggregator.dashboard.sessions import Sessions
 from bitfleet.aggregator.dashboard.virtual_dom import Branch, drawn
 from bitfleet.aggregator.members import rollout
 from bitfleet.aggregator.members.stages import Plan
-from bitfleet.aggregator.monitoring import logs
-from bitfleet.aggregator.monitoring.home_assistant import HomeAssistant
-from bitfleet.aggregator.monitoring.metrics import Metrics
+from bitfleet.aggregator.server import logs
+from bitfleet.aggregator.server.home_assistant import HomeAssistant
+from bitfleet.aggregator.server.metrics import Metrics
 from bitfleet.aggregator.storage.feed import watch_changes
 from bitfleet.cli import command_of
 from bitfleet.commands.table import COMMANDS

@@ -20,7 +20,7 @@ TESTS = """
 import subprocess, sys
 import pytest
 from support.servers.programs import needs
-from bitfleet.aggregator.mqtt import broker
+from bitfleet.aggregator.transport.mqtt import broker
 
 @pytest.fixture(scope="module")
 def shared():
@@ -45,7 +45,7 @@ def test_lacks_it_in_a_shell():
     assert subprocess.run("mosquitto -h", shell=True).returncode == 0
 
 def test_lacks_it_in_a_child():
-    code = "from bitfleet.aggregator.mqtt import broker; broker.choose('mosquitto')"
+    code = "from bitfleet.aggregator.transport.mqtt import broker; broker.choose('mosquitto')"
     subprocess.run([sys.executable, "-c", code], capture_output=True, check=True)
 
 def test_fails_for_another_reason():

@@ -11,12 +11,12 @@ from support.inputs.measure_support import measured
 
 from bitfleet.aggregator.api.timing_routes import listing_for
 from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models.export_order import Order
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.records import DeviceInfo
 from bitfleet.aggregator.planner.rungs import ladder
 from bitfleet.aggregator.planner.rungs.options import Common, Member, member_of, options_of
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.edge.board_check.synthetic import NETWORK, RUNGS
 from bitfleet.edge.measure import document

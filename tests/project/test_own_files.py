@@ -9,7 +9,7 @@ import pytest
 from support.inputs.strategies import SMALL, random_tensors
 from support.servers.brokers import logins_in
 
-from bitfleet.aggregator.mqtt.broker import embedded_command
+from bitfleet.aggregator.transport.mqtt.broker import embedded_command
 from bitfleet.edge.training.process import TrainerChild
 from bitfleet.export.batch import ExportJob, export_all
 from bitfleet.protocol.model.precision import Precision

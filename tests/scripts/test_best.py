@@ -12,7 +12,7 @@ from support.inputs.foreign_networks import write_all_networks
 from support.inputs.photographs import photographs
 
 import bitfleet
-from bitfleet.aggregator.pretrained.network import Repository, Unreachable
+from bitfleet.aggregator.jobs.pretrained.network import Repository, Unreachable
 from bitfleet.commands import best_model
 from bitfleet.commands.learn import learn
 from bitfleet.export.weights import Weights, weights_file

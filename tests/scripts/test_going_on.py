@@ -16,10 +16,10 @@ from support.inputs.foreign_networks import write_dinov2, write_network
 from support.inputs.photographs import photographs
 
 import bitfleet
-from bitfleet.aggregator import classes, config, health
+from bitfleet.aggregator import config, health
 from bitfleet.aggregator.api import fleet_commands
 from bitfleet.aggregator.config import ConfigError
-from bitfleet.aggregator.models import evaluation, versions
+from bitfleet.aggregator.models import classes, evaluation, versions
 from bitfleet.aggregator.models.initial_model import JobMismatch
 from bitfleet.aggregator.planner import runs
 from bitfleet.aggregator.planner.inputs import TOP_RUNG

@@ -7,7 +7,7 @@ from support.commands.edge_support import SPEC
 from support.inputs.foreign_networks import write_all_networks
 
 from bitfleet.aggregator.errors import StartError
-from bitfleet.aggregator.pretrained.layout import layout_spec
+from bitfleet.aggregator.jobs.pretrained.layout import layout_spec
 from bitfleet.edge.measure.ladder import NoLadder
 from bitfleet.edge.measure.subject import ModelFile
 from bitfleet.local.ladder_files import ladder_files

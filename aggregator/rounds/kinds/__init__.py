@@ -4,7 +4,8 @@ from collections.abc import Mapping
 from dataclasses import fields
 from typing import Any, Final
 
-from bitfleet.aggregator.leaves.messages import RoundTerms
+from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.jobs.strategies import KindName
 from bitfleet.aggregator.planner.bits.rates import FIXED
 from bitfleet.aggregator.rounds.kinds.base import RoundKind
 from bitfleet.aggregator.rounds.kinds.calibrate import CALIBRATE
@@ -15,9 +16,8 @@ from bitfleet.aggregator.rounds.kinds.train import TRAIN
 from bitfleet.aggregator.rounds.kinds.tune import TUNE
 from bitfleet.aggregator.rounds.kinds.vote import VOTE
 from bitfleet.aggregator.scheduler.tasks.view import Step
-from bitfleet.aggregator.settings.job import Job
-from bitfleet.aggregator.settings.strategies import KindName
 from bitfleet.aggregator.storage.tables import Round, RoundCode
+from bitfleet.aggregator.transport.leaves.messages import RoundTerms
 from bitfleet.protocol.model.method import Method
 
 SHARED: Final = frozenset(

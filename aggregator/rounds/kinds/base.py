@@ -9,13 +9,13 @@ from sqlalchemy import ColumnElement, false
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.leaves.messages import ModelFile, RoundTerms
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.merge import MergeError
 from bitfleet.aggregator.scheduler.tasks.planning import Work
 from bitfleet.aggregator.scheduler.tasks.view import Due, FleetView, Part, Rejection, Step
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, RoundState, Update
+from bitfleet.aggregator.transport.leaves.messages import ModelFile, RoundTerms
 from bitfleet.protocol.model.precision import parse_several
 from bitfleet.protocol.privacy.masks import Lanes, MaskedSum
 from bitfleet.protocol.wire.messages import Manifest, Offer

@@ -4,11 +4,11 @@ from dataclasses import replace
 from typing import Final
 
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.leaves.messages import RoundTerms
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.rounds.kinds.train import Train
 from bitfleet.aggregator.scheduler.tasks.view import Step
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.tables import CALIBRATION, Round, RoundCode
+from bitfleet.aggregator.transport.leaves.messages import RoundTerms
 
 
 class Calibrate(Train):

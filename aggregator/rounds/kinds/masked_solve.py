@@ -10,11 +10,12 @@ from functools import cached_property
 from hashlib import sha256
 from typing import Final
 
-from bitfleet.aggregator import classes, devices
-from bitfleet.aggregator.classes.naming import _hides_classes
+from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.merge import MAX_UPDATES
-from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.models import classes, versions
+from bitfleet.aggregator.models.classes.naming import _hides_classes
 from bitfleet.aggregator.models.features import feature_shape
 from bitfleet.aggregator.rounds.kinds.base import Checked, Tally
 from bitfleet.aggregator.rounds.kinds.solve import FeatureTotal, Solve
@@ -23,7 +24,6 @@ from bitfleet.aggregator.scheduler.ladder.sums import collected_sums, wanted_sum
 from bitfleet.aggregator.scheduler.tasks import offer_of, tasks_of
 from bitfleet.aggregator.scheduler.tasks.planning import terms_of
 from bitfleet.aggregator.scheduler.tasks.view import Due, FleetView, Part, Rejection, Step
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.job_state import stored_rounds, stored_sums, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession

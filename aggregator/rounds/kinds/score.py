@@ -12,7 +12,7 @@ from typing import Final
 from pydantic import TypeAdapter
 
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.leaves.messages import RoundTerms
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models import backbone, scores, stored_accuracy, versions
 from bitfleet.aggregator.models.scores import DeviceScore
 from bitfleet.aggregator.planner.next_work import can_release, judgement
@@ -31,12 +31,12 @@ from bitfleet.aggregator.scheduler.ladder.training import schedule
 from bitfleet.aggregator.scheduler.tasks import mark_missed, tasks_of, was_put_off
 from bitfleet.aggregator.scheduler.tasks.planning import Work, terms_of
 from bitfleet.aggregator.scheduler.tasks.view import FleetView, Part, Rejection, Step
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage import columns, training_log
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Task
 from bitfleet.aggregator.storage.training_log import Validation
+from bitfleet.aggregator.transport.leaves.messages import RoundTerms
 from bitfleet.protocol.classifier import held_out
 from bitfleet.protocol.classifier.feature_sums import FOLDS, HELD_OUT_FOLDS
 from bitfleet.protocol.classifier.grouping import decode_with_score

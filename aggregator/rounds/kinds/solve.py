@@ -17,15 +17,14 @@ from itertools import zip_longest
 from operator import or_
 from typing import Final, NamedTuple
 
-from bitfleet.aggregator import classes
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.leaves.messages import ModelFile, RoundTerms
-from bitfleet.aggregator.models import backbone, test_features, version_files, versions
+from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.jobs.pretrained import credit
+from bitfleet.aggregator.models import backbone, classes, test_features, version_files, versions
 from bitfleet.aggregator.models.base_models import BaseModel
 from bitfleet.aggregator.models.features import feature_scale, feature_shape
 from bitfleet.aggregator.planner.next_work import can_release
 from bitfleet.aggregator.planner.waits import Ending
-from bitfleet.aggregator.pretrained import credit
 from bitfleet.aggregator.rounds import committing, gate
 from bitfleet.aggregator.rounds.kinds.base import Checked, Collect, RoundKind, Sum, Tally
 from bitfleet.aggregator.rounds.moves import changed, move
@@ -47,11 +46,11 @@ from bitfleet.aggregator.scheduler.ladder.sums.wanted_sums import WAIT_S
 from bitfleet.aggregator.scheduler.tasks import planning, was_put_off
 from bitfleet.aggregator.scheduler.tasks.planning import Work, terms_of
 from bitfleet.aggregator.scheduler.tasks.view import Due, FleetView, Part, Rejection, Step
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.job_state import stored_sums, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
+from bitfleet.aggregator.transport.leaves.messages import ModelFile, RoundTerms
 from bitfleet.common.heap import release_memory
 from bitfleet.common.number_formats import plural
 from bitfleet.export.errors import ExportError

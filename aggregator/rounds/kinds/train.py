@@ -14,7 +14,8 @@ from sqlalchemy import ColumnElement, false, select
 
 from bitfleet.aggregator import background
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.leaves.messages import ModelFile, RoundTerms
+from bitfleet.aggregator.jobs.job import SETTLE, Job
+from bitfleet.aggregator.jobs.plugin_settings import usable_recipe
 from bitfleet.aggregator.merge import MergeError, learning_rate
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.merge.robust import Merging
@@ -35,10 +36,9 @@ from bitfleet.aggregator.scheduler import decisions
 from bitfleet.aggregator.scheduler.tasks import at_work, classifier_only, mark_missed, mean_loss, trains_everything
 from bitfleet.aggregator.scheduler.tasks.planning import Coding, Work, seed_of, terms_of
 from bitfleet.aggregator.scheduler.tasks.view import Due, FleetView, Rejection, Step
-from bitfleet.aggregator.settings.job import SETTLE, Job
-from bitfleet.aggregator.settings.plugin_settings import usable_recipe
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
+from bitfleet.aggregator.transport.leaves.messages import ModelFile, RoundTerms
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.model.method import STORED, Method
 from bitfleet.protocol.model.precision import Precision, join, parse_several

@@ -13,13 +13,13 @@ from functools import partial
 from statistics import median_low
 from typing import Any, Final
 
-from bitfleet.aggregator import background, classes, draft
+from bitfleet.aggregator import background, draft
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.leaves.messages import RoundTerms
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.merge.robust import Merging
 from bitfleet.aggregator.merge.trained_part import part_of, with_part
-from bitfleet.aggregator.models import backbone, versions
+from bitfleet.aggregator.models import backbone, classes, versions
 from bitfleet.aggregator.planner import runs
 from bitfleet.aggregator.planner.bits import choice
 from bitfleet.aggregator.planner.bits.policy import BudgetError
@@ -38,11 +38,11 @@ from bitfleet.aggregator.scheduler.ladder.flips.decisions import plan_of
 from bitfleet.aggregator.scheduler.ladder.training import paused_training, schedule, training_base, training_start
 from bitfleet.aggregator.scheduler.tasks.planning import Coding, Work, terms_of
 from bitfleet.aggregator.scheduler.tasks.view import FleetView, Rejection, Step
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Update
+from bitfleet.aggregator.transport.leaves.messages import RoundTerms
 from bitfleet.protocol import networks, plugins
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.model.architecture import Architecture

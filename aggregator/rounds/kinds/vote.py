@@ -4,15 +4,15 @@ from dataclasses import asdict
 from typing import Any, Final
 
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.jobs.privacy import accountant
+from bitfleet.aggregator.jobs.privacy.accountant import Noise
 from bitfleet.aggregator.merge.robust import Entry
-from bitfleet.aggregator.privacy import accountant
-from bitfleet.aggregator.privacy.accountant import Noise
 from bitfleet.aggregator.rounds.kinds import weights
 from bitfleet.aggregator.rounds.kinds.base import Checked, Collect, Sum
 from bitfleet.aggregator.rounds.kinds.train import Train
 from bitfleet.aggregator.rounds.merging import VoteCounts, with_derived_profiles
 from bitfleet.aggregator.scheduler.tasks.view import Part, Step
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Round, RoundCode
 from bitfleet.protocol.codec.payload import fp32_bytes

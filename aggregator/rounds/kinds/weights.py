@@ -7,7 +7,7 @@ from typing import Final
 import numpy as np
 
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.leaves.messages import RoundTerms
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.merge import MergeError, optimizers
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.merge.robust import Entry, Merging
@@ -20,10 +20,10 @@ from bitfleet.aggregator.rounds.merging import WeightChanges, checked_norm
 from bitfleet.aggregator.rounds.moves import move
 from bitfleet.aggregator.scheduler.tasks import classifier_only, quarantine
 from bitfleet.aggregator.scheduler.tasks.view import Part
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundState, Update
+from bitfleet.aggregator.transport.leaves.messages import RoundTerms
 from bitfleet.protocol import plugins
 from bitfleet.protocol.codec.payload import CodedPayload, Content, Header, fp32_bytes, read, read_header
 from bitfleet.protocol.codec.recipe import Recipe

@@ -4,11 +4,11 @@ from math import sqrt
 
 from sqlalchemy import ColumnElement, select
 
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.rounds import kinds
 from bitfleet.aggregator.scheduler.ladder.sums import wanted_flips
 from bitfleet.aggregator.scheduler.tasks import offer_of
 from bitfleet.aggregator.scheduler.tasks.view import Part
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.job_state import stored_sums
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, Task, Update

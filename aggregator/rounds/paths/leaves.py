@@ -10,12 +10,10 @@ from typing import Final
 
 from sqlalchemy import ColumnElement, select, update
 
-from bitfleet.aggregator import classes
 from bitfleet.aggregator.context import FleetContext, JobContext
-from bitfleet.aggregator.leaves.exchange import ExchangeError
-from bitfleet.aggregator.leaves.messages import JobState, ModelFile, RootRound, RoundTerms, SumNote, Version
-from bitfleet.aggregator.leaves.registry import SumRejected
-from bitfleet.aggregator.models import backbone, forgotten, scores, versions
+from bitfleet.aggregator.jobs import shared_job
+from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.models import backbone, classes, forgotten, scores, versions
 from bitfleet.aggregator.models.exports import kept_of
 from bitfleet.aggregator.rounds import kinds
 from bitfleet.aggregator.rounds.kinds.base import RoundKind
@@ -25,12 +23,13 @@ from bitfleet.aggregator.scheduler.ladder.training import paused_training
 from bitfleet.aggregator.scheduler.tasks import newest_round, note_put_off_at_leaf
 from bitfleet.aggregator.scheduler.tasks.planning import terms_of
 from bitfleet.aggregator.scheduler.tasks.view import FleetView, Part
-from bitfleet.aggregator.settings import shared_job
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.job_state import stored_rounds
 from bitfleet.aggregator.storage.job_state.stored_rounds import IS_TUNING
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import LeafSum, Model, Round, RoundCode, RoundState
+from bitfleet.aggregator.transport.leaves.exchange import ExchangeError
+from bitfleet.aggregator.transport.leaves.messages import JobState, ModelFile, RootRound, RoundTerms, SumNote, Version
+from bitfleet.aggregator.transport.leaves.registry import SumRejected
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.errors import RemoteProtocolError
 

@@ -18,13 +18,13 @@ import msgpack
 from sqlalchemy import select, update
 
 from bitfleet.aggregator.context import FleetContext, JobContext
-from bitfleet.aggregator.privacy.accountant import values_of
+from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.jobs.privacy.accountant import values_of
 from bitfleet.aggregator.rounds import kinds
 from bitfleet.aggregator.rounds.failing import abort
 from bitfleet.aggregator.rounds.kinds.base import Sum
 from bitfleet.aggregator.rounds.moves import move
 from bitfleet.aggregator.scheduler.tasks import offer_of, quarantine
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Device, MaskSum, Round, RoundState, Task, TaskState, Update

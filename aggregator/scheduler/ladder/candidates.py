@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from bitfleet.aggregator.background import Lane
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.leaves.messages import ModelFile
 from bitfleet.aggregator.models import backbone, exports, versions
 from bitfleet.aggregator.models.exports import _keep_in_lane
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
@@ -21,6 +20,7 @@ from bitfleet.aggregator.scheduler.tasks.view import Rejection
 from bitfleet.aggregator.storage.job_state import stored_models
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model, QuantizedBackbone, Round, RoundCode, RoundState
+from bitfleet.aggregator.transport.leaves.messages import ModelFile
 
 OF_EARLIER_RELEASE: Final = "this release trains layers in another way"
 SUPERSEDED: Final = "what it worked on was forgotten, reset or replaced meanwhile"

@@ -9,13 +9,13 @@ would cost each of them a download and a third more time a step.
 """
 
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models import backbone, versions
 from bitfleet.aggregator.planner.versions.candidates import Outcome
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import candidates
 from bitfleet.aggregator.scheduler.ladder.training import paused_training, schedule
 from bitfleet.aggregator.scheduler.tasks.planning import terms_of
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.job_state import stored_models, stored_rounds
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model

@@ -8,10 +8,10 @@ from sqlalchemy import select
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models.possible_rungs import integer_bits, parse_possible, rungs_at_precision
 from bitfleet.aggregator.planner import budgets, capabilities
 from bitfleet.aggregator.planner.rungs.options import memory_bytes
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.job_state import stored_devices
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device

@@ -1,15 +1,14 @@
 """Fine-tuned backbones outlast their withdrawn model by a day, since pictures are often deleted and copied in again.
 
 No device is offered one meanwhile. If the pictures return, `aggregator.rounds.restoring` makes each a candidate of its
-rung. Otherwise `aggregator.maintenance.erasing` removes them.
+rung. Otherwise `aggregator.health.maintenance.erasing` removes them.
 """
 
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from bitfleet.aggregator import classes
-from bitfleet.aggregator.models import backbone, versions
+from bitfleet.aggregator.models import backbone, classes, versions
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder.sums import inputs
 from bitfleet.aggregator.storage.entries import _WITHDRAWALS, _Withdrawal

@@ -4,9 +4,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.models import backbone, ratings, versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
-from bitfleet.aggregator.pretrained import credit
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder import stages
 from bitfleet.aggregator.storage import entries

@@ -5,10 +5,10 @@ from collections.abc import Collection
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models import quantizing
 from bitfleet.aggregator.models.possible_rungs import integer_bits, parse_possible, rungs_at_precision
 from bitfleet.aggregator.scheduler.ladder import fixed_rungs
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.common.spelling import spell

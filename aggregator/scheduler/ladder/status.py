@@ -5,6 +5,8 @@ from dataclasses import replace
 from math import sqrt
 from typing import NamedTuple
 
+from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.models import scores, stored_accuracy
 from bitfleet.aggregator.models.scores import Scores
 from bitfleet.aggregator.models.stored_accuracy import _results
@@ -15,10 +17,8 @@ from bitfleet.aggregator.planner.rungs.standing import RungStatus
 from bitfleet.aggregator.planner.versions.accuracy import Results, pair_results
 from bitfleet.aggregator.planner.versions.coverage import Pictures
 from bitfleet.aggregator.planner.versions.regressions import FALL_POINTS, Drop, Rating
-from bitfleet.aggregator.pretrained import credit
 from bitfleet.aggregator.scheduler.ladder import few_bits, is_withdrawn, requests
 from bitfleet.aggregator.scheduler.ladder.sums.accepted_sums import coverage_without_substitutes
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.entries import _START_RUNG
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model

@@ -4,7 +4,6 @@ from contextlib import suppress
 from typing import Final
 
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.leaves.peers import AWAY_S
 from bitfleet.aggregator.models import scores, stored_accuracy, versions
 from bitfleet.aggregator.models.scores import DeviceScore
 from bitfleet.aggregator.scheduler.ladder import version_state
@@ -13,6 +12,7 @@ from bitfleet.aggregator.scheduler.tasks.view import FleetView
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, DeviceSums, Model
+from bitfleet.aggregator.transport.leaves.peers import AWAY_S
 from bitfleet.protocol.classifier import held_out
 from bitfleet.protocol.classifier.grouping import Grouping, class_bits
 from bitfleet.protocol.errors import RemoteProtocolError

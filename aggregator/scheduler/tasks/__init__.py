@@ -7,9 +7,9 @@ from typing import Final
 from sqlalchemy import ColumnElement, Select, bindparam, func, select
 
 from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.planner import capabilities
 from bitfleet.aggregator.planner.waits import Ending
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage import entries, outbox
 from bitfleet.aggregator.storage.job_state.stored_rounds import IS_TUNING
 from bitfleet.aggregator.storage.job_state.stored_tasks import OPEN_TASKS as OPEN_TASKS

@@ -8,17 +8,17 @@ from typing import Any, Self
 
 import msgpack
 
-from bitfleet.aggregator import classes
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.leaves.messages import RoundTerms
+from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.jobs.plugin_settings import usable_recipe
+from bitfleet.aggregator.models import classes
 from bitfleet.aggregator.models.base_models import BaseModel
 from bitfleet.aggregator.planner.bits.policy import Downlink
 from bitfleet.aggregator.scheduler.tasks import OPEN_TASKS, PUT_OFF, newest_round, offer_of, tasks_of
-from bitfleet.aggregator.settings.job import Job
-from bitfleet.aggregator.settings.plugin_settings import usable_recipe
 from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Round, RoundState, Task, TaskState
+from bitfleet.aggregator.transport.leaves.messages import RoundTerms
 from bitfleet.common.hours import Hours
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.stored import from_stored

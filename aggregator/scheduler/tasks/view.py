@@ -9,9 +9,12 @@ from typing import Any, TypeVar, TypeVarTuple
 
 from sqlalchemy import func, select
 
-from bitfleet.aggregator import classes, devices
+from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.jobs.plugin_settings import usable_recipe
 from bitfleet.aggregator.merge import MAX_UPDATES
+from bitfleet.aggregator.models import classes
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.rungs.reasons import FLEET_UPLINK
 from bitfleet.aggregator.planner.runs import Run
@@ -20,8 +23,6 @@ from bitfleet.aggregator.planner.trainers.selection import REMEMBERED, History
 from bitfleet.aggregator.planner.versions.regressions import Drop
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.scheduler.tasks import classifier_only, planning, trains_everything
-from bitfleet.aggregator.settings.job import Job
-from bitfleet.aggregator.settings.plugin_settings import usable_recipe
 from bitfleet.aggregator.storage.job_state import stored_devices
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, Task, TaskState, Update

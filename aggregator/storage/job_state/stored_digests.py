@@ -1,4 +1,4 @@
-"""The digests of the files that rows refer to, from which `aggregator.maintenance.retention` decides what stays."""
+"""The files that rows refer to, from which `aggregator.health.maintenance.retention` decides what stays."""
 
 from collections.abc import Collection, Sequence
 from typing import Final

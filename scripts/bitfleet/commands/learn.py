@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from bitfleet import learning
-from bitfleet.aggregator.pretrained.own_model import OwnModel
+from bitfleet.aggregator.jobs.pretrained.own_model import OwnModel
 from bitfleet.commands import best_model
 from bitfleet.commands.model_file import ModelFile
 from bitfleet.commands.warnings import warnings_shown

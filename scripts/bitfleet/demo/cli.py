@@ -19,7 +19,7 @@ from rich import box
 from rich.table import Table
 
 from bitfleet.aggregator.errors import StartError
-from bitfleet.aggregator.pretrained import network as pretrained
+from bitfleet.aggregator.jobs.pretrained import network as pretrained
 from bitfleet.cli import as_script
 from bitfleet.common.files.formats import JSON
 from bitfleet.common.files.outputs import check_output, make_output_folder, write_output

@@ -8,10 +8,10 @@ from math import ceil
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from bitfleet.aggregator.jobs.pretrained import network as pretrained
+from bitfleet.aggregator.jobs.pretrained.model_card import CARD
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.records import DeviceChoice
-from bitfleet.aggregator.pretrained import network as pretrained
-from bitfleet.aggregator.pretrained.model_card import CARD
 from bitfleet.aggregator.storage.tables import RoundCode
 from bitfleet.common.files.cache import is_cache_off
 from bitfleet.common.number_formats import plural, size

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Final, Self
 from urllib.parse import urlsplit
 
-from bitfleet.aggregator.addresses.beacon import interfaces
 from bitfleet.aggregator.api.client import ClientError, find
 from bitfleet.aggregator.commands.invitation import url_for_devices
 from bitfleet.aggregator.storage.state_dir import RELEASE_KEY_FILE, likely_state_dir, read_endpoint
+from bitfleet.aggregator.transport.beacon import interfaces
 from bitfleet.common.urls import is_loopback
 from bitfleet.flash import FlashError
 

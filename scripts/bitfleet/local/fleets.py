@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Final
 
 from bitfleet.aggregator import config
-from bitfleet.aggregator.classes import name_classes
 from bitfleet.aggregator.errors import DISK_FULL, storage_failure
-from bitfleet.aggregator.pretrained.network import SPARE
+from bitfleet.aggregator.jobs.pretrained.network import SPARE
+from bitfleet.aggregator.models.classes import name_classes
 from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.errors import Error
 from bitfleet.local.attempt import Attempt, Request, attempt

@@ -7,8 +7,8 @@ from hashlib import sha256
 from pathlib import Path
 
 from bitfleet.aggregator.errors import StartError
-from bitfleet.aggregator.pretrained import cache
-from bitfleet.aggregator.pretrained.layout import layout_spec
+from bitfleet.aggregator.jobs.pretrained import cache
+from bitfleet.aggregator.jobs.pretrained.layout import layout_spec
 from bitfleet.common.files.cache import hold_entry
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.edge.measure.ladder import NoLadder, file_of

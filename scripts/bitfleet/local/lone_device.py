@@ -5,9 +5,9 @@ from itertools import starmap
 from pathlib import Path
 from typing import Final
 
-from bitfleet.aggregator import classes, health
-from bitfleet.aggregator.classes import fold_orders
-from bitfleet.aggregator.models import evaluation, versions
+from bitfleet.aggregator import health
+from bitfleet.aggregator.models import classes, evaluation, versions
+from bitfleet.aggregator.models.classes import fold_orders
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.scheduler.ladder import requests, status
 from bitfleet.aggregator.scheduler.ladder.activity import RungActivity, of_rungs

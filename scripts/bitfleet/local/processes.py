@@ -20,7 +20,7 @@ import psutil
 import urllib3
 
 from bitfleet.aggregator.api.client import following
-from bitfleet.aggregator.mqtt import exit_with_parent
+from bitfleet.aggregator.transport.mqtt import exit_with_parent
 from bitfleet.errors import Error
 
 EXIT_WITH_PARENT: Final = Path(exit_with_parent.__file__)

@@ -13,10 +13,10 @@ from typing import Final
 import numpy as np
 
 from bitfleet.aggregator.context import JobContext
+from bitfleet.aggregator.jobs.pretrained import cache
 from bitfleet.aggregator.models import backbone, quantizing
 from bitfleet.aggregator.models.timing_files import FITTED_INPUTS, roughly_quantized, with_classes  # noqa: F401 (a released name)
 from bitfleet.aggregator.planner.inputs import TOP
-from bitfleet.aggregator.pretrained import cache
 from bitfleet.aggregator.scheduler.ladder import requests
 from bitfleet.edge.inference.kernel_choice import describe_machine
 from bitfleet.edge.machine.board import processor, work_mj

@@ -7,7 +7,7 @@ from math import ceil, inf
 from typing import Final
 
 from bitfleet.aggregator.errors import StartError
-from bitfleet.aggregator.pretrained.network import pinned_weights
+from bitfleet.aggregator.jobs.pretrained.network import pinned_weights
 from bitfleet.common.number_formats import span
 from bitfleet.edge.training.process import NO_TRAINER, can_train
 from bitfleet.errors import Error

@@ -10,11 +10,11 @@ from typing import Final
 
 import numpy as np
 
+from bitfleet.aggregator.jobs import defaults
+from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.jobs.pretrained.layout import layout_spec
+from bitfleet.aggregator.jobs.pretrained.network import WEIGHTS, Repository
 from bitfleet.aggregator.planner.inputs import TOP
-from bitfleet.aggregator.pretrained.layout import layout_spec
-from bitfleet.aggregator.pretrained.network import WEIGHTS, Repository
-from bitfleet.aggregator.settings import defaults
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.edge.cores import usable_cores
 from bitfleet.edge.inference.session import runtime
 from bitfleet.edge.machine.board import processor

@@ -1,6 +1,6 @@
 """What `learn --start` does differently with a model that bitfleet wrote. It takes the backbone, and solves again."""
 
-from bitfleet.aggregator.pretrained.own_model import OwnModel
+from bitfleet.aggregator.jobs.pretrained.own_model import OwnModel
 from bitfleet.errors import Error
 from bitfleet.local.steps import Steps
 from bitfleet.protocol.classifier.learned import losses

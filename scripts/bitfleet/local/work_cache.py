@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Final
 
 from bitfleet import datasets, edge
-from bitfleet.aggregator.pretrained import cache
-from bitfleet.aggregator.pretrained.cache import CachedResults
+from bitfleet.aggregator.jobs.pretrained import cache
+from bitfleet.aggregator.jobs.pretrained.cache import CachedResults
 from bitfleet.common.files.cache import WORK
 from bitfleet.edge.inference.session import runtime
 from bitfleet.export.cache_folder import source_digest

@@ -24,7 +24,7 @@ import typer
 from rich.console import Console
 
 import bitfleet
-from bitfleet.aggregator.settings.presets import PRESETS
+from bitfleet.aggregator.jobs.presets import PRESETS
 from bitfleet.cli import as_script
 from bitfleet.commands.warnings import warnings_shown
 from bitfleet.common.files.formats import CHART, CSV, JSON, Format, check_ending

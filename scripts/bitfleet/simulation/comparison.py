@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from bitfleet.aggregator.settings.presets import PRESETS, Preset
+from bitfleet.aggregator.jobs.presets import PRESETS, Preset
 from bitfleet.common.terminal import Table
 from bitfleet.datasets.dataset import Labels
 from bitfleet.model import StrPath

@@ -15,12 +15,12 @@ from typing import Any, Final
 
 import numpy as np
 
-from bitfleet.aggregator import classes, config
+from bitfleet.aggregator import config
+from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.jobs.presets import PRESETS
 from bitfleet.aggregator.merge.robust import Merging
-from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.models import classes, versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
-from bitfleet.aggregator.settings.job import Job
-from bitfleet.aggregator.settings.presets import PRESETS
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.demo.ladder_fleet import resized_network
 from bitfleet.edge.classifier.feature_cache import SUFFIX

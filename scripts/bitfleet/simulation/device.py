@@ -8,7 +8,7 @@ results depend neither on the process nor on interruptions.
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from bitfleet.aggregator.privacy.accountant import Noise, noise_of_round
+from bitfleet.aggregator.jobs.privacy.accountant import Noise, noise_of_round
 from bitfleet.datasets import Dataset
 from bitfleet.edge.training.process import TRAINABLE, uses_engine
 from bitfleet.edge.training.task import TrainingResult, TrainingTask

@@ -14,12 +14,12 @@ from queue import SimpleQueue
 from tempfile import gettempdir
 from typing import TypeVar
 
+from bitfleet.aggregator.jobs.privacy.accountant import noise_of_round
 from bitfleet.aggregator.merge import MergeError
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.merge.robust import Entry
 from bitfleet.aggregator.planner.bits.policy import Reach
 from bitfleet.aggregator.planner.bits.rates import FIXED
-from bitfleet.aggregator.privacy.accountant import noise_of_round
 from bitfleet.aggregator.rounds.merging import VoteCounts, WeightChanges, checked_norm
 from bitfleet.edge.training.task import TrainerError
 from bitfleet.protocol.codec.payload import read

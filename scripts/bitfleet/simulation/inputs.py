@@ -17,8 +17,8 @@ from typing import Any, Final
 
 import cloudpickle
 
+from bitfleet.aggregator.jobs.pretrained.network import CONFIG
 from bitfleet.aggregator.models.initial_model import origin_of
-from bitfleet.aggregator.pretrained.network import CONFIG
 from bitfleet.machine.description import versions
 from bitfleet.package import source
 from bitfleet.simulation.kept import digest_of

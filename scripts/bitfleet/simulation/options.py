@@ -9,9 +9,9 @@ from typing import Annotated, Any, Final
 
 from pydantic import Field
 
+from bitfleet.aggregator.jobs.presets import PRESETS, Preset
 from bitfleet.aggregator.planner.bits.fedaq import Best, FedAq, FedAqLayers, FedAqShare
 from bitfleet.aggregator.planner.bits.rates import FIXED, policy
-from bitfleet.aggregator.settings.presets import PRESETS, Preset
 from bitfleet.common.spelling import spell
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.precision import join, parse_several

@@ -3,8 +3,8 @@
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from bitfleet.aggregator.jobs.presets import Preset
 from bitfleet.aggregator.planner.inputs import TOP
-from bitfleet.aggregator.settings.presets import Preset
 from bitfleet.protocol.model.precision import Precision, join
 from bitfleet.protocol.model.rungs import needs_training
 from bitfleet.simulation.comparison import DEFAULT, PLAIN, System, preset_of

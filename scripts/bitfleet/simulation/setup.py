@@ -13,13 +13,13 @@ from enum import StrEnum
 from functools import lru_cache
 from typing import Any, Final, Self
 
+from bitfleet.aggregator.jobs.job import Job
+from bitfleet.aggregator.jobs.private import Private
 from bitfleet.aggregator.merge import optimizers
 from bitfleet.aggregator.merge.robust import MEAN, Merging
 from bitfleet.aggregator.models.initial_model import USUAL
 from bitfleet.aggregator.planner.bits.policy import Downlink
 from bitfleet.aggregator.planner.bits.rates import FIXED, policy
-from bitfleet.aggregator.settings.job import Job
-from bitfleet.aggregator.settings.private import Private
 from bitfleet.errors import Error
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.recipe import Recipe

@@ -23,7 +23,7 @@ from evidence import Figure, at_least, at_most, typical
 from PIL import Image
 
 from bench.harness import progress, ratios, scratch
-from bitfleet.aggregator.pretrained.layout import layout_spec
+from bitfleet.aggregator.jobs.pretrained.layout import layout_spec
 from bitfleet.edge.classifier import feature_tasks
 from bitfleet.edge.inference.runtime import ModelSlot, Runtime
 from bitfleet.edge.inference.session import session_of

@@ -6,7 +6,7 @@ from pathlib import Path
 import torch
 from samples.foreign_dinov2 import Dinov2
 
-from bitfleet.aggregator.pretrained.network import pinned_weights
+from bitfleet.aggregator.jobs.pretrained.network import pinned_weights
 from bitfleet.edge.inference.session import runtime
 from bitfleet.export.foreign.checkpoint import read_checkpoint
 from bitfleet.export.writer import PICTURES

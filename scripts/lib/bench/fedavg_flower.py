@@ -18,7 +18,7 @@ from bench.fedavg_runs import MB, RUNG, Costs, Outcome, PictureSet, Usage
 from bench.learning_fleet import file_of_fleet
 from bench.learning_runs import Run
 from bench.turns import Player
-from bitfleet.aggregator.pretrained.network import pinned_weights
+from bitfleet.aggregator.jobs.pretrained.network import pinned_weights
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.datasets import Dataset, load
 from bitfleet.edge.classifier.feature_model import FeatureModel

@@ -11,7 +11,7 @@ from typing import Any, Final
 import numpy as np
 from onnx import NodeProto, TensorProto, helper, numpy_helper
 
-from bitfleet.aggregator.pretrained.network import DEFAULT_CONFIG, WEIGHTS, Repository
+from bitfleet.aggregator.jobs.pretrained.network import DEFAULT_CONFIG, WEIGHTS, Repository
 from bitfleet.export.foreign.checkpoint import read_checkpoint
 from bitfleet.export.foreign.found import Arrays
 from bitfleet.export.writer import PICTURES

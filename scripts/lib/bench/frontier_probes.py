@@ -12,7 +12,7 @@ import numpy as np
 from PIL import Image
 
 from bench.frontier_peers import Peer, onnx_of
-from bitfleet.aggregator.pretrained.layout import PICTURES as SYNTHETIC_PICTURES
+from bitfleet.aggregator.jobs.pretrained.layout import PICTURES as SYNTHETIC_PICTURES
 from bitfleet.datasets.fit import fit_picture
 from bitfleet.export import ort
 from bitfleet.export.calibration import synthetic

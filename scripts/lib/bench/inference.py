@@ -35,8 +35,8 @@ from sklearn.datasets import load_sample_images
 from bench import device_path, runtimes
 from bench.harness import console, finish, inference_ms, limited, options, progress, ratios, scratch
 from bench.runtimes import Infer, Pictures
-from bitfleet.aggregator.pretrained.layout import with_layout
-from bitfleet.aggregator.pretrained.network import DEFAULT, load
+from bitfleet.aggregator.jobs.pretrained.layout import with_layout
+from bitfleet.aggregator.jobs.pretrained.network import DEFAULT, load
 from bitfleet.export import ort
 from bitfleet.export.calibration import synthetic as scenes
 from bitfleet.export.calibration.calibrate import calibrated, stepped

@@ -17,10 +17,10 @@ from bench.harness import scratch, timed
 from bench.merge_round import PRECISION, base_of
 from bitfleet.aggregator import rounds
 from bitfleet.aggregator.config import Config
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.server.inbox import BATCH
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.local.in_process import Aggregator, Receiver
 from bitfleet.protocol.codec.recipe import DEFAULT_RECIPE
 from bitfleet.protocol.model.precision import Precision

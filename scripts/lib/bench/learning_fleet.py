@@ -19,9 +19,9 @@ from bench import learning_runs
 from bench.learning_pictures import deal, score
 from bench.learning_runs import Outcome, Run, Score
 from bitfleet.aggregator import config
+from bitfleet.aggregator.jobs.pretrained import cache
 from bitfleet.aggregator.models import scores
 from bitfleet.aggregator.planner.inputs import TOP
-from bitfleet.aggregator.pretrained import cache
 from bitfleet.aggregator.scheduler.tasks.planning import terms_of
 from bitfleet.aggregator.storage import tables
 from bitfleet.aggregator.storage.tables import Round

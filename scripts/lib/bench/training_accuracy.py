@@ -15,9 +15,9 @@ from evidence import Figure, at_most, measured
 from samples.narrow import real_pictures
 
 from bench.harness import progress
+from bitfleet.aggregator.jobs.defaults import NEW_FLEET
 from bitfleet.aggregator.merge import PartialSum, learning_rate
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.settings.defaults import NEW_FLEET
 from bitfleet.datasets import Dataset
 from bitfleet.edge.training.engine import trainer as in_engine
 from bitfleet.edge.training.reference import trainer as in_torch

@@ -15,7 +15,7 @@ from evidence import Figure, at_most, measured
 from PIL import Image
 
 from bench.harness import progress, ratios, scratch
-from bitfleet.aggregator.settings.defaults import NEW_FLEET
+from bitfleet.aggregator.jobs.defaults import NEW_FLEET
 from bitfleet.edge.config import TrainerLimits
 from bitfleet.edge.training.process import Trainer, TrainingRequest
 from bitfleet.edge.training.task import TrainingTask, read_result, write_tensors

@@ -122,7 +122,7 @@ def _missing_routes(earlier: dict[str, dict[str, Any]]) -> Iterator[str]:
 def settings() -> dict[str, dict[str, Any]]:
     """Return each setting with its default, if that default can be written in a settings file."""
     from bitfleet.aggregator.config import Config  # noqa: PLC0415
-    from bitfleet.aggregator.settings.job import Job  # noqa: PLC0415
+    from bitfleet.aggregator.jobs.job import Job  # noqa: PLC0415
     from bitfleet.edge.config import Config as EdgeConfig  # noqa: PLC0415
 
     def defaults(config: type[Any]) -> dict[str, Any]:

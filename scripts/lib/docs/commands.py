@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from rich.text import Text
 
 from bitfleet.aggregator.config import Config
-from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.cli import command_of
 from bitfleet.commands.table import COMMANDS, OF_THE_AGENT
 from bitfleet.common.spelling import spell

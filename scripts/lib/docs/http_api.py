@@ -4,7 +4,7 @@ from fastapi.openapi.utils import get_openapi
 from fastapi.routing import APIRoute
 
 from bitfleet.aggregator.api.app import ROUTERS
-from bitfleet.aggregator.security.roles import least
+from bitfleet.aggregator.roles import least
 from docs.markdown import prose, table
 
 

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from bitfleet.aggregator.security.roles import ANONYMOUS, GIVEN, LEAST, Actor, Role
+from bitfleet.aggregator.roles import ANONYMOUS, GIVEN, LEAST, Actor, Role
 from bitfleet.protocol.wire.rights import DEVICE_RIGHTS
 from docs.markdown import table
 

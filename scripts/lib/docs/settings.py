@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from bitfleet.aggregator import config as aggregator
+from bitfleet.aggregator.jobs import defaults
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.rounds import kinds
-from bitfleet.aggregator.settings import defaults
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.edge import config as edge
 from bitfleet.edge.settings.camera import CameraConfig
 from docs.markdown import table

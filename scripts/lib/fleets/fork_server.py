@@ -20,7 +20,7 @@ from io import TextIOWrapper
 from pathlib import Path
 from typing import Final, NoReturn
 
-from bitfleet.aggregator.mqtt.exit_with_parent import PR_SET_PDEATHSIG
+from bitfleet.aggregator.transport.mqtt.exit_with_parent import PR_SET_PDEATHSIG
 from bitfleet.common.entry import importing
 from fleets.launcher import Launcher, Request
 
@@ -31,7 +31,7 @@ PRELOADED: Final = (
     "bitfleet.flash.download",
     "bitfleet.learning",
     "bitfleet.aggregator.dashboard",
-    "bitfleet.aggregator.mqtt.embedded",
+    "bitfleet.aggregator.transport.mqtt.embedded",
     "bitfleet.aggregator.server.service",
     "bitfleet.edge.classifier.feature_tasks",
     "bitfleet.edge.commands.agent",

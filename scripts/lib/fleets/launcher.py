@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, Final
 from unittest.mock import patch
 
-from bitfleet.aggregator.mqtt import exit_with_parent
+from bitfleet.aggregator.transport.mqtt import exit_with_parent
 from bitfleet.local.processes import Child
 
 ROOT: Final = Path(__file__).resolve().parents[3]

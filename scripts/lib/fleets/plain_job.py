@@ -2,7 +2,7 @@
 
 from typing import Any, Final
 
-from bitfleet.aggregator.settings.defaults import NEW_FLEET
-from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.jobs.defaults import NEW_FLEET
+from bitfleet.aggregator.jobs.job import Job
 
 PLAIN_JOB: Final[dict[str, Any]] = {key: getattr(Job, key) for key in NEW_FLEET}

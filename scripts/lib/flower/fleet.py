@@ -15,7 +15,7 @@ import numpy as np
 import psutil
 from bench.turns import Player
 
-from bitfleet.aggregator.addresses.ports import free_port
+from bitfleet.aggregator.ports import free_port
 from bitfleet.package.source import ROOT
 from bitfleet.protocol.model.architecture import Tensors
 

@@ -11,10 +11,10 @@ from typing import Final
 
 import numpy as np
 
+from bitfleet.aggregator.jobs.privacy.accountant import Noise
+from bitfleet.aggregator.jobs.private import Private
 from bitfleet.aggregator.merge.learning_rate import of_known_length
 from bitfleet.aggregator.merge.vote_sum import VoteSum
-from bitfleet.aggregator.privacy.accountant import Noise
-from bitfleet.aggregator.settings.private import Private
 from bitfleet.edge.classifier.feature_model import Extractor
 from bitfleet.edge.classifier.trainer import MOMENTUM, WEIGHT_DECAY, Labels, judge, with_one
 from bitfleet.edge.training.reference.trainer import train

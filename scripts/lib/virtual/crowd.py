@@ -31,7 +31,7 @@ from typing import Final
 
 import urllib3
 
-from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
 from bitfleet.protocol.wire.signing import VerifyKey
 from bitfleet.protocol.wire.topics import Topics
 from virtual.agent import VirtualAgent, name_of

@@ -20,14 +20,14 @@ from fleets.digit_fleet import DEVICES, DigitFleet
 from fleets.launcher import ForkedChild
 from sqlalchemy import select
 
-from bitfleet.aggregator.addresses.ports import quiet_port
-from bitfleet.aggregator.mqtt.broker import open_broker
+from bitfleet.aggregator.ports import quiet_port
 from bitfleet.aggregator.scheduler.tasks import newest_round
-from bitfleet.aggregator.security.logins import Logins
 from bitfleet.aggregator.storage.databases import StoreError
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import StoreReader
 from bitfleet.aggregator.storage.tables import Model
+from bitfleet.aggregator.transport.mqtt.broker import open_broker
+from bitfleet.aggregator.transport.mqtt.logins import Logins
 from bitfleet.local.processes import Child
 from bitfleet.protocol.wire.signing import SigningKey
 from bitfleet.protocol.wire.topics import Topics

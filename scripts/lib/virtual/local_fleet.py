@@ -16,10 +16,10 @@ from fleets.launcher import LIBRARY
 from fleets.plain_job import PLAIN_JOB
 from sqlalchemy import insert
 
-from bitfleet.aggregator.mqtt.broker import AGGREGATOR_URL
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import Device
+from bitfleet.aggregator.transport.mqtt.broker import AGGREGATOR_URL
 from bitfleet.local.processes import NOTHING, Child, ProcessFleet
 from bitfleet.local.stand_in import key_of
 from virtual.agent import name_of

@@ -15,7 +15,7 @@ import paho.mqtt.client as mqtt
 import urllib3
 from paho.mqtt.enums import CallbackAPIVersion
 
-from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
 from bitfleet.protocol.errors import RemoteProtocolError
 from bitfleet.protocol.wire.messages import Offer
 from virtual.agent import Outgoing, VirtualAgent

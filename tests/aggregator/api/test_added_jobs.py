@@ -8,10 +8,10 @@ from support.inputs.foreign_networks import write_network
 from bitfleet.aggregator import config
 from bitfleet.aggregator.api import added_jobs, fleet_commands
 from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.jobs.inheritance import OF_THE_SITE, OWN, inherit
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.members import joining
 from bitfleet.aggregator.server.service import open_service
-from bitfleet.aggregator.settings.inheritance import OF_THE_SITE, OWN, inherit
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.tables import Device
 
 

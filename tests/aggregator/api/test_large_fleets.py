@@ -16,8 +16,8 @@ from bitfleet.aggregator.api import large_changes, summaries
 from bitfleet.aggregator.api.context import ApiContext
 from bitfleet.aggregator.errors import Busy, CommandRefused
 from bitfleet.aggregator.health import Kind
+from bitfleet.aggregator.roles import Actor, Role
 from bitfleet.aggregator.scheduler import decisions, energy_ledger
-from bitfleet.aggregator.security.roles import Actor, Role
 from bitfleet.aggregator.storage import audit, entries
 from bitfleet.aggregator.storage.tables import Audit, Device
 

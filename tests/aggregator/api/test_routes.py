@@ -19,9 +19,9 @@ from bitfleet.aggregator.api.app import MAX_BODY_BYTES
 from bitfleet.aggregator.api.blob_routes import MAX_PIECE_BYTES, BlobResponse
 from bitfleet.aggregator.config import load
 from bitfleet.aggregator.members import joining
-from bitfleet.aggregator.mqtt.broker import BrokerUrl
 from bitfleet.aggregator.server.service import broker_address
 from bitfleet.aggregator.storage.tables import MAIN, Pause, Round
+from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
 from bitfleet.local.in_process import SERVER_KEY
 from bitfleet.protocol.model.precision import Precision
 from bitfleet.protocol.wire.enrolment import join_bytes

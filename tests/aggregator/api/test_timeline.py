@@ -9,7 +9,7 @@ from support.fleets.solved_fleet import SOLVED, joined, ready, round_of
 
 from bitfleet.aggregator.api import device_changes, fleet_commands, timeline
 from bitfleet.aggregator.dashboard.device import pace_of
-from bitfleet.aggregator.security.roles import LOCAL
+from bitfleet.aggregator.roles import LOCAL
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.protocol.wire.messages import Answers, Status
 

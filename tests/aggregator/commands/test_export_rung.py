@@ -19,11 +19,11 @@ from typer.testing import CliRunner
 
 import bitfleet
 from bitfleet.aggregator.commands import export_rung
+from bitfleet.aggregator.jobs.pretrained import credit, network
 from bitfleet.aggregator.merge.global_model import base_payload
 from bitfleet.aggregator.models.export_order import BoardCost, Order
 from bitfleet.aggregator.planner.records import DeviceInfo
 from bitfleet.aggregator.planner.waits import Why
-from bitfleet.aggregator.pretrained import credit, network
 from bitfleet.aggregator.scheduler.ladder import requests
 from bitfleet.aggregator.storage.tables import Device, KeyValue, Model
 from bitfleet.local.stand_in import BIRTH

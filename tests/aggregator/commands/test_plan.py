@@ -19,7 +19,7 @@ from bitfleet.aggregator.commands.fleet_needs import (
     PlannedFleet,
     needs_of,
 )
-from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.jobs.job import Job
 
 ROOT = Path(__file__).parents[3]
 FLEET = PlannedFleet(

@@ -24,7 +24,7 @@ from support.fleets.solved_fleet import ready
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.api import fleet_commands
 from bitfleet.aggregator.api.app import build_app, serve_http
-from bitfleet.aggregator.security.roles import LOCAL
+from bitfleet.aggregator.roles import LOCAL
 from bitfleet.aggregator.storage import audit, history
 from bitfleet.aggregator.storage.feed import Feed, watch_changes
 from bitfleet.aggregator.storage.tables import (

@@ -11,10 +11,10 @@ from playwright.sync_api import expect
 from support.servers.chromium import chromium
 from support.servers.programs import needs
 
-from bitfleet.aggregator.leaves.exchange import Exchange, ExchangeError
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import Device
+from bitfleet.aggregator.transport.leaves.exchange import Exchange, ExchangeError
 from bitfleet.local.processes import AggregatorApi, Children
 
 pytestmark = pytest.mark.processes

@@ -12,16 +12,16 @@ from support.fleets.api_contexts import api_context_of
 from support.fleets.fleet import Fleet
 from support.inputs.bundles import small_bundle
 
+from bitfleet.aggregator import roles
 from bitfleet.aggregator.api import fleet_commands, queries, users
 from bitfleet.aggregator.dashboard import devices, dialogs, sessions
 from bitfleet.aggregator.dashboard.forms import Question
 from bitfleet.aggregator.dashboard.live import PageContext, RightsChanged
 from bitfleet.aggregator.dashboard.sessions import Sessions
 from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.jobs.mains import MAINS_J_PER_DAY
 from bitfleet.aggregator.members import joining
-from bitfleet.aggregator.security import roles
-from bitfleet.aggregator.security.roles import ANONYMOUS, Actor, Role
-from bitfleet.aggregator.settings.mains import MAINS_J_PER_DAY
+from bitfleet.aggregator.roles import ANONYMOUS, Actor, Role
 from bitfleet.aggregator.storage.tables import Audit, User
 from bitfleet.protocol.wire.signing import SigningKey
 

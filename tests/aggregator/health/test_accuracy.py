@@ -18,11 +18,11 @@ from bitfleet.aggregator.commands.fleet import status_table
 from bitfleet.aggregator.context import HoldOut
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.health import Kind, Severity
+from bitfleet.aggregator.jobs.defaults import NEW_FLEET
 from bitfleet.aggregator.models import ratings
 from bitfleet.aggregator.planner.versions.regressions import Rating
 from bitfleet.aggregator.rounds import gate
 from bitfleet.aggregator.rounds.gate import Size
-from bitfleet.aggregator.settings.defaults import NEW_FLEET
 from bitfleet.aggregator.storage.tables import Export
 
 Started = Callable[..., Fleet]

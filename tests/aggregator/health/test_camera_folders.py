@@ -6,8 +6,8 @@ import pytest
 from support.fleets.fleet import Fleet, Opener
 from support.fleets.solved_fleet import SOLVED, joined, problems, ready
 
-from bitfleet.aggregator import classes
 from bitfleet.aggregator.health import Kind, Severity
+from bitfleet.aggregator.models import classes
 from bitfleet.aggregator.storage import entries
 
 pytestmark = pytest.mark.scenario

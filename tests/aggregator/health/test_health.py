@@ -14,7 +14,7 @@ from bitfleet.aggregator.devices import liveness
 from bitfleet.aggregator.health import Kind, Problem, Severity
 from bitfleet.aggregator.health.facts import DeviceFacts, FleetFacts, GroupFacts, JobFacts, RoundFacts
 from bitfleet.aggregator.members import joining
-from bitfleet.aggregator.security.roles import Actor, Role
+from bitfleet.aggregator.roles import Actor, Role
 from bitfleet.aggregator.storage.tables import DeviceSums, Export, Model
 from bitfleet.protocol.wire.messages import Decline, DeclineReason, Fault, ModelOffer, Status, Telemetry
 

@@ -8,10 +8,10 @@ from support.fleets.solved_fleet import SOLVED, joined, ready
 
 from bitfleet.aggregator.api import fleet_commands
 from bitfleet.aggregator.devices import liveness
-from bitfleet.aggregator.mqtt.presence import GRACE_S
 from bitfleet.aggregator.rounds import absence
 from bitfleet.aggregator.rounds.activity import activity
 from bitfleet.aggregator.server import handlers
+from bitfleet.aggregator.transport.mqtt.presence import GRACE_S
 from bitfleet.protocol.errors import Refusal
 from bitfleet.protocol.wire.messages import Offer, State, Status, Telemetry
 

@@ -6,8 +6,8 @@ import pytest
 from compatibility.golden import RECIPES
 from support.fleets.fleet import JOB, Fleet, Opener, collecting
 
+from bitfleet.aggregator.jobs.downlink import first
 from bitfleet.aggregator.planner.bits.policy import Downlink
-from bitfleet.aggregator.settings.downlink import first
 from bitfleet.aggregator.storage.tables import BaseStep
 from bitfleet.protocol.codec.payload import Content, decode
 from bitfleet.protocol.codec.recipe import Recipe

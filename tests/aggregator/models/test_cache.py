@@ -8,9 +8,9 @@ from threading import Barrier
 import pytest
 from support.inputs.strategies import SMALL
 
+from bitfleet.aggregator.jobs.pretrained import cache
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import calibrating
-from bitfleet.aggregator.pretrained import cache
 from bitfleet.aggregator.storage.blobs import Blobs
 from bitfleet.common.files.cache import VARIABLE
 

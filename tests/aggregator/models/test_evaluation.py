@@ -13,15 +13,15 @@ from support.fleets.fleet import JOB, TOPICS, Fleet, Opener, ScriptedDevice
 from typer.testing import CliRunner
 
 from bitfleet.aggregator.api import fleet_commands, gains
-from bitfleet.aggregator.classes import change_class, settle
-from bitfleet.aggregator.leaves.messages import LEAF_REPORT
-from bitfleet.aggregator.leaves.peers import Leaf
-from bitfleet.aggregator.leaves.registry import Leaves
 from bitfleet.aggregator.models import evaluation, ratings
+from bitfleet.aggregator.models.classes import change_class, settle
 from bitfleet.aggregator.models.evaluation import Evaluation
-from bitfleet.aggregator.monitoring import home_assistant, leaf_report
-from bitfleet.aggregator.monitoring.metrics import Metrics
+from bitfleet.aggregator.server import home_assistant, leaf_report
+from bitfleet.aggregator.server.metrics import Metrics
 from bitfleet.aggregator.storage.tables import DeviceSums, Export, Model
+from bitfleet.aggregator.transport.leaves.messages import LEAF_REPORT
+from bitfleet.aggregator.transport.leaves.peers import Leaf
+from bitfleet.aggregator.transport.leaves.registry import Leaves
 from bitfleet.local.in_process import SERVER_KEY
 from bitfleet.protocol.classifier.accuracy import Accuracy
 from bitfleet.protocol.classifier.held_out import Score

@@ -3,8 +3,8 @@
 import pytest
 
 from bitfleet.aggregator.errors import CommandRefused
+from bitfleet.aggregator.jobs.job import SOLVED, Job
 from bitfleet.aggregator.models.export_order import Order
-from bitfleet.aggregator.settings.job import SOLVED, Job
 from bitfleet.protocol.model.rungs import parse_rung
 from bitfleet.protocol.networks import PRETRAINED
 

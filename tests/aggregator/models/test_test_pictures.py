@@ -9,10 +9,9 @@ import pytest
 from support.fleets.fleet import Fleet, Opener
 from support.fleets.solved_fleet import SOLVED, has, joined, problems, ready, round_of
 
-from bitfleet.aggregator import classes
 from bitfleet.aggregator.context import HoldOut
 from bitfleet.aggregator.health import Kind
-from bitfleet.aggregator.models import stored_accuracy, test_features
+from bitfleet.aggregator.models import classes, stored_accuracy, test_features
 from bitfleet.aggregator.storage.tables import Export, Model
 from bitfleet.export import ort
 from bitfleet.export.writer import LOGITS

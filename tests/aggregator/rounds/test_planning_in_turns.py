@@ -8,7 +8,7 @@ from support.fleets.ladder_fleet import Ladder
 from support.fleets.solved_fleet import SOLVED, joined, ready
 
 from bitfleet.aggregator import devices, draft, rounds
-from bitfleet.aggregator.maintenance import retention
+from bitfleet.aggregator.health.maintenance import retention
 from bitfleet.aggregator.rounds import eligibility
 from bitfleet.aggregator.scheduler import training_budget
 from bitfleet.aggregator.scheduler.ladder.requests import cancel_rung_request, request_rung

@@ -11,7 +11,7 @@ from support.inputs.plugins import install, on_path, registered
 
 from bitfleet.aggregator import health
 from bitfleet.aggregator.config import ConfigError, load
-from bitfleet.aggregator.settings.defaults import NEW_FLEET
+from bitfleet.aggregator.jobs.defaults import NEW_FLEET
 from bitfleet.aggregator.storage.tables import MAIN, Pause, Round
 from bitfleet.local.stand_in import BIRTH
 from bitfleet.protocol.plugins import Kind

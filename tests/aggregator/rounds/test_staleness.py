@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 from support.fleets.fleet import JOB, Fleet, Opener, ScriptedDevice
 
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.rounds.paths.direct import late_weight
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.tables import Update
 from bitfleet.protocol.wire.messages import Offer, Receipt
 

@@ -11,11 +11,11 @@ from typer.testing import CliRunner
 
 from bitfleet.aggregator import health
 from bitfleet.aggregator.api import device_changes
-from bitfleet.aggregator.monitoring.home_assistant import state_of
-from bitfleet.aggregator.monitoring.metrics import Metrics
 from bitfleet.aggregator.scheduler.energy_ledger import RecentSpending, recent_spending
-from bitfleet.aggregator.security.secret_files import admin_token
+from bitfleet.aggregator.server.home_assistant import state_of
+from bitfleet.aggregator.server.metrics import Metrics
 from bitfleet.aggregator.storage.history import DAY_S, HOUR_S
+from bitfleet.aggregator.storage.secret_files import admin_token
 from bitfleet.aggregator.storage.state_dir import Endpoint, write_endpoint
 from bitfleet.aggregator.storage.tables import Device, Energy
 from bitfleet.protocol.wire.messages import Telemetry

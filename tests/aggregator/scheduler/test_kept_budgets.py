@@ -16,12 +16,12 @@ from bitfleet.aggregator.dashboard import energy
 from bitfleet.aggregator.dashboard.virtual_dom import drawn
 from bitfleet.aggregator.health import Kind, Problem, Severity
 from bitfleet.aggregator.health.differences import GRACE_S
-from bitfleet.aggregator.monitoring.home_assistant import state_of
-from bitfleet.aggregator.monitoring.metrics import Metrics
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.budgets import used_day
 from bitfleet.aggregator.planner.rungs import advice
 from bitfleet.aggregator.planner.waits import Wait, Why
+from bitfleet.aggregator.server.home_assistant import state_of
+from bitfleet.aggregator.server.metrics import Metrics
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.protocol.costs.budget import DAY_S, HOUR_S
 from bitfleet.protocol.wire.messages import Telemetry

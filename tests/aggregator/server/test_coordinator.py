@@ -26,8 +26,6 @@ from bitfleet.aggregator.context import FleetContext
 from bitfleet.aggregator.errors import Busy
 from bitfleet.aggregator.members import rollout
 from bitfleet.aggregator.members.stages import Plan
-from bitfleet.aggregator.mqtt.broker import BrokerUrl
-from bitfleet.aggregator.mqtt.connection import Connection, Link, Received, Sent
 from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.server.command_queue import CommandQueue
 from bitfleet.aggregator.server.coordinator import Coordinator
@@ -39,6 +37,8 @@ from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.blobs import Blobs
 from bitfleet.aggregator.storage.databases import is_disk_full
 from bitfleet.aggregator.storage.tables import MAIN, Device, Outgoing, RefusalCount, Round, Trial
+from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
+from bitfleet.aggregator.transport.mqtt.connection import Connection, Link, Received, Sent
 from bitfleet.protocol.wire.messages import Need
 from bitfleet.protocol.wire.signing import SigningKey
 

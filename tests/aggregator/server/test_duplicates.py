@@ -2,7 +2,7 @@
 
 import pytest
 
-from bitfleet.aggregator.security.duplicates import RECENT_S, Duplicates
+from bitfleet.aggregator.transport.duplicates import RECENT_S, Duplicates
 from bitfleet.protocol.wire.envelope import Envelope, Stamp
 from bitfleet.protocol.wire.messages import Birth
 

@@ -6,8 +6,8 @@ from support.fleets.fleet import TOPICS, Fleet, Opener, offered, refused
 from support.inputs.strategies import SHALLOW
 
 from bitfleet.aggregator.api import fleet_commands
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.server import handlers
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.tables import Update
 from bitfleet.protocol.codec.payload import Content
 from bitfleet.protocol.model.architecture import Tensors

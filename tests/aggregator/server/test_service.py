@@ -24,14 +24,14 @@ from support.servers.brokers import url_in
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 
-from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator import ports
 from bitfleet.aggregator.config import Config, ConfigError, load
 from bitfleet.aggregator.models.initial_model import JobMismatch
-from bitfleet.aggregator.security.secret_files import admin_token
 from bitfleet.aggregator.server import job_loop
 from bitfleet.aggregator.server.service import Service, _free_ports, load_hold_out, next_boot, open_service
 from bitfleet.aggregator.storage import state_dir
 from bitfleet.aggregator.storage.databases import StoreError
+from bitfleet.aggregator.storage.secret_files import admin_token
 from bitfleet.aggregator.storage.state_dir import StateDirError, locked
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.local.processes import Child, Children

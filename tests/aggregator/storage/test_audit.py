@@ -17,7 +17,7 @@ from support.inputs.bundles import small_bundle
 
 from bitfleet.aggregator.api import actions
 from bitfleet.aggregator.api.users import DAY_S, ENTRIES_PER_DAY
-from bitfleet.aggregator.security.roles import ANONYMOUS, LOCAL, Actor, Role
+from bitfleet.aggregator.roles import ANONYMOUS, LOCAL, Actor, Role
 from bitfleet.aggregator.storage import audit
 from bitfleet.aggregator.storage.audit import AuditedCommand
 from bitfleet.aggregator.storage.tables import Audit, Model

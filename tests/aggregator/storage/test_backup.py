@@ -11,7 +11,7 @@ import pytest
 from support.fleets.fleet import JOB, Fleet, Opener
 
 from bitfleet.aggregator.models import test_features
-from bitfleet.aggregator.security import secret_files
+from bitfleet.aggregator.storage import secret_files
 from bitfleet.aggregator.storage.backup import back_up, restore
 from bitfleet.aggregator.storage.backup_contents import BackupError
 from bitfleet.aggregator.storage.tables import BOOT, KeyValue

@@ -12,10 +12,10 @@ from support.fleets.fleet import JOB, Fleet, Opener
 from support.inputs.schema_4 import released_database
 
 from bitfleet.aggregator.config import Config
-from bitfleet.aggregator.security.secret_files import SERVER_KEY, server_key
 from bitfleet.aggregator.server.assembly import assemble_fleet
 from bitfleet.aggregator.storage.backup import back_up, restore
 from bitfleet.aggregator.storage.identity import FLEET_ID, REPAIR_ANYWAY
+from bitfleet.aggregator.storage.secret_files import SERVER_KEY, server_key
 from bitfleet.aggregator.storage.state_dir import BLOBS, DATABASE, StateDirError
 from bitfleet.aggregator.storage.store import Store
 

@@ -18,10 +18,10 @@ from bitfleet.aggregator.api.history import history_view
 from bitfleet.aggregator.api.paging import ALL
 from bitfleet.aggregator.api.rounds import energy_view, round_views, update_views
 from bitfleet.aggregator.config import load
-from bitfleet.aggregator.monitoring.metrics import Metrics
+from bitfleet.aggregator.jobs.defaults import NEW_FLEET
+from bitfleet.aggregator.jobs.stored_jobs import stored_jobs
+from bitfleet.aggregator.server.metrics import Metrics
 from bitfleet.aggregator.server.service import open_service
-from bitfleet.aggregator.settings.defaults import NEW_FLEET
-from bitfleet.aggregator.settings.stored_jobs import stored_jobs
 from bitfleet.aggregator.storage import history, migrations, state_dir
 from bitfleet.aggregator.storage.backup import back_up, restore
 from bitfleet.aggregator.storage.databases import StoreError

@@ -23,11 +23,7 @@ from support.fleets.fleet import Fleet, Opener
 from support.servers.mqtt_client import WAIT_S, eventually
 from support.servers.programs import needs
 
-from bitfleet.aggregator.addresses import ports
-from bitfleet.aggregator.leaves.exchange import Exchange, ExchangeError, described
-from bitfleet.aggregator.leaves.messages import SumNote
-from bitfleet.aggregator.mqtt.broker import BrokerUrl
-from bitfleet.aggregator.mqtt.connection import Link
+from bitfleet.aggregator import ports
 from bitfleet.aggregator.server.command_queue import CommandQueue
 from bitfleet.aggregator.server.coordinator import Coordinator
 from bitfleet.aggregator.server.service import next_boot
@@ -35,6 +31,10 @@ from bitfleet.aggregator.storage.databases import DatabaseTaken, StoreError
 from bitfleet.aggregator.storage.databases.postgres import ONE_WRITER, Postgres
 from bitfleet.aggregator.storage.store import Store
 from bitfleet.aggregator.storage.tables import KeyValue
+from bitfleet.aggregator.transport.leaves.exchange import Exchange, ExchangeError, described
+from bitfleet.aggregator.transport.leaves.messages import SumNote
+from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
+from bitfleet.aggregator.transport.mqtt.connection import Link
 from bitfleet.protocol.wire.signing import SigningKey
 
 pytestmark = pytest.mark.processes

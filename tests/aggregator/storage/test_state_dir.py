@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from bitfleet.aggregator.security.secret_files import SecretError, admin_token, server_key
 from bitfleet.aggregator.storage import state_dir
+from bitfleet.aggregator.storage.secret_files import SecretError, admin_token, server_key
 from bitfleet.aggregator.storage.state_dir import StateDirError, locked
 
 

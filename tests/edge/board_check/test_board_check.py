@@ -13,10 +13,10 @@ from support.commands.edge_support import HOST, export, slot_of
 from support.commands.in_process import app
 from typer.testing import CliRunner
 
-from bitfleet.aggregator.addresses import ports
-from bitfleet.aggregator.pretrained.layout import layout_spec
-from bitfleet.aggregator.pretrained.network import DEFAULT_ARCHITECTURE
-from bitfleet.aggregator.settings import defaults
+from bitfleet.aggregator import ports
+from bitfleet.aggregator.jobs import defaults
+from bitfleet.aggregator.jobs.pretrained.layout import layout_spec
+from bitfleet.aggregator.jobs.pretrained.network import DEFAULT_ARCHITECTURE
 from bitfleet.edge.board_check import parts, run
 from bitfleet.edge.board_check.parts import Failure
 from bitfleet.edge.board_check.synthetic import NETWORK, RUNGS, synthetic_model

@@ -18,8 +18,8 @@ from support.servers.brokers import home_broker
 from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs, needs_mosquitto
 
-from bitfleet.aggregator.addresses import ports
-from bitfleet.aggregator.monitoring.home_assistant import unique
+from bitfleet.aggregator import ports
+from bitfleet.aggregator.server.home_assistant import unique
 from bitfleet.edge.camera.names import FleetClasses, Names
 from bitfleet.edge.camera.outputs import actions, home_assistant
 from bitfleet.edge.camera.outputs.actions import Action, why_never

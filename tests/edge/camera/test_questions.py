@@ -10,7 +10,7 @@ from camera_support import caught_up, confirmed, fill, install, learner_in, pict
 from cameras.scenes import jpeg
 from support.servers.mqtt_client import eventually
 
-from bitfleet.aggregator.classes.growing import GrowingList
+from bitfleet.aggregator.models.classes.growing import GrowingList
 from bitfleet.datasets.fit import fit_picture
 from bitfleet.datasets.load import open_source
 from bitfleet.edge.camera import editing, network

@@ -19,7 +19,7 @@ from support.servers.brokers import home_broker
 from support.servers.chromium import chromium
 from support.servers.programs import needs
 
-from bitfleet.aggregator.addresses.ports import quiet_port
+from bitfleet.aggregator.ports import quiet_port
 from bitfleet.edge.camera.library import Library
 
 pytestmark = pytest.mark.processes

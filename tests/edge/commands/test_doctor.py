@@ -13,7 +13,7 @@ from support.commands.edge_support import HOST, broker, export, reply, serving, 
 from support.servers.brokers import home_broker
 from support.servers.programs import needs_mosquitto
 
-from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator import ports
 from bitfleet.edge.commands import doctor
 from bitfleet.edge.commands.doctor import Finding, check_runtime, examine
 from bitfleet.edge.commands.findings import Verdict

@@ -16,8 +16,8 @@ from support.servers.brokers import logins_in, own_broker
 from support.servers.mqtt_client import WAIT_S, MqttClient, eventually
 from support.servers.programs import needs, needs_mosquitto
 
-from bitfleet.aggregator.addresses import ports
-from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.aggregator import ports
+from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
 from bitfleet.edge.connection.link import LONG_PAUSE_S, Link
 from bitfleet.edge.connection.mqtt import (
     V5,

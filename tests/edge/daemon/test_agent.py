@@ -31,8 +31,8 @@ from support.commands.edge_support import (
 from support.commands.failing import failing_once
 from support.servers.mqtt_client import eventually
 
-from bitfleet.aggregator.mqtt.broker import BrokerUrl
 from bitfleet.aggregator.planner.records import DeviceInfo
+from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
 from bitfleet.common.hours import Hours
 from bitfleet.edge.camera.model import Installed
 from bitfleet.edge.config import Config

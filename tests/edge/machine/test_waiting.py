@@ -20,7 +20,7 @@ from support.commands.edge_support import HOST, reply, serving
 from support.servers.mqtt_client import eventually
 
 from bitfleet.__main__ import main
-from bitfleet.aggregator.security.authority import Authority, private_key
+from bitfleet.aggregator.transport.authority import Authority, private_key
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.edge.config import Config
 from bitfleet.edge.first_boot.beacon import show

@@ -14,8 +14,8 @@ from support.contracts.meter_contract import MeterContract, Rig
 from support.servers.brokers import logins_in, own_broker
 from support.servers.mqtt_client import MqttClient
 
-from bitfleet.aggregator.addresses import ports
-from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.aggregator import ports
+from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
 from bitfleet.edge.meters import plug as module
 from bitfleet.edge.meters.base import Accuracy, MeterError
 from bitfleet.edge.meters.plug import plug

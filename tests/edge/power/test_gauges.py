@@ -14,7 +14,7 @@ import pytest
 from support.servers.mqtt_client import eventually
 from support.servers.programs import needs
 
-from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator import ports
 from bitfleet.edge.config import parse_config
 from bitfleet.edge.power import gauges
 from bitfleet.edge.power.battery import FILE, Battery

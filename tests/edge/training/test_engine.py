@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from bitfleet.aggregator.settings.job import EXPORTABLE
+from bitfleet.aggregator.jobs.job import EXPORTABLE
 from bitfleet.datasets import Dataset
 from bitfleet.edge.training.engine import _kernels, frozen
 from bitfleet.edge.training.engine.network import Pass

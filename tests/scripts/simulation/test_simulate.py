@@ -21,8 +21,8 @@ import psutil
 import pytest
 from rich.console import Console
 
+from bitfleet.aggregator.jobs.privacy.accountant import noise_of_round
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.privacy.accountant import noise_of_round
 from bitfleet.datasets import DataError
 from bitfleet.edge.storage.files import exclusive_lock
 from bitfleet.protocol import networks

@@ -17,7 +17,7 @@ from PIL import Image
 from support.servers.brokers import own_broker
 from support.servers.mqtt_client import MqttClient, eventually
 
-from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
 from bitfleet.edge.inference.runtime import ModelSlot
 from bitfleet.export.check import export_model
 from bitfleet.protocol import networks

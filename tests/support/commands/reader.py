@@ -15,7 +15,7 @@ import numpy as np
 from PIL import Image
 from support.servers.programs import needs
 
-from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator import ports
 from bitfleet.aggregator.storage.state_dir import read_endpoint
 from bitfleet.local.processes import bitfleet_command
 

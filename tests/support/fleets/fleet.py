@@ -14,9 +14,9 @@ from virtual.agent import invented_tensors
 from bitfleet.aggregator import rounds
 from bitfleet.aggregator.config import KEEP, Config, SecondaryJob
 from bitfleet.aggregator.context import FleetContext
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import versions
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.disk_space import Keep
 from bitfleet.aggregator.storage.tables import MAIN, Device, RefusalCount, Round, Task, Update
 from bitfleet.edge.daemon.voting import masked_sums_of

@@ -10,10 +10,10 @@ from queue import Empty, SimpleQueue
 
 from support.fleets.fleet import JOB, Fleet, ScriptedDevice
 
-from bitfleet.aggregator.leaves.exchange import Exchange
+from bitfleet.aggregator.jobs import shared_job
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.server.assembly import connect_to_leaves, connect_to_root
-from bitfleet.aggregator.settings import shared_job
-from bitfleet.aggregator.settings.job import Job
+from bitfleet.aggregator.transport.leaves.exchange import Exchange
 from bitfleet.local.in_process import SERVER_KEY
 
 PATIENCE_S = 120.0

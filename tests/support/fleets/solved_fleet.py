@@ -7,9 +7,9 @@ from hashlib import sha256
 import numpy as np
 from support.fleets.fleet import JOB, Fleet, ScriptedDevice
 
-from bitfleet.aggregator import classes, health
+from bitfleet.aggregator import health
 from bitfleet.aggregator.health import Kind, Problem
-from bitfleet.aggregator.models import backbone, versions
+from bitfleet.aggregator.models import backbone, classes, versions
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
 from bitfleet.aggregator.storage.tables import Model

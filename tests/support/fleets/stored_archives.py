@@ -18,7 +18,7 @@ from support.commands.edge_command import COMMAND, ENVIRONMENT
 from support.fleets.real_fleet import agent, running
 
 import bitfleet
-from bitfleet.aggregator.addresses import ports
+from bitfleet.aggregator import ports
 from bitfleet.aggregator.config import load
 from bitfleet.aggregator.server.service import Service
 from bitfleet.aggregator.storage.tables import Model

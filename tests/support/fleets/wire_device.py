@@ -13,7 +13,7 @@ from support.servers.mqtt_client import MqttClient, eventually
 from virtual.agent import Outgoing, VirtualAgent
 from virtual.ledger import Ledger
 
-from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
 from bitfleet.protocol.wire.messages import ModelOffer, Telemetry
 from bitfleet.protocol.wire.signing import VerifyKey
 from bitfleet.protocol.wire.topics import TopicKind, Topics

@@ -55,7 +55,7 @@ def lively(network: nn.Module) -> nn.Module:
 
 
 def write_network(folder: Path, pixels: int = 32) -> Path:
-    """Write a small network in the hub's format. tests/aggregator/pretrained/test_pretrained.py tests the download."""
+    """Write a small network in the hub's format. test_pretrained.py tests the download."""
     folder.mkdir(parents=True)
     with torch.random.fork_rng():
         torch.manual_seed(0)  # the weights decide which turns a fleet allows, and whether fine-tuning gains

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from support.servers.programs import needs, skip_outside_ci
 
-from bitfleet.aggregator.mqtt.broker import BrokerUrl
+from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
 
 HOST = "127.0.0.1"
 FOLDER = Path(sys.prefix) / "aedes"

@@ -6,11 +6,11 @@ from functools import partial
 from getpass import getuser
 from pathlib import Path
 
-from bitfleet.aggregator.addresses import ports
-from bitfleet.aggregator.mqtt import broker
-from bitfleet.aggregator.mqtt.broker import AGGREGATOR_URL, BrokerUrl, open_broker, protocol_level
-from bitfleet.aggregator.mqtt.supervisor import Child
-from bitfleet.aggregator.security.logins import Logins
+from bitfleet.aggregator import ports
+from bitfleet.aggregator.transport.mqtt import broker
+from bitfleet.aggregator.transport.mqtt.broker import AGGREGATOR_URL, BrokerUrl, open_broker, protocol_level
+from bitfleet.aggregator.transport.mqtt.logins import Logins
+from bitfleet.aggregator.transport.mqtt.supervisor import Child
 from bitfleet.protocol.wire.signing import SigningKey
 from bitfleet.protocol.wire.topics import Topics
 

@@ -9,8 +9,8 @@ from support.commands.documents import blocks
 from support.servers.mqtt_client import eventually
 from support.servers.programs import needs
 
-from bitfleet.aggregator.addresses import ports
-from bitfleet.aggregator.security.keyring import SERVER, Keyring
+from bitfleet.aggregator import ports
+from bitfleet.aggregator.transport.keyring import SERVER, Keyring
 
 DOCUMENTED = next(blocks("docs/guides/web-page.md", "nginx")).text
 """Serves an aggregator at the address below under `PREFIX`."""

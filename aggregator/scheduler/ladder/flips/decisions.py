@@ -4,12 +4,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
-from bitfleet.aggregator import classes
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.jobs.job import AUTO
+from bitfleet.aggregator.models import classes, versions
 from bitfleet.aggregator.planner.versions import flips as rule
 from bitfleet.aggregator.planner.versions.flips import Decision
-from bitfleet.aggregator.settings.job import AUTO
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.job_state import stored_sums
 from bitfleet.aggregator.storage.store import JobSession

@@ -6,11 +6,10 @@ from dataclasses import replace
 from functools import cache
 from hashlib import sha256
 
-from bitfleet.aggregator import classes
-from bitfleet.aggregator.classes.growing import GrowingList
-from bitfleet.aggregator.classes.naming import _hides_classes
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.models import classes, versions
+from bitfleet.aggregator.models.classes.growing import GrowingList
+from bitfleet.aggregator.models.classes.naming import _hides_classes
 from bitfleet.aggregator.models.features import feature_shape
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.scheduler import ladder

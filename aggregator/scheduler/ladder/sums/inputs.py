@@ -3,7 +3,7 @@
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
-from bitfleet.aggregator import classes
+from bitfleet.aggregator.models import classes
 from bitfleet.aggregator.planner.versions.freshness import Freshness, Inputs, Present, assess
 from bitfleet.aggregator.scheduler import ladder
 from bitfleet.aggregator.scheduler.ladder.sums import collected_sums

@@ -4,8 +4,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from itertools import chain
 
-from bitfleet.aggregator import classes
-from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.models import classes, versions
 from bitfleet.aggregator.planner.versions.objections import Acceptances, Objection
 from bitfleet.aggregator.planner.waits import LEAF
 from bitfleet.aggregator.scheduler import ladder

@@ -65,7 +65,7 @@ def _read_bases(context: JobContext, offer: Offer) -> dict[bytes, bytes]:
         return {}
     sections = list[bytes]()
     for digest in filter(None, (row.digest, row.plain_digest)):
-        with suppress(BlobError):  # `aggregator.maintenance.repair` asks for them again
+        with suppress(BlobError):  # `aggregator.health.maintenance.repair` asks for them again
             sections += SumsUpload.split(context.fleet.blobs.get(digest)).sums
     return {feature_sums.read_header(section)[0].digest: section for section in sections if section}
 

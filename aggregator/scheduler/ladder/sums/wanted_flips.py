@@ -10,9 +10,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from bitfleet.aggregator import classes
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.models import versions
+from bitfleet.aggregator.models import classes, versions
 from bitfleet.aggregator.planner.versions.flips import MOST_PICTURES
 from bitfleet.aggregator.planner.versions.freshness import has_other_flips
 from bitfleet.aggregator.scheduler import ladder
@@ -129,7 +128,7 @@ def settle(context: JobContext) -> None:
         rows = _asked_for_probes(session, plan_of(session, context)) if questions else []
         has_forbidden = bool(_replaceable(session, context))
     if questions:
-        with suppress(BlobError):  # `aggregator.maintenance.repair` asks for the sums again
+        with suppress(BlobError):  # `aggregator.health.maintenance.repair` asks for the sums again
             decisions.decide(context, questions, [row.digest for row in rows if row.has_probe])
     if questions or has_forbidden:
         with context.store.transaction() as session:

@@ -7,11 +7,10 @@ from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Final
 
-from bitfleet.aggregator import classes, devices, draft
+from bitfleet.aggregator import devices, draft
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.leaves.peers import AWAY_S
 from bitfleet.aggregator.merge import MAX_UPDATES
-from bitfleet.aggregator.models import backbone, versions
+from bitfleet.aggregator.models import backbone, classes, versions
 from bitfleet.aggregator.planner.versions.coverage import MissingData, gap_of
 from bitfleet.aggregator.planner.waits import LEAF
 from bitfleet.aggregator.scheduler import tasks
@@ -25,6 +24,7 @@ from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds,
 from bitfleet.aggregator.storage.job_state.stored_tasks import OpenTask
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model
+from bitfleet.aggregator.transport.leaves.peers import AWAY_S
 from bitfleet.protocol.classifier import feature_sums
 from bitfleet.protocol.classifier.class_names import match
 

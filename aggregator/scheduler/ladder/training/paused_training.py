@@ -9,7 +9,6 @@ from dataclasses import replace
 import msgpack
 
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.leaves.messages import TrainingProgress
 from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.scheduler import ladder, training_budget
@@ -21,6 +20,7 @@ from bitfleet.aggregator.storage.job_state.stored_tasks import OpenTask
 from bitfleet.aggregator.storage.queries import once_per_reading
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Device, Model, Round, RoundCode, RoundState, Task
+from bitfleet.aggregator.transport.leaves.messages import TrainingProgress
 from bitfleet.protocol.wire.messages import Status
 from bitfleet.protocol.wire.schema import to_map
 

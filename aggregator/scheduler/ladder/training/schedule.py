@@ -2,13 +2,13 @@
 
 from dataclasses import replace
 
-from bitfleet.aggregator.leaves.messages import RoundTerms
 from bitfleet.aggregator.models import backbone, versions
 from bitfleet.aggregator.planner.runs import Kind, Run, Schedule
 from bitfleet.aggregator.scheduler.tasks.planning import terms_of
 from bitfleet.aggregator.storage.job_state import stored_rounds
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model, Round
+from bitfleet.aggregator.transport.leaves.messages import RoundTerms
 
 
 def with_schedule(terms: RoundTerms, place: Schedule) -> RoundTerms:

@@ -11,10 +11,9 @@ from typing import Final
 
 import numpy as np
 
-from bitfleet.aggregator import classes
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.merge.global_model import GlobalModel, profile_specs, shared_specs
-from bitfleet.aggregator.models import backbone, versions
+from bitfleet.aggregator.models import backbone, classes, versions
 from bitfleet.aggregator.models.trainable import trainable
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.scheduler import ladder

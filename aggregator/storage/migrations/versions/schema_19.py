@@ -1,7 +1,7 @@
 """Schema 19: no table changes. Rows that earlier releases stored in other forms get the present one.
 
 Each step leaves a row alone that has this form already. What can only be read from stored files is converted at the
-job's next start, for which the entry `unconverted:JOB` asks (`aggregator.maintenance.conversion`).
+job's next start, for which the entry `unconverted:JOB` asks (`aggregator.health.maintenance.conversion`).
 """
 
 import ast

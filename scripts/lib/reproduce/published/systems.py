@@ -7,7 +7,7 @@ from typing import Final
 
 from evidence import Figure, averaged, measured
 
-from bitfleet.aggregator.settings.presets import PRESETS
+from bitfleet.aggregator.jobs.presets import PRESETS
 from reproduce import plots
 from reproduce.published import intervals
 from reproduce.published.fleets import Outcome, Variant

@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 from support.fleets.fleet import JOB, STRAIGHT, Fleet, Opener
 
+from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.planner.bits.policy import from_plain
 from bitfleet.aggregator.rounds import adaptive_rates
-from bitfleet.aggregator.settings.job import Job
 from bitfleet.aggregator.storage.tables import Pause, Round
 from bitfleet.protocol.codec.recipe import Recipe
 from bitfleet.protocol.errors import Unsupported

@@ -4,12 +4,12 @@ import pytest
 from support.inputs.strategies import random_tensors
 
 from bitfleet.aggregator.dashboard.words import bits_and_pixels
+from bitfleet.aggregator.jobs.defaults import of_pretrained
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.planner.records import DeviceChoice
 from bitfleet.aggregator.planner.rungs.ladder import expected_accuracies
 from bitfleet.aggregator.planner.rungs.options import Common, Member
 from bitfleet.aggregator.planner.rungs.savings import credited, savings
-from bitfleet.aggregator.settings.defaults import of_pretrained
 from bitfleet.edge.board_check.synthetic import NETWORK
 from bitfleet.export.passes import to_onnx
 from bitfleet.protocol import networks

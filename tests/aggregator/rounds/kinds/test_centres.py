@@ -8,12 +8,12 @@ import pytest
 from support.fleets.fleet import ONE_CHUNK, Opener
 from support.fleets.ladder_fleet import LADDER, Ladder
 
+from bitfleet.aggregator.jobs import shared_job
+from bitfleet.aggregator.jobs.presets import PRESETS
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models.trainable import trainable
 from bitfleet.aggregator.planner.bits import choice
 from bitfleet.aggregator.scheduler.ladder.training import training_base
-from bitfleet.aggregator.settings import shared_job
-from bitfleet.aggregator.settings.presets import PRESETS
 from bitfleet.aggregator.storage.tables import Model, Round
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import Content, Header, decode, encode

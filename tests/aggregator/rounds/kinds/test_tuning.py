@@ -8,19 +8,19 @@ from support.fleets.solved_fleet import joined, problems
 
 from bitfleet.aggregator.api import device_changes, fleet_commands, queries
 from bitfleet.aggregator.health import Kind
-from bitfleet.aggregator.maintenance import retention
+from bitfleet.aggregator.health.maintenance import retention
+from bitfleet.aggregator.jobs.mains import MAINS_J_PER_DAY
 from bitfleet.aggregator.models.trainable import trainable
-from bitfleet.aggregator.mqtt.presence import GRACE_S
 from bitfleet.aggregator.planner.runs import ROUNDS
 from bitfleet.aggregator.planner.versions.candidates import Comparison, Judgement
 from bitfleet.aggregator.planner.waits import Ending, Why
 from bitfleet.aggregator.rounds.kinds.score import _objection
 from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
 from bitfleet.aggregator.scheduler.ladder.training.history import recent
-from bitfleet.aggregator.settings.mains import MAINS_J_PER_DAY
 from bitfleet.aggregator.storage import uploads
 from bitfleet.aggregator.storage.disk_space import Keep
 from bitfleet.aggregator.storage.tables import Model, Round, Update
+from bitfleet.aggregator.transport.mqtt.presence import GRACE_S
 from bitfleet.export.calibration import synthetic
 from bitfleet.export.calibration.calibrate import calibrated
 from bitfleet.export.reference import reference_of

@@ -15,7 +15,7 @@ from bitfleet.aggregator.api.models import accept_labels
 from bitfleet.aggregator.context import HoldOut
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.health import Kind
-from bitfleet.aggregator.maintenance import repair
+from bitfleet.aggregator.health.maintenance import repair
 from bitfleet.aggregator.models import stored_accuracy, test_features
 from bitfleet.aggregator.scheduler.ladder.sums import label_check, total_sums
 from bitfleet.aggregator.storage.tables import Audit, DeviceSums, Model

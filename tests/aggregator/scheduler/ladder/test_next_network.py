@@ -7,15 +7,15 @@ from support.fleets.fleet import Fleet, Opener
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.shared_starts import built_once
 
-from bitfleet.aggregator.maintenance import repair
+from bitfleet.aggregator.health.maintenance import repair
+from bitfleet.aggregator.jobs.pretrained import credit
+from bitfleet.aggregator.jobs.stored_jobs import stored_jobs
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import backbone
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.planner.waits import Why
-from bitfleet.aggregator.pretrained import credit
 from bitfleet.aggregator.rounds import new_features
 from bitfleet.aggregator.scheduler import decisions
-from bitfleet.aggregator.settings.stored_jobs import stored_jobs
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.tables import MAIN, DeviceSums, Model, Round, RoundCode, RoundState
 

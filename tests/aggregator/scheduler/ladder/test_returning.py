@@ -8,11 +8,11 @@ from support.fleets.fleet import Fleet, Opener
 from support.fleets.ladder_fleet import Ladder
 from support.fleets.solved_fleet import SOLVED, has, joined, problems, ready, round_of
 
-from bitfleet.aggregator import classes, rounds
+from bitfleet.aggregator import rounds
 from bitfleet.aggregator.api import fleet_commands
 from bitfleet.aggregator.errors import CommandRefused
-from bitfleet.aggregator.maintenance import repair
-from bitfleet.aggregator.models import exports
+from bitfleet.aggregator.health.maintenance import repair
+from bitfleet.aggregator.models import classes, exports
 from bitfleet.aggregator.scheduler.ladder.kept_backbones import KEPT_S
 from bitfleet.aggregator.storage.tables import BaseStep, Export, Model
 from bitfleet.protocol.operators import onnx_file

@@ -1,0 +1,248 @@
+"""Delete old files after a round, keeping those in use and as much history as the settings allow.
+
+    in use     the two newest models, and the two newest exported ones with their exports, since the older may still be
+               on its way to a device; files that devices run, and agents that can be rolled out; the base models of
+               open tasks, and the steps to them; updates that may still be merged; the newest version of each rung,
+               and their candidates; the round's candidate, and the
+               optimizer's memory; the last good version after a fall in accuracy
+    the past   `keep_rounds` released models with their exports, and as many rejected candidates, newest first, within
+               `keep_mb` together with the files in use
+
+A version that a forgotten device has taught is neither, once it is replaced (`aggregator.models.forgotten`).
+
+All other files are removed. The folder itself is the list, so there is no state to lose, and files that a crash left
+without a row are removed too. Old rows are deleted afterwards (`pruning`). Nothing is removed while most files in use
+are missing (`missing_files`).
+"""
+
+import logging
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+
+from bitfleet.aggregator import rounds
+from bitfleet.aggregator.context import FleetContext, JobContext
+from bitfleet.aggregator.health.maintenance import missing_files, pruning
+from bitfleet.aggregator.models import backbone, base_models, forgotten, ratings, release, versions
+from bitfleet.aggregator.rounds.paths import leaves
+from bitfleet.aggregator.rounds.paths.direct import may_wait
+from bitfleet.aggregator.scheduler.ladder import kept_backbones
+from bitfleet.aggregator.scheduler.ladder.training import paused_training
+from bitfleet.aggregator.scheduler.tasks import mark_missed, newest_round
+from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.storage.blobs import BlobReader
+from bitfleet.aggregator.storage.disk_space import MB
+from bitfleet.aggregator.storage.job_state import stored_digests, stored_models, stored_rounds, stored_tasks
+from bitfleet.aggregator.storage.store import JobSession
+from bitfleet.aggregator.storage.tables import (
+    FINISHED,
+    Model,
+    Round,
+    Task,
+)
+
+log = logging.getLogger("bitfleet.aggregator")
+
+
+class Kind(StrEnum):
+    """What a file is for."""
+
+    MODEL = "models"
+    EXPORT = "exports"
+    BASE = "base models"
+    UPDATE = "updates"
+    MEMORY = "optimizer"
+    AGENT = "agents"
+
+
+Files = dict[str, Kind]
+"""Keyed by digest."""
+
+
+@dataclass(frozen=True, slots=True)
+class StoredFiles:
+    """The sizes of all stored files by digest, the files to keep, and those in use that are not there."""
+
+    sizes: Mapping[str, int]
+    staying: Files
+    missing: frozenset[str] = frozenset()
+
+    @property
+    def old(self) -> list[str]:
+        return [digest for digest in self.sizes if digest not in self.staying]
+
+
+def tidy(context: JobContext) -> bool:
+    """Remove old files and rows, once after each round and once at startup. Return whether this call has done so."""
+    last = rounds.newest(context)
+    over = last.number if last else 0
+    if context.tidied_after == over or (last is not None and last.state not in FINISHED):
+        return False
+    context.tidied_after = over  # set first, so that a file that cannot be removed does not block rounds
+    _remove_withheld(context)
+    if context.fleet.keep.rounds:
+        remove_old(context.fleet)
+    pruning.end_overdue_tasks(context)
+    if release.of(context.job).prunes and context.fleet.keep.rounds and not context.fleet.blobs.awaited:
+        pruning.prune(context, over)
+    return context.tidied_after == over
+
+
+def _remove_withheld(context: JobContext) -> None:
+    """Delete the replaced versions of forgotten devices, even if all others are kept. A backup only delays this."""
+    fleet = context.fleet
+    with context.store.reading() as session:
+        if not forgotten.spans(session):
+            return
+        taught = [row for row in stored_models.newest_versions(session, None) if forgotten.is_taught(session, row)]
+        files = {digest for _, of_version in _with_exports(session, taught) for digest in of_version}
+    old = {digest for digest in files if fleet.blobs.file(digest).exists()}
+    if old:
+        old.intersection_update(stored_files(fleet).old)
+    if not old or fleet.blobs.awaited:
+        return
+    with context.store.transaction() as session:
+        mark_missed(session, Task.base.in_(old))  # their devices are asked again, with the next version's file
+    removed_files, _ = remove_old(fleet)
+    if not removed_files:
+        context.tidied_after = -1
+
+
+def remove_old(fleet: FleetContext) -> tuple[int, int]:
+    """Remove old files, unless another process is reading them or most are missing. Return their number and size."""
+    stored = stored_files(fleet)
+    if fleet.blobs.awaited or len(stored.missing) >= missing_files.FEWEST:
+        missing_files.update_suspension(fleet.blobs, all_in_use(fleet))
+    if fleet.blobs.awaited:
+        return 0, 0
+    files, size_bytes = fleet.blobs.remove(stored.old)
+    if files:
+        log.info("%d old files removed, %d MB", files, size_bytes // MB)
+    return files, size_bytes
+
+
+def stored_files(fleet: FleetContext) -> StoredFiles:
+    """Classify the files of all jobs, including jobs that are no longer configured but may come back."""
+    sizes = fleet.blobs.sizes()
+    has_room = not fleet.keep.mb or sum(sizes.values()) <= fleet.keep.mb * MB
+    count = fleet.keep.rounds or None
+    past = list[tuple[float, Files]]()
+    with fleet.store.of(None).reading() as session:
+        staying = dict.fromkeys(_without_withheld(session, stored_digests.of_running_models(session)), Kind.EXPORT)
+        staying |= dict.fromkeys(stored_digests.of_agents(session), Kind.AGENT)
+        for job in _each_job(session):
+            recent = stored_models.newest_versions(session, count, only_released=True)
+            past += _past(session, recent, count)
+            staying |= in_use(session, fleet.jobs.get(job), keeps_all_versions=has_room and len(recent) != count)
+    staying = _with_bases(fleet.blobs, staying)
+    missing = frozenset(digest for digest in staying if digest and digest not in sizes)
+    total = sum(sizes.get(digest, 0) for digest in staying)
+    for _, files in sorted(past, key=lambda item: item[0], reverse=True):
+        more = {digest: kind for digest, kind in _with_bases(fleet.blobs, files).items() if digest not in staying}
+        total += sum(sizes.get(digest, 0) for digest in more)
+        if fleet.keep.mb and total > fleet.keep.mb * MB:
+            break
+        staying |= more
+    return StoredFiles(sizes, staying, missing)
+
+
+def all_in_use(fleet: FleetContext) -> Files:
+    """List the files that are checked for damage: those that may be needed until they are replaced."""
+    lasting = {Kind.MODEL, Kind.EXPORT, Kind.AGENT}
+    files = {digest: kind for digest, kind in _needed(fleet).items() if digest and kind in lasting}
+    with fleet.store.of(None).reading() as session:
+        intact = stored_digests.of_sums(session, only_intact=True)
+        return _with_bases(fleet.blobs, files) | dict.fromkeys(intact, Kind.UPDATE)
+
+
+def _each_job(session: JobSession) -> Iterator[str]:
+    """Restrict a session of the whole fleet to one job after another."""
+    for job in stored_models.job_names(session):
+        session.enter(job)
+        yield job
+
+
+def _needed(fleet: FleetContext) -> Files:
+    with fleet.store.of(None).reading() as session:
+        found = dict.fromkeys(stored_digests.of_agents(session), Kind.AGENT)
+        for job in _each_job(session):
+            found |= in_use(session, fleet.jobs.get(job))
+    return found
+
+
+def _with_bases(blobs: BlobReader, files: Files) -> Files:
+    """Add the files that patched models and exports need."""
+    patched = {digest: kind for digest, kind in files.items() if digest and kind in {Kind.MODEL, Kind.EXPORT}}
+    return {base: kind for digest, kind in patched.items() if (base := blobs.base_of(digest))} | files
+
+
+def in_use(session: JobSession, context: JobContext | None, *, keeps_all_versions: bool = False) -> Files:
+    """List the files that the session's job needs now.
+
+    Looking for a fall in accuracy takes a third of the time. A caller that keeps all released versions can skip that.
+    """
+    found = dict.fromkeys(base_models.awaited(session), Kind.BASE)
+    found |= dict.fromkeys(stored_digests.of_sums(session), Kind.UPDATE)
+    found |= dict.fromkeys(stored_digests.of_quantized(session), Kind.MODEL)
+    released = stored_models.newest_versions(session, 2, only_released=True)  # newer ones may all be candidates
+    models = [*released, *stored_models.newest_versions(session, 2), *stored_models.newest_with_files(session, 2)]
+    models = [model for model in models if not forgotten.is_withheld(session, model)]
+    if any(model.backbone for model in released):
+        models = [model for model in models if not kept_backbones.is_erased(session, model)]
+        found |= {row.digest: Kind.MODEL for row in kept_backbones.kept(session)}
+        found |= {row.digest: Kind.MODEL for row in backbone.all_origins(session)}  # rungs are made from them
+        models += [*versions.released(session).values(), *versions.candidates(session)]
+        tried = (backbone.features_file(session, model.backbone) for model in models if model.on_trial)
+        found |= {file.digest: Kind.EXPORT for file in tried if file is not None}
+        trained = (session.get(Round, model.version) for model in models if not model.backbone)
+        found |= {terms_of(row).start: Kind.MODEL for row in trained if row}  # for the next round's steps
+    found |= dict.fromkeys(stored_digests.of_memories(session, {model.version for model in models}), Kind.MEMORY)
+    late_scores = stored_tasks.late_scores(session)
+    if (
+        context is not None
+        and (late_scores or not keeps_all_versions)
+        and (fall := ratings.released_fall(session, context))
+    ):
+        good = session.get_one(Model, fall.before.version)
+        models += [] if forgotten.is_withheld(session, good) else [good]
+    for _, files in _with_exports(session, models):
+        found |= files
+    if context is not None:
+        fetched = context.fleet.peers.files_of_root(context.name)  # they may not be adopted yet
+        found = dict.fromkeys(fetched, Kind.MODEL) | found
+    if (training := paused_training.under_way(session)) is not None:
+        found[terms_of(training).start] = Kind.MODEL
+        of_training = stored_digests.of_updates(session, stored_rounds.with_pauses(session, training))
+        found |= dict.fromkeys(of_training, Kind.UPDATE)
+    backbones = {model.backbone for model in models}
+    found |= {digest: Kind.UPDATE for scored, digest in late_scores if scored in backbones}
+    current = newest_round(session)
+    if current is not None:
+        found |= {current.candidate: Kind.MODEL, current.memory: Kind.MEMORY, current.device_set: Kind.UPDATE}
+        found[terms_of(current).start] = Kind.MODEL
+        found |= dict.fromkeys(stored_digests.of_masks(session, current), Kind.UPDATE)
+        bases = stored_digests.of_bases(session, current.number)
+        found |= dict.fromkeys(_without_withheld(session, bases), Kind.BASE)
+        waiting = may_wait(context.job, current) if context else None
+        found |= dict.fromkeys(stored_digests.of_merge(session, current.number, waiting), Kind.UPDATE)
+        found |= dict.fromkeys(leaves.awaiting_merge(session, current.number), Kind.UPDATE)
+    return found
+
+
+def _without_withheld(session: JobSession, digests: Iterable[str]) -> list[str]:
+    return [digest for digest in digests if not forgotten.is_file_withheld(session, digest, from_devices=True)]
+
+
+def _with_exports(session: JobSession, models: Sequence[Model]) -> Iterator[tuple[float, Files]]:
+    """Yield the time and files of each model. A model and its exports are only useful together."""
+    exports = stored_digests.of_exports(session, {model.version for model in models})
+    for model in models:
+        yield model.made_at, dict.fromkeys(model.files, Kind.MODEL) | dict.fromkeys(exports[model.version], Kind.EXPORT)
+
+
+def _past(session: JobSession, recent: Sequence[Model], count: int | None) -> Iterator[tuple[float, Files]]:
+    """Yield the time and files of each recent version and rejected candidate."""
+    yield from _with_exports(session, [row for row in recent if not forgotten.is_withheld(session, row)])
+    for row in stored_rounds.rolled_back(session, count):
+        if not forgotten.covers(forgotten.spans(session), row.number):
+            yield row.opened_at, {row.candidate: Kind.MODEL}

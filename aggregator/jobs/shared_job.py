@@ -1,0 +1,50 @@
+"""Pass job settings from a root aggregator to its leaves, and check that a job can run with leaves."""
+
+from collections.abc import Mapping
+from dataclasses import fields
+from typing import Any
+
+from bitfleet.aggregator.jobs.job import DEVICES, Job
+from bitfleet.aggregator.merge.robust import Merging
+from bitfleet.aggregator.planner.bits.rates import FIXED
+
+
+def to_plain(job: Job) -> dict[str, Any]:
+    """Convert the settings to JSON types."""
+    return {item.name: _plain(getattr(job, item.name)) for item in fields(job)} | {"method": job.common_method}
+
+
+def from_plain(settings: Mapping[str, Any]) -> Job:
+    """Build the job that a leaf runs.
+
+    The root alone checks the device count and the hours, evaluates versions, and has unlabelled pictures labelled.
+
+    Raises:
+        ValueError, RemoteProtocolError: the settings come from an incompatible version.
+    """
+    known = {item.name for item in fields(Job)}
+    given: dict[str, Any] = {name: value for name, value in settings.items() if name in known}
+    return Job(**{**given, "gate_points": 0.0, "min_devices": 1, "hours": "", "unlabelled_pictures": 0})
+
+
+def objection(job: Job) -> str:
+    """Return an error message if a setting needs all updates in one place, or else an empty string."""
+    single = Merging.parse(job.merge).why_single
+    for name, good, expected in (
+        ("merge", not single, f"mean: {single}"),
+        ("rates", job.rates == FIXED, f"{FIXED}: rates follow from the ranges of all updates"),
+        ("gate", not (job.gate_points and job.gate == DEVICES), "holdout: the votes of devices stay with their leaf"),
+        ("private", job.private is None, "none: the budget counts the votes of one aggregator"),
+        ("helpers", not job.helpers, "none: they add up the masks of one aggregator's devices"),
+        ("turns", not job.requires_turns, "auto or none: leaves do not ask for flipped copies"),
+        ("buffer", not job.buffer, "0: a leaf submits whole rounds"),
+    ):
+        if not good:
+            return f"{name} = {getattr(job, name)!r} does not work with leaf aggregators: expected {expected}"
+    return ""
+
+
+def _plain(value: Any) -> Any:
+    return (
+        [item if isinstance(item, (int, float)) else str(item) for item in value] if isinstance(value, tuple) else value
+    )

@@ -1,1 +1,0 @@
-"""Monitoring: logs, notifications, Prometheus and Home Assistant."""

@@ -1,1 +1,0 @@
-"""Keys, certificates, secrets and roles."""

@@ -1,1 +1,0 @@
-"""Job settings: what the fleet learns, and how."""
