@@ -6,13 +6,13 @@ from enum import StrEnum
 from typing import Any, Final
 
 from bitfleet.aggregator.api.words import Json, some_of
-from bitfleet.aggregator.jobs.mains import MAINS_J_PER_DAY
 from bitfleet.common.number_formats import (
     size,
     span,
 )
 from bitfleet.common.tables import csv_text
 from bitfleet.common.text import FORMULA  # noqa: F401 (FORMULA was defined here)
+from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
 
 ACTIONS: Final = {
     "abort_round": "aborted the round",

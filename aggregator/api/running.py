@@ -7,8 +7,8 @@ from pydantic import BaseModel, Field
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.models import device_accuracy, evaluation, exports
+from bitfleet.aggregator.models.card_facts import fine_tuned_without
 from bitfleet.aggregator.models.deployed import Deployed
-from bitfleet.aggregator.models.untrained_sites import fine_tuned_without
 from bitfleet.aggregator.planner.versions.accuracy import ModelAccuracy
 from bitfleet.aggregator.storage.job_state import stored_models
 from bitfleet.aggregator.storage.store import JobSession

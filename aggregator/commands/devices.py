@@ -46,13 +46,13 @@ from bitfleet.aggregator.commands.console import (
 from bitfleet.aggregator.commands.day_tables import day_table, detailed_table, rung_table
 from bitfleet.aggregator.commands.fleet import first_device
 from bitfleet.aggregator.commands.gains import gain_lines
-from bitfleet.aggregator.jobs.mains import MAINS_J_PER_DAY
 from bitfleet.aggregator.planner.records import DeviceChoice, DeviceInfo
 from bitfleet.aggregator.planner.rungs.measurements import described
 from bitfleet.aggregator.planner.rungs.savings import credited
 from bitfleet.common.number_formats import plural, size
 from bitfleet.common.spelling import spell
 from bitfleet.common.terminal import console, say, shown
+from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
 from bitfleet.protocol.model.rung_names import parse_typed
 from bitfleet.protocol.wire.messages import NEEDS_OPERATOR
 

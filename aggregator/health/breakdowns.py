@@ -1,4 +1,4 @@
-"""Problems that stop a job from learning: rounds that keep failing, and files that cannot be rebuilt."""
+"""Problems that stop a job from learning: failing rounds, lost files, missing plug-ins, and a busy aggregator."""
 
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -7,20 +7,24 @@ from sqlalchemy import select
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.health.aggregator import aggregator_problems
 from bitfleet.aggregator.health.maintenance.missing_files import describe_loss, describe_remedy
-from bitfleet.aggregator.health.plugins import plugin_problems
 from bitfleet.aggregator.health.problem import Kind, Problem, Severity
 from bitfleet.aggregator.health.wordings import subject
+from bitfleet.aggregator.jobs.plugin_settings import missing_plugins
 from bitfleet.aggregator.models import classes, quantizing, versions
+from bitfleet.aggregator.planner.bits.rates import FIXED
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.planner.waits import LEAF, some_of
 from bitfleet.aggregator.scheduler import ladder, tasks
 from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.job_state import stored_devices
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import MAIN, MASKED, Bundle, Device, DeviceSums, Pause, Round
 from bitfleet.common.number_formats import plural
 from bitfleet.common.spelling import spell
+from bitfleet.protocol import plugins
+from bitfleet.protocol.codec.plugin import FALLBACK_RECIPE
+from bitfleet.protocol.codec.recipe import Recipe
 
 REPEATS: Final = 3
 """This many failed rounds in a row are not a coincidence."""
@@ -31,11 +35,11 @@ CHECK_LOG: Final = "Check the aggregator's log. Devices keep running their model
 
 def problems(session: JobSession, context: JobContext, *, is_leaf: bool = False) -> Iterator[Problem]:
     """A leaf's rounds also fail when its root goes on without it, so only the root counts failures."""
-    yield from aggregator_problems(context)
+    yield from _aggregator_problems(context)
     yield from _lost_files(session, context)
     yield from _lost_sums(session, context)
     yield from _missing_pictures(session, context)
-    yield from plugin_problems(session, context)
+    yield from _plugin_problems(session, context)
     if context.job.helpers:
         yield from _missing_under_masks(session, context)
     if not (context.lost or context.fleet.blobs.awaited or session.get(Pause, ())):
@@ -132,3 +136,54 @@ def _failing(context: JobContext, failed: Sequence[Round]) -> Iterator[Problem]:
             since=failed[-1].opened_at,
             round=failed[0].number,
         )
+
+
+# --- the aggregator's own process; none of these needs the coordinator ---
+
+
+LAG_S: Final = 30.0
+"""From here on, commands fail."""
+
+
+def _aggregator_problems(context: JobContext) -> Iterator[Problem]:
+    if error := context.hold_out_error:
+        summary = f"The test pictures cannot be read, so the earlier ones stay in use: {error}"
+        yield Problem(Kind.TEST_PICTURES, Severity.WARNING, summary, "Put them back, or change the setting 'holdout'.")
+    if context.name != MAIN:
+        return
+    if (lag_s := context.fleet.lag_s()) >= LAG_S:
+        summary = "The aggregator is too busy to handle commands, or messages from devices"
+        remedy = "Check its machine's load, memory and disk. If it stays busy, restart it."
+        yield Problem(Kind.BUSY, Severity.CRITICAL, summary, remedy, since=context.fleet.clock() - lag_s)
+    for plugin in plugins.hanging():
+        summary = f"The {plugin.kind} {plugin.name} hangs: {plugin.hang}"
+        remedy = "Repair it or change the setting, and restart the aggregator."
+        yield Problem(Kind.FAILING, Severity.CRITICAL, summary, remedy)
+
+
+# --- plug-ins ---
+
+
+def _plugin_problems(session: JobSession, context: JobContext) -> Iterator[Problem]:
+    missing = missing_plugins(context.job)
+    for kind, name in missing:
+        summary = f"On the aggregator, {plugins.why_missing(kind, name)}"
+        remedy = "Install its package or change the setting, and restart the aggregator."
+        if kind is plugins.Kind.CODEC:
+            yield Problem(Kind.PLUGIN, Severity.WARNING, f"{summary}. Devices use {FALLBACK_RECIPE} instead", remedy)
+        else:
+            yield Problem(Kind.PLUGIN, Severity.CRITICAL, summary, remedy)
+    if not missing:
+        yield from _devices_without_codec(session, context)
+
+
+def _devices_without_codec(session: JobSession, context: JobContext) -> Iterator[Problem]:
+    recipes = [Recipe.parse(recipe) for recipe in context.job.all_recipes]
+    if context.job.rates != FIXED or not all(recipe.is_plugin for recipe in recipes):
+        return
+    lacks_all = (~stored_devices.has_capability(recipe.quantizer) for recipe in recipes)
+    lacking = select(Device.id).where(Device.job == context.name, ~Device.revoked, columns.HAS_SAMPLES, *lacks_all)
+    if names := tuple(session.scalars(lacking.order_by(Device.id))):
+        summary = f"Codec {recipes[0].quantizer} is missing on {subject(names)}, so {FALLBACK_RECIPE} is used there"
+        remedy = "Install its package there, and restart the agent. If it is installed, see the agent's log."
+        yield Problem(Kind.PLUGIN, Severity.INFO, summary, remedy, devices=names)

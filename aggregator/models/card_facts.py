@@ -3,7 +3,7 @@
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.models import evaluation
-from bitfleet.aggregator.models.untrained_sites import fine_tuned_without
+from bitfleet.aggregator.storage.job_state import stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.export.card_facts import FLEET_ACCURACY, FLEET_RECORD, FLEET_UNTRAINED_SITES, FLEET_VALIDATION
@@ -21,3 +21,13 @@ def of_version(session: JobSession, row: Model, precision: str, context: JobCont
     if names := fine_tuned_without(session, row):
         facts[FLEET_UNTRAINED_SITES] = str(len(names))
     return facts
+
+
+def fine_tuned_without(session: JobSession, row: Model) -> list[str]:
+    """Name the devices with pictures that use a fine-tuned model, although none of their updates went into it.
+
+    Empty on a leaf, which does not know the rounds behind a version.
+    """
+    if not any(row.trained_in):
+        return []
+    return list(stored_tasks.users_not_merged_in(session, row.rung, tuple(row.trained_in)))

@@ -18,7 +18,6 @@ from sqlalchemy import func, select
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.devices import training_budgets
-from bitfleet.aggregator.jobs.mains import MAINS_J_PER_DAY
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.rungs.reasons import FLEET_ENERGY
 from bitfleet.aggregator.planner.trainers.cost import COST_KNOWN_S, Account, stated_training_j
@@ -26,6 +25,7 @@ from bitfleet.aggregator.scheduler.energy_ledger import spent_by_job
 from bitfleet.aggregator.storage import columns, entries
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Energy, Round
+from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
 from bitfleet.protocol.costs.energy import MJ_PER_J
 from bitfleet.protocol.wire.messages import Purpose
 

@@ -185,7 +185,7 @@ def encode(
 ) -> bytes:
     """Return the metadata for the model files of a classifier solved from these sums, and `more`, as JSON.
 
-    `noise_NI` are the codes of the network `spec` for `aggregator.models.noise`. Without them, there are only centres.
+    `noise_NI` are the codes of the network `spec` for pictures of noise. Without them, there are only centres.
     """
     scale = sums.scale or usual_scale(len(sums.labels))
     centres = Centres.of(sums, roots, None if noise_NI is None else noise_NI[: regions.OF_RANDOM_PIXELS])

@@ -19,10 +19,10 @@ from bitfleet.aggregator.dashboard.forms import Question
 from bitfleet.aggregator.dashboard.live import PageContext, RightsChanged
 from bitfleet.aggregator.dashboard.sessions import Sessions
 from bitfleet.aggregator.errors import CommandRefused
-from bitfleet.aggregator.jobs.mains import MAINS_J_PER_DAY
 from bitfleet.aggregator.members import joining
 from bitfleet.aggregator.roles import ANONYMOUS, Actor, Role
 from bitfleet.aggregator.storage.tables import Audit, User
+from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
 from bitfleet.protocol.wire.signing import SigningKey
 
 

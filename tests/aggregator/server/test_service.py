@@ -414,7 +414,7 @@ def test_status_shows_a_coordinator_that_lags(tmp_path: Path, monkeypatch: pytes
 
         def block() -> None:
             with service.api.fleet.store.transaction():
-                monkeypatch.setattr("bitfleet.aggregator.health.aggregator.LAG_S", 1.0)
+                monkeypatch.setattr("bitfleet.aggregator.health.breakdowns.LAG_S", 1.0)
                 may_go_on.wait(60)
 
         command = threading.Thread(target=service.coordinator.commands.submit, args=(block, 120))

@@ -9,7 +9,6 @@ from support.fleets.solved_fleet import joined, problems
 from bitfleet.aggregator.api import device_changes, fleet_commands, queries
 from bitfleet.aggregator.health import Kind
 from bitfleet.aggregator.health.maintenance import retention
-from bitfleet.aggregator.jobs.mains import MAINS_J_PER_DAY
 from bitfleet.aggregator.models.trainable import trainable
 from bitfleet.aggregator.planner.runs import ROUNDS
 from bitfleet.aggregator.planner.versions.candidates import Comparison, Judgement
@@ -26,6 +25,7 @@ from bitfleet.export.calibration.calibrate import calibrated
 from bitfleet.export.reference import reference_of
 from bitfleet.export.weights import Weights
 from bitfleet.protocol.classifier.held_out import Score
+from bitfleet.protocol.costs.budget import MAINS_J_PER_DAY
 from bitfleet.protocol.model.initial import initial_tensors
 from bitfleet.protocol.model.precision import FP32, Precision
 from bitfleet.protocol.networks import resnet18_layout
