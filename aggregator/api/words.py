@@ -73,7 +73,7 @@ def choice_heading(choice: DeviceChoice) -> str:
 def accuracy_basis(choice: DeviceChoice) -> str:
     """Say how the accuracies of a device's alternatives were compared."""
     if choice.is_on_ladder:
-        return "A lower rung is preferred only if it is better by more than chance. In the bars, │ is the budget."
+        return "A lower rung is preferred only if it is better by more than chance."
     if any(need.accuracy_source == "rated" for need in choice.alternatives):
         return (
             "Expected accuracy is the mean of the newest versions on the hold-out set, or estimated from it;"

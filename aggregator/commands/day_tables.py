@@ -48,7 +48,7 @@ def detailed_table(day: Json | None, choice: DeviceChoice, accuracies: Mapping[s
         "traffic/month": lambda need: "" if need.download_bytes is None else size(need.download_bytes),
         "exceeds": lambda need: ", ".join(need.exceeds),
     }
-    if day and choice.is_on_ladder and (most_j := max(days_j.values())):
+    if day and (most_j := max(days_j.values())):
         columns["energy"] = lambda need: bar(days_j[need.precision], most_j, day["limit_j"])
     table = Table(*columns)
     for need in needs:

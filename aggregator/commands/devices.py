@@ -203,7 +203,7 @@ def _details(device: Json, choice: DeviceChoice) -> list[RenderableType]:
         detailed_table(device.get("day"), choice, accuracies, named),
         *map(shown, (*credited(choice, named), *objections)),
         *map(shown, described(DeviceInfo.view(device["birth"]), device["precision"])),
-        shown(accuracy_basis(choice)),
+        shown(accuracy_basis(choice) + (" In the bars, │ is the budget." if device.get("day") else "")),
     ]
 
 

@@ -9,7 +9,7 @@ With x_gc = 1 where group g takes its choice c,
 This is the multiple-choice knapsack of P. Sinha, A. Zoltners, "The Multiple-Choice Knapsack Problem", Operations
 Research 27(3), 1979, with several knapsacks. Groups are devices in `rungs.choice`, layers in `bits.layers`.
 
-HiGHS solves it (Q. Huangfu, J. Hall, "Parallelizing the dual revised simplex method", Mathematical Programming
+The solver is HiGHS (Q. Huangfu, J. Hall, "Parallelizing the dual revised simplex method", Mathematical Programming
 Computation 10, 2018). The full program (`whole`) exceeds `TIME_LIMIT_S` at about 5,000 groups, so we solve only a core,
 as in D. Pisinger, "A minimal algorithm for the multiple-choice knapsack problem", EJOR 83(2), 1995. The linear
 relaxation gives a price for each limit and an upper bound. A choice's regret is how far it falls short of its group's

@@ -121,7 +121,7 @@ class FedAq:
     """Chooses uplink and downlink bits jointly, to minimize the error over all rounds.
 
     The quantization noise of updates is independent and averages out over n devices, while all devices share the noise
-    of the broadcast weights. With ranges R, `whole_bits` solves
+    of the broadcast weights. With ranges R, `whole_bits` finds the solution of
 
         minimize Σ_t  c_u·R_u,t² / (n·(2^b_u,t − 1)²)  +  c_d·R_d,t² / (2^b_d,t − 1)²      within the budget
 

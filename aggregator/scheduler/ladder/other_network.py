@@ -14,7 +14,6 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.pretrained.layout import layout_spec
 from bitfleet.aggregator.planner import budgets, capabilities
-from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.planner.records import Alternative
 from bitfleet.aggregator.planner.rungs import advice
 from bitfleet.aggregator.planner.rungs.options import memory_bytes
@@ -108,7 +107,7 @@ def _highest_fit(job: Job, other: PretrainedNetwork, row: Device) -> _Fit | None
     limits = Limits.from_names(row.choice.limits or {})
     cost_of = partial(_cost, row.info.processor, row.info.kernels)
     now = cost_of(job.architecture, row.precision)
-    for rung in [str(TOP)] if job.helpers else _untrained_rungs(other):
+    for rung in _untrained_rungs(job, other):
         cost = cost_of(layout_spec(other.imported), rung)
         time_share = cost.time_ms / now.time_ms
         needs = {
@@ -130,8 +129,9 @@ def _covers_upkeep(row: Device, network_j: float) -> bool:
     return smallest_budget_j(budgets.expected_waiting_j(row), network_j + budgets.frames_j(row)) <= budget_j
 
 
-def _untrained_rungs(network: PretrainedNetwork) -> list[str]:
-    return [name for name in network.rungs if not needs_training(parse_rung(name))]
+def _untrained_rungs(job: Job, network: PretrainedNetwork) -> list[str]:
+    rungs = {name: parse_rung(name) for name in network.rungs}
+    return [name for name, rung in rungs.items() if not (needs_training(rung) or job.strategy.why_no_rung(rung))]
 
 
 @lru_cache(maxsize=256)
