@@ -5,13 +5,15 @@ newest state is also a blob, so a device that has no earlier state can download 
 """
 
 import logging
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 
 from sqlalchemy import select
 
+from bitfleet.aggregator import draft
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.downlink import next_step, offered_steps
-from bitfleet.aggregator.merge.global_model import GlobalModel, base_payload
+from bitfleet.aggregator.merge.global_model import base_payload
 from bitfleet.aggregator.planner.bits.policy import Downlink
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.store import JobSession
@@ -47,7 +49,7 @@ def make(
     context: JobContext,
     number: int,
     names: str,
-    master: GlobalModel,
+    master: str,
     seed: int,
     downlink: Downlink,
     *,
@@ -57,32 +59,48 @@ def make(
 ) -> BaseModel:
     """Encode the base model of round `number` for the precisions `names`. Repeated calls give the same result.
 
-    With `anew`, the model does not descend from the previous base, so a new chain of steps begins. `whole` is the
-    recipe of its first step. Later steps change only the weights of the `trained` network, if that is given.
+    `master` is the model's digest. With `anew`, it does not descend from the previous base, so a new chain of steps
+    begins. `whole` is the recipe of its first step. Later steps change only the weights of the `trained` network, if
+    that is given.
     """
     precisions = parse_several(names)
     if not downlink.by_steps:
-        payload = base_payload(master, precisions, str(downlink.recipe), seed)
+        payload = base_payload(context.models.read(master), precisions, str(downlink.recipe), seed)
         return BaseModel(context.fleet.blobs.put(payload), len(payload))
     with context.store.reading() as session:
         newest = _newest(session, names)
         is_held = newest is not None and _was_measured(session, newest, number)
     if newest is None or not (is_held or newest.round == number):
-        before, state = _device_state(context, None if anew else newest)
-        payload, after = next_step(master, precisions, state, downlink.recipe, seed, whole, trained)
-        newest = BaseStep(
-            precision=names,
-            round=number,
-            before=before,
-            digest=context.fleet.blobs.put(payload),
-            payload_bytes=len(payload),
-            state=context.fleet.blobs.put(after),
-            state_bytes=len(after),
-        )
+        previous = None if anew else newest
+
+        def encode() -> BaseStep:
+            before, state = _device_state(context, previous)
+            model = context.models.read(master)
+            payload, after = next_step(model, precisions, state, downlink.recipe, seed, whole, trained)
+            return BaseStep(
+                precision=names,
+                round=number,
+                before=before,
+                digest=context.fleet.blobs.put(payload),
+                payload_bytes=len(payload),
+                state=context.fleet.blobs.put(after),
+                state_bytes=len(after),
+            )
+
+        inputs = master, names, previous and previous.state, downlink, whole, trained and trained.spec
+        newest = _in_own_turn(context, inputs, encode)
         with context.store.transaction() as session:
             session.add(newest)
     with context.store.reading() as session:
         return stored(session, newest, is_new=not is_held)
+
+
+def _in_own_turn(context: JobContext, inputs: Hashable, encode: Callable[[], BaseStep]) -> BaseStep:
+    """A large plan may end its turn here. The step gets no row before that, since the next turn may plan otherwise."""
+    step = draft.once((BaseStep, inputs), encode)
+    draft.end_turn_if_long(after="the base model")
+    has_files = step.digest in context.fleet.blobs and step.state in context.fleet.blobs
+    return step if has_files else encode()  # a clean-up between two turns removes them
 
 
 def stored(session: JobSession, last: BaseStep, *, is_new: bool) -> BaseModel:

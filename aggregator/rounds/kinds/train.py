@@ -95,7 +95,7 @@ class Train(WeightKind):
         sharing = Counter(profiles.values())
         work = dict[Device, Work]()
         bases = {
-            names: base_models.make(context, number, names, master, seed_of(job, number, names), coding.downlink)
+            names: base_models.make(context, number, names, base.digest, seed_of(job, number, names), coding.downlink)
             for names in sorted(sharing)
         }
 

@@ -139,7 +139,7 @@ class Tune(WeightKind):
         rows = [row for row in rows if not team.why_unable(job, row, terms.rung, centres=centres)]
         if not rows or _hanging_plugin(job):
             return {}
-        start = context.models.read(terms.start)
+        network = networks.parse(terms.architecture)
         precision = _precisions(terms)
         with context.store.reading() as session:
             turns = plan_of(session, context).allowed
@@ -150,9 +150,9 @@ class Tune(WeightKind):
         model = training_base.make(context, current, base, precision, coding.downlink)
         is_patched = model.begins_chain and job.rates == FIXED  # other rates have budgeted for one broadcast
         fields = {
-            "architecture": start.architecture,
-            "table": start.network.digest,
-            "classes": classes.names_of(context)[: start.network.classes // max(1, len(terms.rungs))],
+            "architecture": terms.architecture,
+            "table": network.digest,
+            "classes": classes.names_of(context)[: network.classes // max(1, len(terms.rungs))],
             "method": terms.method,
             "rungs": tuple(terms.rungs),
             "turns": turns,
@@ -263,7 +263,7 @@ def _coding(context: JobContext, current: Round, step: Step, place: Schedule) ->
         return choice.coding_by_budgets(job, list(steps), limited, rounds_left)
 
     coding = draft.once((_coding, step.rung, rounds_left, *steps.items()), by_budgets)
-    draft.end_turn_if_long(after="the coding")  # the last chance: next, a base model is stored for this very round
+    draft.end_turn_if_long(after="the coding")
     if not Method.parse(terms.method).centres and choice.should_send_sparse(job, step.devices):
         return choice.with_sparse_recipes(coding, job, step.rung, context.models.read(terms.start).shared)
     return coding

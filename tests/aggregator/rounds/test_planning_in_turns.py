@@ -9,13 +9,14 @@ from support.fleets.solved_fleet import SOLVED, joined, ready
 
 from bitfleet.aggregator import devices, draft, rounds
 from bitfleet.aggregator.health.maintenance import retention
+from bitfleet.aggregator.models import base_models
 from bitfleet.aggregator.rounds import eligibility
 from bitfleet.aggregator.scheduler import training_budget
 from bitfleet.aggregator.scheduler.ladder.requests import cancel_rung_request, request_rung
 from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
 from bitfleet.aggregator.scheduler.tasks import quarantine
 from bitfleet.aggregator.scheduler.trainers import has_enough_among_few
-from bitfleet.aggregator.storage.tables import Device, Round, RoundCode, Task
+from bitfleet.aggregator.storage.tables import BaseStep, Device, Round, RoundCode, Task
 from bitfleet.protocol.model.rungs import parse_rung
 from bitfleet.protocol.wire.messages import Status
 
@@ -29,7 +30,7 @@ def ladder(open_fleet: Opener, monkeypatch: pytest.MonkeyPatch) -> Ladder:
     """Its first turn of planning a training is over."""
     monkeypatch.setattr(devices, "PORTION", 2)
     monkeypatch.setattr(draft, "LONG_S", 0.0)
-    made = Ladder.of(open_fleet, {"W8A8": (100,)}, "", precisions=(parse_rung("W8A8"),))
+    made = Ladder.of(open_fleet, {"W8A8": (100,)}, "", precisions=(parse_rung("W8A8"),), downlink="delta:eden:4")
     for name in NAMES:
         made.join_on_budget(name, 1e6, energy_mj={"W8A8": 100.0})
     made.rest()
@@ -95,6 +96,23 @@ def test_a_clean_up_between_two_turns_does_not_cost_the_round_its_start(ladder: 
         retention.remove_old(fleet.shared)
         assert rounds.advance(fleet.context)
     assert fleet.rows(Round)[-1].terms["start"] in fleet.shared.blobs
+    assert all(
+        task.base in fleet.shared.blobs for task in fleet.rows(Task) if task.round == fleet.rows(Round)[-1].number
+    )
+
+
+def test_the_base_model_is_encoded_once_and_stored_only_with_its_round(
+    ladder: Ladder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fleet = ladder.fleet
+    encode = Mock(wraps=base_models.next_step)
+    monkeypatch.setattr(base_models, "next_step", encode)
+    while not encode.called:
+        assert rounds.advance(fleet.context)
+    assert not fleet.rows(BaseStep)
+    assert not trainers(ladder)
+    assert rounds.advance(fleet.context)
+    assert (encode.call_count, len(fleet.rows(BaseStep)), trainers(ladder)) == (1, 1, NAMES)
 
 
 def test_an_old_decision_is_made_again(ladder: Ladder) -> None:

@@ -37,8 +37,15 @@ def make(context: JobContext, current: Round, base: Model, names: str, downlink:
         sent_in is not None and trained_in is not None and terms_of(sent_in).start == terms_of(trained_in).start
     )
     seed = seed_of(context.job, current.number, names)
-    model = context.models.read(terms.start)
     trained = networks.parse(terms.update_architecture)
     return base_models.make(
-        context, current.number, names, model, seed, downlink, anew=not has_same_start, whole=FIRST, trained=trained
+        context,
+        current.number,
+        names,
+        terms.start,
+        seed,
+        downlink,
+        anew=not has_same_start,
+        whole=FIRST,
+        trained=trained,
     )
