@@ -1,1 +1,1 @@
-"""Choose the bits of a round's updates and steps. `choice` is the entry; `layers` only serves `bitfleet plan`."""
+"""Choose the bits of a round's updates and steps, in `choice`. `layers` only serves `bitfleet service plan`."""
