@@ -63,6 +63,9 @@ LATER_COLUMNS = (
     "devices.wants",
     "devices.samples",
     "devices.source",
+    "devices.has_own_budget",
+    "devices.keeps_budget",
+    "devices.knows_rungs",
 )
 LATER_INDEXES = (
     "updates_device_received_at",
@@ -89,6 +92,7 @@ LATER_INDEXES = (
     "devices_wants",
     "devices_energy",
     "devices_pictures",
+    "devices_budgets",
 )
 
 
