@@ -52,7 +52,7 @@ def test_a_fleet_continues_from_its_backup(trained: Fleet, archive: Path, tmp_pa
     assert (restored / "server-key").stat().st_mode & 0o777 == 0o600
     trained.context.store.close()
     trained.folder = restored
-    trained.context = trained._open()
+    trained._open()
     assert (trained.version(), trained.model().to_bytes()) == (1, before)
     for device in trained.devices.values():
         device.connect()
@@ -65,7 +65,7 @@ def test_devices_accept_a_restored_aggregator(archive: Path, trained: Fleet, tmp
     restore(archive, tmp_path / "restored", nobody)
     trained.context.store.close()
     trained.folder = tmp_path / "restored"
-    trained.context = trained._open()
+    trained._open()
     with trained.context.store.reading() as session:
         assert abs(int(session.get_one(KeyValue, BOOT).value) - time.time()) < 60
 
