@@ -91,16 +91,17 @@ def predicted_idle_day(processor: str) -> Day:
 
 
 def fitting_rungs(limits: Limits, days: Mapping[str, Day], latencies_ms: Mapping[str, float]) -> list[str]:
-    """Select the rungs whose whole day fits, as in a fleet. If there is none, select those whose network fits.
+    """Select the rungs whose whole day fits or, if there is none, the cheapest, as a fleet does.
 
-    A model file can run without an agent, and be given pictures that need no reading.
+    The result is empty if not even a network alone fits.
     """
 
     def within(joules: Mapping[str, float]) -> list[str]:
         return [name for name in days if not limits.broken({ENERGY: joules[name], LATENCY: latencies_ms[name]})]
 
     whole_days = within({name: day.total_j for name, day in days.items()})
-    return whole_days or within({name: day.network.joules for name, day in days.items()})
+    networks = within({name: day.network.joules for name, day in days.items()})
+    return whole_days or sorted(networks, key=lambda name: days[name].total_j)[:1]
 
 
 def describe_excess(day: Day, budget_j: float) -> str:
@@ -108,4 +109,4 @@ def describe_excess(day: Day, budget_j: float) -> str:
     if day.total_j <= budget_j:
         return ""
     rest_j = day.total_j - day.network.joules
-    return f"the budget covers only the network: in a fleet, the idle agent and reading would add {rest_j:,.0f} J a day"
+    return f"the budget covers only the network: the idle agent and reading would add {rest_j:,.0f} J a day"

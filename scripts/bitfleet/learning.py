@@ -77,7 +77,7 @@ def learn(
             the limits. After Ctrl-C, it returns the best so far.
         minutes: the longest time for that search; 15 by default.
         budget: joules per day for `inferences` pictures, with their reading and a fleet's idle agent. The most accurate
-            rung that fits is chosen. If none does, the budget applies to the network alone, with a warning.
+            rung that fits is chosen. If none does, the cheapest is, with a warning.
         inferences: pictures per day.
         max_ms: the network's longest time for one picture.
         board: choose by the predicted costs on this board, such as "pi4", instead of those on this machine.

@@ -1,6 +1,7 @@
 """Given the same timings and limits, every command finds the same cost and the same verdict."""
 
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -150,12 +151,19 @@ def test_a_budget_gives_the_same_days_and_rungs_in_a_fleet_in_export_and_in_lear
         assert order.cost(name, RESNET, reading).day.total_j == pytest.approx(day.total_j)
 
 
-def test_a_budget_below_any_whole_day_limits_the_network_with_a_warning() -> None:
+def test_a_budget_below_any_whole_day_gives_the_cheapest_rung_with_a_warning() -> None:
     order = Order(board="pi4", budget="40")
-    (best, *_) = exported(order, RUNGS)
-    cost = order.cost(best, RESNET)
-    assert cost.j_per_day <= 40 < cost.day.total_j
-    assert order.warnings(cost)[0].startswith("the budget covers only the network")
+    costs = {name: order.cost(name, RESNET) for name in RUNGS}
+    cheapest = min(RUNGS, key=lambda name: costs[name].j_per_day)
+    assert exported(order, RUNGS) == [cheapest]
+    assert costs[cheapest].j_per_day <= 40 < costs[cheapest].day.total_j
+    assert order.warnings(costs[cheapest])[0].startswith("the budget covers only the network")
+
+
+def test_a_larger_budget_never_takes_a_rung_away() -> None:
+    fitting = [set(exported(Order(board="pi4", budget=str(joules)), RUNGS)) for joules in range(1, 800, 7)]
+    assert all(smaller <= larger for smaller, larger in pairwise(fitting))
+    assert fitting[-1] == set(RUNGS)
 
 
 @pytest.mark.parametrize(("of_energy", "of_time", "fits"), [(1.01, 1.01, True), (0.99, 2, False), (2, 0.99, False)])

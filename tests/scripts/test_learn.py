@@ -292,9 +292,8 @@ def test_timings_are_cached_unless_disturbed_or_a_limit_depends_on_them(home: Pa
 
 @pytest.mark.scenario
 @pytest.mark.usefixtures("steady")
-@pytest.mark.parametrize("limit", [{"max_ms": 28}, {"budget": 28, "inferences": 100}])
-def test_a_limit_picks_a_lower_rung(home: Path, limit) -> None:
-    model = bitfleet.learn(home / "pictures", start=home / "small", **limit)  # a limit ignores cached timings
+def test_a_limit_picks_a_lower_rung(home: Path) -> None:
+    model = bitfleet.learn(home / "pictures", start=home / "small", max_ms=28)  # a limit ignores cached timings
     assert (model.precision, model.pixels) == ("W8A8", 24)
     assert "Cross-validated on 78 pictures" in model.accuracy.summary
 
@@ -306,6 +305,14 @@ def test_a_budget_also_pays_for_the_idle_agent_of_a_fleet(home: Path, caplog) ->
     model = bitfleet.learn(home / "pictures", start=home / "small", budget=budget_j, inferences=100)
     assert (model.precision, model.pixels) == ("W8A8", 24)
     assert "covers only the network" not in caplog.text
+
+
+@pytest.mark.scenario
+@pytest.mark.usefixtures("steady")
+def test_a_budget_below_the_idle_agents_gives_the_cheapest_rung(home: Path, caplog) -> None:
+    model = bitfleet.learn(home / "pictures", start=home / "small", budget=28, inferences=100)
+    assert (model.precision, model.pixels) == ("W1A4", 16)
+    assert "covers only the network" in caplog.text
 
 
 @pytest.mark.scenario

@@ -126,17 +126,19 @@ def attempt(fleet: Aggregator, folder: Path, request: Request, steps: Steps) -> 
         rungs = measured(fleet.context, request.data, classes, steps.begin, refresh=has_limit, after_pause=after_pause)
     rungs = with_reading(rungs, network, request.files, request.board)
     fitting = within_limits(rungs, birth, request.board)
-    if birth.budget_j_per_day:
+    wanted = request.rung
+    if birth.budget_j_per_day and not wanted:
         day = days_of(rungs, birth, request.board)[fitting[0]]
         if excess := describe_excess(day, birth.budget_j_per_day):
             steps.warn(excess)
+            wanted = fitting[0]
         else:
             birth = _with_whole_day(birth, rungs, day.waiting_j)
     birth = replace(birth, costs=tuple(_cost(name, each.cost) for name, each in rungs.items()))
     device = RememberingDevice(fleet, request.data, folder, birth, steps.on_event)
     maker = RungMaker(fleet, device, steps, request.splits, TaskCosts(has_test_pictures=request.splits is not None))
-    if request.rung:
-        return Attempt(maker, rungs, maker.insist_on(request.rung))
+    if wanted:
+        return Attempt(maker, rungs, maker.insist_on(wanted))
     if request.most_pixels:
         highest = next((name for name in fitting if rungs[name].pixels <= request.most_pixels), fitting[0])
         return Attempt(maker, rungs, maker.insist_on(highest))

@@ -192,7 +192,7 @@ def test_limits_select_by_the_predicted_cost() -> None:
     assert cost is not None
     assert Order(board="pi4", max_ms=cost.latency_ms).select(RUNGS, resnet) == RUNGS[2:]
     day_j = cost.day.waiting_j + 2.01 * cost.j_per_day
-    for budget in (str(day_j), f"{24 * 2.7 + day_j / 3600}Wh", str(2.01 * cost.j_per_day)):
+    for budget in (str(day_j), f"{24 * 2.7 + day_j / 3600}Wh"):
         assert Order(board="pi4", budget=budget, inferences=2000).select(RUNGS, resnet) == RUNGS[2:]
     assert str(Order(board="pi4").cost("W8A8", resnet)).startswith("112 to 158 ms per inference, and 104 to 146 J")
     assert Order(precision="w4a4").select(RUNGS, resnet) == RUNGS[2:4]
