@@ -13,11 +13,11 @@ from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 CEILINGS: Final = {
-    "aggregator": 48_300,
+    "aggregator": 48_950,
     "edge": 30_700,
     "export": 6_000,
-    "protocol": 10_250,
-    "scripts/bitfleet": 18_750,
+    "protocol": 10_300,
+    "scripts/bitfleet": 18_800,
     "scripts/lib": 20_900,
 }
 _NOT_CODE: Final = frozenset(
