@@ -19,7 +19,9 @@ LONG_S: Final = 0.25
 VALID_S: Final = 5.0
 """How long answers are kept. A new budget or request in that time counts as if it had come just after the plan."""
 MOST_TURNS: Final = 8
-"""A plan whose answers keep expiring then keeps them until it is finished."""
+"""A plan whose answers keep expiring then keeps them for `LONGEST_S`, so that it can finish."""
+LONGEST_S: Final = 120.0
+"""Far longer than any plan takes, unless an export or missing files have interrupted it."""
 
 
 class NextTurn(Exception):
@@ -45,7 +47,8 @@ _CURRENT: Final = ContextVar[Draft | None]("draft", default=None)
 @contextmanager
 def working_on(draft: Draft, now_s: float, used_s: float = 0.0) -> Iterator[None]:
     """Outside this block, nothing is remembered, and no turn ends early. `used_s` of the turn are already over."""
-    if draft.turns < MOST_TURNS and not 0 <= now_s - draft.began_s < VALID_S:
+    valid_s = VALID_S if draft.turns < MOST_TURNS else LONGEST_S
+    if not 0 <= now_s - draft.began_s < valid_s:
         draft.began_s = now_s
         draft.answers.clear()
         draft.passed.clear()

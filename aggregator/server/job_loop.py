@@ -46,6 +46,8 @@ class _Backoff:
     pause_s: float = 0.0
     until: float = 0.0
     looking_paid_s: float = 0.0
+    planning_s: float = 0.0
+    """What the earlier turns of an unfinished plan have taken. They count if it finds nothing to do."""
 
     def fail(self) -> None:
         """Double the pause."""
@@ -144,8 +146,11 @@ class JobLoop:
         self._end_outdated_idling()
         self._tables.take_read()
         taken = step(context, until_s)
+        backoff = self._backoff[context.name]
+        took_s = backoff.planning_s + taken.rounds_s
+        backoff.planning_s = took_s if taken.has_moved and context.draft else 0.0
         if not taken.has_moved:
-            self._backoff[context.name].rest(taken.rounds_s)
+            backoff.rest(took_s)
             rest_s = _until_next([context.deadlines.left_s, context.paced_until - self._fleet.clock()])
             self._idle[context.name] = _Idle(self._tables.take_read(), time.monotonic() + rest_s)
         return taken.has_moved

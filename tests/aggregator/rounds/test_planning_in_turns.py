@@ -1,5 +1,6 @@
 """A large round is planned in several turns. Here, three devices are many."""
 
+from threading import Event
 from unittest.mock import Mock
 
 import pytest
@@ -16,6 +17,8 @@ from bitfleet.aggregator.scheduler.ladder.requests import cancel_rung_request, r
 from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
 from bitfleet.aggregator.scheduler.tasks import quarantine
 from bitfleet.aggregator.scheduler.trainers import has_enough_among_few
+from bitfleet.aggregator.server import job_loop
+from bitfleet.aggregator.server.stepping import Step
 from bitfleet.aggregator.storage.tables import BaseStep, Device, Round, RoundCode, Task
 from bitfleet.protocol.model.rungs import parse_rung
 from bitfleet.protocol.wire.messages import Status
@@ -144,6 +147,24 @@ def test_a_few_devices_show_that_an_ample_limit_allows_a_round(
     context = ladder.fleet.context
     with context.store.reading() as session:
         assert has_enough_among_few(eligibility.fleet_view(session, context, 99), "W8A8") is is_known
+
+
+def test_a_plan_that_was_interrupted_for_long_asks_again() -> None:
+    plan = draft.Draft(1, may_take_turns=True, turns=draft.MOST_TURNS)
+    answers = []
+    for now_s in (0.0, 2 * draft.VALID_S, draft.LONGEST_S):
+        with draft.working_on(plan, now_s):
+            answers.append(draft.once("time", Mock(return_value=now_s)))
+    assert answers == [0.0, 0.0, draft.LONGEST_S]
+
+
+def test_all_turns_of_a_plan_that_finds_nothing_count_as_looking(fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    fleet.context.draft = draft.Draft(1, may_take_turns=True)
+    steps = [Step(has_moved=True, rounds_s=0.25), Step(has_moved=True, rounds_s=0.5), Step(False, rounds_s=0.125)]
+    monkeypatch.setattr(job_loop, "step", Mock(side_effect=steps))
+    monkeypatch.setattr(job_loop._Backoff, "rest", rest := Mock())
+    job_loop.JobLoop(fleet.shared, Mock(), Mock(stopping=Event())).advance_due_jobs()
+    rest.assert_called_once_with(0.875)
 
 
 def test_a_large_round_of_sums_looks_for_its_senders_once_and_drops_those_that_leave(
