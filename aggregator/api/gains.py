@@ -53,6 +53,8 @@ class GainView(BaseModel):
 
 def of_fleet(session: JobSession, context: JobContext) -> GainView | None:
     """None if no device has any figure, or the job trains from scratch."""
+    if not context.job.rungs:  # a device that has come from a pretrained job may still report its figures
+        return None
     if found := gains.in_fleet(session, context):
         return _view(found)
     return _masked() if _has_masks(context) else None

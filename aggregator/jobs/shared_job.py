@@ -2,11 +2,14 @@
 
 from collections.abc import Mapping
 from dataclasses import fields
-from typing import Any
+from typing import Any, Final
 
 from bitfleet.aggregator.jobs.job import DEVICES, Job
 from bitfleet.aggregator.merge.robust import Merging
 from bitfleet.aggregator.planner.bits.rates import FIXED
+
+LEFT_TO_ROOT: Final[Mapping[str, Any]] = {"gate_points": 0.0, "min_devices": 1, "hours": "", "unlabelled_pictures": 0}
+"""The settings that only the root acts on, with the values that turn them off at a leaf."""
 
 
 def to_plain(job: Job) -> dict[str, Any]:
@@ -17,14 +20,12 @@ def to_plain(job: Job) -> dict[str, Any]:
 def from_plain(settings: Mapping[str, Any]) -> Job:
     """Build the job that a leaf runs.
 
-    The root alone checks the device count and the hours, evaluates versions, and has unlabelled pictures labelled.
-
     Raises:
         ValueError, RemoteProtocolError: the settings come from an incompatible version.
     """
     known = {item.name for item in fields(Job)}
     given: dict[str, Any] = {name: value for name, value in settings.items() if name in known}
-    return Job(**{**given, "gate_points": 0.0, "min_devices": 1, "hours": "", "unlabelled_pictures": 0})
+    return Job(**{**given, **LEFT_TO_ROOT})
 
 
 def objection(job: Job) -> str:

@@ -32,7 +32,7 @@ class StoredJob:
 
     Attributes:
         version, digest: identify the newest model.
-        defaults: the job's initial defaults (`settings.defaults`); empty until an older schema is upgraded.
+        defaults: the job's initial defaults (`jobs.defaults`); empty until an older schema is upgraded.
         last_settings: those of the last start, as text.
         groups: those of a job that an operator has added (`aggregator.api.added_jobs`); otherwise empty.
         move: the network that it is moving to, if any.

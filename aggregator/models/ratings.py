@@ -6,7 +6,7 @@ rollback, when an operator accepts a drop, and when devices begin to hold back w
 """
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from sqlalchemy import Subquery, func, literal, select
@@ -169,13 +169,13 @@ def save_reports(session: JobSession, context: JobContext, *, is_whole_fleet: bo
             stored_accuracy.store_validated(model, found.validated)
 
 
-def record_settings(context: JobContext) -> None:
+def record_settings(context: JobContext, ignored: Collection[str] = ()) -> None:
     """At startup, record changed settings, which may explain a later drop. New held-out pictures reset the baseline."""
     settings = shared_job.to_plain(context.job) | {"holdout": context.hold_out.fingerprint if context.hold_out else ""}
     now = {key: str(value) for key, value in settings.items()}
     with context.store.transaction() as session:
         stored = entries.LAST_SETTINGS.get(session)
-        before = stored or {}
+        before = {key: value for key, value in (stored or {}).items() if key not in ignored}
         changed = {
             key: f"{before[key] or 'none'} → {new or 'none'}" for key, new in now.items() if before.get(key, new) != new
         }

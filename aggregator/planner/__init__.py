@@ -1,4 +1,4 @@
-"""Every decision of the aggregator, as pure functions of a snapshot: no database, settings, files or clock.
+"""The decisions of the aggregator, as pure functions of a snapshot: no database, settings, files or clock.
 
     what                      where                       entry
     the next work             `next_work`                 `next_action`, from a `snapshot.Snapshot`

@@ -94,7 +94,7 @@ class Planned(InOrder):
 
 
 class FollowRoot(InOrder):
-    """A leaf decides nothing: `aggregator.rounds.leaf` opens its root's rounds, and adopts the root's versions."""
+    """A leaf chooses no work: `aggregator.rounds.leaf` opens its root's rounds, and adopts the root's versions."""
 
     extends_rounds = False
 

@@ -68,7 +68,7 @@ def _follow_new_scores(context: JobContext) -> None:
 
 
 def prepare_masked_move(view: FleetView) -> Due | None:
-    """Make the candidate of the next network for a job with masked sums, which has no policy."""
+    """Make the candidate of the next network for a job with masked sums, which has no planner."""
     move = view.context.move
     if move is None or next_network.candidate(view.session):
         return None

@@ -11,7 +11,7 @@ from typing import Any
 from bitfleet.aggregator.config import Config, ConfigError, SecondaryJob
 from bitfleet.aggregator.context import Clock, FleetContext, HoldOut, JobContext, ignore
 from bitfleet.aggregator.health.maintenance import conversion
-from bitfleet.aggregator.jobs import defaults
+from bitfleet.aggregator.jobs import defaults, shared_job
 from bitfleet.aggregator.jobs.plugin_settings import missing_plugins
 from bitfleet.aggregator.members import joining, placing
 from bitfleet.aggregator.models import classes, initial_model, ratings
@@ -82,7 +82,7 @@ def assemble_fleet(
             context = JobContext(fleet, settings.job, name, hold_outs.get(name), settings.start)
             if not config.root:  # a leaf has no settings to correct
                 _require_new_plugins(context)
-            _prepare(context, inherits_classes=inherits_classes)
+            _prepare(context, inherits_classes=inherits_classes, is_leaf=bool(config.root))
         placing.place_all(fleet)
         on_failure.pop_all()
     return fleet
@@ -131,14 +131,14 @@ def _require_new_plugins(context: JobContext) -> None:
             raise ConfigError(f"job {context.name}: {plugins.why_missing(kind, name)}")
 
 
-def _prepare(context: JobContext, *, inherits_classes: bool) -> None:
+def _prepare(context: JobContext, *, inherits_classes: bool, is_leaf: bool) -> None:
     conversion.finish_migration(context)
     with suppress(BlobError):  # `repair` replaces the file
         new_features.move_if_asked(context)
     initial_model.prepare(context, context.start)
     inherited.begin(context, with_classes=inherits_classes)
     classes.adopt_setting(context)
-    ratings.record_settings(context)
+    ratings.record_settings(context, ignored=shared_job.LEFT_TO_ROOT if is_leaf else ())
     with context.store.reading() as session:
         for key in kinds.unread(context.job, defaults.noted(session, context.name)):
             log.warning(

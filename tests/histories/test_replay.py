@@ -11,7 +11,7 @@ from support.servers.programs import needs
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(900)]
 PLANTED = {
-    "pretrained": "patch('bitfleet.aggregator.rounds.kinds.tune.RATE', 0.151)",
+    "pretrained": "patch('bitfleet.aggregator.planner.runs.RATE', 0.151)",
     "masked": "patch('bitfleet.protocol.classifier.ridge.RIDGE', 0.11)",
     "from-scratch": "patch('bitfleet.aggregator.rounds.kinds.train._learning_rate', return_value=0.09)",
     "private": "patch('bitfleet.aggregator.jobs.privacy.accountant.step_for', return_value=0.31)",

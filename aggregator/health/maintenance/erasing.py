@@ -1,4 +1,4 @@
-"""Erase what was fine-tuned on pictures that were deleted, and have not returned (`ladder._kept_backbones`).
+"""Erase what was fine-tuned on pictures that were deleted, and have not returned (`scheduler.ladder.kept_backbones`).
 
 Its rounds are withdrawn, as by a reset. Its files are deleted, however many old versions the settings keep.
 """

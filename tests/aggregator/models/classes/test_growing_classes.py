@@ -74,7 +74,8 @@ def named_in_models(fleet: Fleet) -> tuple[str, ...] | None:
 def excluded(fleet: Fleet) -> dict[str, str]:
     with fleet.context.store.reading() as session:
         rows = [fleet.device(name) for name in fleet.devices]
-        return {name: each.reason for name, each in eligibility._classes(session, fleet.context, 1, rows).items()}
+        found = eligibility.excluded(session, fleet.context, rows, 1)
+    return {name: each.reason for name, each in found.items() if each.code == "classes"}
 
 
 def told(device: ScriptedDevice) -> Classes:

@@ -13,7 +13,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
-from sqlalchemy import create_engine, make_url, text
+from sqlalchemy import create_engine, make_url, select, text
 from support.fleets import solved_fleet
 from support.fleets.fleet import JOB, TOPICS, Fleet
 from support.fleets.ladder_fleet import LADDER, Ladder
@@ -38,9 +38,20 @@ from bitfleet.aggregator.rounds.paths import leaves
 from bitfleet.aggregator.scheduler import decisions
 from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
 from bitfleet.aggregator.scheduler.ladder.training.history import recent
+from bitfleet.aggregator.server.assembly import assemble_fleet
 from bitfleet.aggregator.server.service import open_service
-from bitfleet.aggregator.storage import history
-from bitfleet.aggregator.storage.tables import Device, DeviceSums, Export, LeafSum, Model, Round, Token
+from bitfleet.aggregator.storage import entries, history
+from bitfleet.aggregator.storage.tables import (
+    MAIN,
+    Audit,
+    Device,
+    DeviceSums,
+    Export,
+    LeafSum,
+    Model,
+    Round,
+    Token,
+)
 from bitfleet.aggregator.transport.leaves import client, peers, registry
 from bitfleet.aggregator.transport.leaves.exchange import Exchange, ExchangeError
 from bitfleet.aggregator.transport.leaves.messages import JobState, LeafReport, RootRound, RoundTerms, SumNote
@@ -541,6 +552,18 @@ def test_a_device_joins_at_a_leaf_and_does_not_return_after_it_was_revoked(tree)
     grown.sides[ROOT].invite("a", leaf.secret, leaf.group)
     with pytest.raises(CommandRefused, match="revoked"):
         joined(north, leaf.secret)
+
+
+def test_a_leaf_reports_no_change_in_a_setting_that_only_its_root_acts_on(tree, tmp_path):
+    grown = tree("north")
+    grown.until(lambda: grown.sides[ROOT].is_ready)
+    given = {"fleet": TOPICS.fleet, "root": grown.url, "leaf": "west", "state_dir": tmp_path / "west"}
+    settings = load(environment={}, overrides=given)
+    with closing(assemble_fleet(settings).store) as store, store.of(MAIN).transaction() as session:
+        entries.LAST_SETTINGS.put(session, entries.LAST_SETTINGS.get(session) | {"hours": "22:00-06:00", "seed": "7"})
+    with closing(assemble_fleet(settings).store) as store, store.reading() as session:
+        (entry,) = session.scalars(select(Audit))
+    assert list(entry.detail) == ["seed"]
 
 
 def test_a_leaf_that_has_run_before_starts_during_a_database_outage(tree, tmp_path):
