@@ -23,7 +23,7 @@ from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models import classes, versions
 from bitfleet.aggregator.models.classes import Proposal, change_class, known, name_classes, settle
 from bitfleet.aggregator.models.classes.growing import GrowingList, begun
-from bitfleet.aggregator.rounds import eligibility
+from bitfleet.aggregator.rounds import eligibility, schedulers
 from bitfleet.aggregator.server import leaf_report
 from bitfleet.aggregator.storage.tables import Audit, Device, DeviceSums, Outgoing, Round, RoundState
 from bitfleet.aggregator.transport.leaves.client import RootClient
@@ -49,7 +49,7 @@ def joined(fleet: Fleet, folders: dict[str, tuple[str, ...]], **birth: Any) -> N
         (device,) = fleet.join(name)
         device.birth = {"classes": names, "class_source": "folders"} | birth
         device.connect()
-    settle(fleet.context)
+    schedulers.of(fleet.context).prepare(fleet.context)
     fleet.deliver()
 
 
@@ -72,10 +72,11 @@ def named_in_models(fleet: Fleet) -> tuple[str, ...] | None:
 
 
 def excluded(fleet: Fleet) -> dict[str, str]:
+    rows = {name: fleet.device(name) for name in fleet.devices}
     with fleet.context.store.reading() as session:
-        rows = [fleet.device(name) for name in fleet.devices]
-        found = eligibility.excluded(session, fleet.context, rows, 1)
-    return {name: each.reason for name, each in found.items() if each.code == "classes"}
+        given = eligibility._Circumstances(session, fleet.context, fleet.context.job, 1, fleet.clock.wall(), rows)
+        found = given.without_classes([name for name, row in rows.items() if row.info_or_blank.class_source])
+    return {name: each.reason for name, each in found.items()}
 
 
 def told(device: ScriptedDevice) -> Classes:
