@@ -4,7 +4,7 @@ Queries are narrow, since a fleet may be large. The slow ones about trainers wai
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
 from math import ceil, inf
@@ -13,7 +13,7 @@ from typing import Final
 
 from sqlalchemy import func, select
 
-from bitfleet.aggregator import devices
+from bitfleet.aggregator import devices, draft
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.models import backbone, classes, quantizing, versions
 from bitfleet.aggregator.planner import capabilities, runs
@@ -71,6 +71,7 @@ _INSTALLING_S: Final = wanted_sums.PACE_S
 
 RATED_VERSIONS: Final = 3
 """Accuracy is averaged over this many versions. A single one is noisy, and older ones are less well trained."""
+_RUNG_STATES: Final = "the states of the rungs"
 
 
 def read_work(view: FleetView, *, trains: bool = True) -> Snapshot:
@@ -81,11 +82,10 @@ def read_work(view: FleetView, *, trains: bool = True) -> Snapshot:
     top = released[TOP_RUNG]
     candidates = {row.rung: row for row in versions.candidates(session)}
     wanted = ladder.in_demand(session, context) if top.held_out else []
-    lower = [rung for rung in wanted if rung != TOP_RUNG]
     carriers = filter(carries_labels, [*released.values(), *candidates.values()])
     known = classes.known(session)
     found = Snapshot(
-        rungs=[_rung(view, rung, released, candidates, is_wanted=rung in wanted) for rung in (*lower, TOP_RUNG)],
+        rungs=_rungs(view, released, candidates, wanted),
         find_trainers=cache(partial(trainers.count_trainers, view)),
         pictures=top.fleet_pictures,
         classes=len(known.classes) if known else 0,
@@ -107,6 +107,26 @@ def read_work(view: FleetView, *, trains: bool = True) -> Snapshot:
         failures=_failures(view),
         held_s=paused_training.held_s(context, paused_training.newest(session)),
     )
+
+
+def _rungs(
+    view: FleetView, released: Mapping[str, Model], candidates: Mapping[str, Model], wanted: Sequence[str]
+) -> list[RungState]:
+    """Each rung compares the sums of all devices, so a large plan may end its turn between two of them."""
+    known = draft.once(_RUNG_STATES, dict[Hashable, RungState])
+    numbers = tuple(row.version for row in (*released.values(), *candidates.values()))
+    found = []
+    for rung in (*(name for name in wanted if name != TOP_RUNG), TOP_RUNG):
+        if (rung, numbers) not in known:
+            draft.end_turn_if_long(after=("the rungs before", rung))
+            known[rung, numbers] = _rung(view, rung, released, candidates, is_wanted=rung in wanted)
+        found.append(known[rung, numbers])
+    return found
+
+
+def forget_work() -> None:
+    """Make `read_work` read the rungs again, although an earlier turn of this plan has done so."""
+    draft.forget(_RUNG_STATES)
 
 
 def _rung(

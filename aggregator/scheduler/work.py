@@ -81,7 +81,10 @@ def prepare_masked_move(view: FleetView) -> Due | None:
 def due(view: FleetView) -> Due | None:
     standing = _Standing.of(view.session)
     found = _due_for(view, standing)
-    return _due_for(view, standing) if _lacks_devices(view, found) and draft.forget(standing) else found
+    if _lacks_devices(view, found) and draft.forget(standing):
+        snapshot.forget_work()
+        return _due_for(view, standing)
+    return found
 
 
 def _due_for(view: FleetView, standing: _Standing) -> Due | None:

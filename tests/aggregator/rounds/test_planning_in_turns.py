@@ -12,7 +12,7 @@ from bitfleet.aggregator import devices, draft, rounds
 from bitfleet.aggregator.health.maintenance import retention
 from bitfleet.aggregator.models import base_models
 from bitfleet.aggregator.rounds import eligibility
-from bitfleet.aggregator.scheduler import training_budget
+from bitfleet.aggregator.scheduler import snapshot, training_budget
 from bitfleet.aggregator.scheduler.ladder.requests import cancel_rung_request, request_rung
 from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
 from bitfleet.aggregator.scheduler.tasks import quarantine
@@ -147,6 +147,19 @@ def test_a_few_devices_show_that_an_ample_limit_allows_a_round(
     context = ladder.fleet.context
     with context.store.reading() as session:
         assert has_enough_among_few(eligibility.fleet_view(session, context, 99), "W8A8") is is_known
+
+
+def test_a_turn_reads_one_rung_and_no_rung_is_read_twice(ladder: Ladder, monkeypatch: pytest.MonkeyPatch) -> None:
+    request_rung(ladder.fleet.context, "W4A4")
+    read = Mock(wraps=snapshot._rung)
+    monkeypatch.setattr(snapshot, "_rung", read)
+    for _ in range(10):
+        before = read.call_count
+        rounds.advance(ladder.fleet.context)
+        assert read.call_count - before <= 1
+        if ladder.fleet.context.draft is None:
+            break
+    assert [call.args[1] for call in read.call_args_list] == ["W4A4", "W8A8"]
 
 
 def test_a_plan_that_was_interrupted_for_long_asks_again() -> None:
