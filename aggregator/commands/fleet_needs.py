@@ -55,9 +55,11 @@ TELEMETRY: Final = Cost("to store a telemetry message", 0.426, "ms", "telemetry.
 AGGREGATOR: Final = Cost("memory of an aggregator", 245.0, "MB", "service.rss")
 DEVICE: Final = Cost("additional memory per device", 53.3, "kB", "service.rss_per_device")
 COSTS: Final = (MEMBER, INGEST, MERGE, TELEMETRY, AGGREGATOR, DEVICE)
-VERSION: Final = Cost("CPU time to make and offer a version", 6.95, "s", "default.10000.version", SOLVED_SOURCE)
-DELIVERY: Final = Cost("for each device that installs it", 14.2, "ms", "default.10000.delivery", SOLVED_SOURCE)
-PEAK: Final = Cost("memory of an aggregator with 10,000 devices", 798.0, "MB", "default.10000.rss", SOLVED_SOURCE)
+VERSION: Final = Cost("CPU time to make and offer a version", 2.26, "s", "default.10000.version", SOLVED_SOURCE)
+DELIVERY: Final = Cost("for each device that installs it", 13.0, "ms", "default.10000.delivery", SOLVED_SOURCE)
+PEAK: Final = Cost(
+    "memory of an aggregator with 10,000 devices", 502.0, "MB", "default.10000.training.rss", SOLVED_SOURCE
+)
 SOLVED_COSTS: Final = (VERSION, DELIVERY, PEAK, TELEMETRY)
 SUMS_MS: Final = 120.0
 """To receive a device's sums and check their labels. It is not recorded: that benchmark stores most sums in advance."""

@@ -13,6 +13,7 @@ from bitfleet.aggregator.commands.fleet_needs import (
     INGEST,
     MEMBER,
     MERGE,
+    PEAK,
     SOLVED_COSTS,
     TELEMETRY,
     Cost,
@@ -90,4 +91,4 @@ def test_the_default_fleet_is_planned_with_its_patches_and_its_memory() -> None:
     plan = json.loads(CliRunner().invoke(app, ["plan", "--devices", "10000", "--json"]).stdout)
     assert (plan["needs"]["aggregators"], plan["needs"]["machines"]) == (1, 1)
     assert plan["needs"]["down_bytes"] < 10_000 * 200_000
-    assert 700 < plan["needs"]["memory_mb"] < 900
+    assert plan["needs"]["memory_mb"] == PEAK.value
