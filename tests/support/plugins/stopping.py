@@ -1,4 +1,7 @@
-"""Makes `--maxfail` and `-x` stop every worker after its current test. pytest-xdist lets them finish their files."""
+"""Makes `--maxfail` and `-x` stop every worker after its current test. pytest-xdist lets them finish their files.
+
+Each failure is named as it happens, since the summary of a long run comes much later.
+"""
 
 import shutil
 import tempfile
@@ -10,15 +13,18 @@ import pytest
 class StopSignal:
     """The main process creates a file, which the workers look for."""
 
-    def __init__(self, most_failures: int) -> None:
-        self._failures_left = most_failures
+    def __init__(self, config: pytest.Config) -> None:
+        self._config = config
+        self._failures_left = config.getoption("maxfail")
         self._file = Path(tempfile.mkdtemp(prefix="bitfleet-stop-"), "stop")
 
     def pytest_configure_node(self, node) -> None:
         node.workerinput["stop_file"] = str(self._file)
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        self._failures_left -= report.failed
+        if report.failed:
+            self._failures_left -= 1
+            self._config.pluginmanager.get_plugin("terminalreporter").write_line(f"\nfailed: {report.nodeid}")
         if self._failures_left <= 0:
             self._file.touch()
 
@@ -28,7 +34,7 @@ class StopSignal:
 
 def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("maxfail") and not hasattr(config, "workerinput"):
-        config.pluginmanager.register(StopSignal(config.getoption("maxfail")))
+        config.pluginmanager.register(StopSignal(config))
 
 
 @pytest.hookimpl(tryfirst=True)
