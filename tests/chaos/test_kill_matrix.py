@@ -105,7 +105,7 @@ def test_the_aggregator_is_killed_while_a_round_is_extended_and_starved(
 def _broker_of(parent: int) -> int:
     """The process id of the aggregator's broker child."""
     found = subprocess.run(
-        ["ps", "-o", "pid=,args=", "--ppid", str(parent)], capture_output=True, text=True, check=True
+        ["ps", "-ww", "-o", "pid=,args=", "--ppid", str(parent)], capture_output=True, text=True, check=True
     )
     (line,) = [
         line

@@ -33,6 +33,12 @@ def lint(folder: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
 
 
+def plant(folder: Path, imports) -> None:
+    for importer, imported in imports:
+        with folder.joinpath(*importer.split("."), "__init__.py").open("a") as file:
+            file.write(f"import {imported}\n")
+
+
 def test_imports_point_down() -> None:
     result = lint(ROOT)
     assert result.returncode == 0, result.stdout
@@ -41,20 +47,26 @@ def test_imports_point_down() -> None:
 def test_imports_that_point_up_are_caught(tmp_path: Path) -> None:
     """The contracts themselves, on bare packages with wrong imports planted."""
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
-    layers = [f"bitfleet.{name}" for name in re.findall(r"\w+", " ".join(contracts[0]["layers"]))]
+    layers = [
+        f"{container}.{name}"
+        for each in contracts
+        for container in each.get("containers", ())
+        for name in re.findall(r"\w+", " ".join(each["layers"]))
+    ]
     named = [
         module for each in contracts for key in ("source", "forbidden") for module in each.get(f"{key}_modules", ())
     ]
-    for module in (*layers, *named):
+    allowed = [line.split(" -> ") for each in contracts for line in each.get("ignored_imports", ())]
+    for module in (*layers, *named, *(importer for importer, _ in allowed)):
         if module.startswith("bitfleet"):
             package = Path(*module.split("."))
             (tmp_path / package).mkdir(parents=True, exist_ok=True)
             for folder in (package, *package.parents[:-1]):
                 (tmp_path / folder / "__init__.py").touch()
-    assert lint(tmp_path).returncode == 0
-    for importer, imported in WRONG:
-        with tmp_path.joinpath(*importer.split("."), "__init__.py").open("a") as file:
-            file.write(f"import {imported}\n")
+    plant(tmp_path, allowed)
+    clean = lint(tmp_path)
+    assert clean.returncode == 0, clean.stdout
+    plant(tmp_path, WRONG)
     result = lint(tmp_path)
     assert result.returncode == 1
     missed = [(one, other) for one, other in WRONG if f"{one} is not allowed to import {other}:" not in result.stdout]

@@ -84,7 +84,7 @@ def routes() -> dict[str, dict[str, Any]]:
     """Return the parameters and response fields of every route, by method and path."""
     from bitfleet.aggregator.api.app import build_app  # noqa: PLC0415
 
-    alone: Any = SimpleNamespace(fleet=SimpleNamespace(leaves=None, root=None))  # only requests need more
+    alone: Any = SimpleNamespace(fleet=SimpleNamespace(peers=None))  # only requests need more
     description = build_app(alone).openapi()
     schemas = description["components"]["schemas"]
 
