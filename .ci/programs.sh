@@ -34,7 +34,7 @@ install_test_libraries() {
     for version in 1.20.0 1.21.0 1.23.0; do
         install_into "$venv/onnxruntime/$version" "onnxruntime==$version"
     done
-    # An execution provider that runs without an accelerator (tests/edge/daemon/test_providers.py).
+    # An execution provider that runs without an accelerator (tests/edge/agent/test_providers.py).
     install_into "$venv/onnxruntime/openvino" onnxruntime-openvino==1.24.1
     # Another runtime for exact files (tests/export/test_opencv.py).
     install_into "$venv/opencv" opencv-python-headless==5.1.0.95

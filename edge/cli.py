@@ -44,8 +44,8 @@ def service_command(arguments: list[str]) -> Callable[[], None] | None:
 
 def _serve(file: Path) -> None:
     with importing():
+        from bitfleet.edge.agent.service import serve
         from bitfleet.edge.commands.settings import start_of
-        from bitfleet.edge.daemon.service import serve
 
     serve(start_of(file, None, {}))
 
@@ -60,9 +60,9 @@ def _wake(file: Path) -> None:
 
 def _show_problem(error: Exception) -> int:
     """Show on the board that the user has to act, and return the exit code."""
-    from bitfleet.edge.config import default_device
-    from bitfleet.edge.machine.waiting import Waiting, for_operator
-    from bitfleet.edge.updating.slots import Launch, Role
+    from bitfleet.edge.agent.updating.slots import Launch, Role
+    from bitfleet.edge.settings.config import default_device
+    from bitfleet.edge.system.waiting import Waiting, for_operator
 
     Waiting(default_device()).show(for_operator(str(error)))
     launch = Launch.read()

@@ -17,7 +17,7 @@ from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.storage.tables import Export, History, Model, Round
 from bitfleet.datasets.load import open_source
 from bitfleet.datasets.picture_file import read_picture
-from bitfleet.edge.daemon.tasks import STEPS, Site
+from bitfleet.edge.agent.tasks import STEPS, Site
 from bitfleet.edge.inference.runtime import ModelSlot, Runtime
 from bitfleet.edge.storage.outbox import Entry, Outbox
 from bitfleet.edge.training.task import read_result
@@ -63,7 +63,7 @@ def test_a_photograph_reaches_the_model_that_the_device_runs(tmp_path: Path, mon
     unseen = unseen.rename(tmp_path / "photo.jpg")
     work.mkdir()
 
-    # 1. edge/daemon/birth.py: the device announces its classes, and the state of its pictures.
+    # 1. edge/agent/birth.py: the device announces its classes, and the state of its pictures.
     source = open_source(pictures).state(NETWORK.classes)
     device = Ladder(fleet, {}).join("pi-07", {}, classes=CLASSES, source=source, samples=len(files))
     device.samples = len(files)
@@ -80,7 +80,7 @@ def test_a_photograph_reaches_the_model_that_the_device_runs(tmp_path: Path, mon
         offer = device.offer()
         assert kind_of(offer) is kind
 
-        # 3. edge/daemon/tasks.py: the device fetches its files, its trainer computes, and it encodes the result.
+        # 3. edge/agent/tasks.py: the device fetches its files, its trainer computes, and it encodes the result.
         request = STEPS[kind].fetch(site, offer)
         import_module(request.module).answer(json.loads(request.to_json()), 1, lambda _: None)
         result = read_result(request.result)

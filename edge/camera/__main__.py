@@ -30,11 +30,11 @@ from bitfleet.edge.camera.page.address import address_of, host_name
 from bitfleet.edge.camera.page.keys import Keys
 from bitfleet.edge.camera.reporting import StatusReporter
 from bitfleet.edge.camera.sources.pi import with_view
-from bitfleet.edge.machine.account import Account
-from bitfleet.edge.machine.process_account import ProcessAccount
-from bitfleet.edge.machine.processor_time import Timesheet
 from bitfleet.edge.settings.camera import CameraConfig
 from bitfleet.edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE, AlreadyRunning, exclusive_lock
+from bitfleet.edge.system.account import Account
+from bitfleet.edge.system.process_account import ProcessAccount
+from bitfleet.edge.system.processor_time import Timesheet
 from bitfleet.protocol.classifier.confidence import UNKNOWN
 from bitfleet.protocol.costs.budget import MAINS, Budget
 from bitfleet.protocol.text import printable

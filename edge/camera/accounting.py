@@ -6,9 +6,9 @@ from typing import Final
 
 from bitfleet.edge.camera.camera import Camera
 from bitfleet.edge.camera.limits import OwnLimit
-from bitfleet.edge.machine.process_account import ProcessAccount
-from bitfleet.edge.machine.processor_time import total_cpu_s
-from bitfleet.edge.policy.credit import may_learn
+from bitfleet.edge.system.credit import may_learn
+from bitfleet.edge.system.process_account import ProcessAccount
+from bitfleet.edge.system.processor_time import total_cpu_s
 from bitfleet.protocol.costs.energy import MJ_PER_J
 from bitfleet.protocol.wire.spending import Use
 

@@ -24,10 +24,10 @@ from bitfleet.edge.camera.sources.frames import FIRST_FRAME_S
 from bitfleet.edge.camera.sources.scale import Scale
 from bitfleet.edge.camera.view import View
 from bitfleet.edge.camera.visits import Visits
-from bitfleet.edge.machine.processor_time import Timesheet
-from bitfleet.edge.machine.waiting import Watchdog
 from bitfleet.edge.settings.camera import Box, CameraConfig
 from bitfleet.edge.storage.files import VISITED_FILE
+from bitfleet.edge.system.processor_time import Timesheet
+from bitfleet.edge.system.waiting import Watchdog
 from bitfleet.protocol.classifier.confidence import UNKNOWN
 
 TICK_S: Final = 0.25

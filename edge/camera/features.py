@@ -1,4 +1,4 @@
-"""The features of the library's pictures, in the cache that the agent uses too (`edge.classifier.feature_cache`)."""
+"""The features of the library's pictures, in the cache that the agent uses too (`feature_cache`)."""
 
 from collections.abc import Collection, Sequence
 from contextlib import suppress
@@ -14,7 +14,7 @@ from bitfleet.datasets.stamps import STAMP_BYTES
 from bitfleet.edge.camera.library import Picture
 from bitfleet.edge.camera.model import Model
 from bitfleet.edge.camera.similarity import ALIKE, appearance
-from bitfleet.edge.classifier.feature_cache import FeatureCache
+from bitfleet.edge.inference.classifier.feature_cache import FeatureCache
 from bitfleet.edge.storage.files import CAMERA_FOLDER, WORK_FOLDER
 from bitfleet.protocol.model.precision import Float32, UInt8
 

@@ -26,8 +26,8 @@ from bitfleet.edge.camera.review import History, Review
 from bitfleet.edge.camera.similarity import redundant_first
 from bitfleet.edge.camera.smoothing import SURE
 from bitfleet.edge.inference.session import ModelRefused
-from bitfleet.edge.machine.processor_time import Timesheet
 from bitfleet.edge.storage.files import CAMERA_FOLDER, WORK_FOLDER
+from bitfleet.edge.system.processor_time import Timesheet
 from bitfleet.protocol.classifier import unknown
 from bitfleet.protocol.classifier.class_names import positions, simplified
 from bitfleet.protocol.classifier.linear import UNKNOWN_ANSWER, LinearClassifier, Predictions

@@ -8,15 +8,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from bitfleet.common.files.writing import write_atomic
-from bitfleet.edge.budget import limit_of, read_offered
-from bitfleet.edge.machine.account import Account
-from bitfleet.edge.machine.board import read_optional
-from bitfleet.edge.policy.credit import Limit
 from bitfleet.edge.storage.files import CAMERA_FOLDER, MEMBERSHIP_FILE
+from bitfleet.edge.system.account import Account
+from bitfleet.edge.system.board import read_optional
+from bitfleet.edge.system.budget import limit_of, read_offered
+from bitfleet.edge.system.credit import Limit
 from bitfleet.protocol.costs.budget import Budget
 
 if TYPE_CHECKING:
-    from bitfleet.edge.power.battery import Battery
+    from bitfleet.edge.system.power.battery import Battery
 
 OWN_FILE: Final = f"{CAMERA_FOLDER}/own-budget"
 """The budget that the camera has put into the account, so that a later start can take it out again."""
@@ -65,7 +65,7 @@ class OwnLimit:
 
 
 def _battery(state_dir: Path, budget: Budget, settings: Mapping[str, Any]) -> "Battery":
-    from bitfleet.edge.config import Config  # noqa: PLC0415 (a camera on mains power saves the memory)
-    from bitfleet.edge.power.battery import Battery  # noqa: PLC0415
+    from bitfleet.edge.settings.config import Config  # noqa: PLC0415 (a camera on mains power saves the memory)
+    from bitfleet.edge.system.power.battery import Battery  # noqa: PLC0415
 
     return Battery(Config(state_dir, "", budget=budget, **settings), saves=False)

@@ -13,8 +13,8 @@ from bitfleet.common.heap import release_memory
 from bitfleet.edge.camera.names import FleetClasses
 from bitfleet.edge.camera.network import NETWORK_FOLDER
 from bitfleet.edge.camera.similarity import alike
-from bitfleet.edge.classifier.feature_model import FeatureModel
 from bitfleet.edge.inference.backend import InUse
+from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.inference.runtime import SLOTS_FILE, model_path, read_slots
 from bitfleet.edge.inference.session import ModelRefused, Opener, class_names_in, session_of
 from bitfleet.edge.storage import journal

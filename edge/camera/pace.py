@@ -1,14 +1,14 @@
-"""What a camera's looks cost, and when its budget allows the next (`edge.policy.frames`)."""
+"""What a camera's looks cost, and when its budget allows the next (`edge.camera.pacing`)."""
 
 from collections import deque
 from math import inf
 from statistics import fmean
 from typing import Final, NamedTuple
 
+from bitfleet.edge.camera import pacing
 from bitfleet.edge.camera.demand import Demand
-from bitfleet.edge.machine.board import work_mj
-from bitfleet.edge.policy import frames
-from bitfleet.edge.policy.credit import Credit
+from bitfleet.edge.system.board import work_mj
+from bitfleet.edge.system.credit import Credit
 from bitfleet.protocol.costs.energy import MJ_PER_J
 
 AVERAGED_LOOKS: Final = 16
@@ -78,14 +78,14 @@ class Pace:
         """Plan the next turn. A setup leaves the credit full however long it takes, so its frames are paced anyway."""
         self.credit = credit
         look_j = sum(self.cost)
-        self.is_paced = frames.is_paced(credit, look_j, was_paced=self.is_paced) or bool(credit and is_setting_up)
+        self.is_paced = pacing.is_paced(credit, look_j, was_paced=self.is_paced) or bool(credit and is_setting_up)
         if credit is None or not self.is_paced:
             self.pause_s = 0.0
             self.due_s = -inf
             return
         since_s = now_s - self._turn_at_s
-        self.due_s = self._turn_at_s + frames.pause_s(credit, self._turn_j, since_s)
-        self.pause_s = frames.pause_s(credit, max(self._turn_j, look_j), since_s)
+        self.due_s = self._turn_at_s + pacing.pause_s(credit, self._turn_j, since_s)
+        self.pause_s = pacing.pause_s(credit, max(self._turn_j, look_j), since_s)
 
     def take_turn(self, now_s: float) -> bool:
         """Begin a turn if the last one is paid for."""
@@ -100,7 +100,7 @@ class Pace:
         self._turn_j = 0.0
 
     def polling_pause_s(self, cpu_s: float) -> float:
-        return frames.polling_pause_s(self.credit, self._core_w * cpu_s)
+        return pacing.polling_pause_s(self.credit, self._core_w * cpu_s)
 
     @property
     def page_pause_s(self) -> float:

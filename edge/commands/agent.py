@@ -19,6 +19,7 @@ from bitfleet.common.start_options import DefaultsOption, UnsetOption
 from bitfleet.common.terminal import Cell, Table, console, say, say_note, shown
 from bitfleet.datasets import DataError
 from bitfleet.datasets.class_folders import split_column
+from bitfleet.edge.agent import service
 from bitfleet.edge.commands.codecs import SHOWN, last_update
 from bitfleet.edge.commands.codecs import measure as measure_codec
 from bitfleet.edge.commands.doctor import examine
@@ -37,19 +38,18 @@ from bitfleet.edge.commands.options import (
 )
 from bitfleet.edge.commands.settings import own_unless_named, settings_of, start_of
 from bitfleet.edge.commands.wake import check_sleep, wake, warn_of_budget
-from bitfleet.edge.config import Config
-from bitfleet.edge.daemon import service
-from bitfleet.edge.finding import find_agent, find_settings, has_installed_agent, installed_state
-from bitfleet.edge.first_boot.boot_file import NAME as BOOT_FILE
-from bitfleet.edge.first_boot.takeover import BOOT_FOLDERS, SETTINGS, find, take_over
+from bitfleet.edge.connection.membership import device_key, load_membership
 from bitfleet.edge.inference.models import require_classes
 from bitfleet.edge.inference.runtime import Runtime
 from bitfleet.edge.inference.session import UNTESTED
-from bitfleet.edge.joining.membership import device_key, load_membership
-from bitfleet.edge.meters.choose import Look, probe_meters
+from bitfleet.edge.measure.meters.choose import Look, probe_meters
 from bitfleet.edge.settings.checks import ConfigError
+from bitfleet.edge.settings.config import Config
+from bitfleet.edge.settings.finding import find_agent, find_settings, has_installed_agent, installed_state
 from bitfleet.edge.storage.files import MEMBERSHIP_FILE, MODELS_FOLDER, WORK_FOLDER, act_as_owner, exclusive_lock
 from bitfleet.edge.storage.permissions import Access, access_to, require_access
+from bitfleet.edge.system.first_boot.boot_file import NAME
+from bitfleet.edge.system.first_boot.takeover import BOOT_FOLDERS, SETTINGS, find, take_over
 from bitfleet.protocol.model.rung_names import with_pixels
 from bitfleet.protocol.plugins import Kind, codec_stages
 from bitfleet.protocol.wire.identity import Identity
@@ -122,7 +122,7 @@ def first_boot(
     """
     folders = BOOT_FOLDERS if boot is None else (boot,)
     file = find(folders)
-    say(take_over(file, config) if file else f"no {BOOT_FILE} in {' or '.join(map(str, folders))}: nothing to do")
+    say(take_over(file, config) if file else f"no {NAME} in {' or '.join(map(str, folders))}: nothing to do")
 
 
 def run(
@@ -385,8 +385,8 @@ def doctor(
 
 
 def _check_board(settings: Config, path: Path) -> list[Finding]:
-    from bitfleet.edge.board_check.run import check_board  # noqa: PLC0415 (imports the camera)
     from bitfleet.edge.commands.board_report import findings_of, report_of  # noqa: PLC0415
+    from bitfleet.edge.measure.board_check.run import check_board  # noqa: PLC0415 (imports the camera)
 
     with open_output(path, MARKDOWN, streamed=True) as file:  # now: the state folder's owner may not write there
         act_as_owner(settings.state_dir, group="video")  # as in the camera's service

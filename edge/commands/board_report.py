@@ -17,17 +17,26 @@ import psutil
 from bitfleet.common.number_formats import plural
 from bitfleet.common.spelling import spell
 from bitfleet.common.text import markdown, markdown_table
-from bitfleet.edge.board_check.parts import STEPS, TRAINING, Capture, Exactness, Failure, Metering, Timing, Training
-from bitfleet.edge.board_check.run import Results, Skipped
-from bitfleet.edge.board_check.synthetic import NETWORK, RUNGS
 from bitfleet.edge.commands.doctor import METER_ADVICE
 from bitfleet.edge.commands.findings import Finding, Verdict, failure, passed, warning
-from bitfleet.edge.machine.binaries import CPUINFO, installed_version
-from bitfleet.edge.machine.board import processor
-from bitfleet.edge.machine.memory import MEGABYTE, MEMORY_LIMIT_ADVICE, limits_memory
+from bitfleet.edge.measure.board_check.parts import (
+    STEPS,
+    TRAINING,
+    Capture,
+    Exactness,
+    Failure,
+    Metering,
+    Timing,
+    Training,
+)
+from bitfleet.edge.measure.board_check.run import Results, Skipped
+from bitfleet.edge.measure.board_check.synthetic import NETWORK, RUNGS
 from bitfleet.edge.measure.conditions import Conditions, Moment, throttled_between
 from bitfleet.edge.measure.disturbance import is_disturbed
 from bitfleet.edge.measure.quick import PictureCost
+from bitfleet.edge.system.binaries import CPUINFO, installed_version
+from bitfleet.edge.system.board import processor
+from bitfleet.edge.system.memory import MEGABYTE, MEMORY_LIMIT_ADVICE, limits_memory
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.boards import board_of
 from bitfleet.protocol.costs.ranges import Span, predicted_range_ms

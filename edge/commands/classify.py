@@ -24,20 +24,20 @@ from bitfleet.common.tables import EXCEL_HELP, EXCEL_WITHOUT_TABLE
 from bitfleet.datasets import DataError
 from bitfleet.datasets.class_folders import VIDEOS
 from bitfleet.edge.commands.options import ConfigFile, Provider, StateDir, Threads
-from bitfleet.edge.config import AUTO, Config
-from bitfleet.edge.cores import when_warm
-from bitfleet.edge.finding import find_settings
 from bitfleet.edge.inference.answers import Answer, Classifier, NamesOf, Skipped, Summary, Tally
 from bitfleet.edge.inference.backend import InUse
 from bitfleet.edge.inference.models import Following, Models, from_file, read_models, require_classes
 from bitfleet.edge.inference.runtime import NoModel, Runtime, Serving, model_path
 from bitfleet.edge.inference.session import UNTESTED
 from bitfleet.edge.inference.sources import STANDARD_INPUT, FrameFormat, Source, stored, streamed
-from bitfleet.edge.machine.account import Account
-from bitfleet.edge.machine.process_account import ProcessAccount
-from bitfleet.edge.machine.processor_time import Timesheet
+from bitfleet.edge.settings.config import AUTO, Config
+from bitfleet.edge.settings.finding import find_settings
 from bitfleet.edge.storage.files import CAMERA_FOLDER, CAMERA_PICTURES, JOURNAL_FILE, MEMBERSHIP_FILE, MODELS_FOLDER
 from bitfleet.edge.storage.permissions import ACCOUNT_FILE, Access, access_to, require_access
+from bitfleet.edge.system.account import Account
+from bitfleet.edge.system.cores import when_warm
+from bitfleet.edge.system.process_account import ProcessAccount
+from bitfleet.edge.system.processor_time import Timesheet
 from bitfleet.protocol.classifier.class_names import is_number, positions
 from bitfleet.protocol.classifier.confidence import UNKNOWN
 from bitfleet.protocol.costs.backends import CPU

@@ -19,7 +19,11 @@ from bitfleet.datasets.class_folders import NEW_PICTURES
 from bitfleet.datasets.dataset import NoLabels
 from bitfleet.datasets.load import open_source
 from bitfleet.datasets.memory_limit import usable_memory_bytes
-from bitfleet.edge.budget import budget_in_force
+from bitfleet.edge.agent.backends import fault_of
+from bitfleet.edge.agent.classes import awaited, open_question
+from bitfleet.edge.agent.pictures import awaits_labels
+from bitfleet.edge.agent.updating.slots import Launch, Slots
+from bitfleet.edge.agent.updating.updater import agent_info
 from bitfleet.edge.camera import status
 from bitfleet.edge.commands.adding_pytorch import how_to_add_pytorch
 from bitfleet.edge.commands.findings import Finding, failure, passed, warning
@@ -31,38 +35,34 @@ from bitfleet.edge.commands.fleet_checks import (
     check_membership,
     check_published_membership,
 )
-from bitfleet.edge.config import AUTO, ENGINE, TORCH_DEVICES, Config
 from bitfleet.edge.connection.connection_errors import JOIN
+from bitfleet.edge.connection.join import join_command
+from bitfleet.edge.connection.membership import KEY_FILE, MembershipError, device_key
 from bitfleet.edge.connection.trust import Trust
-from bitfleet.edge.daemon.backends import fault_of
-from bitfleet.edge.daemon.classes import awaited, open_question
-from bitfleet.edge.daemon.pictures import awaits_labels
-from bitfleet.edge.finding import installed_state
-from bitfleet.edge.first_boot.boot_file import BootFile
-from bitfleet.edge.first_boot.takeover import BOOT_FOLDERS, find
 from bitfleet.edge.inference import providers
 from bitfleet.edge.inference.backend import InUse
 from bitfleet.edge.inference.runtime import Runtime
-from bitfleet.edge.joining.join import join_command
-from bitfleet.edge.joining.membership import KEY_FILE, MembershipError, device_key
-from bitfleet.edge.machine import kernels
-from bitfleet.edge.machine.binaries import installed_version, onnxruntime_builds, processor
-from bitfleet.edge.machine.gpu import has_nvidia_gpu
-from bitfleet.edge.machine.memory import MEGABYTE, MEMORY_LIMIT_ADVICE, limits_memory, memory
-from bitfleet.edge.machine.waiting import waiting_file
-from bitfleet.edge.meters.base import MeterError
-from bitfleet.edge.meters.choose import open_meter, watts_now
-from bitfleet.edge.power import halt
-from bitfleet.edge.power.battery import off_watts
-from bitfleet.edge.power.shortfall import own_shortfall
+from bitfleet.edge.measure.meters.base import MeterError
+from bitfleet.edge.measure.meters.choose import open_meter, watts_now
 from bitfleet.edge.settings.checks import ConfigError
+from bitfleet.edge.settings.config import AUTO, ENGINE, TORCH_DEVICES, Config
+from bitfleet.edge.settings.finding import installed_state
 from bitfleet.edge.storage.files import JOURNAL_FILE, MEMBERSHIP_FILE, MODELS_FOLDER
 from bitfleet.edge.storage.journal import read_record
 from bitfleet.edge.storage.permissions import Access, access_to, how_to_get_access
+from bitfleet.edge.system import kernels
+from bitfleet.edge.system.binaries import installed_version, onnxruntime_builds, processor
+from bitfleet.edge.system.budget import budget_in_force
+from bitfleet.edge.system.first_boot.boot_file import BootFile
+from bitfleet.edge.system.first_boot.takeover import BOOT_FOLDERS, find
+from bitfleet.edge.system.gpu import has_nvidia_gpu
+from bitfleet.edge.system.memory import MEGABYTE, MEMORY_LIMIT_ADVICE, limits_memory, memory
+from bitfleet.edge.system.power import halt
+from bitfleet.edge.system.power.battery import off_watts
+from bitfleet.edge.system.power.shortfall import own_shortfall
+from bitfleet.edge.system.waiting import waiting_file
 from bitfleet.edge.training.preference import Outcome, last_choice
 from bitfleet.edge.training.process import can_train, has_engine
-from bitfleet.edge.updating.slots import Launch, Slots
-from bitfleet.edge.updating.updater import agent_info
 from bitfleet.protocol import networks
 from bitfleet.protocol.classifier.class_names import listed, match
 from bitfleet.protocol.errors import LocalProtocolError
@@ -220,7 +220,7 @@ def check_data(config: Config) -> Finding:
     if config.data is None:
         return _without_data(config)
     from bitfleet.datasets.source import in_fleet  # noqa: PLC0415
-    from bitfleet.edge.daemon.vanished_classes import known_classes, vanished_classes  # noqa: PLC0415 (these import Pillow)
+    from bitfleet.edge.agent.vanished_classes import known_classes, vanished_classes  # noqa: PLC0415 (these import Pillow)
 
     record = read_record(config.state_dir / JOURNAL_FILE)
     fleet = record.classes or config.classes or ()

@@ -12,16 +12,16 @@ import urllib3
 
 from bitfleet.common.spelling import spell
 from bitfleet.edge.commands.findings import Finding, Verdict, failure, passed, warning
-from bitfleet.edge.config import Config
 from bitfleet.edge.connection.connection_errors import CLOCK, JOIN, UNKNOWN_AUTHORITY, explain
+from bitfleet.edge.connection.join import JoinError, OtherFleet, TokenRefused, confirmed
+from bitfleet.edge.connection.membership import Membership, MembershipError, device_key, load_membership
 from bitfleet.edge.connection.mqtt import Address, LinkError
+from bitfleet.edge.connection.sharing import fleet_contact, trust_for_http
 from bitfleet.edge.connection.size_probe import Fate, probe
 from bitfleet.edge.connection.trust import AUTHORITY, CERTIFICATE, FLEET, KEY, Trust, TrustError
-from bitfleet.edge.joining.join import JoinError, OtherFleet, TokenRefused, confirmed
-from bitfleet.edge.joining.membership import Membership, MembershipError, device_key, load_membership
-from bitfleet.edge.joining.sharing import fleet_contact, trust_for_http
-from bitfleet.edge.machine.board import clock_is_unset, local_time
+from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.files import AlreadyRunning, exclusive_lock
+from bitfleet.edge.system.board import clock_is_unset, local_time
 from bitfleet.protocol.wire.topics import Topics
 
 MAX_CLOCK_ERROR_S: Final = 300.0

@@ -9,8 +9,8 @@ from typer.core import TyperCommand
 
 from bitfleet.edge.commands.options import STDOUT, ConfigFile, Provider, StateDir, Threads
 from bitfleet.edge.commands.options import Meter as MeterOption
-from bitfleet.edge.finding import find_settings
 from bitfleet.edge.inference.backend import InUse
+from bitfleet.edge.settings.finding import find_settings
 
 MODELS: Final = (".onnx", ".bfn")
 

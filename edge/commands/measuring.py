@@ -23,7 +23,6 @@ from bitfleet.common.spelling import spell
 from bitfleet.common.terminal import console, say
 from bitfleet.edge.commands.measuring_ladder import Row, installed_rows
 from bitfleet.edge.commands.options import STDOUT
-from bitfleet.edge.config import Config
 from bitfleet.edge.inference.kernel_choice import chosen_session, has_agents_kernels
 from bitfleet.edge.inference.providers import ProviderFailed, selected
 from bitfleet.edge.inference.runtime import model_path
@@ -32,6 +31,9 @@ from bitfleet.edge.measure.compare import between, caveats, within
 from bitfleet.edge.measure.document import Document, Plan, read_document, write_document
 from bitfleet.edge.measure.foreign import ForeignFile, is_foreign
 from bitfleet.edge.measure.history import Entry, entries_of, remember
+from bitfleet.edge.measure.meters.base import Description, Meter
+from bitfleet.edge.measure.meters.choose import open_meter
+from bitfleet.edge.measure.meters.power import seconds_for
 from bitfleet.edge.measure.on_provider import OnProvider, Trial
 from bitfleet.edge.measure.per_call import MIN_READINGS
 from bitfleet.edge.measure.pictures import pictures_for
@@ -41,9 +43,7 @@ from bitfleet.edge.measure.report import comparison_table, notes_on, summary, ta
 from bitfleet.edge.measure.run import measure as measure_all
 from bitfleet.edge.measure.run import steps_of
 from bitfleet.edge.measure.subject import Facts, MeasureError, ModelFile, Subject, TrainingStep, models_in
-from bitfleet.edge.meters.base import Description, Meter
-from bitfleet.edge.meters.choose import open_meter
-from bitfleet.edge.meters.power import seconds_for
+from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.files import JOURNAL_FILE, MODELS_FOLDER
 from bitfleet.protocol.model.rung_names import typed_precision
 

@@ -12,16 +12,16 @@ from bitfleet.common.os_errors import describe
 from bitfleet.common.progress import StepTimer
 from bitfleet.common.spinner import spinner_or_lines
 from bitfleet.common.terminal import console, say
-from bitfleet.edge.budget import above_idle_j
-from bitfleet.edge.config import Config
+from bitfleet.edge.connection.sharing import fleet_contact
 from bitfleet.edge.inference.runtime import NoModel, Runtime, model_path
-from bitfleet.edge.joining.sharing import fleet_contact
 from bitfleet.edge.measure.document import Limits
 from bitfleet.edge.measure.foreign import is_foreign
 from bitfleet.edge.measure.ladder import Ladder, NoLadder, ladder_of_fleet
 from bitfleet.edge.measure.subject import models_in
+from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.files import MODELS_FOLDER
 from bitfleet.edge.storage.permissions import Access, require_access
+from bitfleet.edge.system.budget import above_idle_j
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.day import Day, Part
 from bitfleet.protocol.errors import ProtocolError

@@ -8,7 +8,7 @@ from typing import Annotated, Final
 import typer
 
 from bitfleet.common.spelling import spell
-from bitfleet.edge.finding import CONFIG_VARIABLE, STATE_VARIABLE
+from bitfleet.edge.settings.finding import CONFIG_VARIABLE, STATE_VARIABLE
 from bitfleet.protocol.costs.backends import PROVIDERS
 from bitfleet.protocol.wire.token_kinds import is_placeholder, is_user_token
 

@@ -5,10 +5,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from bitfleet.edge import starting
-from bitfleet.edge.config import Config, default_state_dir
-from bitfleet.edge.finding import find_agent, installed_state
-from bitfleet.edge.starting import AgentStart
+from bitfleet.edge.settings import starting
+from bitfleet.edge.settings.config import Config, default_state_dir
+from bitfleet.edge.settings.finding import find_agent, installed_state
+from bitfleet.edge.settings.starting import AgentStart
 from bitfleet.edge.storage.files import CAMERA_PICTURES, JOURNAL_FILE, act_as_owner
 from bitfleet.edge.storage.journal import read_record
 from bitfleet.edge.storage.permissions import Access, keep_new_files_private, require_access

@@ -2,14 +2,14 @@
 
 import sys
 
-from bitfleet.edge.config import Config
-from bitfleet.edge.machine.waiting import READY, notify
-from bitfleet.edge.power import wakes
-from bitfleet.edge.power.battery import Battery
-from bitfleet.edge.power.shortfall import own_shortfall
 from bitfleet.edge.settings.checks import ConfigError
-from bitfleet.edge.starting import AgentStart
+from bitfleet.edge.settings.config import Config
+from bitfleet.edge.settings.starting import AgentStart
 from bitfleet.edge.storage.files import MEMBERSHIP_FILE
+from bitfleet.edge.system.power import wakes
+from bitfleet.edge.system.power.battery import Battery
+from bitfleet.edge.system.power.shortfall import own_shortfall
+from bitfleet.edge.system.waiting import READY, notify
 
 
 def check_sleep(sleep_s: float | None, *, once: bool) -> None:
@@ -24,7 +24,7 @@ def warn_of_budget(settings: Config, *, once: bool) -> None:
 
 
 def wake(start: AgentStart, token: str | None = None) -> None:
-    """`run --once`. Raises like `edge.daemon.service.serve`."""
+    """`run --once`. Raises like `edge.agent.service.serve`."""
     notify(READY)
     wakes.report(is_done=False)
     battery = Battery(start.settings)
@@ -40,7 +40,7 @@ def synchronize(start: AgentStart, battery: Battery, token: str | None = None) -
     if has_joined and not wakes.must_connect(settings, battery.next_sleep_s):
         wakes.skip(settings.state_dir, battery.next_sleep_s)
         return
-    from bitfleet.edge.daemon.service import serve  # noqa: PLC0415
+    from bitfleet.edge.agent.service import serve  # noqa: PLC0415
 
     serve(start, token, once=True)
 

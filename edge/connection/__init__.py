@@ -1,1 +1,1 @@
-"""Connections to the aggregator and its broker: MQTT, downloads, TLS."""
+"""A device's membership in a fleet, and its connections to the aggregator and the broker."""

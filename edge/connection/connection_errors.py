@@ -5,7 +5,7 @@ from typing import Final
 from bitfleet.common.spelling import spell
 
 JOIN: Final = spell("join --token TOKEN")
-"""Used when the device's settings are unknown. `edge.joining.join.join_command` returns the full command."""
+"""Used when the device's settings are unknown. `edge.connection.join.join_command` returns the full command."""
 CLOCK: Final = "set the clock (timedatectl set-ntp true)"
 UNKNOWN_AUTHORITY: Final = "it is certified by another authority"
 REASONS: Final = (

@@ -17,7 +17,7 @@ from urllib.parse import urlencode
 import urllib3
 
 from bitfleet.common.files.writing import write_atomic
-from bitfleet.edge.backoff import delays_s
+from bitfleet.edge.connection.backoff import delays_s
 from bitfleet.edge.storage.weight_sources import read_intact
 from bitfleet.protocol.classifier import held_out_patch
 from bitfleet.protocol.errors import RemoteProtocolError

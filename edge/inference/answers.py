@@ -16,8 +16,8 @@ from bitfleet.edge.inference.models import Models
 from bitfleet.edge.inference.runtime import ModelSlot, Serving
 from bitfleet.edge.inference.session import Pictures
 from bitfleet.edge.inference.sources import Item
-from bitfleet.edge.machine.memory import MEGABYTE, memory
-from bitfleet.edge.machine.stopwatch import NS_PER_MS
+from bitfleet.edge.system.memory import MEGABYTE, memory
+from bitfleet.edge.system.stopwatch import NS_PER_MS
 from bitfleet.protocol.classifier.accuracy import Accuracy
 from bitfleet.protocol.classifier.class_names import match, positions, same_names
 from bitfleet.protocol.classifier.confidence import UNKNOWN

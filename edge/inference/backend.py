@@ -6,11 +6,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-from bitfleet.edge.cores import usable_cores
 from bitfleet.edge.inference.kernel_choice import chosen_session
 from bitfleet.edge.inference.session import runtime
 from bitfleet.edge.storage.files import write_public
 from bitfleet.edge.storage.permissions import ENGINES_FOLDER, IN_USE_FILE
+from bitfleet.edge.system.cores import usable_cores
 from bitfleet.protocol.costs.backends import CPU
 
 

@@ -19,10 +19,10 @@ import numpy as np
 
 from bitfleet.common.heap import release_memory
 from bitfleet.edge.inference.session import INPUT_NAME, ModelRefused, Pictures, runtime, runtime_errors, session_of
-from bitfleet.edge.machine.binaries import CPUINFO
-from bitfleet.edge.machine.stopwatch import repeat
 from bitfleet.edge.storage.files import write_public
 from bitfleet.edge.storage.permissions import CHOICES_FILE
+from bitfleet.edge.system.binaries import CPUINFO
+from bitfleet.edge.system.stopwatch import repeat
 from bitfleet.protocol import networks, operators
 from bitfleet.protocol.errors import ProtocolError
 from bitfleet.protocol.model.architecture import Architecture, Shape

@@ -21,11 +21,11 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Final
 
-from bitfleet.edge.cores import _allowed_cores
-from bitfleet.edge.machine.binaries import installed_version
-from bitfleet.edge.machine.board import board_name, read_optional, read_temperature_c
 from bitfleet.edge.measure.disturbance import cpu_limit
-from bitfleet.edge.meters.base import ADDED_LATER
+from bitfleet.edge.measure.meters.base import ADDED_LATER
+from bitfleet.edge.system.binaries import installed_version
+from bitfleet.edge.system.board import board_name, read_optional, read_temperature_c
+from bitfleet.edge.system.cores import _allowed_cores
 from bitfleet.protocol.operators import kernels
 
 _PI_FLAGS: Final = ("under-voltage", "frequency capped", "throttled", "soft temperature limit")

@@ -3,8 +3,8 @@
 import os
 from typing import Final
 
-from bitfleet.edge.cores import _allowed_cores, _quota_cores
-from bitfleet.edge.machine.stopwatch import repeat
+from bitfleet.edge.system.cores import _allowed_cores, _quota_cores
+from bitfleet.edge.system.stopwatch import repeat
 
 MUCH_WAITING: Final = 0.1
 """The share of waiting above which a timing is disturbed. Interrupts on an idle machine take far less."""

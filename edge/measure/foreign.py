@@ -14,9 +14,9 @@ import numpy as np
 import numpy.typing as npt
 
 from bitfleet.edge.inference.session import ModelRefused, Pictures, fixed_batch, session_at
-from bitfleet.edge.machine.stopwatch import NS_PER_MS
 from bitfleet.edge.measure.pictures import batches_of, pictures_or_noise
 from bitfleet.edge.measure.subject import Facts, InProcess, Kind, MeasureError
+from bitfleet.edge.system.stopwatch import NS_PER_MS
 from bitfleet.protocol.model.architecture import Shape
 from bitfleet.protocol.operators.provenance import FOREIGN, has_changed_graph
 

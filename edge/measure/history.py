@@ -24,9 +24,9 @@ from bitfleet.common.os_errors import naming
 from bitfleet.edge.inference.kernel_choice import describe_machine
 from bitfleet.edge.measure.document import Document, Measured, from_plain
 from bitfleet.edge.measure.marks import as_judged, occasional_ms
+from bitfleet.edge.measure.meters.base import ADDED_LATER, Coverage
 from bitfleet.edge.measure.per_call import Latency
 from bitfleet.edge.measure.subject import Kind
-from bitfleet.edge.meters.base import ADDED_LATER, Coverage
 from bitfleet.edge.storage import shared_file
 from bitfleet.edge.storage.permissions import HISTORY_FILE
 from bitfleet.protocol.costs.backends import CPU

@@ -11,12 +11,12 @@ from typing import Final
 import urllib3
 
 from bitfleet.common.files.cache import hold_entry
-from bitfleet.edge.config import Config
 from bitfleet.edge.connection.downloads import CONNECT_TIMEOUT_S, DownloadError, Downloads
-from bitfleet.edge.joining.join import unreachable
-from bitfleet.edge.joining.sharing import trust_for_http
+from bitfleet.edge.connection.join import unreachable
+from bitfleet.edge.connection.sharing import trust_for_http
 from bitfleet.edge.measure.document import Limits
 from bitfleet.edge.measure.subject import MeasureError
+from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.files import has_digest
 from bitfleet.edge.storage.public import FleetContact
 from bitfleet.protocol.costs.day import PART_NAMES, Day, Part

@@ -9,8 +9,8 @@ from threading import Event
 from typing import Any, Final, Self
 
 from bitfleet.edge.inference.providers import ProviderFailed
-from bitfleet.edge.machine.stopwatch import MS_PER_S, Calls
 from bitfleet.edge.measure.subject import Facts, MeasureError
+from bitfleet.edge.system.stopwatch import MS_PER_S, Calls
 from bitfleet.edge.training.process import TrainerChild
 from bitfleet.edge.training.task import TrainerError
 

@@ -4,8 +4,8 @@ from collections.abc import Callable
 from statistics import median
 from typing import Final
 
-from bitfleet.edge.machine.cpu_clock import wait_for_idle_clock
-from bitfleet.edge.machine.stopwatch import Calls
+from bitfleet.edge.system.cpu_clock import wait_for_idle_clock
+from bitfleet.edge.system.stopwatch import Calls
 
 CALLS: Final = 3
 

@@ -1,7 +1,7 @@
 """Latency and energy per call, computed from the windows that follow the warm-up.
 
-Net energy is what the work added to the idle draw, by the rule of `edge.meters.power`. Gross energy is everything drawn
-from the supply.
+Net energy is what the work added to the idle draw, by the rule of `edge.measure.meters.power`. Gross energy is
+everything drawn from the supply.
 """
 
 from collections import deque
@@ -13,11 +13,11 @@ from typing import Final
 
 import numpy as np
 
-from bitfleet.edge.machine.board import processor, work_mj
-from bitfleet.edge.machine.stopwatch import MS_PER_S, NS_PER_MS, Calls
+from bitfleet.edge.measure.meters.base import ADDED_LATER, Accuracy, Description
+from bitfleet.edge.measure.meters.power import Power, load_of, power_of, seconds_for
 from bitfleet.edge.measure.subject import Subject
-from bitfleet.edge.meters.base import ADDED_LATER, Accuracy, Description
-from bitfleet.edge.meters.power import Power, load_of, power_of, seconds_for
+from bitfleet.edge.system.board import processor, work_mj
+from bitfleet.edge.system.stopwatch import MS_PER_S, NS_PER_MS, Calls
 from bitfleet.protocol.costs.boards import idle_watts
 from bitfleet.protocol.wire.messages import EnergySource
 

@@ -8,14 +8,14 @@ from itertools import cycle
 from typing import Final
 
 from bitfleet.edge.inference.session import Pictures
-from bitfleet.edge.machine.board import processor, work_mj
-from bitfleet.edge.machine.stopwatch import MS_PER_S, Calls, repeat
 from bitfleet.edge.measure.disturbance import disturbance
+from bitfleet.edge.measure.meters.above_idle import AboveIdle
+from bitfleet.edge.measure.meters.base import Accuracy, Meter
+from bitfleet.edge.measure.meters.power import load_of, power_of, seconds_for, watch
 from bitfleet.edge.measure.pauses import time_after_pause
 from bitfleet.edge.measure.pictures import batches_of
-from bitfleet.edge.meters.above_idle import AboveIdle
-from bitfleet.edge.meters.base import Accuracy, Meter
-from bitfleet.edge.meters.power import load_of, power_of, seconds_for, watch
+from bitfleet.edge.system.board import processor, work_mj
+from bitfleet.edge.system.stopwatch import MS_PER_S, Calls, repeat
 from bitfleet.protocol.costs.boards import idle_watts
 from bitfleet.protocol.model.precision import Float32
 from bitfleet.protocol.wire.messages import Cost, EnergySource

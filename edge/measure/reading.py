@@ -9,7 +9,7 @@ from typing import Final
 
 from bitfleet.datasets import DataError
 from bitfleet.datasets.picture_file import read_picture
-from bitfleet.edge.machine.stopwatch import MS_PER_S
+from bitfleet.edge.system.stopwatch import MS_PER_S
 from bitfleet.protocol.model.architecture import Shape
 
 FILES: Final = 8

@@ -27,9 +27,9 @@ from bitfleet.edge.measure.marks import (
     model_of,
     total_j,
 )
+from bitfleet.edge.measure.meters.power import ROUGH
 from bitfleet.edge.measure.per_call import CallEnergy
 from bitfleet.edge.measure.whole_picture import describe_picture_figures, picture_figures
-from bitfleet.edge.meters.power import ROUGH
 from bitfleet.protocol.costs.day import PART_NAMES
 from bitfleet.protocol.wire.messages import EnergySource
 

@@ -16,11 +16,10 @@ from typing import Final
 
 import numpy as np
 
-from bitfleet.edge.machine.board import work_mj
-from bitfleet.edge.machine.memory import peak_growth_bytes
-from bitfleet.edge.machine.stopwatch import NS_PER_S, Calls, repeat
 from bitfleet.edge.measure.conditions import conditions, moment, throttled_between
 from bitfleet.edge.measure.document import SCHEMA, Document, Measured, Plan, Window
+from bitfleet.edge.measure.meters.base import Accuracy, Meter
+from bitfleet.edge.measure.meters.power import Power, idle_power, watch
 from bitfleet.edge.measure.pauses import time_after_pause
 from bitfleet.edge.measure.per_call import (
     Baseline,
@@ -32,8 +31,9 @@ from bitfleet.edge.measure.per_call import (
     warm_up,
 )
 from bitfleet.edge.measure.subject import InProcess, Kind, Subject
-from bitfleet.edge.meters.base import Accuracy, Meter
-from bitfleet.edge.meters.power import Power, idle_power, watch
+from bitfleet.edge.system.board import work_mj
+from bitfleet.edge.system.memory import peak_growth_bytes
+from bitfleet.edge.system.stopwatch import NS_PER_S, Calls, repeat
 from bitfleet.protocol.costs.backends import CPU
 from bitfleet.protocol.wire.messages import EnergySource
 

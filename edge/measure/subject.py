@@ -24,9 +24,9 @@ from bitfleet.edge.inference.session import (
     metadata,
     session_of,
 )
-from bitfleet.edge.machine.stopwatch import NS_PER_MS, Calls, repeat
+from bitfleet.edge.measure.meters.base import ADDED_LATER
 from bitfleet.edge.measure.pictures import batches_of, pictures_or_noise
-from bitfleet.edge.meters.base import ADDED_LATER
+from bitfleet.edge.system.stopwatch import NS_PER_MS, Calls, repeat
 from bitfleet.edge.training.process import TRAINABLE, TrainerChild
 from bitfleet.edge.training.task import TrainerError
 from bitfleet.protocol import networks

@@ -20,7 +20,7 @@ from bitfleet.datasets import DataError
 from bitfleet.datasets.load import open_source
 from bitfleet.edge.inference.providers import NO_DEVICE, TOLERANCE, WRONG_ANSWERS, Engine, ProviderFailed, clause_of
 from bitfleet.edge.inference.session import INPUT_NAME, Pictures
-from bitfleet.edge.machine.stopwatch import repeat
+from bitfleet.edge.system.stopwatch import repeat
 from bitfleet.edge.training.task import start_child
 
 OWN_PICTURES: Final = 100

@@ -5,13 +5,13 @@ from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 
-from bitfleet.edge.machine.board import work_mj
-from bitfleet.edge.machine.stopwatch import MS_PER_S
 from bitfleet.edge.measure.document import Document, Measured
 from bitfleet.edge.measure.ladder import Ladder
 from bitfleet.edge.measure.marks import as_judged, day_of
 from bitfleet.edge.measure.pictures import picture_files
 from bitfleet.edge.measure.reading import time_reading
+from bitfleet.edge.system.board import work_mj
+from bitfleet.edge.system.stopwatch import MS_PER_S
 from bitfleet.protocol.costs.day import Day, Part
 from bitfleet.protocol.costs.inference import daily_j
 from bitfleet.protocol.costs.picture_price import READING_DOMINATES

@@ -1,1 +1,1 @@
-"""Parts of the agent's settings, which `edge.config` combines: the table `[camera]`, and checks for values."""
+"""The agent's settings, and how a command finds the agent that it means."""

@@ -1,7 +1,7 @@
 """The agent's durable state: one small file that is replaced atomically.
 
 Layout: the SHA-256 of the rest in hex, a newline, then JSON. A damaged journal is renamed and replaced. The device's
-key and membership are in separate files (`edge.joining.membership`), so they survive such damage.
+key and membership are in separate files (`edge.connection.membership`), so they survive such damage.
 
 Boot and session numbers must always increase, or the aggregator treats messages as replays. Each is at least the
 current Unix time. A device cannot keep starting or connecting more than once a second, so the clock is ahead of every

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from bitfleet.common.files.writing import write_atomic
-from bitfleet.edge.config import TORCH_DEVICES, Config
+from bitfleet.edge.settings.config import TORCH_DEVICES, Config
 from bitfleet.edge.training.process import FeaturesRequest, Trainer, TrainingRequest
 from bitfleet.edge.training.task import Progress, TrainerError, TrainingTask
 

@@ -36,9 +36,9 @@ import msgpack
 import psutil
 
 from bitfleet.common.installation import child_python_path
-from bitfleet.edge.config import TrainerLimits
-from bitfleet.edge.cores import THREAD_BYTES, usable_cores
-from bitfleet.edge.machine.processor_time import Timesheet
+from bitfleet.edge.settings.config import TrainerLimits
+from bitfleet.edge.system.cores import THREAD_BYTES, usable_cores
+from bitfleet.edge.system.processor_time import Timesheet
 from bitfleet.edge.training.task import (
     FINISH,
     OUT_OF_MEMORY,
@@ -126,7 +126,7 @@ class TrainingRequest:
     @property
     def module(self) -> str:
         if self.model is not None:
-            return "bitfleet.edge.classifier.trainer"
+            return "bitfleet.edge.inference.classifier.trainer"
         if self.torch_device:
             return "bitfleet.edge.training.torch_trainer"
         return (
@@ -174,7 +174,7 @@ class FeaturesRequest:
 
     @property
     def module(self) -> str:
-        return "bitfleet.edge.classifier.feature_tasks"
+        return "bitfleet.edge.inference.classifier.feature_tasks"
 
     def to_json(self) -> str:
         paths = {name: str(getattr(self, name).absolute()) for name in ("model", "data", "result")}

@@ -16,7 +16,7 @@ from bitfleet.common.progress import Progress
 from bitfleet.datasets.dataset import Numbers, Pictures
 from bitfleet.datasets.fit import Colours
 from bitfleet.datasets.source import LabelledPictures, Reasons, StoredFiles
-from bitfleet.edge.machine.binaries import installed_version
+from bitfleet.edge.system.binaries import installed_version
 from bitfleet.protocol.model.architecture import Shape, crop_of, levels_of
 
 WORTH_S: Final = 5.0

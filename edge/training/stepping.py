@@ -16,7 +16,7 @@ from typing import Final
 
 import numpy as np
 
-from bitfleet.edge.machine.stopwatch import repeat
+from bitfleet.edge.system.stopwatch import repeat
 from bitfleet.edge.training.process import has_engine
 from bitfleet.edge.training.session import Learner
 from bitfleet.edge.training.task import TrainerError, TrainingTask, start_child

@@ -18,7 +18,7 @@ import numpy as np
 import numpy.typing as npt
 
 from bitfleet.common.heap import release_memory
-from bitfleet.edge.machine.memory import memory
+from bitfleet.edge.system.memory import memory
 from bitfleet.protocol.model.precision import UInt8
 
 BLOCK_BYTES: Final = 4 << 20

@@ -30,7 +30,7 @@ class Verdict(StrEnum):
 
 
 def stages_in(tensors: Mapping[str, Any]) -> tuple[StageResult, ...]:
-    """Read the results of `edge.classifier.stages`."""
+    """Read the results of `edge.inference.classifier.stages`."""
     return tuple(StageResult(stage.value, *tensors[stage].tolist()) for stage in Stage if stage in tensors)
 
 

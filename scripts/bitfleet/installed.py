@@ -10,16 +10,16 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, Self
 
-from bitfleet.edge.finding import find_settings
 from bitfleet.edge.inference.answers import Answer, Skipped
 from bitfleet.edge.inference.backend import InUse
 from bitfleet.edge.inference.models import require_classes
 from bitfleet.edge.inference.runtime import Runtime, Serving
 from bitfleet.edge.inference.sources import Item
-from bitfleet.edge.machine.account import Account
-from bitfleet.edge.machine.board import work_mj
+from bitfleet.edge.settings.finding import find_settings
 from bitfleet.edge.storage.files import MODELS_FOLDER
 from bitfleet.edge.storage.permissions import Access, require_access
+from bitfleet.edge.system.account import Account
+from bitfleet.edge.system.board import work_mj
 from bitfleet.errors import as_error
 from bitfleet.model import Model, StrPath, path_of, require_threads
 from bitfleet.protocol.wire.spending import Use

@@ -17,8 +17,8 @@ from bitfleet.datasets.dataset import DataError
 from bitfleet.datasets.load import open_source
 from bitfleet.datasets.source import LabelledPictures, StoredFiles
 from bitfleet.datasets.source_levels import LevelsFinder, files_of
-from bitfleet.edge.daemon.birth import abilities
-from bitfleet.edge.daemon.pictures import TRY_S
+from bitfleet.edge.agent.birth import abilities
+from bitfleet.edge.agent.pictures import TRY_S
 from bitfleet.edge.training.process import NO_TRAINER, can_train
 from bitfleet.errors import Error, as_error
 from bitfleet.export.blas import one_thread

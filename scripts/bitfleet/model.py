@@ -31,9 +31,9 @@ from bitfleet.edge.inference.models import from_bytes, read_models
 from bitfleet.edge.inference.runtime import Serving
 from bitfleet.edge.inference.session import metadata
 from bitfleet.edge.inference.sources import Item, Read
+from bitfleet.edge.measure.meters.choose import AUTO, open_meter
 from bitfleet.edge.measure.pictures import pictures_for
 from bitfleet.edge.measure.quick import measure_pictures
-from bitfleet.edge.meters.choose import AUTO, open_meter
 from bitfleet.errors import Error, as_error
 from bitfleet.evaluation import Evaluation, Prediction
 from bitfleet.protocol.classifier.class_names import listed

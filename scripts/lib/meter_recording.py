@@ -4,10 +4,10 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from bitfleet.edge.meters.base import MeterError
-from bitfleet.edge.meters.choose import DIRECT, parse_meter
-from bitfleet.edge.meters.replay import Sample
-from bitfleet.edge.meters.sampled import PowerMeter, Sensor
+from bitfleet.edge.measure.meters.base import MeterError
+from bitfleet.edge.measure.meters.choose import DIRECT, parse_meter
+from bitfleet.edge.measure.meters.replay import Sample
+from bitfleet.edge.measure.meters.sampled import PowerMeter, Sensor
 
 DIGITS: Final = 6
 """Rounds times to microseconds and power to nanowatts, which is finer than any supported clock or sensor."""

@@ -29,12 +29,12 @@ from rich.progress import Progress
 
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.common.terminal import say
-from bitfleet.edge.machine.binaries import installed_version
-from bitfleet.edge.machine.board import processor
-from bitfleet.edge.meters.base import MeterError
-from bitfleet.edge.meters.choose import AUTO
-from bitfleet.edge.meters.replay import Header, Sample, to_lines
-from bitfleet.edge.meters.sampled import Sensor
+from bitfleet.edge.measure.meters.base import MeterError
+from bitfleet.edge.measure.meters.choose import AUTO
+from bitfleet.edge.measure.meters.replay import Header, Sample, to_lines
+from bitfleet.edge.measure.meters.sampled import Sensor
+from bitfleet.edge.system.binaries import installed_version
+from bitfleet.edge.system.board import processor
 
 
 def record_meter(

@@ -43,7 +43,7 @@ def test_the_schedules_name_every_state() -> None:
     with_helpers = {"unmasking"}  # killed in tests/journeys/test_masked_fleet.py
     assert {*STRAIGHT, *patience, *ends, *with_helpers} == set(RoundState)
     not_on_the_way = {"unprovisioned", "pending", "sleeping", "throttled", "safe-mode", "revoked"}
-    not_on_the_way |= {"updating"}  # killed before every change of a file in edge/updating/test_killed.py
+    not_on_the_way |= {"updating"}  # killed before every change of a file in edge/agent/updating/test_killed.py
     assert {state for states in LIVES.values() for state in states} | not_on_the_way == set(Lifecycle)
 
 

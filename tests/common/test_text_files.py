@@ -11,9 +11,9 @@ from bitfleet.aggregator.config import load
 from bitfleet.aggregator.storage.secret_files import admin_token
 from bitfleet.common.files.remembered import MEMORY_FILE, Given, SettingsError, read_memory
 from bitfleet.common.text_files import MAX_SETTINGS_BYTES, NotText, text_of, toml_of
-from bitfleet.edge.config import read_config
-from bitfleet.edge.first_boot.boot_file import BootFile
 from bitfleet.edge.settings.checks import ConfigError
+from bitfleet.edge.settings.config import read_config
+from bitfleet.edge.system.first_boot.boot_file import BootFile
 
 ROOT = Path(__file__).parents[2]
 SAVED: dict[str, Callable[[str], bytes]] = {

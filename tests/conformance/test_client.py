@@ -27,9 +27,9 @@ from support.servers.programs import HEADERS, needs, needs_mosquitto
 from test_vectors import body_of
 
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl
-from bitfleet.edge.classifier.trainer import Extractor
+from bitfleet.edge.connection.join import join as edge_join
 from bitfleet.edge.connection.trust import Trust
-from bitfleet.edge.joining.join import join as edge_join
+from bitfleet.edge.inference.classifier.trainer import Extractor
 from bitfleet.protocol.codec.floats import Half
 from bitfleet.protocol.codec.payload import Content, decode
 from bitfleet.protocol.errors import RemoteProtocolError

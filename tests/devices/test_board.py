@@ -20,8 +20,8 @@ from support.inputs.device_folders import DIES, RELEASE_KEY, bundle, write_slot
 from support.servers.mqtt_client import eventually
 from support.servers.programs import needs
 
-from bitfleet.edge.first_boot.boot_file import BootFile
-from bitfleet.edge.updating.slots import SILENT
+from bitfleet.edge.agent.updating.slots import SILENT
+from bitfleet.edge.system.first_boot.boot_file import BootFile
 from bitfleet.flash.pi_os import give
 from bitfleet.flash.wifi import FILE, WiFi
 from bitfleet.image.build import ROOT_START

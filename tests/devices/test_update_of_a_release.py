@@ -14,8 +14,8 @@ from remote_aggregator import RemoteAggregator, pictures
 from support.fleets.last_release import last_release
 from support.inputs.device_folders import DIES, RELEASE_KEY, bundle
 
-from bitfleet.edge.first_boot.boot_file import BootFile
-from bitfleet.edge.updating.slots import SILENT
+from bitfleet.edge.agent.updating.slots import SILENT
+from bitfleet.edge.system.first_boot.boot_file import BootFile
 from bitfleet.package import slot, source
 from bitfleet.package.wheels import TARGETS
 from bitfleet.protocol.wire.release import sign_release
@@ -39,7 +39,7 @@ def released_package(folder):
 def broken_copy(good, folder, version):
     """Its self-test passes, and its service dies."""
     shutil.copytree(good, folder)
-    (folder / "site/bitfleet/edge/daemon/service.py").write_text(DIES)
+    (folder / "site/bitfleet/edge/agent/service.py").write_text(DIES)
     facts = json.loads((folder / "slot.json").read_text())
     (folder / "slot.json").write_text(json.dumps(facts | {"version": version}))
     return folder

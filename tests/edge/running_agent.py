@@ -15,12 +15,12 @@ from support.commands.edge_support import (
 )
 from support.servers.mqtt_client import eventually
 
-from bitfleet.edge.config import Config
-from bitfleet.edge.daemon.assembly import assembled, open_journal
-from bitfleet.edge.daemon.loop import Agent
-from bitfleet.edge.daemon.uploader import Revoked
-from bitfleet.edge.joining.membership import device_key
-from bitfleet.edge.joining.provisioning import Provisioner
+from bitfleet.edge.agent.assembly import assembled, open_journal
+from bitfleet.edge.agent.loop import Agent
+from bitfleet.edge.agent.provisioning import Provisioner
+from bitfleet.edge.agent.uploader import Revoked
+from bitfleet.edge.connection.membership import device_key
+from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.lifecycle import Lifecycle
 from bitfleet.edge.storage.outbox import Outbox
 

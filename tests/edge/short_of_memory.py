@@ -17,14 +17,14 @@ import urllib3
 import bitfleet.cli
 import bitfleet.commands.with_model  # noqa: F401 (what `main` would import under the limit)
 from bitfleet.__main__ import main
-from bitfleet.edge.config import Config
+from bitfleet.edge.agent.backends import Backends
+from bitfleet.edge.agent.context import Models
+from bitfleet.edge.agent.model_update import ModelUpdate
 from bitfleet.edge.connection.downloads import Downloads
-from bitfleet.edge.daemon.backends import Backends
-from bitfleet.edge.daemon.context import Models
-from bitfleet.edge.daemon.model_update import ModelUpdate
 from bitfleet.edge.inference.runtime import Runtime
 from bitfleet.edge.inference.session import ModelRefused
-from bitfleet.edge.meters.base import ModelledMeter
+from bitfleet.edge.measure.meters.base import ModelledMeter
+from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.journal import Journal
 from bitfleet.protocol import networks
 from bitfleet.protocol.wire.messages import ModelOffer

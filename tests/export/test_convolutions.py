@@ -133,7 +133,7 @@ def test_intermediate_results_can_be_requested(name: str, make_tensors: MakeTens
 
 
 def test_an_output_that_follows_the_file_stays(make_tensors: MakeTensors) -> None:
-    """`edge.classifier` adds an output this way, in a second graph message."""
+    """`edge.inference.classifier` adds an output this way, in a second graph message."""
     network, wanted = NETWORKS["resnet18"], Precision(4, 4)
     file = with_output(to_onnx(network, wanted, make_tensors(network, wanted)), "pool", UINT8)
     for model in map(onnx.load_from_string, (file, fused(file))):

@@ -12,7 +12,7 @@ from support.inputs.photographs import photographs
 
 from bitfleet.aggregator.jobs.pretrained.network import load
 from bitfleet.datasets.picture_file import read_picture
-from bitfleet.edge.classifier.feature_model import Extractor
+from bitfleet.edge.inference.classifier.feature_model import Extractor
 from bitfleet.export.backbone import export_backbone, replace_classifier
 from bitfleet.export.batch import ExportJob
 from bitfleet.export.card import card

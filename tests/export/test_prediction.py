@@ -14,7 +14,7 @@ from support.commands.edge_command import edge
 from support.inputs.measure_support import document, measured
 from support.inputs.strategies import SMALL, random_tensors
 
-from bitfleet.edge.board_check.synthetic import NETWORK
+from bitfleet.edge.measure.board_check.synthetic import NETWORK
 from bitfleet.edge.measure.document import Document, Measured
 from bitfleet.edge.measure.per_call import CallEnergy
 from bitfleet.export.check import export_model

@@ -14,10 +14,10 @@ from histories.pictures import LEFTOVER_FILES, Folder, Picture
 from histories.shortcuts import Memo
 
 from bitfleet.datasets.stamps import STAMP_BYTES
-from bitfleet.edge.config import Config
-from bitfleet.edge.daemon.classes import announced
-from bitfleet.edge.daemon.pictures import OwnPictures, withdraw
-from bitfleet.edge.daemon.tasks import STEPS, Site
+from bitfleet.edge.agent.classes import announced
+from bitfleet.edge.agent.pictures import OwnPictures, withdraw
+from bitfleet.edge.agent.tasks import STEPS, Site
+from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.journal import Journal, Record
 from bitfleet.edge.training.task import read_result
 from bitfleet.local.stand_in import key_of

@@ -1,6 +1,6 @@
 """A device: its pictures, and the agent's side of the protocol.
 
-The agent's policy (`edge.policy`) decides what it does, and `agent_code` computes its tasks.
+The agent's policy (`edge.agent.policy`) decides what it does, and `agent_code` computes its tasks.
 """
 
 from dataclasses import dataclass, field, replace
@@ -18,13 +18,13 @@ from support.fleets.fleet import TOPICS
 from bitfleet.aggregator.context import FleetContext
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.tables import MAIN
-from bitfleet.edge.daemon.birth import abilities
-from bitfleet.edge.daemon.training_tasks import NEW_CLASSES_S, RETRY_AFTER_S
-from bitfleet.edge.policy import offers, payment, work
-from bitfleet.edge.policy.offers import Admission
-from bitfleet.edge.policy.payment import Payment
-from bitfleet.edge.policy.snapshot import Installed, Run, Tasks
-from bitfleet.edge.policy.work import Course
+from bitfleet.edge.agent.birth import abilities
+from bitfleet.edge.agent.policy import offers, payment, work
+from bitfleet.edge.agent.policy.offers import Admission
+from bitfleet.edge.agent.policy.payment import Payment
+from bitfleet.edge.agent.policy.snapshot import Installed, Run, Tasks
+from bitfleet.edge.agent.policy.work import Course
+from bitfleet.edge.agent.training_tasks import NEW_CLASSES_S, RETRY_AFTER_S
 from bitfleet.edge.training.task import TrainerError
 from bitfleet.local.stand_in import BIRTH, StandIn, manifest_of
 from bitfleet.protocol.wire.chunks import chunk_at, chunk_count

@@ -1,12 +1,12 @@
-"""A device's budgets and credit on the simulated clock, as `edge.daemon.budgeting` keeps them in the account."""
+"""A device's budgets and credit on the simulated clock, as `edge.agent.budgeting` keeps them in the account."""
 
 from dataclasses import dataclass, field, replace
 
 from histories.spending import DAY_S, WAITING_J_PER_DAY
 
-from bitfleet.edge.budget import limit_of
-from bitfleet.edge.policy.credit import Credit
-from bitfleet.edge.policy.snapshot import Energy
+from bitfleet.edge.agent.policy.snapshot import Energy
+from bitfleet.edge.system.budget import limit_of
+from bitfleet.edge.system.credit import Credit
 from bitfleet.protocol.costs.budget import MAINS, Budget
 from bitfleet.protocol.wire.messages import ModelOffer
 from bitfleet.protocol.wire.spending import NOTHING, Spending, Use

@@ -26,7 +26,7 @@ from bitfleet.aggregator.planner.versions.coverage import covers
 from bitfleet.aggregator.planner.versions.freshness import Change, Freshness
 from bitfleet.aggregator.scheduler.ladder import freshness, kept_backbones
 from bitfleet.aggregator.scheduler.ladder.sums import inputs
-from bitfleet.edge.policy.work import Course
+from bitfleet.edge.agent.policy.work import Course
 
 REGRESSIONS = {
     "unlabelled pictures keep no sums": "start trained; delete fir everything but-unlabelled; settle together",
@@ -169,7 +169,7 @@ def test_a_history_that_once_broke_a_guarantee_keeps_it(shop: Workshop, name: st
 def test_a_broken_rule_of_the_agent_breaks_a_guarantee(shop: Workshop, function: str, monkeypatch) -> None:
     answer, text, code = BROKEN_RULES[function]
     assert history.replay(shop, text).detail == ""
-    monkeypatch.setattr(f"bitfleet.edge.policy.{function}", lambda *_, **__: answer)
+    monkeypatch.setattr(f"bitfleet.edge.agent.policy.{function}", lambda *_, **__: answer)
     assert history.replay(shop, text).code == code
 
 

@@ -32,8 +32,8 @@ import sys
 if "run" in sys.orig_argv:
     from dataclasses import replace
 
-    from bitfleet.edge.daemon.backends import Backends
-    from bitfleet.edge.machine.board import work_mj
+    from bitfleet.edge.agent.backends import Backends
+    from bitfleet.edge.system.board import work_mj
     from bitfleet.edge.measure import reading as reading_module
 
     def on_cpu(self, slot, path, threads):

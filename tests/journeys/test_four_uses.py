@@ -20,11 +20,11 @@ from support.inputs.photographs import photographs
 
 import bitfleet
 from bitfleet.aggregator.transport.mqtt.broker import AGGREGATOR_URL
-from bitfleet.edge.config import Config
-from bitfleet.edge.first_boot.boot_file import BootFile
-from bitfleet.edge.joining.sharing import fleet_contact
+from bitfleet.edge.connection.sharing import fleet_contact
 from bitfleet.edge.measure.document import read_document
 from bitfleet.edge.measure.ladder import NoLadder, ladder_of_fleet
+from bitfleet.edge.settings.config import Config
+from bitfleet.edge.system.first_boot.boot_file import BootFile
 from bitfleet.local.photo_fleet import PhotoFleet
 from bitfleet.local.processes import bitfleet_command
 from bitfleet.protocol.codec import payload

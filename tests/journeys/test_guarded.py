@@ -14,9 +14,9 @@ from support.servers.programs import needs_mosquitto
 from typer.testing import CliRunner
 
 from bitfleet.aggregator.transport.mqtt.broker import BrokerError, BrokerUrl
+from bitfleet.edge.connection.join import join
+from bitfleet.edge.connection.membership import load_membership
 from bitfleet.edge.connection.trust import Trust
-from bitfleet.edge.joining.join import join
-from bitfleet.edge.joining.membership import load_membership
 from bitfleet.protocol.wire.enrolment import join_bytes, split_token
 from bitfleet.protocol.wire.envelope import Stamp, seal
 from bitfleet.protocol.wire.messages import Telemetry

@@ -18,8 +18,8 @@ from installed_system import InstalledSystem
 from support.servers.programs import needs
 from tutorial import DEVICE, STATE, USER, Tutorial, check_answers, check_privacy, check_reports
 
-from bitfleet.edge.machine.account import Account
 from bitfleet.edge.measure.history import read_history
+from bitfleet.edge.system.account import Account
 
 pytestmark = [
     pytest.mark.processes,

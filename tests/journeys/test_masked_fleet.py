@@ -20,7 +20,7 @@ from urllib3.exceptions import HTTPError
 
 from bitfleet.aggregator.storage.blobs import BlobReader
 from bitfleet.aggregator.storage.state_dir import BLOBS, DATABASE
-from bitfleet.edge.joining.membership import KEY_FILE, device_key
+from bitfleet.edge.connection.membership import KEY_FILE, device_key
 from bitfleet.edge.storage.opened_rounds import OpenedRounds
 from bitfleet.local.processes import AggregatorApi, Children
 from bitfleet.protocol.classifier import feature_sums

@@ -17,10 +17,10 @@ from support.servers.programs import needs, needs_mosquitto
 from bitfleet.aggregator import ports
 from bitfleet.aggregator.storage.backup import back_up, restore
 from bitfleet.common.progress import ignore
-from bitfleet.edge.config import Config
-from bitfleet.edge.joining.join import TokenRefused
-from bitfleet.edge.joining.locator import Locator, Moved
-from bitfleet.edge.joining.membership import Membership, device_key, load_membership
+from bitfleet.edge.connection.join import TokenRefused
+from bitfleet.edge.connection.locator import Locator, Moved
+from bitfleet.edge.connection.membership import Membership, device_key, load_membership
+from bitfleet.edge.settings.config import Config
 from bitfleet.protocol.errors import RemoteProtocolError
 from bitfleet.protocol.wire.locating import decode_beacon, encode_beacon, prove_identity
 from bitfleet.protocol.wire.signing import SigningKey
@@ -31,7 +31,7 @@ KEY = SigningKey(bytes(32))
 IN_NAMESPACE = """
 import subprocess
 from bitfleet.aggregator.transport import beacon
-from bitfleet.edge.joining.locator import Beacons
+from bitfleet.edge.connection.locator import Beacons
 from bitfleet.protocol.wire.signing import SigningKey
 from time import sleep
 

@@ -50,13 +50,13 @@ from bitfleet.aggregator.scheduler.ladder import requests
 from bitfleet.aggregator.scheduler.tasks import offer_of
 from bitfleet.aggregator.storage.tables import CALIBRATION, MAIN, Device, Round, Task
 from bitfleet.common.files.tar import tarfile
-from bitfleet.edge.budget import read_offered
-from bitfleet.edge.config import read_config
 from bitfleet.edge.inference import kernel_choice
 from bitfleet.edge.inference.session import identify, metadata, session_of, verified_session
-from bitfleet.edge.machine.account import Account, _newest
-from bitfleet.edge.power import traffic, wakes
-from bitfleet.edge.power.battery import Battery
+from bitfleet.edge.settings.config import read_config
+from bitfleet.edge.system.account import Account, _newest
+from bitfleet.edge.system.budget import read_offered
+from bitfleet.edge.system.power import traffic, wakes
+from bitfleet.edge.system.power.battery import Battery
 from bitfleet.local.processes import Children
 from bitfleet.protocol.classifier import flips as flip_rules
 from bitfleet.protocol.codec.payload import read

@@ -24,7 +24,7 @@ from support.servers.mqtt_client import eventually
 import bitfleet
 from bitfleet.aggregator.config import load
 from bitfleet.common.files.arrays import read_arrays
-from bitfleet.edge.classifier import fold_sums
+from bitfleet.edge.inference.classifier import fold_sums
 from bitfleet.edge.measure.document import read_document
 from bitfleet.edge.measure.history import read_history
 from bitfleet.edge.storage.outbox import Residuals

@@ -25,7 +25,7 @@ from support.inputs.bundles import small_bundle
 from support.inputs.foreign_networks import lively, write_network
 from support.servers.programs import needs
 
-from bitfleet.edge.config import default_device
+from bitfleet.edge.settings.config import default_device
 from bitfleet.export.weights import Weights, weights_file
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.initial import initial_tensors
@@ -47,7 +47,7 @@ NOT_RUN = {
     "scripts/test": "runs this test",
     "bitfleet service install": "needs systemd; tests/scripts/test_service.py",
     "bitfleet compare ": "trains for minutes or hours; tests/scripts/test_compare.py",
-    "bitfleet doctor --report": "takes a minute; tests/edge/board_check",
+    "bitfleet doctor --report": "takes a minute; tests/edge/measure/board_check",
     "bitfleet flash ": "writes cards and sets up boards; tests/scripts/flash",
     "scripts/package deb": "downloads libraries for other processors; tests/scripts/package/test_package.py",
     "scripts/package bundle": "likewise",
@@ -59,7 +59,7 @@ NOT_RUN = {
     "scripts/simulate ": "trains for hours; tests/scripts/simulation/test_simulate.py",
     "dask ": "listens for other machines; tests/scripts/simulation/test_cluster.py has a cluster on loopback",
     "scripts/reproduce/": "takes days; tests/scripts/reproduce/test_reproduce.py",
-    "scripts/record_meter ": "needs a board with a meter, for ten minutes; tests/edge/meters/test_record.py",
+    "scripts/record_meter ": "needs a board with a meter, for ten minutes; tests/edge/measure/meters/test_record.py",
     "bitfleet agent codecs": "needs an update of trained layers; tests/edge/commands/test_cli.py has one",
     "pnnx ": "needs ncnn's converter; scripts/bench/portability runs it",
     "onnx2tf ": "needs LiteRT's converter; likewise",

@@ -23,8 +23,8 @@ from bitfleet.aggregator.models import initial_model
 from bitfleet.aggregator.server.service import open_service
 from bitfleet.cli import command_of
 from bitfleet.commands.table import COMMANDS
-from bitfleet.edge.config import read_config
-from bitfleet.edge.first_boot.boot_file import BootFile
+from bitfleet.edge.settings.config import read_config
+from bitfleet.edge.system.first_boot.boot_file import BootFile
 
 pytestmark = pytest.mark.filterwarnings("ignore:'imghdr' is deprecated")
 

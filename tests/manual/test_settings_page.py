@@ -9,7 +9,7 @@ from support.commands.documents import PAGES, Block, blocks, rows, section
 
 from bitfleet.aggregator import config as aggregator
 from bitfleet.common.entry_points import GROUPS
-from bitfleet.edge import config as edge
+from bitfleet.edge.settings import config
 from bitfleet.edge.settings.camera import CameraConfig
 
 PAGE = "docs/reference/settings.md"
@@ -46,9 +46,9 @@ def test_the_documented_defaults_are_those_of_the_aggregator(column: str, networ
 
 
 def test_the_documented_defaults_are_those_of_the_agent(tmp_path: Path) -> None:
-    assert edge.read_config(as_file(tmp_path / "edge.toml", documented("Agent"))) == edge.read_config()
+    assert config.read_config(as_file(tmp_path / "edge.toml", documented("Agent"))) == config.read_config()
     camera = as_file(tmp_path / "camera.toml", documented("Camera"), "[camera]\n")
-    assert edge.read_config(camera).camera == CameraConfig()
+    assert config.read_config(camera).camera == CameraConfig()
 
 
 SETTINGS = [block for page in PAGES for block in blocks(page, "toml")]
@@ -59,9 +59,9 @@ def test_an_example_of_settings_is_accepted(block: Block, tmp_path: Path) -> Non
     path = tmp_path / "settings.toml"
     path.write_text(block.text)
     if block.file.startswith("edge") or block.text.startswith("classes"):
-        edge.read_config(path)
+        config.read_config(path)
     elif block.file == "bitfleet.toml":
-        edge.read_config(None, tomllib.loads(block.text)["settings"])
+        config.read_config(None, tomllib.loads(block.text)["settings"])
     elif block.file == "pyproject.toml":
         assert tomllib.loads(block.text)["project"]["entry-points"].keys() <= set(GROUPS.values())
     else:

@@ -20,13 +20,13 @@ from typer.testing import CliRunner
 
 from bitfleet.common.text import OneLine, markdown
 from bitfleet.demo import launch
+from bitfleet.edge.agent.pictures import OwnPictures
 from bitfleet.edge.commands.agent import _report
 from bitfleet.edge.commands.doctor import check_data
-from bitfleet.edge.config import read_config
-from bitfleet.edge.daemon.pictures import OwnPictures
-from bitfleet.edge.first_boot.boot_file import BootFile
 from bitfleet.edge.settings.checks import ConfigError
+from bitfleet.edge.settings.config import read_config
 from bitfleet.edge.storage.journal import Journal
+from bitfleet.edge.system.first_boot.boot_file import BootFile
 from bitfleet.export.passes import to_onnx
 from bitfleet.export.writer import attach_metadata
 from bitfleet.flash import FlashError
@@ -109,7 +109,7 @@ def test_names_of_pictures_and_classes_are_text(
     assert [name for name in names if name != picture and not is_shown(name, drawn.getvalue())] == []
 
     written = io.StringIO()
-    handler, log = logging.StreamHandler(written), logging.getLogger("bitfleet.edge.daemon.pictures")
+    handler, log = logging.StreamHandler(written), logging.getLogger("bitfleet.edge.agent.pictures")
     handler.setFormatter(OneLine("%(levelname)s %(message)s"))
     log.addHandler(handler)
     own = OwnPictures(config, Journal.open(folder / "journal")[0], {})

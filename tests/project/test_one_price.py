@@ -19,8 +19,8 @@ from bitfleet.aggregator.planner.records import DeviceInfo
 from bitfleet.aggregator.planner.rungs import ladder
 from bitfleet.aggregator.planner.rungs.options import Common, Member, member_of, options_of
 from bitfleet.aggregator.storage.tables import Device
-from bitfleet.edge.board_check.synthetic import NETWORK, RUNGS
 from bitfleet.edge.measure import document
+from bitfleet.edge.measure.board_check.synthetic import NETWORK, RUNGS
 from bitfleet.edge.measure.ladder import ladder_of_listing
 from bitfleet.edge.measure.marks import Mark, marks_of
 from bitfleet.edge.measure.whole_picture import with_reading

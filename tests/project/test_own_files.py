@@ -27,7 +27,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_a_trainer_starts() -> None:
-    child = TrainerChild("bitfleet.edge.classifier.trainer", {"memory-bytes": 0, "threads": 1, "nice": 0})
+    child = TrainerChild("bitfleet.edge.inference.classifier.trainer", {"memory-bytes": 0, "threads": 1, "nice": 0})
     child.stop()
     assert child._process.returncode == 0, child._tail
 

@@ -29,11 +29,11 @@ from bitfleet.common.files.writing import write_atomic
 from bitfleet.datasets import DataError
 from bitfleet.datasets.load import load
 from bitfleet.datasets.memory_limit import usable_memory_bytes
-from bitfleet.edge.config import read_config
-from bitfleet.edge.joining.join import join_command
-from bitfleet.edge.meters.base import Absent
-from bitfleet.edge.meters.hwmon import HwmonSensor
+from bitfleet.edge.connection.join import join_command
+from bitfleet.edge.measure.meters.base import Absent
+from bitfleet.edge.measure.meters.hwmon import HwmonSensor
 from bitfleet.edge.settings.checks import ConfigError
+from bitfleet.edge.settings.config import read_config
 from bitfleet.export.errors import ExportError
 from bitfleet.export.foreign.torch_file import read_torch
 from bitfleet.export.pictures import load_pictures

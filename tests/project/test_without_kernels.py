@@ -11,7 +11,7 @@ import pytest
 
 from bitfleet.aggregator import health
 from bitfleet.aggregator.health.facts import DeviceFacts, FleetFacts
-from bitfleet.edge.machine.kernels import COST, cost_of_missing_kernels
+from bitfleet.edge.system.kernels import COST, cost_of_missing_kernels
 from bitfleet.machine import extension
 from bitfleet.package.slot import copy_agent
 from bitfleet.protocol.wire.messages import Fault

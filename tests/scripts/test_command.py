@@ -22,7 +22,7 @@ from bitfleet.common.entry import how_to_install
 from bitfleet.common.spelling import places, spell
 from bitfleet.datasets import DataError
 from bitfleet.edge.cli import run_agent_command
-from bitfleet.edge.joining.join import JoinError
+from bitfleet.edge.connection.join import JoinError
 from bitfleet.errors import as_error
 from bitfleet.export.errors import ExportError
 from bitfleet.package.slot import copy_agent

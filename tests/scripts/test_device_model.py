@@ -11,9 +11,9 @@ from support.commands.documents import blocks
 from support.commands.edge_support import export, slot_of
 
 import bitfleet
-from bitfleet.edge.config import default_state_dir
 from bitfleet.edge.inference.runtime import Runtime
-from bitfleet.edge.machine.account import Account
+from bitfleet.edge.settings.config import default_state_dir
+from bitfleet.edge.system.account import Account
 
 PICTURE = np.arange(32 * 32, dtype=np.uint8).reshape(32, 32)
 

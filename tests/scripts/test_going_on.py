@@ -32,8 +32,8 @@ from bitfleet.aggregator.storage.tables import Device, Export
 from bitfleet.commands.learn import learn
 from bitfleet.commands.model_file import ModelFile
 from bitfleet.common.files.tar import tarfile
-from bitfleet.edge.classifier.feature_model import Extractor
-from bitfleet.edge.daemon.birth import abilities
+from bitfleet.edge.agent.birth import abilities
+from bitfleet.edge.inference.classifier.feature_model import Extractor
 from bitfleet.edge.training.engine import trainer
 from bitfleet.export.read_back import exported_facts
 from bitfleet.export.writer import attach_metadata

@@ -27,8 +27,8 @@ from support.servers.mqtt_client import eventually
 from support.servers.programs import needs, needs_mosquitto
 
 import bitfleet
-from bitfleet.edge.machine.board import processor
 from bitfleet.edge.measure import disturbance
+from bitfleet.edge.system.board import processor
 from bitfleet.export.writer import attach_metadata
 from bitfleet.local import rung_costs
 from bitfleet.local.fleets import fleet_settings

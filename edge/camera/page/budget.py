@@ -5,8 +5,8 @@ from math import ceil
 
 from bitfleet.common.number_formats import plural
 from bitfleet.edge.camera.pace import Pace
-from bitfleet.edge.machine.board import processor
-from bitfleet.edge.policy.credit import Credit
+from bitfleet.edge.system.board import processor
+from bitfleet.edge.system.credit import Credit
 from bitfleet.protocol.costs.boards import idle_watts
 from bitfleet.protocol.costs.budget import DAY_S, HOUR_S, J_PER_WH, LEAST_LOOKS, idle_j_per_day, smallest_budget_j
 

@@ -15,8 +15,8 @@ from typing import IO, Final
 from bitfleet.edge.camera.reasons import CameraError, error_for, reason_for
 from bitfleet.edge.camera.sources.frames import STALL_S, Frames, Patience
 from bitfleet.edge.inference.sources import FrameFormat
-from bitfleet.edge.machine.processor_time import keeping_descendants_time
 from bitfleet.edge.settings.camera import program_name
+from bitfleet.edge.system.processor_time import keeping_descendants_time
 
 BOARD_FORMAT: Final = FrameFormat(640, 480, "yuv420p")
 """Rows of 640 bytes need no padding on any board."""

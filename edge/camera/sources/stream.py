@@ -12,7 +12,7 @@ from bitfleet.edge.camera.http_client import Response, host_of
 from bitfleet.edge.camera.reasons import CameraError, error_for, reason_for
 from bitfleet.edge.camera.sources import rtsp
 from bitfleet.edge.camera.sources.frames import FIRST_FRAME_S, STALL_S, Frames
-from bitfleet.edge.machine.waiting import request_pyav
+from bitfleet.edge.system.waiting import request_pyav
 
 OPTIONS: Final = {"analyzeduration": "1000000"}
 RTSP_OPTIONS: Final = {

@@ -24,7 +24,7 @@ from bitfleet.datasets.set_aside import is_sorted
 from bitfleet.datasets.source_layout import read_layout
 from bitfleet.datasets.unlabelled import unlabelled_files
 from bitfleet.edge.camera.picking import worth_labelling
-from bitfleet.edge.classifier.feature_model import FeatureModel
+from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.inference.runtime import NoModel, Runtime, model_path
 from bitfleet.edge.inference.session import ModelRefused
 from bitfleet.edge.inference.sources import examples_below

@@ -13,9 +13,9 @@ from bitfleet.common.installation import is_agent_only
 from bitfleet.common.spelling import spell
 from bitfleet.edge.commands import classify as of_infer
 from bitfleet.edge.commands import measure as of_measure
-from bitfleet.edge.config import default_state_dir
-from bitfleet.edge.finding import find_settings, has_installed_agent, is_named_by_environment
 from bitfleet.edge.inference.runtime import NoModel
+from bitfleet.edge.settings.config import default_state_dir
+from bitfleet.edge.settings.finding import find_settings, has_installed_agent, is_named_by_environment
 from bitfleet.edge.storage.files import MODELS_FOLDER
 from bitfleet.protocol.text import printable
 

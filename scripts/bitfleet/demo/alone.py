@@ -8,7 +8,7 @@ import numpy as np
 
 from bitfleet.datasets.dataset import DataError
 from bitfleet.datasets.picture_file import read_picture
-from bitfleet.edge.classifier.feature_model import FeatureModel
+from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.evaluation import Evaluation
 from bitfleet.export.blas import one_thread
 from bitfleet.local.photo_fleet import Photographs

@@ -16,7 +16,7 @@ from bitfleet.aggregator.storage.tables import RoundCode
 from bitfleet.common.files.cache import is_cache_off
 from bitfleet.common.number_formats import plural, size
 from bitfleet.demo.launch import Step, say
-from bitfleet.edge.cores import usable_cores
+from bitfleet.edge.system.cores import usable_cores
 from bitfleet.edge.training.process import _NORMAL_PRIORITY
 from bitfleet.local.photo_fleet import PATIENCE_S, POLL_S, TRAINING_S, Json, PhotoFleet
 from bitfleet.local.processes import NOTHING, Child

@@ -21,7 +21,7 @@ from bitfleet.common.files.writing import OWNER_ONLY
 from bitfleet.common.spelling import spell
 from bitfleet.common.text_files import IN_EXCEL, NotText, text_of
 from bitfleet.datasets.csv_text import DELIMITERS, numbered_rows
-from bitfleet.edge.first_boot.boot_file import NAME, BootFile
+from bitfleet.edge.system.first_boot.boot_file import NAME, BootFile
 from bitfleet.flash import FlashError
 from bitfleet.flash.fleet import Fleet
 from bitfleet.protocol.errors import LocalProtocolError

@@ -31,9 +31,9 @@ from bitfleet.common.files.formats import DISK_IMAGE, JSON
 from bitfleet.common.files.outputs import check_output, make_parent_folder, open_output, write_output
 from bitfleet.common.terminal import say
 from bitfleet.datasets.label_table import counted
-from bitfleet.edge.config import read_toml
-from bitfleet.edge.first_boot.boot_file import BootFile
+from bitfleet.edge.settings.config import read_toml
 from bitfleet.edge.storage.temporary import temporary_folder
+from bitfleet.edge.system.first_boot.boot_file import BootFile
 from bitfleet.flash import FlashError, agent_package, pictures, power, ssh
 from bitfleet.flash import pi_os as pi
 from bitfleet.flash.batch import WRITTEN, identities, read_cards

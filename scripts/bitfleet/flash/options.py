@@ -12,8 +12,8 @@ from bitfleet.common.terminal import say
 from bitfleet.edge.camera.page.keys import digest_of, new_key
 from bitfleet.edge.commands.camera import print_link
 from bitfleet.edge.commands.options import JOIN_TOKEN, join_token
-from bitfleet.edge.config import parse_config, read_toml
-from bitfleet.edge.first_boot.boot_file import BootFile
+from bitfleet.edge.settings.config import parse_config, read_toml
+from bitfleet.edge.system.first_boot.boot_file import BootFile
 from bitfleet.flash import FlashError, camera
 from bitfleet.flash.fleet import Fleet
 from bitfleet.flash.pi_os import Person, read_public_keys

@@ -19,8 +19,8 @@ from secrets import token_hex
 from typing import Any, Final
 
 from bitfleet.common.text_files import NotText, text_of
-from bitfleet.edge.first_boot.boot_file import NAME, BootFile
 from bitfleet.edge.storage.permissions import USERS_GROUP
+from bitfleet.edge.system.first_boot.boot_file import NAME, BootFile
 from bitfleet.flash import FlashError, cloud_init, installer, time_zones
 from bitfleet.flash.boot_partition import BootPartition
 from bitfleet.flash.login import GROUPS, with_login, with_upgraded_logins

@@ -12,8 +12,8 @@ from bitfleet.datasets.archive import is_archive, unpacked
 from bitfleet.datasets.class_folders import files_below
 from bitfleet.datasets.load import open_source
 from bitfleet.datasets.zip_names import UNSTATED_FILE, unstated_names
-from bitfleet.edge.first_boot.boot_file import BootFile
 from bitfleet.edge.storage.temporary import temporary_folder
+from bitfleet.edge.system.first_boot.boot_file import BootFile
 from bitfleet.flash import FlashError
 from bitfleet.flash.boot_partition import BootPartition, Inside
 from bitfleet.flash.installer import BOARD_FOLDER

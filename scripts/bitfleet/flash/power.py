@@ -5,10 +5,10 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from bitfleet.common.terminal import say
-from bitfleet.edge.config import parse_config
-from bitfleet.edge.power.bootloader import SETTING
-from bitfleet.edge.power.policy import OFF_W
-from bitfleet.edge.power.shortfall import shortfall
+from bitfleet.edge.settings.config import parse_config
+from bitfleet.edge.system.power.bootloader import SETTING
+from bitfleet.edge.system.power.policy import OFF_W
+from bitfleet.edge.system.power.shortfall import shortfall
 from bitfleet.protocol.costs.boards import board_of
 
 

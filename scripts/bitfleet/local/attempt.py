@@ -10,7 +10,7 @@ from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.models.evaluation import Evaluation
 from bitfleet.aggregator.scheduler.ladder import requests
 from bitfleet.common.spelling import spell
-from bitfleet.edge.machine.board import processor
+from bitfleet.edge.system.board import processor
 from bitfleet.errors import Error
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.remembering_device import RememberingDevice

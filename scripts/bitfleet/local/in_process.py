@@ -25,7 +25,7 @@ from bitfleet.aggregator.server.assembly import assemble_fleet
 from bitfleet.aggregator.server.stepping import step
 from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.tables import MAIN, Export, Model
-from bitfleet.edge.daemon.tasks import STEPS, Encoded, Site
+from bitfleet.edge.agent.tasks import STEPS, Encoded, Site
 from bitfleet.edge.training.process import FeaturesRequest, TrainingRequest, threads_for
 from bitfleet.edge.training.task import Report, Send, TrainingResult, read_result
 from bitfleet.local.stand_in import StandIn, key_of, manifest_of

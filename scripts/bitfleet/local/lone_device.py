@@ -14,9 +14,9 @@ from bitfleet.aggregator.scheduler.ladder.activity import RungActivity, of_rungs
 from bitfleet.aggregator.storage.job_state import stored_models
 from bitfleet.aggregator.storage.tables import Device, Export, Model
 from bitfleet.datasets import fold_order
-from bitfleet.edge.cores import usable_cores
-from bitfleet.edge.daemon.birth import fitting
-from bitfleet.edge.daemon.tasks import BASE_FILE, Encoded, Site, _training_task
+from bitfleet.edge.agent.birth import fitting
+from bitfleet.edge.agent.tasks import BASE_FILE, Encoded, Site, _training_task
+from bitfleet.edge.system.cores import usable_cores
 from bitfleet.edge.training.process import FeaturesRequest, TrainingRequest
 from bitfleet.edge.training.task import Report, Send, TrainingResult, write_tensors
 from bitfleet.errors import Error

@@ -16,10 +16,10 @@ import numpy as np
 from bitfleet.datasets.load import open_source
 from bitfleet.datasets.source import in_fleet
 from bitfleet.datasets.stamps import STAMP_BYTES
-from bitfleet.edge.classifier.feature_cache import MAGIC, cache_in, features_of
-from bitfleet.edge.classifier.feature_model import FeatureModel
-from bitfleet.edge.classifier.suspect_labels import find_suspects
-from bitfleet.edge.daemon.tasks import STEPS, Encoded
+from bitfleet.edge.agent.tasks import STEPS, Encoded
+from bitfleet.edge.inference.classifier.feature_cache import MAGIC, cache_in, features_of
+from bitfleet.edge.inference.classifier.feature_model import FeatureModel
+from bitfleet.edge.inference.classifier.suspect_labels import find_suspects
 from bitfleet.edge.inference.sources import Item
 from bitfleet.edge.training.process import FeaturesRequest, TrainingRequest
 from bitfleet.edge.training.task import Report, TrainingResult, read_result

@@ -19,11 +19,11 @@ from bitfleet.aggregator.models.timing_files import FITTED_INPUTS, roughly_quant
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.scheduler.ladder import requests
 from bitfleet.edge.inference.kernel_choice import describe_machine
-from bitfleet.edge.machine.board import processor, work_mj
-from bitfleet.edge.machine.stopwatch import MS_PER_S
+from bitfleet.edge.measure.meters.choose import AUTO, open_meter
 from bitfleet.edge.measure.pictures import pictures_or_noise
 from bitfleet.edge.measure.reading import time_reading
-from bitfleet.edge.meters.choose import AUTO, open_meter
+from bitfleet.edge.system.board import processor, work_mj
+from bitfleet.edge.system.stopwatch import MS_PER_S
 from bitfleet.errors import Error
 from bitfleet.model import Measurement, Model, Rung
 from bitfleet.protocol.costs.boards import BOARDS, SHORT_NAMES, Board, board_of

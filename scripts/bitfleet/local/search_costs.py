@@ -15,9 +15,9 @@ from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.pretrained.layout import layout_spec
 from bitfleet.aggregator.jobs.pretrained.network import WEIGHTS, Repository
 from bitfleet.aggregator.planner.inputs import TOP
-from bitfleet.edge.cores import usable_cores
 from bitfleet.edge.inference.session import runtime
-from bitfleet.edge.machine.board import processor
+from bitfleet.edge.system.board import processor
+from bitfleet.edge.system.cores import usable_cores
 from bitfleet.local.last_run import LAST_RUN_SHARE
 from bitfleet.model import Model
 from bitfleet.protocol import networks, operators

@@ -10,7 +10,7 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.scheduler.ladder.training import schedule
 from bitfleet.aggregator.scheduler.ladder.training.history import TrainingState, TrainingView, recent
 from bitfleet.aggregator.storage.tables import Round
-from bitfleet.edge.machine.board import work_mj
+from bitfleet.edge.system.board import work_mj
 from bitfleet.model import Training
 from bitfleet.protocol.classifier.change import Change
 from bitfleet.protocol.model.rung_names import RungNamer

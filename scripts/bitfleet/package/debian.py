@@ -22,11 +22,11 @@ SYSTEM: Final = ROOT / "edge" / "system"
 HOME: Final = "usr/lib/bitfleet-edge"
 PLACES: Final = {
     "launch.py": f"{HOME}/launch",
-    "python_import.py": "usr/lib/python3/dist-packages/bitfleet.py",
-    "edge.toml": "usr/share/bitfleet-edge/edge.toml",
-    "sysusers.conf": "usr/lib/sysusers.d/bitfleet-edge.conf",
-    "tmpfiles.conf": "usr/lib/tmpfiles.d/bitfleet-edge.conf",
-    "udev.rules": "usr/lib/udev/rules.d/60-bitfleet-edge.rules",
+    "debian/python_import.py": "usr/lib/python3/dist-packages/bitfleet.py",
+    "debian/edge.toml": "usr/share/bitfleet-edge/edge.toml",
+    "debian/sysusers.conf": "usr/lib/sysusers.d/bitfleet-edge.conf",
+    "debian/tmpfiles.conf": "usr/lib/tmpfiles.d/bitfleet-edge.conf",
+    "debian/udev.rules": "usr/lib/udev/rules.d/60-bitfleet-edge.rules",
 }
 """Where files of edge/system are installed; units go to systemd's folder."""
 DOCUMENTS: Final = "usr/share/doc/bitfleet-edge"
@@ -69,7 +69,7 @@ def _lay_out(tree: Path, slot: Path, release_key: VerifyKey | None) -> Path:
     shutil.copytree(slot, tree / HOME / "slot", copy_function=shutil.copyfile)
     for name, place in PLACES.items():
         _copy(SYSTEM / name, tree / place)
-    for unit in sorted(SYSTEM.glob("bitfleet-*")):
+    for unit in sorted(SYSTEM.glob("units/bitfleet-*")):
         _copy(unit, tree / "usr/lib/systemd/system" / unit.name)
     (tree / DOCUMENTS).mkdir(parents=True)
     (tree / DOCUMENTS / "copyright").write_text(licence(), encoding="utf-8")

@@ -23,8 +23,8 @@ from bitfleet.aggregator.models import classes, versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.demo.ladder_fleet import resized_network
-from bitfleet.edge.classifier.feature_cache import SUFFIX
-from bitfleet.edge.daemon.tasks import Site
+from bitfleet.edge.agent.tasks import Site
+from bitfleet.edge.inference.classifier.feature_cache import SUFFIX
 from bitfleet.edge.inference.session import PersonalClassifier
 from bitfleet.edge.storage.temporary import temporary_folder
 from bitfleet.edge.training.process import TRAINABLE, FeaturesRequest

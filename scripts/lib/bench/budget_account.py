@@ -20,8 +20,8 @@ from PIL import Image
 from sklearn.datasets import load_digits
 
 from bench.harness import console, scratch
-from bitfleet.edge.machine.account import Account
-from bitfleet.edge.machine.board import processor
+from bitfleet.edge.system.account import Account
+from bitfleet.edge.system.board import processor
 from bitfleet.local.photo_fleet import TRAINING_S, PhotoFleet, Photographs, found_in, infer
 from bitfleet.protocol.costs.boards import board_of
 

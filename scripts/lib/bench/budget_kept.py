@@ -40,9 +40,9 @@ from evidence import Figure, at_least, at_most, measured
 from bench.budget_account import ended_cpu_s, in_turn, some_pictures, write_digits
 from bench.harness import console, progress, scratch
 from bitfleet.edge.inference.runtime import SLOTS_FILE, read_slots
-from bitfleet.edge.machine.account import Account
-from bitfleet.edge.machine.board import processor
 from bitfleet.edge.storage.files import MODELS_FOLDER
+from bitfleet.edge.system.account import Account
+from bitfleet.edge.system.board import processor
 from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in
 from bitfleet.local.processes import Child, bitfleet_command
 from bitfleet.protocol.costs.boards import board_of

@@ -32,8 +32,8 @@ from paho.mqtt.enums import CallbackAPIVersion
 from bench.harness import progress, scratch
 from bitfleet.__main__ import main
 from bitfleet.edge.measure.document import read_document
-from bitfleet.edge.meters.base import Accuracy, Coverage, Description
-from bitfleet.edge.meters.sampled import PowerMeter
+from bitfleet.edge.measure.meters.base import Accuracy, Coverage, Description
+from bitfleet.edge.measure.meters.sampled import PowerMeter
 from bitfleet.export.passes import to_onnx
 from bitfleet.export.writer import attach_metadata
 from bitfleet.protocol.model.initial import initial_tensors
@@ -188,5 +188,5 @@ class Chip:
 
 if __name__ == "__main__":  # the agent's command, with `Chip` in the place of a chip on I2C
     chip = Chip(Path(sys.argv.pop(1)), float(sys.argv.pop(1)))
-    with patch("bitfleet.edge.meters.ina.ina", lambda *_: PowerMeter(chip)):
+    with patch("bitfleet.edge.measure.meters.ina.ina", lambda *_: PowerMeter(chip)):
         main()

@@ -17,8 +17,8 @@ from bench.harness import inference_ms, progress
 from bitfleet.aggregator.planner.rungs.choice import Decision, Program
 from bitfleet.aggregator.planner.rungs.options import Common, Member, options_of
 from bitfleet.aggregator.planner.rungs.profiles import expected
-from bitfleet.edge.machine.binaries import installed_version
-from bitfleet.edge.machine.board import processor
+from bitfleet.edge.system.binaries import installed_version
+from bitfleet.edge.system.board import processor
 from bitfleet.export import ort
 from bitfleet.export.passes import to_onnx
 from bitfleet.export.pictures import synthetic

@@ -20,7 +20,7 @@ from PIL import Image
 from bench.budget_account import in_turn, some_pictures, write_digits
 from bench.budget_kept import TICK_S, Device, Reading
 from bench.harness import console, scratch
-from bitfleet.edge.machine.account import Account
+from bitfleet.edge.system.account import Account
 from bitfleet.local.photo_fleet import Json, PhotoFleet, found_in, need_of
 from bitfleet.local.processes import Child
 from bitfleet.protocol.costs.budget import DAY_S

@@ -25,10 +25,10 @@ from sklearn.datasets import load_sample_image
 
 from bench.harness import progress, ratios, scratch, wait
 from bitfleet.edge.camera.view import STILL_S
-from bitfleet.edge.first_boot.boot_file import to_toml
 from bitfleet.edge.inference.runtime import SLOTS_FILE, read_slots
-from bitfleet.edge.power import wakes
 from bitfleet.edge.storage.files import MODELS_FOLDER
+from bitfleet.edge.system.first_boot.boot_file import to_toml
+from bitfleet.edge.system.power import wakes
 from bitfleet.local.photo_fleet import PhotoFleet
 from bitfleet.local.processes import Child, ProcessFailed, bitfleet_command
 

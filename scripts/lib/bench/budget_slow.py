@@ -34,7 +34,7 @@ import sys
 if "run" in sys.orig_argv:
     from dataclasses import replace
 
-    from bitfleet.edge.daemon.backends import Backends
+    from bitfleet.edge.agent.backends import Backends
 
     def on_cpu(*arguments, real=Backends._on_cpu):
         timed = real(*arguments)

@@ -15,10 +15,10 @@ from typing import Final
 
 from evidence import Figure, at_least, at_most, measured
 
-from bitfleet.edge.power import policy, wakes
-from bitfleet.edge.power.gauges import Reading
-from bitfleet.edge.power.policy import Level, Supply
-from bitfleet.edge.power.wakes import Outcome, Wakes
+from bitfleet.edge.system.power import policy, wakes
+from bitfleet.edge.system.power.gauges import Reading
+from bitfleet.edge.system.power.policy import Level, Supply
+from bitfleet.edge.system.power.wakes import Outcome, Wakes
 from bitfleet.protocol.costs.boards import board_of
 from bitfleet.protocol.costs.budget import J_PER_WH, Budget
 

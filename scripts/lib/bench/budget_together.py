@@ -21,7 +21,7 @@ from bench.budget_price import FILES, LARGE, MAX_ERROR, PROGRAM, start_program
 from bench.budget_rungs import NAMES, QUICK, pictures_by_device, runs_its_rung, set_budget
 from bench.harness import console, scratch
 from bitfleet.common.terminal import shown
-from bitfleet.edge.machine.account import Account
+from bitfleet.edge.system.account import Account
 from bitfleet.edge.training.process import _NORMAL_PRIORITY
 from bitfleet.local.photo_fleet import TRAINING_S, Json, PhotoFleet, Photographs, found_in
 from bitfleet.model import load

@@ -24,7 +24,7 @@ from PIL import Image
 
 from bench.harness import progress, ratios, scratch
 from bitfleet.aggregator.jobs.pretrained.layout import layout_spec
-from bitfleet.edge.classifier import feature_tasks
+from bitfleet.edge.inference.classifier import feature_tasks
 from bitfleet.edge.inference.runtime import ModelSlot, Runtime
 from bitfleet.edge.inference.session import session_of
 from bitfleet.edge.storage.files import MODELS_FOLDER

@@ -24,7 +24,7 @@ from bench.dinov2_peer import quantized_by_onnxruntime
 from bench.harness import finish, inference_ms, limited, options, progress, ratios, scratch
 from bench.learning_figures import note_with
 from bitfleet.datasets.picture_file import read_picture
-from bitfleet.edge.classifier.feature_model import FeatureModel
+from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.export import ort
 from bitfleet.export.writer import PICTURES
 from bitfleet.local.photo_fleet import PhotoFleet, found_in

@@ -21,7 +21,7 @@ from bench.turns import Player
 from bitfleet.aggregator.jobs.pretrained.network import pinned_weights
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.datasets import Dataset, load
-from bitfleet.edge.classifier.feature_model import FeatureModel
+from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.export.foreign.checkpoint import read_checkpoint
 from bitfleet.export.writer import LOGITS, PICTURES
 from bitfleet.local.photo_fleet import link

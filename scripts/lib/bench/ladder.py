@@ -34,7 +34,7 @@ from bitfleet.aggregator.planner.records import DeviceChoice
 from bitfleet.aggregator.planner.rungs import options as allocation
 from bitfleet.aggregator.planner.versions.regressions import Drop, Rating
 from bitfleet.common.terminal import shown
-from bitfleet.edge.machine.board import processor
+from bitfleet.edge.system.board import processor
 from bitfleet.local.photo_fleet import Json, PhotoFleet, Photographs, found_in, need_of
 from bitfleet.protocol.costs.budget import predicted_waiting_j
 

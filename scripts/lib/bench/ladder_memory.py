@@ -14,7 +14,7 @@ from evidence import Bound, Figure, at_most, measured
 
 from bench.budget_poor import is_fine_tuned
 from bitfleet.datasets.memory_limit import control_groups
-from bitfleet.edge.machine.memory import MEGABYTE
+from bitfleet.edge.system.memory import MEGABYTE
 from bitfleet.local.photo_fleet import TRAINING_S, PhotoFleet, Photographs, found_in
 from bitfleet.local.processes import Child
 

@@ -47,7 +47,7 @@ from bench.learning_runs import Outcome, Run, start_of
 from bench.learning_site_trials import TRIALS
 from bitfleet.common.terminal import shown
 from bitfleet.datasets import DataError
-from bitfleet.edge.cores import usable_cores
+from bitfleet.edge.system.cores import usable_cores
 from bitfleet.package import source
 from bitfleet.protocol.networks import DEFAULT_NETWORK, PRETRAINED
 

@@ -27,7 +27,7 @@ from bitfleet.aggregator.storage import tables
 from bitfleet.aggregator.storage.tables import Round
 from bitfleet.common.files.writing import write_atomic
 from bitfleet.demo.ladder_fleet import resized_network
-from bitfleet.edge.classifier import feature_cache
+from bitfleet.edge.inference.classifier import feature_cache
 from bitfleet.edge.storage.files import CAMERA_FOLDER
 from bitfleet.export.blas import one_thread
 from bitfleet.learning import birth_of

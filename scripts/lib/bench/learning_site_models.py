@@ -22,10 +22,10 @@ from bitfleet.common.files.writing import write_atomic
 from bitfleet.datasets import DataError
 from bitfleet.datasets.groups import Groups, groups_of
 from bitfleet.datasets.picture_file import read_picture
-from bitfleet.edge.classifier.evaluation import choose_classifier
-from bitfleet.edge.classifier.feature_cache import Features
-from bitfleet.edge.classifier.feature_model import FeatureModel
-from bitfleet.edge.classifier.own_classifier import OwnLearner
+from bitfleet.edge.inference.classifier.evaluation import choose_classifier
+from bitfleet.edge.inference.classifier.feature_cache import Features
+from bitfleet.edge.inference.classifier.feature_model import FeatureModel
+from bitfleet.edge.inference.classifier.own_classifier import OwnLearner
 from bitfleet.protocol.classifier import confidence, ridge
 from bitfleet.protocol.classifier.feature_sums import FeatureSums, Int64
 from bitfleet.protocol.classifier.linear import LinearClassifier

@@ -30,8 +30,8 @@ from bitfleet.aggregator.merge import PartialSum
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.scheduler.tasks import classifier_only
 from bitfleet.datasets import Dataset
-from bitfleet.edge.classifier.feature_model import Extractor
-from bitfleet.edge.classifier.trainer import train as train_classifier
+from bitfleet.edge.inference.classifier.feature_model import Extractor
+from bitfleet.edge.inference.classifier.trainer import train as train_classifier
 from bitfleet.edge.inference.session import session_of
 from bitfleet.edge.training.reference.trainer import train
 from bitfleet.edge.training.task import TrainingResult, TrainingTask

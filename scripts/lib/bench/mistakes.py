@@ -24,8 +24,8 @@ from evidence import Figure, at_least, at_most, measured
 
 from bench.harness import finish, limited, options, progress, scratch
 from bitfleet.datasets.load import open_source
-from bitfleet.edge.classifier.feature_cache import features_of
-from bitfleet.edge.classifier.feature_model import FeatureModel
+from bitfleet.edge.inference.classifier.feature_cache import features_of
+from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.protocol.classifier import ridge
 from bitfleet.protocol.classifier.conflicts import Examiner, HoldOutCodes
 from bitfleet.protocol.classifier.feature_sums import FeatureSums, Int64

@@ -20,12 +20,12 @@ from evidence import Figure, at_most, measured, typical
 
 from bench.harness import finish, in_new_process, inference_ms, options, peak_mb, progress, ratios, scratch
 from bench.models_fleet import Files, learned
-from bitfleet.edge.board_check.synthetic import NETWORK, RUNGS
 from bitfleet.edge.inference.models import from_bytes
 from bitfleet.edge.inference.session import runtime
-from bitfleet.edge.machine.board import work_mj
-from bitfleet.edge.machine.stopwatch import MS_PER_S
+from bitfleet.edge.measure.board_check.synthetic import NETWORK, RUNGS
 from bitfleet.edge.measure.pictures import batches_of, pictures_for
+from bitfleet.edge.system.board import work_mj
+from bitfleet.edge.system.stopwatch import MS_PER_S
 from bitfleet.model import Model
 from bitfleet.protocol import networks
 from bitfleet.protocol.classifier import held_out_patch

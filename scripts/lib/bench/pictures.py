@@ -32,7 +32,7 @@ from bench.models_fleet import learned
 from bench.pictures_accuracy import accuracy_figures
 from bitfleet.datasets.class_folders import pictures_of
 from bitfleet.datasets.picture_file import read_picture
-from bitfleet.edge.board_check.synthetic import RUNGS
+from bitfleet.edge.measure.board_check.synthetic import RUNGS
 from bitfleet.model import Model
 from bitfleet.protocol.model.precision import UInt8
 

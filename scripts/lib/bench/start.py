@@ -17,10 +17,10 @@ from evidence import at_least, measured
 
 from bench.harness import finish, limited, options, progress, scratch
 from bench.unknown import Trial, codes_of, run_backbone
-from bitfleet.edge.classifier.evaluation import choose_classifier
-from bitfleet.edge.classifier.feature_cache import Features, sums_of
-from bitfleet.edge.classifier.feature_model import FeatureModel
-from bitfleet.edge.classifier.own_classifier import OwnLearner
+from bitfleet.edge.inference.classifier.evaluation import choose_classifier
+from bitfleet.edge.inference.classifier.feature_cache import Features, sums_of
+from bitfleet.edge.inference.classifier.feature_model import FeatureModel
+from bitfleet.edge.inference.classifier.own_classifier import OwnLearner
 from bitfleet.protocol.classifier import confidence, ridge
 from bitfleet.protocol.classifier.linear import LinearClassifier
 from bitfleet.protocol.classifier.noise import noise_pictures

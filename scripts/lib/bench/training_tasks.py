@@ -16,7 +16,7 @@ from PIL import Image
 
 from bench.harness import progress, ratios, scratch
 from bitfleet.aggregator.jobs.defaults import NEW_FLEET
-from bitfleet.edge.config import TrainerLimits
+from bitfleet.edge.settings.config import TrainerLimits
 from bitfleet.edge.training.process import Trainer, TrainingRequest
 from bitfleet.edge.training.task import TrainingTask, read_result, write_tensors
 from bitfleet.protocol import networks

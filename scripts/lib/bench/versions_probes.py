@@ -32,10 +32,10 @@ from bitfleet.aggregator.context import ignore
 from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.datasets.load import open_source
-from bitfleet.edge.classifier.feature_cache import cache_in
-from bitfleet.edge.classifier.feature_model import FeatureModel
-from bitfleet.edge.config import Config
-from bitfleet.edge.daemon.pictures import FolderWatch, OwnPictures
+from bitfleet.edge.agent.pictures import FolderWatch, OwnPictures
+from bitfleet.edge.inference.classifier.feature_cache import cache_in
+from bitfleet.edge.inference.classifier.feature_model import FeatureModel
+from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.journal import Journal
 from bitfleet.edge.training.process import FeaturesRequest
 from bitfleet.learning import new_network

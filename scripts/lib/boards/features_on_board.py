@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy as np
 
-from bitfleet.edge.classifier.feature_model import FeatureModel
+from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 
 if __name__ == "__main__":
     model, pictures, features = map(Path, sys.argv[1:])

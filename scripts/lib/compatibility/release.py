@@ -48,7 +48,7 @@ def run_python(environment: dict[str, str], code: str, *arguments: str | Path) -
 
 
 def run_with_module(environment: dict[str, str], name: str, code: str, *arguments: str | Path) -> str:
-    """Like `run_python`, with an internal module such as `edge.config` as `module`, wherever that commit has it."""
+    """Like `run_python`, with an internal module as `module`, whether or not that commit has it below `bitfleet`."""
     full_name = f"{name!r} if find_spec('protocol') else 'bitfleet.{name}'"
     importing = (
         f"import importlib, sys; from importlib.util import find_spec; module = importlib.import_module({full_name})"

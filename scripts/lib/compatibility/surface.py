@@ -123,7 +123,7 @@ def settings() -> dict[str, dict[str, Any]]:
     """Return each setting with its default, if that default can be written in a settings file."""
     from bitfleet.aggregator.config import Config  # noqa: PLC0415
     from bitfleet.aggregator.jobs.job import Job  # noqa: PLC0415
-    from bitfleet.edge.config import Config as EdgeConfig  # noqa: PLC0415
+    from bitfleet.edge.settings.config import Config as EdgeConfig  # noqa: PLC0415
 
     def defaults(config: type[Any]) -> dict[str, Any]:
         found = {field.name: _plain(field.default) for field in fields(config) if field.default is not MISSING}
@@ -140,7 +140,7 @@ def _plain(value: Any) -> Any:
 
 def _missing_settings(earlier: dict[str, dict[str, Any]]) -> Iterator[str]:
     from bitfleet.aggregator.config import load  # noqa: PLC0415
-    from bitfleet.edge.config import read_config  # noqa: PLC0415
+    from bitfleet.edge.settings.config import read_config  # noqa: PLC0415
 
     job = f'[job]\narchitecture = "{NETWORK}"\n'
     with tempfile.TemporaryDirectory() as folder:

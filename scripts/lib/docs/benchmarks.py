@@ -16,7 +16,7 @@ from bench.sets import ALL_SOURCES
 from evidence import Figure, read
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
-from bitfleet.edge.board_check.synthetic import NETWORK, RUNGS
+from bitfleet.edge.measure.board_check.synthetic import NETWORK, RUNGS
 from bitfleet.package.source import ROOT
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.boards import BOARDS, SHORT_NAMES, board_of

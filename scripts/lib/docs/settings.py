@@ -11,7 +11,7 @@ from bitfleet.aggregator import config as aggregator
 from bitfleet.aggregator.jobs import defaults
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.rounds import kinds
-from bitfleet.edge import config as edge
+from bitfleet.edge.settings import config
 from bitfleet.edge.settings.camera import CameraConfig
 from docs.markdown import table
 
@@ -22,7 +22,7 @@ def parts(page: str) -> dict[str, str]:
     scratch = aggregator.load(overrides={"job": {"architecture": aggregator.EXAMPLE_NETWORK}}, environment={})
     of_aggregator = _defaults(scratch)
     del of_aggregator["job"], of_aggregator["jobs"]
-    of_agent = _defaults(edge.read_config()) | {"device": "the host's name", "aggregator": "none"}
+    of_agent = _defaults(config.read_config()) | {"device": "the host's name", "aggregator": "none"}
     camera = CameraConfig()
     of_camera = _defaults(camera) | {"region": _shown(camera.region[""].box)}
     variables = ", ".join(_variable(name, key) for name, key in aggregator.ENVIRONMENT.items())

@@ -28,12 +28,12 @@ from bitfleet.aggregator.server.service import open_service
 from bitfleet.aggregator.storage.state_dir import DATABASE
 from bitfleet.aggregator.storage.store import StoreReader
 from bitfleet.aggregator.storage.tables import MAIN, Model, Round, RoundState
-from bitfleet.edge.config import read_config
-from bitfleet.edge.daemon.assembly import assembled, open_journal
-from bitfleet.edge.daemon.context import BackgroundLane
-from bitfleet.edge.daemon.loop import Agent
-from bitfleet.edge.joining.membership import device_key
-from bitfleet.edge.joining.provisioning import Provisioner
+from bitfleet.edge.agent.assembly import assembled, open_journal
+from bitfleet.edge.agent.context import BackgroundLane
+from bitfleet.edge.agent.loop import Agent
+from bitfleet.edge.agent.provisioning import Provisioner
+from bitfleet.edge.connection.membership import device_key
+from bitfleet.edge.settings.config import read_config
 from bitfleet.edge.storage.lifecycle import Lifecycle
 from bitfleet.local.processes import NOTHING, Child, Children, ProcessFleet
 from bitfleet.protocol.wire.tasks import kind_of

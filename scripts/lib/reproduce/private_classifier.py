@@ -15,8 +15,8 @@ from bitfleet.aggregator.jobs.privacy.accountant import Noise
 from bitfleet.aggregator.jobs.private import Private
 from bitfleet.aggregator.merge.learning_rate import of_known_length
 from bitfleet.aggregator.merge.vote_sum import VoteSum
-from bitfleet.edge.classifier.feature_model import Extractor
-from bitfleet.edge.classifier.trainer import MOMENTUM, WEIGHT_DECAY, Labels, judge, with_one
+from bitfleet.edge.inference.classifier.feature_model import Extractor
+from bitfleet.edge.inference.classifier.trainer import MOMENTUM, WEIGHT_DECAY, Labels, judge, with_one
 from bitfleet.edge.training.reference.trainer import train
 from bitfleet.edge.training.task import TrainingTask
 from bitfleet.export.check import export_model
@@ -104,7 +104,7 @@ def accuracy(devices: int, epsilon: float, seed: int) -> float:
 def descended(
     w_OJ: Float32, x_DNJ: Float32, labels_DN: Labels, learning_rate: float, rng: np.random.Generator
 ) -> Float32:
-    """Run `edge.classifier.trainer.descend` for D devices with one shared picture order; returns float32[D, O, J]."""
+    """Run the classifier trainer's `descend` for D devices with one shared picture order; returns float32[D, O, J]."""
     w_DOJ = np.repeat(w_OJ[None], len(x_DNJ), axis=0)
     rate = np.float32(learning_rate)
     momentum = np.float32(MOMENTUM)

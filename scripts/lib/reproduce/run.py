@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import torch
 
-from bitfleet.edge.machine.stopwatch import repeat
+from bitfleet.edge.system.stopwatch import repeat
 from bitfleet.edge.training.stepping import step_of
 from bitfleet.simulation.setup import TIERS as SIMULATED_TIERS
 from bitfleet.simulation.setup import Setup

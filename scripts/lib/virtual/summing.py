@@ -8,7 +8,7 @@ from typing import Final
 
 import numpy as np
 
-from bitfleet.edge.daemon.birth import abilities
+from bitfleet.edge.agent.birth import abilities
 from bitfleet.edge.training.process import TRAINABLE
 from bitfleet.protocol.classifier import feature_sums, flips, grouping, model_labelled
 from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums

@@ -24,7 +24,7 @@ from bitfleet.aggregator.transport.mqtt.broker import (
     open_broker,
 )
 from bitfleet.aggregator.transport.mqtt.logins import Login, Logins
-from bitfleet.edge.joining.membership import load_membership, save_membership
+from bitfleet.edge.connection.membership import load_membership, save_membership
 from bitfleet.protocol.wire.topics import Topics
 
 TOPICS = Topics("test")

@@ -11,7 +11,6 @@ from camera_support import caught_up, fill, install, learner_in, picture
 from cameras.network_camera import NetworkCamera
 from support.servers.mqtt_client import eventually
 
-from bitfleet.edge.budget import write_offered
 from bitfleet.edge.camera import status
 from bitfleet.edge.camera.accounting import Accountant
 from bitfleet.edge.camera.camera import Camera
@@ -23,13 +22,14 @@ from bitfleet.edge.camera.pace import Pace
 from bitfleet.edge.camera.reporting import FRAME_KNOWN_S, StatusReporter
 from bitfleet.edge.camera.view import CURRENT_S, View
 from bitfleet.edge.camera.watching import Watcher
-from bitfleet.edge.machine.account import Account
-from bitfleet.edge.machine.board import work_mj
-from bitfleet.edge.machine.process_account import ProcessAccount
-from bitfleet.edge.machine.processor_time import Timesheet
-from bitfleet.edge.policy.credit import Limit
 from bitfleet.edge.settings.camera import WHOLE, CameraConfig
 from bitfleet.edge.storage.files import MEMBERSHIP_FILE
+from bitfleet.edge.system.account import Account
+from bitfleet.edge.system.board import work_mj
+from bitfleet.edge.system.budget import write_offered
+from bitfleet.edge.system.credit import Limit
+from bitfleet.edge.system.process_account import ProcessAccount
+from bitfleet.edge.system.processor_time import Timesheet
 from bitfleet.protocol.costs.budget import MAINS, Budget
 
 COSTLY_SENSOR = """

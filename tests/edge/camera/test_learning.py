@@ -18,8 +18,8 @@ from bitfleet.edge.camera.library import Library
 from bitfleet.edge.camera.page.rows import rows_of
 from bitfleet.edge.camera.review import DAY_S, History
 from bitfleet.edge.camera.similarity import groups, unit
-from bitfleet.edge.classifier.feature_cache import features_of
-from bitfleet.edge.classifier.feature_model import Extractor, FeatureModel
+from bitfleet.edge.inference.classifier.feature_cache import features_of
+from bitfleet.edge.inference.classifier.feature_model import Extractor, FeatureModel
 from bitfleet.edge.storage.files import WORK_FOLDER
 from bitfleet.protocol.classifier.accuracy import Accuracy
 from bitfleet.protocol.classifier.held_out import HeldOut

@@ -7,8 +7,8 @@ import pytest
 
 from bitfleet.edge.camera.pace import Pace
 from bitfleet.edge.camera.page.budget import notes
-from bitfleet.edge.machine.board import work_mj
-from bitfleet.edge.policy.credit import Credit, Limit
+from bitfleet.edge.system.board import work_mj
+from bitfleet.edge.system.credit import Credit, Limit
 from bitfleet.protocol.costs.budget import DAY_S, HOUR_S, LEAST_SHARE, Budget
 from bitfleet.protocol.wire.spending import Spending
 

@@ -20,8 +20,8 @@ from bitfleet.edge.camera.learning import NO_MODEL, Learner
 from bitfleet.edge.camera.library import Library
 from bitfleet.edge.camera.model import fleet_classifiers
 from bitfleet.edge.camera.names import FleetClasses
-from bitfleet.edge.classifier.feature_cache import features_of
-from bitfleet.edge.classifier.feature_tasks import answers_of, sums_of
+from bitfleet.edge.inference.classifier.feature_cache import features_of
+from bitfleet.edge.inference.classifier.feature_tasks import answers_of, sums_of
 from bitfleet.edge.settings.camera import CameraConfig, Region
 from bitfleet.protocol.classifier import held_out, ridge
 from bitfleet.protocol.classifier.linear import UNKNOWN_ANSWER

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from bitfleet.edge.agent.pictures import NOT_RUNNING, FolderWatch, OwnPictures
 from bitfleet.edge.camera import status
-from bitfleet.edge.config import read_config
-from bitfleet.edge.daemon.pictures import NOT_RUNNING, FolderWatch, OwnPictures
+from bitfleet.edge.settings.config import read_config
 from bitfleet.edge.storage.journal import Journal
 
 PAGE = "https://door.local:8710/"

@@ -16,9 +16,9 @@ from support.servers.programs import needs
 from bitfleet.edge.camera import status, view
 from bitfleet.edge.camera.pace import Pace
 from bitfleet.edge.camera.view import View
-from bitfleet.edge.first_boot.boot_file import to_toml
-from bitfleet.edge.machine.account import Account
 from bitfleet.edge.settings.camera import WHOLE, CameraConfig
+from bitfleet.edge.system.account import Account
+from bitfleet.edge.system.first_boot.boot_file import to_toml
 from bitfleet.local.processes import bitfleet_command
 
 pytestmark = pytest.mark.processes

@@ -25,7 +25,7 @@ from support.servers.mqtt_client import eventually
 
 from bitfleet.edge.inference.runtime import Runtime
 from bitfleet.edge.inference.session import Pictures
-from bitfleet.edge.machine.account import Account
+from bitfleet.edge.system.account import Account
 from bitfleet.export.writer import attach_metadata
 from bitfleet.protocol.wire.messages import Birth
 
@@ -374,7 +374,7 @@ def test_one_picture_loads_neither_the_agent_nor_a_self_test(tmp_path: Path, dig
     loaded = set(re.findall(r"\| +(\S+)", done.stderr))
     assert "onnxruntime" in loaded
     assert not loaded & {
-        "bitfleet.edge.daemon",
+        "bitfleet.edge.agent",
         "bitfleet.edge.measure",
         "bitfleet.datasets.source",
         "rich",

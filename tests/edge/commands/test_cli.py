@@ -18,8 +18,8 @@ from support.servers.mqtt_client import eventually
 from bitfleet.common.spelling import spell
 from bitfleet.datasets import load as load_pictures
 from bitfleet.edge.commands.codecs import SHOWN
+from bitfleet.edge.connection.membership import device_key
 from bitfleet.edge.inference.runtime import Runtime
-from bitfleet.edge.joining.membership import device_key
 from bitfleet.edge.storage.journal import load
 from bitfleet.edge.storage.lifecycle import Lifecycle
 from bitfleet.edge.training.reference.trainer import train

@@ -17,16 +17,16 @@ from bitfleet.aggregator import ports
 from bitfleet.edge.commands import doctor
 from bitfleet.edge.commands.doctor import Finding, check_runtime, examine
 from bitfleet.edge.commands.findings import Verdict
-from bitfleet.edge.config import Config
 from bitfleet.edge.connection import size_probe
+from bitfleet.edge.connection.membership import MEMBERSHIP_FILE, Membership, device_key, save_membership
 from bitfleet.edge.connection.mqtt import V5, V311
 from bitfleet.edge.inference import providers
 from bitfleet.edge.inference.runtime import Runtime
-from bitfleet.edge.joining.membership import MEMBERSHIP_FILE, Membership, device_key, save_membership
-from bitfleet.edge.machine.gpu import has_nvidia_gpu
 from bitfleet.edge.settings.camera import CameraConfig
+from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.files import JOURNAL_FILE
 from bitfleet.edge.storage.journal import Journal
+from bitfleet.edge.system.gpu import has_nvidia_gpu
 from bitfleet.protocol.wire.identity import Identity
 from bitfleet.protocol.wire.messages import Backend
 from bitfleet.protocol.wire.signing import SigningKey

@@ -15,18 +15,18 @@ import pytest
 from support.commands.edge_support import DEVICE, export, slot_of
 from support.inputs.measure_support import CONDITIONS, document, measured
 
+from bitfleet.edge.agent import backends, retiming
 from bitfleet.edge.commands.measuring import keep
-from bitfleet.edge.config import Config
-from bitfleet.edge.daemon import backends, retiming
 from bitfleet.edge.inference.runtime import Runtime
-from bitfleet.edge.machine.stopwatch import Calls, repeat
 from bitfleet.edge.measure import disturbance
 from bitfleet.edge.measure.history import read_history
+from bitfleet.edge.measure.meters.base import ModelledMeter
 from bitfleet.edge.measure.quick import measure_pictures
 from bitfleet.edge.measure.report import notes_on
-from bitfleet.edge.meters.base import ModelledMeter
+from bitfleet.edge.settings.config import Config
 from bitfleet.edge.storage.files import JOURNAL_FILE, MODELS_FOLDER
 from bitfleet.edge.storage.journal import Journal
+from bitfleet.edge.system.stopwatch import Calls, repeat
 
 
 @pytest.fixture

@@ -8,13 +8,13 @@ from support.commands.edge_support import export
 from support.inputs.measure_support import FACTS, IDLE_MW, SENSOR, WORK_MW, BoardMeter
 
 from bitfleet.edge.commands.measuring import for_meter, plan_of
-from bitfleet.edge.machine.board import processor
 from bitfleet.edge.measure.document import Plan
+from bitfleet.edge.measure.meters.base import DESCRIPTION, Accuracy, Description
+from bitfleet.edge.measure.meters.power import idle_power
 from bitfleet.edge.measure.per_call import MIN_READINGS, Baseline, WindowEnergy, baseline_of, energy_of
 from bitfleet.edge.measure.run import measure, steps_of
 from bitfleet.edge.measure.subject import ModelFile
-from bitfleet.edge.meters.base import DESCRIPTION, Accuracy, Description
-from bitfleet.edge.meters.power import idle_power
+from bitfleet.edge.system.board import processor
 from bitfleet.protocol.costs.boards import idle_watts
 from bitfleet.protocol.wire.messages import EnergySource
 

@@ -11,17 +11,17 @@ from onnxruntime.quantization import quantize_dynamic
 from support.commands.edge_support import export
 
 import bitfleet
-from bitfleet.edge.classifier.feature_model import FeatureModel
 from bitfleet.edge.commands.measuring import subjects_of
-from bitfleet.edge.config import read_config
+from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.inference.session import ModelRefused
 from bitfleet.edge.measure.document import Plan
 from bitfleet.edge.measure.foreign import ForeignFile, is_foreign
 from bitfleet.edge.measure.history import entries_of
+from bitfleet.edge.measure.meters.base import ModelledMeter
 from bitfleet.edge.measure.report import summary
 from bitfleet.edge.measure.run import measure
 from bitfleet.edge.measure.subject import MeasureError, ModelFile
-from bitfleet.edge.meters.base import ModelledMeter
+from bitfleet.edge.settings.config import read_config
 from bitfleet.export.card import card
 from bitfleet.export.describe import describe
 from bitfleet.export.errors import ExportError

@@ -10,11 +10,11 @@ from PIL import Image
 from rich.console import Console
 from support.inputs.measure_support import document, measured
 
-from bitfleet.edge.machine.stopwatch import Calls
+from bitfleet.edge.measure.meters.base import Accuracy, Description
 from bitfleet.edge.measure.per_call import Baseline, CallEnergy, WarmUp
 from bitfleet.edge.measure.plot import write_plot
 from bitfleet.edge.measure.report import notes_on, summary, table
-from bitfleet.edge.meters.base import Accuracy, Description
+from bitfleet.edge.system.stopwatch import Calls
 from bitfleet.protocol.wire.messages import EnergySource
 
 SENSOR = Description("ina3221", Accuracy.RAIL, 1.0, 100.0, "the module")

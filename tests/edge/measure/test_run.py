@@ -13,9 +13,9 @@ from support.inputs.measure_support import closed_schema
 from support.inputs.strategies import SHALLOW, random_tensors
 
 from bitfleet.edge.measure.document import SCHEMA, SCHEMA_FILE, DocumentError, Plan, read_document, write_document
+from bitfleet.edge.measure.meters.base import ModelledMeter
 from bitfleet.edge.measure.run import measure, steps_of
 from bitfleet.edge.measure.subject import Kind, MeasureError, ModelFile, TrainingStep
-from bitfleet.edge.meters.base import ModelledMeter
 from bitfleet.export.check import export_model
 from bitfleet.protocol.costs.energy import inference_energy, training_energy_mj
 from bitfleet.protocol.model.precision import Precision

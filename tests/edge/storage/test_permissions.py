@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 from support.commands.edge_support import export, slot_of
 
-from bitfleet.edge.config import read_config
+from bitfleet.edge.connection.sharing import share_with_users
 from bitfleet.edge.inference.backend import InUse
 from bitfleet.edge.inference.runtime import Runtime
-from bitfleet.edge.joining.sharing import share_with_users
-from bitfleet.edge.machine.account import Account
 from bitfleet.edge.measure.history import Entry, read_history, remember
+from bitfleet.edge.settings.config import read_config
 from bitfleet.edge.storage import shared_file
 from bitfleet.edge.storage.permissions import ACCOUNT_FILE, HISTORY_FILE, close_private_files, keep_new_files_private
+from bitfleet.edge.system.account import Account
 from bitfleet.protocol.wire.messages import EnergySource
 from bitfleet.protocol.wire.spending import Use
 

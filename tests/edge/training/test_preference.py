@@ -9,12 +9,12 @@ import pytest
 import torch
 
 from bitfleet.datasets import Dataset
+from bitfleet.edge.agent import birth
+from bitfleet.edge.agent.policy.snapshot import Energy
 from bitfleet.edge.commands.doctor import check_trainer
 from bitfleet.edge.commands.findings import Verdict
-from bitfleet.edge.config import TORCH_DEVICES, parse_config
-from bitfleet.edge.daemon import birth
-from bitfleet.edge.policy.snapshot import Energy
 from bitfleet.edge.settings.checks import ConfigError
+from bitfleet.edge.settings.config import TORCH_DEVICES, parse_config
 from bitfleet.edge.training import process
 from bitfleet.edge.training.engine import trainer as in_engine
 from bitfleet.edge.training.preference import Outcome, Preference, PreferringTrainer, last_choice

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from bitfleet.common.heap import release_memory
-from bitfleet.edge.machine.memory import MEGABYTE, memory
+from bitfleet.edge.system.memory import MEGABYTE, memory
 from bitfleet.edge.training.engine.workspace import pages
 from bitfleet.edge.training.swap import SwapFile, allow_swapping
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from bitfleet.edge.board_check.synthetic import NETWORK
+from bitfleet.edge.measure.board_check.synthetic import NETWORK
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.speed import relative_time
 from bitfleet.protocol.model.rungs import parse_rung

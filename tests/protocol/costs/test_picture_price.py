@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from bitfleet.edge.board_check.synthetic import NETWORK
+from bitfleet.edge.measure.board_check.synthetic import NETWORK
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.budget import HOUR_S
 from bitfleet.protocol.costs.picture_price import LASTS_S, BookedPrice

@@ -14,7 +14,7 @@ from support.inputs.cards import package
 from support.servers.mqtt_client import eventually
 
 from bitfleet.aggregator.members.cards import Build, Cards, Order, Pictures
-from bitfleet.edge.first_boot.boot_file import BootFile
+from bitfleet.edge.system.first_boot.boot_file import BootFile
 from bitfleet.flash import fleet, installer
 from bitfleet.flash.agent_package import TARGET
 from bitfleet.flash.download import Downloads

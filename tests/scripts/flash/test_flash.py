@@ -17,10 +17,10 @@ from bitfleet.aggregator.members import joining
 from bitfleet.aggregator.storage.tables import Token
 from bitfleet.edge.camera.reasons import CameraError
 from bitfleet.edge.camera.sources import stream
-from bitfleet.edge.config import read_config
-from bitfleet.edge.first_boot.boot_file import BootFile
-from bitfleet.edge.first_boot.takeover import take_over
-from bitfleet.edge.machine.waiting import RUN_FOLDER
+from bitfleet.edge.settings.config import read_config
+from bitfleet.edge.system.first_boot.boot_file import BootFile
+from bitfleet.edge.system.first_boot.takeover import take_over
+from bitfleet.edge.system.waiting import RUN_FOLDER
 from bitfleet.flash import FlashError
 from bitfleet.flash.batch import Card, read_cards
 from bitfleet.flash.boot_partition import find
@@ -267,7 +267,7 @@ def test_the_jetson_installer_carries_the_agent_and_names_no_index(tmp_path: Pat
 
 def test_the_camera_waits_for_the_first_boot_and_for_what_it_needs() -> None:
     """tests/devices/test_installation.py shows that these work."""
-    unit = (Path(edge.__file__).parent / "system" / "bitfleet-camera.service").read_text()
+    unit = (Path(edge.__file__).parent / "system" / "units" / "bitfleet-camera.service").read_text()
     wants, after = (set(re.findall(f"(?m)^{key}=(.*)", unit)[0].split()) for key in ("Wants", "After"))
     assert {"bitfleet-first-boot.service", "modprobe@videodev.service", "bitfleet-pyav.path"} == wants & after
     assert "bitfleet-pyav.service" not in wants
@@ -279,7 +279,7 @@ def test_a_source_that_lacks_pyav_starts_its_installation(tmp_path: Path, monkey
     with pytest.raises(CameraError, match="needs PyAV"):
         next(stream.frames("rtsp://127.0.0.1:1"))
     (request,) = tmp_path.iterdir()
-    unit = (Path(edge.__file__).parent / "system" / "bitfleet-pyav.path").read_text()
+    unit = (Path(edge.__file__).parent / "system" / "units" / "bitfleet-pyav.path").read_text()
     assert f"PathChanged={RUN_FOLDER}/{request.name}\n" in unit
 
 

@@ -85,7 +85,7 @@ def test_each_package_is_installed_once_on_a_prepared_system(card: Card) -> None
 
 
 def test_the_agents_user_gets_the_group_that_may_read_the_partition(card: Card) -> None:
-    subprocess.run(["systemd-sysusers", f"--root={card.root}", SYSTEM / "sysusers.conf"], check=True)
+    subprocess.run(["systemd-sysusers", f"--root={card.root}", SYSTEM / "debian/sysusers.conf"], check=True)
     (group,) = re.findall(r"^bitfleet:x:\d+:(\d+):", (card.root / "etc/passwd").read_text(), re.MULTILINE)
     assert f",gid={group}," in (card.root / "etc/fstab").read_text()
 

@@ -13,7 +13,7 @@ import pytest
 from support.commands.flash_command import AGGREGATOR, flash
 from support.servers.programs import needs
 
-from bitfleet.edge.config import read_config
+from bitfleet.edge.settings.config import read_config
 
 WHO = (*AGGREGATOR, "--token", "bf1.secret.print", "--device", "orin", "--source", "https://a.lan/b.whl")
 SERVER = """ListenAddress 127.0.0.1:{port}
@@ -155,7 +155,7 @@ def test_whoever_installs_may_use_the_model(root: Path) -> None:
     steps = (
         "bitfleet agent first-boot",
         "--groups bitfleet-users ada",
-        "bitfleet.edge.first_boot.share_state",
+        "bitfleet.edge.system.first_boot.share_state",
         "systemctl restart",
     )
     assert sorted(steps, key=log.index) == list(steps)

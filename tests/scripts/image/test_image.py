@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from support.servers.programs import needs
 
-from bitfleet.edge.first_boot.boot_file import BootFile
+from bitfleet.edge.system.first_boot.boot_file import BootFile
 from bitfleet.flash.boot_partition import Inside, find, read_table
 from bitfleet.flash.pi_os import give
 from bitfleet.image.build import BOOT_BYTES, BOOT_START, HERE, LINUX, MEGABYTE, ROOT_START, finish

@@ -19,8 +19,8 @@ from packaging.utils import canonicalize_name
 from packaging.version import Version
 from support.servers.programs import needs
 
+from bitfleet.edge.agent.updating.slots import FailedBundle, Launch, Role, Slots
 from bitfleet.edge.training.engine import _kernels
-from bitfleet.edge.updating.slots import FailedBundle, Launch, Role, Slots
 from bitfleet.machine.extension import SUPPORT, flags
 from bitfleet.package import bundle, debian, slot, source
 from bitfleet.package.source import ROOT
@@ -190,7 +190,7 @@ def test_a_bundle_is_a_slot_that_the_release_key_signed(own: Path, tmp_path: Pat
 @pytest.mark.processes
 @pytest.mark.parametrize("unit", ["bitfleet-edge.service", "bitfleet-sensors.service"])
 def test_a_service_is_exposed_no_more_than_it_must(unit: str):
-    command = [needs("systemd-analyze"), "security", "--offline=true", "--no-pager", debian.SYSTEM / unit]
+    command = [needs("systemd-analyze"), "security", "--offline=true", "--no-pager", debian.SYSTEM / "units" / unit]
     subprocess.run([*command, f"--threshold={MAX_EXPOSURE * 10:.0f}"], check=True, capture_output=True)
 
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from bitfleet.edge.updating.updater import read_key
+from bitfleet.edge.agent.updating.updater import read_key
 from bitfleet.package.__main__ import main
 from bitfleet.package.release_key import make_key, read_private, read_public
 from bitfleet.package.wheels import PackageError

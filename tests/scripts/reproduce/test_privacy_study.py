@@ -8,7 +8,7 @@ import pytest
 from evidence import measured, write
 from reproduce import privacy, private_classifier
 
-from bitfleet.edge.classifier.trainer import descend
+from bitfleet.edge.inference.classifier.trainer import descend
 
 
 def test_devices_learn_together_what_each_learns_alone():

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from bitfleet.edge.meters.base import Accuracy, Meter, MeterError, Reading, Span
+from bitfleet.edge.measure.meters.base import Accuracy, Meter, MeterError, Reading, Span
 from bitfleet.protocol.wire.messages import EnergySource
 
 

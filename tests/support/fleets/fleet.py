@@ -19,7 +19,7 @@ from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.storage.disk_space import Keep
 from bitfleet.aggregator.storage.tables import MAIN, Device, RefusalCount, Round, Task, Update
-from bitfleet.edge.daemon.voting import masked_sums_of
+from bitfleet.edge.agent.voting import masked_sums_of
 from bitfleet.local.in_process import Aggregator, Clock
 from bitfleet.local.stand_in import BIRTH, PRECISIONS, StandIn, manifest_of
 from bitfleet.protocol import networks

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import urllib3
 
+from bitfleet.edge.agent.updating.slots import Launch, Role, Slots
+from bitfleet.edge.agent.updating.updater import Updater
 from bitfleet.edge.connection.downloads import Downloads
-from bitfleet.edge.updating.slots import Launch, Role, Slots
-from bitfleet.edge.updating.updater import Updater
 from bitfleet.protocol.wire.signing import SigningKey
 
 LAUNCHER = Path(__file__).parents[3] / "edge" / "system" / "launch.py"

@@ -5,12 +5,12 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 
-from bitfleet.edge.machine.stopwatch import Calls, repeat
 from bitfleet.edge.measure.conditions import Conditions, Moment
 from bitfleet.edge.measure.document import SCHEMA, SCHEMA_FILE, Document, Measured, Plan, Window
+from bitfleet.edge.measure.meters.base import DESCRIPTION, Accuracy, Description, MeterError, Passive, Reading
 from bitfleet.edge.measure.per_call import CallEnergy, Latency, WarmUp
 from bitfleet.edge.measure.subject import Facts, Kind
-from bitfleet.edge.meters.base import DESCRIPTION, Accuracy, Description, MeterError, Passive, Reading
+from bitfleet.edge.system.stopwatch import Calls, repeat
 from bitfleet.protocol.wire.messages import EnergySource
 
 MOMENT = Moment(1500.0, 50.0, 0.1, None)

@@ -8,7 +8,7 @@ from unittest.mock import patch
 from bitfleet import edge
 from bitfleet.datasets.memory_limit import usable_memory_bytes
 
-UNIT = Path(edge.__file__).parent / "system/bitfleet-edge.service"
+UNIT = Path(edge.__file__).parent / "system/units/bitfleet-edge.service"
 ZERO_2_W_BYTES = 416 << 20
 PI_3_BYTES = 906 << 20
 """What Linux has on these boards, after the firmware and the kernel have taken their share."""

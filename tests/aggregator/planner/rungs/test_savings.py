@@ -10,7 +10,7 @@ from bitfleet.aggregator.planner.records import DeviceChoice
 from bitfleet.aggregator.planner.rungs.ladder import expected_accuracies
 from bitfleet.aggregator.planner.rungs.options import Common, Member
 from bitfleet.aggregator.planner.rungs.savings import credited, savings
-from bitfleet.edge.board_check.synthetic import NETWORK
+from bitfleet.edge.measure.board_check.synthetic import NETWORK
 from bitfleet.export.passes import to_onnx
 from bitfleet.protocol import networks
 from bitfleet.protocol.costs.boards import BOARDS, SHORT_NAMES

@@ -25,9 +25,9 @@ from bitfleet.aggregator.scheduler.ladder import freshness, requests
 from bitfleet.aggregator.scheduler.ladder.flips.decisions import Basis, plan_of
 from bitfleet.aggregator.scheduler.ladder.sums import collected_sums, inputs
 from bitfleet.aggregator.storage.tables import Device, DeviceSums
-from bitfleet.edge.classifier import feature_tasks, flipped_copies
-from bitfleet.edge.classifier.feature_cache import cache_in
-from bitfleet.edge.classifier.feature_model import FeatureModel
+from bitfleet.edge.inference.classifier import feature_tasks, flipped_copies
+from bitfleet.edge.inference.classifier.feature_cache import cache_in
+from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.edge.training.augmentation import flipped
 from bitfleet.learning import birth_of
 from bitfleet.local.in_process import Aggregator

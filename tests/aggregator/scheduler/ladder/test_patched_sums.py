@@ -13,8 +13,8 @@ from support.fleets.solved_fleet import INPUTS, SOLVED, joined, ready
 
 from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
 from bitfleet.aggregator.storage.tables import DeviceSums, Model
-from bitfleet.edge.classifier import sent_sums
-from bitfleet.edge.classifier.sent_sums import encode_upload
+from bitfleet.edge.inference.classifier import sent_sums
+from bitfleet.edge.inference.classifier.sent_sums import encode_upload
 from bitfleet.protocol.classifier import feature_sums, flips, sums_patch
 from bitfleet.protocol.classifier.feature_sums import FOLDS, header_of
 from bitfleet.protocol.classifier.sums_upload import SumsUpload, is_patch

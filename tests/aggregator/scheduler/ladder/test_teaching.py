@@ -19,8 +19,8 @@ from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.scheduler.ladder.sums import teaching
 from bitfleet.datasets.class_folders import NEW_PICTURES
 from bitfleet.edge.camera.model import fleet_classifiers
-from bitfleet.edge.classifier.feature_model import FeatureModel
 from bitfleet.edge.connection.downloads import DownloadError
+from bitfleet.edge.inference.classifier.feature_model import FeatureModel
 from bitfleet.learning import birth_of
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.lone_device import LoneDevice

@@ -1,0 +1,556 @@
+"""The pictures that a device learns from: counted when its agent starts, and again whenever they change."""
+
+import logging
+import os
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, wait
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from math import inf
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import numpy as np
+
+from bitfleet.common.heap import release_memory
+from bitfleet.common.number_formats import plural
+from bitfleet.common.spelling import spell
+from bitfleet.common.threads import call_in_thread
+from bitfleet.datasets import DataError
+from bitfleet.datasets.class_folders import pictures_of, split_column
+from bitfleet.datasets.dataset import AbsentPictures, EmptyTable, NoLabels
+from bitfleet.datasets.load import open_source
+from bitfleet.datasets.unlabelled import unlabelled_files
+from bitfleet.edge.agent import scan_pace
+from bitfleet.edge.agent.context import AgentContext
+from bitfleet.edge.agent.folder_events import FolderEvents
+from bitfleet.edge.agent.scan_pace import UNSETTLED_S, Outcome, Pace
+from bitfleet.edge.camera import status
+from bitfleet.edge.settings.config import Config
+from bitfleet.edge.storage.journal import Journal
+from bitfleet.edge.system.board import work_mj
+from bitfleet.edge.system.stopwatch import MS_PER_S
+from bitfleet.protocol import networks
+from bitfleet.protocol.classifier.class_names import listed, same_names
+from bitfleet.protocol.costs.reading import USUAL_SIDES
+from bitfleet.protocol.model.architecture import Shape
+from bitfleet.protocol.wire.messages import NO_PICTURES, FrameCost
+
+if TYPE_CHECKING:
+    from bitfleet.datasets.source_levels import LabelledFile, LevelsFinder
+    from bitfleet.edge.agent.listing import Listing
+
+log = logging.getLogger(__name__)
+
+TRY_S: Final = 2.0
+"""The time spent looking for unreadable pictures. The trainer reports the rest."""
+FAULT: Final = "pictures"
+CLASSES_FAULT: Final = "classes"
+"""Reported only without `FAULT`, because a birth has room for few faults."""
+CAMERA_FAULT: Final = "camera"
+CAMERA_EVERY_S: Final = 1.0
+NOT_RUNNING: Final = f"'{spell('camera')}' is not running"
+NOT_MOUNTED: Final = "has no pictures, and is not the folder that had them. Is a share not mounted?"
+NO_FOLDER: Final = (
+    f"no folder is set for the pictures that this device had: give --data, or run '{spell('withdraw')}' to give them up"
+)
+READING_LASTS_S: Final = 3600.0
+"""New pictures are timed at most this often. Otherwise each label would bring new noise into the choice of a rung."""
+START_S: Final = 30.0
+"""How long a starting agent waits for its first scan, so that its first birth has the pictures."""
+
+
+class _NotMounted(DataError):
+    """A class folder's share is away."""
+
+
+@dataclass(frozen=True, slots=True)
+class Scan:
+    """The result of scanning the device's pictures.
+
+    Attributes:
+        state: changes with the pictures and their classes (`LabelledPictures.state`); `NO_PICTURES` if none has a
+            usable label any more, and empty if they cannot be found.
+        class_names: empty if the labels are only numbers.
+        fault: why there are no pictures; empty if none are configured.
+        skipped: a message for each unusable picture.
+        took_s: how long it takes to check for changes.
+        folder: identifies the folder, if it has pictures. `shares` is then as in `Record`.
+        overview: the classes with their counts, and how the source was read.
+        is_update: whether only the pictures that had changed were looked at.
+        vanished: the classes that the device had, and whose pictures are still there.
+        levels: the pictures' scale of brightness, as in `Birth`; None if there are no pictures.
+    """
+
+    state: bytes = b""
+    samples: int = 0
+    class_names: tuple[str, ...] = ()
+    fault: str = ""
+    skipped: tuple[str, ...] = ()
+    took_s: float = 0.0
+    folder: str = ""
+    shares: Mapping[str, str] = field(default_factory=dict)
+    overview: tuple[str, ...] = ()
+    is_update: bool = False
+    vanished: tuple[str, ...] = ()
+    levels: str | None = None
+
+
+def withdraw(journal: Journal) -> None:
+    """Have the agent report its pictures as deleted, as long as it has no picture folder."""
+    journal.change(source=NO_PICTURES.hex(), samples=0, folder="", shares={})
+
+
+def awaits_labels(config: Config, camera: status.Status | None, error: Exception) -> bool:
+    """Whether the pictures failed to load only because nobody has labelled any on the camera's page yet."""
+    if config.data is None or (config.camera is None and camera is None):
+        return False
+    return isinstance(error, NoLabels) or not os.path.lexists(config.data)  # the camera creates the folder
+
+
+class OwnPictures:
+    """The result of the latest scan. The picture count, classes and state are stored in the journal.
+
+    Attributes:
+        camera: the status of the camera that provides the pictures, if there is one.
+        input_shape: that of the device's model, for which, and for the usual sides, a scan times the reading.
+    """
+
+    def __init__(self, config: Config, journal: Journal, faults: dict[str, str]) -> None:
+        self._config = config
+        self._journal = journal
+        self._faults = faults
+        self._last: Scan | None = None
+        self._passed_N = np.empty(0, np.uint64)
+        self._scan: Future[Scan] | None = None
+        self._listed: tuple[Listing, Scan] | None = None
+        self.camera = status.read(config.state_dir)
+        self.input_shape: Shape | None = None
+        self._timed_at_s = -inf
+        self._levels_finder: LevelsFinder | None = None
+
+    def count_at_start(self) -> None:
+        """Count the pictures. If that takes long, `FolderWatch` takes over, and the journal's count applies so far."""
+        if wait([self.start_scan()], START_S).done:
+            self.keep(self.take_scan())
+
+    @property
+    def scan(self) -> Future[Scan] | None:
+        """The scan whose result has not been taken yet."""
+        return self._scan
+
+    def can_update(self, changed: Path) -> bool:
+        """Whether a change to this file can be counted without a scan."""
+        last = self._listed
+        return last is not None and last[0].covers(changed)
+
+    def start_scan(self, changed: Collection[Path] | None = None) -> Future[Scan]:
+        """Call `look`, or look only at the `changed` pictures.
+
+        That runs on a thread of its own. Unlike that of a pool, it cannot keep the agent from exiting.
+        """
+        self._scan = call_in_thread("scan", self.look if changed is None else partial(self._update, changed))
+        return self._scan
+
+    def take_scan(self) -> Scan:
+        assert self._scan is not None
+        future = self._scan
+        self._scan = None
+        return future.result()
+
+    def _update(self, changed: Collection[Path]) -> Scan:
+        if self._listed is None:
+            return self.look()
+        listing, found = self._listed
+        if not listing.update(sorted(changed), TRY_S):
+            return self.look()
+        skipped = (*listing.unreadable.values(), *listing.left_out)
+        found = replace(found, state=listing.state(), samples=listing.samples, skipped=skipped)
+        levels = self._levels_of(listing.files(), found.state)
+        return replace(found, overview=listing.overview(), is_update=True, levels=levels)
+
+    def _levels_of(self, files: Iterable["LabelledFile"], state: bytes) -> str:
+        from bitfleet.datasets.source_levels import LevelsFinder  # noqa: PLC0415 (it loads Pillow)
+
+        record = self._journal.record
+        if record.levels is not None and record.source == state.hex():
+            return record.levels
+        self._levels_finder = self._levels_finder or LevelsFinder()
+        return str(self._levels_finder.find(files) or "")
+
+    @property
+    def measured(self) -> int:
+        """How many pictures the scans have opened for their brightness. A scan that adds to this does not hang."""
+        return self._levels_finder.measured if self._levels_finder else 0
+
+    def look(self) -> Scan:
+        """Count the pictures if they have changed since the last scan. Safe to call from any thread.
+
+        This blocks for as long as a network share does not respond.
+        """
+        config = self._config
+        record = self._journal.record
+        architecture = record.architecture
+        if config.data is None:
+            if record.source == NO_PICTURES.hex():
+                return Scan(NO_PICTURES)
+            return Scan(fault=NO_FOLDER if record.source or record.folder else "")
+        classes = config.classes or (networks.parse(architecture).classes if architecture else None)
+        state = b""
+        began_s = time.monotonic()
+        folder = _identity(config.data)
+        from bitfleet.datasets.source import StoredFiles, _ScannedFiles  # noqa: PLC0415
+        from bitfleet.datasets.source_levels import files_of  # noqa: PLC0415
+        from bitfleet.edge.agent.listing import Listing  # noqa: PLC0415 (these load Pillow)
+        from bitfleet.edge.agent.vanished_classes import known_classes, vanished_classes  # noqa: PLC0415
+
+        listing = None
+        try:
+            self._check_shares(config.data)
+            source = open_source(config.data, known=known_classes(record))
+            if isinstance(source.pictures, StoredFiles):
+                source = replace(source, pictures=_ScannedFiles(source.pictures.paths, self._passed_N))
+            state = source.state(classes)
+            took_s = time.monotonic() - began_s
+            if self._last is not None and state == self._last.state:
+                found = replace(self._last, took_s=took_s, is_update=False)
+                if self._listed is not None and self._listed[0].state() == state:
+                    listing = self._listed[0]
+            else:
+                pictures = source.counted(None if source.class_names else classes, TRY_S)
+                found = Scan(state, len(pictures), tuple(source.class_names), "", pictures.skipped, took_s)
+                found = replace(found, overview=(*source.overview(), *source.doubts))
+                found = replace(found, levels=self._levels_of(files_of(source), state))
+                if isinstance(source.pictures, _ScannedFiles):
+                    self._passed_N = np.delete(source.pictures.keys_N, list(source.pictures.failed))
+                    if source.follows_folders and source.source == config.data:
+                        failed = source.pictures.failed
+                        listing = Listing(source, {source.pictures.name_of(at): failed[at] for at in failed})
+            found = replace(found, vanished=vanished_classes(source, record))
+            if self.input_shape and isinstance(source.pictures, StoredFiles):
+                self._time_reading(source.pictures.paths, state, self.input_shape)
+        except (DataError, OSError) as error:
+            found = self._failed(config.data, state, error)
+            found = replace(found, took_s=time.monotonic() - began_s)
+        if _identity(config.data) != folder:
+            return self.look()  # it was mounted or unmounted meanwhile
+        if found.samples:
+            found = replace(found, folder=folder, shares=_shares_in(config.data))
+        self._listed = None if listing is None else (listing, found)
+        return found
+
+    @property
+    def needs_first_timing(self) -> bool:
+        """Whether the price of a picture lacks its reading, which a scan would add."""
+        return self.input_shape is not None and not self._journal.record.readings
+
+    def _time_reading(self, files: Sequence[Path], state: bytes, shape: Shape) -> None:
+        """This is a part of the scan, because nothing else may wait for a share."""
+        from bitfleet.edge.measure.reading import time_reading  # noqa: PLC0415 (it loads Pillow)
+
+        record = self._journal.record
+        channels, height, width = shape
+        is_current = record.read_source == state.hex() and any(each.side == width for each in record.readings)
+        if is_current or time.monotonic() < self._timed_at_s + READING_LASTS_S:
+            return
+        self._timed_at_s = time.monotonic()
+        readings = []
+        for side in sorted({width, *USUAL_SIDES}):
+            reading_ms = time_reading(files, (channels, max(1, round(height * side / width)), side))
+            readings.append(FrameCost(side, work_mj(reading_ms / MS_PER_S)))
+        self._journal.note(readings=tuple(readings), read_source=state.hex())
+
+    def _check_shares(self, data: Path) -> None:
+        """Raise DataError for a class folder whose share is not mounted, which looks like the deletion of its class."""
+        for name, identity in self._journal.record.shares.items():
+            folder = data / name
+            if os.path.lexists(folder) and _identity(folder) != identity and not any(pictures_of(folder)):
+                raise _NotMounted(f"{folder}: {NOT_MOUNTED} If its pictures are gone for good, remove it")
+
+    def _failed(self, folder: Path, state: bytes, error: Exception) -> Scan:
+        is_another = self._journal.record.folder not in {"", _identity(folder)}
+        if self._has_no_labels(folder, error, was_listed=bool(state)):
+            state = NO_PICTURES
+        elif isinstance(error, NoLabels) and is_another and not any(pictures_of(folder)):
+            return Scan(fault=f"{folder}: {NOT_MOUNTED}")
+        if isinstance(error, NoLabels) and self._config.personal and unlabelled_files(folder):
+            return Scan(state)  # a new site, which adapts to these pictures until it has labels
+        return Scan(state, fault="" if awaits_labels(self._config, self.camera, error) else str(error))
+
+    def _has_no_labels(self, data: Path, error: Exception, *, was_listed: bool) -> bool:
+        """Whether a scan has failed because no usable label is left, and not because something is out of reach."""
+        if isinstance(error, OSError | _NotMounted):
+            return False
+        is_empty = was_listed or isinstance(error, NoLabels | EmptyTable)
+        if split_column(data)[0].is_file():  # the pictures of a label file may be on any share
+            return is_empty
+        is_unlabelled = is_empty or isinstance(error, AbsentPictures)
+        if is_unlabelled and self._journal.record.source == NO_PICTURES.hex():
+            return True
+        if not is_unlabelled and any(pictures_of(data)):
+            return False  # the owner has to correct a label file, or choose one
+        return self._is_in_reach(data)
+
+    def _is_in_reach(self, data: Path) -> bool:
+        errors = list[OSError]()
+        files = list(pictures_of(data, errors.append))
+        if errors or not all(os.access(file, os.R_OK) for file in files):
+            return False
+        is_same = self._journal.record.folder == _identity(data) != ""  # an unmounted share leaves another folder
+        if not files:
+            return is_same
+        return is_same or self.camera is None  # a camera may write into the mount point
+
+    def is_new(self, found: Scan) -> bool:
+        return found.state.hex() != self._journal.record.source
+
+    def keep_hanging(self) -> bool:
+        """Report that the scan hangs, and keep what is known of the pictures. Returns whether that is new."""
+        fault = f"{self._config.data}: does not respond; check the disk or the network share"
+        if self._faults.get(FAULT) == fault:
+            return False
+        log.error("device %s: %s", self._config.device, fault)
+        self._faults.update({FAULT: fault, CLASSES_FAULT: ""})
+        return True
+
+    def keep_camera(self, camera: status.Status | None) -> bool:
+        """Store the camera's status. Returns whether the aggregator needs to be told."""
+        before = self._of_camera
+        problem = camera.problem if camera else ""
+        self.camera, self._faults[CAMERA_FAULT] = camera, problem and f"camera: {problem}"
+        return before != self._of_camera
+
+    @property
+    def _of_camera(self) -> tuple[str, str, int, float]:
+        return self.camera_page, self._faults.get(CAMERA_FAULT, ""), self.inferences_per_day, self.frame_mj
+
+    @property
+    def frame_mj(self) -> float:
+        return self.camera.frame_mj if self.camera else 0.0
+
+    @property
+    def inferences_per_day(self) -> int:
+        """What the camera has counted, or else the device's setting."""
+        return (self.camera.per_day if self.camera else 0) or self._config.inferences_per_day
+
+    @property
+    def camera_page(self) -> str:
+        return self.camera.page if self.camera else ""
+
+    def keep(self, found: Scan) -> bool:
+        """Store a scan's result and log its problems. Returns whether the aggregator needs to be told."""
+        record = self._journal.record
+        last = self._last or Scan()
+        device = self._config.device
+        if found.fault and found.fault != last.fault:
+            log.error("device %s: not training until this is fixed: %s", device, found.fault)
+        for line in found.overview:
+            if line not in last.overview:
+                log.info("device %s: %s", device, line)
+        for reason in found.skipped:
+            if reason not in last.skipped:
+                log.warning("device %s: left out of training: %s", device, reason)
+        reported = self._faults.get(FAULT, "")
+        self._last, self._faults[FAULT] = found, found.fault
+        has_new_fault = self._keep_vanished(found) or found.fault != reported
+        source = found.state.hex()
+        is_new = (found.samples, found.class_names, source) != (record.samples, record.own_classes, record.source)
+        levels = record.levels if found.levels is None else found.levels  # a share that is away changes nothing
+        is_new = is_new or (levels or "") != (record.levels or "")
+        place = found if found.folder else record
+        if is_new or (place.folder, place.shares, levels) != (record.folder, record.shares, record.levels):
+            self._journal.change(
+                samples=found.samples,
+                own_classes=found.class_names,
+                source=source,
+                levels=levels,
+                folder=place.folder,
+                shares=place.shares,
+            )
+        return is_new or has_new_fault
+
+    def _keep_vanished(self, found: Scan) -> bool:
+        """Remember the classes until the fleet has them again, or they are gone. Returns whether the fault is new."""
+        record = self._journal.record
+        back = same_names(record.vanished_classes, found.class_names)
+        awaited = (name for name in back if not same_names((name,), record.classes))
+        remembered = tuple(sorted({*found.vanished, *awaited}))
+        if found.samples and remembered != record.vanished_classes:
+            self._journal.change(vanished_classes=remembered)
+        fault = f"{listed(found.vanished)} in {self._config.data}" if found.vanished else ""
+        if fault == self._faults.get(CLASSES_FAULT, ""):
+            return False
+        if fault:
+            log.error("device %s: no longer learned, although the pictures are there: %s", self._config.device, fault)
+        self._faults[CLASSES_FAULT] = fault
+        return True
+
+    @property
+    def fleet_classes(self) -> tuple[str, ...]:
+        return self._journal.record.classes
+
+
+class FolderWatch:
+    """Recounts and announces the device's pictures when they change. Runs in the agent's thread."""
+
+    def __init__(
+        self, context: AgentContext, pictures: OwnPictures, monotonic: Callable[[], float], *, once: bool = False
+    ) -> None:
+        self.saves_energy = False
+        self._camera_may_exit = once
+        self._context = context
+        self._device = context.device
+        self._pictures = pictures
+        self._monotonic = monotonic
+        self._pace = scan_pace.after_pause(Pace(inf), monotonic())
+        self._began_s = monotonic()
+        self._measured = pictures.measured
+        self._unsettled: tuple[bytes, float] | None = None
+        """A state that was found but not announced yet, and when changes began."""
+        self._camera_due_s = self._camera_heard_s = monotonic()
+        self._camera_written_at = 0.0
+        self._events: FolderEvents | None = None
+        self._settled_events: int | None = None
+        """The number of events when they last stopped, if no scan has begun since."""
+        self._scanned_events: int | None = None
+        """The number of events that the latest scan covers, if it began after they had stopped."""
+        self._fleet_classes = pictures.fleet_classes
+        self._has_asked_for_timing = False
+        self._changed: set[Path] | None = None
+        """The pictures that events have named, if an update is due."""
+
+    @contextmanager
+    def listening(self) -> Iterator[None]:
+        """During the block, scan as soon as the file system reports a change."""
+        with ExitStack() as stack:
+            if (data := self._device.config.data) is not None:
+                self._events = FolderEvents(data, lambda count: self._context.post(partial(self._on_events, count)))
+                stack.callback(self._events.close)
+                self._events.start()
+            yield
+
+    def _on_events(self, count: int) -> None:
+        """Look at the changed pictures immediately. Any other change takes a scan, for which time must be left."""
+        changed = self._events.take_changes() if self._events else set()
+        if self._pictures.camera is not None:  # it reports its labels
+            return
+        self._settled_events = count
+        pictures = set(filter(self._pictures.can_update, changed))
+        if pictures or (self._unsettled and not changed):
+            self._changed = pictures.union(self._changed or ())
+        if len(pictures) < len(changed):
+            self._pace = scan_pace.after_event(self._pace, saves_energy=self.saves_energy)
+
+    def look(self) -> None:
+        """Start a scan if one is due, and act on its result or its absence."""
+        if self._monotonic() >= self._camera_due_s:
+            self._look_at_camera(self._monotonic())
+        scan = self._pictures.scan
+        now_s = self._monotonic()
+        if scan is None:
+            self._start_if_due(now_s)
+        elif scan.done():
+            if scan.exception() is not None:  # `take_scan` raises it
+                self._pace = scan_pace.after_pause(self._pace, now_s)
+            self._on_found(self._pictures.take_scan())
+            if self._changed is not None or self._pace.due_s <= now_s:
+                self._context.post(partial(self.look))
+        elif self._measured != self._pictures.measured:
+            self._measured = self._pictures.measured
+            self._began_s = now_s
+        elif scan_pace.hangs(self._pace, now_s - self._began_s) and self._pictures.keep_hanging():
+            self._context.announce()
+
+    def _start_if_due(self, now_s: float) -> None:
+        if self._pictures.fleet_classes != self._fleet_classes:  # they decide how folders are read
+            self._fleet_classes = self._pictures.fleet_classes
+            self._pace = scan_pace.when_affordable(self._pace, saves_energy=self.saves_energy)
+        if self._pictures.needs_first_timing and not self._has_asked_for_timing:
+            self._has_asked_for_timing = True
+            self._pace = replace(self._pace, due_s=-inf)
+        if self._device.config.data is not None and now_s >= self._pace.due_s:
+            self._start_scan(now_s)
+        elif self._changed is not None:
+            self._start(now_s, self._changed)
+
+    def _start_scan(self, now_s: float) -> None:
+        self._pace = scan_pace.during_scan(self._pace)
+        self._start(now_s, None)
+
+    def _start(self, now_s: float, changed: Collection[Path] | None) -> None:
+        self._began_s = now_s
+        self._measured = self._pictures.measured
+        self._changed = None
+        self._scanned_events = self._settled_events
+        if not self._pace.has_event:  # otherwise the scan that waits needs it too
+            self._settled_events = None
+        self._pictures.start_scan(changed).add_done_callback(lambda _: self._context.post(partial(self.look)))
+
+    def _look_at_camera(self, now_s: float) -> None:
+        """Pass on the camera's status, and scan as soon as the owner has labelled pictures."""
+        folder = self._device.config.state_dir
+        before = self._pictures.camera
+        camera = status.read(folder)
+        written_at = status.written_at(folder)
+        if camera is None and self._device.config.camera is not None:
+            camera = status.Status("")
+        if written_at != self._camera_written_at:
+            self._camera_written_at = written_at
+            self._camera_heard_s = now_s
+        if camera and now_s - self._camera_heard_s > status.STALE_S and not self._camera_may_exit:
+            camera = replace(camera, problem=NOT_RUNNING)
+        if camera and (before is None or camera.label_changes != before.label_changes):
+            self._pace = replace(self._pace, due_s=-inf)
+        self._camera_due_s = now_s + CAMERA_EVERY_S
+        self._context.reporter.unlabelled = camera.waiting if camera else 0
+        if self._pictures.keep_camera(camera):
+            self._context.announce()
+
+    def _on_found(self, found: Scan) -> None:
+        now_s = self._monotonic()
+        was_unsettled = self._unsettled is not None
+        is_settled = self._is_settled(found, now_s)
+        is_new = self._pictures.is_new(found)
+        if self._events is not None and is_settled and is_new and self._scanned_events is None:
+            self._events.start()
+        if is_settled and self._pictures.keep(found):
+            has = plural(found.samples, "picture")
+            log.info("device %s: has %s to learn from now", self._device.name, has)
+            self._context.announce()
+            if not found.is_update:
+                release_memory()
+        if not found.is_update:
+            since_s = self._unsettled[1] if self._unsettled else None
+            outcome = Outcome(found.took_s, is_new, bool(found.state), was_unsettled, since_s)
+            self._pace = scan_pace.after_scan(self._pace, outcome, now_s, saves_energy=self.saves_energy)
+
+    def _is_settled(self, found: Scan, now_s: float) -> bool:
+        """A camera waits for a pause in labelling itself. Without events, a second scan has to find the same."""
+        before, since_s = self._unsettled or (None, now_s)
+        events = self._events
+        has_stopped = found.state == before
+        if events is not None:
+            has_stopped = (has_stopped and not events.is_copying) or events.count == self._scanned_events
+        is_settled = not self._pictures.is_new(found) or self._pictures.camera is not None
+        is_settled = is_settled or has_stopped or now_s - since_s >= UNSETTLED_S
+        self._unsettled = None if is_settled else (found.state, since_s)
+        return is_settled
+
+
+def _shares_in(data: Path) -> dict[str, str]:
+    """Identify the folders in `data` that are links or mount points, and have pictures."""
+    with suppress(OSError), os.scandir(data) as entries:
+        folders = [Path(entry) for entry in entries if entry.is_dir()]
+        elsewhere = (each for each in folders if each.is_symlink() or each.is_mount())
+        return {each.name: _identity(each) for each in elsewhere if any(pictures_of(each))}
+    return {}
+
+
+def _identity(folder: Path) -> str:
+    try:
+        found = folder.stat()
+    except OSError:
+        return ""
+    return f"{found.st_dev}:{found.st_ino}"

@@ -1,0 +1,164 @@
+"""The sums that a device has sent, from which it makes the patch for the next ones (BF-292).
+
+Each set is a file beside the feature cache, named by its digest. It has the bytes that were sent, so a label writes a
+few kilobytes. A patch names its base. A new chain begins when one has grown long, or has a deleted picture in it.
+
+An offer says which sums the aggregator has. So receipts play no part, and a lost or damaged file only costs bytes.
+"""
+
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from bitfleet.common.files.writing import write_atomic
+from bitfleet.edge.inference.classifier.feature_cache import SENT_SUFFIX
+from bitfleet.protocol.classifier import feature_sums, sums_patch
+from bitfleet.protocol.classifier.feature_sums import FeatureSums, SumsHeader
+from bitfleet.protocol.classifier.low_rank import MAX_RANK
+from bitfleet.protocol.classifier.sums_patch import Patch
+from bitfleet.protocol.classifier.sums_upload import SumsUpload, is_patch
+from bitfleet.protocol.errors import Malformed, RemoteProtocolError
+from bitfleet.protocol.wire.messages import StoredSums
+
+MOST_FILES: Final = 64
+"""The longest chain. Applying its patches takes about as long as reading the whole sums at its start."""
+PRODUCTS_PER_BYTE: Final = 16
+"""A patch with fewer bytes than P has values, divided by this, is sent without encoding the whole sums to compare."""
+
+Section = tuple[SumsHeader, FeatureSums]
+
+
+@dataclass(frozen=True)
+class _Base:
+    """Earlier sums. `chain` has the digests of their files, newest first, and `rank` counts the columns in those."""
+
+    sums: FeatureSums
+    chain: tuple[bytes, ...] = ()
+    rank: int = 0
+
+    @property
+    def digest(self) -> bytes:
+        return self.chain[0] if self.chain else b""
+
+    def has_room_for(self, patch: Patch) -> bool:
+        return len(self.chain) < MOST_FILES and self.rank + patch.rank <= MAX_RANK
+
+
+def encode_upload(
+    cache: Path,
+    stored: StoredSums | None,
+    labelled: Section,
+    plain: Section | None = None,
+    model_labelled: Section | None = None,
+) -> SumsUpload:
+    """Encode each section as a patch or whole, whichever is smaller. `stored` is None if patches are not offered."""
+    sent = _SentSums(cache, stored)
+    upload = SumsUpload(
+        plain=sent.encode(*plain) if plain else b"",  # first, because these show whether pictures were deleted
+        labelled=sent.encode(*labelled),
+        model_labelled=sent.encode(*model_labelled, is_model_labelled=True) if model_labelled else b"",
+    )
+    sent.forget_others()
+    return upload
+
+
+class _SentSums:
+    """The files beside one cache, during one upload."""
+
+    def __init__(self, cache: Path, stored: StoredSums | None) -> None:
+        self._cache = cache
+        self._stored = stored
+        self._has_lost_pictures = False
+        self._sent = list[bytes]()
+
+    def encode(self, header: SumsHeader, sums: FeatureSums, *, is_model_labelled: bool = False) -> bytes:
+        """Encode sums, and keep them for the next upload."""
+        stored = self._stored
+        if stored is None:
+            return feature_sums.encode_with_header(header, sums)
+        header = replace(header, digest=sums_patch.digest_of(sums))
+        base = self._load(stored.model_labelled if is_model_labelled else _nearest(stored, sums), sums.inputs)
+        if not (is_model_labelled or sums.turned):
+            self._has_lost_pictures = bool((sums.products_II.diagonal() < base.sums.products_II.diagonal()).any())
+        self._sent.append(header.digest)
+        patch = None if stored.needs_whole else sums_patch.make(base.sums, base.digest, header, sums)
+        if patch and self._extends_chain(base, patch):
+            if header.digest not in base.chain:  # a change was undone, and its patch would close a circle
+                self._write(header.digest, patch)
+            return patch
+        whole = feature_sums.encode_with_header(header, sums)
+        without_base = patch if patch and not base.digest else _patch_if_few(header, sums)
+        if without_base and 2 * len(without_base) <= len(whole):  # it is slower to read, so it must save half
+            self._write(header.digest, without_base)
+        else:
+            self._write(header.digest, whole)
+        return min(whole, patch or whole, key=len)
+
+    def forget_others(self) -> None:
+        """Delete the files that neither these sums nor the aggregator's need, and any that have deleted pictures."""
+        wanted = list(self._sent)
+        if self._stored is not None and not self._has_lost_pictures:
+            wanted += self._stored.flipped, self._stored.plain, self._stored.model_labelled
+        needed = self._files_of(wanted)
+        for path in self._cache.parent.glob(f"{self._cache.stem}.*{SENT_SUFFIX}"):
+            if path not in needed:
+                path.unlink(missing_ok=True)
+
+    def _extends_chain(self, base: _Base, patch: bytes) -> bool:
+        is_small = PRODUCTS_PER_BYTE * len(patch) < base.sums.products_II.size
+        return is_small and not self._has_lost_pictures and base.has_room_for(sums_patch.read(patch))
+
+    def _load(self, digest: bytes, inputs: int) -> _Base:
+        """Return empty sums if these cannot be read."""
+        with suppress(OSError, RemoteProtocolError):
+            files = self._read_chain(digest)
+            patches = [sums_patch.read(data) for data in reversed(files.values()) if is_patch(data)]
+            whole = [data for data in files.values() if not is_patch(data)]
+            sums = feature_sums.read(whole[0])[1] if whole else FeatureSums.none(inputs)
+            if patches:
+                _, sums = sums_patch.apply(sums, patches)
+            return _Base(sums, tuple(files), sum(patch.rank for patch in patches))
+        return _Base(FeatureSums.none(inputs))
+
+    def _read_chain(self, digest: bytes) -> dict[bytes, bytes]:
+        """Read the files of some sums by digest, newest first. Raises OSError or RemoteProtocolError."""
+        files = dict[bytes, bytes]()
+        while digest:
+            if digest in files:
+                raise Malformed(f"{self._path(digest)}: it is its own base")
+            data = files[digest] = self._path(digest).read_bytes()
+            digest = sums_patch.read(data).base if is_patch(data) else b""
+        return files
+
+    def _files_of(self, digests: Collection[bytes]) -> set[Path]:
+        paths = set[Path]()
+        for digest in digests:
+            if self._path(digest) not in paths:
+                with suppress(OSError, RemoteProtocolError):
+                    paths.update(map(self._path, self._read_chain(digest)))
+        return paths
+
+    def _write(self, digest: bytes, data: bytes) -> None:
+        with suppress(OSError):  # a full disk must not hold up the labels
+            write_atomic(self._path(digest), data, lasting=False)
+
+    def _path(self, digest: bytes) -> Path:
+        return self._cache.with_suffix(f".{digest.hex()}{SENT_SUFFIX}")
+
+
+def _patch_if_few(header: SumsHeader, sums: FeatureSums) -> bytes | None:
+    """Sums of few pictures are far smaller as a patch without a base."""
+    least_rank = sums.count + sums.turned
+    if least_rank > MAX_RANK // 2:
+        return None
+    return sums_patch.make(FeatureSums.none(sums.inputs), b"", header, sums)
+
+
+def _nearest(stored: StoredSums, sums: FeatureSums) -> bytes:
+    """Select the base for sums of labelled pictures. Flipping a picture takes one column more than adding it."""
+    if not sums.turned:
+        return stored.plain
+    is_mostly_plain = 2 * sums.turned < sums.count
+    return stored.flipped or (stored.plain if is_mostly_plain else b"")

@@ -1,1 +1,0 @@
-"""How a device joins a fleet, stays a member, and leaves."""
