@@ -14,7 +14,7 @@ from bitfleet.aggregator.jobs import defaults
 from bitfleet.aggregator.jobs.inheritance import inherit
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.jobs.pretrained import credit
-from bitfleet.aggregator.members import labels, placing
+from bitfleet.aggregator.members import display_names, placing
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models import backbone, initial_model, ratings, versions
 from bitfleet.aggregator.storage import entries
@@ -45,7 +45,7 @@ def prepare(fleet: FleetContext, name: str, groups: Sequence[str], network: str 
 
     By default it is the main job's pretrained network, or else the usual one. The default group has the job's name.
     """
-    own = {"groups": list(dict.fromkeys(labels.checked(group, "group") for group in groups or [name]))}
+    own = {"groups": list(dict.fromkeys(display_names.checked(group, "group") for group in groups or [name]))}
     _check(fleet, name, own["groups"])
     try:
         new = _with_defaults(fleet, name, own, pretrained_named(network) if network else None)

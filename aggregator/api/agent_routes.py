@@ -14,7 +14,7 @@ from bitfleet.aggregator.api.paging import PAGED, PagerDep
 from bitfleet.aggregator.api.problems import documented
 from bitfleet.aggregator.api.routing import COMMAND_PROBLEMS, MISSING, REFUSED
 from bitfleet.aggregator.members import rollout
-from bitfleet.aggregator.members.stages import Plan
+from bitfleet.aggregator.members.rollout_plan import Plan
 
 PATH: Final = f"{API}/agents"
 BUNDLE: Final[dict[str, Any]] = {

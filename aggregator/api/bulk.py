@@ -30,7 +30,7 @@ from bitfleet.aggregator.api.leaf_routes import LeafSilent, requests_of
 from bitfleet.aggregator.api.routing import MISSING, writing_router
 from bitfleet.aggregator.api.words import some_of
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.members import labels
+from bitfleet.aggregator.members import display_names
 from bitfleet.aggregator.storage.audit import AuditedCommand
 from bitfleet.aggregator.storage.tables import Device
 from bitfleet.aggregator.transport.leaves.peers import Leaf
@@ -46,8 +46,8 @@ def run(api: ApiContext, selection: Selection, change: Change) -> ChangeAnswer:
         CommandRefused: the selection is empty or names something unknown, or the change is invalid.
     """
     change = device_changes.checked(change) if selection.dry_run else change  # even if no device matches
-    names = {labels.checked(name, "device") for name in selection.devices}
-    groups = {labels.checked(group, "group") for group in selection.groups}
+    names = {display_names.checked(name, "device") for name in selection.devices}
+    groups = {display_names.checked(group, "group") for group in selection.groups}
     if not (names or groups):
         raise CommandRefused(Fault.NOT_FOUND, "no device is selected: name some devices or a group")
     columns = select(Device.id, Device.display_name, Device.group, Device.quarantined)
@@ -149,7 +149,7 @@ def _previews(aggregators: Mapping[str, Aggregator], selection: Selection) -> tu
 
 def _unknown(selection: Selection, previews: Sequence[ChangeAnswer], silent: Sequence[str]) -> dict[str, list[str]]:
     """Return the devices and groups that no aggregator knows; raise if the selection is ambiguous."""
-    names = {labels.checked(name, "device") for name in selection.devices}
+    names = {display_names.checked(name, "device") for name in selection.devices}
     owners = Counter(name for preview in previews for name in names - set(preview.unknown))
     if ambiguous := sorted(name for name, count in owners.items() if count > 1):
         raise CommandRefused(Fault.CONFLICT, f"several aggregators have a device called {ambiguous[0]!r}: use its id")

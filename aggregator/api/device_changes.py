@@ -25,7 +25,7 @@ from bitfleet.aggregator.api.words import some_of
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.devices import suggestion
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.members import certificates, labels, placing
+from bitfleet.aggregator.members import credentials, display_names, placing
 from bitfleet.aggregator.models import exports, stored_accuracy, versions
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.records import Alternative, DeviceChoice
@@ -172,7 +172,7 @@ def checked(change: Change) -> Change:
         case SetRung(rung=str(typed)) if typed.strip().lower() == AUTO:
             return change.model_copy(update={"rung": None})
         case SetGroup():
-            return change.model_copy(update={"group": labels.checked(change.group, "group")})
+            return change.model_copy(update={"group": display_names.checked(change.group, "group")})
     return change
 
 
@@ -331,7 +331,7 @@ def revoke(session: JobSession, fleet: FleetContext, row: Device) -> None:
     """Mark a device as removed; `disconnect` follows after the commit."""
     row.revoked = True
     row.released_at = fleet.clock()
-    certificates.revoke(session, row.id, fleet.clock())
+    credentials.revoke_certificates(session, row.id, fleet.clock())
     mark_missed(session, Task.device == row.id)
 
 

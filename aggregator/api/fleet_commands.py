@@ -11,7 +11,7 @@ from bitfleet.aggregator.context import LOG_WAIT_S, FleetContext, JobContext
 from bitfleet.aggregator.devices import suggestion
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.health.maintenance import retention
-from bitfleet.aggregator.members import labels, placing
+from bitfleet.aggregator.members import display_names, placing
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import stopping
 from bitfleet.aggregator.scheduler.ladder import forgetting
@@ -37,7 +37,7 @@ def forget_leaf(fleet: FleetContext, name: str) -> None:
 
 def rename(fleet: FleetContext, device: str, name: str) -> None:
     """Set a device's display name, or remove it if `name` is empty."""
-    name = labels.checked(name, "name")
+    name = display_names.checked(name, "name")
     with fleet.store.transaction() as session:
         member = _member(session, device)
         same = select(Device).where(Device.id != device, (Device.display_name == name) | (Device.id == name))

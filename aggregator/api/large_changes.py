@@ -5,7 +5,7 @@ it is complete or cancelled. Meanwhile its remaining devices accept no other cha
 their removal.
 
 It stops if it is rejected after all, or if a turn keeps failing. It then blocks nothing, and is a problem
-(`aggregator.health.changes`). The audit log calls it done only when it has reached every device.
+(`aggregator.health.breakdowns`). The audit log calls it done only when it has reached every device.
 """
 
 import logging

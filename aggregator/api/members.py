@@ -9,9 +9,9 @@ from bitfleet.aggregator.api import device_schemas
 from bitfleet.aggregator.api.device_schemas import DEVICE
 from bitfleet.aggregator.api.paging import Page, Window, page_of, view
 from bitfleet.aggregator.members import rollout
+from bitfleet.aggregator.members.display_names import PATTERN
 from bitfleet.aggregator.members.joining import token_name
-from bitfleet.aggregator.members.labels import PATTERN
-from bitfleet.aggregator.members.stages import SHARES, SOAK_S, TOLERANCE
+from bitfleet.aggregator.members.rollout_plan import SHARES, SOAK_S, TOLERANCE
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Applicant, Bundle, Device, Token, Trial, User

@@ -18,8 +18,8 @@ from bitfleet.aggregator.api.routing import MISSING, Number, found, open_to_all,
 from bitfleet.aggregator.api.rung_spelling import rung_namer_at
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.health import Kind, incidents
-from bitfleet.aggregator.health.incidents import Incident
+from bitfleet.aggregator.health import Kind, accuracy
+from bitfleet.aggregator.health.accuracy import Incident
 from bitfleet.aggregator.models import evaluation, forgotten, ratings
 from bitfleet.aggregator.models.evaluation import Evaluation
 from bitfleet.aggregator.planner.versions.accuracy import ModelAccuracy
@@ -260,7 +260,7 @@ def _model(session: JobSession, context: JobContext, row: Model, evaluated: Eval
 def open_incident(context: JobContext) -> Incident:
     """Return the job's open incident; raise CommandRefused if there is none."""
     with context.store.reading() as session:
-        incident = incidents.current(session, context)
+        incident = accuracy.current_incident(session, context)
     if incident is None:
         raise CommandRefused(Fault.CONFLICT, f"job {context.name} has no fall in accuracy to undo or accept")
     return incident
@@ -362,7 +362,7 @@ def reset_rung(api: JobApiDep, name: RungName) -> ResetAnswer:
 def undo(api: JobApiDep) -> UndoAnswer:
     """Undo a fall in accuracy: roll back to the last good version, and quarantine the suspected devices."""
     with api.context.store.reading() as session:
-        incident = incidents.current(session, api.context)
+        incident = accuracy.current_incident(session, api.context)
     plan = (incident.back_to, incident.suspects) if incident else (None, ())  # the command rejects and logs the latter
     return api.job_command(undo_fall, *plan)
 

@@ -12,7 +12,7 @@ from bitfleet.aggregator.api.columns import Columns
 from bitfleet.aggregator.api.words import Json, ago
 from bitfleet.aggregator.commands.console import JsonOption, Server, show
 from bitfleet.aggregator.commands.option_groups import with_groups
-from bitfleet.aggregator.members.stages import SHARES, SOAK_S, TOLERANCE
+from bitfleet.aggregator.members.rollout_plan import SHARES, SOAK_S, TOLERANCE
 from bitfleet.common.number_formats import size
 from bitfleet.common.spelling import spell
 from bitfleet.common.terminal import say

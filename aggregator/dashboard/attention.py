@@ -12,10 +12,9 @@ from bitfleet.aggregator.dashboard import dialogs
 from bitfleet.aggregator.dashboard.forms import Field, Question, Values, offer
 from bitfleet.aggregator.dashboard.live import PageContext
 from bitfleet.aggregator.dashboard.parts import box, card, link, say, when
-from bitfleet.aggregator.health import Headline, Kind, Problem, Severity, incidents
-from bitfleet.aggregator.health.accuracy import describe_undo
-from bitfleet.aggregator.health.incidents import Incident
-from bitfleet.aggregator.health.wordings import NAMED
+from bitfleet.aggregator.health import Headline, Kind, Problem, Severity, accuracy
+from bitfleet.aggregator.health.accuracy import Incident, describe_undo
+from bitfleet.aggregator.health.problem import NAMED
 from bitfleet.aggregator.models import classes
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.roles import least
@@ -43,7 +42,7 @@ class View:
         actions = {problem.action for problem in self.problems}
         self.classes = queries.classes_view(session, context.api.context) if "name_classes" in actions else None
         self.incident = (
-            incidents.current(session, context.api.context) if actions & {"undo_fall", "accept_fall"} else None
+            accuracy.current_incident(session, context.api.context) if actions & {"undo_fall", "accept_fall"} else None
         )
         single = [problem for problem in self.problems if len(problem.devices) == 1 and not problem.leaf]
         self.budgets = {problem.kind: _budget(session, problem) for problem in single}

@@ -21,7 +21,7 @@ from bitfleet.aggregator.dashboard.parts import badge, box, button, command, fac
 from bitfleet.aggregator.dashboard.sessions import Sessions
 from bitfleet.aggregator.dashboard.virtual_dom import Node
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.members import joining, labels
+from bitfleet.aggregator.members import display_names, joining
 from bitfleet.aggregator.members.cards import Build, Cards, Order, Pictures
 from bitfleet.aggregator.storage.state_dir import RELEASE_KEY_FILE
 from bitfleet.aggregator.storage.store import JobSession
@@ -191,7 +191,7 @@ def _draft(api: ApiContext, cards: Cards, values: Values, time_zone: str) -> Dra
         pictures=pictures,
         time_zone=time_zone,
         camera_key=camera_key,
-        group=labels.checked(values["group"], "group"),
+        group=display_names.checked(values["group"], "group"),
         release_key=release_key.public,
     )
     warnings = _checked(api, cards, order)

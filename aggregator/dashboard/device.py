@@ -49,7 +49,7 @@ from bitfleet.aggregator.dashboard.parts import (
 from bitfleet.aggregator.dashboard.presence import doing, presence_of, show_presence
 from bitfleet.aggregator.dashboard.words import NOTHING
 from bitfleet.aggregator.health import Kind
-from bitfleet.aggregator.health.wordings import WORDINGS
+from bitfleet.aggregator.health.problem import WORDINGS
 from bitfleet.aggregator.members.rollout import RolloutState
 from bitfleet.aggregator.models import forgotten
 from bitfleet.aggregator.planner.records import Alternative, DeviceChoice, DeviceInfo, DeviceReport

@@ -10,17 +10,7 @@ from typing import Annotated, Any, Final
 from pydantic import Field
 
 from bitfleet.aggregator.context import FleetContext
-from bitfleet.aggregator.health import (
-    accuracy,
-    breakdowns,
-    camera_folders,
-    changes,
-    differences,
-    labels,
-    overspending,
-    site_classes,
-    unknown,
-)
+from bitfleet.aggregator.health import accuracy, breakdowns, differences, labels, overspending
 from bitfleet.aggregator.health.finding import find, of_job, urgency, verdict
 from bitfleet.aggregator.health.maintenance.repair import Scrubber
 from bitfleet.aggregator.health.problem import Kind, Problem, Severity
@@ -52,7 +42,7 @@ def current(session: JobSession, fleet: FleetContext) -> list[Problem]:
     for name, context in fleet.jobs.items():
         session.enter(name)
         of_budgets += (of_job(each, name, len(fleet.jobs)) for each in overspending.problems(session, context))
-        of_labels += (of_job(each, name, len(fleet.jobs)) for each in labels.problems(session, context))
+        of_labels += (of_job(each, name, len(fleet.jobs)) for each in labels.conflicts(session, context))
     over_budget = frozenset(name for each in of_budgets if each.kind is Kind.OVER_BUDGET for name in each.devices)
     facts = labels.without_explained(replace(read(session, fleet), over_budget=over_budget), of_labels)
     found = [*find(facts), *of_labels, *of_leaves]
@@ -64,12 +54,15 @@ def current(session: JobSession, fleet: FleetContext) -> list[Problem]:
         ]
         own += differences.problems(session, context, [*found, *own])
         if not facts.is_leaf:  # only the root knows all classes, and manages them
-            own += site_classes.problems(session, context)
-            own += camera_folders.problems(session, context)
-        own += unknown.problems(session, context)
+            own += labels.single_site_classes(session, context)
+            own += labels.camera_folders(session, context)
+        own += labels.often_unknown(session, context)
         found += (of_job(each, name, len(fleet.jobs)) for each in own)
     session.enter(before)
-    found += [*of_budgets, *changes.problems(session)]  # only now, because they do not explain a difference
+    found += [
+        *of_budgets,
+        *breakdowns.incomplete_changes(session),
+    ]  # only now, because they do not explain a difference
     is_well = not any(problem.needs_attention for problem in found)
     fleet.well_since = (fleet.well_since or fleet.clock()) if is_well else 0.0
     found.sort(key=urgency)

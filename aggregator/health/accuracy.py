@@ -1,22 +1,148 @@
 """Accuracy problems: incidents, devices that send outliers, and precisions that do little better than guessing."""
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from typing import Final
 
-from sqlalchemy import func, select
+from sqlalchemy import ColumnElement, func, select
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.health import incidents
-from bitfleet.aggregator.health.incidents import Incident
-from bitfleet.aggregator.health.problem import Kind, Problem, Severity
-from bitfleet.aggregator.health.wordings import NAMED, subject
-from bitfleet.aggregator.models import exports, ratings, release, versions
+from bitfleet.aggregator.health.problem import NAMED, Kind, Problem, Severity, subject
+from bitfleet.aggregator.models import classes, exports, forgotten, ratings, release, versions
 from bitfleet.aggregator.planner.versions.regressions import FALL_POINTS, Drop
 from bitfleet.aggregator.rounds import gate
+from bitfleet.aggregator.storage import audit, columns
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import IS_OUTLIER, MAIN, Device, Round, Update
+from bitfleet.aggregator.storage.tables import IS_OUTLIER, MAIN, Audit, Device, Model, Round, RoundState, Update
 from bitfleet.common.spelling import spell
+from bitfleet.protocol.classifier.class_names import quoted
+from bitfleet.protocol.costs.budget import DAY_S
+
+# --- Incidents ---
+# A drop in accuracy, whether it happened or was prevented, and its likely causes.
+
+RECENT_ROUNDS: Final = 100
+"""Harmful updates are reported for this many rounds, because a device may be selected only rarely."""
+
+
+@dataclass(frozen=True, slots=True)
+class Incident:
+    """What is wrong with the accuracy of a job.
+
+    Attributes:
+        kind: accuracy fell, new versions are held back, or harmful updates were left out.
+        round: the first affected round, and `since` its time.
+        suspects: devices that probably caused it and are not in quarantine.
+        changes: what else happened since the last good version.
+        back_to: the version to roll back to; None if that is unnecessary or impossible.
+        repeats: how many versions were held back in a row.
+    """
+
+    kind: Kind
+    fall: Drop
+    round: int
+    since: float
+    suspects: tuple[str, ...]
+    changes: tuple[str, ...] = ()
+    back_to: int | None = None
+    repeats: int = 0
+
+    @property
+    def can_undo(self) -> bool:
+        return bool(self.suspects) or self.back_to is not None
+
+
+def current_incident(session: JobSession, context: JobContext) -> Incident | None:
+    """Find a job's most serious incident. Leaf aggregators have none, because the root evaluates versions."""
+    if context.fleet.root is not None:
+        return None
+    if fall := ratings.released_fall(session, context):
+        return _explain_drop(session, context, Kind.ACCURACY_FELL, fall, ratings.began_with(session, fall))
+    newest = session.scalar(select(func.max(Round.number)).where(Round.of_job(session))) or 0
+    exported = session.once(versions.exported) or 0
+    first = max(ratings.baseline(session), min(exported, newest - RECENT_ROUNDS))
+    harmful = select(Round).where(
+        Round.of_job(session), Round.number >= first, Round.harm["after"].as_string().is_not(None)
+    )
+    rows = session.scalars(harmful.order_by(Round.number)).all()
+    if held := [row for row in rows if row.state is RoundState.ROLLED_BACK and row.number > exported]:
+        return _explain_drop(session, context, Kind.HELD_BACK, Drop.stored(held[-1].harm), held[0].number, len(held))
+    return _left_out(session, [row for row in rows if row.opened_at > context.fleet.clock() - DAY_S])
+
+
+def _left_out(session: JobSession, rounds: list[Round]) -> Incident | None:
+    by_number = {row.number: row for row in rounds}
+    outliers = select(Update.merged, Update.device).where(
+        IS_OUTLIER, Update.merged.in_(by_number), _is_unhandled(session)
+    )
+    found = session.execute(outliers.order_by(Update.merged)) if rounds else ()
+    harmful = [(number, name) for number, name in found if number and name in by_number[number].harm["left_out"]]
+    if not harmful:
+        return None
+    first = by_number[harmful[0][0]]
+    names = tuple(sorted({name for _, name in harmful}))
+    return Incident(Kind.HARMFUL, Drop.stored(first.harm), first.number, first.closed_at or first.opened_at, names)
+
+
+def _is_unhandled(session: JobSession) -> ColumnElement[bool]:
+    """SQL condition: the update's device has not been quarantined, released or removed since it sent the update."""
+    trusted = devices.belongs(session) & (Device.quarantined == "") & (Update.received_at > Device.released_at)
+    return (Update.job == session.job) & select(Device.id).where(Device.id == Update.device, trusted).exists()
+
+
+def _explain_drop(
+    session: JobSession, context: JobContext, kind: Kind, fall: Drop, number: int, repeats: int = 0
+) -> Incident:
+    good = session.get_one(Model, fall.before.version)
+    bad = session.get_one(Round, number)
+    since = bad.closed_at or bad.opened_at
+    changes = list(_audited_changes(session, good.made_at, since))
+    if not good.backbone:
+        names = _main_suspects(session, good.version, fall.after.version if kind is Kind.HELD_BACK else number)
+        target = session.get_one(Model, versions.exported(session)) if kind is Kind.HELD_BACK else good
+        helps = target.digest != versions.current(session).digest and target.digest in context.fleet.blobs
+        helps = helps and not forgotten.is_withheld(session, target)
+        return Incident(kind, fall, number, since, names, tuple(changes), target.version if helps else None, repeats)
+    # No rollback: solving again without the suspects removes their contribution exactly, and an older version might
+    # still contain a forgotten device.
+    known = classes.known(session)
+    added = gate.new_labels(context, good, bad)
+    changes += [f"the class {quoted(known.names[label])} was added" for label in added if known]
+    names = () if added else _senders(session, good.backbone, good.made_at, since)
+    return Incident(kind, fall, number, since, names, tuple(changes), None, repeats)
+
+
+def _main_suspects(session: JobSession, good: int, bad: int) -> tuple[str, ...]:
+    """Find the main suspects between two versions. If they are already quarantined, no others are blamed."""
+    columns = select(Update.task, Update.device, Update.doubt, _is_unhandled(session).label("is_open"))
+    rows = {row.task: row for row in session.execute(columns.where(IS_OUTLIER, Update.merged.between(good + 1, bad)))}
+    tasks = gate.most_suspect({task: row.doubt for task, row in rows.items()})
+    return tuple(sorted({rows[task].device for task in tasks if rows[task].is_open}))
+
+
+def _senders(session: JobSession, backbone: str, after: float, until: float) -> tuple[str, ...]:
+    """List the devices that sent new feature sums in a period, provided they are a minority."""
+    sent = select(Update.device).where(Update.accepted, Update.received_at > after, Update.received_at <= until)
+    of_sums = select(Round.number).where(columns.ROUND_BACKBONE == backbone)
+    names = sorted(set(session.scalars(sent.where(_is_unhandled(session), Update.round.in_(of_sums)))))
+    members = session.scalar(select(func.count()).select_from(Device).where(devices.belongs(session))) or 0
+    return tuple(names) if 2 * len(names) < members else ()
+
+
+def _audited_changes(session: JobSession, after: float, until: float) -> Iterator[str]:
+    of_job = select(Device.id).where(Device.job == session.job)
+    is_setting = (Audit.action == ratings.SETTINGS_ACTION) & (Audit.object == session.job)
+    is_forgotten = (Audit.action == "forget") & Audit.object.in_(of_job)
+    rows = select(Audit).where(Audit.at.between(after, until), Audit.outcome == audit.DONE, is_setting | is_forgotten)
+    for row in session.scalars(rows.order_by(Audit.id)):
+        if row.action == ratings.SETTINGS_ACTION:
+            yield from (f"{key} was changed ({change})" for key, change in row.detail.items())
+        else:
+            yield f"{row.object} was forgotten"
+
+
+# --- The problems that are reported ---
 
 REPEATS: Final = 3
 """How many held-back versions, or outliers from one device, indicate a problem. Healthy fleets have fewer."""
@@ -26,13 +152,13 @@ ROUNDS: Final = 5
 
 def problems(session: JobSession, context: JobContext, of_leaves: Sequence[Problem]) -> Iterator[Problem]:
     """Find a job's accuracy problems. `of_leaves` supplies the suspects at leaf aggregators."""
-    incident = incidents.current(session, context)
+    incident = current_incident(session, context)
     if incident is not None:
         elsewhere = [each for each in of_leaves if each.kind is Kind.OUTLIER and each.job == context.name]
         yield _of_incident(context, incident, elsewhere)
     if incident is None or incident.kind is not Kind.ACCURACY_FELL:
         yield from _weak_precisions(session, context)
-    yield from _outliers(session, incident.suspects if incident else ())
+    yield from _repeated_outliers(session, incident.suspects if incident else ())
 
 
 def _of_incident(context: JobContext, incident: Incident, elsewhere: Sequence[Problem]) -> Problem:
@@ -84,13 +210,13 @@ def _remedy(incident: Incident) -> str:
     return f"{first}, or accept the lower accuracy if you expected it."
 
 
-def _outliers(session: JobSession, named: Sequence[str]) -> Iterator[Problem]:
+def _repeated_outliers(session: JobSession, named: Sequence[str]) -> Iterator[Problem]:
     newest = session.scalar(select(func.max(Round.number)).where(Round.of_job(session))) or 0
     recent = select(Update.device, func.min(Update.received_at)).where(
         IS_OUTLIER,
         Update.merged >= newest - ROUNDS,
         Update.doubt != gate.MORE_PICTURES,
-        incidents.unhandled(session),
+        _is_unhandled(session),
     )
     enough = (func.count() >= REPEATS) | (func.count().filter(Update.doubt == gate.FAR_LARGER) > 0)
     found = {

@@ -1,4 +1,4 @@
-"""Problems that stop a job from learning: failing rounds, lost files, missing plug-ins, and a busy aggregator."""
+"""Work that has broken down: failing rounds, lost files, missing plug-ins, a busy aggregator and incomplete changes."""
 
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -7,16 +7,16 @@ from sqlalchemy import select
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.health.maintenance.missing_files import describe_loss, describe_remedy
-from bitfleet.aggregator.health.problem import Kind, Problem, Severity
-from bitfleet.aggregator.health.wordings import subject
+from bitfleet.aggregator.health.maintenance.retention import describe_loss, describe_remedy
+from bitfleet.aggregator.health.problem import Kind, Problem, Severity, subject
 from bitfleet.aggregator.jobs.plugin_settings import missing_plugins
 from bitfleet.aggregator.models import classes, quantizing, versions
 from bitfleet.aggregator.planner.bits.rates import FIXED
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.planner.waits import LEAF, some_of
 from bitfleet.aggregator.scheduler import ladder, tasks
-from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage import columns, entries
+from bitfleet.aggregator.storage.entries import PendingChange
 from bitfleet.aggregator.storage.job_state import stored_devices
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import MAIN, MASKED, Bundle, Device, DeviceSums, Pause, Round
@@ -187,3 +187,45 @@ def _devices_without_codec(session: JobSession, context: JobContext) -> Iterator
         summary = f"Codec {recipes[0].quantizer} is missing on {subject(names)}, so {FALLBACK_RECIPE} is used there"
         remedy = "Install its package there, and restart the agent. If it is installed, see the agent's log."
         yield Problem(Kind.PLUGIN, Severity.INFO, summary, remedy, devices=names)
+
+
+# --- changes to many devices that have not reached all of them ---
+
+_CHANGE_SUBJECTS: Final = {
+    "set_budget": "A change of the energy budget",
+    "set_training_budget": "A change of the training budget",
+    "set_rung": "A change of the rung",
+    "set_group": "A change of the group",
+    "quarantine": "A quarantine",
+    "release": "A release from quarantine",
+    "revoke": "A removal",
+    "forget": "A request to forget",
+}
+
+
+def incomplete_changes(session: JobSession) -> Iterator[Problem]:
+    """There is at most one, since notifications and the page tell problems apart by their kind."""
+    pending = entries.PENDING_CHANGE.get(session, entries.FLEET)
+    stopped = entries.STOPPED_CHANGES.get(session, entries.FLEET) or []
+    is_failing = pending is not None and bool(pending.error)
+    changes = [*stopped, pending] if pending and is_failing else stopped
+    if not changes:
+        return
+    remedy = (
+        "It is tried again. You can also cancel it." if is_failing else "Repeat it once that is fixed, or cancel it."
+    )
+    yield Problem(
+        Kind.INCOMPLETE_CHANGE,
+        Severity.WARNING,
+        ". ".join(map(_describe_change, changes)),
+        remedy,
+        command=spell("cancel-change"),
+        action="cancel_change",
+        since=changes[0].failed_at,
+        devices=tuple(sorted({name for change in changes for name in change.devices})),
+    )
+
+
+def _describe_change(change: PendingChange) -> str:
+    subject = _CHANGE_SUBJECTS[change.change["action"]]
+    return f"{subject} has not reached {plural(len(change.devices), 'device')}: {change.error}"

@@ -14,8 +14,7 @@ from sqlalchemy import select, tuple_
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.health.problem import Kind, Problem, Severity
-from bitfleet.aggregator.health.wordings import subject
+from bitfleet.aggregator.health.problem import Kind, Problem, Severity, subject
 from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.trainers.eligibility import AT_WORK, ENERGY

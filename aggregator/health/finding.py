@@ -1,25 +1,26 @@
 """The rules that find problems in a snapshot of the fleet. All are pure functions."""
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
 from bitfleet.aggregator.devices.failures import Shortage, decline_reason, shortage_in
 from bitfleet.aggregator.health.facts import CLOCK_OFF_S, DeviceFacts, FleetFacts, GroupFacts, JobFacts
-from bitfleet.aggregator.health.pretrained import waiting_work
-from bitfleet.aggregator.health.problem import Kind, Problem, Severity
-from bitfleet.aggregator.health.unmet_limits import unmet_limit
-from bitfleet.aggregator.health.wordings import (
+from bitfleet.aggregator.health.problem import (
     CAMERA_REMEDY,
     FLEET_LIMIT,
     LIMIT_REMEDIES,
     MISSED_WAKE,
     WORDINGS,
+    Kind,
+    Problem,
+    Severity,
     subject,
 )
 from bitfleet.aggregator.members.rollout import version_order
 from bitfleet.aggregator.models.classes.growing import COMMAND
+from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.rounds.moves import ACCEPTING
 from bitfleet.aggregator.storage.tables import MAIN, RoundState
@@ -27,8 +28,89 @@ from bitfleet.common.number_formats import plural, span
 from bitfleet.common.spelling import spell
 from bitfleet.protocol.costs.budget import DAY_S
 from bitfleet.protocol.costs.limits import ENERGY
+from bitfleet.protocol.model.rungs import needs_training, parse_rung
 from bitfleet.protocol.wire.messages import NEEDS_OPERATOR, DeclineReason, Status
 from bitfleet.protocol.wire.release import release_of
+
+# --- whether a device that exceeds a limit needs its operator, or only has to wait for its rung ---
+
+_NOT_MADE: Final = frozenset(
+    {
+        Why.NOT_QUANTIZED,
+        Why.ABSENT_SUMS,
+        Why.NO_SCORER,
+        Why.ABSENT_SCORES,
+        Why.START_UNCHANGED,
+        Why.START_LACKS_PICTURES,
+    }
+)
+_NOT_TRAINED: Final = frozenset(
+    {
+        Why.TRAINING_OFF,
+        Why.TOO_FEW_PICTURES,
+        Why.GONE_DEVICES,
+        Why.HELD_BACK_LABELS,
+        Why.TOO_MANY_FAILURES,
+        Why.NO_TRAINER,
+    }
+)
+
+
+def _unmet_limit(device: DeviceFacts, known: FleetFacts) -> Kind | None:
+    """Return the problem of a device whose precision exceeds a limit."""
+    if device.feasible is not False:
+        return None
+    if device.name in known.over_budget and list(device.exceeds) == [ENERGY]:
+        return None  # that problem says more
+    is_prepared = any(job.name == device.job and _prepares(job, device.awaits) for job in known.jobs)
+    return Kind.AWAITS_RUNG if is_prepared else Kind.BUDGET
+
+
+def _prepares(job: JobFacts, rung: str) -> bool:
+    if not rung or job.paused or job.has_ended:
+        return False
+    return not any(_is_obstacle(wait.why, rung) and wait.rung in {rung, ""} for wait in job.waits)
+
+
+def _is_obstacle(why: Why, rung: str) -> bool:
+    """Whether a wait keeps a new rung from the devices that need it."""
+    return why in _NOT_MADE or (why in _NOT_TRAINED and needs_training(parse_rung(rung)))
+
+
+# --- work of a pretrained job that waits for a device or a person ---
+
+_FOR_START: Final = (
+    f"Add the model's pictures with '{spell('serve')} --data', label each class, or remove a class with"
+    f" '{spell('classes')} --remove'."
+)
+_WAITS: Final[Mapping[Why, tuple[Severity, str]]] = {
+    Why.ABSENT_SUMS: (Severity.WARNING, "Connect them, or forget a device that is gone for good."),
+    Why.GONE_DEVICES: (Severity.WARNING, "Connect them, or forget a device that is gone for good."),
+    Why.START_UNCHANGED: (Severity.INFO, "To improve the model, label some pictures of each class."),
+    Why.START_LACKS_PICTURES: (Severity.INFO, _FOR_START),
+    Why.NOT_QUANTIZED: (Severity.WARNING, "Check the aggregator's log."),
+    Why.TOO_MANY_FAILURES: (Severity.WARNING, "Fix the cause of the last failure."),
+    Why.LACKS_ENERGY: (Severity.INFO, "Wait, or raise the budget."),
+    Why.FLEET_LIMIT: (Severity.INFO, "Wait, or raise fleet_j_per_day in the job's settings."),
+    Why.NO_TRAINER: (Severity.INFO, "Fix what keeps the devices from training, or connect one that can train."),
+    Why.NO_SCORER: (Severity.INFO, "Connect a device that has pictures."),
+    Why.ABSENT_SCORES: (Severity.INFO, "Connect the devices that are offline."),
+}
+
+
+def _waiting_work(known: FleetFacts, job: JobFacts) -> Iterator[Problem]:
+    """Report the policy's waits that do not end by themselves."""
+    if known.is_settling or job.paused or job.is_off_hours or job.has_ended:
+        return
+    for wait in job.waits:
+        waits_for_sleepers = wait.names and all(name in known.asleep for name in wait.names)
+        if wait.why in _WAITS and not waits_for_sleepers:
+            severity, remedy = _WAITS[wait.why]
+            if job.at_leaves and wait.rung not in {"", TOP_RUNG} and _is_obstacle(wait.why, wait.rung):
+                severity = Severity.WARNING  # a leaf does not know of this wait, so it reports no unmet limit
+            summary = wait.sentence(job.named).removesuffix(".")
+            yield Problem(Kind.WORK_WAITS, severity, summary, remedy, devices=wait.devices)
+
 
 ABSENCES: Final = frozenset({Kind.OFFLINE, Kind.TOO_FEW, Kind.STARVED, Kind.HELPER})
 """These problems are not reported until devices have had time to reconnect."""
@@ -433,7 +515,7 @@ def _troubles_of_settings(device: DeviceFacts, known: FleetFacts) -> Iterator[_T
     if device.certificate_until:
         left = span(max(0.0, device.certificate_until - known.now))
         yield _Trouble(Kind.CERTIFICATE, (device.name,), f"it expires in {left}", until=device.certificate_until)
-    if kind := unmet_limit(device, known):
+    if kind := _unmet_limit(device, known):
         yield _Trouble(kind, (device.name,), device.reason)
     if device.lacks_network:
         yield _Trouble(Kind.UNKNOWN_NETWORK, (device.name,))
@@ -478,6 +560,6 @@ RULES: Final[tuple[Rule, ...]] = (
     _each_job(_unknown_classes),
     _each_job(_missing_helpers),
     _each_job(_starved),
-    _each_job(waiting_work),
+    _each_job(_waiting_work),
     _each_job(_too_few),
 )

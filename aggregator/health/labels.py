@@ -1,22 +1,34 @@
-"""Problems with labels: those that are held back, and those that are learned although they conflict with others."""
+"""Problems with what people have labelled: conflicts between devices, doubtful classes, and missing examples."""
 
+import shlex
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
+from sqlalchemy import select
+
+from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.health.facts import FleetFacts
-from bitfleet.aggregator.health.problem import Kind, Problem, Severity
-from bitfleet.aggregator.health.wordings import NAMED
+from bitfleet.aggregator.health.problem import NAMED, Kind, Problem, Severity, subject
+from bitfleet.aggregator.models import classes, versions
+from bitfleet.aggregator.models.classes.growing import COMMAND, GrowingList
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.versions.objections import Objection
 from bitfleet.aggregator.planner.waits import LEAF, some_of
 from bitfleet.aggregator.scheduler.ladder.sums import inputs, label_check
+from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.history import DAY_S
+from bitfleet.aggregator.storage.job_state import stored_devices, stored_sums
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import MAIN
+from bitfleet.aggregator.storage.tables import MAIN, Device
 from bitfleet.common.spelling import spell
-from bitfleet.protocol.classifier.class_names import quoted
+from bitfleet.protocol.classifier.class_names import listed, quoted
 from bitfleet.protocol.classifier.conflicts import Cause
+from bitfleet.protocol.classifier.questions import question_of
+
+# --- Labels that are held back, or are learned although they conflict with others ---
 
 MOST_PROBLEMS: Final = 10
 """For each job. Further senders share one problem."""
@@ -32,14 +44,14 @@ _UNSORTED_REMEDY: Final = "If that folder has unsorted pictures, name it 'unlabe
 _REMEDY: Final = "Check those class folders on {senders}. If the labels of {sender} are right, accept them."
 
 
-def problems(session: JobSession, context: JobContext) -> Iterator[Problem]:
+def conflicts(session: JobSession, context: JobContext) -> Iterator[Problem]:
     objections = sorted(label_check.open_objections(session), key=lambda each: (not each.is_held_back, each.sender))
     if not objections:
         return
     names = inputs.class_names(session)
     distinct = list(_without_mirrored(objections))
     for objection in distinct[:MOST_PROBLEMS]:
-        problem = _problem(context, objection, [quoted(names.get(label, str(label))) for label in objection.labels])
+        problem = _conflict(context, objection, [quoted(names.get(label, str(label))) for label in objection.labels])
         yield replace(problem, summary=problem.summary + _describe_lost(session, context, objection, names))
     if more := [each.sender for each in distinct[MOST_PROBLEMS:]]:
         summary = f"The labels of {some_of(more)} conflict with those of other devices too"
@@ -87,7 +99,7 @@ def _is_disagreement(objection: Objection) -> bool:
     return bool(objection.opponent) and objection.cause in _CONTRADICTIONS
 
 
-def _problem(context: JobContext, objection: Objection, classes: Sequence[str]) -> Problem:
+def _conflict(context: JobContext, objection: Objection, classes: Sequence[str]) -> Problem:
     sender = objection.sender
     senders = f"{sender} and {objection.opponent}" if _is_disagreement(objection) else sender
     remedy = _UNSORTED_REMEDY if objection.cause is Cause.HEAVY_CLASS else _REMEDY
@@ -96,7 +108,7 @@ def _problem(context: JobContext, objection: Objection, classes: Sequence[str]) 
     return Problem(
         Kind.LABELS,
         Severity.WARNING,
-        _summary(objection, classes),
+        _describe_conflict(objection, classes),
         remedy.format(senders=senders, sender=sender),
         spell("accept --device", sender.removeprefix(LEAF), "" if context.name == MAIN else f"--job {context.name}"),
         "accept_labels" if devices == (sender,) else "",
@@ -105,7 +117,7 @@ def _problem(context: JobContext, objection: Objection, classes: Sequence[str]) 
     )
 
 
-def _summary(objection: Objection, classes: Sequence[str]) -> str:
+def _describe_conflict(objection: Objection, classes: Sequence[str]) -> str:
     sender = objection.sender
     listed = " and ".join(classes) if len(classes) < NAMED else some_of(classes)
     if _is_disagreement(objection):
@@ -119,3 +131,148 @@ def _summary(objection: Objection, classes: Sequence[str]) -> str:
 
 def _devices(senders: Iterable[str]) -> tuple[str, ...]:
     return tuple(sender for sender in senders if not sender.startswith(LEAF))
+
+
+# --- Classes that only one device has labelled ---
+# The model can tell such a class from the others by the site's background, lighting or camera. Validation cannot show
+# that, because it tests each class at the same site.
+
+LEAST_ELSEWHERE: Final = 3
+"""Fewer pictures of a class at other sites hardly change its classifier."""
+MOST_DEVICES: Final = 200
+"""Larger fleets are not checked, because every page would read the classes of all their devices."""
+_AT_LEAVES: Final = ""
+"""Stands for all devices of leaf aggregators, which may be at many sites."""
+
+Pictures = Mapping[str, Counter[str]]
+"""The number of labelled pictures by class and device."""
+
+
+def single_site_classes(session: JobSession, context: JobContext) -> Iterator[Problem]:
+    """Yield at most one problem."""
+    top = versions.current(session)
+    if not top.held_out or stored_devices.count_members(session) > MOST_DEVICES:
+        return
+    pictures = _announced_pictures(session) if context.job.helpers else _learned_pictures(session, top.backbone)
+    by_question = defaultdict[str, dict[str, Counter[str]]](dict)
+    for name, by_device in pictures.items():
+        by_question[question_of(name)][name] = by_device
+    found = list(filter(None, map(_single_site_problem, by_question.values())))
+    yield from sorted(found, key=lambda each: not each.needs_attention)[:1]
+
+
+def _learned_pictures(session: JobSession, backbone: str) -> Pictures:
+    known = classes.known(session)
+    names = known.classes if known else {}
+    same = classes.joined(session)
+    pictures = defaultdict[str, Counter[str]](Counter)
+    for device, labels in stored_sums.learned_labels(session, backbone):
+        for label, count in labels.items():
+            if name := names.get(same.get(int(label), int(label))):
+                pictures[name][device or _AT_LEAVES] += count
+    return pictures
+
+
+def _announced_pictures(session: JobSession) -> Pictures:
+    """Masks hide how many pictures a device has of a class, so any class folder counts as enough."""
+    known = classes.known(session)
+    pictures = defaultdict[str, Counter[str]](Counter)
+    if not isinstance(known, GrowingList):
+        return pictures
+    for device in session.scalars(select(Device).where(devices.belongs(session), columns.HAS_SAMPLES)):
+        for place in map(known.place, device.info_or_blank.classes):
+            if place is not None and (name := known.titles[known.same[place]]):
+                pictures[name][device.id] = LEAST_ELSEWHERE
+    return pictures
+
+
+def _single_site_problem(pictures: Pictures) -> Problem | None:
+    """Check the classes of one question. It is a warning if a device has no class in common with the others."""
+    sites = sorted({device for by_device in pictures.values() for device in by_device})
+    own_classes = defaultdict[str, list[str]](list)
+    sharing = set[str]()
+    for name, by_device in sorted(pictures.items()):
+        if site := _only_site(by_device):
+            own_classes[site].append(name)
+        else:
+            sharing.update(by_device)
+    if len(sites) < 2 or not own_classes:
+        return None
+    first, *others = sorted(own_classes, key=lambda site: (site in sharing, site))
+    examples = [f"{listed(own_classes[site], NAMED + 1)} on {site}" for site in [first, *others][:NAMED]]
+    if len(own_classes) > NAMED:
+        examples.append("and others")
+    elsewhere = next((site for site in sites if site not in {first, _AT_LEAVES}), "another device")
+    remedy = f"Label a few pictures of each on another device, such as {quoted(own_classes[first][0])} on {elsewhere}."
+    if first not in sharing:
+        remedy += f" If those never occur there, label a class that both see, or give {first} its own job."
+    return Problem(
+        Kind.SITE_CLASSES,
+        Severity.INFO if first in sharing else Severity.WARNING,
+        f"Some classes come from one device only, so the model may have learned the site: {'; '.join(examples)}",
+        remedy,
+    )
+
+
+def _only_site(by_device: Counter[str]) -> str:
+    """Return the device that has nearly all pictures of a class. Empty if there is none."""
+    ((device, count),) = by_device.most_common(1)
+    elsewhere = by_device.total() - count
+    is_alone = elsewhere < LEAST_ELSEWHERE and elsewhere * LEAST_ELSEWHERE < count
+    return device if is_alone else ""
+
+
+# --- Classes that may be a camera's folders ---
+# Folders such as `100GEDSC` and `100_EURO` take pictures from all classes. One that is left out is a question of its
+# device.
+
+
+def camera_folders(session: JobSession, context: JobContext) -> Iterator[Problem]:
+    """Yield at most one problem."""
+    known = classes.known(session)
+    if not isinstance(known, GrowingList):
+        return
+    if learned := [name for name in known.ambiguous if name not in context.job.classes]:
+        summary = f"The fleet has a class that looks like a camera's folder: {listed(learned)}"
+        remedy = (
+            f"If {quoted(learned[0])} is a class, confirm it with this command."
+            " If its pictures are unsorted, give --remove instead of --new."
+        )
+        job = "" if context.name == MAIN else f" --job {context.name}"
+        command = f"{COMMAND} --new {shlex.quote(learned[0])}{job}"
+        yield Problem(Kind.CAMERA_FOLDER, Severity.WARNING, summary, remedy, command)
+
+
+# --- Devices that call many of their recent pictures `unknown` ---
+# Validation cannot foresee that, because it has only the pictures that were labelled. The devices count their answers.
+
+MOST_UNKNOWN: Final = 0.1
+LEAST_PICTURES: Final = 50
+"""With fewer, a handful of odd pictures would exceed that share."""
+
+
+def often_unknown(session: JobSession, context: JobContext) -> Iterator[Problem]:
+    """Yield at most one problem, which names the device with the largest share first."""
+    rows = session.execute(
+        select(Device.id, columns.RECENT_UNKNOWN, columns.RECENT_PICTURES).where(
+            devices.belongs(session),
+            columns.RECENT_PICTURES >= LEAST_PICTURES,
+            columns.RECENT_UNKNOWN > MOST_UNKNOWN * columns.RECENT_PICTURES,
+            context.fleet.clock() - DAY_S < columns.RECEIVED_AT,
+        )
+    )
+    shares = {name: min(1.0, unknown / pictures) for name, unknown, pictures in rows}
+    if not shares:
+        return
+    names = sorted(shares, key=lambda name: (-shares[name], name))
+    worst = f"{shares[names[0]]:.0%}"
+    if len(names) == 1:
+        summary = f"{names[0]} calls {worst} of its recent pictures 'unknown'"
+    else:
+        summary = f"{subject(names)} call up to {worst} of their recent pictures 'unknown'"
+    remedy = (
+        "Label some of those pictures on the device, so that the model learns that site."
+        " If they show none of your classes, add a class such as 'other'."
+        " A camera lists them on its page; elsewhere, this command chooses them on the device:"
+    )
+    yield Problem(Kind.OFTEN_UNKNOWN, Severity.WARNING, summary, remedy, spell("pick FOLDER"), devices=tuple(names))

@@ -9,8 +9,7 @@ from sqlalchemy import select
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.health.problem import Kind, Problem, Severity
-from bitfleet.aggregator.health.wordings import subject
+from bitfleet.aggregator.health.problem import Kind, Problem, Severity, subject
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.rungs import advice
 from bitfleet.aggregator.planner.rungs.reasons import PREPARING

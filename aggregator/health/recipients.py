@@ -5,21 +5,79 @@ repeat the text of a library's error.
 """
 
 import logging
+import os
 import re
 from abc import ABC, abstractmethod
+from base64 import b64encode
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from hashlib import sha256
+from importlib.util import find_spec
+from ipaddress import ip_address, ip_network
 from typing import Any, Final, Literal
+from urllib.parse import unquote, unquote_to_bytes
 from urllib.request import getproxies_environment
 from uuid import uuid4
 
-from urllib3 import PoolManager
+import certifi
+from urllib3 import PoolManager, ProxyManager
 from urllib3.exceptions import HTTPError
 from urllib3.util import Url, parse_url
 
 from bitfleet.aggregator.errors import AggregatorError
-from bitfleet.aggregator.health.proxies import basic_authorization, connections_through, proxy_for
+
+# --- The proxies and certificate authorities that the environment names ---
+
+
+def proxy_for(url: Url) -> tuple[str, str]:
+    """Return the variable that names the proxy for a URL, and its value. Both are empty if there is no proxy."""
+    proxies = getproxies_environment()
+    name = next((name for name in (url.scheme, "all") if name in proxies), "")
+    if not name or any(_exempts(entry.strip().lower(), url) for entry in proxies.get("no", "").split(",")):
+        return "", ""
+    return f"{name.upper()}_PROXY", proxies[name] if "://" in proxies[name] else f"http://{proxies[name]}"
+
+
+def _exempts(entry: str, url: Url) -> bool:
+    """Whether an entry of NO_PROXY covers a URL: `*`, an address, a network, or a domain with or without a port."""
+    host = (url.host or "").strip("[]")
+    with suppress(ValueError):
+        return ip_address(host) in ip_network(entry.strip("[]"), strict=False)
+    domain = "." + entry.lstrip("*.")
+    return entry == "*" or f".{host}".endswith(domain) or f".{url.netloc}".endswith(domain)
+
+
+def _connections_through(proxy: str) -> PoolManager:
+    """Connect through a proxy, or directly if it is empty. Raise ValueError if the proxy cannot be used."""
+    authorities = _authorities()
+    if not proxy:
+        return PoolManager(**authorities)
+    url = parse_url(proxy)
+    if url.scheme in {"socks5", "socks5h"} and find_spec("socks"):
+        from urllib3.contrib.socks import SOCKSProxyManager  # noqa: PLC0415 (needs PySocks)
+
+        user, _, password = (url.auth or "").partition(":")
+        resolving_names = url._replace(scheme="socks5h", auth=None)
+        return SOCKSProxyManager(resolving_names.url, unquote(user) or None, unquote(password) or None, **authorities)
+    headers = {"Proxy-Authorization": _basic_authorization(url.auth)} if url.auth else {}
+    return ProxyManager(url._replace(auth=None).url, proxy_headers=headers, **authorities)
+
+
+def _basic_authorization(login: str) -> str:
+    """Return the header's value for the `user:password` of a URL."""
+    user, _, password = login.partition(":")
+    return f"Basic {b64encode(unquote_to_bytes(f'{user}:{password}')).decode()}"
+
+
+def _authorities() -> dict[str, Any]:
+    """Some Pythons, such as python.org's for macOS, do not find the system's authorities, so certifi is the default."""
+    if file := os.environ.get("SSL_CERT_FILE"):
+        return {"ca_certs": file}
+    if folder := os.environ.get("SSL_CERT_DIR"):
+        return {"ca_cert_dir": folder}
+    return {"ca_certs": certifi.where()}
+
 
 TIMEOUT_S: Final = 10.0
 URL_LOGGERS: Final = ("apprise", "urllib3")
@@ -67,12 +125,12 @@ class WebHook(Recipient):
         if not parsed.host:
             raise NotificationError(f"{name}: expected a URL such as https://example.org/hook")
         self._url = parsed._replace(auth=None, fragment=None)
-        self._headers = {"Authorization": basic_authorization(parsed.auth)} if parsed.auth else {}
+        self._headers = {"Authorization": _basic_authorization(parsed.auth)} if parsed.auth else {}
 
     def send(self, notification: Notification) -> None:
         variable, proxy = proxy_for(self._url)
         try:
-            connections = connections_through(proxy)
+            connections = _connections_through(proxy)
         except ValueError:
             advice = "name an http:// proxy, or add the host to NO_PROXY; socks5:// needs pip install PySocks"
             raise NotificationError(f"{self.name}: cannot use the proxy in {variable}: {advice}") from None

@@ -14,7 +14,7 @@ from sqlalchemy import delete, select
 
 from bitfleet.aggregator.context import MANUAL, FleetContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.members import certificates, labels, placing
+from bitfleet.aggregator.members import credentials, display_names, placing
 from bitfleet.aggregator.planner.records import DeviceChoice, DeviceInfo, DeviceReport
 from bitfleet.aggregator.scheduler.tasks import quarantine
 from bitfleet.aggregator.storage import audit
@@ -125,7 +125,7 @@ def join(
             if holder.rejected:
                 raise CommandRefused(Fault.FORBIDDEN, f"device {device!r} was rejected by an operator")
             return JoinResult(waits=True)
-        certificate = certificates.issue(session, fleet, device, request) if request else ""
+        certificate = credentials.issue_certificate(session, fleet, device, request) if request else ""
     duplicate = fleet.duplicates.recently(device, fleet.monotonic())
     login = fleet.logins.admit(device, public_key) if fleet.logins else None
     return JoinResult(certificate, duplicate=duplicate, login=login)
@@ -264,7 +264,7 @@ def create_token(fleet: FleetContext, uses: int, ttl_s: float, note: str = "", g
         raise CommandRefused(Fault.INVALID, f"token uses = {uses}: expected 1 or more")
     if not (isfinite(ttl_s) and ttl_s > 0):
         raise CommandRefused(Fault.INVALID, f"token ttl_s = {ttl_s}: expected more than 0 seconds")
-    group = labels.checked(group, "group")
+    group = display_names.checked(group, "group")
     secret = secrets.token_urlsafe(24)
     digest = _digest(secret)
     now = fleet.clock()

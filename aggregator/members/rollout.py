@@ -24,7 +24,7 @@ from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import FleetContext
 from bitfleet.aggregator.devices import telemetry_interval_s
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.members.stages import Plan
+from bitfleet.aggregator.members.rollout_plan import Plan
 from bitfleet.aggregator.roles import Actor, Role
 from bitfleet.aggregator.storage import audit, outbox
 from bitfleet.aggregator.storage.audit import AuditedCommand

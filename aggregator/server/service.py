@@ -28,9 +28,8 @@ from bitfleet.aggregator.context import FleetContext, HoldOut, ignore
 from bitfleet.aggregator.devices import liveness
 from bitfleet.aggregator.health import watching
 from bitfleet.aggregator.health.notifications import notifying
-from bitfleet.aggregator.members.broker_access import disconnect_revoked, open_logins
 from bitfleet.aggregator.members.cards import CardMaker, Cards
-from bitfleet.aggregator.members.certificates import guarding, open_keyring
+from bitfleet.aggregator.members.credentials import disconnect_revoked, guarding, open_keyring, open_logins
 from bitfleet.aggregator.server import logs
 from bitfleet.aggregator.server.assembly import assemble_fleet, configured_jobs, connect_to_leaves, connect_to_root
 from bitfleet.aggregator.server.command_queue import CommandQueue

@@ -38,7 +38,7 @@ class BlobReader:
 
     Attributes:
         damaged: the blobs that could not be read, until they are stored again (`aggregator.health.maintenance.repair`).
-        awaited: the missing blobs for which work is suspended (`aggregator.health.maintenance.missing_files`).
+        awaited: the missing blobs for which work is suspended (`aggregator.health.maintenance.retention`).
     """
 
     def __init__(self, folder: Path) -> None:

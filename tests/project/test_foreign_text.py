@@ -34,7 +34,7 @@ from bitfleet.aggregator.dashboard.live import PageContext
 from bitfleet.aggregator.dashboard.sessions import Sessions
 from bitfleet.aggregator.dashboard.virtual_dom import Branch, drawn
 from bitfleet.aggregator.members import rollout
-from bitfleet.aggregator.members.stages import Plan
+from bitfleet.aggregator.members.rollout_plan import Plan
 from bitfleet.aggregator.server import logs
 from bitfleet.aggregator.server.home_assistant import HomeAssistant
 from bitfleet.aggregator.server.metrics import Metrics

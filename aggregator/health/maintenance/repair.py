@@ -26,8 +26,8 @@ from sqlalchemy import select, update
 from bitfleet.aggregator import rounds
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.errors import AggregatorError
-from bitfleet.aggregator.health.maintenance import missing_files, retention
-from bitfleet.aggregator.health.maintenance.retention import Kind
+from bitfleet.aggregator.health.maintenance import retention
+from bitfleet.aggregator.health.maintenance.retention import FileKind
 from bitfleet.aggregator.models import backbone, exports, initial_model, quantizing, versions
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.scheduler.ladder import few_bits, forgetting, stages
@@ -64,7 +64,7 @@ class Scrubber:
         with blobs.held():
             files = retention.all_in_use(self._fleet)
             self._read = {digest: self._read[digest] for digest in files.keys() & self._read.keys()}
-            for digest in sorted(files, key=lambda each: (files[each] is Kind.UPDATE, each not in self._read)):
+            for digest in sorted(files, key=lambda each: (files[each] is FileKind.UPDATE, each not in self._read)):
                 state = _state(blobs.file(digest))
                 before, at_s = self._read.get(digest, (None, -SCRUB_AGAIN_S))
                 if (left_bytes > 0 or not state[0]) and (state != before or now_s - at_s >= SCRUB_AGAIN_S):
@@ -90,10 +90,10 @@ def mend(context: JobContext) -> None:
     if not damaged:
         context.lost = {}
     is_due = bool(damaged or blobs.awaited) and (damaged != seen or now_s - at_s >= RETRY_S)
-    is_confirmed = missing_files.is_confirmed(blobs)
+    is_confirmed = retention.is_repair_confirmed(blobs)
     is_due |= is_confirmed and bool(blobs.awaited)
     if is_due or is_confirmed:
-        missing_files.update_suspension(blobs, retention.all_in_use(context.fleet))
+        retention.update_suspension(blobs, retention.all_in_use(context.fleet))
     if not is_due:
         return
     if blobs.awaited:
@@ -158,9 +158,11 @@ def _rebuild(context: JobContext) -> Iterator[tuple[str, str]]:
         integers = {origin: backbone.quantized(session, origin.backbone) for origin in origins}
         candidates = versions.candidates(session)
         needed = retention.in_use(session, context)
-    if not any(needed.get(digest) not in {None, Kind.UPDATE} for digest in list(damaged)):
+    if not any(needed.get(digest) not in {None, FileKind.UPDATE} for digest in list(damaged)):
         return
-    _verify(context, [digest for digest, kind in needed.items() if digest and kind in {Kind.MODEL, Kind.EXPORT}])
+    _verify(
+        context, [digest for digest, kind in needed.items() if digest and kind in {FileKind.MODEL, FileKind.EXPORT}]
+    )
     pretrained = set[str]()
     for origin in origins:
         pretrained |= {origin.digest, *integers[origin].values()}

@@ -16,13 +16,15 @@ are missing (`missing_files`).
 """
 
 import logging
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from pathlib import Path
+from typing import Final
 
 from bitfleet.aggregator import rounds
 from bitfleet.aggregator.context import FleetContext, JobContext
-from bitfleet.aggregator.health.maintenance import missing_files, pruning
+from bitfleet.aggregator.health.maintenance import pruning
 from bitfleet.aggregator.models import backbone, base_models, forgotten, ratings, release, versions
 from bitfleet.aggregator.rounds.paths import leaves
 from bitfleet.aggregator.rounds.paths.direct import may_wait
@@ -30,8 +32,9 @@ from bitfleet.aggregator.scheduler.ladder import kept_backbones
 from bitfleet.aggregator.scheduler.ladder.training import paused_training
 from bitfleet.aggregator.scheduler.tasks import mark_missed, newest_round
 from bitfleet.aggregator.scheduler.tasks.planning import terms_of
-from bitfleet.aggregator.storage.blobs import BlobReader
+from bitfleet.aggregator.storage.blobs import BlobReader, Blobs
 from bitfleet.aggregator.storage.disk_space import MB
+from bitfleet.aggregator.storage.identity import REPAIR_ANYWAY
 from bitfleet.aggregator.storage.job_state import stored_digests, stored_models, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import (
@@ -41,10 +44,57 @@ from bitfleet.aggregator.storage.tables import (
     Task,
 )
 
+# --- Missing files ---
+# Suspend rounds, repair and clean-up when most files in use are missing.
+#
+# That is no worn card, but a disk that is not mounted, an unfinished copy, or a folder that is older than its database.
+# A repair would discard fine-tuned models whose files still exist elsewhere. Work resumes when all files are back, so
+# that nothing happens in the middle of a copy, or when the owner creates the file `REPAIR_ANYWAY`.
+
+FEWEST_MISSING: Final = 2
+"""One missing file is ordinary damage, also in a new fleet that has no other."""
+
 log = logging.getLogger("bitfleet.aggregator")
 
 
-class Kind(StrEnum):
+def update_suspension(blobs: Blobs, in_use: Collection[str]) -> None:
+    """Set `blobs.awaited` to the missing files if repair and clean-up must wait for them, and otherwise empty it."""
+    missing = frozenset(digest for digest in in_use if not blobs.file(digest).exists())
+    are_most_missing = len(missing) >= FEWEST_MISSING and 2 * len(missing) > len(in_use)
+    was_suspended = bool(blobs.awaited)
+    must_wait = (are_most_missing or was_suspended) and not is_repair_confirmed(blobs)
+    blobs.awaited = missing if must_wait else frozenset()
+    if not are_most_missing:
+        _confirmation(blobs).unlink(missing_ok=True)  # it holds for one loss only
+    if blobs.awaited and not was_suspended:
+        blobs.damaged.update(missing)
+        log.error("%s. %s", describe_loss(blobs), describe_remedy(blobs))
+    if was_suspended and not blobs.awaited:
+        log.info("learning and repairs resume")
+        for digest in list(blobs.damaged):
+            blobs.is_intact(digest)  # it may have come back since it was last read
+
+
+def is_repair_confirmed(blobs: Blobs) -> bool:
+    return _confirmation(blobs).exists()
+
+
+def describe_loss(blobs: Blobs) -> str:
+    return f"Learning and repairs are suspended, because {blobs.folder} lacks files in use ({len(blobs.awaited):,})"
+
+
+def describe_remedy(blobs: Blobs) -> str:
+    return (
+        "Mount their disk, or copy them back. If they are lost for good, restore a backup, or create the file"
+        f" {_confirmation(blobs)}: the fleet then rebuilds what it can, and may lose its fine-tuning."
+    )
+
+
+def _confirmation(blobs: Blobs) -> Path:
+    return blobs.folder.parent / REPAIR_ANYWAY
+
+
+class FileKind(StrEnum):
     """What a file is for."""
 
     MODEL = "models"
@@ -55,7 +105,7 @@ class Kind(StrEnum):
     AGENT = "agents"
 
 
-Files = dict[str, Kind]
+Files = dict[str, FileKind]
 """Keyed by digest."""
 
 
@@ -111,8 +161,8 @@ def _remove_withheld(context: JobContext) -> None:
 def remove_old(fleet: FleetContext) -> tuple[int, int]:
     """Remove old files, unless another process is reading them or most are missing. Return their number and size."""
     stored = stored_files(fleet)
-    if fleet.blobs.awaited or len(stored.missing) >= missing_files.FEWEST:
-        missing_files.update_suspension(fleet.blobs, all_in_use(fleet))
+    if fleet.blobs.awaited or len(stored.missing) >= FEWEST_MISSING:
+        update_suspension(fleet.blobs, all_in_use(fleet))
     if fleet.blobs.awaited:
         return 0, 0
     files, size_bytes = fleet.blobs.remove(stored.old)
@@ -128,8 +178,8 @@ def stored_files(fleet: FleetContext) -> StoredFiles:
     count = fleet.keep.rounds or None
     past = list[tuple[float, Files]]()
     with fleet.store.of(None).reading() as session:
-        staying = dict.fromkeys(_without_withheld(session, stored_digests.of_running_models(session)), Kind.EXPORT)
-        staying |= dict.fromkeys(stored_digests.of_agents(session), Kind.AGENT)
+        staying = dict.fromkeys(_without_withheld(session, stored_digests.of_running_models(session)), FileKind.EXPORT)
+        staying |= dict.fromkeys(stored_digests.of_agents(session), FileKind.AGENT)
         for job in _each_job(session):
             recent = stored_models.newest_versions(session, count, only_released=True)
             past += _past(session, recent, count)
@@ -148,11 +198,11 @@ def stored_files(fleet: FleetContext) -> StoredFiles:
 
 def all_in_use(fleet: FleetContext) -> Files:
     """List the files that are checked for damage: those that may be needed until they are replaced."""
-    lasting = {Kind.MODEL, Kind.EXPORT, Kind.AGENT}
+    lasting = {FileKind.MODEL, FileKind.EXPORT, FileKind.AGENT}
     files = {digest: kind for digest, kind in _needed(fleet).items() if digest and kind in lasting}
     with fleet.store.of(None).reading() as session:
         intact = stored_digests.of_sums(session, only_intact=True)
-        return _with_bases(fleet.blobs, files) | dict.fromkeys(intact, Kind.UPDATE)
+        return _with_bases(fleet.blobs, files) | dict.fromkeys(intact, FileKind.UPDATE)
 
 
 def _each_job(session: JobSession) -> Iterator[str]:
@@ -164,7 +214,7 @@ def _each_job(session: JobSession) -> Iterator[str]:
 
 def _needed(fleet: FleetContext) -> Files:
     with fleet.store.of(None).reading() as session:
-        found = dict.fromkeys(stored_digests.of_agents(session), Kind.AGENT)
+        found = dict.fromkeys(stored_digests.of_agents(session), FileKind.AGENT)
         for job in _each_job(session):
             found |= in_use(session, fleet.jobs.get(job))
     return found
@@ -172,7 +222,7 @@ def _needed(fleet: FleetContext) -> Files:
 
 def _with_bases(blobs: BlobReader, files: Files) -> Files:
     """Add the files that patched models and exports need."""
-    patched = {digest: kind for digest, kind in files.items() if digest and kind in {Kind.MODEL, Kind.EXPORT}}
+    patched = {digest: kind for digest, kind in files.items() if digest and kind in {FileKind.MODEL, FileKind.EXPORT}}
     return {base: kind for digest, kind in patched.items() if (base := blobs.base_of(digest))} | files
 
 
@@ -181,22 +231,22 @@ def in_use(session: JobSession, context: JobContext | None, *, keeps_all_version
 
     Looking for a fall in accuracy takes a third of the time. A caller that keeps all released versions can skip that.
     """
-    found = dict.fromkeys(base_models.awaited(session), Kind.BASE)
-    found |= dict.fromkeys(stored_digests.of_sums(session), Kind.UPDATE)
-    found |= dict.fromkeys(stored_digests.of_quantized(session), Kind.MODEL)
+    found = dict.fromkeys(base_models.awaited(session), FileKind.BASE)
+    found |= dict.fromkeys(stored_digests.of_sums(session), FileKind.UPDATE)
+    found |= dict.fromkeys(stored_digests.of_quantized(session), FileKind.MODEL)
     released = stored_models.newest_versions(session, 2, only_released=True)  # newer ones may all be candidates
     models = [*released, *stored_models.newest_versions(session, 2), *stored_models.newest_with_files(session, 2)]
     models = [model for model in models if not forgotten.is_withheld(session, model)]
     if any(model.backbone for model in released):
         models = [model for model in models if not kept_backbones.is_erased(session, model)]
-        found |= {row.digest: Kind.MODEL for row in kept_backbones.kept(session)}
-        found |= {row.digest: Kind.MODEL for row in backbone.all_origins(session)}  # rungs are made from them
+        found |= {row.digest: FileKind.MODEL for row in kept_backbones.kept(session)}
+        found |= {row.digest: FileKind.MODEL for row in backbone.all_origins(session)}  # rungs are made from them
         models += [*versions.released(session).values(), *versions.candidates(session)]
         tried = (backbone.features_file(session, model.backbone) for model in models if model.on_trial)
-        found |= {file.digest: Kind.EXPORT for file in tried if file is not None}
+        found |= {file.digest: FileKind.EXPORT for file in tried if file is not None}
         trained = (session.get(Round, model.version) for model in models if not model.backbone)
-        found |= {terms_of(row).start: Kind.MODEL for row in trained if row}  # for the next round's steps
-    found |= dict.fromkeys(stored_digests.of_memories(session, {model.version for model in models}), Kind.MEMORY)
+        found |= {terms_of(row).start: FileKind.MODEL for row in trained if row}  # for the next round's steps
+    found |= dict.fromkeys(stored_digests.of_memories(session, {model.version for model in models}), FileKind.MEMORY)
     late_scores = stored_tasks.late_scores(session)
     if (
         context is not None
@@ -209,23 +259,27 @@ def in_use(session: JobSession, context: JobContext | None, *, keeps_all_version
         found |= files
     if context is not None:
         fetched = context.fleet.peers.files_of_root(context.name)  # they may not be adopted yet
-        found = dict.fromkeys(fetched, Kind.MODEL) | found
+        found = dict.fromkeys(fetched, FileKind.MODEL) | found
     if (training := paused_training.under_way(session)) is not None:
-        found[terms_of(training).start] = Kind.MODEL
+        found[terms_of(training).start] = FileKind.MODEL
         of_training = stored_digests.of_updates(session, stored_rounds.with_pauses(session, training))
-        found |= dict.fromkeys(of_training, Kind.UPDATE)
+        found |= dict.fromkeys(of_training, FileKind.UPDATE)
     backbones = {model.backbone for model in models}
-    found |= {digest: Kind.UPDATE for scored, digest in late_scores if scored in backbones}
+    found |= {digest: FileKind.UPDATE for scored, digest in late_scores if scored in backbones}
     current = newest_round(session)
     if current is not None:
-        found |= {current.candidate: Kind.MODEL, current.memory: Kind.MEMORY, current.device_set: Kind.UPDATE}
-        found[terms_of(current).start] = Kind.MODEL
-        found |= dict.fromkeys(stored_digests.of_masks(session, current), Kind.UPDATE)
+        found |= {
+            current.candidate: FileKind.MODEL,
+            current.memory: FileKind.MEMORY,
+            current.device_set: FileKind.UPDATE,
+        }
+        found[terms_of(current).start] = FileKind.MODEL
+        found |= dict.fromkeys(stored_digests.of_masks(session, current), FileKind.UPDATE)
         bases = stored_digests.of_bases(session, current.number)
-        found |= dict.fromkeys(_without_withheld(session, bases), Kind.BASE)
+        found |= dict.fromkeys(_without_withheld(session, bases), FileKind.BASE)
         waiting = may_wait(context.job, current) if context else None
-        found |= dict.fromkeys(stored_digests.of_merge(session, current.number, waiting), Kind.UPDATE)
-        found |= dict.fromkeys(leaves.awaiting_merge(session, current.number), Kind.UPDATE)
+        found |= dict.fromkeys(stored_digests.of_merge(session, current.number, waiting), FileKind.UPDATE)
+        found |= dict.fromkeys(leaves.awaiting_merge(session, current.number), FileKind.UPDATE)
     return found
 
 
@@ -237,7 +291,10 @@ def _with_exports(session: JobSession, models: Sequence[Model]) -> Iterator[tupl
     """Yield the time and files of each model. A model and its exports are only useful together."""
     exports = stored_digests.of_exports(session, {model.version for model in models})
     for model in models:
-        yield model.made_at, dict.fromkeys(model.files, Kind.MODEL) | dict.fromkeys(exports[model.version], Kind.EXPORT)
+        yield (
+            model.made_at,
+            dict.fromkeys(model.files, FileKind.MODEL) | dict.fromkeys(exports[model.version], FileKind.EXPORT),
+        )
 
 
 def _past(session: JobSession, recent: Sequence[Model], count: int | None) -> Iterator[tuple[float, Files]]:
@@ -245,4 +302,4 @@ def _past(session: JobSession, recent: Sequence[Model], count: int | None) -> It
     yield from _with_exports(session, [row for row in recent if not forgotten.is_withheld(session, row)])
     for row in stored_rounds.rolled_back(session, count):
         if not forgotten.covers(forgotten.spans(session), row.number):
-            yield row.opened_at, {row.candidate: Kind.MODEL}
+            yield row.opened_at, {row.candidate: FileKind.MODEL}

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from bitfleet.aggregator.errors import CommandRefused
-from bitfleet.aggregator.members.labels import checked
+from bitfleet.aggregator.members.display_names import checked
 from bitfleet.common.files.outputs import make_output_folder, write_outputs
 from bitfleet.common.files.writing import OWNER_ONLY
 from bitfleet.common.spelling import spell

@@ -9,7 +9,7 @@ from bitfleet.aggregator.api.members import agent_views, device_agent_views
 from bitfleet.aggregator.api.paging import ALL
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.members import rollout
-from bitfleet.aggregator.members.stages import Plan
+from bitfleet.aggregator.members.rollout_plan import Plan
 from bitfleet.aggregator.storage.tables import Audit
 from bitfleet.protocol.wire.messages import AgentOffer, Status
 

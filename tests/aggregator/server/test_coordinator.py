@@ -25,7 +25,7 @@ from support.servers.mqtt_client import eventually
 from bitfleet.aggregator.context import FleetContext
 from bitfleet.aggregator.errors import Busy
 from bitfleet.aggregator.members import rollout
-from bitfleet.aggregator.members.stages import Plan
+from bitfleet.aggregator.members.rollout_plan import Plan
 from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.server.command_queue import CommandQueue
 from bitfleet.aggregator.server.coordinator import Coordinator

@@ -17,7 +17,7 @@ from support.servers.certificates import request_for
 
 from bitfleet.aggregator.api import fleet_commands
 from bitfleet.aggregator.errors import CommandRefused, Fault
-from bitfleet.aggregator.members import certificates, joining
+from bitfleet.aggregator.members import credentials, joining
 from bitfleet.aggregator.storage.secret_files import SecretError
 from bitfleet.aggregator.storage.tables import Certificate
 from bitfleet.aggregator.transport.authority import Authority, RequestRefused, requested_key
@@ -205,13 +205,13 @@ def test_a_member_renews_without_a_token_and_gets_the_same_certificate_until_hal
     guarded.clock.pass_(400 * DAY_S)
     assert joined(guarded, request) not in {first, second}, "one that slept too long"
     with guarded.context.store.transaction() as session:
-        certificates.forget_expired(session, guarded.clock.wall())
+        credentials.forget_expired(session, guarded.clock.wall())
     assert len(guarded.rows(Certificate)) == 1
 
 
 def test_a_device_cannot_fill_the_table_with_certificates(guarded: Fleet) -> None:
     token = joining.create_token(guarded.shared, 1, 60.0)
-    for _ in range(certificates.HELD_AT_MOST):
+    for _ in range(credentials.HELD_AT_MOST):
         joined(guarded, request_for(ec.generate_private_key(CURVE), "pi-1"), token=token)
     with pytest.raises(CommandRefused, match="has 8 certificates"):
         joined(guarded, request_for(ec.generate_private_key(CURVE), "pi-1"))
@@ -226,8 +226,8 @@ def test_a_revoked_devices_certificates_are_listed_until_they_expire_and_it_gets
     fleet_commands.revoke(guarded.shared, "pi-1")
     assert cut == ["pi-1"]
     with guarded.context.store.reading() as session:
-        assert certificates.listed(session, guarded.clock.wall()) == [serial]
-        assert certificates.listed(session, guarded.clock.wall() + 91 * DAY_S) == []
+        assert credentials.revoked_serials(session, guarded.clock.wall()) == [serial]
+        assert credentials.revoked_serials(session, guarded.clock.wall() + 91 * DAY_S) == []
     with pytest.raises(CommandRefused, match="was revoked"):
         joined(guarded, request)
 

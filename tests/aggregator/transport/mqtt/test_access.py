@@ -12,7 +12,7 @@ from support.servers.mqtt_client import MqttClient, eventually
 from support.servers.programs import needs_mosquitto
 
 from bitfleet.aggregator import ports
-from bitfleet.aggregator.members.certificates import evict
+from bitfleet.aggregator.members.credentials import evict
 from bitfleet.aggregator.transport.authority import Authority
 from bitfleet.aggregator.transport.keyring import Keyring
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl, Guard, open_broker

@@ -1,8 +1,4 @@
-"""Issue, renew and revoke certificates, and disconnect revoked devices.
-
-A device holds one certificate, or two during renewal. A repeated request with the same key in the first half of the
-lifetime returns the same certificate, so retries cannot fill the table.
-"""
+"""What lets a member connect, a certificate or a login: issue, renew and revoke it, and disconnect revoked devices."""
 
 import logging
 import ssl
@@ -23,11 +19,17 @@ from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.ports import EVERY_ADDRESS
 from bitfleet.aggregator.storage import audit
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import Certificate
+from bitfleet.aggregator.storage.tables import Certificate, Device
 from bitfleet.aggregator.transport.authority import Authority, RequestRefused, backdated, private_pem, requested_key
 from bitfleet.aggregator.transport.keyring import CERTIFICATES, Keyring
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl, NoBroker, take_over
+from bitfleet.aggregator.transport.mqtt.logins import Logins
 from bitfleet.common.files.writing import write_atomic
+from bitfleet.protocol.wire.signing import SigningKey
+
+# --- Certificates ---
+# A device holds one, or two during renewal. A repeated request with the same key in the first half of the lifetime
+# returns the same certificate, so retries cannot fill the table.
 
 DAY_S: Final = 86_400.0
 HELD_AT_MOST: Final = 8
@@ -41,7 +43,7 @@ TRIES: Final = 3
 log = logging.getLogger("bitfleet.aggregator")
 
 
-def issue(session: JobSession, fleet: FleetContext, device: str, request: bytes) -> str:
+def issue_certificate(session: JobSession, fleet: FleetContext, device: str, request: bytes) -> str:
     """Return a PEM certificate for the key in a device's request. Empty if the fleet has no authority.
 
     Raises:
@@ -71,13 +73,13 @@ def issue(session: JobSession, fleet: FleetContext, device: str, request: bytes)
     return issued.pem
 
 
-def revoke(session: JobSession, device: str, now: float) -> None:
-    """Revoke every certificate of a device; `listed` then returns them for the broker."""
+def revoke_certificates(session: JobSession, device: str, now: float) -> None:
+    """Revoke every certificate of a device; `revoked_serials` then returns them for the broker."""
     for row in _held(session, device, now):
         row.revoked_at = now
 
 
-def listed(session: JobSession, now: float) -> list[str]:
+def revoked_serials(session: JobSession, now: float) -> list[str]:
     """List the serial numbers of revoked certificates that have not expired."""
     query = select(Certificate.serial).where(Certificate.revoked_at.is_not(None), Certificate.expires_at > now)
     return list(session.scalars(query.order_by(Certificate.serial)))
@@ -108,7 +110,7 @@ def open_keyring(config: Config, fleet: FleetContext) -> Keyring | None:
     keyring = Keyring(config.state_dir / CERTIFICATES, config.fleet, names, fleet.clock)
     with fleet.store.transaction() as session:
         forget_expired(session, fleet.clock())
-        keyring.revoke(listed(session, fleet.clock()))
+        keyring.revoke(revoked_serials(session, fleet.clock()))
     return keyring
 
 
@@ -123,7 +125,7 @@ def guarding(keyring: Keyring, fleet: FleetContext, broker: BrokerUrl, *, evicts
 
     def disconnect(*devices: str) -> None:
         with fleet.store.reading() as session:
-            serials = listed(session, fleet.clock())
+            serials = revoked_serials(session, fleet.clock())
         keyring.revoke(serials)
         if evicts:
             evictions.append(threading.Thread(target=_evict, args=(keyring, broker, devices, fleet, stopping)))
@@ -191,3 +193,28 @@ def _tls_context_of(authority: Authority, trusted: Path, device: str, folder: Pa
     context = ssl.create_default_context(cafile=str(trusted))
     context.load_cert_chain(both)
     return context
+
+
+# --- Logins at the aggregator's own broker, in a fleet without TLS ---
+
+
+def open_logins(fleet: FleetContext, folder: Path, key: SigningKey) -> Logins:
+    """Write the logins of all members into the broker's folder."""
+    with fleet.store.reading() as session:
+        rows = session.execute(select(Device.id, Device.public_key).where(~Device.revoked))
+        members = {row.id: row.public_key for row in rows}
+    return Logins(folder, key, fleet.topics.root, members)
+
+
+def disconnect_revoked(logins: Logins, broker: BrokerUrl, *devices: str) -> None:
+    """Remove the devices' logins, which ends their connections, and discard the messages queued for them."""
+    logins.revoke(*devices)
+
+    def drop_sessions() -> None:
+        try:
+            for device in devices:
+                take_over(broker.host, broker.port, device, login=logins.aggregator)
+        except NoBroker as error:
+            log.warning("messages for revoked devices may still be queued at the broker: %s", error)
+
+    threading.Thread(target=drop_sessions, name="revoked", daemon=True).start()
