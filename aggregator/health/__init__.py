@@ -59,10 +59,8 @@ def current(session: JobSession, fleet: FleetContext) -> list[Problem]:
         own += labels.often_unknown(session, context)
         found += (of_job(each, name, len(fleet.jobs)) for each in own)
     session.enter(before)
-    found += [
-        *of_budgets,
-        *breakdowns.incomplete_changes(session),
-    ]  # only now, because they do not explain a difference
+    found += of_budgets  # only now, because these and incomplete changes do not explain a difference
+    found += breakdowns.incomplete_changes(session)
     is_well = not any(problem.needs_attention for problem in found)
     fleet.well_since = (fleet.well_since or fleet.clock()) if is_well else 0.0
     found.sort(key=urgency)

@@ -8,18 +8,18 @@ from sqlalchemy import ColumnElement, func, select
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.health.problem import NAMED, Kind, Problem, Severity, subject
+from bitfleet.aggregator.health.problem import NAMED, Kind, Problem, Severity, job_option, subject
 from bitfleet.aggregator.models import classes, exports, forgotten, ratings, release, versions
 from bitfleet.aggregator.planner.versions.regressions import FALL_POINTS, Drop
 from bitfleet.aggregator.rounds import gate
 from bitfleet.aggregator.storage import audit, columns
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import IS_OUTLIER, MAIN, Audit, Device, Model, Round, RoundState, Update
+from bitfleet.aggregator.storage.tables import IS_OUTLIER, Audit, Device, Model, Round, RoundState, Update
 from bitfleet.common.spelling import spell
 from bitfleet.protocol.classifier.class_names import quoted
 from bitfleet.protocol.costs.budget import DAY_S
 
-# --- Incidents ---
+# --- incidents ---
 # A drop in accuracy, whether it happened or was prevented, and its likely causes.
 
 RECENT_ROUNDS: Final = 100
@@ -142,7 +142,7 @@ def _audited_changes(session: JobSession, after: float, until: float) -> Iterato
             yield f"{row.object} was forgotten"
 
 
-# --- The problems that are reported ---
+# --- the problems that are reported ---
 
 REPEATS: Final = 3
 """How many held-back versions, or outliers from one device, indicate a problem. Healthy fleets have fewer."""
@@ -169,7 +169,7 @@ def _of_incident(context: JobContext, incident: Incident, elsewhere: Sequence[Pr
         Severity.WARNING if may_pass else Severity.CRITICAL,
         _summary(context, incident, elsewhere),
         _remedy(incident),
-        spell(verb, "" if context.name == MAIN else f"--job {context.name}"),
+        spell(verb, job_option(context.name)),
         f"{verb}_fall",
         incident.since,
         devices=incident.suspects,

@@ -14,7 +14,7 @@ from sqlalchemy import select, tuple_
 
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.health.problem import Kind, Problem, Severity, subject
+from bitfleet.aggregator.health.problem import Kind, Problem, Severity, job_option, subject
 from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.trainers.eligibility import AT_WORK, ENERGY
@@ -27,7 +27,7 @@ from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
 from bitfleet.aggregator.scheduler.tasks import has_ended, newest_round, planning
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import MAIN, Device, DeviceSums, Export, Model, Pause
+from bitfleet.aggregator.storage.tables import Device, DeviceSums, Export, Model, Pause
 from bitfleet.common.spelling import spell
 from bitfleet.protocol.wire.messages import Status
 
@@ -201,7 +201,7 @@ def _problem(session: JobSession, context: JobContext, kind: DriftKind, ages_s: 
     summary = _SUMMARIES[kind].format(rungs=rungs, devices=subject(names) if names else "")
     since = context.fleet.clock() - max(ages_s.values())
     if not names:
-        command = spell("rounds") + ("" if context.name == MAIN else f" --job {context.name}")
+        command = spell("rounds", job_option(context.name))
         remedy = "Check the recent rounds and the aggregator's log."
         return Problem(Kind.OUT_OF_DATE, Severity.WARNING, summary, remedy, command, since=since)
     if kind is DriftKind.SUMS:

@@ -32,86 +32,6 @@ from bitfleet.protocol.model.rungs import needs_training, parse_rung
 from bitfleet.protocol.wire.messages import NEEDS_OPERATOR, DeclineReason, Status
 from bitfleet.protocol.wire.release import release_of
 
-# --- whether a device that exceeds a limit needs its operator, or only has to wait for its rung ---
-
-_NOT_MADE: Final = frozenset(
-    {
-        Why.NOT_QUANTIZED,
-        Why.ABSENT_SUMS,
-        Why.NO_SCORER,
-        Why.ABSENT_SCORES,
-        Why.START_UNCHANGED,
-        Why.START_LACKS_PICTURES,
-    }
-)
-_NOT_TRAINED: Final = frozenset(
-    {
-        Why.TRAINING_OFF,
-        Why.TOO_FEW_PICTURES,
-        Why.GONE_DEVICES,
-        Why.HELD_BACK_LABELS,
-        Why.TOO_MANY_FAILURES,
-        Why.NO_TRAINER,
-    }
-)
-
-
-def _unmet_limit(device: DeviceFacts, known: FleetFacts) -> Kind | None:
-    """Return the problem of a device whose precision exceeds a limit."""
-    if device.feasible is not False:
-        return None
-    if device.name in known.over_budget and list(device.exceeds) == [ENERGY]:
-        return None  # that problem says more
-    is_prepared = any(job.name == device.job and _prepares(job, device.awaits) for job in known.jobs)
-    return Kind.AWAITS_RUNG if is_prepared else Kind.BUDGET
-
-
-def _prepares(job: JobFacts, rung: str) -> bool:
-    if not rung or job.paused or job.has_ended:
-        return False
-    return not any(_is_obstacle(wait.why, rung) and wait.rung in {rung, ""} for wait in job.waits)
-
-
-def _is_obstacle(why: Why, rung: str) -> bool:
-    """Whether a wait keeps a new rung from the devices that need it."""
-    return why in _NOT_MADE or (why in _NOT_TRAINED and needs_training(parse_rung(rung)))
-
-
-# --- work of a pretrained job that waits for a device or a person ---
-
-_FOR_START: Final = (
-    f"Add the model's pictures with '{spell('serve')} --data', label each class, or remove a class with"
-    f" '{spell('classes')} --remove'."
-)
-_WAITS: Final[Mapping[Why, tuple[Severity, str]]] = {
-    Why.ABSENT_SUMS: (Severity.WARNING, "Connect them, or forget a device that is gone for good."),
-    Why.GONE_DEVICES: (Severity.WARNING, "Connect them, or forget a device that is gone for good."),
-    Why.START_UNCHANGED: (Severity.INFO, "To improve the model, label some pictures of each class."),
-    Why.START_LACKS_PICTURES: (Severity.INFO, _FOR_START),
-    Why.NOT_QUANTIZED: (Severity.WARNING, "Check the aggregator's log."),
-    Why.TOO_MANY_FAILURES: (Severity.WARNING, "Fix the cause of the last failure."),
-    Why.LACKS_ENERGY: (Severity.INFO, "Wait, or raise the budget."),
-    Why.FLEET_LIMIT: (Severity.INFO, "Wait, or raise fleet_j_per_day in the job's settings."),
-    Why.NO_TRAINER: (Severity.INFO, "Fix what keeps the devices from training, or connect one that can train."),
-    Why.NO_SCORER: (Severity.INFO, "Connect a device that has pictures."),
-    Why.ABSENT_SCORES: (Severity.INFO, "Connect the devices that are offline."),
-}
-
-
-def _waiting_work(known: FleetFacts, job: JobFacts) -> Iterator[Problem]:
-    """Report the policy's waits that do not end by themselves."""
-    if known.is_settling or job.paused or job.is_off_hours or job.has_ended:
-        return
-    for wait in job.waits:
-        waits_for_sleepers = wait.names and all(name in known.asleep for name in wait.names)
-        if wait.why in _WAITS and not waits_for_sleepers:
-            severity, remedy = _WAITS[wait.why]
-            if job.at_leaves and wait.rung not in {"", TOP_RUNG} and _is_obstacle(wait.why, wait.rung):
-                severity = Severity.WARNING  # a leaf does not know of this wait, so it reports no unmet limit
-            summary = wait.sentence(job.named).removesuffix(".")
-            yield Problem(Kind.WORK_WAITS, severity, summary, remedy, devices=wait.devices)
-
-
 ABSENCES: Final = frozenset({Kind.OFFLINE, Kind.TOO_FEW, Kind.STARVED, Kind.HELPER})
 """These problems are not reported until devices have had time to reconnect."""
 ORDER: Final = {each: place for place, each in enumerate([*Severity, *Kind])}
@@ -223,6 +143,40 @@ def _starved(known: FleetFacts, job: JobFacts) -> Iterator[Problem]:
             current.opened_at,
             round=current.number,
         )
+
+
+_FOR_START: Final = (
+    f"Add the model's pictures with '{spell('serve')} --data', label each class, or remove a class with"
+    f" '{spell('classes')} --remove'."
+)
+
+_WAITS: Final[Mapping[Why, tuple[Severity, str]]] = {
+    Why.ABSENT_SUMS: (Severity.WARNING, "Connect them, or forget a device that is gone for good."),
+    Why.GONE_DEVICES: (Severity.WARNING, "Connect them, or forget a device that is gone for good."),
+    Why.START_UNCHANGED: (Severity.INFO, "To improve the model, label some pictures of each class."),
+    Why.START_LACKS_PICTURES: (Severity.INFO, _FOR_START),
+    Why.NOT_QUANTIZED: (Severity.WARNING, "Check the aggregator's log."),
+    Why.TOO_MANY_FAILURES: (Severity.WARNING, "Fix the cause of the last failure."),
+    Why.LACKS_ENERGY: (Severity.INFO, "Wait, or raise the budget."),
+    Why.FLEET_LIMIT: (Severity.INFO, "Wait, or raise fleet_j_per_day in the job's settings."),
+    Why.NO_TRAINER: (Severity.INFO, "Fix what keeps the devices from training, or connect one that can train."),
+    Why.NO_SCORER: (Severity.INFO, "Connect a device that has pictures."),
+    Why.ABSENT_SCORES: (Severity.INFO, "Connect the devices that are offline."),
+}
+
+
+def _waiting_work(known: FleetFacts, job: JobFacts) -> Iterator[Problem]:
+    """Report the planner's waits that do not end by themselves."""
+    if known.is_settling or job.paused or job.is_off_hours or job.has_ended:
+        return
+    for wait in job.waits:
+        waits_for_sleepers = wait.names and all(name in known.asleep for name in wait.names)
+        if wait.why in _WAITS and not waits_for_sleepers:
+            severity, remedy = _WAITS[wait.why]
+            if job.at_leaves and wait.rung not in {"", TOP_RUNG} and _is_obstacle(wait.why, wait.rung):
+                severity = Severity.WARNING  # a leaf does not know of this wait, so it reports no unmet limit
+            summary = wait.sentence(job.named).removesuffix(".")
+            yield Problem(Kind.WORK_WAITS, severity, summary, remedy, devices=wait.devices)
 
 
 _NO_PICTURES: Final = "no-pictures"
@@ -373,7 +327,7 @@ def _applicants(known: FleetFacts) -> Iterator[Problem]:
         yield Problem(Kind.APPROVAL, Severity.WARNING, summary, remedy, command, "approve", since, devices=names)
 
 
-# --- devices: those with the same problem share one entry, whose texts are in `wordings` ---
+# --- devices: those with the same problem share one entry, whose texts are in `WORDINGS` ---
 
 
 @dataclass(frozen=True, slots=True)
@@ -545,6 +499,51 @@ def _problem(kind: Kind, troubles: Sequence[_Trouble]) -> Problem:
         max(trouble.until for trouble in troubles),
         tuple(devices),
     )
+
+
+# --- whether a device that exceeds a limit needs its operator, or only has to wait for its rung ---
+
+_NOT_MADE: Final = frozenset(
+    {
+        Why.NOT_QUANTIZED,
+        Why.ABSENT_SUMS,
+        Why.NO_SCORER,
+        Why.ABSENT_SCORES,
+        Why.START_UNCHANGED,
+        Why.START_LACKS_PICTURES,
+    }
+)
+_NOT_TRAINED: Final = frozenset(
+    {
+        Why.TRAINING_OFF,
+        Why.TOO_FEW_PICTURES,
+        Why.GONE_DEVICES,
+        Why.HELD_BACK_LABELS,
+        Why.TOO_MANY_FAILURES,
+        Why.NO_TRAINER,
+    }
+)
+
+
+def _unmet_limit(device: DeviceFacts, known: FleetFacts) -> Kind | None:
+    """Return the problem of a device whose precision exceeds a limit."""
+    if device.feasible is not False:
+        return None
+    if device.name in known.over_budget and list(device.exceeds) == [ENERGY]:
+        return None  # that problem says more
+    is_prepared = any(job.name == device.job and _prepares(job, device.awaits) for job in known.jobs)
+    return Kind.AWAITS_RUNG if is_prepared else Kind.BUDGET
+
+
+def _prepares(job: JobFacts, rung: str) -> bool:
+    if not rung or job.paused or job.has_ended:
+        return False
+    return not any(_is_obstacle(wait.why, rung) and wait.rung in {rung, ""} for wait in job.waits)
+
+
+def _is_obstacle(why: Why, rung: str) -> bool:
+    """Whether a wait keeps a new rung from the devices that need it."""
+    return why in _NOT_MADE or (why in _NOT_TRAINED and needs_training(parse_rung(rung)))
 
 
 RULES: Final[tuple[Rule, ...]] = (

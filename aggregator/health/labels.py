@@ -11,7 +11,7 @@ from sqlalchemy import select
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.health.facts import FleetFacts
-from bitfleet.aggregator.health.problem import NAMED, Kind, Problem, Severity, subject
+from bitfleet.aggregator.health.problem import NAMED, Kind, Problem, Severity, job_option, subject
 from bitfleet.aggregator.models import classes, versions
 from bitfleet.aggregator.models.classes.growing import COMMAND, GrowingList
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
@@ -22,13 +22,13 @@ from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.history import DAY_S
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_sums
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import MAIN, Device
+from bitfleet.aggregator.storage.tables import Device
 from bitfleet.common.spelling import spell
 from bitfleet.protocol.classifier.class_names import listed, quoted
 from bitfleet.protocol.classifier.conflicts import Cause
 from bitfleet.protocol.classifier.questions import question_of
 
-# --- Labels that are held back, or are learned although they conflict with others ---
+# --- labels that are held back, or are learned although they conflict with others ---
 
 MOST_PROBLEMS: Final = 10
 """For each job. Further senders share one problem."""
@@ -110,7 +110,7 @@ def _conflict(context: JobContext, objection: Objection, classes: Sequence[str])
         Severity.WARNING,
         _describe_conflict(objection, classes),
         remedy.format(senders=senders, sender=sender),
-        spell("accept --device", sender.removeprefix(LEAF), "" if context.name == MAIN else f"--job {context.name}"),
+        spell("accept --device", sender.removeprefix(LEAF), job_option(context.name)),
         "accept_labels" if devices == (sender,) else "",
         objection.since,
         devices=devices,
@@ -133,7 +133,7 @@ def _devices(senders: Iterable[str]) -> tuple[str, ...]:
     return tuple(sender for sender in senders if not sender.startswith(LEAF))
 
 
-# --- Classes that only one device has labelled ---
+# --- classes that only one device has labelled ---
 # The model can tell such a class from the others by the site's background, lighting or camera. Validation cannot show
 # that, because it tests each class at the same site.
 
@@ -222,7 +222,7 @@ def _only_site(by_device: Counter[str]) -> str:
     return device if is_alone else ""
 
 
-# --- Classes that may be a camera's folders ---
+# --- classes that may be a camera's folders ---
 # Folders such as `100GEDSC` and `100_EURO` take pictures from all classes. One that is left out is a question of its
 # device.
 
@@ -238,12 +238,11 @@ def camera_folders(session: JobSession, context: JobContext) -> Iterator[Problem
             f"If {quoted(learned[0])} is a class, confirm it with this command."
             " If its pictures are unsorted, give --remove instead of --new."
         )
-        job = "" if context.name == MAIN else f" --job {context.name}"
-        command = f"{COMMAND} --new {shlex.quote(learned[0])}{job}"
+        command = f"{COMMAND} --new {shlex.quote(learned[0])} {job_option(context.name)}".rstrip()
         yield Problem(Kind.CAMERA_FOLDER, Severity.WARNING, summary, remedy, command)
 
 
-# --- Devices that call many of their recent pictures `unknown` ---
+# --- devices that call many of their recent pictures `unknown` ---
 # Validation cannot foresee that, because it has only the pictures that were labelled. The devices count their answers.
 
 MOST_UNKNOWN: Final = 0.1

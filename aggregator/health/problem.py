@@ -7,6 +7,7 @@ from typing import Annotated, Final
 
 from pydantic import Field
 
+from bitfleet.aggregator.storage.tables import MAIN
 from bitfleet.common.spelling import spell
 from bitfleet.protocol.costs.limits import DOWNLOADS, ENERGY, LATENCY, MEMORY
 
@@ -114,7 +115,7 @@ class Problem:
         return self.severity is not Severity.INFO or self.kind in {Kind.PAUSED, Kind.RECONNECTING, Kind.AWAITS_RUNG}
 
 
-# --- The texts for each kind of device problem: summary, usual cause and remedy ---
+# --- the texts for each kind of device problem: summary, usual cause and remedy ---
 
 NAMED: Final = 3
 """The maximum number of devices named in a sentence."""
@@ -127,6 +128,11 @@ def subject(devices: Sequence[str]) -> str:
     if len(devices) > NAMED:
         return f"{len(devices):,} devices ({', '.join(devices[:NAMED])}, …)"
     return " and ".join(filter(None, [", ".join(devices[:-1]), devices[-1]]))
+
+
+def job_option(job: str) -> str:
+    """Return what a command needs to address a job."""
+    return "" if job == MAIN else f"--job {job}"
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,20 +25,23 @@ from bitfleet.aggregator.transport.keyring import CERTIFICATES, Keyring
 from bitfleet.aggregator.transport.mqtt.broker import BrokerUrl, NoBroker, take_over
 from bitfleet.aggregator.transport.mqtt.logins import Logins
 from bitfleet.common.files.writing import write_atomic
+from bitfleet.protocol.costs.budget import DAY_S
 from bitfleet.protocol.wire.signing import SigningKey
 
-# --- Certificates ---
+# --- certificates ---
 # A device holds one, or two during renewal. A repeated request with the same key in the first half of the lifetime
 # returns the same certificate, so retries cannot fill the table.
 
-DAY_S: Final = 86_400.0
 HELD_AT_MOST: Final = 8
 """The maximum number of unexpired certificates per device. A healthy device never needs more."""
 RENEW_EVERY_S: Final = 60.0
 """Short, because after a wrong clock is set back the broker rejects every client until the next renewal."""
-TOLD_AFTER_S: Final = 0.5
+RELOADED_AFTER_S: Final = 0.5
 """The broker reloads its revocation list within this time. A device disconnected sooner could reconnect."""
 TRIES: Final = 3
+
+MINUTE_DAYS: Final = 1 / (24 * 60)
+
 
 log = logging.getLogger("bitfleet.aggregator")
 
@@ -155,7 +158,7 @@ def _evict(
 ) -> None:
     connected = set(devices)
     for _ in range(TRIES):
-        stopping.wait(TOLD_AFTER_S)
+        stopping.wait(RELOADED_AFTER_S)
         for device in sorted(connected):
             if stopping.is_set():
                 return
@@ -166,9 +169,6 @@ def _evict(
             else:
                 log.info("device %s: revoked, and its connection is ended", device)
                 connected.remove(device)
-
-
-MINUTE_DAYS: Final = 1 / (24 * 60)
 
 
 def evict(keyring: Keyring, url: BrokerUrl, device: str, now: float) -> None:
@@ -195,7 +195,7 @@ def _tls_context_of(authority: Authority, trusted: Path, device: str, folder: Pa
     return context
 
 
-# --- Logins at the aggregator's own broker, in a fleet without TLS ---
+# --- logins at the aggregator's own broker, in a fleet without TLS ---
 
 
 def open_logins(fleet: FleetContext, folder: Path, key: SigningKey) -> Logins:

@@ -11,7 +11,7 @@
 
 A file is known to be damaged once reading it has failed (`BlobReader.damaged`). `Scrubber` reads the files in use from
 time to time, so that this happens before they are needed. What cannot be replaced is a critical problem. Nothing is
-replaced while most files are missing (`missing_files`).
+replaced while most files are missing (`retention.update_suspension`).
 """
 
 import logging

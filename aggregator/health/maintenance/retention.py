@@ -12,7 +12,7 @@ A version that a forgotten device has taught is neither, once it is replaced (`a
 
 All other files are removed. The folder itself is the list, so there is no state to lose, and files that a crash left
 without a row are removed too. Old rows are deleted afterwards (`pruning`). Nothing is removed while most files in use
-are missing (`missing_files`).
+are missing.
 """
 
 import logging
@@ -44,54 +44,7 @@ from bitfleet.aggregator.storage.tables import (
     Task,
 )
 
-# --- Missing files ---
-# Suspend rounds, repair and clean-up when most files in use are missing.
-#
-# That is no worn card, but a disk that is not mounted, an unfinished copy, or a folder that is older than its database.
-# A repair would discard fine-tuned models whose files still exist elsewhere. Work resumes when all files are back, so
-# that nothing happens in the middle of a copy, or when the owner creates the file `REPAIR_ANYWAY`.
-
-FEWEST_MISSING: Final = 2
-"""One missing file is ordinary damage, also in a new fleet that has no other."""
-
 log = logging.getLogger("bitfleet.aggregator")
-
-
-def update_suspension(blobs: Blobs, in_use: Collection[str]) -> None:
-    """Set `blobs.awaited` to the missing files if repair and clean-up must wait for them, and otherwise empty it."""
-    missing = frozenset(digest for digest in in_use if not blobs.file(digest).exists())
-    are_most_missing = len(missing) >= FEWEST_MISSING and 2 * len(missing) > len(in_use)
-    was_suspended = bool(blobs.awaited)
-    must_wait = (are_most_missing or was_suspended) and not is_repair_confirmed(blobs)
-    blobs.awaited = missing if must_wait else frozenset()
-    if not are_most_missing:
-        _confirmation(blobs).unlink(missing_ok=True)  # it holds for one loss only
-    if blobs.awaited and not was_suspended:
-        blobs.damaged.update(missing)
-        log.error("%s. %s", describe_loss(blobs), describe_remedy(blobs))
-    if was_suspended and not blobs.awaited:
-        log.info("learning and repairs resume")
-        for digest in list(blobs.damaged):
-            blobs.is_intact(digest)  # it may have come back since it was last read
-
-
-def is_repair_confirmed(blobs: Blobs) -> bool:
-    return _confirmation(blobs).exists()
-
-
-def describe_loss(blobs: Blobs) -> str:
-    return f"Learning and repairs are suspended, because {blobs.folder} lacks files in use ({len(blobs.awaited):,})"
-
-
-def describe_remedy(blobs: Blobs) -> str:
-    return (
-        "Mount their disk, or copy them back. If they are lost for good, restore a backup, or create the file"
-        f" {_confirmation(blobs)}: the fleet then rebuilds what it can, and may lose its fine-tuning."
-    )
-
-
-def _confirmation(blobs: Blobs) -> Path:
-    return blobs.folder.parent / REPAIR_ANYWAY
 
 
 class FileKind(StrEnum):
@@ -303,3 +256,51 @@ def _past(session: JobSession, recent: Sequence[Model], count: int | None) -> It
     for row in stored_rounds.rolled_back(session, count):
         if not forgotten.covers(forgotten.spans(session), row.number):
             yield row.opened_at, {row.candidate: FileKind.MODEL}
+
+
+# --- missing files ---
+# Suspend rounds, repair and clean-up when most files in use are missing.
+#
+# That is no worn card, but a disk that is not mounted, an unfinished copy, or a folder that is older than its database.
+# A repair would discard fine-tuned models whose files still exist elsewhere. Work resumes when all files are back, so
+# that nothing happens in the middle of a copy, or when the owner creates the file `REPAIR_ANYWAY`.
+
+FEWEST_MISSING: Final = 2
+"""One missing file is ordinary damage, also in a new fleet that has no other."""
+
+
+def update_suspension(blobs: Blobs, in_use: Collection[str]) -> None:
+    """Set `blobs.awaited` to the missing files if repair and clean-up must wait for them, and otherwise empty it."""
+    missing = frozenset(digest for digest in in_use if not blobs.file(digest).exists())
+    are_most_missing = len(missing) >= FEWEST_MISSING and 2 * len(missing) > len(in_use)
+    was_suspended = bool(blobs.awaited)
+    must_wait = (are_most_missing or was_suspended) and not is_repair_confirmed(blobs)
+    blobs.awaited = missing if must_wait else frozenset()
+    if not are_most_missing:
+        _confirmation(blobs).unlink(missing_ok=True)  # it holds for one loss only
+    if blobs.awaited and not was_suspended:
+        blobs.damaged.update(missing)
+        log.error("%s. %s", describe_loss(blobs), describe_remedy(blobs))
+    if was_suspended and not blobs.awaited:
+        log.info("learning and repairs resume")
+        for digest in list(blobs.damaged):
+            blobs.is_intact(digest)  # it may have come back since it was last read
+
+
+def is_repair_confirmed(blobs: Blobs) -> bool:
+    return _confirmation(blobs).exists()
+
+
+def describe_loss(blobs: Blobs) -> str:
+    return f"Learning and repairs are suspended, because {blobs.folder} lacks files in use ({len(blobs.awaited):,})"
+
+
+def describe_remedy(blobs: Blobs) -> str:
+    return (
+        "Mount their disk, or copy them back. If they are lost for good, restore a backup, or create the file"
+        f" {_confirmation(blobs)}: the fleet then rebuilds what it can, and may lose its fine-tuning."
+    )
+
+
+def _confirmation(blobs: Blobs) -> Path:
+    return blobs.folder.parent / REPAIR_ANYWAY
