@@ -14,10 +14,11 @@ from bitfleet.aggregator.planner.runs import Kind
 from bitfleet.aggregator.planner.waits import NAMED
 from bitfleet.aggregator.scheduler.ladder.training import paused_training
 from bitfleet.aggregator.scheduler.ladder.training.schedule import began_at, of_round
-from bitfleet.aggregator.scheduler.tasks import OPEN_TASKS, newest_round
+from bitfleet.aggregator.scheduler.tasks import newest_round
 from bitfleet.aggregator.scheduler.tasks.planning import resumes_at, terms_of
 from bitfleet.aggregator.storage import columns, entries
 from bitfleet.aggregator.storage.job_state import stored_rounds
+from bitfleet.aggregator.storage.job_state.stored_tasks import OPEN_TASKS
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Device, Model, Pause, Round, RoundCode, RoundState, Task
 from bitfleet.common.spelling import spell

@@ -7,8 +7,9 @@ from sqlalchemy import ColumnElement, select
 from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.rounds import eligibility, kinds, schedulers
-from bitfleet.aggregator.scheduler.tasks import OPEN_TASKS, newest_round
+from bitfleet.aggregator.scheduler.tasks import newest_round
 from bitfleet.aggregator.storage import columns
+from bitfleet.aggregator.storage.job_state.stored_tasks import OPEN_TASKS
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Device, Round, RoundState, Task, TaskState
 from bitfleet.protocol.wire.messages import TELEMETRY_S, Status

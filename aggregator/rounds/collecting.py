@@ -15,11 +15,12 @@ from bitfleet.aggregator.rounds.paths import direct, leaves, masked
 from bitfleet.aggregator.rounds.paths.masked import Masking
 from bitfleet.aggregator.scheduler import energy_ledger
 from bitfleet.aggregator.scheduler.ladder.training import paused_training
-from bitfleet.aggregator.scheduler.tasks import OPEN_TASKS, at_work, mark_missed, offer_of, planning, tasks_of
+from bitfleet.aggregator.scheduler.tasks import at_work, mark_missed, offer_of, planning, tasks_of
 from bitfleet.aggregator.scheduler.tasks.planning import remaining_s
 from bitfleet.aggregator.scheduler.tasks.view import Rejection, read_histories, select_among
 from bitfleet.aggregator.storage import history, outbox
 from bitfleet.aggregator.storage.blobs import BlobError
+from bitfleet.aggregator.storage.job_state.stored_tasks import OPEN_TASKS
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, RoundState, Task, TaskState, Update
 from bitfleet.protocol.wire.chunks import DEFAULT_CHUNK_BYTES, chunk_at, chunk_count

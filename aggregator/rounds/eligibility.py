@@ -29,8 +29,9 @@ from bitfleet.aggregator.planner.trainers.eligibility import (
 from bitfleet.aggregator.rounds import kinds
 from bitfleet.aggregator.rounds.kinds.base import RoundKind
 from bitfleet.aggregator.scheduler import snapshot, training_budget
-from bitfleet.aggregator.scheduler.tasks import OPEN_TASKS, at_work, classifier_only, declined, newest_round, tasks_of
+from bitfleet.aggregator.scheduler.tasks import at_work, classifier_only, declined, newest_round, tasks_of
 from bitfleet.aggregator.scheduler.tasks.view import FleetView
+from bitfleet.aggregator.storage.job_state.stored_tasks import OPEN_TASKS
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Device, Update
 from bitfleet.common.spelling import spell

@@ -80,12 +80,12 @@ def read_work(view: FleetView, *, trains: bool = True) -> Snapshot:
     context = view.context
     released = versions.released(session)
     top = released[TOP_RUNG]
-    candidates = {row.rung: row for row in versions.candidates(session)}
+    unreleased = {row.rung: row for row in versions.candidates(session)}
     wanted = ladder.in_demand(session, context) if top.held_out else []
-    carriers = filter(carries_labels, [*released.values(), *candidates.values()])
+    carriers = filter(carries_labels, [*released.values(), *unreleased.values()])
     known = classes.known(session)
     found = Snapshot(
-        rungs=_rungs(view, released, candidates, wanted),
+        rungs=_rungs(view, released, unreleased, wanted),
         find_trainers=cache(partial(trainers.count_trainers, view)),
         pictures=top.fleet_pictures,
         classes=len(known.classes) if known else 0,
@@ -110,16 +110,16 @@ def read_work(view: FleetView, *, trains: bool = True) -> Snapshot:
 
 
 def _rungs(
-    view: FleetView, released: Mapping[str, Model], candidates: Mapping[str, Model], wanted: Sequence[str]
+    view: FleetView, released: Mapping[str, Model], unreleased: Mapping[str, Model], wanted: Sequence[str]
 ) -> list[RungState]:
     """Each rung compares the sums of all devices, so a large plan may end its turn between two of them."""
     known = draft.once(_RUNG_STATES, dict[Hashable, RungState])
-    numbers = tuple(row.version for row in (*released.values(), *candidates.values()))
+    numbers = tuple(row.version for row in (*released.values(), *unreleased.values()))
     found = []
     for rung in (*(name for name in wanted if name != TOP_RUNG), TOP_RUNG):
         if (rung, numbers) not in known:
             draft.end_turn_if_long(after=("the rungs before", rung))
-            known[rung, numbers] = _rung(view, rung, released, candidates, is_wanted=rung in wanted)
+            known[rung, numbers] = _rung(view, rung, released, unreleased, is_wanted=rung in wanted)
         found.append(known[rung, numbers])
     return found
 
@@ -130,10 +130,10 @@ def forget_work() -> None:
 
 
 def _rung(
-    view: FleetView, rung: str, released: Mapping[str, Model], candidates: Mapping[str, Model], *, is_wanted: bool
+    view: FleetView, rung: str, released: Mapping[str, Model], unreleased: Mapping[str, Model], *, is_wanted: bool
 ) -> RungState:
     row = released.get(rung)
-    candidate = candidates.get(rung)
+    candidate = unreleased.get(rung)
     teacher = few_bits.untried_teacher(view.session, view.context.job, rung)
     source = teacher or next_network.origin_for(view.session, rung)
     integers = backbone.quantized(view.session, source.backbone).get(rung)

@@ -22,11 +22,11 @@ from bitfleet.aggregator.rounds.paths.masked import Masking
 from bitfleet.aggregator.scheduler import decisions, energy_ledger
 from bitfleet.aggregator.scheduler.ladder import forgetting, wanted_scores
 from bitfleet.aggregator.scheduler.ladder.sums.collected_sums import has_no_labels
-from bitfleet.aggregator.scheduler.tasks import OPEN_TASKS, has_open_task, offer_of, planning
+from bitfleet.aggregator.scheduler.tasks import has_open_task, offer_of, planning
 from bitfleet.aggregator.server import ingest
 from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.job_state import stored_tasks
-from bitfleet.aggregator.storage.job_state.stored_tasks import OpenTask
+from bitfleet.aggregator.storage.job_state.stored_tasks import OPEN_TASKS, OpenTask
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, MaskSum, Round, RoundCode, Task, TaskState
 from bitfleet.aggregator.storage.uploads import Upload

@@ -14,8 +14,9 @@ from bitfleet.aggregator.jobs.plugin_settings import usable_recipe
 from bitfleet.aggregator.models import classes
 from bitfleet.aggregator.models.base_models import BaseModel
 from bitfleet.aggregator.planner.bits.policy import Downlink
-from bitfleet.aggregator.scheduler.tasks import OPEN_TASKS, PUT_OFF, newest_round, offer_of, tasks_of
+from bitfleet.aggregator.scheduler.tasks import PUT_OFF, newest_round, offer_of, tasks_of
 from bitfleet.aggregator.storage import outbox
+from bitfleet.aggregator.storage.job_state.stored_tasks import OPEN_TASKS
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Round, RoundState, Task, TaskState
 from bitfleet.aggregator.transport.leaves.messages import RoundTerms
