@@ -31,9 +31,9 @@ from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.records import Alternative, DeviceChoice
 from bitfleet.aggregator.planner.rungs import advice
 from bitfleet.aggregator.planner.rungs.reasons import PREPARING, Code
-from bitfleet.aggregator.scheduler import decisions, energy_ledger, training_budget
-from bitfleet.aggregator.scheduler.ladder import fixed_rungs, forgetting, other_network
-from bitfleet.aggregator.scheduler.tasks import mark_missed, quarantine
+from bitfleet.aggregator.scheduler import balance, decisions, energy_ledger, quarantine
+from bitfleet.aggregator.scheduler.ladder import forgetting, network_advice, requests
+from bitfleet.aggregator.scheduler.tasks import mark_missed
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Export, Model, Task
@@ -225,7 +225,7 @@ def answer_for(
     answer = describe(change, effects, fleet)
     answer.warnings += warnings
     if change.action == "set_budget":
-        advised = (other_network.advise(session, *each) for each in _by_job(session, fleet, rows))
+        advised = (network_advice.advise(session, *each) for each in _by_job(session, fleet, rows))
         answer.warnings += filter(None, advised)
     return answer
 
@@ -279,7 +279,7 @@ def _set_training_budget(
 ) -> None:
     with session.no_autoflush:
         for row in _in_batches(session, rows):
-            training_budget.set_limit(session, row.id, None if budget is None else budget.joules)
+            balance.set_training_limit(session, row.id, None if budget is None else budget.joules)
     _offer(session, fleet, [row for row in rows if KEEPS_BUDGET in row.info_or_blank.codecs])
 
 
@@ -295,9 +295,9 @@ def _rung_for(context: JobContext, rows: Sequence[Device], typed: str | None) ->
     """Return the rung as it is stored, if all these devices can run it. Empty if the fleet is to choose."""
     if typed is None:
         return ""
-    rung = fixed_rungs.checked_rung(context, typed)
+    rung = requests.checked_fixed_rung(context, typed)
     for row in rows:
-        if why := fixed_rungs.why_unable(context.job, row, rung):
+        if why := requests.why_unable_to_run(context.job, row, rung):
             raise CommandRefused(Fault.CONFLICT, f"{row.id} cannot run {context.job.rung_name(str(rung))}: {why}")
     return str(rung)
 

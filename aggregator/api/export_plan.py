@@ -20,12 +20,10 @@ from bitfleet.aggregator.planner.versions.freshness import Freshness
 from bitfleet.aggregator.planner.waits import LEAF, Wait, Why, some_of
 from bitfleet.aggregator.rounds import eligibility, schedulers
 from bitfleet.aggregator.scheduler import ladder
-from bitfleet.aggregator.scheduler.ladder import activity, freshness, requests, status
+from bitfleet.aggregator.scheduler.ladder import activity, fine_tuning, requests, status, wanted_sums
 from bitfleet.aggregator.scheduler.ladder.activity import RungActivity
-from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
-from bitfleet.aggregator.scheduler.ladder.training import paused_training
 from bitfleet.aggregator.scheduler.tasks import failed_in_a_row, newest_round
-from bitfleet.aggregator.scheduler.tasks.view import FleetView
+from bitfleet.aggregator.scheduler.view import FleetView
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_sums
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model
@@ -97,7 +95,7 @@ def with_card_facts(
 ) -> bytes:
     """Append the metadata that a stored file lacks for its card."""
     present = onnx_file.metadata(model)
-    facts = card_facts.of_version(session, row, rung, context) | freshness.card_facts(session, row)
+    facts = card_facts.of_version(session, row, rung, context) | status.card_facts(session, row)
     return attach_metadata(model, {key: value for key, value in facts.items() if PREFIX + key not in present})
 
 
@@ -164,7 +162,7 @@ def _awaited_work(view: FleetView, rung: str, row: Model | None, after: int | No
     doing = next(each for each in activity.of_rungs(view.session, view.context, [name]) if each.rung == name)
     if row is None or not _is_usable(view.session, row):
         return doing
-    assessed = freshness.assess_progress(view, row)
+    assessed = status.assess_progress(view, row)
     has_later_labels = after is not None and row.version > after and wanted_sums.can_ask(view, row)
     if assessed.is_finished or has_later_labels or doing.code in _HELD:
         return None
@@ -185,8 +183,8 @@ def _can_advance(view: FleetView, row: Model, assessed: Freshness) -> bool:
         return False
     if wanted_sums.has_changed(session, context, row) or wanted_sums.can_ask(view, row):
         return True
-    if training := paused_training.under_way(session):
-        progress = paused_training.in_fleet(session, context, training)
+    if training := fine_tuning.under_way(session):
+        progress = fine_tuning.fleet_progress(session, context, training)
         return assessed.present.awaits_flips and bool(progress.working or progress.updates)
     return assessed.present.awaits_flips or assessed.present.awaits_scores
 
@@ -195,7 +193,7 @@ def _best(session: JobSession, job: Job, rows: Mapping[str, Model], context: Job
     statuses = status.of_rungs(session, job, (row.rung for row in rows.values()))
     accuracies = standing.credited_accuracies(statuses)
     objections = {name: each.blocked_reason for name, each in statuses.items() if each.blocked_reason}
-    assessed = {name: freshness.assess_version(session, row, context) for name, row in rows.items()}
+    assessed = {name: status.assess_version(session, row, context) for name, row in rows.items()}
 
     def merit(name: str) -> tuple[bool, bool, float]:
         return not assessed[name].is_stale, name not in objections, accuracies.get(rows[name].rung, 1)
@@ -243,7 +241,7 @@ def _under_way(session: JobSession, context: JobContext, doing: RungActivity, ot
 def _due(session: JobSession, rung: str) -> list[str]:
     """Name the devices and leaves whose sums a rung lacks. If it has all sums, name those that could measure it."""
     newest = versions.released(session) | {row.rung: row for row in versions.candidates(session) if row.backbone}
-    if rung in newest and (outdated := freshness.assess_version(session, newest[rung]).present.outdated_senders):
+    if rung in newest and (outdated := status.assess_version(session, newest[rung]).present.outdated_senders):
         return list(outdated)
     learned = (row for row in stored_sums.usable_sums(session, versions.current(session).backbone) if not row.doubt)
     return sorted(row.device or f"{LEAF}{row.leaf}" for row in learned)

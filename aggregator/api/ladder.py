@@ -21,9 +21,8 @@ from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.planner.records import Alternative
 from bitfleet.aggregator.planner.rungs.reasons import Blocked
 from bitfleet.aggregator.planner.versions.accuracy import ModelAccuracy
-from bitfleet.aggregator.scheduler.ladder import activity, requests, status
+from bitfleet.aggregator.scheduler.ladder import activity, flipping, requests, status
 from bitfleet.aggregator.scheduler.ladder.activity import RungActivity
-from bitfleet.aggregator.scheduler.ladder.flips import words as turn_words
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Export, Model
@@ -159,7 +158,7 @@ def ladder_view(
         devices=places,
         network=network_title(job.network),
         architecture=job.architecture,
-        turns=turn_words.of_job(session, context) if context else "",
+        turns=flipping.describe_job(session, context) if context else "",
     )
 
 

@@ -23,7 +23,7 @@ from bitfleet.aggregator.api.context import ApiContext
 from bitfleet.aggregator.context import FleetContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.roles import Actor, least
-from bitfleet.aggregator.scheduler.ladder import other_network
+from bitfleet.aggregator.scheduler.ladder import network_advice
 from bitfleet.aggregator.storage import audit, entries
 from bitfleet.aggregator.storage.audit import AuditedCommand
 from bitfleet.aggregator.storage.entries import PendingChange
@@ -76,7 +76,7 @@ def _apply_in_turns(api: ApiContext) -> list[Effect]:
 def _to_advise(session: JobSession, fleet: FleetContext, ids: list[str]) -> list[Device]:
     """Keep only the devices that another network may help. Ten thousand rows take hundreds of megabytes."""
     rows = chain.from_iterable(devices.by_id_in_portions(session, ids))
-    return [row for row in rows if other_network.may_help(fleet.jobs[row.job].job, row)]
+    return [row for row in rows if network_advice.may_help(fleet.jobs[row.job].job, row)]
 
 
 def resume(api: ApiContext) -> bool:

@@ -25,8 +25,8 @@ from bitfleet.aggregator.models.evaluation import Evaluation
 from bitfleet.aggregator.planner.versions.accuracy import ModelAccuracy
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import gate
-from bitfleet.aggregator.scheduler.ladder.sums import label_check
-from bitfleet.aggregator.scheduler.tasks import quarantine
+from bitfleet.aggregator.scheduler import quarantine
+from bitfleet.aggregator.scheduler.ladder import label_check
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Export, Model, Round
 from bitfleet.protocol.model.network_table import network_table

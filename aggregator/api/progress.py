@@ -12,10 +12,9 @@ from bitfleet.aggregator.models import quantizing, versions
 from bitfleet.aggregator.planner.records import DeviceReport
 from bitfleet.aggregator.planner.runs import Kind
 from bitfleet.aggregator.planner.waits import NAMED
-from bitfleet.aggregator.scheduler.ladder.training import paused_training
-from bitfleet.aggregator.scheduler.ladder.training.schedule import began_at, of_round
-from bitfleet.aggregator.scheduler.tasks import newest_round
-from bitfleet.aggregator.scheduler.tasks.planning import resumes_at, terms_of
+from bitfleet.aggregator.scheduler.ladder import fine_tuning
+from bitfleet.aggregator.scheduler.ladder.fine_tuning import began_at, schedule_of
+from bitfleet.aggregator.scheduler.tasks import newest_round, resumes_at, terms_of
 from bitfleet.aggregator.storage import columns, entries
 from bitfleet.aggregator.storage.job_state import stored_rounds
 from bitfleet.aggregator.storage.job_state.stored_tasks import OPEN_TASKS
@@ -74,8 +73,8 @@ def read(session: JobSession, context: JobContext) -> Progress:
         return Progress("Waiting for devices")
     if current is not None and current.state not in FINISHED:
         return _of_round(session, context, current)
-    paused = paused_training.under_way(session)
-    if paused is not None and paused_training.in_fleet(session, context, paused).working:
+    paused = fine_tuning.under_way(session)
+    if paused is not None and fine_tuning.fleet_progress(session, context, paused).working:
         return _of_round(session, context, paused)
     return _between_rounds(session, context)
 
@@ -113,7 +112,7 @@ def _of_round(session: JobSession, context: JobContext, current: Round) -> Progr
         left_s = max(round_s - elapsed_s, 0.0)
     if current.kind != RoundCode.TUNE:
         return Progress(_title(current, base, name), is_timed=True, left_s=left_s, waits=waits)
-    place = of_round(current)
+    place = schedule_of(current)
     if left_s is not None:
         left_s += (place.rounds - place.done - 1) * (usual_s or own_s or 0.0)
     done = (place.done + min((each.report.progress for each in working), default=0.0)) / place.rounds

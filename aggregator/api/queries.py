@@ -31,10 +31,9 @@ from bitfleet.aggregator.planner.trainers import cost, team
 from bitfleet.aggregator.planner.trainers.eligibility import Exclusions
 from bitfleet.aggregator.rounds import eligibility, kinds
 from bitfleet.aggregator.rounds.kinds import masked_solve, tune
-from bitfleet.aggregator.scheduler import balance, trainers, training_budget
-from bitfleet.aggregator.scheduler.ladder import other_network
-from bitfleet.aggregator.scheduler.ladder.flips import words as turn_words
-from bitfleet.aggregator.scheduler.tasks import newest_round, quarantine
+from bitfleet.aggregator.scheduler import balance, quarantine, trainers
+from bitfleet.aggregator.scheduler.ladder import flipping, network_advice
+from bitfleet.aggregator.scheduler.tasks import newest_round
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.job_state import stored_sums
 from bitfleet.aggregator.storage.store import JobSession
@@ -166,12 +165,12 @@ def device_detail(session: JobSession, fleet: FleetContext, name: str) -> device
         update_bytes=payload_bytes,
         update_fp32_bytes=fp32_bytes,
         spent_in_a_day_mj=spent_in_a_day_mj(session, name, now),
-        training_budget_j_per_day=training_budget.set_by_operator(session, name),
+        training_budget_j_per_day=balance.training_limit_j(session, name),
         stated_training_j_per_day=cost.stated_training_j(row),
-        trained_in_a_day_mj=spent_in_a_day_mj(session, name, now, training_budget.COUNTED),
+        trained_in_a_day_mj=spent_in_a_day_mj(session, name, now, balance.ROUND_PURPOSES),
         gain=gains.of_device(session, context, row),
-        network_advice=other_network.advise(session, context, [row]),
-        turns=turn_words.of_job(session, context),
+        network_advice=network_advice.advise(session, context, [row]),
+        turns=flipping.describe_job(session, context),
         model=model,
         accuracy=_accuracy_on(session, row, model),
         rung_accuracies=evaluation.of_rungs(session, context),

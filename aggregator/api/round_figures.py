@@ -10,8 +10,7 @@ from bitfleet.aggregator.models import evaluation
 from bitfleet.aggregator.planner.versions.accuracy import Basis
 from bitfleet.aggregator.rounds import kinds
 from bitfleet.aggregator.rounds.kinds.train import Train
-from bitfleet.aggregator.scheduler.tasks import mean_loss, offer_of, tasks_of
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.scheduler.tasks import mean_loss, offer_of, tasks_of, terms_of
 from bitfleet.aggregator.storage import training_log
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Energy, Export, Model, Round, RoundCode, Update

@@ -30,8 +30,8 @@ from bitfleet.aggregator.api.rung_spelling import rung_namer_at
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.rounds import ACCEPTING
 from bitfleet.aggregator.rounds.summary import summary
-from bitfleet.aggregator.scheduler.ladder.training.history import TrainingView, recent
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.scheduler.ladder.training_history import TrainingView, recent
+from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Energy, LeafSum, PrunedUpdates, Round, Task, Update
 

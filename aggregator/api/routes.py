@@ -18,8 +18,7 @@ from bitfleet.aggregator.api.routing import MISSING, REFUSED, DeviceName, open_t
 from bitfleet.aggregator.devices import PORTION
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.models import classes as fleet_classes
-from bitfleet.aggregator.scheduler.tasks import newest_round
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.scheduler.tasks import newest_round, terms_of
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.audit import AuditedCommand
 

@@ -18,7 +18,7 @@ from bitfleet.aggregator.health.problem import NAMED
 from bitfleet.aggregator.models import classes
 from bitfleet.aggregator.planner import budgets
 from bitfleet.aggregator.roles import least
-from bitfleet.aggregator.scheduler import training_budget
+from bitfleet.aggregator.scheduler import balance
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device
 
@@ -51,7 +51,7 @@ class View:
 def _budget(session: JobSession, problem: Problem) -> float | None:
     (device,) = problem.devices
     if problem.action == "set_training_budget":
-        return training_budget.set_by_operator(session, device)
+        return balance.training_limit_j(session, device)
     if problem.action != "set_budget":
         return None
     row = session.get_one(Device, device)

@@ -57,7 +57,7 @@ from bitfleet.aggregator.planner.rungs.measurements import described
 from bitfleet.aggregator.planner.rungs.savings import credited
 from bitfleet.aggregator.planner.trainers.eligibility import ENERGY, Exclusion
 from bitfleet.aggregator.scheduler import energy_ledger
-from bitfleet.aggregator.scheduler.tasks.quarantine import Cause
+from bitfleet.aggregator.scheduler.quarantine import Cause
 from bitfleet.aggregator.storage.history import DAY_S
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Export, Round, Update

@@ -42,7 +42,7 @@ from bitfleet.aggregator.dashboard.parts import (
 )
 from bitfleet.aggregator.models import deployed, versions
 from bitfleet.aggregator.models.versions import released
-from bitfleet.aggregator.scheduler.ladder.training.history import recent
+from bitfleet.aggregator.scheduler.ladder.training_history import recent
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Export, Model
 from bitfleet.common.number_formats import plural

@@ -34,7 +34,7 @@ from bitfleet.aggregator.dashboard.presence import Presence, presences, show_dev
 from bitfleet.aggregator.dashboard.rounds import answer_counts, show_state, took
 from bitfleet.aggregator.dashboard.words import NOTHING
 from bitfleet.aggregator.rounds import ACCEPTING, MOVES
-from bitfleet.aggregator.scheduler.ladder.training.history import recent
+from bitfleet.aggregator.scheduler.ladder.training_history import recent
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Energy, RoundState
 from bitfleet.protocol.wire.messages import EnergySource

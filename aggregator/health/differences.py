@@ -21,10 +21,9 @@ from bitfleet.aggregator.planner.trainers.eligibility import AT_WORK, ENERGY
 from bitfleet.aggregator.planner.versions.freshness import Change
 from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.rounds import eligibility, schedulers
-from bitfleet.aggregator.scheduler import ladder
-from bitfleet.aggregator.scheduler.ladder import freshness
-from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
-from bitfleet.aggregator.scheduler.tasks import has_ended, newest_round, planning
+from bitfleet.aggregator.scheduler import ladder, tasks
+from bitfleet.aggregator.scheduler.ladder import status, wanted_sums
+from bitfleet.aggregator.scheduler.tasks import has_ended, newest_round
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, DeviceSums, Export, Model, Pause
@@ -149,7 +148,7 @@ def _differences(session: JobSession, context: JobContext) -> Iterator[Differenc
 
 
 def _has_rounds(session: JobSession, context: JobContext) -> bool:
-    return not (session.get(Pause, ()) or planning.resumes_at(context) or has_ended(context.job, newest_round(session)))
+    return not (session.get(Pause, ()) or tasks.resumes_at(context) or has_ended(context.job, newest_round(session)))
 
 
 def _of_files(session: JobSession, in_use: Collection[Model]) -> Iterator[Difference]:
@@ -174,7 +173,7 @@ def _of_sums(session: JobSession, context: JobContext, row: Model) -> Iterator[D
 
 def _of_versions(session: JobSession, context: JobContext, in_use: Collection[Model]) -> Iterator[Difference]:
     for row in in_use:
-        assessed = freshness.assess_version(session, row, context)
+        assessed = status.assess_version(session, row, context)
         if Change.BACKBONE in assessed.changes:
             yield Difference(DriftKind.LAYERS, row.rung, row.backbone)
         if assessed.needs_solving:

@@ -17,7 +17,7 @@ from bitfleet.aggregator.models.classes.growing import COMMAND, GrowingList
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.versions.objections import Objection
 from bitfleet.aggregator.planner.waits import LEAF, some_of
-from bitfleet.aggregator.scheduler.ladder.sums import inputs, label_check
+from bitfleet.aggregator.scheduler.ladder import collected_sums, label_check
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.history import DAY_S
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_sums
@@ -48,7 +48,7 @@ def conflicts(session: JobSession, context: JobContext) -> Iterator[Problem]:
     objections = sorted(label_check.open_objections(session), key=lambda each: (not each.is_held_back, each.sender))
     if not objections:
         return
-    names = inputs.class_names(session)
+    names = collected_sums.class_names(session)
     distinct = list(_without_mirrored(objections))
     for objection in distinct[:MOST_PROBLEMS]:
         problem = _conflict(context, objection, [quoted(names.get(label, str(label))) for label in objection.labels])

@@ -33,8 +33,8 @@ from bitfleet.aggregator.planner.rungs.reasons import PREPARING, Code
 from bitfleet.aggregator.planner.trainers.eligibility import UNABLE, Exclusion
 from bitfleet.aggregator.rounds import eligibility
 from bitfleet.aggregator.rounds.paths import leaves, masked
-from bitfleet.aggregator.scheduler import training_budget
-from bitfleet.aggregator.scheduler.tasks import declined, has_ended, newest_round, planning
+from bitfleet.aggregator.scheduler import balance, tasks
+from bitfleet.aggregator.scheduler.tasks import declined, has_ended, newest_round
 from bitfleet.aggregator.storage import audit, columns
 from bitfleet.aggregator.storage.job_state import stored_devices
 from bitfleet.aggregator.storage.store import JobSession
@@ -288,7 +288,7 @@ def _spent(session: JobSession, now: float, names: Collection[str]) -> dict[str,
     if not names:
         return {}
     rows = session.scalars(select(Device).where(Device.id.in_(names)).options(load_only(Device.birth))).all()
-    accounts = training_budget.accounts(session, rows, now)
+    accounts = balance.training_accounts(session, rows, now)
     return {name: account.until for name, account in accounts.items() if account.until}
 
 
@@ -313,7 +313,7 @@ def _job(session: JobSession, context: JobContext, members: int) -> JobFacts:
         _unable(session, context, newest, members),
         paused.since if paused else 0.0,
         _paused_by(session, paused) if paused and paused.since else "",
-        bool(planning.resumes_at(context)),
+        bool(tasks.resumes_at(context)),
         context.waits,
         context.job.strategy.takes_late_answers,
         named=context.job.rung_name,

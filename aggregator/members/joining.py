@@ -16,7 +16,7 @@ from bitfleet.aggregator.context import MANUAL, FleetContext
 from bitfleet.aggregator.errors import CommandRefused, Fault
 from bitfleet.aggregator.members import credentials, display_names, placing
 from bitfleet.aggregator.planner.records import DeviceChoice, DeviceInfo, DeviceReport
-from bitfleet.aggregator.scheduler.tasks import quarantine
+from bitfleet.aggregator.scheduler import quarantine
 from bitfleet.aggregator.storage import audit
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Applicant, Device, Token, TokenUse

@@ -3,7 +3,7 @@
 Only rungs that are needed or requested are worked on. A job has one round at a time, so labels and other work take
 turns: each model in use gets the new labels, then one round does something else. Neither can starve the other.
 
-`aggregator.scheduler.work` carries the actions out. `aggregator.scheduler.ladder.stages` has the stages that they lead
+`aggregator.scheduler.decisions` carries the actions out. `aggregator.scheduler.ladder.stages` has the stages that they lead
 versions through.
 """
 

@@ -14,8 +14,7 @@ from bitfleet.aggregator.planner.waits import Wait, Why
 from bitfleet.aggregator.rounds import absence, kinds
 from bitfleet.aggregator.rounds.moves import ACCEPTING
 from bitfleet.aggregator.rounds.paths import leaves, masked
-from bitfleet.aggregator.scheduler.tasks import has_ended, newest_round
-from bitfleet.aggregator.scheduler.tasks.planning import resumes_at, terms_of
+from bitfleet.aggregator.scheduler.tasks import has_ended, newest_round, resumes_at, terms_of
 from bitfleet.aggregator.storage.job_state.stored_tasks import OPEN_TASKS
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import (

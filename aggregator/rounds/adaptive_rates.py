@@ -20,11 +20,9 @@ from bitfleet.aggregator.planner.bits.choice import CHANNEL, MergedRound, NextRo
 from bitfleet.aggregator.planner.bits.policy import Rates, Spreads, from_plain, side_bytes, spreads_of_model, to_plain
 from bitfleet.aggregator.planner.bits.rates import FIXED, policy
 from bitfleet.aggregator.planner.runs import ROUNDS
-from bitfleet.aggregator.scheduler.ladder import stages
+from bitfleet.aggregator.scheduler.ladder import fine_tuning, stages
 from bitfleet.aggregator.scheduler.ladder.stages import Stage
-from bitfleet.aggregator.scheduler.ladder.training import schedule
-from bitfleet.aggregator.scheduler.tasks import mean_loss, offer_of, tasks_of
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.scheduler.tasks import mean_loss, offer_of, tasks_of, terms_of
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Round, Update
 from bitfleet.protocol.model.precision import parse_several
@@ -77,7 +75,7 @@ def _of_training(session: JobSession, model: GlobalModel, names: str) -> tuple[S
         if stages.of(row) is not Stage.TRAINING or backbone.precision_at(row) != parse_several(names)[0]:
             continue
         if terms_of(session.get_one(Round, row.version)).architecture == model.architecture:
-            place = schedule.following(session, row)
+            place = fine_tuning.next_schedule(session, row)
             merged = [session.get_one(Round, number) for number in row.trained_in[-place.done :]]
             return list(filter(is_decided, merged)), place.rounds - place.done
     return [], ROUNDS

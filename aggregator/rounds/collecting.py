@@ -14,10 +14,10 @@ from bitfleet.aggregator.rounds.moves import move
 from bitfleet.aggregator.rounds.paths import direct, leaves, masked
 from bitfleet.aggregator.rounds.paths.masked import Masking
 from bitfleet.aggregator.scheduler import energy_ledger
-from bitfleet.aggregator.scheduler.ladder.training import paused_training
-from bitfleet.aggregator.scheduler.tasks import at_work, mark_missed, offer_of, planning, tasks_of
-from bitfleet.aggregator.scheduler.tasks.planning import remaining_s
-from bitfleet.aggregator.scheduler.tasks.view import Rejection, read_histories, select_among
+from bitfleet.aggregator.scheduler import tasks as planning
+from bitfleet.aggregator.scheduler.ladder import fine_tuning
+from bitfleet.aggregator.scheduler.tasks import at_work, mark_missed, offer_of, remaining_s, tasks_of
+from bitfleet.aggregator.scheduler.view import Rejection, read_histories, select_among
 from bitfleet.aggregator.storage import history, outbox
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.job_state.stored_tasks import OPEN_TASKS
@@ -90,7 +90,7 @@ def _tally(session: JobSession, context: JobContext, current: Round) -> Tally:
 def close(context: JobContext, current: Round) -> bool:
     """COLLECTING or EXTENDED → the state that the round's kind decides on."""
     if current.kind == RoundCode.TUNE:
-        paused_training.end_energy_pauses(context, current)
+        fine_tuning.end_energy_pauses(context, current)
     with context.store.reading() as session:
         view = eligibility.fleet_view(session, context, current.number)
         tally = _tally(session, context, current)
@@ -120,7 +120,7 @@ def _extend(context: JobContext, current: Round) -> bool:
         moved.deadline_at = context.fleet.clock() + context.job.extension_s
         for task in tasks_of(session, current.number):
             if task.state in OPEN_TASKS:
-                planning.offer(session, context, task, context.job.extension_s, awaited=False)
+                planning.post_offer(session, context, task, context.job.extension_s, awaited=False)
     return True
 
 
@@ -198,5 +198,5 @@ def _offer_to(context: JobContext, current: Round, absent: list[Device], *, keep
         for task in [*again, *made]:
             task.state = TaskState.OFFERED
             task.note = ""
-            planning.offer(session, context, task, current.deadline_s, awaited=True)
+            planning.post_offer(session, context, task, current.deadline_s, awaited=True)
     return True

@@ -9,10 +9,9 @@ from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import gate
 from bitfleet.aggregator.rounds.moves import move, releasing
 from bitfleet.aggregator.scheduler import decisions, ladder
-from bitfleet.aggregator.scheduler.ladder import candidates, freshness, next_network, requests, stages
+from bitfleet.aggregator.scheduler.ladder import candidates, collected_sums, requests, stages, status, wanted_sums
 from bitfleet.aggregator.scheduler.ladder.stages import Stage
-from bitfleet.aggregator.scheduler.ladder.sums import collected_sums, wanted_sums
-from bitfleet.aggregator.scheduler.tasks.view import Rejection
+from bitfleet.aggregator.scheduler.view import Rejection
 from bitfleet.aggregator.storage.job_state import stored_models
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model, QuantizedBackbone, Round, RoundState
@@ -52,11 +51,11 @@ def release(
         if base.on_trial:  # it is expected to fail sometimes, so that is not an incident
             return candidates.drop(context, current, why, Ending.HELD_BACK)
         return Rejection(why, fall, ending=Ending.HELD_BACK)
-    settings = next_network.with_new_settings(context) if is_move else nullcontext()
+    settings = candidates.with_new_settings(context) if is_move else nullcontext()
     with settings, releasing(context, made, kept) as session:
         stages.retire(session, version=base.version)
         if is_move:
-            next_network.complete(session, context, made.version)
+            candidates.complete_move(session, context, made.version)
         if made.held_out == base.held_out:
             scores.renumber(session, base, made.version)
         if stored_accuracy.needs_test(context, made):
@@ -100,7 +99,7 @@ def _outdate_unused(session: JobSession, context: JobContext, top: Model) -> Non
     if not in_use:
         return
     exported = (row for row in in_use if row.rung in requests.requested_once(session))
-    requests.fulfil(session, [row.rung for row in exported if freshness.assess_version(session, row).is_stale])
+    requests.fulfil(session, [row.rung for row in exported if status.assess_version(session, row).is_stale])
     wanted = ladder.in_demand(session, context)
     for row in in_use:
         if row.rung not in wanted:

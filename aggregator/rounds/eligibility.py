@@ -28,9 +28,9 @@ from bitfleet.aggregator.planner.trainers.eligibility import (
 )
 from bitfleet.aggregator.rounds import kinds
 from bitfleet.aggregator.rounds.kinds.base import RoundKind
-from bitfleet.aggregator.scheduler import snapshot, training_budget
-from bitfleet.aggregator.scheduler.tasks import at_work, classifier_only, declined, newest_round, tasks_of
-from bitfleet.aggregator.scheduler.tasks.view import FleetView
+from bitfleet.aggregator.scheduler import balance, snapshot, tasks
+from bitfleet.aggregator.scheduler.tasks import at_work, declined, newest_round, tasks_of
+from bitfleet.aggregator.scheduler.view import FleetView
 from bitfleet.aggregator.storage.job_state.stored_tasks import OPEN_TASKS
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Device, Update
@@ -76,14 +76,14 @@ class _Circumstances:
         }
 
     def feature_files(self) -> Collection[str] | None:
-        return classifier_only.features(self.session) if self._kind.trains_classifier else None
+        return tasks.feature_files(self.session) if self._kind.trains_classifier else None
 
     def accounts(self, names: Collection[str]) -> Mapping[str, Account]:
         """Without a ladder, every round trains, and a budget in watt-hours limits that too."""
         rows = [self.rows[name] for name in names]
-        found = training_budget.accounts(self.session, rows, self.now)
+        found = balance.training_accounts(self.session, rows, self.now)
         on_batteries = [] if self.job.rungs else [row for row in rows if budgets.budget_of(row).includes_idle]
-        return found | training_budget.with_leftovers(self.session, on_batteries, self.now) if on_batteries else found
+        return found | balance.with_leftovers(self.session, on_batteries, self.now) if on_batteries else found
 
     def taking_part(self) -> Collection[str]:
         current = newest_round(self.session)

@@ -23,7 +23,7 @@ from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.merge.outliers import find_outliers
 from bitfleet.aggregator.models import classes, forgotten, ratings, release
 from bitfleet.aggregator.planner.versions.regressions import Drop, Rating
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, Update
 from bitfleet.aggregator.transport.leaves.messages import ModelFile

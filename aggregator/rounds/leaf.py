@@ -25,9 +25,8 @@ from bitfleet.aggregator.rounds.kinds.base import Sum
 from bitfleet.aggregator.rounds.moves import ACCEPTING, changed, move
 from bitfleet.aggregator.rounds.paths import leaves
 from bitfleet.aggregator.scheduler import leaf_ladder
-from bitfleet.aggregator.scheduler.ladder import fixed_rungs, forgetting
-from bitfleet.aggregator.scheduler.tasks import committed, mean_loss, was_put_off
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.scheduler.ladder import forgetting, requests
+from bitfleet.aggregator.scheduler.tasks import committed, mean_loss, terms_of, was_put_off
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.tables import Model, Round, RoundCode, RoundState
 from bitfleet.aggregator.transport.leaves.client import RootClient
@@ -280,7 +279,7 @@ def note_settings(context: JobContext) -> None:
     """Store the root's job settings, so that the leaf can start while the root's database is down."""
     with context.store.transaction() as session:
         defaults.note(session, context.name, shared_job.to_plain(context.job))
-        fixed_rungs.drop_unlisted(session, context.job)
+        requests.drop_unlisted(session, context.job)
 
 
 def _root(context: JobContext) -> RootClient:

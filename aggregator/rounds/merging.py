@@ -19,7 +19,7 @@ from bitfleet.aggregator.merge.serialization import from_bytes, to_bytes, votes_
 from bitfleet.aggregator.merge.vote_sum import VoteSum
 from bitfleet.aggregator.planner.bits import choice
 from bitfleet.aggregator.planner.bits.policy import Reach
-from bitfleet.aggregator.scheduler.tasks import classifier_only
+from bitfleet.aggregator.scheduler import tasks
 from bitfleet.common.number_formats import plural
 from bitfleet.protocol.codec.payload import CodedPayload, Content, Header, read
 from bitfleet.protocol.codec.recipe import Recipe
@@ -130,7 +130,7 @@ class VoteCounts:
         if self.counts.devices < self._noise.least:
             raise MergeError(f"{plural(self.counts.devices, 'vote')}: expected at least {self._noise.least}")
         model = replace(base, shared=base.shared | self.counts.moved(base.shared, self._noise.step))
-        return classifier_only.covered(model) if self._job.trains_classifier_alone else model
+        return tasks.with_covering_steps(model) if self._job.trains_classifier_alone else model
 
 
 def with_derived_profiles(model: GlobalModel, precisions: Sequence[Precision]) -> GlobalModel:

@@ -1,7 +1,7 @@
 """Move a job with a solved classifier to new features: those of another pretrained network, a layout, or other levels.
 
 Classes, names and labels do not depend on the features, so they stay. The new network becomes a candidate
-(`aggregator.scheduler.ladder.next_network`). Until it has the same pictures, the job goes on with its old
+(`aggregator.scheduler.ladder.candidates`). Until it has the same pictures, the job goes on with its old
 network and rungs. The move begins with one transaction, after the network is stored, so a kill or a failed download
 leaves the job as it was.
 """
@@ -25,7 +25,7 @@ from bitfleet.aggregator.rounds import moves
 from bitfleet.aggregator.rounds.failing import abort
 from bitfleet.aggregator.rounds.moves import MOVES, newest
 from bitfleet.aggregator.scheduler import decisions
-from bitfleet.aggregator.scheduler.ladder import candidates, next_network, stages
+from bitfleet.aggregator.scheduler.ladder import candidates, stages
 from bitfleet.aggregator.scheduler.tasks import committed, mark_missed
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.blobs import BlobError
@@ -163,7 +163,7 @@ def _move_at_once(context: JobContext, move: NextNetwork, note: str) -> None:
         mark_missed(session, Task.round < number)
         _note_network(session, context, move)
         entries.NEXT_NETWORK.put(session, move)
-        next_network.complete(session, context, number)
+        candidates.complete_move(session, context, number)
         decisions.assign(session, context.job, *devices.members(session))
     committed(context, row)
     log.info("job %s: %s", context.name, note)

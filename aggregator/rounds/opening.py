@@ -17,17 +17,10 @@ from bitfleet.aggregator.rounds import eligibility, kinds, schedulers
 from bitfleet.aggregator.rounds.moves import ACCEPTING, move
 from bitfleet.aggregator.rounds.paths import leaves, masked
 from bitfleet.aggregator.rounds.paths.masked import Masking
-from bitfleet.aggregator.scheduler import trainers
-from bitfleet.aggregator.scheduler.tasks import (
-    announce_state,
-    committed,
-    holds,
-    planning,
-    quarantine,
-    tasks_of,
-    trains_everything,
-)
-from bitfleet.aggregator.scheduler.tasks.view import FleetView, Step
+from bitfleet.aggregator.scheduler import quarantine, tasks, trainers
+from bitfleet.aggregator.scheduler import tasks as planning
+from bitfleet.aggregator.scheduler.tasks import announce_state, committed, tasks_of, trains_everything
+from bitfleet.aggregator.scheduler.view import FleetView, Step
 from bitfleet.aggregator.storage import history, training_log
 from bitfleet.aggregator.storage.job_state import stored_devices
 from bitfleet.aggregator.storage.store import JobSession
@@ -52,7 +45,7 @@ def plan(context: JobContext, last: Round | None, given: RootRound | None = None
     context.draft = None
     quarantine.release_expired(context)
     with context.store.reading() as session:
-        if holds.why_held(session, context, last):
+        if tasks.why_held(session, context, last):
             return False
         if not given and (_resting(context, last) or not _enough_are_there(session, context, number, last)):
             context.waits = ()
@@ -165,7 +158,7 @@ def have_gathered(session: JobSession, context: JobContext) -> bool:
 
 
 def _resting(context: JobContext, last: Round | None) -> bool:
-    return last is not None and holds.rests_after(last) and planning.remaining_s(context, last) > 0
+    return last is not None and tasks.rests_after(last) and planning.remaining_s(context, last) > 0
 
 
 def outdated(context: JobContext, current: Round) -> str:
@@ -183,5 +176,5 @@ def outdated(context: JobContext, current: Round) -> str:
 def offer(context: JobContext, current: Round) -> bool:
     with move(context, RoundState.OFFERED) as (session, _):
         for task in tasks_of(session, current.number):
-            planning.offer(session, context, task, current.deadline_s, awaited=True)
+            planning.post_offer(session, context, task, current.deadline_s, awaited=True)
     return True

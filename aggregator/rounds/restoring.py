@@ -21,8 +21,8 @@ from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds.failing import abort
 from bitfleet.aggregator.rounds.moves import newest
 from bitfleet.aggregator.scheduler import decisions, inherited, ladder
-from bitfleet.aggregator.scheduler.ladder import candidates, forgetting, kept_backbones, requests, stages
-from bitfleet.aggregator.scheduler.ladder.candidates import _export_backbone
+from bitfleet.aggregator.scheduler.ladder import candidates, forgetting, requests, stages
+from bitfleet.aggregator.scheduler.ladder.candidates import export_backbone
 from bitfleet.aggregator.scheduler.tasks import announce_state, committed
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.job_state import stored_models
@@ -88,7 +88,7 @@ def _begin_withdrawal(context: JobContext) -> None:
     """Before a round ends without classes, note that the next version withdraws the model, and keep its backbones."""
     number = _next_number(context)
     with context.store.transaction() as session:
-        kept_backbones.keep(session, number, context.fleet.clock())
+        forgetting.keep_backbones(session, number, context.fleet.clock())
 
 
 def _resume_withdrawal(context: JobContext, last: Round) -> bool:
@@ -96,7 +96,7 @@ def _resume_withdrawal(context: JobContext, last: Round) -> bool:
     if last.ending != Ending.TOO_FEW_CLASSES:
         return False
     with context.store.reading() as session:
-        is_due = any(withdrawal.version > last.number for withdrawal in kept_backbones.withdrawals(session))
+        is_due = any(withdrawal.version > last.number for withdrawal in forgetting.withdrawals(session))
         origin = backbone.origin(session).version
     if is_due:
         withdraw_model(context, origin, last.note)
@@ -118,19 +118,19 @@ def restore_kept_backbone(context: JobContext) -> bool:
         NotYet: its file is being exported in the background.
     """
     with context.store.reading() as session:
-        withdrawal = kept_backbones.with_returned_pictures(session, context.fleet.clock())
+        withdrawal = forgetting.with_returned_pictures(session, context.fleet.clock())
         if withdrawal is None:
             return False
-        kept = [row for row in kept_backbones.kept(session) if row.version in withdrawal.kept[:1]]
+        kept = [row for row in forgetting.kept_backbones(session) if row.version in withdrawal.kept[:1]]
         wanted = [row for row in kept if _can_return(session, context, row)]
     for old in wanted:
         try:
-            file = _export_backbone(context, old, _next_number(context), Lane.EXPORT)
+            file = export_backbone(context, old, _next_number(context), Lane.EXPORT)
             _make_candidate(context, old, file, "its pictures have returned", Ending.RESTORED)
         except (BlobError, ModelError, ExportError) as error:
             log.warning("the fine-tuned layers of %s cannot be restored, and are fine-tuned again: %s", old.rung, error)
     with context.store.transaction() as session:
-        kept_backbones.drop_first(session, withdrawal)
+        forgetting.drop_first_kept(session, withdrawal)
     return True
 
 

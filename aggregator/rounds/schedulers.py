@@ -7,11 +7,10 @@ from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import classes, versions
 from bitfleet.aggregator.rounds import kinds, new_levels
 from bitfleet.aggregator.rounds.restoring import restore_kept_backbone
-from bitfleet.aggregator.scheduler import work
-from bitfleet.aggregator.scheduler.ladder import candidates
-from bitfleet.aggregator.scheduler.ladder.training import paused_training
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
-from bitfleet.aggregator.scheduler.tasks.view import Due, FleetView
+from bitfleet.aggregator.scheduler import decisions
+from bitfleet.aggregator.scheduler.ladder import candidates, fine_tuning
+from bitfleet.aggregator.scheduler.tasks import terms_of
+from bitfleet.aggregator.scheduler.view import Due, FleetView
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Round, RoundCode
 from bitfleet.aggregator.transport.leaves.client import RootClient
@@ -47,7 +46,7 @@ class InOrder:
 
     def stops_training(self, session: JobSession, context: JobContext, row: Round) -> bool:
         """Whether the devices of an open or paused round of fine-tuning stop."""
-        return paused_training.must_stop(session, context, row)
+        return fine_tuning.must_stop(session, context, row)
 
     def outdated(self, context: JobContext, current: Round) -> str:  # noqa: ARG002
         """Say why an unfinished round is of no use any more. Empty if it still is."""
@@ -61,7 +60,7 @@ class Masked(InOrder):
         return new_levels.follow_devices(context) or super().prepare(context)
 
     def due(self, view: FleetView) -> Due | None:
-        return work.prepare_masked_move(view) or super().due(view)
+        return decisions.prepare_masked_move(view) or super().due(view)
 
 
 class Planned(InOrder):
@@ -73,7 +72,7 @@ class Planned(InOrder):
         if new_levels.follow_devices(context):
             return True
         super().prepare(context)
-        work.settle(context)
+        decisions.settle_ladder(context)
         return restore_kept_backbone(context)
 
     def needs_devices(self, session: JobSession) -> bool:
@@ -81,16 +80,16 @@ class Planned(InOrder):
         return not versions.current(session).held_out
 
     def due(self, view: FleetView) -> Due | None:
-        return work.due(view)
+        return decisions.due_work(view)
 
     def must_yield(self, view: FleetView, current: Round) -> bool:
-        return work.must_yield(view, current)
+        return decisions.must_yield(view, current)
 
     def outdated(self, context: JobContext, current: Round) -> str:
         if current.kind != RoundCode.TUNE:
             return ""
         with context.store.reading() as session:
-            return "" if paused_training.is_of_use(session, current) else candidates.SUPERSEDED
+            return "" if fine_tuning.is_of_use(session, current) else candidates.SUPERSEDED
 
 
 class FollowRoot(InOrder):

@@ -12,9 +12,8 @@ from bitfleet.aggregator.rounds import schedulers
 from bitfleet.aggregator.rounds.failing import abort
 from bitfleet.aggregator.rounds.moves import MOVES
 from bitfleet.aggregator.scheduler import trainers
-from bitfleet.aggregator.scheduler.ladder.training import paused_training
-from bitfleet.aggregator.scheduler.tasks import PUT_OFF, cancel
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.scheduler.ladder import fine_tuning
+from bitfleet.aggregator.scheduler.tasks import PUT_OFF, cancel, terms_of
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.job_state.stored_tasks import OpenTask
 from bitfleet.aggregator.storage.store import JobSession
@@ -32,7 +31,7 @@ def check(context: JobContext) -> None:
         return
     context.training_checked_s = now_s
     with context.store.reading() as session:
-        row = paused_training.under_way(session)
+        row = fine_tuning.under_way(session)
         if row is None or row.state is RoundState.PLANNED:
             return
         names = _still_training(session, row)
@@ -74,13 +73,13 @@ def _cancel(session: JobSession, context: JobContext, row: Round, names: list[st
 def abort_training(context: JobContext) -> int | None:
     """Stop training, and hold it for `extension_s`. Return its round, or None if there is none to stop."""
     with context.store.reading() as session:
-        row = paused_training.under_way(session)
+        row = fine_tuning.under_way(session)
         if row is None or not (row.state in FINISHED or RoundState.ABORTED in MOVES[row.state]):
             return None
-        has_updates = bool(paused_training.in_fleet(session, context, row).updates)
+        has_updates = bool(fine_tuning.fleet_progress(session, context, row).updates)
     ending = Ending.PAUSED if has_updates else Ending.ABORTED_BY_OPERATOR
     if row.state in FINISHED:
-        paused_training.end(context, row, ending, BY_OPERATOR)
+        fine_tuning.end_paused(context, row, ending, BY_OPERATOR)
     else:
         abort(context, BY_OPERATOR, ending)
     with context.store.transaction() as session:
@@ -92,7 +91,7 @@ def abort_training(context: JobContext) -> int | None:
 
 def end_hold(context: JobContext) -> None:
     with context.store.transaction() as session:
-        row = paused_training.newest(session)
-        if row is not None and paused_training.held_s(context, row):
+        row = fine_tuning.newest_tuning(session)
+        if row is not None and fine_tuning.held_s(context, row):
             row.deadline_at = context.fleet.clock()
     context.newest_round = None

@@ -4,7 +4,7 @@ from typing import Final
 
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.waits import Ending
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.storage.tables import FINISHED, Round, RoundCode
 from bitfleet.common.number_formats import plural
 from bitfleet.protocol.model.rung_names import RungNamer

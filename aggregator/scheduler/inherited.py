@@ -21,8 +21,7 @@ from bitfleet.aggregator.models import backbone, classes, exports, version_files
 from bitfleet.aggregator.models.initial_model import model_of
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.scheduler import decisions
-from bitfleet.aggregator.scheduler.ladder import requests
-from bitfleet.aggregator.scheduler.ladder.sums import inputs
+from bitfleet.aggregator.scheduler.ladder import collected_sums, requests
 from bitfleet.aggregator.scheduler.tasks import committed, newest_round
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.entries import (
@@ -125,7 +124,7 @@ def start_classifiers(session: JobSession) -> dict[str, StartClassifier]:
     """Return the start's classifier for today's class list, by backbone. Empty once the fleet has another network."""
     starts = {}
     for key, stored in (_START_CLASSIFIERS.get(session) or {}).items():
-        names = inputs.class_names(session)
+        names = collected_sums.class_names(session)
         same = classes.joined(session)
         rows = dict[int, Any]()
         pictures = Counter[int]()
@@ -161,16 +160,16 @@ def release(context: JobContext) -> None:
         stored = _START_CLASSIFIERS.get(session) or {}
         origin = backbone.origin(session)
         weights = backbone.quantized(session, origin.backbone) | {TOP_RUNG: origin.digest}
-        names = inputs.class_names(session)
+        names = collected_sums.class_names(session)
     for version, (key, start) in enumerate(starts.items(), (last.number if last else 0) + 1):
         rung = stored[key].rung
         solved = start.alone()
-        row = Model(version=version, rung=rung, backbone=key, trained=0, sums=inputs.NO_SUMS)
+        row = Model(version=version, rung=rung, backbone=key, trained=0, sums=collected_sums.NO_SUMS)
         row.precisions = context.job.top_precisions if row.is_top else [rung]
         row.digest = version_files.write_weights(context, weights[rung], solved, context.job.network.classes)
         row.held_out = context.fleet.blobs.put(held_out.encode(solved.held_out))
         row.confidence = context.fleet.blobs.put(json.dumps(start.facts).encode())
-        row.inputs = inputs.to_record(names, start.rows, b"") | lacking_record(start, names, ())
+        row.inputs = collected_sums.inputs_record(names, start.rows, b"") | lacking_record(start, names, ())
         files = []
         if not row.is_top:
             with context.store.transaction() as session:

@@ -7,14 +7,12 @@ from bitfleet.aggregator.models import exports, forgotten, scores, versions
 from bitfleet.aggregator.planner.bits import choice
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.waits import Ending
-from bitfleet.aggregator.scheduler import decisions, ladder, trainers, training_budget
-from bitfleet.aggregator.scheduler.ladder import candidates, freshness, stages, version_state, wanted_scores
+from bitfleet.aggregator.scheduler import balance, decisions, ladder, trainers
+from bitfleet.aggregator.scheduler.ladder import candidates, fine_tuning, stages, status, validation, wanted_sums
 from bitfleet.aggregator.scheduler.ladder.stages import Stage
-from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
-from bitfleet.aggregator.scheduler.ladder.sums.wanted_sums import changed_devices
-from bitfleet.aggregator.scheduler.ladder.training import paused_training
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
-from bitfleet.aggregator.scheduler.tasks.view import FleetView
+from bitfleet.aggregator.scheduler.ladder.wanted_sums import changed_devices
+from bitfleet.aggregator.scheduler.tasks import terms_of
+from bitfleet.aggregator.scheduler.view import FleetView
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_sums
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Model
@@ -45,12 +43,12 @@ def adopt(context: JobContext, state: JobState) -> None:
     """Between rounds, store the root's lower rungs, candidates and scores, and end a training that it has given up."""
     with context.store.reading() as session:
         is_level = _is_level(session, state)
-        paused = paused_training.under_way(session)
+        paused = fine_tuning.under_way(session)
     if not is_level:
         _copy(context, state)
     if paused is not None and terms_of(paused).first_round != state.training:
-        paused_training.end(context, paused, Ending.SUPERSEDED, "the root has gone on without these updates")
-    paused_training.cancel_unwanted(context)
+        fine_tuning.end_paused(context, paused, Ending.SUPERSEDED, "the root has gone on without these updates")
+    fine_tuning.cancel_unwanted(context)
 
 
 def _is_level(session: JobSession, state: JobState) -> bool:
@@ -110,7 +108,7 @@ def report(view: FleetView, changed_at_top: int) -> LeafLadder:
     wanted = stored_devices.run_or_wanted(session)
     rows = (*released.values(), *(row for row in versions.candidates(session) if stages.of(row) is not Stage.TRAINING))
     ready = trainers.eligible(view) if view.context.job.training_share else []
-    training = paused_training.under_way(session)
+    training = fine_tuning.under_way(session)
     teams = {name: trainers.team_among(view, ready, name) for name in released}
     has_limit = bool(view.context.job.fleet_j_per_day)
     return LeafLadder(
@@ -125,23 +123,23 @@ def report(view: FleetView, changed_at_top: int) -> LeafLadder:
             name for name, each in teams.items() if trainers.is_constrained(session, view.context, each.devices)
         ],
         round_j={name: trainers.round_j(view.session, view.context, each) for name, each in teams.items() if has_limit},
-        committed_j=training_budget.committed_j(session, view.context) if has_limit else 0.0,
-        training=paused_training.progress(session, view.context, training) if training else TrainingProgress(),
+        committed_j=balance.committed_j(session, view.context) if has_limit else 0.0,
+        training=fine_tuning.own_progress(session, view.context, training) if training else TrainingProgress(),
         withdrawn=sorted(stored_rounds.withdrawn_tuning(session)),
         forgotten=list(forgotten.own_spans(session).items()),
     )
 
 
 def _backbone(view: FleetView, row: Model, changed: int | None) -> LeafBackbone:
-    able = version_state.able_to_score(view.session, row)
+    able = validation.able_to_score(view.session, row)
     return LeafBackbone(
         version=row.version,
         news=changed_devices(view, row) if changed is None else changed,
         has_sums=stored_sums.has_learned(view.session, row.backbone),
-        outdated=len(freshness.outdated_devices(view.session, row)),
-        scorers=wanted_scores.scorers_at_leaf(view, row, able),
-        able=len(version_state.expected_to_score(view.session, view.context, row)),
+        outdated=len(status.outdated_devices(view.session, row)),
+        scorers=validation.scorers_at_leaf(view, row, able),
+        able=len(validation.expected_to_score(view.session, view.context, row)),
         excused_pictures=sum(wanted_sums.excused(view.session, row).values()) if row.on_trial else 0,
         waiting_to_sum=sorted(wanted_sums.waiting_for_energy(view.session, row))[:MOST_NAMED],
-        waiting_to_score=sorted(wanted_scores.waiting_for_energy(view, row))[:MOST_NAMED],
+        waiting_to_score=sorted(validation.waiting_for_energy(view, row))[:MOST_NAMED],
     )

@@ -29,21 +29,16 @@ from bitfleet.aggregator.planner.versions.candidates import Outcome
 from bitfleet.aggregator.planner.waits import LEAF, Ending
 from bitfleet.aggregator.scheduler import ladder, trainers
 from bitfleet.aggregator.scheduler.ladder import (
+    candidates,
     carries_labels,
-    few_bits,
-    fixed_rungs,
-    next_network,
+    fine_tuning,
     requests,
-    shared_layers,
     status,
-    version_state,
-    wanted_scores,
+    validation,
+    wanted_sums,
 )
-from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
-from bitfleet.aggregator.scheduler.ladder.training import paused_training, schedule
-from bitfleet.aggregator.scheduler.tasks import has_ended, newest_round, offer_of
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
-from bitfleet.aggregator.scheduler.tasks.view import FleetView
+from bitfleet.aggregator.scheduler.tasks import has_ended, newest_round, offer_of, terms_of
+from bitfleet.aggregator.scheduler.view import FleetView
 from bitfleet.aggregator.storage import columns, entries
 from bitfleet.aggregator.storage.entries import _START_TRAINING
 from bitfleet.aggregator.storage.job_state import (
@@ -105,7 +100,7 @@ def read_work(view: FleetView, *, trains: bool = True) -> Snapshot:
         paused=_paused(view),
         gone=wanted_sums.gone(session, context),
         failures=_failures(view),
-        held_s=paused_training.held_s(context, paused_training.newest(session)),
+        held_s=fine_tuning.held_s(context, fine_tuning.newest_tuning(session)),
     )
 
 
@@ -134,8 +129,8 @@ def _rung(
 ) -> RungState:
     row = released.get(rung)
     candidate = unreleased.get(rung)
-    teacher = few_bits.untried_teacher(view.session, view.context.job, rung)
-    source = teacher or next_network.origin_for(view.session, rung)
+    teacher = candidates.untried_teacher(view.session, view.context.job, rung)
+    source = teacher or candidates.origin_for(view.session, rung)
     integers = backbone.quantized(view.session, source.backbone).get(rung)
     shares_training = rung != TOP_RUNG and rung in map(str, view.context.job.sharing_rungs)
     is_moving = rung == TOP_RUNG and view.context.move is not None
@@ -146,17 +141,17 @@ def _rung(
         is_top=rung == TOP_RUNG,
         is_wanted=is_wanted,
         may_train=rung in ladder.to_train(view.session, view.context),
-        is_training_requested=view.session.once(requests.stored).get(rung, False),
+        is_training_requested=view.session.once(requests.requested_rungs).get(rung, False),
         needs_training=_needs_training(view, rung),
         is_quantized=integers is not None and integers not in view.context.fleet.blobs.damaged,
         failure=quantizing.failure(view.context, rung),
         last_training=_last_training(view, rung, row),
         shares_training=shares_training,
-        lacks_shared_layers=shares_training and shared_layers.are_untried(view.session, released[TOP_RUNG], row),
+        lacks_shared_layers=shares_training and candidates.has_untried_layers(view.session, released[TOP_RUNG], row),
         has_start=row is not None and row.is_inherited,
         is_refit_due=teacher is not None,
-        is_superseded=is_moving or (row is not None and few_bits.is_discarded(view.session, row)),
-        teacher=few_bits.teacher_of(view.context.job, rung),
+        is_superseded=is_moving or (row is not None and candidates.is_discarded(view.session, row)),
+        teacher=candidates.teacher_of(view.context.job, rung),
     )
 
 
@@ -168,11 +163,13 @@ def _is_being_installed(view: FleetView, row: Model) -> bool:
 def _needs_training(view: FleetView, rung: str) -> bool:
     """Leaves do not learn that a training has lost, so their devices wait for one that is released."""
     is_awaited_at_leaves = rung in ladder.wanted_at_leaves(view.context.fleet, view.context.name)
-    return needs_training(parse_rung(rung)) if is_awaited_at_leaves else few_bits.awaits_training(view.session, rung)
+    return needs_training(parse_rung(rung)) if is_awaited_at_leaves else candidates.awaits_training(view.session, rung)
 
 
 def _version(view: FleetView, row: Model, baseline: Model | None = None) -> Version:
-    found = replace(version_state.read(view.session, view.context, row, baseline), just_failed=_just_failed(view, row))
+    found = replace(
+        validation.read_version(view.session, view.context, row, baseline), just_failed=_just_failed(view, row)
+    )
     if found.is_in_training:
         return found
     solved_in, is_paced = wanted_sums.last_turn(view.session, view.context, row)
@@ -184,7 +181,7 @@ def _version(view: FleetView, row: Model, baseline: Model | None = None) -> Vers
         has_changed=compares_sums and wanted_sums.has_changed(view.session, view.context, row),
         can_ask=compares_sums and wanted_sums.can_ask(view, row),
         is_paced=is_paced,
-        can_measure=wanted_scores.can_measure(view, row),
+        can_measure=validation.can_measure(view, row),
         solved_in=solved_in,
         lacks_turns=row.released and bool(wanted_sums.turners(view, row, 1)),
         energy=_energy_waits(view, row),
@@ -193,7 +190,7 @@ def _version(view: FleetView, row: Model, baseline: Model | None = None) -> Vers
 
 def _energy_waits(view: FleetView, row: Model) -> EnergyWaits:
     sums = {name: [name] for name in sorted(wanted_sums.waiting_for_energy(view.session, row))}
-    scores = sorted(wanted_scores.waiting_for_energy(view, row))
+    scores = sorted(validation.waiting_for_energy(view, row))
     for name, part in view.context.leaf_backbones(row.backbone).items():
         scores += part.waiting_to_score
         if part.waiting_to_sum:
@@ -214,16 +211,16 @@ def _other_work_in(view: FleetView, in_use: set[str]) -> int:
 
 def _last_training(view: FleetView, rung: str, released: Model | None) -> LastRun | None:
     """A run that was withdrawn or dropped half-way does not count, so that the rung is trained again."""
-    rounds = schedule.last_rounds(view.session, rung, runs.ROUNDS)
+    rounds = fine_tuning.last_rounds(view.session, rung, runs.ROUNDS)
     if not rounds:
         return _training_of_start(view.session, rung)
     last = rounds[0]
-    place = schedule.of_round(last)
+    place = fine_tuning.schedule_of(last)
     if last.ending != Ending.DIVERGED:
         made = view.session.get(Model, last.number)
         if made is None or ladder.is_withdrawn(view.session, made) or not place.is_last:
             return None
-    durations_s = ((row.closed_at or 0.0) - schedule.began_at(view.session, row) for row in rounds[: place.done + 1])
+    durations_s = ((row.closed_at or 0.0) - fine_tuning.began_at(view.session, row) for row in rounds[: place.done + 1])
     took_s = max(wanted_sums.PACE_S, (place.done + 1) * fmean(durations_s))
     age_s = abs(view.context.fleet.clock() - (last.closed_at or 0.0))
     terms = terms_of(last)
@@ -255,10 +252,10 @@ def _training_of_start(session: JobSession, rung: str) -> LastRun | None:
 
 
 def _paused(view: FleetView) -> PausedRound | None:
-    row = paused_training.under_way(view.session)
+    row = fine_tuning.under_way(view.session)
     if row is None or row.state not in FINISHED:
         return None
-    found = paused_training.in_fleet(view.session, view.context, row)
+    found = fine_tuning.fleet_progress(view.session, view.context, row)
     return PausedRound(terms_of(row).rung, row.base_version, found.updates, found.working)
 
 
@@ -288,8 +285,8 @@ def read_rungs(
 
 def _read_ladder_menu(session: JobSession, job: Job, rows: Sequence[Device]) -> LadderMenu:
     able = [row for row in rows if capabilities.knows_network(job, row) and capabilities.runnable(row, [TOP])]
-    fixed = {row.id: rung for row in able if (rung := fixed_rungs.in_force(job, row))}
-    also = frozenset(fixed.values()) | fixed_rungs.still_run(job, able)
+    fixed = {row.id: rung for row in able if (rung := requests.fixed_rung_of(job, row))}
+    also = frozenset(fixed.values()) | requests.still_run(job, able)
     known = session.once(_known_ladders)
     if also not in known:
         unlisted = sorted(also - {TOP, *job.precisions}, key=str)

@@ -25,9 +25,9 @@ from bitfleet.aggregator.planner.snapshot import Trainers
 from bitfleet.aggregator.planner.trainers import team, workload
 from bitfleet.aggregator.planner.trainers.cost import COST_KNOWN_S, Account, PassCost, RoundCosts, top_inference_j
 from bitfleet.aggregator.planner.trainers.team import Elsewhere, Team, describe_left_out
-from bitfleet.aggregator.scheduler import training_budget
+from bitfleet.aggregator.scheduler import balance
 from bitfleet.aggregator.scheduler.tasks import offer_of
-from bitfleet.aggregator.scheduler.tasks.view import FleetView, Step
+from bitfleet.aggregator.scheduler.view import FleetView, Step
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_sums, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
@@ -95,7 +95,7 @@ def _sampled_devices(view: FleetView) -> list[Device]:
 
 
 def _fleet_left_j(view: FleetView) -> float:
-    return training_budget.fleet_left_j(view.session, view.context)
+    return balance.fleet_left_j(view.session, view.context)
 
 
 def team_among(view: FleetView, ready: Sequence[Device], rung: str) -> Team[Device]:
@@ -158,7 +158,7 @@ def _accounts(session: JobSession, context: JobContext, rows: Collection[Device]
     by_name = {row.id: row for row in rows}
 
     def read(names: list[str]) -> dict[str, Account]:
-        found = training_budget.with_leftovers(session, [by_name[name] for name in names], context.fleet.clock())
+        found = balance.with_leftovers(session, [by_name[name] for name in names], context.fleet.clock())
         return _with_costs(session, context, {by_name[name]: each for name, each in found.items()})
 
     return draft.by_device(Account, by_name, read)
@@ -225,7 +225,7 @@ def mean_steps(session: JobSession, context: JobContext, sharing: Step, place: S
     """Return the length of a round, for the step of the devices that share its work."""
 
     def fleet_affords(passes: int) -> bool:
-        left_j = training_budget.fleet_left_j(session, context)
+        left_j = balance.fleet_left_j(session, context)
         return left_j == inf or total_j(session, context, sharing.devices, sharing.rung, passes) <= left_j
 
     costs = read_costs(session, context, sharing.devices, sharing.rung)

@@ -19,10 +19,10 @@ from bitfleet.aggregator.planner.records import DeviceChoice, DeviceInfo, Device
 from bitfleet.aggregator.rounds import kinds
 from bitfleet.aggregator.rounds.paths import masked
 from bitfleet.aggregator.rounds.paths.masked import Masking
-from bitfleet.aggregator.scheduler import decisions, energy_ledger
-from bitfleet.aggregator.scheduler.ladder import forgetting, wanted_scores
-from bitfleet.aggregator.scheduler.ladder.sums.collected_sums import has_no_labels
-from bitfleet.aggregator.scheduler.tasks import has_open_task, offer_of, planning
+from bitfleet.aggregator.scheduler import decisions, energy_ledger, tasks
+from bitfleet.aggregator.scheduler.ladder import forgetting, validation
+from bitfleet.aggregator.scheduler.ladder.collected_sums import has_no_labels
+from bitfleet.aggregator.scheduler.tasks import has_open_task, offer_of
 from bitfleet.aggregator.server import ingest
 from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.job_state import stored_tasks
@@ -237,7 +237,7 @@ def _on_birth(session: JobSession, context: JobContext, device: Device, birth: B
     if has_changed and has_no_labels(session, device) and forgetting.delete_sums(session, context, device):
         log.info("device %s has no usable label left, so its sums are deleted", device.id)
     _forget_other_energy(session, device, before)
-    wanted_scores.take_from_birth(session, context, device)
+    validation.take_from_birth(session, context, device)
     if not device.choice.code or device.info.inputs_to_choice != before.inputs_to_choice:
         decisions.assign(session, context.job, device)
     exports.offer_model(session, context, device)
@@ -283,7 +283,7 @@ def _has_lost_offer(telemetry: Telemetry, offered: Sequence[OpenTask]) -> bool:
 def _repeat_offers(session: JobSession, context: JobContext, device: Device, *, with_tuning: bool = True) -> None:
     if device.quarantined:
         return
-    planning.offer_again(session, context, device)
+    tasks.repeat_open_offer(session, context, device)
     for kind in kinds.of_job(context.job) if has_open_task(session, device.id) else ():
         if with_tuning or kind.name != RoundCode.TUNE:  # a repeated offer would extend its deadline
             kind.offer_again(session, context, device)

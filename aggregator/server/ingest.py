@@ -16,8 +16,8 @@ from typing import Final
 from bitfleet.aggregator.context import FleetContext, JobContext
 from bitfleet.aggregator.rounds import ACCEPTING, kinds
 from bitfleet.aggregator.rounds.kinds.base import RoundKind
-from bitfleet.aggregator.scheduler import energy_ledger
-from bitfleet.aggregator.scheduler.tasks import offer_of, quarantine
+from bitfleet.aggregator.scheduler import energy_ledger, quarantine
+from bitfleet.aggregator.scheduler.tasks import offer_of
 from bitfleet.aggregator.storage import history, outbox
 from bitfleet.aggregator.storage.job_state.stored_tasks import OPEN_TASKS
 from bitfleet.aggregator.storage.store import JobSession

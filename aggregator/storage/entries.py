@@ -96,7 +96,7 @@ class NextNetwork:
 
 @dataclass(frozen=True, slots=True)
 class _Withdrawal:
-    """A model that was withdrawn because its pictures were deleted (`aggregator.scheduler.ladder.kept_backbones`).
+    """A model that was withdrawn because its pictures were deleted (`aggregator.scheduler.ladder.forgetting`).
 
     Attributes:
         version: the version without classes that has replaced it.

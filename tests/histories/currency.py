@@ -12,8 +12,8 @@ from histories.world import World
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import exports, versions
-from bitfleet.aggregator.scheduler.ladder import freshness
-from bitfleet.aggregator.scheduler.ladder.flips.decisions import plan_of
+from bitfleet.aggregator.scheduler.ladder import status
+from bitfleet.aggregator.scheduler.ladder.flipping import plan_of
 from bitfleet.aggregator.storage.blobs import BlobError, BlobReader
 from bitfleet.aggregator.storage.tables import Export
 
@@ -24,7 +24,7 @@ def check_current(world: World) -> None:
     for context in world.root.fleet.jobs.values():
         with context.store.reading() as session:
             rows = [row for row in versions.released(session).values() if row.held_out]
-            current = [row for row in rows if freshness.assess_version(session, row, context).is_current]
+            current = [row for row in rows if status.assess_version(session, row, context).is_current]
         for row in current:
             check_version(world, context, row.version, row.rung)
 

@@ -24,8 +24,7 @@ from support.servers.programs import needs
 from bitfleet.aggregator.models import versions
 from bitfleet.aggregator.planner.versions.coverage import covers
 from bitfleet.aggregator.planner.versions.freshness import Change, Freshness
-from bitfleet.aggregator.scheduler.ladder import freshness, kept_backbones
-from bitfleet.aggregator.scheduler.ladder.sums import inputs
+from bitfleet.aggregator.scheduler.ladder import collected_sums, forgetting, status
 from bitfleet.edge.agent.policy.work import Course
 
 REGRESSIONS = {
@@ -202,7 +201,7 @@ def test_a_root_waits_for_a_leaf_that_has_lost_its_last_device(shop: Workshop) -
 def test_keeping_backbones_for_another_time_breaks_a_guarantee(
     shop: Workshop, monkeypatch, kept_s: float, pause: str, code: Code
 ) -> None:
-    monkeypatch.setattr(kept_backbones, "KEPT_S", kept_s)
+    monkeypatch.setattr(forgetting, "KEPT_S", kept_s)
     text = f"start trained; vanish all all; {pause}; come-back all; settle together"
     assert history.replay(shop, text).code == code
 
@@ -212,8 +211,8 @@ def test_judging_versions_by_their_class_sizes_breaks_a_guarantee(shop: Workshop
     def by_class_sizes(session, row, _context=None) -> Freshness:
         top = versions.current(session).coverage
         is_level = covers(row.coverage, top) and covers(top, row.coverage)
-        return Freshness(frozenset(() if is_level else [Change.PICTURES]), inputs.stored_present(session, row))
+        return Freshness(frozenset(() if is_level else [Change.PICTURES]), collected_sums.stored_present(session, row))
 
     assert history.replay(shop, SWAP_BETWEEN_EXPORTS).detail == ""
-    monkeypatch.setattr(freshness, "assess_version", by_class_sizes)
+    monkeypatch.setattr(status, "assess_version", by_class_sizes)
     assert history.replay(shop, SWAP_BETWEEN_EXPORTS).code == Code.STALE

@@ -18,7 +18,7 @@ from support.servers.programs import HEADERS, needs
 
 from bitfleet.aggregator.merge import PartialSum
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.scheduler.tasks import classifier_only
+from bitfleet.aggregator.scheduler import tasks
 from bitfleet.edge.inference.classifier.trainer import Extractor
 from bitfleet.protocol.codec.payload import Content, read
 from bitfleet.protocol.model.precision import Precision
@@ -91,7 +91,7 @@ def test_devices_of_all_kinds_learn_together(tmp_path: Path) -> None:
             contents.add(update.header.content)
             total.add(update, row["samples"])
         assert contents == {Content.DELTA, Content.HEAD}
-        assert after.to_bytes() == classifier_only.covered(total.finish(before)).to_bytes()
+        assert after.to_bytes() == tasks.with_covering_steps(total.finish(before)).to_bytes()
         assert not np.array_equal(after.shared["classifier.weight"], before.shared["classifier.weight"])
 
 

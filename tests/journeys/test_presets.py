@@ -11,8 +11,7 @@ from support.fleets.real_fleet import agent, running, token_of
 from support.servers.mqtt_client import eventually
 
 from bitfleet.aggregator.config import load
-from bitfleet.aggregator.scheduler.tasks import offer_of
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.scheduler.tasks import offer_of, terms_of
 from bitfleet.aggregator.storage.tables import Round, Task, Update
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.recipe import Recipe

@@ -150,7 +150,7 @@ def test_a_fleet_continues_with_the_settings_that_it_had(stored: Path) -> None:
 def test_a_pretrained_fleet_and_its_camera_go_on_learning(
     tmp_path: Path, features: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("bitfleet.aggregator.scheduler.ladder.sums.wanted_sums.PACE_S", 1.0)
+    monkeypatch.setattr("bitfleet.aggregator.scheduler.ladder.wanted_sums.PACE_S", 1.0)
     expected = unpack("bbac9d40/pretrained.tar.xz", tmp_path)
     assert answers(tmp_path / "probe", "--state", tmp_path / "door") == expected["answers"]
     job = {"features": "layout"} if features == "layout" else {}
@@ -332,7 +332,7 @@ def test_a_fleet_keeps_its_flips_requests_gains_and_trainings(tmp_path: Path, ar
                 flips = flips.replace(old, new)
             assert http.get("/api/v1/ladder", params={"job": job}).json()["turns"] == flips
             with service.api.fleet.jobs[job].store.reading() as session:
-                assert requests.stored(session) == expected["requested rungs"][job]
+                assert requests.requested_rungs(session) == expected["requested rungs"][job]
             trainings = http.get("/api/v1/trainings", params={"job": job}).json()
             assert_contains([row for row in trainings if row["state"] == "in-use"], expected["trainings"][job])
         for name, gain in expected["gains"].items():

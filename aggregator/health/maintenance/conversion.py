@@ -12,7 +12,7 @@ from bitfleet.aggregator.jobs.pretrained import credit
 from bitfleet.aggregator.models import backbone, versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.scheduler.inherited import ASSUMED_PICTURES, encode_rows
-from bitfleet.aggregator.scheduler.ladder.sums import collected_sums
+from bitfleet.aggregator.scheduler.ladder import collected_sums
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.entries import _START_CLASSIFIERS, _START_TRAINING, NextNetwork, _StoredStart

@@ -12,8 +12,8 @@ from bitfleet.aggregator import rounds
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.health.maintenance import retention
 from bitfleet.aggregator.models import versions
-from bitfleet.aggregator.scheduler.ladder import candidates, kept_backbones
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.scheduler.ladder import candidates, forgetting
+from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.storage.blobs import Blobs
 from bitfleet.aggregator.storage.entries import _Withdrawal
 from bitfleet.aggregator.storage.job_state import stored_digests, stored_models, stored_rounds, stored_tasks
@@ -26,7 +26,7 @@ log = logging.getLogger("bitfleet.aggregator")
 def erase_expired(context: JobContext) -> None:
     """Erase the fine-tuning from before each withdrawal whose day is over."""
     with context.store.reading() as session:
-        withdrawals = kept_backbones.withdrawals(session)
+        withdrawals = forgetting.withdrawals(session)
     for withdrawal in withdrawals:
         last = rounds.newest(context)
         is_complete = last is not None and withdrawal.version <= last.number  # a crash may have interrupted it
@@ -49,7 +49,7 @@ def _erase(context: JobContext, withdrawal: _Withdrawal) -> None:
         return
     with context.store.transaction() as session:
         session.execute(delete(BaseStep).where(BaseStep.round.in_(numbers)))
-        kept_backbones.end(session, withdrawal)
+        forgetting.end_withdrawal(session, withdrawal)
 
 
 def _remove(blobs: Blobs, files: Collection[str]) -> bool:
@@ -66,7 +66,7 @@ def _remove(blobs: Blobs, files: Collection[str]) -> bool:
 
 def _unused_tuning(session: JobSession, withdrawal: _Withdrawal) -> set[int]:
     """List the rounds of fine-tuning before a withdrawal, except those of layers that an operator has restored."""
-    kept_longer = (row for row in kept_backbones.kept(session) if row.version not in withdrawal.kept)
+    kept_longer = (row for row in forgetting.kept_backbones(session) if row.version not in withdrawal.kept)
     in_use = [*versions.released(session).values(), *versions.candidates(session), *kept_longer]
     earlier = {number for number in stored_rounds.tuning_numbers(session, None) if number < withdrawal.version}
     return earlier.difference(*(row.trained_in for row in in_use))

@@ -30,7 +30,7 @@ from bitfleet.aggregator.health.maintenance import retention
 from bitfleet.aggregator.health.maintenance.retention import FileKind
 from bitfleet.aggregator.models import backbone, exports, initial_model, quantizing, versions
 from bitfleet.aggregator.planner.waits import Ending
-from bitfleet.aggregator.scheduler.ladder import few_bits, forgetting, stages
+from bitfleet.aggregator.scheduler.ladder import candidates, forgetting, stages
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.job_state import stored_sums
 from bitfleet.aggregator.storage.tables import MASKED, DeviceSums, Export, Model
@@ -192,7 +192,7 @@ def _quantize_again(context: JobContext, origin: Model, rung: str, digest: str) 
     if origin.digest in context.fleet.blobs.damaged:
         return False
     with context.store.transaction() as session:
-        if few_bits.discard_old_rounding(session, rung):
+        if candidates.discard_old_rounding(session, rung):
             return True
     quantizing.request(context, origin.backbone, origin.digest, rung, expected=digest)
     return not quantizing.has_failed(context, rung)

@@ -28,10 +28,8 @@ from bitfleet.aggregator.health.maintenance import pruning
 from bitfleet.aggregator.models import backbone, base_models, forgotten, ratings, release, versions
 from bitfleet.aggregator.rounds.paths import leaves
 from bitfleet.aggregator.rounds.paths.direct import may_wait
-from bitfleet.aggregator.scheduler.ladder import kept_backbones
-from bitfleet.aggregator.scheduler.ladder.training import paused_training
-from bitfleet.aggregator.scheduler.tasks import mark_missed, newest_round
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.scheduler.ladder import fine_tuning, forgetting
+from bitfleet.aggregator.scheduler.tasks import mark_missed, newest_round, terms_of
 from bitfleet.aggregator.storage.blobs import BlobReader, Blobs
 from bitfleet.aggregator.storage.disk_space import MB
 from bitfleet.aggregator.storage.identity import REPAIR_ANYWAY
@@ -191,8 +189,8 @@ def in_use(session: JobSession, context: JobContext | None, *, keeps_all_version
     models = [*released, *stored_models.newest_versions(session, 2), *stored_models.newest_with_files(session, 2)]
     models = [model for model in models if not forgotten.is_withheld(session, model)]
     if any(model.backbone for model in released):
-        models = [model for model in models if not kept_backbones.is_erased(session, model)]
-        found |= {row.digest: FileKind.MODEL for row in kept_backbones.kept(session)}
+        models = [model for model in models if not forgetting.is_erased(session, model)]
+        found |= {row.digest: FileKind.MODEL for row in forgetting.kept_backbones(session)}
         found |= {row.digest: FileKind.MODEL for row in backbone.all_origins(session)}  # rungs are made from them
         models += [*versions.released(session).values(), *versions.candidates(session)]
         tried = (backbone.features_file(session, model.backbone) for model in models if model.on_trial)
@@ -213,7 +211,7 @@ def in_use(session: JobSession, context: JobContext | None, *, keeps_all_version
     if context is not None:
         fetched = context.fleet.peers.files_of_root(context.name)  # they may not be adopted yet
         found = dict.fromkeys(fetched, FileKind.MODEL) | found
-    if (training := paused_training.under_way(session)) is not None:
+    if (training := fine_tuning.under_way(session)) is not None:
         found[terms_of(training).start] = FileKind.MODEL
         of_training = stored_digests.of_updates(session, stored_rounds.with_pauses(session, training))
         found |= dict.fromkeys(of_training, FileKind.UPDATE)

@@ -15,7 +15,7 @@ from bitfleet.aggregator.rounds.kinds.solve import SOLVE
 from bitfleet.aggregator.rounds.kinds.train import TRAIN
 from bitfleet.aggregator.rounds.kinds.tune import TUNE
 from bitfleet.aggregator.rounds.kinds.vote import VOTE
-from bitfleet.aggregator.scheduler.tasks.view import Step
+from bitfleet.aggregator.scheduler.view import Step
 from bitfleet.aggregator.storage.tables import Round, RoundCode
 from bitfleet.aggregator.transport.leaves.messages import RoundTerms
 from bitfleet.protocol.model.method import Method

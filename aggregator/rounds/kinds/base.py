@@ -11,8 +11,8 @@ from bitfleet.aggregator import devices
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.merge import MergeError
-from bitfleet.aggregator.scheduler.tasks.planning import Work
-from bitfleet.aggregator.scheduler.tasks.view import Due, FleetView, Part, Rejection, Step
+from bitfleet.aggregator.scheduler.tasks import Work
+from bitfleet.aggregator.scheduler.view import Due, FleetView, Part, Rejection, Step
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, RoundState, Update
 from bitfleet.aggregator.transport.leaves.messages import ModelFile, RoundTerms

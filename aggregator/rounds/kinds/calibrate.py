@@ -6,7 +6,7 @@ from typing import Final
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.rounds.kinds.train import Train
-from bitfleet.aggregator.scheduler.tasks.view import Step
+from bitfleet.aggregator.scheduler.view import Step
 from bitfleet.aggregator.storage.tables import CALIBRATION, Round, RoundCode
 from bitfleet.aggregator.transport.leaves.messages import RoundTerms
 

@@ -19,11 +19,9 @@ from bitfleet.aggregator.models.classes.naming import _hides_classes
 from bitfleet.aggregator.models.features import feature_shape
 from bitfleet.aggregator.rounds.kinds.base import Checked, Tally
 from bitfleet.aggregator.rounds.kinds.solve import FeatureTotal, Solve
-from bitfleet.aggregator.scheduler.ladder import next_network
-from bitfleet.aggregator.scheduler.ladder.sums import collected_sums, wanted_sums
-from bitfleet.aggregator.scheduler.tasks import offer_of, tasks_of
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
-from bitfleet.aggregator.scheduler.tasks.view import Due, FleetView, Part, Rejection, Step
+from bitfleet.aggregator.scheduler.ladder import candidates, collected_sums, wanted_sums
+from bitfleet.aggregator.scheduler.tasks import offer_of, tasks_of, terms_of
+from bitfleet.aggregator.scheduler.view import Due, FleetView, Part, Rejection, Step
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.job_state import stored_rounds, stored_sums, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
@@ -117,7 +115,7 @@ class MaskedSolve(Solve):
         known = classes.known(session)
         assert known is not None, "devices are asked for sums over classes that are known"
         move = entries.NEXT_NETWORK.get(session)
-        network = networks.parse(move.architecture) if move and next_network.candidate(session) else job.network
+        network = networks.parse(move.architecture) if move and candidates.of_next_network(session) else job.network
         return masked_sums.lanes_of(feature_shape(network).inputs, len(known.names))
 
     def why_unable(self, job: Job, device: Device) -> str:

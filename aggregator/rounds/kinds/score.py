@@ -24,13 +24,10 @@ from bitfleet.aggregator.rounds.kinds.base import Checked, Collect, RoundKind, S
 from bitfleet.aggregator.rounds.kinds.solve import SOLVE
 from bitfleet.aggregator.rounds.moves import move
 from bitfleet.aggregator.scheduler import decisions, ladder
-from bitfleet.aggregator.scheduler.ladder import candidates, stages, version_state, wanted_scores
-from bitfleet.aggregator.scheduler.ladder.flips.decisions import plan_of
-from bitfleet.aggregator.scheduler.ladder.sums import budgeted, wanted_sums
-from bitfleet.aggregator.scheduler.ladder.training import schedule
-from bitfleet.aggregator.scheduler.tasks import mark_missed, tasks_of, was_put_off
-from bitfleet.aggregator.scheduler.tasks.planning import Work, terms_of
-from bitfleet.aggregator.scheduler.tasks.view import FleetView, Part, Rejection, Step
+from bitfleet.aggregator.scheduler.ladder import budgeted, candidates, fine_tuning, stages, validation, wanted_sums
+from bitfleet.aggregator.scheduler.ladder.flipping import plan_of
+from bitfleet.aggregator.scheduler.tasks import Work, mark_missed, tasks_of, terms_of, was_put_off
+from bitfleet.aggregator.scheduler.view import FleetView, Part, Rejection, Step
 from bitfleet.aggregator.storage import columns, training_log
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
@@ -92,12 +89,12 @@ class Score(RoundKind):
         return frozenset({"deadline_factor"})
 
     def devices_for(self, view: FleetView, base: Model) -> Sequence[Device]:
-        return wanted_scores.scorers(view, base)
+        return validation.scorers(view, base)
 
     def terms(self, context: JobContext, number: int, step: Step) -> RoundTerms:  # noqa: ARG002
         """Divide the sample of devices among the leaves."""
         with context.store.reading() as session:
-            room = wanted_scores.room_for(session, context, step.model)
+            room = validation.room_for(session, context, step.model)
         able = max(1, room, sum(step.leaves.values()))
         shares = {name: ceil(count * room / able) for name, count in step.leaves.items()}
         return RoundTerms(leaves=shares, scored=step.model.backbone, ladder=True, rung=step.rung)
@@ -174,12 +171,12 @@ class Score(RoundKind):
         is_approved = False
         if base.on_trial:
             with context.store.reading() as session:
-                rung, candidate = version_state.with_candidate(session, context, base)
+                rung, candidate = validation.with_candidate(session, context, base)
                 is_current = not wanted_sums.has_changed(session, context, base)
             found = judgement(rung, candidate)
             if found is not Judgement.UNDECIDED and (outcome := outcome_of(candidate.comparison)):
                 with context.store.transaction() as session:
-                    if last := schedule.own_last_round(session, base):
+                    if last := fine_tuning.own_last_round(session, base):
                         last.terms = last.terms | {"outcome": outcome.value}
                     _log_result(session, base, outcome)
                     if found is Judgement.NO_BETTER and needs_training(parse_rung(base.rung)):
@@ -209,7 +206,7 @@ def _log_result(session: JobSession, candidate: Model, outcome: Outcome) -> None
     if not candidate.trained_in:
         return
     baseline = versions.released(session)[candidate.rung]
-    of_baseline, of_candidate = version_state.paired_scores(session, candidate, baseline)
+    of_baseline, of_candidate = validation.paired_scores(session, candidate, baseline)
     before, pictures_before = scores.on_validation(of_baseline)
     after, pictures = scores.on_validation(of_candidate)
     with training_log.changing(session, candidate.job, candidate.trained_in[-1]) as entry:
@@ -231,7 +228,7 @@ def _drop_unrenewed(session: JobSession, context: JobContext, model: Model) -> N
     old = {device for device, measured in last.items() if measured.version != model.version}
     if old.isdisjoint(budgeted.members(session)):
         return
-    dropped = old & budgeted.spared_scores(session, context, model, version_state.able_to_score(session, model))
+    dropped = old & budgeted.spared_scores(session, context, model, validation.able_to_score(session, model))
     if scores.total(scores.only(last, last.keys() - dropped)).pictures:
         scores.remove_devices(session, model, dropped)
 

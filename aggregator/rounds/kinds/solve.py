@@ -28,24 +28,22 @@ from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import committing, gate
 from bitfleet.aggregator.rounds.kinds.base import Checked, Collect, RoundKind, Sum, Tally
 from bitfleet.aggregator.rounds.moves import changed, move
-from bitfleet.aggregator.scheduler import inherited, ladder
-from bitfleet.aggregator.scheduler.ladder import candidates, next_network, version_state
-from bitfleet.aggregator.scheduler.ladder.sums import (
+from bitfleet.aggregator.scheduler import inherited, ladder, tasks
+from bitfleet.aggregator.scheduler.ladder import (
     budgeted,
+    candidates,
     collected_sums,
-    inputs,
-    patches,
+    flipping,
+    label_check,
     teaching,
-    total_sums,
-    wanted_flips,
+    validation,
     wanted_sums,
 )
-from bitfleet.aggregator.scheduler.ladder.sums.inputs import NO_SUMS
-from bitfleet.aggregator.scheduler.ladder.sums.total_sums import Combine, Trusted
-from bitfleet.aggregator.scheduler.ladder.sums.wanted_sums import WAIT_S
-from bitfleet.aggregator.scheduler.tasks import planning, was_put_off
-from bitfleet.aggregator.scheduler.tasks.planning import Work, terms_of
-from bitfleet.aggregator.scheduler.tasks.view import Due, FleetView, Part, Rejection, Step
+from bitfleet.aggregator.scheduler.ladder.collected_sums import NO_SUMS
+from bitfleet.aggregator.scheduler.ladder.label_check import Combine, Trusted
+from bitfleet.aggregator.scheduler.ladder.wanted_sums import WAIT_S
+from bitfleet.aggregator.scheduler.tasks import Work, terms_of, was_put_off
+from bitfleet.aggregator.scheduler.view import Due, FleetView, Part, Rejection, Step
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.job_state import stored_sums, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
@@ -83,7 +81,7 @@ class FeatureTotal(Sum):
         self._fingerprint = ""
         self.shape = feature_shape(context.network_of(terms_of(current).backbone))
         with context.store.reading() as session:
-            self.names = inputs.class_names(session)
+            self.names = collected_sums.class_names(session)
 
     def add(self, update: Part) -> None:
         self._all.append(update)
@@ -96,7 +94,7 @@ class FeatureTotal(Sum):
         if not self._all:
             return Trusted(FeatureSums.none(1), (), {})
         key = terms_of(self.current).backbone
-        found = total_sums.trusted(self.context, key, self._all, self.combined, self._hold_out())
+        found = label_check.trusted_total(self.context, key, self._all, self.combined, self._hold_out())
         self.parts = list(found.parts)
         return found
 
@@ -139,7 +137,7 @@ class FeatureTotal(Sum):
         return before if found is None else before + (found - before) / MOST_SITES
 
     def _without_each(self, some: Sequence[Part]) -> float | None:
-        sites = (self.combined(total_sums.read(self.context, part.digest)) for part in some)
+        sites = (self.combined(label_check.read_stored(self.context, part.digest)) for part in some)
         return at_new_site(self.sums, sites, self.shape.roots)
 
     def to_bytes(self) -> bytes:
@@ -149,7 +147,7 @@ class FeatureTotal(Sum):
 
     def record(self, session: JobSession, current: Round) -> None:
         current.terms = current.terms | {"sums": self._fingerprint or NO_SUMS}
-        total_sums.note_verdicts(session, self.context, terms_of(current).backbone, self._trusted)
+        label_check.note_verdicts(session, self.context, terms_of(current).backbone, self._trusted)
 
 
 class _Solution(NamedTuple):
@@ -179,7 +177,7 @@ class Solve(RoundKind):
 
     def due(self, view: FleetView) -> Iterator[Due]:
         """For masked sums and on a leaf, and so only for the top rung."""
-        model = next_network.candidate(view.session) or versions.current(view.session)
+        model = candidates.of_next_network(view.session) or versions.current(view.session)
         _, is_paced = wanted_sums.last_turn(view.session, view.context, model)
         if is_paced or not wanted_sums.has_files(view.session, view.context, model):
             return
@@ -212,8 +210,8 @@ class Solve(RoundKind):
             return found
         with context.store.reading() as session:
             found = budgeted.with_flags(found, budgeted.urgency_of_sums(session, base, [row.id for row in rows]))
-            found = patches.with_stored_sums(session, base.backbone, found)
-            return wanted_flips.with_turns(session, context, base, found, is_turning=terms_of(current).is_turning)
+            found = collected_sums.with_stored_sums(session, base.backbone, found)
+            return flipping.with_flips(session, context, base, found, is_turning=terms_of(current).is_turning)
 
     def deadline(self, job: Job) -> tuple[float, float]:
         return job.deadline_factor, WAIT_S
@@ -226,7 +224,7 @@ class Solve(RoundKind):
         return candidates.why_outdated(context, current)
 
     def check(self, context: JobContext, offer: Offer, manifest: Manifest, data: bytes) -> Checked:
-        data = patches.whole_upload(context, offer, data)
+        data = collected_sums.whole_upload(context, offer, data)
         header, _ = feature_sums.read_header(data)
         if (pictures := sum(row.pictures for row in header.rows)) != manifest.samples:
             raise Malformed(f"sums over {pictures} pictures: the manifest says {manifest.samples}")
@@ -255,7 +253,9 @@ class Solve(RoundKind):
     def offer_again(self, session: JobSession, context: JobContext, device: Device) -> None:
         for task in wanted_sums.open_tasks(session, context, session.once(ladder.backbones), device.id):
             if task.closed_at is not None:
-                planning.offer(session, context, session.get_one(Task, task.id), context.job.deadline_s, awaited=False)
+                tasks.post_offer(
+                    session, context, session.get_one(Task, task.id), context.job.deadline_s, awaited=False
+                )
 
     def still_counts(self, session: JobSession, job: Job, over: Round) -> bool:
         return terms_of(over).backbone in session.once(ladder.backbones) and not job.helpers
@@ -306,7 +306,7 @@ class Solve(RoundKind):
         with move(context, RoundState.VALIDATING) as (session, moved):
             total.record(session, moved)
             found.sums = terms_of(moved).sums
-            found.inputs = inputs.to_record(total.names, solved.labels_K.tolist(), total.flips)
+            found.inputs = collected_sums.inputs_record(total.names, solved.labels_K.tolist(), total.flips)
             if start:
                 found.inputs |= inherited.lacking_record(start, total.names, sums.labels)
             found.coverage = collected_sums.coverage_of(session, sums)
@@ -347,7 +347,7 @@ class Solve(RoundKind):
         """Release a new classifier for a backbone in use. A candidate stays one until the policy lets it go."""
         made = _solved_version(current, base)
         with context.store.reading() as session:
-            stays_candidate = base.on_trial and not can_release(*version_state.with_candidate(session, context, base))
+            stays_candidate = base.on_trial and not can_release(*validation.with_candidate(session, context, base))
             top = versions.current(session)
         if stays_candidate:
             committing.keep(context, made)
@@ -398,7 +398,7 @@ def _has_enough(view: FleetView, current: Round, base: Model) -> bool:
     if view.context.fleet.root is not None:
         return terms_of(current).ladder or wanted_sums.has_changed(view.session, view.context, base)
     if base.on_trial:
-        rung, candidate = version_state.with_candidate(view.session, view.context, base)
+        rung, candidate = validation.with_candidate(view.session, view.context, base)
         if candidate.gap.exceeds_tolerance:
             return False
         if can_release(rung, candidate):
@@ -417,7 +417,7 @@ def _file_facts(context: JobContext, base: Model, solution: _Solution) -> bytes:
     total = solution.total
     start = solution.start
     with context.store.reading() as session:
-        facts = {**solution.facts, **wanted_flips.facts(session, context, base, total.flips)}
+        facts = {**solution.facts, **flipping.file_facts(session, context, base, total.flips)}
         pictures = collected_sums.coverage_of(session, total.sums)
         origin = credit.of_backbone(session, base.backbone)
         is_fine_tuned = backbone.is_trained(session, base) or START_FINE_TUNED in origin

@@ -32,10 +32,18 @@ from bitfleet.aggregator.rounds.kinds.base import Collect, Sum, Tally
 from bitfleet.aggregator.rounds.kinds.weights import WeightKind, WeightSum, base_of
 from bitfleet.aggregator.rounds.moves import ACCEPTING, releasing
 from bitfleet.aggregator.rounds.steps import announced
-from bitfleet.aggregator.scheduler import decisions
-from bitfleet.aggregator.scheduler.tasks import at_work, classifier_only, mark_missed, mean_loss, trains_everything
-from bitfleet.aggregator.scheduler.tasks.planning import Coding, Work, seed_of, terms_of
-from bitfleet.aggregator.scheduler.tasks.view import Due, FleetView, Rejection, Step
+from bitfleet.aggregator.scheduler import decisions, tasks
+from bitfleet.aggregator.scheduler.tasks import (
+    Coding,
+    Work,
+    at_work,
+    mark_missed,
+    mean_loss,
+    seed_of,
+    terms_of,
+    trains_everything,
+)
+from bitfleet.aggregator.scheduler.view import Due, FleetView, Rejection, Step
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, LeafSum, Model, Round, RoundCode, RoundState, Task, Update
 from bitfleet.aggregator.transport.leaves.messages import ModelFile, RoundTerms
@@ -108,10 +116,10 @@ class Train(WeightKind):
             own = fields(row, names, codec_steps=steps)
             work[row] = Work(names, bases[names], coding.recipe(row), sharing[names] > 1, own)
         if light := [row for row in rows if row not in profiles]:
-            head = classifier_only.base(context, master)
-            recipe = job.recipe if job.private else classifier_only.RECIPE
+            head = tasks.classifier_base(context, master)
+            recipe = job.recipe if job.private else tasks.CLASSIFIER_RECIPE
             with context.store.reading() as session:
-                files = classifier_only.features(session)
+                files = tasks.feature_files(session)
             for row in light:
                 own = fields(row, row.precision, features=files[row.precision])
                 work[row] = Work(row.precision, head, recipe, fields=own)

@@ -33,11 +33,10 @@ from bitfleet.aggregator.rounds.kinds.base import Collect, Tally
 from bitfleet.aggregator.rounds.kinds.weights import WeightKind, WeightSum
 from bitfleet.aggregator.rounds.steps import announced
 from bitfleet.aggregator.scheduler import trainers
-from bitfleet.aggregator.scheduler.ladder import candidates, few_bits
-from bitfleet.aggregator.scheduler.ladder.flips.decisions import plan_of
-from bitfleet.aggregator.scheduler.ladder.training import paused_training, schedule, training_base, training_start
-from bitfleet.aggregator.scheduler.tasks.planning import Coding, Work, terms_of
-from bitfleet.aggregator.scheduler.tasks.view import FleetView, Rejection, Step
+from bitfleet.aggregator.scheduler.ladder import candidates, fine_tuning
+from bitfleet.aggregator.scheduler.ladder.flipping import plan_of
+from bitfleet.aggregator.scheduler.tasks import Coding, Work, terms_of
+from bitfleet.aggregator.scheduler.view import FleetView, Rejection, Step
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
@@ -74,7 +73,7 @@ class Tune(WeightKind):
         job = context.job
         row = step.model
         rung = step.rung
-        sharing = training_start.sharing(context, row) if row.released and row.is_top else {}
+        sharing = fine_tuning.sharing_versions(context, row) if row.released and row.is_top else {}
         with context.store.reading() as session:
             carrying = _without_poor(session, context, step)
             pictures = versions.current(session).fleet_pictures
@@ -86,7 +85,7 @@ class Tune(WeightKind):
                 names = list(sharing) if len(sharing) > 1 else []
                 method_before = ""
             else:
-                place = schedule.following(session, row)
+                place = fine_tuning.next_schedule(session, row)
                 before = terms_of(session.get_one(Round, row.version))
                 names = before.rungs
                 method_before = before.method
@@ -97,7 +96,7 @@ class Tune(WeightKind):
             most_steps = trainers.mean_steps(session, context, carrying, place)
         method = team.method_of(job, is_shared=bool(names), centres=centres)
         if row.released:
-            start = training_start.of(context, row, sharing, centres=centres)
+            start = fine_tuning.start_model(context, row, sharing, centres=centres)
         else:
             start = context.models.read(row.digest)
         weight_bits = parse_rung(rung).weight_bits
@@ -116,11 +115,11 @@ class Tune(WeightKind):
             trained_classes=class_count,
             first_round=number,
         )
-        return schedule.with_schedule(terms, place)
+        return fine_tuning.with_schedule(terms, place)
 
     def prepare(self, context: JobContext, current: Round, step: Step) -> None:
         weights.require_merge_rule(context.job)
-        place = schedule.of_round(current)
+        place = fine_tuning.schedule_of(current)
         try:
             current.coding = _coding(context, current, step, place)
         except BudgetError:
@@ -147,7 +146,7 @@ class Tune(WeightKind):
             steps = trainers.steps_by_device(session, context, costs, rows, terms.most_steps)
         optional = costs.not_waited_for(rows, runs.usual_passes(job, len(rows)))
         coding = Coding.of(job, number, current.coding)
-        model = training_base.make(context, current, base, precision, coding.downlink)
+        model = fine_tuning.base_model(context, current, base, precision, coding.downlink)
         is_patched = model.begins_chain and job.rates == FIXED  # other rates have budgeted for one broadcast
         fields = {
             "architecture": terms.architecture,
@@ -176,10 +175,10 @@ class Tune(WeightKind):
         return "" if terms_of(current).start else candidates.OF_EARLIER_RELEASE
 
     def offer_again(self, session: JobSession, context: JobContext, device: Device) -> None:
-        paused_training.offer_again(session, context, device)
+        fine_tuning.offer_again(session, context, device)
 
     def still_counts(self, session: JobSession, job: Job, over: Round) -> bool:  # noqa: ARG002
-        return over.number in session.once(paused_training.accepting)
+        return over.number in session.once(fine_tuning.accepting_rounds)
 
     def late(self, job: Job, current: Round) -> columns.Condition:  # noqa: ARG002
         return Update.round.in_(stored_rounds.select_with_pauses(current))
@@ -193,10 +192,10 @@ class Tune(WeightKind):
             return _pause(view.context.job, current, "while other work is done")
         if tally.ready:
             return RoundState.MERGING
-        left = paused_training.in_fleet(view.session, view.context, current)
+        left = fine_tuning.fleet_progress(view.session, view.context, current)
         if left.can_pause and not tally.time_is_up and (left.away or left.working or left.updates):
             return _pause(view.context.job, current, "until its devices are back")
-        return paused_training.without_updates(left)
+        return fine_tuning.without_updates(left)
 
     def new_sum(self, context: JobContext, current: Round) -> WeightSum:
         return _sum_from(context, current, context.models.read(terms_of(current).start))
@@ -222,8 +221,8 @@ class Tune(WeightKind):
         made.trained += 1
         made.trained_in = [*base.trained_in, current.number]
         made.is_approved = False
-        is_last = schedule.of_round(current).is_last
-        committing.keep(context, made, candidates.features(context, made) if is_last else None)
+        is_last = fine_tuning.schedule_of(current).is_last
+        committing.keep(context, made, candidates.with_new_backbone(context, made) if is_last else None)
 
 
 TUNE: Final = Tune()
@@ -281,7 +280,7 @@ def _resumed(context: JobContext, step: Step, paused: Round) -> RoundTerms:
         return terms
     with context.store.reading() as session:
         affordable = trainers.mean_steps(
-            session, context, _without_poor(session, context, step), schedule.of_round(paused)
+            session, context, _without_poor(session, context, step), fine_tuning.schedule_of(paused)
         )
     return replace(terms, most_steps=min(terms.most_steps, affordable))
 
@@ -296,7 +295,7 @@ def _read_outset(session: JobSession, context: JobContext, step: Step) -> Outset
     return Outset(
         trainers=len(step.devices),
         at_leaves=step.at_leaves,
-        is_derived=few_bits.is_derived(session, step.model),
+        is_derived=candidates.is_derived(session, step.model),
         has_metered_links=bool(stored_devices.count_metered(session)),
         short_of_credit=partial(costs.short_of_credit, step.devices),
     )
@@ -307,7 +306,7 @@ def _device_count(step: Step) -> int:
 
 
 def _divergence(context: JobContext, current: Round) -> str:
-    place = schedule.of_round(current)
+    place = fine_tuning.schedule_of(current)
     with context.store.reading() as session:
         loss = _median_loss(session, current.number)
         loss_before = _median_loss(session, current.base_version) if place.done else 0.0

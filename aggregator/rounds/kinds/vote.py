@@ -12,7 +12,7 @@ from bitfleet.aggregator.rounds.kinds import weights
 from bitfleet.aggregator.rounds.kinds.base import Checked, Collect, Sum
 from bitfleet.aggregator.rounds.kinds.train import Train
 from bitfleet.aggregator.rounds.merging import VoteCounts, with_derived_profiles
-from bitfleet.aggregator.scheduler.tasks.view import Part, Step
+from bitfleet.aggregator.scheduler.view import Part, Step
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Round, RoundCode
 from bitfleet.protocol.codec.payload import fp32_bytes

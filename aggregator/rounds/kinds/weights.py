@@ -18,8 +18,8 @@ from bitfleet.aggregator.rounds import adaptive_rates, gate
 from bitfleet.aggregator.rounds.kinds.base import Checked, RoundKind, Sum
 from bitfleet.aggregator.rounds.merging import WeightChanges, checked_norm
 from bitfleet.aggregator.rounds.moves import move
-from bitfleet.aggregator.scheduler.tasks import classifier_only, quarantine
-from bitfleet.aggregator.scheduler.tasks.view import Part
+from bitfleet.aggregator.scheduler import quarantine, tasks
+from bitfleet.aggregator.scheduler.view import Part
 from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundState, Update
@@ -71,7 +71,7 @@ class WeightSum(Sum):
     def model(self) -> GlobalModel:
         """Apply the changes to the base, once. Raises OSError if the disk is full; nothing is left on it."""
         model = self._changes.applied_to(self.base)
-        return classifier_only.covered(model) if self._changes.classifier_only or self.classifier_alone else model
+        return tasks.with_covering_steps(model) if self._changes.classifier_only or self.classifier_alone else model
 
     @property
     def doubts(self) -> Mapping[str, str]:

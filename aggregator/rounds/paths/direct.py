@@ -6,9 +6,9 @@ from sqlalchemy import ColumnElement, select
 
 from bitfleet.aggregator.jobs.job import Job
 from bitfleet.aggregator.rounds import kinds
-from bitfleet.aggregator.scheduler.ladder.sums import wanted_flips
+from bitfleet.aggregator.scheduler.ladder import flipping
 from bitfleet.aggregator.scheduler.tasks import offer_of
-from bitfleet.aggregator.scheduler.tasks.view import Part
+from bitfleet.aggregator.scheduler.view import Part
 from bitfleet.aggregator.storage.job_state import stored_sums
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, Task, Update
@@ -27,7 +27,7 @@ def parts(session: JobSession, current: Round) -> list[Part]:
                 doubt=row.doubt,
                 received_at=row.received_at,
                 checked_at=row.checked_at,
-                flips=wanted_flips.flips_in(row),
+                flips=flipping.flips_in(row),
             )
             for row in stored_sums.usable_sums(session, backbone)
         ]

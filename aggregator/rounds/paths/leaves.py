@@ -19,10 +19,9 @@ from bitfleet.aggregator.rounds import kinds
 from bitfleet.aggregator.rounds.kinds.base import RoundKind
 from bitfleet.aggregator.rounds.moves import ACCEPTING, FAILED, MADE
 from bitfleet.aggregator.scheduler import ladder
-from bitfleet.aggregator.scheduler.ladder.training import paused_training
-from bitfleet.aggregator.scheduler.tasks import newest_round, note_put_off_at_leaf
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
-from bitfleet.aggregator.scheduler.tasks.view import FleetView, Part
+from bitfleet.aggregator.scheduler.ladder import fine_tuning
+from bitfleet.aggregator.scheduler.tasks import newest_round, note_put_off_at_leaf, terms_of
+from bitfleet.aggregator.scheduler.view import FleetView, Part
 from bitfleet.aggregator.storage.job_state import stored_rounds
 from bitfleet.aggregator.storage.job_state.stored_rounds import IS_TUNING
 from bitfleet.aggregator.storage.store import JobSession
@@ -176,8 +175,8 @@ def state(context: JobContext) -> JobState:
         lower = [row for row in versions.released(session).values() if not row.is_top] if latest.backbone else []
         rungs = [_version(session, row, kept_of(session, row.version)) for row in lower]
         candidates = [_candidate(session, row) for row in versions.candidates(session)]
-        training = paused_training.under_way(session)
-        stops_training = training is not None and paused_training.must_stop(session, context, training)
+        training = fine_tuning.under_way(session)
+        stops_training = training is not None and fine_tuning.must_stop(session, context, training)
         spans = forgotten.spans_for_leaves(session)
     return JobState(
         fleet=context.fleet.topics.fleet,

@@ -24,7 +24,8 @@ from bitfleet.aggregator.rounds import kinds
 from bitfleet.aggregator.rounds.failing import abort
 from bitfleet.aggregator.rounds.kinds.base import Sum
 from bitfleet.aggregator.rounds.moves import move
-from bitfleet.aggregator.scheduler.tasks import offer_of, quarantine
+from bitfleet.aggregator.scheduler import quarantine
+from bitfleet.aggregator.scheduler.tasks import offer_of
 from bitfleet.aggregator.storage import outbox
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import FINISHED, Device, MaskSum, Round, RoundState, Task, TaskState, Update

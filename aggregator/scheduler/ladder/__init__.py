@@ -44,19 +44,19 @@ def is_withdrawn(session: JobSession, row: Model) -> bool:
 
 def in_demand(session: JobSession, context: JobContext) -> list[str]:
     """List the rungs that devices need, or that were requested, from the lowest. Unlisted ones come last."""
-    return _in_order(session, context, _needed(session, context) | session.once(requests.stored).keys())
+    return _in_order(session, context, _needed(session, context) | session.once(requests.requested_rungs).keys())
 
 
 def to_train(session: JobSession, context: JobContext) -> list[str]:
     """Like `in_demand`, but leave out the requests without training."""
     needed = _needed(session, context) if context.trains_for_devices else set()
-    requested = {name for name, train in session.once(requests.stored).items() if train}
+    requested = {name for name, train in session.once(requests.requested_rungs).items() if train}
     return _in_order(session, context, needed | requested)
 
 
 def run_or_requested(session: JobSession, context: JobContext) -> set[str]:
     """Like `to_train`, but leave out the rungs that devices only wait for. Leaves do not tell those apart."""
-    requested = {name for name, train in session.once(requests.stored).items() if train}
+    requested = {name for name, train in session.once(requests.requested_rungs).items() if train}
     return requested | session.once(stored_devices.chosen_rungs) | wanted_at_leaves(context.fleet, context.name)
 
 

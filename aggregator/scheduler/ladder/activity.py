@@ -12,12 +12,10 @@ from bitfleet.aggregator.models import quantizing, versions
 from bitfleet.aggregator.planner import capabilities
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.planner.waits import NAMED, Wait, Why
-from bitfleet.aggregator.scheduler import ladder
-from bitfleet.aggregator.scheduler.ladder import few_bits, requests, stages
+from bitfleet.aggregator.scheduler import ladder, tasks
+from bitfleet.aggregator.scheduler.ladder import candidates, fine_tuning, requests, stages
 from bitfleet.aggregator.scheduler.ladder.stages import Stage
-from bitfleet.aggregator.scheduler.ladder.training import paused_training
-from bitfleet.aggregator.scheduler.tasks import holds, newest_round
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.scheduler.tasks import newest_round, terms_of
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.job_state.stored_tasks import OpenTask
 from bitfleet.aggregator.storage.store import JobSession
@@ -50,7 +48,7 @@ class RungActivity:
 def of_rungs(session: JobSession, context: JobContext, also: Sequence[str] = ()) -> list[RungActivity]:
     """Describe the job's rungs from the top, and `also` these. Empty if it trains from scratch."""
     newest = versions.released(session) | {row.rung: row for row in versions.candidates(session)}
-    requested = session.once(requests.stored)
+    requested = session.once(requests.requested_rungs)
     in_use = {TOP_RUNG, *ladder.in_demand(session, context)}
     open_rung = _rung_of_open_round(session)
     named = context.job.rung_name
@@ -76,7 +74,7 @@ def _is_busy(context: JobContext, rung: str, why: Why, above: Sequence[RungActiv
     """A rung that waits for another one's training is busy while that one is."""
     if why not in {Why.SHARES_TRAINING, Why.AWAITS_TEACHER}:
         return why in _BUSY
-    awaited = TOP_RUNG if why is Why.SHARES_TRAINING else few_bits.teacher_of(context.job, rung)
+    awaited = TOP_RUNG if why is Why.SHARES_TRAINING else candidates.teacher_of(context.job, rung)
     return any(each.is_busy for each in above if each.rung == awaited)
 
 
@@ -88,7 +86,7 @@ def _rung_of_open_round(session: JobSession) -> str:
 
 def _last_rounds(session: JobSession, rung: str) -> list[Round]:
     """List a rung's last round of sums or scores, and the job's last round of training if that was for this rung."""
-    rows = stored_rounds.last_for_features(session, rung), paused_training.newest(session)
+    rows = stored_rounds.last_for_features(session, rung), fine_tuning.newest_tuning(session)
     return [row for row in rows if row is not None and terms_of(row).rung == rung]
 
 
@@ -118,7 +116,7 @@ def _wait(session: JobSession, context: JobContext, rung: str, *, is_in_use: boo
         running = quantizing.as_wait(context)
         return running if running and running.rung == rung else Wait(Why.UNUSED, rung)
     last = session.once(newest_round)
-    if hold := holds.why_held(session, context, last) or _after_failure(context, last):
+    if hold := tasks.why_held(session, context, last) or _after_failure(context, last):
         return hold
     if not session.once(versions.current).held_out:
         return _before_first_model(context, rung)
@@ -138,7 +136,7 @@ def _of_policy(context: JobContext, rung: str) -> Wait:
 
 
 def _after_failure(context: JobContext, last: Round | None) -> Wait | None:
-    if last is None or not holds.rests_after(last):
+    if last is None or not tasks.rests_after(last):
         return None
     left_s = last.deadline_at - context.fleet.clock()
     return Wait(Why.AFTER_FAILURE, seconds=left_s, detail=last.note) if left_s > 0 else None

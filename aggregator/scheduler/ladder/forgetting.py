@@ -6,15 +6,17 @@ The versions that it has taught until then are withheld (`aggregator.models.forg
 """
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Final
 
 from bitfleet.aggregator.context import FleetContext, JobContext
-from bitfleet.aggregator.models import forgotten, scores, stored_accuracy, versions
+from bitfleet.aggregator.models import backbone, classes, forgotten, scores, stored_accuracy, versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
 from bitfleet.aggregator.scheduler import ladder
-from bitfleet.aggregator.scheduler.ladder import candidates, few_bits, kept_backbones, next_network, stages
+from bitfleet.aggregator.scheduler.ladder import candidates, collected_sums, stages
 from bitfleet.aggregator.scheduler.tasks import newest_round
 from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.entries import _WITHDRAWALS, _Withdrawal
 from bitfleet.aggregator.storage.job_state import (
     stored_devices,
     stored_digests,
@@ -24,7 +26,77 @@ from bitfleet.aggregator.storage.job_state import (
     stored_tasks,
 )
 from bitfleet.aggregator.storage.store import JobSession
-from bitfleet.aggregator.storage.tables import FINISHED, MAIN, Device, RoundCode
+from bitfleet.aggregator.storage.tables import FINISHED, MAIN, Device, Model, RoundCode
+from bitfleet.protocol.classifier.ridge import LEAST_CLASSES
+
+# --- fine-tuned backbones outlast their withdrawn model by a day: pictures are often deleted and copied in again ---
+# No device is offered one meanwhile. If the pictures return, `aggregator.rounds.restoring` makes each a candidate of
+# its rung. Otherwise `aggregator.health.maintenance.erasing` removes them.
+
+KEPT_S: Final = 86_400.0
+"""Long enough to copy or sort pictures overnight. `docs/concepts/privacy.md` promises that it is no longer."""
+
+
+def withdrawals(session: JobSession) -> list[_Withdrawal]:
+    """List the withdrawals whose fine-tuning has neither returned nor been erased, oldest first."""
+    return _WITHDRAWALS.get(session) or []
+
+
+def keep_backbones(session: JobSession, version: int, now: float) -> None:
+    """Note the backbones that devices run or are about to get, before `version` replaces all rungs."""
+    approved = {row.rung: row for row in versions.candidates(session) if row.is_approved}
+    tuned = [row for row in (versions.released(session) | approved).values() if row.trained_in]
+    tuned.sort(key=lambda row: not row.is_top)
+    known = classes.known(session)
+    withdrawal = _Withdrawal(
+        version=version,
+        until=now + KEPT_S,
+        labels=len(known.names) if known else 0,
+        kept=tuple(row.version for row in tuned),
+    )
+    earlier = [other for other in withdrawals(session) if other.version != version]  # a crash may repeat this
+    _store_withdrawals(session, [*earlier, withdrawal])
+
+
+def kept_backbones(session: JobSession) -> list[Model]:
+    """List the versions whose backbones can still return."""
+    rows = (session.get(Model, version) for withdrawal in withdrawals(session) for version in withdrawal.kept)
+    return [row for row in rows if row is not None and not ladder.is_withdrawn(session, row)]
+
+
+def is_erased(session: JobSession, row: Model) -> bool:
+    """Whether a version was fine-tuned before its model was withdrawn, and can never be used again."""
+    return ladder.is_withdrawn(session, row) and row.version < backbone.origin(session).version
+
+
+def with_returned_pictures(session: JobSession, now: float) -> _Withdrawal | None:
+    """Return the newest withdrawal whose classes are back. A fleet that begins again with others has none."""
+    for withdrawal in reversed(withdrawals(session)):
+        learned = collected_sums.recorded_inputs(versions.current(session)).names or {}
+        returned = [label for label in learned if label < withdrawal.labels]
+        if now < withdrawal.until and len(returned) >= LEAST_CLASSES:
+            return withdrawal
+    return None
+
+
+def drop_first_kept(session: JobSession, withdrawal: _Withdrawal) -> None:
+    """Stop keeping a withdrawal's first version. It ends with its last one."""
+    if rest := withdrawal.kept[1:]:
+        shorter = replace(withdrawal, kept=rest)
+        _store_withdrawals(session, [shorter if other == withdrawal else other for other in withdrawals(session)])
+    else:
+        end_withdrawal(session, withdrawal)
+
+
+def end_withdrawal(session: JobSession, withdrawal: _Withdrawal) -> None:
+    _store_withdrawals(session, [other for other in withdrawals(session) if other != withdrawal])
+
+
+def _store_withdrawals(session: JobSession, remaining: Sequence[_Withdrawal]) -> None:
+    if remaining:
+        _WITHDRAWALS.put(session, list(remaining))
+    else:
+        _WITHDRAWALS.delete(session)
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +209,7 @@ def reset(session: JobSession, fleet: FleetContext, rung: str | None = None) -> 
     """Withdraw the training of one rung or of all, and return the rungs that go back to the pretrained network."""
     found = withdraw(session, fleet, stored_rounds.tuning_numbers(session, rung))
     for name in versions.released(session):
-        if rung in {None, name} and name not in found and few_bits.discard_old_rounding(session, name):
+        if rung in {None, name} and name not in found and candidates.discard_old_rounding(session, name):
             found.append(name)
     return found
 
@@ -146,7 +218,7 @@ def withdraw(session: JobSession, fleet: FleetContext, numbers: Collection[int])
     """Withdraw training rounds, and drop the candidates that descend from them. Return the rungs that lose layers."""
     if not numbers:
         return []
-    kept = [row for row in kept_backbones.kept(session) if not set(numbers).isdisjoint(row.trained_in)]
+    kept = [row for row in kept_backbones(session) if not set(numbers).isdisjoint(row.trained_in)]
     stored_rounds.withdraw_tuning(session, numbers)
     for row in versions.candidates(session):
         if ladder.is_withdrawn(session, row):
@@ -154,8 +226,8 @@ def withdraw(session: JobSession, fleet: FleetContext, numbers: Collection[int])
     affected = [row for row in versions.released(session).values() if not set(numbers).isdisjoint(row.trained_in)]
     in_use = stored_devices.run_or_wanted(session) | ladder.wanted_at_leaves(fleet, session.job or MAIN)
     for row in affected:
-        few_bits.discard_old_rounding(session, row.rung)
-        if row.is_top and (of_move := next_network.candidate(session)):  # forgetting comes first
+        candidates.discard_old_rounding(session, row.rung)
+        if row.is_top and (of_move := candidates.of_next_network(session)):  # forgetting comes first
             stages.retire(session, version=of_move.version)
         if not row.is_top and row.rung not in in_use:
             scores.store_for(session, row.backbone, {})  # so that no device moves there before it is replaced

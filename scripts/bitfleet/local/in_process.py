@@ -19,7 +19,7 @@ from bitfleet.aggregator.context import HoldOut, JobContext, ignore
 from bitfleet.aggregator.members import joining
 from bitfleet.aggregator.models import quantizing, versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
-from bitfleet.aggregator.scheduler.ladder.sums.wanted_sums import PACE_S
+from bitfleet.aggregator.scheduler.ladder.wanted_sums import PACE_S
 from bitfleet.aggregator.server import handlers
 from bitfleet.aggregator.server.assembly import assemble_fleet
 from bitfleet.aggregator.server.stepping import step

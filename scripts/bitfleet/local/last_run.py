@@ -101,7 +101,7 @@ def _add_candidate(maker: RungMaker, version: Model, tuned: GlobalModel) -> None
     row.trained_in = version.trained_in
     made = Round(note=f"{version.rung} was fine-tuned on all pictures", base_version=version.version)
     made.terms = {"rung": version.rung}
-    file = candidates.features(context, row)
+    file = candidates.with_new_backbone(context, row)
     with context.store.transaction() as session:
         session.merge(QuantizedBackbone(backbone=row.backbone, precision=row.rung, digest=row.digest))
-    candidates.record(context, made, row, file)
+    candidates.record_made(context, made, row, file)

@@ -8,8 +8,7 @@ from typing import Final
 from bitfleet.aggregator.models import evaluation as held_back
 from bitfleet.aggregator.planner.runs import Kind, Run
 from bitfleet.aggregator.planner.waits import Why
-from bitfleet.aggregator.scheduler.ladder.flips import words as turn_words
-from bitfleet.aggregator.scheduler.ladder.training import schedule
+from bitfleet.aggregator.scheduler.ladder import fine_tuning, flipping
 from bitfleet.aggregator.storage.tables import Export, Round
 from bitfleet.aggregator.storage.tables import Model as Version
 from bitfleet.common.number_formats import span
@@ -122,7 +121,7 @@ class RungMaker:
         accuracy = cross_validated(validated, version.coverage, source.source)
         model = _finished(onnx, accuracy, self._test(file), self.steps)
         with self.fleet.context.store.reading() as session:
-            model.turns = turn_words.of_job(session, self.fleet.context)
+            model.turns = flipping.describe_job(session, self.fleet.context)
         return model
 
     def suspect_labels(self, rung: str) -> tuple[Prediction, ...]:
@@ -189,7 +188,7 @@ class RungMaker:
         with self.fleet.context.store.reading() as session:
             row = session.get_one(Round, offer.round)
             base = session.get_one(Version, row.base_version)
-            run = schedule.of_round(row).run if is_tuning(offer) else Run()
+            run = fine_tuning.schedule_of(row).run if is_tuning(offer) else Run()
             return base.rung, run
 
     def _describe(self, offer: Offer, rung: str, run: Run) -> str:

@@ -7,8 +7,8 @@ from typing import Final
 
 from bitfleet.aggregator.api.round_words import MORE_PICTURES, UNPROVEN, accuracy_change, training_state
 from bitfleet.aggregator.context import JobContext
-from bitfleet.aggregator.scheduler.ladder.training import schedule
-from bitfleet.aggregator.scheduler.ladder.training.history import TrainingState, TrainingView, recent
+from bitfleet.aggregator.scheduler.ladder import fine_tuning
+from bitfleet.aggregator.scheduler.ladder.training_history import TrainingState, TrainingView, recent
 from bitfleet.aggregator.storage.tables import Round
 from bitfleet.edge.system.board import work_mj
 from bitfleet.model import Training
@@ -51,7 +51,7 @@ class TaskCosts:
         if not is_tuning(offer) or last is None or last.wall_s < _LEAST_ROUND_S:
             return 0.0
         with context.store.reading() as session:
-            place = schedule.of_round(session.get_one(Round, offer.round))
+            place = fine_tuning.schedule_of(session.get_one(Round, offer.round))
         following = place.run.second
         rounds = place.rounds - place.done + (following.length * place.rounds if following else 0)
         return rounds * last.wall_s * offer.most_steps / last.offer.most_steps

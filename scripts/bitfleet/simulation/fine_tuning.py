@@ -8,7 +8,7 @@ from bitfleet.aggregator import config
 from bitfleet.aggregator.context import ignore
 from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.scheduler.ladder import requests
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.storage import tables
 from bitfleet.local.in_process import Aggregator
 from bitfleet.local.steps import Steps
@@ -62,7 +62,7 @@ class Fleet:
         context = self.aggregator.context
         with context.store.reading() as session:
             terms = terms_of(session.get_one(tables.Round, number))
-            requested = requests.stored(session)
+            requested = requests.requested_rungs(session)
         if terms.rounds_done + 1 == terms.rounds:
             for rung in requested.keys() & {terms.rung, *terms.rungs}:
                 requests.request_rung(context, rung, train=False)

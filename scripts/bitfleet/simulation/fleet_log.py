@@ -17,7 +17,7 @@ from bitfleet.aggregator.models.weight_prediction import Source
 from bitfleet.aggregator.planner.bits.choice import CHANNEL
 from bitfleet.aggregator.planner.versions.accuracy import Basis
 from bitfleet.aggregator.rounds.adaptive_rates import air_mj
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Export, Model, Round, Update
 from bitfleet.local.in_process import Aggregator

@@ -25,7 +25,7 @@ from virtual.summing import PICTURES
 from bench.default_fleet import LEAVES, WITHIN_S, Fleet, running
 from bench.harness import console, scratch
 from bitfleet.aggregator.planner.runs import ROUNDS
-from bitfleet.aggregator.scheduler.ladder.sums.wanted_sums import DEVICE_PACE_S, LEAST_PACE_S
+from bitfleet.aggregator.scheduler.ladder.wanted_sums import DEVICE_PACE_S, LEAST_PACE_S
 from bitfleet.aggregator.storage import columns
 from bitfleet.aggregator.storage.history import HOUR_S
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, Update

@@ -22,7 +22,7 @@ from bitfleet.aggregator import config
 from bitfleet.aggregator.jobs.pretrained import cache
 from bitfleet.aggregator.models import scores
 from bitfleet.aggregator.planner.inputs import TOP
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.storage import tables
 from bitfleet.aggregator.storage.tables import Round
 from bitfleet.common.files.writing import write_atomic

@@ -28,7 +28,7 @@ from bench.harness import console, finish, limited, options
 from bitfleet.aggregator.context import noise
 from bitfleet.aggregator.merge import PartialSum
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.scheduler.tasks import classifier_only
+from bitfleet.aggregator.scheduler import tasks
 from bitfleet.datasets import Dataset
 from bitfleet.edge.inference.classifier.feature_model import Extractor
 from bitfleet.edge.inference.classifier.trainer import train as train_classifier
@@ -96,7 +96,7 @@ class LightFleet:
                 elif self._half is Half.LEARNS and number > 1:
                     self._add(total, number, index, self._classifier(number, index, pictures), alone=True)
             merged = total.finish(self.model)
-            self.model = merged if total.heads is None else classifier_only.covered(merged)
+            self.model = merged if total.heads is None else tasks.with_covering_steps(merged)
             self.__dict__.pop("file", None)
             session = session_of(self.file)
             batches = np.array_split(test.pictures_NCHW, -(-len(test) // BATCH))
@@ -124,7 +124,7 @@ class LightFleet:
 
     def _add(self, total: PartialSum, number: int, index: int, result: TrainingResult, *, alone: bool = False) -> None:
         """Encode an update as a device does, and add it as the aggregator does."""
-        recipe, content = (classifier_only.RECIPE, Content.HEAD) if alone else (DEFAULT_RECIPE, Content.DELTA)
+        recipe, content = (tasks.CLASSIFIER_RECIPE, Content.HEAD) if alone else (DEFAULT_RECIPE, Content.DELTA)
         header = Header(self.model.architecture, recipe, str(PRECISION), content, result.report.samples)
         rng = np.random.default_rng(seed_of(self._seed, number, f"rounding {index}"))
         payload, left = encode_with_feedback(header, result.tensors, self._residuals.get(index, {}), rng)

@@ -4,7 +4,7 @@ from sqlalchemy import select
 from support.fleets.fleet import Fleet
 from support.inputs.bundles import small_bundle
 
-from bitfleet.aggregator.scheduler import decisions, training_budget
+from bitfleet.aggregator.scheduler import balance, decisions
 from bitfleet.aggregator.storage.tables import (
     Applicant,
     Bundle,
@@ -103,7 +103,7 @@ def cause(fleet: Fleet) -> None:
             )
         known = {"backbone": "", "source": "", "digest": "", "pictures": 9, "classes": 2, "received_at": 0.0}
         session.add(DeviceSums(device="muddled", doubt="its labels contradict those of the other devices", **known))
-        training_budget.set_limit(session, "cam-gate-1", 100.0)
+        balance.set_training_limit(session, "cam-gate-1", 100.0)
         greedy = session.get_one(Device, "greedy")
         greedy.budget_j_per_day = 0.1
         decisions.assign(session, fleet.context.job, greedy)

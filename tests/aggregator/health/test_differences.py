@@ -9,7 +9,7 @@ from bitfleet.aggregator.api import fleet_commands
 from bitfleet.aggregator.health import Kind, Problem
 from bitfleet.aggregator.health.differences import GRACE_S
 from bitfleet.aggregator.planner import next_work
-from bitfleet.aggregator.scheduler import work
+from bitfleet.aggregator.scheduler import decisions
 from bitfleet.protocol.wire.messages import ModelOffer
 
 RIGHT = {"W8A8": (80, 90)}
@@ -38,7 +38,7 @@ def ladder(open_fleet: Opener) -> Ladder:
 
 def stop_deciding(monkeypatch: pytest.MonkeyPatch) -> None:
     """Plant a fault that no rule knows."""
-    monkeypatch.setattr(work, "next_action", lambda *_, **__: next_work.Plan(None))
+    monkeypatch.setattr(decisions, "next_action", lambda *_, **__: next_work.Plan(None))
 
 
 @pytest.mark.smoke

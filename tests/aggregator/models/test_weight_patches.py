@@ -16,8 +16,8 @@ from support.fleets.ladder_fleet import Ladder
 from bitfleet.aggregator.models.trainable import trainable
 from bitfleet.aggregator.models.weight_prediction import Source
 from bitfleet.aggregator.planner.waits import Ending
-from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
-from bitfleet.aggregator.scheduler.ladder.training.training_base import FIRST
+from bitfleet.aggregator.scheduler.ladder import wanted_sums
+from bitfleet.aggregator.scheduler.ladder.fine_tuning import FIRST_STEP_RECIPE
 from bitfleet.aggregator.storage.tables import BaseStep, DeviceSums, Round
 from bitfleet.edge.connection.downloads import BaseModels, Broadcasts, Downloads
 from bitfleet.edge.storage.weight_sources import weight_sources
@@ -207,7 +207,7 @@ def test_a_base_follows_from_a_file_of_any_width(name: str) -> None:
             tensors[f"{layer.name}.gamma"][:] = np.resize([1, -1], len(coded.step_O))  # a file negates these channels
     pictures = np.zeros((1, *network.input_shape), np.uint8)
     file = export_model(network, precision, tensors, pictures_NCHW=pictures, metadata={}).model
-    header = Header(network.spec, str(FIRST), name, Content.WEIGHTS, pictures=0)
+    header = Header(network.spec, str(FIRST_STEP_RECIPE), name, Content.WEIGHTS, pictures=0)
     base = encode(header, trainable(network, precision, tensors), np.random.default_rng(0))
     patch = Source(file).patch_for(base)
     assert weight_patch.apply(file, patch, len(base)) == base

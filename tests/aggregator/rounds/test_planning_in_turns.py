@@ -12,10 +12,9 @@ from bitfleet.aggregator import devices, draft, rounds
 from bitfleet.aggregator.health.maintenance import retention
 from bitfleet.aggregator.models import base_models
 from bitfleet.aggregator.rounds import eligibility
-from bitfleet.aggregator.scheduler import snapshot, training_budget
+from bitfleet.aggregator.scheduler import balance, quarantine, snapshot
+from bitfleet.aggregator.scheduler.ladder import wanted_sums
 from bitfleet.aggregator.scheduler.ladder.requests import cancel_rung_request, request_rung
-from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
-from bitfleet.aggregator.scheduler.tasks import quarantine
 from bitfleet.aggregator.scheduler.trainers import has_enough_among_few
 from bitfleet.aggregator.server import job_loop
 from bitfleet.aggregator.server.stepping import Step
@@ -51,13 +50,13 @@ def trainers(ladder: Ladder) -> list[str]:
 
 def test_each_account_is_read_once_in_all_turns(ladder: Ladder, monkeypatch: pytest.MonkeyPatch) -> None:
     read = []
-    original = training_budget.with_leftovers
+    original = balance.with_leftovers
 
     def counted(session, rows, now):
         read.extend(row.id for row in rows)
         return original(session, rows, now)
 
-    monkeypatch.setattr(training_budget, "with_leftovers", counted)
+    monkeypatch.setattr(balance, "with_leftovers", counted)
     ladder.fleet.context.draft.answers.clear()
     while not trainers(ladder):
         assert rounds.advance(ladder.fleet.context)

@@ -11,7 +11,7 @@ from bitfleet.aggregator.dashboard import progress as now_card
 from bitfleet.aggregator.dashboard.virtual_dom import drawn
 from bitfleet.aggregator.planner.runs import usual_passes
 from bitfleet.aggregator.planner.waits import Ending
-from bitfleet.aggregator.scheduler.ladder.sums.wanted_sums import PACE_S
+from bitfleet.aggregator.scheduler.ladder.wanted_sums import PACE_S
 from bitfleet.aggregator.storage.tables import Round
 from bitfleet.protocol.wire.messages import Offer, Telemetry
 from bitfleet.protocol.wire.tasks import ENDS_EARLY, SAVING_ENERGY

@@ -10,7 +10,7 @@ from sqlalchemy import Engine, event, insert, select
 from support.fleets.fleet import TOPICS, Opener
 from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 
-from bitfleet.aggregator.scheduler import training_budget
+from bitfleet.aggregator.scheduler import balance
 from bitfleet.aggregator.storage.job_state import stored_devices
 from bitfleet.aggregator.storage.tables import Base, Device, DeviceSums
 from bitfleet.protocol.classifier.held_out import Score, encode_score
@@ -34,7 +34,7 @@ def grow(ladder: Ladder, first: int, last: int) -> None:
         for sums in session.execute(select(DeviceSums.__table__).where(DeviceSums.device == "b")).mappings().all():
             session.execute(insert(DeviceSums.__table__), [dict(sums) | {"device": each["id"]} for each in copies])
         for each in copies:
-            training_budget.set_limit(session, each["id"], 500.0)
+            balance.set_training_limit(session, each["id"], 500.0)
 
 
 def work_of(send: Callable[[], object]) -> Counter[str]:

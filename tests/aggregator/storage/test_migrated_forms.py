@@ -11,8 +11,7 @@ import pytest
 from fleets import postgres
 from sqlalchemy import insert, select, text
 
-from bitfleet.aggregator.scheduler.tasks import offer_of
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.scheduler.tasks import offer_of, terms_of
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.backup import restore
 from bitfleet.aggregator.storage.state_dir import DATABASE

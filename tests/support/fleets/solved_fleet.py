@@ -11,7 +11,7 @@ from bitfleet.aggregator import health
 from bitfleet.aggregator.health import Kind, Problem
 from bitfleet.aggregator.models import backbone, classes, versions
 from bitfleet.aggregator.planner.inputs import TOP
-from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
+from bitfleet.aggregator.scheduler.ladder import wanted_sums
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.local.stand_in import BIRTH
 from bitfleet.protocol.classifier import feature_sums, held_out

@@ -137,7 +137,7 @@ def _rounded(fleet: LocalFleet, trained: Model, model: GlobalModel, rung: str) -
     row.trained = max(1, trained.trained)  # or the fleet would quantize it in its own way
     row.trained_in = trained.trained_in
     made = Round(note=f"{rung} was rounded from {trained.rung}", base_version=trained.version, terms={"rung": rung})
-    candidates.record(context, made, row, candidates.features(context, row))
+    candidates.record_made(context, made, row, candidates.with_new_backbone(context, row))
     if row.is_top:  # `record` does this for lower rungs
         with context.store.transaction() as session:
             session.add(QuantizedBackbone(backbone=row.backbone, precision=rung, digest=row.digest))

@@ -14,7 +14,7 @@ from bitfleet.aggregator.config import load
 from bitfleet.aggregator.errors import AggregatorError
 from bitfleet.aggregator.health import Kind, Severity
 from bitfleet.aggregator.health.maintenance import repair
-from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
+from bitfleet.aggregator.scheduler.ladder import wanted_sums
 from bitfleet.aggregator.server.service import open_service
 from bitfleet.aggregator.storage import secret_files, state_dir
 from bitfleet.aggregator.storage.backup import back_up

@@ -12,7 +12,7 @@ from bitfleet.aggregator.health import breakdowns
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.rounds import new_features
 from bitfleet.aggregator.rounds.kinds import solve
-from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
+from bitfleet.aggregator.scheduler.ladder import wanted_sums
 from bitfleet.aggregator.storage.tables import MAIN, DeviceSums, Model, Round, Update
 from bitfleet.protocol.classifier import feature_sums
 from bitfleet.protocol.model import rungs

@@ -7,7 +7,7 @@ from support.fleets.fleet import JOB, Opener
 
 from bitfleet.aggregator.planner.trainers import selection
 from bitfleet.aggregator.planner.trainers.selection import History, choose, deadline_s
-from bitfleet.aggregator.scheduler.tasks import view
+from bitfleet.aggregator.scheduler import view
 from bitfleet.aggregator.storage.tables import Device
 
 NOBODY_KNOWN: dict[str, History] = {}

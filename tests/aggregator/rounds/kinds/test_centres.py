@@ -13,7 +13,7 @@ from bitfleet.aggregator.jobs.presets import PRESETS
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.models.trainable import trainable
 from bitfleet.aggregator.planner.bits import choice
-from bitfleet.aggregator.scheduler.ladder.training import training_base
+from bitfleet.aggregator.scheduler.ladder import fine_tuning
 from bitfleet.aggregator.storage.tables import Model, Round
 from bitfleet.protocol import networks
 from bitfleet.protocol.codec.payload import Content, Header, decode, encode
@@ -143,7 +143,7 @@ def test_devices_get_the_codes_of_frozen_weights(name: str) -> None:
     tensors = initial_tensors(network, precision, 0)
     tensors[f"{layer.name}.weight"][:, 0, 0, 0] *= 20
     codes_OX = coded_weight(network, layer, precision, tensors).codes_OX
-    header = Header(RESNET, str(training_base.FIRST), name, Content.WEIGHTS, 0)
+    header = Header(RESNET, str(fine_tuning.FIRST_STEP_RECIPE), name, Content.WEIGHTS, 0)
 
     def wrong_share(*, centres: bool) -> float:
         sent = encode(header, trainable(network, precision, tensors, centres=centres), np.random.default_rng(0))

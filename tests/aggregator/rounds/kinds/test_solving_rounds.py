@@ -11,8 +11,8 @@ from support.fleets.solved_fleet import SOLVED, has, joined, layer, ready, right
 from bitfleet.aggregator.api import fleet_commands
 from bitfleet.aggregator.models import classes
 from bitfleet.aggregator.rounds.kinds import solve
+from bitfleet.aggregator.scheduler.ladder import label_check, wanted_sums
 from bitfleet.aggregator.scheduler.ladder.forgetting import Forgotten
-from bitfleet.aggregator.scheduler.ladder.sums import total_sums, wanted_sums
 from bitfleet.aggregator.storage import uploads
 from bitfleet.aggregator.storage.tables import DeviceSums, Model, Update
 from bitfleet.protocol.model import patch
@@ -96,7 +96,7 @@ def test_contradicting_labels_are_left_out_and_named(fleet: Fleet, open_fleet: O
         joined(fleet, name, ant=range(20), bee=range(20), cat=range(20))
     joined(fleet, "wrong", {"ant": "bee", "bee": "cat", "cat": "ant"}, ant=range(20), bee=range(20), cat=range(20))
     round_of(fleet)
-    assert {row.device: row.doubt for row in fleet.rows(DeviceSums) if row.doubt} == {"wrong": total_sums.CONTRADICTS}
+    assert {row.device: row.doubt for row in fleet.rows(DeviceSums) if row.doubt} == {"wrong": label_check.CONTRADICTS}
     other = ready(open_fleet(SOLVED))
     for name in ("a", "b", "c"):
         joined(other, name, ant=range(20), bee=range(20), cat=range(20))

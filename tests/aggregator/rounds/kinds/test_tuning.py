@@ -14,8 +14,8 @@ from bitfleet.aggregator.planner.runs import ROUNDS
 from bitfleet.aggregator.planner.versions.candidates import Comparison, Judgement
 from bitfleet.aggregator.planner.waits import Ending, Why
 from bitfleet.aggregator.rounds.kinds.score import _objection
-from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
-from bitfleet.aggregator.scheduler.ladder.training.history import recent
+from bitfleet.aggregator.scheduler.ladder import wanted_sums
+from bitfleet.aggregator.scheduler.ladder.training_history import recent
 from bitfleet.aggregator.storage import uploads
 from bitfleet.aggregator.storage.disk_space import Keep
 from bitfleet.aggregator.storage.tables import Model, Round, Update

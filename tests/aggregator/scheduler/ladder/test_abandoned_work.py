@@ -9,8 +9,7 @@ from support.fleets.ladder_fleet import Ladder
 from bitfleet.aggregator.models import calibrating, quantizing
 from bitfleet.aggregator.planner.inputs import TOP
 from bitfleet.aggregator.planner.waits import Why
-from bitfleet.aggregator.scheduler.ladder import requests
-from bitfleet.aggregator.scheduler.ladder.training import history
+from bitfleet.aggregator.scheduler.ladder import requests, training_history
 from bitfleet.protocol.wire.messages import Offer, Telemetry
 
 
@@ -45,8 +44,8 @@ def test_a_training_whose_request_is_cancelled_is_listed_as_stopped(open_fleet: 
     requests.cancel_rung_request(context, "W4A4")
     ladder.rest()
     with context.store.reading() as session:
-        (training,) = history.recent(session, context)
-    assert training.state is history.TrainingState.STOPPED
+        (training,) = training_history.recent(session, context)
+    assert training.state is training_history.TrainingState.STOPPED
     assert training.ended_at
 
 
@@ -70,4 +69,4 @@ def test_a_request_can_be_cancelled_after_its_rung_has_left_the_ladder(open_flee
     context.job = replace(context.job, precisions=(TOP,))
     requests.cancel_rung_request(context, "w4a4")
     with context.store.reading() as session:
-        assert requests.stored(session) == {}
+        assert requests.requested_rungs(session) == {}

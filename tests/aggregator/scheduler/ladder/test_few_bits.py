@@ -14,7 +14,7 @@ from bitfleet.aggregator.planner.runs import ROUNDS
 from bitfleet.aggregator.planner.waits import Ending, Why
 from bitfleet.aggregator.scheduler.ladder import activity
 from bitfleet.aggregator.scheduler.ladder.requests import request_rung
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.storage.tables import QuantizedBackbone, Round, RoundCode
 from bitfleet.export.calibration import refit
 

@@ -21,9 +21,8 @@ from bitfleet.aggregator.models.export_order import Order
 from bitfleet.aggregator.planner.versions import flips as rule
 from bitfleet.aggregator.planner.versions.freshness import Change
 from bitfleet.aggregator.scheduler import snapshot
-from bitfleet.aggregator.scheduler.ladder import freshness, requests
-from bitfleet.aggregator.scheduler.ladder.flips.decisions import Basis, plan_of
-from bitfleet.aggregator.scheduler.ladder.sums import collected_sums, inputs
+from bitfleet.aggregator.scheduler.ladder import collected_sums, requests, status
+from bitfleet.aggregator.scheduler.ladder.flipping import Basis, plan_of
 from bitfleet.aggregator.storage.tables import Device, DeviceSums
 from bitfleet.edge.inference.classifier import feature_tasks, flipped_copies
 from bitfleet.edge.inference.classifier.feature_cache import cache_in
@@ -248,7 +247,7 @@ def test_forbidden_copies_leave_the_model_while_their_device_is_away(start, side
     add_mirror_image_while_away(plain, sides)
     assert fleet.top.digest == plain.top.digest
     assert flips.IN_WORDS not in fleet.model().facts
-    assert fleet.read(lambda session: freshness.assess_version(session, fleet.top, fleet.context)).is_current
+    assert fleet.read(lambda session: status.assess_version(session, fleet.top, fleet.context)).is_current
 
 
 @pytest.mark.scenario
@@ -257,7 +256,7 @@ def test_the_card_admits_the_copies_of_an_older_agent_that_is_away(start, sides,
     fleet = start()
     add_mirror_image_while_away(fleet, sides)
     assert "still has flipped" in fleet.model().facts[flips.IN_WORDS]
-    assessed = fleet.read(lambda session: freshness.assess_version(session, fleet.top, fleet.context))
+    assessed = fleet.read(lambda session: status.assess_version(session, fleet.top, fleet.context))
     assert assessed.changes == {Change.FLIPS}
 
 
@@ -285,7 +284,7 @@ def test_an_export_waits_for_flips_and_their_scores(start) -> None:
     fleet.rest()
     last = fleet.read(versions.released)["W8A8@24"]
     assert seen == {None, last.version}
-    assert any(inputs.recorded_inputs(last).flips)
+    assert any(collected_sums.recorded_inputs(last).flips)
     assert scores.of_version(last).keys() == {"a"}
 
 

@@ -17,7 +17,7 @@ from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.health import Kind
 from bitfleet.aggregator.health.maintenance import repair
 from bitfleet.aggregator.models import stored_accuracy, test_features
-from bitfleet.aggregator.scheduler.ladder.sums import label_check, total_sums
+from bitfleet.aggregator.scheduler.ladder import label_check
 from bitfleet.aggregator.storage.tables import Audit, DeviceSums, Model
 from bitfleet.protocol.classifier import feature_sums
 from bitfleet.protocol.classifier.feature_sums import FOLDS, FeatureSums
@@ -118,7 +118,7 @@ def test_the_owner_accepts_a_device_that_is_right(pair):
 
 def test_an_acceptance_during_the_solve_is_not_overwritten(pair):
     has(pair.devices["b"], SWAPPED, **pictures(1, 61))
-    note_verdicts = total_sums.note_verdicts
+    note_verdicts = label_check.note_verdicts
     with pytest.MonkeyPatch.context() as patch:
 
         def accept_first(session, *rest):
@@ -126,7 +126,7 @@ def test_an_acceptance_during_the_solve_is_not_overwritten(pair):
             label_check.accept(session, "b")
             note_verdicts(session, *rest)
 
-        patch.setattr(total_sums, "note_verdicts", accept_first)
+        patch.setattr(label_check, "note_verdicts", accept_first)
         round_of(pair)
     round_of(pair)
     assert held_back(pair) == []
@@ -289,7 +289,7 @@ def test_the_verdict_of_an_earlier_release_is_reached_again(fleet):
     first, *_ = (joined(fleet, f"d{at}", **pictures(at, 8)) for at in range(6))
     round_of(fleet)
     with fleet.context.store.transaction() as session:
-        session.execute(update(DeviceSums).where(DeviceSums.device == "d5").values(doubt=total_sums.CONTRADICTS))
+        session.execute(update(DeviceSums).where(DeviceSums.device == "d5").values(doubt=label_check.CONTRADICTS))
     assert [each.devices for each in problems(fleet)] == [("d5",)]
     has(first, **pictures(0, 9))
     round_of(fleet)

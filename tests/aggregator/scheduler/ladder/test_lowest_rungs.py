@@ -8,7 +8,7 @@ from support.fleets.ladder_fleet import Ladder
 
 from bitfleet.aggregator.planner.rungs.traffic import MODELS_SHARE
 from bitfleet.aggregator.planner.waits import Why
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.storage.tables import MAIN, Model, Round, RoundCode
 from bitfleet.protocol.model import rungs
 from bitfleet.protocol.model.rungs import parse_rung

@@ -4,9 +4,8 @@ import pytest
 from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
-from bitfleet.aggregator.scheduler.ladder import stages
+from bitfleet.aggregator.scheduler.ladder import stages, wanted_sums
 from bitfleet.aggregator.scheduler.ladder.requests import request_rung
-from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
 from bitfleet.aggregator.storage.tables import Model
 from bitfleet.protocol.model.rungs import parse_rung
 

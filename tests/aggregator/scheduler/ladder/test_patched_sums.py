@@ -11,7 +11,7 @@ import pytest
 from support.fleets.fleet import ONE_CHUNK, Fleet
 from support.fleets.solved_fleet import INPUTS, SOLVED, joined, ready
 
-from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
+from bitfleet.aggregator.scheduler.ladder import wanted_sums
 from bitfleet.aggregator.storage.tables import DeviceSums, Model
 from bitfleet.edge.inference.classifier import sent_sums
 from bitfleet.edge.inference.classifier.sent_sums import encode_upload

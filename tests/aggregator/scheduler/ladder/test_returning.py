@@ -13,7 +13,7 @@ from bitfleet.aggregator.api import fleet_commands
 from bitfleet.aggregator.errors import CommandRefused
 from bitfleet.aggregator.health.maintenance import repair
 from bitfleet.aggregator.models import classes, exports
-from bitfleet.aggregator.scheduler.ladder.kept_backbones import KEPT_S
+from bitfleet.aggregator.scheduler.ladder.forgetting import KEPT_S
 from bitfleet.aggregator.storage.tables import BaseStep, Export, Model
 from bitfleet.protocol.operators import onnx_file
 from bitfleet.protocol.wire.messages import NO_PICTURES

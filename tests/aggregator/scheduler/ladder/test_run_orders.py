@@ -7,8 +7,8 @@ from support.fleets.ladder_fleet import Ladder
 from bitfleet.aggregator.planner.runs import ROUNDS
 from bitfleet.aggregator.planner.waits import Why
 from bitfleet.aggregator.scheduler.ladder.requests import request_rung
-from bitfleet.aggregator.scheduler.ladder.sums.wanted_sums import PACE_S
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.scheduler.ladder.wanted_sums import PACE_S
+from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.storage.tables import Round, RoundCode
 
 pytestmark = pytest.mark.scenario

@@ -10,7 +10,7 @@ from bitfleet.aggregator.config import load
 from bitfleet.aggregator.planner.runs import ROUNDS
 from bitfleet.aggregator.planner.waits import Ending, Why
 from bitfleet.aggregator.rounds.summary import summary
-from bitfleet.aggregator.scheduler.ladder.training.history import recent
+from bitfleet.aggregator.scheduler.ladder.training_history import recent
 from bitfleet.aggregator.storage.tables import Round
 
 LEVEL = {"W8A8": (90, 90)}

@@ -5,7 +5,7 @@ from support.fleets.fleet import Opener
 from support.fleets.ladder_fleet import Ladder
 
 from bitfleet.aggregator.models import scores
-from bitfleet.aggregator.scheduler.ladder import version_state, wanted_scores
+from bitfleet.aggregator.scheduler.ladder import validation
 from bitfleet.protocol.classifier.held_out import Score, encode_score
 
 PERFECT = encode_score(Score(100, 100, 25, 50.0))
@@ -46,7 +46,7 @@ def test_a_version_has_no_score_until_its_device_has_evaluated_it_once(ladder: L
 @pytest.mark.parametrize("score", [None, b"", b"damaged", encode_score(Score(500, 500, 0, 0.0))])
 def test_a_round_asks_for_a_score_that_is_missing_or_impossible(ladder: Ladder, score: bytes | None) -> None:
     if score is None:
-        ladder.fleet.clock.pass_(wanted_scores.EVALUATION_S)
+        ladder.fleet.clock.pass_(validation.EVALUATION_S)
     else:
         evaluate(ladder, score)
     ladder.step()
@@ -63,8 +63,8 @@ def test_fine_tuning_is_compared_with_the_version_in_use_on_the_same_pictures(op
     ladder.fleet.clock.pass_(10)
     ladder.label("a", ant=range(52))
     pairs = []
-    pair_scores = version_state.paired_scores
-    monkeypatch.setattr(version_state, "paired_scores", lambda *rows: pairs.append(pair_scores(*rows)) or pairs[-1])
+    pair_scores = validation.paired_scores
+    monkeypatch.setattr(validation, "paired_scores", lambda *rows: pairs.append(pair_scores(*rows)) or pairs[-1])
     ladder.rest()
     before, after = next(pair for pair in pairs if pair[0])
     assert not ladder.released().trained

@@ -7,7 +7,7 @@ from support.fleets.ladder_fleet import ENERGY_MJ, Ladder
 from bitfleet.aggregator.api import fleet_commands
 from bitfleet.aggregator.planner.runs import ROUNDS
 from bitfleet.aggregator.planner.waits import Ending
-from bitfleet.aggregator.scheduler.ladder.training.history import recent
+from bitfleet.aggregator.scheduler.ladder.training_history import recent
 from bitfleet.aggregator.storage.tables import Round
 from bitfleet.protocol import networks
 from bitfleet.protocol.model.rungs import parse_rung

@@ -16,7 +16,7 @@ from bitfleet.aggregator.api import device_changes, fleet_commands
 from bitfleet.aggregator.api.ladder import ladder_view
 from bitfleet.aggregator.models import backbone, scores, versions
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
-from bitfleet.aggregator.scheduler.ladder.sums import teaching
+from bitfleet.aggregator.scheduler.ladder import teaching
 from bitfleet.datasets.class_folders import NEW_PICTURES
 from bitfleet.edge.camera.model import fleet_classifiers
 from bitfleet.edge.connection.downloads import DownloadError

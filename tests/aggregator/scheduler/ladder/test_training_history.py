@@ -12,8 +12,8 @@ from bitfleet.aggregator.dashboard.virtual_dom import drawn
 from bitfleet.aggregator.models import scores
 from bitfleet.aggregator.models.scores import DeviceScore
 from bitfleet.aggregator.models.versions import released
-from bitfleet.aggregator.scheduler.ladder.sums.wanted_sums import PACE_S
-from bitfleet.aggregator.scheduler.ladder.training.history import TrainingView, recent
+from bitfleet.aggregator.scheduler.ladder.training_history import TrainingView, recent
+from bitfleet.aggregator.scheduler.ladder.wanted_sums import PACE_S
 from bitfleet.aggregator.storage import training_log
 from bitfleet.aggregator.storage.tables import Round, Update
 from bitfleet.protocol.classifier.held_out import Score

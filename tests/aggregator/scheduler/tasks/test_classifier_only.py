@@ -8,7 +8,7 @@ from support.fleets.fleet import JOB, Fleet, Opener, ScriptedDevice
 
 from bitfleet.aggregator.api import queries
 from bitfleet.aggregator.merge.global_model import GlobalModel
-from bitfleet.aggregator.scheduler.tasks import classifier_only
+from bitfleet.aggregator.scheduler import tasks
 from bitfleet.aggregator.storage.tables import Export, Update
 from bitfleet.protocol.codec.payload import Content, decode
 from bitfleet.protocol.model.precision import Precision
@@ -145,9 +145,9 @@ def test_steps_cover_a_classifier_that_was_trained_without_them(codes: str) -> N
     precision = Precision(4, 8)
     model = GlobalModel.fresh(JOB.architecture + codes, 0).with_profile(precision)
     weight = np.float32(7) * model.shared["classifier.weight"]
-    grown = classifier_only.covered(replace(model, shared=model.shared | {"classifier.weight": weight}))
+    grown = tasks.with_covering_steps(replace(model, shared=model.shared | {"classifier.weight": weight}))
     layer = model.network.layers[-1]
     coded = coded_weight(model.network, layer, precision, grown.tensors(precision))
     np.testing.assert_allclose(coded.codes_OX * coded.step_O[:, None], weight, atol=0.51 * coded.step_O.max())
-    again = classifier_only.covered(grown)
+    again = tasks.with_covering_steps(grown)
     assert again.to_bytes() == grown.to_bytes()

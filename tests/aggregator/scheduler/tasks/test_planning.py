@@ -13,7 +13,7 @@ from bitfleet.aggregator.context import HoldOut
 from bitfleet.aggregator.members import joining
 from bitfleet.aggregator.merge.global_model import GlobalModel
 from bitfleet.aggregator.rounds import eligibility
-from bitfleet.aggregator.scheduler.tasks import planning, view
+from bitfleet.aggregator.scheduler import tasks, view
 from bitfleet.aggregator.storage.tables import Export, Task
 from bitfleet.protocol.codec.payload import decode
 from bitfleet.protocol.costs.boards import board_of
@@ -112,7 +112,7 @@ def test_a_large_fleet_is_sampled_again_each_round(fleet: Fleet, monkeypatch: py
 @pytest.mark.scenario
 @given(number=st.integers(0, 1 << 31), name=st.text(max_size=20))
 def test_seeds_fit_the_wire(number: int, name: str) -> None:
-    assert 0 <= planning.seed_of(JOB, number, name) < 1 << 63
+    assert 0 <= tasks.seed_of(JOB, number, name) < 1 << 63
 
 
 def test_an_offers_fields_are_kept_with_its_task(fleet: Fleet) -> None:

@@ -36,8 +36,8 @@ from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.rounds import leaf, stopping
 from bitfleet.aggregator.rounds.paths import leaves
 from bitfleet.aggregator.scheduler import decisions
-from bitfleet.aggregator.scheduler.ladder.sums import wanted_sums
-from bitfleet.aggregator.scheduler.ladder.training.history import recent
+from bitfleet.aggregator.scheduler.ladder import wanted_sums
+from bitfleet.aggregator.scheduler.ladder.training_history import recent
 from bitfleet.aggregator.server.assembly import assemble_fleet
 from bitfleet.aggregator.server.service import open_service
 from bitfleet.aggregator.storage import entries, history

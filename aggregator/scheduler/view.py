@@ -22,7 +22,8 @@ from bitfleet.aggregator.planner.trainers import selection
 from bitfleet.aggregator.planner.trainers.selection import REMEMBERED, History
 from bitfleet.aggregator.planner.versions.regressions import Drop
 from bitfleet.aggregator.planner.waits import Ending
-from bitfleet.aggregator.scheduler.tasks import classifier_only, planning, trains_everything
+from bitfleet.aggregator.scheduler import tasks
+from bitfleet.aggregator.scheduler.tasks import trains_everything
 from bitfleet.aggregator.storage.job_state import stored_devices
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model, Round, RoundCode, Task, TaskState, Update
@@ -181,7 +182,7 @@ def select_among(
 ) -> list[Device]:
     """Select from the ready devices, for a round that already has updates from `served` others."""
     job = context.job
-    draw = {device.id: planning.seed_of(job, number, device.id) for device in ready}
+    draw = {device.id: tasks.seed_of(job, number, device.id) for device in ready}
     uplink = _read_uplink(session, job, number, ready) if job.fleet_uplink_bytes else None
     return selection.select_devices(job, ready, known, draw, MAX_UPDATES, served, uplink)
 
@@ -195,7 +196,7 @@ def _read_uplink(session: JobSession, job: Job, number: int, ready: Sequence[Dev
     def update_bytes(device: Device) -> float:
         whole = trains_everything(job, device)
         own = usable_recipe(job.recipe_for(number, device.choice.recipe), device.info.codecs)
-        recipe = own if whole else classifier_only.RECIPE
+        recipe = own if whole else tasks.CLASSIFIER_RECIPE
         return measured.get(recipe) or float(device.choice.uses.get(FLEET_UPLINK, 0))
 
     return selection.Uplink(job.fleet_uplink_bytes - int(sent), {device.id: update_bytes(device) for device in ready})

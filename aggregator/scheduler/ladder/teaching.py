@@ -11,9 +11,9 @@ from typing import Final
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import backbone, versions
 from bitfleet.aggregator.planner.records import DeviceReport
-from bitfleet.aggregator.scheduler import ladder, training_budget
-from bitfleet.aggregator.scheduler.ladder.sums import budgeted, collected_sums
-from bitfleet.aggregator.scheduler.tasks.view import Part
+from bitfleet.aggregator.scheduler import balance, ladder
+from bitfleet.aggregator.scheduler.ladder import budgeted, collected_sums
+from bitfleet.aggregator.scheduler.view import Part
 from bitfleet.aggregator.storage import entries
 from bitfleet.aggregator.storage.job_state import stored_models
 from bitfleet.aggregator.storage.store import JobSession
@@ -42,7 +42,7 @@ def teachers_for(context: JobContext, base: Model, rows: Sequence[Device]) -> di
     with context.store.reading() as session:
         top = versions.current(session)
         file = backbone.features_file(session, top.backbone)
-        limited = training_budget.with_leftovers(session, able, context.fleet.clock())
+        limited = balance.with_leftovers(session, able, context.fleet.clock())
         keeping = {each.name for each in budgeted.keeping_budget(session, [row.id for row in able])}
     able = [row for row in able if row.id not in limited and row.id not in keeping]
     if not able or file is None or top.held_out not in context.fleet.blobs:

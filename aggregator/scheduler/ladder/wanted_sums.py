@@ -14,11 +14,10 @@ from bitfleet.aggregator.models import backbone, classes, versions
 from bitfleet.aggregator.planner.versions.coverage import MissingData, gap_of
 from bitfleet.aggregator.planner.waits import LEAF
 from bitfleet.aggregator.scheduler import tasks
-from bitfleet.aggregator.scheduler.ladder import stages
+from bitfleet.aggregator.scheduler.ladder import budgeted, collected_sums, flipping, label_check, stages
+from bitfleet.aggregator.scheduler.ladder.collected_sums import NO_SUMS
 from bitfleet.aggregator.scheduler.ladder.stages import Stage
-from bitfleet.aggregator.scheduler.ladder.sums import accepted_sums, budgeted, collected_sums, inputs, wanted_flips
-from bitfleet.aggregator.scheduler.ladder.sums.inputs import NO_SUMS
-from bitfleet.aggregator.scheduler.tasks.view import FleetView
+from bitfleet.aggregator.scheduler.view import FleetView
 from bitfleet.aggregator.storage.entries import _START_CLASSIFIERS
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_rounds, stored_sums, stored_tasks
 from bitfleet.aggregator.storage.job_state.stored_tasks import OpenTask
@@ -102,7 +101,7 @@ def _positions(own: str, names: tuple[str, ...]) -> frozenset[int]:
 
 def to_ask(session: JobSession, context: JobContext, model: Model) -> set[str]:
     """Name the devices whose sums are outdated or have forbidden turns, and that are not computing new ones."""
-    due = outdated_devices(session, model) | wanted_flips.with_forbidden(session, context, model)
+    due = outdated_devices(session, model) | flipping.with_forbidden(session, context, model)
     return due and _knowing_network(session, context, model, due) - computing(session, context, model)
 
 
@@ -156,7 +155,7 @@ def has_changed(session: JobSession, context: JobContext, model: Model) -> bool:
 
     Sums whose classifier was rejected are not tried again. A leaf compares with what it has last sent to its root.
     """
-    freshness = inputs.assess_stored(session, model)
+    freshness = collected_sums.assess_stored(session, model)
     now = freshness.present.sums
     if context.fleet.root is not None:
         return now != (stored_rounds.last_added_sums(session, model.backbone) or NO_SUMS)
@@ -183,7 +182,7 @@ def _find_gap(session: JobSession, context: JobContext, model: Model) -> Missing
     if model.backbone == top.backbone:
         return MissingData()
     released = session.once(versions.released).get(model.rung) if model.on_trial else None
-    if released and (lost := accepted_sums.lost_by_replacing(session, released, model.backbone)).classes:
+    if released and (lost := label_check.lost_by_replacing(session, released, model.backbone)).classes:
         return lost
     by_name = collected_sums.naming(session)
     missing = {
@@ -209,7 +208,7 @@ def of_absent(session: JobSession, context: JobContext, model: Model) -> dict[st
 def gone(session: JobSession, context: JobContext) -> MissingData:
     """Return what any new backbone would lack, because devices are held back, were revoked or have long been away."""
     top = versions.current(session)
-    if (lost := accepted_sums.lost_by_replacing(session, top)).classes:
+    if (lost := label_check.lost_by_replacing(session, top)).classes:
         return lost
     seen_before = (context.fleet.clock() - GONE_S) // PACE_S * PACE_S  # rounded, so that the answer can be reused
     absent = stored_sums.learned_from_absent(session, top.backbone, seen_before)
@@ -250,7 +249,7 @@ def senders(view: FleetView, model: Model) -> list[Device]:
 
 def turners(view: FleetView, model: Model, most: int = MAX_UPDATES) -> list[Device]:
     """Select the devices that are asked for a released version's sums only because of turns."""
-    due = wanted_flips.lagging(view.session, view.context, model)
+    due = flipping.lagging(view.session, view.context, model)
     if not due:
         return []
     due -= without_current_sums(view.session, model) | computing(view.session, view.context, model)

@@ -1,21 +1,112 @@
-"""Which scores a version lacks, and who can measure them."""
+"""Validate versions on the devices: whom to ask for scores, and how a candidate compares with the version in use."""
 
 from contextlib import suppress
 from typing import Final
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import scores, stored_accuracy, versions
-from bitfleet.aggregator.models.scores import DeviceScore
-from bitfleet.aggregator.scheduler.ladder import version_state
-from bitfleet.aggregator.scheduler.ladder.sums import budgeted, wanted_sums
-from bitfleet.aggregator.scheduler.tasks.view import FleetView
-from bitfleet.aggregator.storage.job_state import stored_devices, stored_tasks
+from bitfleet.aggregator.models.scores import DeviceScore, Scores
+from bitfleet.aggregator.planner.runs import Run
+from bitfleet.aggregator.planner.snapshot import RungState, Version
+from bitfleet.aggregator.planner.versions.candidates import Comparison
+from bitfleet.aggregator.planner.versions.coverage import MissingData
+from bitfleet.aggregator.scheduler import ladder
+from bitfleet.aggregator.scheduler.ladder import budgeted, fine_tuning, stages, wanted_sums
+from bitfleet.aggregator.scheduler.ladder.stages import Stage
+from bitfleet.aggregator.scheduler.view import FleetView
+from bitfleet.aggregator.storage.job_state import stored_devices, stored_models, stored_sums, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, DeviceSums, Model
 from bitfleet.aggregator.transport.leaves.peers import AWAY_S
 from bitfleet.protocol.classifier import held_out
 from bitfleet.protocol.classifier.grouping import Grouping, class_bits
 from bitfleet.protocol.errors import RemoteProtocolError
+from bitfleet.protocol.model.rungs import CAPABILITY, parse_rung
+
+# --- what the planner needs to judge a candidate; it is checked again before the release ---
+
+
+def with_candidate(session: JobSession, context: JobContext, candidate: Model) -> tuple[RungState, Version]:
+    """Return a candidate, and its rung."""
+    name = candidate.rung
+    baseline = versions.released(session).get(candidate.rung)
+    version = read_version(session, context, candidate, baseline)
+    rung = RungState(
+        name,
+        released=Version(baseline.version, is_trained=bool(baseline.trained)) if baseline else None,
+        candidate=version,
+        is_top=candidate.is_top,
+    )
+    return rung, version
+
+
+def read_version(session: JobSession, context: JobContext, row: Model, baseline: Model | None = None) -> Version:
+    """Read what does not depend on the devices that can be asked now. `baseline` is the version that it may replace."""
+    stage = stages.of(row)
+    is_in_training = stage is Stage.TRAINING
+    measured = scores.of_backbone(session, row.backbone)
+    has_gap = not is_in_training and (row.on_trial or not measured)  # devices run a measured rung in any case
+    return Version(
+        number=row.version,
+        is_trained=bool(row.trained),
+        is_in_training=is_in_training,
+        is_approved=row.is_approved,
+        is_withdrawn=ladder.is_withdrawn(session, row),
+        has_classifier=bool(row.held_out),
+        gap=wanted_sums.gap(session, context, row) if has_gap else MissingData(),
+        score=scores.total(measured),
+        comparison=_comparison(session, context, row, baseline) if baseline and stage is Stage.SOLVED else Comparison(),
+    )
+
+
+def paired_scores(session: JobSession, candidate: Model, baseline: Model) -> tuple[Scores, Scores]:
+    """Return the scores of a baseline and its candidate, from the devices that have measured both on the same pictures.
+
+    The baseline is the version that was in use when the candidate was solved. If labels replace it during the
+    comparison, its successors count too, or devices that wake in turns could never finish. No older version does.
+    """
+    oldest = stored_models.released_before(session, candidate.rung, candidate.version) or 0
+    after = scores.of_version(candidate)
+    before = {
+        device: measured
+        for device, measured in scores.only(scores.of_backbone(session, baseline.backbone), after).items()
+        if measured.version >= oldest and measured.may_be_of(after[device].source)
+    }
+    return before, scores.only(after, before)
+
+
+def _comparison(session: JobSession, context: JobContext, candidate: Model, baseline: Model) -> Comparison:
+    before, after = paired_scores(session, candidate, baseline)
+    able = len(expected_to_score(session, context, candidate) & expected_to_score(session, context, baseline))
+    for each in context.leaf_ladders(online=False).values():
+        parts = (each.backbones.get(row.backbone) for row in (candidate, baseline))
+        able += min((part.able for part in parts if part is not None), default=0)
+    repairs_rounding = parse_rung(candidate.rung).weight_bits < 8
+    last = fine_tuning.own_last_round(session, candidate)
+    run = fine_tuning.schedule_of(last).run if last else Run()
+    return Comparison(
+        before=scores.total(before),
+        after=scores.total(after),
+        devices=len(after),
+        outstanding=max(0, able - len(after)),
+        waited_s=context.fleet.clock() - candidate.made_at,
+        required_sigmas=None if repairs_rounding else context.job.required_gain,
+        tolerated_sigmas=run.tolerated_sigmas,
+    )
+
+
+def expected_to_score(session: JobSession, context: JobContext, row: Model) -> set[str]:
+    """Name those of `able_to_score` that have measured a version, or will be asked to."""
+    able = able_to_score(session, row)
+    return able - (budgeted.spared_scores(session, context, row, able) - scores.of_version(row).keys())
+
+
+def able_to_score(session: JobSession, row: Model) -> set[str]:
+    """Name the members, online or not, whose sums a version was solved from, and whose agent can measure it."""
+    return stored_sums.learned_members(session, row.backbone, CAPABILITY)
+
+
+# --- which scores a version lacks, and who can measure them ---
 
 EVALUATION_S: Final = 60.0
 """How long after a release the devices that run the version are not asked, because they evaluate it anyway."""
@@ -26,7 +117,7 @@ def waiting_for_energy(view: FleetView, model: Model) -> set[str]:
     unscored = budgeted.without_energy(view.session) - _have_measured(view.session, model)
     if not (unscored and model.held_out):
         return set()
-    expected = version_state.expected_to_score(view.session, view.context, model)
+    expected = expected_to_score(view.session, view.context, model)
     return budgeted.waiting_to_score(view.session, model, unscored & expected)
 
 
@@ -38,7 +129,7 @@ def can_measure(view: FleetView, model: Model) -> bool:
         return True
     if not room_for(view.session, view.context, model):
         return False
-    able = version_state.able_to_score(view.session, model)
+    able = able_to_score(view.session, model)
     return bool(leaves_for(view, model) or view.first(1, _to_ask(view, model, able)))
 
 
@@ -64,7 +155,7 @@ def scorers(view: FleetView, model: Model) -> list[Device]:
     """Select devices whose sums the classifier was solved from, first those that have measured its rung before."""
     session = view.session
     room = room_for(session, view.context, model)
-    due = _to_ask(view, model, version_state.able_to_score(session, model))
+    due = _to_ask(view, model, able_to_score(session, model))
     in_use = versions.released(session).get(model.rung, model)
     usual = due & scores.of_backbone(session, in_use.backbone).keys()
     selected = view.first(room, usual)

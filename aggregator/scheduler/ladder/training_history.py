@@ -15,8 +15,8 @@ from bitfleet.aggregator.planner.versions.accuracy import Basis, ModelAccuracy
 from bitfleet.aggregator.planner.versions.candidates import Outcome
 from bitfleet.aggregator.planner.waits import Ending
 from bitfleet.aggregator.scheduler import ladder
-from bitfleet.aggregator.scheduler.ladder.training import paused_training
-from bitfleet.aggregator.scheduler.tasks.planning import terms_of
+from bitfleet.aggregator.scheduler.ladder import fine_tuning
+from bitfleet.aggregator.scheduler.tasks import terms_of
 from bitfleet.aggregator.storage import training_log
 from bitfleet.aggregator.storage.job_state import stored_models, stored_rounds, stored_tasks
 from bitfleet.aggregator.storage.store import JobSession
@@ -105,7 +105,7 @@ def recent(session: JobSession, context: JobContext) -> list[TrainingView]:
     if context.fleet.root is not None:  # a leaf sees only some rounds, and no comparison
         return []
     rows = stored_rounds.newest_tuning(session, MOST_ROUNDS)
-    current = rows[0] if rows and paused_training.under_way(session) else None
+    current = rows[0] if rows and fine_tuning.under_way(session) else None
     found = [each for each in _grouped(rows[::-1]) if each.merged or current in each.tuning][-MOST:]
     if not found:
         return []

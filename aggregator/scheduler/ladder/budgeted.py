@@ -17,8 +17,8 @@ from bitfleet.aggregator.planner.versions import coverage, urgency
 from bitfleet.aggregator.planner.versions.coverage import Pictures
 from bitfleet.aggregator.planner.versions.urgency import BudgetedDevice, Target, Urgency
 from bitfleet.aggregator.scheduler import ladder
-from bitfleet.aggregator.scheduler.ladder.sums import collected_sums
-from bitfleet.aggregator.scheduler.tasks.planning import Work
+from bitfleet.aggregator.scheduler.ladder import collected_sums
+from bitfleet.aggregator.scheduler.tasks import Work
 from bitfleet.aggregator.storage.job_state import stored_devices, stored_models, stored_sums
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, Model

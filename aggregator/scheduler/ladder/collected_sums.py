@@ -1,10 +1,12 @@
-"""Feature sums from devices and leaf aggregators: validate them, store them, and select those that count."""
+"""Feature sums from devices and leaf aggregators: check them, store them, and select those that count."""
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from hashlib import sha256
+from typing import Any, Final
 
 from bitfleet.aggregator.context import JobContext
 from bitfleet.aggregator.models import classes, versions
@@ -12,19 +14,21 @@ from bitfleet.aggregator.models.classes.growing import GrowingList
 from bitfleet.aggregator.models.classes.naming import _hides_classes
 from bitfleet.aggregator.models.features import feature_shape
 from bitfleet.aggregator.planner.inputs import TOP_RUNG
+from bitfleet.aggregator.planner.versions.freshness import Freshness, Inputs, Present, assess
 from bitfleet.aggregator.scheduler import ladder
-from bitfleet.aggregator.scheduler.tasks import offer_of
+from bitfleet.aggregator.scheduler.tasks import Work, offer_of
 from bitfleet.aggregator.storage import entries
+from bitfleet.aggregator.storage.blobs import BlobError
 from bitfleet.aggregator.storage.entries import _ACCEPTED_LABELS
 from bitfleet.aggregator.storage.job_state import stored_sums
 from bitfleet.aggregator.storage.queries import once_per_reading
 from bitfleet.aggregator.storage.store import JobSession
 from bitfleet.aggregator.storage.tables import Device, DeviceSums, LeafSum, Model, Task, Update
-from bitfleet.protocol.classifier import feature_sums
+from bitfleet.protocol.classifier import feature_sums, sums_patch
 from bitfleet.protocol.classifier.feature_sums import FeatureSums, SumsHeader
-from bitfleet.protocol.classifier.sums_upload import SumsUpload
-from bitfleet.protocol.errors import Malformed
-from bitfleet.protocol.wire.messages import NO_PICTURES
+from bitfleet.protocol.classifier.sums_upload import SumsUpload, is_patch
+from bitfleet.protocol.errors import Malformed, Refusal, RemoteProtocolError
+from bitfleet.protocol.wire.messages import NO_PICTURES, Offer, StoredSums
 
 
 def fingerprint(session: JobSession, digests: Iterable[str]) -> str:
@@ -248,3 +252,112 @@ def _has_more(old: DeviceSums, new: DeviceSums) -> bool:
         return False
     is_replaced = bool(old.device) and old.pictures >= new.pictures
     return is_replaced or bool(Counter(old.labels) - Counter(new.labels))
+
+
+# --- patches: tell each device which of its sums are stored, and make whole sums again (BF-292) ---
+
+
+def with_stored_sums(session: JobSession, backbone: str, work: Mapping[Device, Work]) -> dict[Device, Work]:
+    """Add `stored_sums` to the offers of devices that make patches. After a rejection, they ask for whole sums."""
+    able = [device for device in work if sums_patch.CAPABILITY in device.info.codecs]
+    found = dict(work)
+    if not able:
+        return found
+    names = [device.id for device in able]
+    rows = stored_sums.of_devices(session, backbone, names)
+    rejected = stored_sums.rejected_since_stored(session, backbone, names)
+    for device in able:
+        stored = replace(_bases_in(rows.get(device.id)), needs_whole=device.id in rejected)
+        found[device] = replace(work[device], fields={**work[device].fields, "stored_sums": (stored,)})
+    return found
+
+
+def _bases_in(row: DeviceSums | None) -> StoredSums:
+    if row is None or row.is_damaged:
+        return StoredSums()
+    return StoredSums(
+        flipped=bytes.fromhex(row.flipped_base),
+        plain=bytes.fromhex(row.plain_base),
+        model_labelled=bytes.fromhex(row.model_labelled_base),
+    )
+
+
+def whole_upload(context: JobContext, offer: Offer, data: bytes) -> bytes:
+    """Return the upload that a device would have sent without patches.
+
+    Raises:
+        RemoteProtocolError: a patch fails, or any of the sums are impossible or do not fit the fleet.
+    """
+    upload = SumsUpload.split(data)
+    has_patches = any(map(is_patch, upload.sums))
+    bases = _read_bases(context, offer) if has_patches else {}
+    backbone = offer.backbone.hex()
+    labelled, plain, model_labelled = (each and _whole(context, backbone, bases, each) for each in upload.sums)
+    return SumsUpload(labelled, plain, upload.probe, model_labelled).to_bytes() if has_patches else data
+
+
+def _read_bases(context: JobContext, offer: Offer) -> dict[bytes, bytes]:
+    """Return a device's own encoded sums, by the digest in their header."""
+    with context.store.reading() as session:
+        row = session.get(DeviceSums, (session.get_one(Task, offer.task).device, "", offer.backbone.hex()))
+    if row is None:
+        return {}
+    sections = list[bytes]()
+    for digest in filter(None, (row.digest, row.plain_digest)):
+        with suppress(BlobError):  # `aggregator.health.maintenance.repair` asks for them again
+            sections += SumsUpload.split(context.fleet.blobs.get(digest)).sums
+    return {feature_sums.read_header(section)[0].digest: section for section in sections if section}
+
+
+def _whole(context: JobContext, backbone: str, bases: Mapping[bytes, bytes], section: bytes) -> bytes:
+    if not is_patch(section):
+        require_fitting(context, section, backbone)
+        return section
+    patch = sums_patch.read(section)
+    require_fitting_header(context, patch.header, backbone)
+    if patch.base and patch.base not in bases:
+        raise RemoteProtocolError(
+            f"patch of the sums {patch.base.hex()[:12]}, which are not stored", Refusal.WRONG_BASE
+        )
+    base = feature_sums.read(bases[patch.base])[1] if patch.base else FeatureSums.none(patch.header.inputs)
+    header, sums = sums_patch.apply(base, [patch])
+    feature_sums.require_possible(sums)
+    return feature_sums.encode_with_header(header, sums)
+
+
+# --- what a classifier is solved from, and what is stored now; `status` adds what the devices have ---
+
+NO_SUMS: Final = "none"
+"""The fingerprint of no sums."""
+
+
+def inputs_record(names: Mapping[int, str], labels: Collection[int], flips: bytes) -> dict[str, Any]:
+    """Return `Model.inputs` for a classifier of these labels."""
+    return {"names": {str(label): name for label, name in names.items() if label in labels}, "flips": flips.hex()}
+
+
+def recorded_inputs(row: Model) -> Inputs:
+    if not row.held_out:
+        return Inputs(row.backbone, NO_SUMS, {})
+    if not row.inputs:
+        return Inputs(row.backbone, row.sums or None)
+    names = {int(label): name for label, name in row.inputs["names"].items()}
+    return Inputs(row.backbone, row.sums, names, bytes.fromhex(row.inputs["flips"]))
+
+
+def class_names(session: JobSession) -> Mapping[int, str]:
+    known = classes.known(session)
+    return known.classes if known else {}
+
+
+def stored_present(session: JobSession, row: Model) -> Present:
+    return Present(
+        backbone="" if ladder.is_withdrawn(session, row) else row.backbone,
+        sums=present_fingerprint(session, row.backbone) or NO_SUMS,
+        names=class_names(session),
+    )
+
+
+def assess_stored(session: JobSession, row: Model) -> Freshness:
+    """Compare a version with the stored sums and names alone."""
+    return assess(recorded_inputs(row), stored_present(session, row))

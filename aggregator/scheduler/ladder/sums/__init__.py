@@ -1,1 +1,0 @@
-"""The feature sums that a rung's classifier is solved from."""

@@ -1,1 +1,0 @@
-"""A rung's training: where it starts, how long it takes, and who takes part."""
